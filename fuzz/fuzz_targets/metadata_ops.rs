@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use broker::metadata::{ENTRY_FORMAT, decode_entry};
+use metadata::{ENTRY_FORMAT, decode_entry};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|payload: &[u8]| {
@@ -10,6 +10,6 @@ fuzz_target!(|payload: &[u8]| {
         let mut out = bytes::BytesMut::from(&[ENTRY_FORMAT][..]);
         changes.iter().for_each(|change| change.encode(&mut out));
         // Compared as text: a NaN in a table is not equal to itself.
-        assert_eq!(format!("{:?}", decode_entry(&out)), format!("{:?}", Ok::<_, broker::metadata::OpError>(changes)));
+        assert_eq!(format!("{:?}", decode_entry(&out)), format!("{:?}", Ok::<_, metadata::OpError>(changes)));
     }
 });

@@ -4,4 +4,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|payload: &[u8]| broker::fuzzing::shard_entry(payload));
+fuzz_target!(|payload: &[u8]| durable::fuzzing::shard_entry(payload));

@@ -10,7 +10,7 @@ const HEADER: &[u8] = b"WMQSHARD\x02\0\0\0\0\0\0\0\0\0\0\0";
 
 fuzz_target!(|input: &[u8]| {
     match input.split_first() {
-        Some((first, contents)) if first & 1 == 1 => broker::fuzzing::shard_snapshot(&[HEADER, contents].concat()),
-        _ => broker::fuzzing::shard_snapshot(input),
+        Some((first, contents)) if first & 1 == 1 => durable::fuzzing::shard_snapshot(&[HEADER, contents].concat()),
+        _ => durable::fuzzing::shard_snapshot(input),
     }
 });

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use admin::Administration;
+use admin::{Admin, Client};
 use axum::http::{HeaderMap, Method};
-use broker::Broker;
-use broker::admin::{Admin, Client};
-use broker::auth::User;
 use bytes::Bytes;
 use serde_json::{Map, Value};
 use tokio::sync::{Semaphore, mpsc};
+use topology::auth::User;
 
 use crate::failure::Failure;
 use crate::kept::Kept;
@@ -23,7 +23,7 @@ use crate::{Facts, Settings};
 /// What all requests share.
 #[derive(Debug)]
 pub(crate) struct Site {
-    pub(crate) broker: Arc<Broker>,
+    pub(crate) administration: Arc<Administration>,
     pub(crate) settings: Settings,
     pub(crate) facts: Facts,
     pub(crate) samples: Arc<Samples>,
@@ -86,7 +86,7 @@ impl Call {
     pub(crate) fn again(&self) -> Self {
         Self {
             site: Arc::clone(&self.site),
-            admin: Admin::in_a_hurry(&self.site.broker),
+            admin: Admin::in_a_hurry(&self.site.administration),
             method: self.method.clone(),
             user: self.user.clone(),
             peer: self.peer,

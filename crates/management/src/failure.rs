@@ -1,7 +1,7 @@
 //! Answers that say no.
 
+use admin::{AdminError, Refusal};
 use axum::http::StatusCode;
-use broker::admin::{AdminError, Refusal};
 
 /// Why there is no other answer: the body is `{"error": .., "reason": ..}`.
 #[derive(Clone, Debug)]

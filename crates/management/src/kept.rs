@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker::admin::Admin;
+use admin::Admin;
 use serde_json::Value;
 use tokio::sync::Mutex;
 

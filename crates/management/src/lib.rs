@@ -2,8 +2,8 @@
 //!
 //! [`serve`] lets clients in (`server.rs`). Each path is a line of the table in `routes.rs`: who may use it, and a function for each method. `rest.rs` does what all
 //! have in common: methods that are not there, logins, rights, bodies, errors. The functions are in `resources/`; they ask
-//! [`broker::admin::Admin`], which the command line asks, too, and bring its rows into the form that the API has. `listing.rs` picks columns, sorts and cuts
-//! into pages. What a user does to queues, exchanges and messages goes the way of AMQP methods, in the user's name ([`broker::admin::Client`]).
+//! [`admin::Admin`], which the command line asks, too, and bring its rows into the form that the API has. `listing.rs` picks columns, sorts and cuts
+//! into pages. What a user does to queues, exchanges and messages goes the way of AMQP methods, in the user's name ([`admin::Client`]).
 
 mod bert;
 mod call;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth_backends::SignIn;
-use broker::tls::TlsAcceptor;
+use tls::TlsAcceptor;
 use tokio::net::TcpListener;
 
 pub use metrics::{MetricsSettings, serve_metrics};

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use admin::Admin;
 use axum::http::{HeaderMap, StatusCode, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broker::admin::Admin;
-use broker::auth::{Tag, User};
+use topology::auth::{Tag, User};
 
 use crate::failure::Failure;
 
@@ -81,7 +81,9 @@ pub(crate) async fn log_in(admin: &Admin, name: &str, password: &str, peer: IpAd
     let user = admin.log_in(name, password, peer).await.map_err(|error| {
         tracing::warn!(%peer, "HTTP access denied: {error}");
         match error {
-            broker::auth::LoginError::LoopbackOnly(_) => Failure::not_authorised("User can only log in via localhost"),
+            topology::auth::LoginError::LoopbackOnly(_) => {
+                Failure::not_authorised("User can only log in via localhost")
+            }
             _ => Failure::not_authorized(),
         }
     })?;

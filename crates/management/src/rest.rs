@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use admin::Admin;
 use axum::body::Body;
 use axum::extract::{RawPathParams, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
-use broker::admin::Admin;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
@@ -111,7 +111,7 @@ async fn call(site: &Arc<Site>, verb: &Verb, parts: Option<RawPathParams>, reque
     let (head, body) = request.into_parts();
     let parts = parts.iter().flatten().map(|(name, value)| (name.to_owned(), value.to_owned()));
     let parts: Vec<(String, String)> = parts.collect();
-    let mut admin = Admin::in_a_hurry(&site.broker);
+    let mut admin = Admin::in_a_hurry(&site.administration);
     let &Verb { ref method, access, .. } = verb;
     let mut user = None;
     if access != Access::Public {

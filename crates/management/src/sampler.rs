@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use broker::admin::{Admin, CHURN, QUEUE_STATS, Row};
+use admin::{Admin, CHURN, QUEUE_STATS, Row};
 use history::Number;
 use serde_json::Value;
 
@@ -47,7 +47,7 @@ pub(crate) async fn run(site: Arc<Site>) {
         if is_thorough {
             thorough = begun;
         }
-        let mut admin = Admin::in_a_hurry(&site.broker);
+        let mut admin = Admin::in_a_hurry(&site.administration);
         if is_thorough || !admin.has_other_nodes() {
             look(&site, &mut admin, is_thorough).await;
         }

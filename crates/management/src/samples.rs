@@ -147,7 +147,7 @@ pub(crate) struct Keeper {
 impl Keeper {
     /// Reads what is there. Must be called where the disk may be waited for. Without a disk there is history in memory.
     pub(crate) fn open(samples: std::sync::Arc<Samples>, data_dir: &Path) -> Self {
-        let opened = Archive::open(&data_dir.join(broker::HISTORY), DISK_BYTES)
+        let opened = Archive::open(&data_dir.join(durable::HISTORY), DISK_BYTES)
             .and_then(|archive| archive.read(&samples.0, now_ms()).map(|()| archive));
         let archive = opened.inspect_err(|error| {
             tracing::warn!(%error, "the history of rates is in memory only, and goes with the node");

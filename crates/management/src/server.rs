@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use admin::Admin;
+use admin::Administration;
 use axum::Router;
 use axum::http::Request;
-use broker::Broker;
-use broker::admin::Admin;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -39,11 +39,16 @@ const LAST_PATIENCE: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Serves the API on these sockets until the future is dropped.
-pub async fn serve(broker: Arc<Broker>, settings: Settings, facts: Facts, listeners: Vec<HttpListener>) {
+pub async fn serve(
+    administration: Arc<Administration>,
+    settings: Settings,
+    facts: Facts,
+    listeners: Vec<HttpListener>,
+) {
     let max_connections = settings.max_connections;
     let bodies = Arc::new(Semaphore::new(BODY_STEPS));
     let site = Arc::new(Site {
-        broker,
+        administration,
         settings,
         facts,
         samples: Arc::default(),
@@ -51,7 +56,7 @@ pub async fn serve(broker: Arc<Broker>, settings: Settings, facts: Facts, listen
         bodies,
         connections: Kept::default(),
     });
-    let admin = Admin::new(&site.broker);
+    let admin = Admin::new(&site.administration);
     admin.tell_facts(nodes::facts(&site));
     let certificates = site
         .facts
@@ -62,7 +67,7 @@ pub async fn serve(broker: Arc<Broker>, settings: Settings, facts: Facts, listen
     drop(admin);
     let (mut sampling, mut keeping) = (JoinSet::new(), None);
     if !site.settings.disable_stats {
-        let (samples, data_dir) = (Arc::clone(&site.samples), site.broker.settings().data_dir.clone());
+        let (samples, data_dir) = (Arc::clone(&site.samples), site.administration.node().settings().data_dir.clone());
         let opened = tokio::task::spawn_blocking(move || Keeper::open(samples, &data_dir));
         sampling.spawn(sampler::run(Arc::clone(&site)));
         // Not a task of its own: whoever ends this future ends it, and it is written then.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use broker::Broker;
-use broker::admin::{Admin, MAX_DEFINITIONS_BYTES};
+use broker::admin::MAX_DEFINITIONS_BYTES;
 
 /// Imports a file, or all `*.json` files of a directory in the order of their names. Items that cannot be are logged, and the node starts without them.
 ///
@@ -24,7 +24,7 @@ pub(crate) async fn load(broker: &Arc<Broker>, path: &Path) -> anyhow::Result<()
         });
         let document = reading.await.context("reading has panicked")?;
         let document = document.with_context(|| unreadable(&file))?;
-        let imported = Admin::new(broker).import_definitions(&document).await;
+        let imported = broker.admin().import_definitions(&document).await;
         let report = imported.with_context(|| format!("load_definitions: {}", file.display()))?;
         let file = file.display();
         for problem in &report.problems {

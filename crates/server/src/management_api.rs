@@ -132,7 +132,7 @@ pub(crate) fn serve_metrics(
     }
     let PrometheusConfig { per_object, needs_login, path, .. } = config.prometheus.clone();
     let settings = MetricsSettings { version: config.product_version.clone(), per_object, path, needs_login };
-    Ok(Some(management::serve_metrics(Arc::clone(&app.broker), settings, listeners)))
+    Ok(Some(management::serve_metrics(Arc::clone(app.broker.administration()), settings, listeners)))
 }
 
 /// Serves the API until the future is dropped. Must be called on the runtime.
@@ -177,5 +177,5 @@ pub(crate) fn serve(
         log_files: config.log.file.iter().map(|(file, _)| file.display().to_string()).collect(),
         effective_config: serde_json::to_string_pretty(&app.facts.environment).unwrap_or_default(),
     };
-    Ok(Some(management::serve(Arc::clone(&app.broker), settings, facts, listeners)))
+    Ok(Some(management::serve(Arc::clone(app.broker.administration()), settings, facts, listeners)))
 }

@@ -11,7 +11,7 @@ use auth_backends::Backends;
 use broker::memory::Watermark;
 use broker::tls::{ServerConfig, TlsAcceptor};
 use broker::topology::QueueKind;
-use broker::{Acceptor, Broker, ClusterSettings, LinkTls, Settings};
+use broker::{Acceptor, Broker, ClusterSettings, LinkTls, Settings, Streaming};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -85,6 +85,7 @@ struct Entrance {
 #[derive(Clone)]
 struct Door {
     acceptor: Arc<Acceptor>,
+    streaming: Arc<Streaming>,
     /// Where their connections are served.
     workers: Handle,
     language: Language,
@@ -142,10 +143,10 @@ pub(crate) async fn run(
     };
     tokio::select! {
         ready = get_ready => ready?,
-        reason = broker.dismissed() => anyhow::bail!(reason),
-        reason = broker.has_failed() => anyhow::bail!(reason),
+        reason = broker.node().dismissed() => anyhow::bail!(reason),
+        reason = broker.node().has_failed() => anyhow::bail!(reason),
         () = shutdown.requested() => {
-            broker.close().await;
+            broker.node().close().await;
             return Ok(());
         }
     }
@@ -175,7 +176,7 @@ pub(crate) async fn run(
         let is_meant = |one: &&Entrance| matches!(one.language, Language::Stream) && one.tls.is_some() == with_tls;
         entrances.iter().find(is_meant).map(|one| one.address.port())
     };
-    broker.listens_for_streams([stream_port(false), stream_port(true)]);
+    broker.streaming().listens_for_streams([stream_port(false), stream_port(true)]);
     let app = App {
         broker: Arc::clone(&broker),
         facts: facts(config, files, &entrances, broker.settings()),
@@ -185,7 +186,7 @@ pub(crate) async fn run(
         is_open,
     };
     let mut acceptors = JoinSet::new();
-    let acceptor = Arc::new(Acceptor::new(Arc::clone(&broker), Handle::current()));
+    let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
     for one in entrances {
         match (&one.language, &one.tls) {
             (Language::Amqp, None) => {}
@@ -195,7 +196,12 @@ pub(crate) async fn run(
             (Language::Stream, None) => tracing::info!(address = %one.address, "stream protocol"),
             (Language::Stream, Some(_)) => tracing::info!(address = %one.address, "stream protocol with TLS"),
         }
-        let door = Door { acceptor: Arc::clone(&acceptor), workers: Handle::current(), language: one.language.clone() };
+        let door = Door {
+            acceptor: Arc::clone(&acceptor),
+            streaming: Arc::clone(broker.streaming()),
+            workers: Handle::current(),
+            language: one.language.clone(),
+        };
         let accept = accept(Arc::clone(&broker), door, one, app.is_open.subscribe());
         acceptors.spawn_on(accept, entrance);
     }
@@ -208,10 +214,10 @@ pub(crate) async fn run(
     }
     let app = Arc::new(app);
     let orders = Arc::downgrade(&app);
-    broker.take_orders(orders);
+    broker.administration().take_orders(orders);
     phase.send_replace(Phase::Serving(app));
     shutdown.requested().await;
-    tracing::info!(connections = broker.connection_count(), "stopping: no new connections, clients are told");
+    tracing::info!(connections = broker.node().connections().count(), "stopping: no new connections, clients are told");
     acceptors.shutdown().await;
     if let Some(place) = place {
         place.leave().await;
@@ -219,7 +225,7 @@ pub(crate) async fn run(
     broker.stop(STOP_PATIENCE).await;
     // The history of rates is written.
     http_api.shutdown().await;
-    broker.close().await;
+    broker.node().close().await;
     tracing::info!("stopped");
     Ok(())
 }
@@ -234,12 +240,12 @@ pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<()> {
         tokio::select! {
             ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.context("there is no majority of its nodes")??,
             // Others have forgotten it already.
-            _ = broker.dismissed() => return Ok(()),
+            _ = broker.node().dismissed() => return Ok(()),
         }
         anyhow::Ok(broker.leave_cluster().await?)
     };
     let left = left.await;
-    broker.close().await;
+    broker.node().close().await;
     left
 }
 
@@ -314,7 +320,7 @@ async fn accept(
             }
         };
         while announced.try_join_next().is_some() {}
-        let connections = || broker.connection_count() + announced.len();
+        let connections = || broker.node().connections().count() + announced.len();
         if connections().saturating_add(ACCEPTED_AT_ONCE) > room {
             // Those that were let in are counted when they have had a turn.
             tokio::task::yield_now().await;
@@ -358,7 +364,7 @@ async fn accept(
 impl Door {
     fn let_in(&self, socket: TcpStream, peer: SocketAddr, tls: Option<Arc<ServerConfig>>) {
         match (&self.language, tls) {
-            (Language::Stream, tls) => self.acceptor.accept_stream_protocol(socket, peer, tls),
+            (Language::Stream, tls) => self.streaming.accept(&self.workers, socket, peer, tls),
             (_, None) => self.acceptor.accept(socket, peer),
             (_, Some(config)) => self.acceptor.accept_with_tls(socket, peer, config),
         }

@@ -16,7 +16,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use broker::admin::Admin;
 use broker::{Broker, JoinError, Settings};
 use discovery::{Own, Peer, Registry};
 use tokio::task::JoinHandle;
@@ -235,7 +234,7 @@ async fn clean_up(registry: Arc<Registry>, cleanup: Cleanup, broker: Weak<Broker
     loop {
         sleep(cleanup.interval).await;
         let Some(broker) = broker.upgrade() else { return };
-        let mut admin = Admin::new(&broker);
+        let mut admin = broker.admin();
         let nodes = admin.nodes();
         let away = nodes.iter().filter(|node| node["running"] == false).filter_map(|node| node["name"].as_str());
         let away: BTreeSet<String> = away.map(str::to_owned).collect();

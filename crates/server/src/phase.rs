@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use broker::Broker;
-use broker::admin::Admin;
 use serde_json::Value;
 
 use crate::node::App;
@@ -66,7 +65,7 @@ impl Phase {
                 Some(format!("definitions to be imported from {}", path.display()))
             }
             Self::Waiting(broker, Need::Majority) => {
-                let nodes = Admin::new(broker).expected_nodes();
+                let nodes = broker.admin().expected_nodes();
                 let away = nodes.iter().filter(|node| node["running"] == false);
                 let away: Vec<&str> = away.filter_map(|node| node["name"].as_str()).collect();
                 Some(match away.as_slice() {
@@ -79,7 +78,7 @@ impl Phase {
 
     /// What is known of the nodes of the cluster.
     pub(crate) fn nodes(&self) -> Value {
-        let nodes = self.broker().map(|broker| Admin::new(broker).expected_nodes());
+        let nodes = self.broker().map(|broker| broker.admin().expected_nodes());
         nodes.unwrap_or_default().into_iter().map(Value::Object).collect()
     }
 }

@@ -9,7 +9,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::admin::Admin;
 use broker::{Broker, JoinError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
@@ -192,8 +191,8 @@ impl Supervisor {
             let reason = async {
                 match &app {
                     Some(app) => tokio::select! {
-                        reason = app.broker.dismissed() => reason,
-                        reason = app.broker.has_failed() => reason,
+                        reason = app.broker.node().dismissed() => reason,
+                        reason = app.broker.node().has_failed() => reason,
                     },
                     None => std::future::pending().await,
                 }
@@ -427,7 +426,7 @@ impl Supervisor {
 
 impl Left {
     fn by(broker: &Arc<Broker>) -> Self {
-        let admin = Admin::new(broker);
+        let admin = broker.admin();
         Self { others: admin.other_members(), durable_queues: admin.durable_queue_count() }
     }
 }

@@ -54,7 +54,7 @@ impl Node {
         broker.ready().await.expect("a node alone has its majority");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
-        let acceptor = Arc::new(Acceptor::new(broker, Handle::current()));
+        let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
         tokio::spawn(async move {
             while let Ok((stream, peer)) = listener.accept().await {
                 acceptor.accept(stream, peer);

@@ -37,7 +37,7 @@ pub(crate) fn node<F: Future<Output = ()>>(settings: Settings, story: impl FnOnc
 }
 
 async fn accept(listener: TcpListener, broker: Arc<Broker>) {
-    let acceptor = Arc::new(Acceptor::new(broker, Handle::current()));
+    let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
     while let Ok((stream, peer)) = listener.accept().await {
         acceptor.accept(stream, peer);
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker::admin::{Counted, OwnChannel, OwnConnection, OwnExchange, OwnRoute, Tally};
+use admin::{Counted, OwnChannel, OwnConnection, OwnExchange, OwnRoute, Tally};
 
 use super::families::{Families, Kind, Labels, MetricOf, Shown, metrics_of};
 

@@ -1,6 +1,6 @@
 //! How long clients and nodes wait: what RabbitMQ does not tell, and how large messages are, which it does.
 
-use broker::admin::{LATENCY_BOUNDS_US, LatencyCounts, MESSAGE_SIZES, OwnWork};
+use admin::{LATENCY_BOUNDS_US, LatencyCounts, MESSAGE_SIZES, OwnWork};
 
 use super::families::{Classes, Families};
 

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use admin::Administration;
+use admin::{Admin, OwnQueue};
 use axum::Router;
 use axum::extract::{RawQuery, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use broker::Broker;
-use broker::admin::{Admin, OwnQueue};
 use regex::{Regex, RegexBuilder};
 
 use families::{Families, Kind};
@@ -52,7 +52,7 @@ pub struct MetricsSettings {
 }
 
 struct Site {
-    broker: Arc<Broker>,
+    administration: Arc<Administration>,
     settings: MetricsSettings,
     answered: Answered,
 }
@@ -79,8 +79,12 @@ enum Form {
 }
 
 /// Tells metrics on these sockets until the future is dropped.
-pub async fn serve_metrics(broker: Arc<Broker>, settings: MetricsSettings, listeners: Vec<HttpListener>) {
-    let site = Arc::new(Site { broker, settings, answered: Answered::default() });
+pub async fn serve_metrics(
+    administration: Arc<Administration>,
+    settings: MetricsSettings,
+    listeners: Vec<HttpListener>,
+) {
+    let site = Arc::new(Site { administration, settings, answered: Answered::default() });
     let plain = |State(site): State<Arc<Site>>| async move {
         let form = if site.settings.per_object { Form::PerObject } else { Form::Aggregated };
         answer(&site, &form).await
@@ -110,7 +114,7 @@ pub async fn serve_metrics(broker: Arc<Broker>, settings: MetricsSettings, liste
 async fn for_monitors(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>().copied();
     let credentials = login::credentials(request.headers());
-    match log_in(&site.broker, credentials, peer).await {
+    match log_in(&site.administration, credentials, peer).await {
         Ok(()) => next.run(request).await,
         Err(failure) => {
             let mut response = (failure.status, failure.reason).into_response();
@@ -122,11 +126,11 @@ async fn for_monitors(State(site): State<Arc<Site>>, request: Request, next: Nex
 }
 
 async fn log_in(
-    broker: &Arc<Broker>,
+    administration: &Arc<Administration>,
     credentials: Result<Credentials, Failure>,
     peer: Option<Peer>,
 ) -> Result<(), Failure> {
-    let admin = Admin::new(broker);
+    let admin = Admin::new(administration);
     let (name, password, Peer(peer)) = match (credentials?, peer) {
         (Credentials::Basic(name, password), Some(peer)) => (name, password, peer),
         (Credentials::Token(token), Some(peer)) => (String::new(), token, peer),
@@ -161,7 +165,7 @@ async fn answer(site: &Site, form: &Form) -> Response {
 }
 
 async fn collect(site: &Site, form: &Form) -> Families {
-    let admin = Admin::new(&site.broker);
+    let admin = Admin::new(&site.administration);
     let node = admin.own_node();
     let (prefix, endpoint) = match form {
         Form::Aggregated => ("rabbitmq_", "aggregated"),

@@ -1,6 +1,6 @@
 //! Metrics of the node: its process, its machine, and what its clients do.
 
-use broker::admin::{Admin, DeadLetters, OwnWork, Row};
+use admin::{Admin, DeadLetters, OwnWork, Row};
 use serde_json::Value;
 
 use super::families::{Families, Kind, Labels, MetricOf, Shown, metrics_of};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use broker::admin::OwnQueue;
+use admin::OwnQueue;
 
 use super::families::{Families, Kind, Labels, MetricOf, Shown, metrics_of};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker::admin::{GroupCounts, OwnQueue, OwnReplica, OwnWork};
+use admin::{GroupCounts, OwnQueue, OwnReplica, OwnWork};
 use serde_json::Value;
 
 use super::families::{Families, Kind, Labels, MetricOf, Shown, metrics_of};

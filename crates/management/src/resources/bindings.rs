@@ -1,7 +1,7 @@
 //! Bindings. Each has a name within its pair of source and destination: its key, and a hash of its arguments if it has any.
 
+use admin::{Row, values};
 use amqp::FieldTable;
-use broker::admin::{Row, values};
 use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome, text};

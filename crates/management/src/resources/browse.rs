@@ -1,8 +1,8 @@
 //! The messages of a queue as they lie there: nothing is taken.
 
-use broker::admin::{Browse, MessageFilter};
-use broker::auth::{Permission, Resource};
+use admin::{Browse, MessageFilter};
 use serde_json::{Map, Value, json};
+use topology::auth::{Permission, Resource};
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;

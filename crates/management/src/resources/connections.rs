@@ -1,6 +1,6 @@
 //! Connections, channels and consumers.
 
-use broker::admin::{Row, values};
+use admin::{Row, values};
 use serde_json::{Map, Value, json};
 
 use crate::call::{Answer, Call, Outcome};

@@ -26,7 +26,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     for field in ["rabbit_version", "rabbitmq_version", "product_version"] {
         document[field] = version.as_str().into();
     }
-    document["product_name"] = call.site.broker.settings().product.as_str().into();
+    document["product_name"] = call.site.administration.node().settings().product.as_str().into();
     add_queue_types(&mut document);
     match call
         .query

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use broker::admin::{NewExchange, Row, values};
+use admin::{NewExchange, Row, values};
 use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome, boolean, text};
@@ -64,7 +64,7 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     let fields = call.fields()?;
     let kind = text(&fields, "type")?;
-    if !kind.is_empty() && broker::topology::ExchangeKind::from_name(kind).is_none() {
+    if !kind.is_empty() && topology::ExchangeKind::from_name(kind).is_none() {
         return Err(Failure::bad_request(format!("invalid exchange type '{kind}'")));
     }
     let new = NewExchange {

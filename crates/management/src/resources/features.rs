@@ -1,7 +1,7 @@
 //! What clients and nodes can rely on, and what will go.
 
+use admin::{deprecated_features, feature_flags};
 use axum::http::{StatusCode, header};
-use broker::admin::{deprecated_features, feature_flags};
 use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome};

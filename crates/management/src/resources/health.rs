@@ -1,7 +1,7 @@
 //! Checks of health: 200 with `"status": "ok"`, or 503 and why not.
 
-use broker::tls::seconds;
 use serde_json::{Value, json};
+use tls::seconds;
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
@@ -26,13 +26,13 @@ fn no_alarms(names: &[&str], reason: &str, node: &str) -> Outcome {
 
 /// No node is short of anything.
 pub(crate) async fn alarms(call: &mut Call) -> Outcome {
-    let node = &call.site.broker.settings().node_name;
+    let node = &call.site.administration.node().settings().node_name;
     no_alarms(&call.admin.alarms(), "There are alarms in effect in the cluster", node)
 }
 
 /// This node is not short of anything.
 pub(crate) async fn local_alarms(call: &mut Call) -> Outcome {
-    let node = &call.site.broker.settings().node_name;
+    let node = &call.site.administration.node().settings().node_name;
     no_alarms(&call.admin.local_alarms(), "There are alarms in effect on the node", node)
 }
 
@@ -87,7 +87,7 @@ pub(crate) async fn quorum_critical(call: &mut Call) -> Outcome {
 
 /// Clients are served.
 pub(crate) async fn in_service(call: &mut Call) -> Outcome {
-    if call.site.broker.is_closed_to_clients() {
+    if call.site.administration.node().is_closed_to_clients() {
         return failed("this rabbit node is not in service", json!({}));
     }
     ok()
@@ -95,8 +95,8 @@ pub(crate) async fn in_service(call: &mut Call) -> Outcome {
 
 /// There is room for more connections.
 pub(crate) async fn below_connection_limit(call: &mut Call) -> Outcome {
-    let connections = call.site.broker.connection_count() as u64;
-    match call.site.broker.settings().limits.connections {
+    let connections = call.site.administration.node().connections().count() as u64;
+    match call.site.administration.node().settings().limits.connections {
         Some(limit) if connections >= limit => {
             failed("node connection limit is reached", json!({"limit": limit, "connections": connections}))
         }
@@ -118,7 +118,7 @@ pub(crate) async fn certificates(call: &mut Call) -> Outcome {
     let within: u32 = call.part("within").parse().map_err(|_| Failure::bad_request("Invalid expiration value."))?;
     let seconds = seconds(within, call.part("unit"))
         .ok_or_else(|| Failure::bad_request("Time unit not recognised. Use: days, weeks, months, years."))?;
-    let node = &call.site.broker.settings().node_name;
+    let node = &call.site.administration.node().settings().node_name;
     let ending = call.site.facts.listeners.iter().filter_map(|one| {
         let mut ending = one.tls.as_ref()?.ending(seconds)?;
         ending["node"] = node.as_str().into();

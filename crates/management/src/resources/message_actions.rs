@@ -1,6 +1,6 @@
 //! What is done with messages that lie in queues: moved, copied, deleted, or sent back.
 
-use broker::admin::{ActionError, Chosen, Deed, MessageFilter, NewAction};
+use admin::{ActionError, Chosen, Deed, MessageFilter, NewAction};
 use serde_json::{Map, Value};
 
 use super::browse::check_reader;

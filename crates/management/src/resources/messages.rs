@@ -1,8 +1,8 @@
 //! Messages: publish, get, purge.
 
+use admin::{AckMode, Got, Refusal, values};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broker::admin::{AckMode, Got, Refusal, values};
 use bytes::Bytes;
 use serde_json::{Value, json};
 

@@ -1,8 +1,8 @@
 //! The nodes of the cluster.
 
-use broker::admin::{CHURN, Row};
-use broker::auth::Mechanism;
+use admin::{CHURN, Row};
 use serde_json::{Map, Value, json};
+use topology::auth::Mechanism;
 
 use crate::Served;
 use crate::call::{Answer, Call, Outcome, Site};
@@ -91,7 +91,7 @@ pub(crate) fn facts(site: &Site) -> Row {
     };
     let is_api = |one: &&Served| matches!(one.protocol, "http" | "https");
     let mechanism = |one: Mechanism, description: &str| {
-        let is_enabled = site.broker.settings().logins.mechanisms.contains(&one);
+        let is_enabled = site.administration.node().settings().logins.mechanisms.contains(&one);
         json!({"name": one.name(), "description": description, "enabled": is_enabled})
     };
     let version = settings.version.as_str();

@@ -1,8 +1,8 @@
 //! The node and its cluster as a whole: what people see first.
 
-use broker::admin::{CHURN, QueueNumbers, Row};
-use broker::auth::{Password, PasswordHash};
+use admin::{CHURN, QueueNumbers, Row};
 use serde_json::{Map, Value, json};
+use topology::auth::{Password, PasswordHash};
 
 use crate::LOGIN_MINUTES;
 use crate::call::{Answer, Call, Outcome, text};
@@ -46,7 +46,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         "management_version": version,
         "rates_mode": settings.rates_mode,
         "exchange_types": exchange_types(),
-        "product_name": call.site.broker.settings().product,
+        "product_name": call.site.administration.node().settings().product,
         "product_version": version,
         "rabbitmq_version": version,
         "cluster_name": status["cluster_name"],
@@ -131,16 +131,16 @@ fn of_nodes(nodes: &[Row], name: &str) -> Value {
 
 /// The types that exchanges can have.
 pub(crate) fn exchange_types() -> Value {
-    let one = |kind: broker::topology::ExchangeKind| {
+    let one = |kind: topology::ExchangeKind| {
         let description = format!("{} exchange", kind.name().trim_start_matches("x-"));
         json!({"name": kind.name(), "description": description, "enabled": true})
     };
-    broker::topology::ExchangeKind::ALL.into_iter().map(one).collect()
+    topology::ExchangeKind::ALL.into_iter().map(one).collect()
 }
 
 /// The name of the cluster.
 pub(crate) async fn cluster_name(call: &mut Call) -> Outcome {
-    Ok(Answer::Object(json!({"name": call.site.broker.cluster_name()})))
+    Ok(Answer::Object(json!({"name": call.site.administration.node().cluster_name()})))
 }
 
 /// Gives it another.

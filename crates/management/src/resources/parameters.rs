@@ -1,8 +1,8 @@
 //! Policies and other runtime parameters.
 
-use broker::admin::{AdminError, Row};
-use broker::policy::Author;
+use admin::{AdminError, Row};
 use serde_json::{Map, Value, json};
+use topology::policy::Author;
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
@@ -144,7 +144,7 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
 fn global(call: &Call) -> Vec<Value> {
     let mut all = call.admin.global_parameters();
     if !all.iter().any(|parameter| parameter["name"] == "cluster_name") {
-        let name = call.site.broker.cluster_name();
+        let name = call.site.administration.node().cluster_name();
         all.extend(json!({"name": "cluster_name", "value": name}).as_object().cloned());
     }
     // RabbitMQ keeps these two beside what operators set.

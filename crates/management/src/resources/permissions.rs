@@ -1,6 +1,6 @@
 //! What users may do in virtual hosts.
 
-use broker::admin::Row;
+use admin::Row;
 use serde_json::{Map, Value};
 
 use crate::call::{Answer, Call, Outcome, text};

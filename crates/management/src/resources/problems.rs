@@ -1,6 +1,6 @@
 //! What is wrong, and where something is: the first questions of whoever comes.
 
-use broker::admin::{MAX_FINDS, Visible};
+use admin::{MAX_FINDS, Visible};
 use serde_json::Value;
 
 use crate::call::{Answer, Call, Outcome};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker::admin::{NewQueue, QUEUE_FIELDS, QUEUE_STATS, QueueList, QueueNumbers, QueueOrder, Row, values};
+use admin::{NewQueue, QUEUE_FIELDS, QUEUE_STATS, QueueList, QueueNumbers, QueueOrder, Row, values};
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 

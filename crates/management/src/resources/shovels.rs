@@ -1,6 +1,6 @@
 //! Shovels: how they are, and starting them again.
 
-use broker::admin::Row;
+use admin::Row;
 use serde_json::Value;
 use shovel::{SHOVEL, without_passwords};
 
@@ -42,7 +42,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
 pub(crate) async fn delete(call: &mut Call) -> Outcome {
     let (vhost, name) = (call.vhost()?, call.part("name").to_owned());
     match call.admin.clear_parameter(&vhost, SHOVEL, &name).await {
-        Err(error) if !matches!(error, broker::admin::AdminError::NotFound(_)) => Err(error.into()),
+        Err(error) if !matches!(error, admin::AdminError::NotFound(_)) => Err(error.into()),
         _ => Ok(Answer::Done),
     }
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use broker::admin::{Row, SuperStream};
-use broker::auth::{Permission, Resource};
+use admin::{Row, SuperStream};
 use serde_json::{Value, json};
+use topology::auth::{Permission, Resource};
 
 use crate::call::{Answer, Call, Outcome, integer, text};
 use crate::failure::Failure;

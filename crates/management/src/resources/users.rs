@@ -1,8 +1,8 @@
 //! Users and their limits.
 
-use broker::admin::Row;
-use broker::auth::{HashAlgorithm, Password, Tag};
+use admin::Row;
 use serde_json::{Map, Value, json};
+use topology::auth::{HashAlgorithm, Password, Tag};
 
 use crate::call::{Answer, Call, Outcome, text};
 use crate::failure::Failure;

@@ -1,7 +1,7 @@
 //! Virtual hosts and their limits.
 
-use broker::admin::Row;
-use broker::metadata::VhostInfo;
+use admin::Row;
+use metadata::VhostInfo;
 use serde_json::{Map, Value, json};
 
 use crate::call::{Answer, Call, Outcome, boolean, text};

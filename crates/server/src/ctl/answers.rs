@@ -116,7 +116,7 @@ impl Request {
 /// # Errors
 /// What the client is told.
 pub(super) async fn answer(app: &App, request: &Request) -> Result<Answer, Refusal> {
-    let mut admin = Admin::new(&app.broker);
+    let mut admin = app.broker.admin();
     match request.command.as_str() {
         "add_user" | "delete_user" | "change_password" | "clear_password" | "authenticate_user" | "set_user_tags"
         | "list_users" | "set_user_limits" | "clear_user_limits" | "list_user_limits" => {

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::admin::{Admin, OrderError, Orders, Row};
+use broker::admin::{OrderError, Orders, Row};
 use serde_json::{Value, json};
 
 use super::answers::{self, Answer, Refusal, Request};
@@ -41,7 +41,7 @@ pub(super) async fn pass_on(app: Option<Arc<App>>, node: &str, request: &Request
     let Some(app) = app else {
         return Err(not_now(node, "other nodes are asked through the one on this machine, whose broker does not run"));
     };
-    let admin = Admin::new(&app.broker);
+    let admin = app.broker.admin();
     let nodes = admin.nodes();
     // A node that is alone does not say which one is itself.
     let is_other = |node: &Row| node.get("is_self").is_some_and(|is_self| *is_self == false);

@@ -175,7 +175,7 @@ async fn others(app: &App, admin: &Admin) -> BTreeMap<String, Value> {
             let broker = std::sync::Arc::clone(&app.broker);
             let order = json!({"node": name, "command": "status", "arguments": [], "options": {}});
             let of = name.clone();
-            (name, tokio::spawn(async move { Admin::new(&broker).order(&of, order, PATIENCE).await }))
+            (name, tokio::spawn(async move { broker.admin().order(&of, order, PATIENCE).await }))
         })
         .collect();
     let mut said = BTreeMap::new();
@@ -269,14 +269,14 @@ fn eval(admin: &Admin, app: &App, expression: &str) -> Result<Answer, Refusal> {
             ("rabbit_nodes:list_running" | "rabbit_nodes:all_running" | "rabbit_nodes:list_reachable", []) => {
                 Term::atoms(running.iter().map(String::as_str))
             }
-            ("rabbit_nodes:cluster_name", []) => Term::Binary(app.broker.cluster_name()),
+            ("rabbit_nodes:cluster_name", []) => Term::Binary(app.broker.node().cluster_name()),
             ("rabbit:is_running" | "rabbit:is_serving" | "rabbit:is_booted", [] | [Term::Atom(_)]) => truth(true),
             ("rabbit:is_booting", [] | [Term::Atom(_)]) => truth(false),
             ("rabbit_misc:version" | "rabbit:product_version" | "rabbit:base_product_version", []) => {
                 Term::Text(broker::RABBITMQ_VERSION.to_owned())
             }
             ("rabbit_maintenance:is_being_drained_local_read", [Term::Atom(node)]) if node == own => {
-                truth(app.broker.is_closed_to_clients())
+                truth(app.broker.node().is_closed_to_clients())
             }
             ("rabbit_alarm:get_alarms" | "rabbit:alarms", []) => {
                 let alarm =

@@ -1,6 +1,5 @@
 //! What a node answers that serves no clients: its broker is stopped, or not ready yet. Such a node is alive, and says what it waits for.
 
-use broker::admin::Admin;
 use serde_json::{Value, json};
 
 use super::answers::{Answer, Refusal, Request};
@@ -49,7 +48,7 @@ pub(super) fn answer(config: &Config, phase: &Phase, request: &Request) -> Resul
 /// The same fields as of a node that serves clients, as far as they are known.
 fn status(config: &Config, phase: &Phase, awaited: &str) -> Value {
     let mut status = match phase.broker() {
-        Some(broker) => Admin::new(broker).status(),
+        Some(broker) => broker.admin().status(),
         None => json!({
             "pid": std::process::id(),
             "os": "Linux",

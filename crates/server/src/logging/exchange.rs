@@ -32,8 +32,8 @@ pub(super) struct Line {
 
 impl Write for Line {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if let Some(node) = NODE.read().upgrade() {
-            node.tell_log(self.level, self.content_type, line);
+        if let Some(broker) = NODE.read().upgrade() {
+            broker.node().tell_log(self.level, self.content_type, line);
         }
         Ok(line.len())
     }

@@ -1,0 +1,289 @@
+//! What operators do with messages that lie in queues: move, copy or delete them, or send dead letters back to where they came from.
+//!
+//! An action is a task of the node that was asked. It walks through the queue as somebody who browses it, whichever node leads that, and has the messages of each
+//! page moved ([`mover`]): taken, so that no consumer gets them; published, until they are where a publisher would have its confirm; and only then let go of. A
+//! crash in between leaves them in the old queue, perhaps in both, and never in none. What came after the action had begun is left alone.
+
+mod mover;
+mod origin;
+mod run;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use runtime::clock;
+use serde_json::{Map, Value, json};
+use tokio::sync::watch;
+use topology::auth::User;
+
+use crate::administration::Administration;
+use crate::browse::Browsed;
+use crate::message_filter::MessageFilter;
+
+/// Actions that run on a node at a time: each has some pages of messages in memory. Who wants more is told to wait.
+pub(crate) const RUNNING_AT_ONCE: usize = 4;
+/// Actions that are remembered when they are over.
+const REMEMBERED: usize = 100;
+/// Messages that are named with why they were not moved. More are counted.
+const NAMED_FAILURES: usize = 100;
+/// Messages that a trial shows.
+const EXAMPLES: usize = 10;
+/// Once an action is to stop, it waits so long for news of what it is just moving.
+const LAST_PATIENCE: Duration = Duration::from_secs(5);
+
+/// What becomes of messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Deed {
+    /// They are published to an exchange, and leave their queue. Without a routing key they keep their own.
+    Move(String, Option<String>),
+    /// They are published to an exchange, and stay.
+    Copy(String, Option<String>),
+    /// They leave their queue, and are not dead-lettered.
+    Delete,
+    /// Dead letters go back to the queue in which they died first.
+    Return,
+}
+
+impl Deed {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Move(..) => "move",
+            Self::Copy(..) => "copy",
+            Self::Delete => "delete",
+            Self::Return => "return",
+        }
+    }
+}
+
+/// Which messages are meant.
+#[derive(Clone, Debug)]
+pub enum Chosen {
+    /// Those with these sequences.
+    Sequences(Vec<u64>),
+    /// All that are ready and meet these conditions.
+    Filter(MessageFilter),
+}
+
+/// An action that somebody wants.
+#[derive(Clone, Debug)]
+pub struct NewAction {
+    /// The virtual host.
+    pub vhost: String,
+    /// The queue that has the messages.
+    pub queue: String,
+    /// What is to be done.
+    pub deed: Deed,
+    /// With which messages.
+    pub chosen: Chosen,
+    /// Nothing is done: it only says what would be.
+    pub is_trial: bool,
+    /// In whose name messages are published; an operator at the node needs none.
+    pub user: Option<Arc<User>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Running,
+    Done,
+    Stopped,
+}
+
+/// How far an action is.
+#[derive(Debug)]
+struct Progress {
+    state: State,
+    /// Messages that were found so far.
+    matched: u64,
+    done: u64,
+    failed: u64,
+    failures: Vec<(u64, String)>,
+    examples: Vec<Browsed>,
+    /// Why it ended early.
+    reason: Option<String>,
+    ended_at_ms: Option<u64>,
+}
+
+/// Says that an action is to stop.
+#[derive(Debug)]
+struct Stop(watch::Sender<bool>);
+
+impl Stop {
+    fn is_asked(&self) -> bool {
+        *self.0.borrow()
+    }
+
+    /// It was to stop for longer than it may take to end in order.
+    async fn is_final(&self) {
+        let mut asked = self.0.subscribe();
+        // The sender is here, so this waits until it says so.
+        let _ = asked.wait_for(|is_asked| *is_asked).await;
+        tokio::time::sleep(LAST_PATIENCE).await;
+    }
+}
+
+/// An action.
+#[derive(Debug)]
+pub(crate) struct Action {
+    id: String,
+    pub(crate) wanted: NewAction,
+    began_at_ms: u64,
+    progress: Mutex<Progress>,
+    stop: Arc<Stop>,
+    /// Whether it is over.
+    ended: watch::Sender<bool>,
+}
+
+impl Action {
+    fn new(wanted: NewAction, id: String) -> Self {
+        let progress = Progress {
+            state: State::Running,
+            matched: 0,
+            done: 0,
+            failed: 0,
+            failures: Vec::new(),
+            examples: Vec::new(),
+            reason: None,
+            ended_at_ms: None,
+        };
+        Self {
+            id,
+            wanted,
+            began_at_ms: clock::now_ms(),
+            progress: Mutex::new(progress),
+            stop: Arc::new(Stop(watch::Sender::new(false))),
+            ended: watch::Sender::new(false),
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        self.progress.lock().state == State::Running
+    }
+
+    fn fail(&self, sequence: u64, reason: impl Into<String>) {
+        let mut progress = self.progress.lock();
+        progress.failed += 1;
+        if progress.failures.len() < NAMED_FAILURES {
+            progress.failures.push((sequence, reason.into()));
+        }
+    }
+
+    fn end(&self, outcome: Result<(), String>) {
+        let mut progress = self.progress.lock();
+        progress.state = if outcome.is_ok() { State::Done } else { State::Stopped };
+        progress.reason = outcome.err();
+        progress.ended_at_ms = Some(clock::now_ms());
+        let NewAction { vhost, queue, deed, .. } = &self.wanted;
+        let Progress { done, failed, reason, .. } = &*progress;
+        tracing::info!(action = deed.name(), vhost, queue, done, failed, reason, "an action on messages has ended");
+        drop(progress);
+        self.ended.send_replace(true);
+    }
+
+    /// Waits until it is over, but not for longer than this.
+    pub(crate) async fn wait(&self, patience: Duration) {
+        let mut ended = self.ended.subscribe();
+        let _ = tokio::time::timeout(patience, ended.wait_for(|ended| *ended)).await;
+    }
+
+    /// As the API shows it.
+    pub(crate) fn to_json(&self, node: &str) -> Value {
+        let NewAction { vhost, queue, deed, chosen, is_trial, user } = &self.wanted;
+        let progress = self.progress.lock();
+        let failed: Vec<Value> = progress
+            .failures
+            .iter()
+            .map(|(sequence, reason)| json!({"sequence": sequence, "reason": reason}))
+            .collect();
+        let state = match progress.state {
+            State::Running => "running",
+            State::Done => "done",
+            State::Stopped => "stopped",
+        };
+        let mut fields: Map<String, Value> = Map::new();
+        let mut put = |name: &str, value: Value| _ = fields.insert(name.to_owned(), value);
+        put("id", self.id.as_str().into());
+        put("state", state.into());
+        put("action", deed.name().into());
+        put("vhost", vhost.as_str().into());
+        put("queue", queue.as_str().into());
+        if let Deed::Move(exchange, routing_key) | Deed::Copy(exchange, routing_key) = deed {
+            put("to", json!({"exchange": exchange, "routing_key": routing_key}));
+        }
+        match chosen {
+            Chosen::Sequences(sequences) => put("sequences", sequences.len().into()),
+            Chosen::Filter(filter) => put("filter", filter.to_json()),
+        }
+        put("dry_run", (*is_trial).into());
+        put("matched", progress.matched.into());
+        put("done", progress.done.into());
+        put("failed", failed.into());
+        put("failed_count", progress.failed.into());
+        if *is_trial {
+            put("examples", progress.examples.iter().map(Browsed::to_row).map(Value::Object).collect());
+        }
+        put("reason", progress.reason.as_deref().into());
+        put("user", user.as_ref().map(|user| user.name()).into());
+        put("node", node.into());
+        put("started_at", self.began_at_ms.into());
+        put("ended_at", progress.ended_at_ms.into());
+        Value::Object(fields)
+    }
+}
+
+/// Why an action does not begin.
+#[derive(Debug)]
+pub(crate) struct TooMany;
+
+/// The actions of a node, the latest last.
+#[derive(Debug, Default)]
+pub(crate) struct MessageActions(Mutex<VecDeque<Arc<Action>>>);
+
+impl MessageActions {
+    pub(crate) fn all(&self) -> Vec<Arc<Action>> {
+        self.0.lock().iter().cloned().collect()
+    }
+
+    /// Has an action stop. Answers whether it is one of this node.
+    pub(crate) fn stop(&self, id: &str) -> bool {
+        let found = self.0.lock().iter().find(|action| action.id == id).cloned();
+        if let Some(action) = &found {
+            action.stop.0.send_replace(true);
+        }
+        found.is_some()
+    }
+
+    /// Begins an action.
+    ///
+    /// # Errors
+    /// As many run as may.
+    pub(crate) fn begin(&self, shared: &Arc<Administration>, wanted: NewAction) -> Result<Arc<Action>, TooMany> {
+        let mut id = [0; 8];
+        // Without randomness the time has to do: an id is no secret.
+        if getrandom::fill(&mut id).is_err() {
+            id = clock::now_ms().to_be_bytes();
+        }
+        let id = id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let action = Arc::new(Action::new(wanted, id));
+        {
+            let mut all = self.0.lock();
+            if all.iter().filter(|action| action.is_running()).count() >= RUNNING_AT_ONCE {
+                return Err(TooMany);
+            }
+            if all.len() >= REMEMBERED
+                && let Some(oldest) = all.iter().position(|action| !action.is_running())
+            {
+                all.remove(oldest);
+            }
+            all.push_back(Arc::clone(&action));
+        }
+        let (node, running) = (Arc::clone(shared), Arc::clone(&action));
+        tokio::spawn(async move {
+            // A task of its own, so that an action ends in the list also if something in it panics.
+            let outcome = tokio::spawn(run::run(node, Arc::clone(&running))).await;
+            running.end(outcome.unwrap_or_else(|_| Err("an error of the server: see its log".to_owned())));
+        });
+        Ok(action)
+    }
+}

@@ -1,0 +1,238 @@
+//! The way of an action through a queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use amqp::MethodId;
+use metadata::Vhost;
+use node::Node;
+use queue::Sequence;
+use runtime::clock;
+use topology::ExchangeKind;
+use topology::auth::{Permission, Resource};
+
+use super::mover::{Destination, Mover, Parcel};
+use super::origin::Origin;
+use super::{Action, Chosen, Deed, EXAMPLES, NewAction};
+use crate::Admin;
+use crate::administration::Administration;
+use crate::browse::{Browse, Browsed};
+use crate::message_filter::MessageFilter;
+
+/// Messages that are taken at a time: so many at most go back if the node dies, or are in both places.
+const PAGE: usize = 500;
+/// An action that cannot move so many messages ends: the next ones will not go either.
+const MAX_FAILURES: u64 = 1000;
+/// While publishers are held back, so are actions: it is looked so often whether that is over.
+const ALARM_PAUSE: Duration = Duration::from_millis(200);
+/// How much of payloads a trial shows, in bytes.
+const SHOWN_BYTES: usize = 4096;
+
+/// Which part of the queue comes next.
+struct Walk {
+    /// Ranges of sequences that are left, the last one first. A filter has one.
+    ranges: Vec<(u64, u64)>,
+    filter: MessageFilter,
+    /// Each message was named.
+    is_named: bool,
+}
+
+impl Walk {
+    fn new(chosen: &Chosen) -> Self {
+        match chosen {
+            Chosen::Filter(filter) => {
+                Self { ranges: vec![(0, u64::MAX)], filter: filter.clone().of_ready(), is_named: false }
+            }
+            Chosen::Sequences(sequences) => {
+                let mut sequences = sequences.clone();
+                sequences.sort_unstable();
+                sequences.dedup();
+                let mut ranges: Vec<(u64, u64)> = Vec::new();
+                for sequence in sequences {
+                    match ranges.last_mut() {
+                        Some((_, last)) if *last + 1 == sequence => *last = sequence,
+                        _ => ranges.push((sequence, sequence)),
+                    }
+                }
+                ranges.reverse();
+                Self { ranges, filter: MessageFilter::default().of_ready(), is_named: true }
+            }
+        }
+    }
+}
+
+/// Runs an action to its end.
+///
+/// # Errors
+/// Why it ended early.
+pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Result<(), String> {
+    let node = Arc::clone(&shared.node);
+    // What it is to publish to may have been declared on another node just now.
+    node.wait_for_metadata().await.map_err(|exception| exception.text.to_string())?;
+    let NewAction { vhost, queue, deed, chosen, is_trial, .. } = &action.wanted;
+    let mut admin = Admin::new(&shared);
+    let mut mover = Mover::new(&node, Arc::clone(&action.stop));
+    let mut walk = Walk::new(chosen);
+    let mut end = None;
+    while let Some((first, last)) = walk.ranges.pop() {
+        if action.stop.is_asked() {
+            return Err("it was stopped".to_owned());
+        }
+        if action.progress.lock().failed >= MAX_FAILURES {
+            return Err(format!("{MAX_FAILURES} messages could not be moved"));
+        }
+        if node.alarms().block_publishers() && !is_trial && *deed != Deed::Delete {
+            walk.ranges.push((first, last));
+            tokio::time::sleep(ALARM_PAUSE).await;
+            continue;
+        }
+        let payload_bytes = match deed {
+            _ if *is_trial => SHOWN_BYTES,
+            Deed::Delete => 0,
+            _ => usize::MAX,
+        };
+        let count = usize::try_from((last - first).saturating_add(1)).unwrap_or(PAGE).min(PAGE);
+        let browse = Browse { from: first, count, payload_bytes, filter: walk.filter.clone() };
+        let mut page = admin.browse(vhost, queue, &browse).await.map_err(|error| error.to_string())?;
+        // What comes from now on is not meant: else messages that are moved to the same queue would be moved for ever.
+        let end = *end.get_or_insert(page.end);
+        let now_ms = clock::now_ms();
+        let is_meant = |message: &Browsed| message.sequence <= last && message.sequence < end;
+        page.messages.retain(|message| is_meant(message) && message.expires_at_ms.is_none_or(|at| at > now_ms));
+        if let Some(next) = page.next.filter(|&next| next <= last && next < end) {
+            walk.ranges.push((next, last));
+        }
+        if walk.is_named {
+            let found = |sequence| page.messages.binary_search_by_key(&sequence, |message| message.sequence).is_ok();
+            // Others may be on the next page.
+            let is_seen = |sequence: u64| page.next.is_none_or(|next| sequence < next);
+            for sequence in (first..=last).take_while(|&it| is_seen(it)).filter(|&it| !found(it)) {
+                action.fail(sequence, "it is not there any more, or a consumer has it");
+            }
+        }
+        action.progress.lock().matched += page.messages.len() as u64;
+        if *is_trial {
+            let mut progress = action.progress.lock();
+            let missing = EXAMPLES.saturating_sub(progress.examples.len());
+            progress.examples.extend(page.messages.into_iter().take(missing));
+        } else if !page.messages.is_empty() {
+            carry_out(&node, &action, &mut mover, page.messages).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Does with messages what is to be done.
+async fn carry_out(
+    node: &Arc<Node>,
+    action: &Action,
+    mover: &mut Mover,
+    mut messages: Vec<Browsed>,
+) -> Result<(), String> {
+    let NewAction { vhost, queue, deed, .. } = &action.wanted;
+    let gone = || format!("queue '{queue}' is gone");
+    let vhost = node.vhost(vhost).ok_or_else(gone)?;
+    let record = vhost.read().find_queue(queue).cloned().ok_or_else(gone)?;
+    let is_copy = matches!(deed, Deed::Copy(..));
+    if !is_copy {
+        let wanted: Vec<Sequence> = messages.iter().map(|message| Sequence(message.sequence)).collect();
+        let picked = mover.pick(&record, &wanted).await?.ok_or_else(gone)?;
+        messages.retain(|message| {
+            let is_picked = picked.binary_search(&Sequence(message.sequence)).is_ok();
+            if !is_picked {
+                // A consumer got it first.
+                action.progress.lock().matched -= 1;
+            }
+            is_picked
+        });
+    }
+    let mut arrived: Vec<Sequence> = Vec::with_capacity(messages.len());
+    if *deed == Deed::Delete {
+        arrived.extend(messages.iter().map(|message| Sequence(message.sequence)));
+    } else {
+        let mut sent = Vec::with_capacity(messages.len());
+        let mut parcels = Vec::with_capacity(messages.len());
+        let origins: Vec<Option<Origin>> = match deed {
+            Deed::Return => messages.iter().map(|message| Origin::of(&message.properties)).collect(),
+            _ => vec![None; messages.len()],
+        };
+        for (message, origin) in messages.iter().zip(&origins) {
+            match address(node, action, &vhost, message, origin.as_ref()) {
+                Ok(parcel) => {
+                    sent.push(message.sequence);
+                    parcels.push(parcel);
+                }
+                Err(reason) => action.fail(message.sequence, reason),
+            }
+        }
+        let outcomes = mover.publish(&vhost, &parcels).await?;
+        for (sequence, outcome) in sent.into_iter().zip(outcomes) {
+            match outcome {
+                Ok(()) => arrived.push(Sequence(sequence)),
+                Err(reason) => action.fail(sequence, reason),
+            }
+        }
+    }
+    if !is_copy {
+        mover.settle(&arrived).await?;
+    }
+    action.progress.lock().done += arrived.len() as u64;
+    Ok(())
+}
+
+/// Where a message goes, and what it says of that when it arrives.
+fn address<'a>(
+    node: &Node,
+    action: &Action,
+    vhost: &Vhost,
+    message: &'a Browsed,
+    origin: Option<&'a Origin>,
+) -> Result<Parcel<'a>, String> {
+    let (properties, body) = (&*message.properties, &*message.payload);
+    let (exchange, keys, to) = match &action.wanted.deed {
+        Deed::Move(exchange, key) | Deed::Copy(exchange, key) => {
+            let key = key.clone().unwrap_or_else(|| message.routing_key.clone());
+            (exchange.clone(), vec![key], None)
+        }
+        Deed::Delete => unreachable!("what is deleted goes nowhere"),
+        Deed::Return => {
+            let origin = origin.ok_or("it is no dead letter: it has no header x-death")?;
+            if origin.queue == action.wanted.queue {
+                return Err("it died in this queue".to_owned());
+            }
+            let record = vhost.read().find_queue(&origin.queue).cloned();
+            match record {
+                Some(record) => (String::new(), vec![origin.queue.clone()], Some((record, origin))),
+                None if vhost.read().find_exchange(&origin.exchange).is_some() && !origin.exchange.is_empty() => {
+                    (origin.exchange.clone(), origin.routing_keys.clone(), None)
+                }
+                None => return Err(format!("the queue that it came from is gone: '{}'", origin.queue)),
+            }
+        }
+    };
+    if let Some(user) = &action.wanted.user {
+        let is_topic = vhost.read().find_exchange(&exchange).is_some_and(|found| found.kind == ExchangeKind::Topic);
+        let (access, method) = (node.access(), MethodId::BASIC_PUBLISH);
+        let (user, resource) = (user.name(), Resource::Exchange(&exchange));
+        let mut allowed = access.authorize(user, vhost.name(), resource, Permission::Write, method);
+        for key in keys.iter().filter(|_| is_topic) {
+            allowed = allowed
+                .and_then(|()| access.authorize_topic(user, vhost.name(), &exchange, key, Permission::Write, method));
+        }
+        allowed.map_err(|exception| exception.text.to_string())?;
+    }
+    Ok(match to {
+        // It says again what it said when it came there first.
+        Some((record, origin)) => Parcel {
+            to: Destination::Queue(record),
+            exchange: origin.exchange.clone(),
+            routing_key: origin.routing_keys.first().unwrap_or(&origin.queue).clone(),
+            properties,
+            body,
+        },
+        None => {
+            let routing_key = keys.first().cloned().unwrap_or_default();
+            Parcel { to: Destination::Exchange(exchange.clone(), keys), exchange, routing_key, properties, body }
+        }
+    })
+}

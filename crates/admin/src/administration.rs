@@ -1,0 +1,63 @@
+//! What all who administer a node share.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use node::Node;
+use parking_lot::Mutex;
+use stream_connection::Streaming;
+use tls::TlsAcceptor;
+
+use crate::Row;
+use crate::actions::MessageActions;
+use crate::elsewhere::Orders;
+use crate::problems::queues::Backlogs;
+
+/// The administration of a node: what outlives a single [`Admin`](crate::Admin).
+#[derive(Debug)]
+pub struct Administration {
+    pub(crate) node: Arc<Node>,
+    pub(crate) streaming: Arc<Streaming>,
+    /// Carries out what operators at other nodes want of this one.
+    orders: OnceLock<Weak<dyn Orders>>,
+    /// What operators have done with messages on this node.
+    pub(crate) message_actions: MessageActions,
+    /// Queues that had messages and no consumer at the last look for problems.
+    pub(crate) backlogs: Mutex<Backlogs>,
+    /// What clients and others are shown, by what it is for.
+    pub(crate) certificates: OnceLock<Vec<(String, Arc<TlsAcceptor>)>>,
+    /// Those that this node runs, as soon as it is ready.
+    pub(crate) shovels: OnceLock<Arc<shovel::Shovels>>,
+    /// What is to be told of the process around the node.
+    pub(crate) facts: OnceLock<Row>,
+}
+
+impl Administration {
+    /// That of a node which has just started.
+    pub fn new(node: Arc<Node>, streaming: Arc<Streaming>) -> Self {
+        Self {
+            node,
+            streaming,
+            orders: OnceLock::new(),
+            message_actions: MessageActions::default(),
+            backlogs: Mutex::default(),
+            certificates: OnceLock::new(),
+            shovels: OnceLock::new(),
+            facts: OnceLock::new(),
+        }
+    }
+
+    /// The node.
+    #[inline]
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    /// Names who carries out what operators at other nodes want of this one, for as long as that lives. The first one stays.
+    pub fn take_orders(&self, orders: Weak<dyn Orders>) {
+        let _ = self.orders.set(orders);
+    }
+
+    pub(crate) fn orders(&self) -> Option<Arc<dyn Orders>> {
+        self.orders.get()?.upgrade()
+    }
+}

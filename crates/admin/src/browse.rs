@@ -1,0 +1,424 @@
+//! Browsing a queue: its messages as they lie there, page by page. Nothing is taken, marked or reordered.
+//!
+//! Who decides about the queue is asked, in steps ([`queue::Look`]), so that its clients are served in between. What is on disk only is
+//! read beside the queue's shard. On another node that happens there, and the page comes as the answer to a question.
+
+use std::time::Duration;
+
+use amqp::Properties;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use cluster::MemberId;
+use durable::{read_to_look, shard_group};
+use inboxes::ShardInput;
+use queue::{Look, Message, QueueId, Seen, Sequence, Stamp, Standing};
+use serde_json::{Value, json};
+use shards::{Shards, split_envelope};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, timeout};
+use topology::{QueueKind, QueueRecord, values};
+
+use crate::message_filter::MessageFilter;
+use crate::{Admin, AdminError, Row};
+
+/// Most messages on a page.
+pub const MAX_PAGE_MESSAGES: usize = 1000;
+/// A page ends with the message that makes it larger than this, in bytes: properties and what is wanted of payloads.
+pub const MAX_PAGE_BYTES: usize = 16 * 1024 * 1024;
+/// A page ends after so many messages, whether or not they are what is looked for ...
+pub(crate) const MAX_EXAMINED: u64 = 100_000;
+/// ... or after this time.
+pub(crate) const PAGE_PATIENCE: Duration = Duration::from_secs(2);
+/// Pages that are made at a time on a node: each reads from the disk, and holds messages in memory. More wait.
+pub(crate) static PAGES: Semaphore = Semaphore::const_new(4);
+
+/// How long a shard may take for a step. Under load it comes behind what clients have sent.
+const STEP_PATIENCE: Duration = Duration::from_secs(5);
+/// How long another node may take for a page.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+/// While nobody leads the queue it is asked again, so often and with such a pause.
+const TRIES: u32 = 15;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// What somebody wants to see of a queue.
+#[derive(Clone, Debug, Default)]
+pub struct Browse {
+    /// The sequence from which on.
+    pub from: u64,
+    /// How many messages, at most [`MAX_PAGE_MESSAGES`].
+    pub count: usize,
+    /// How much of each payload, in bytes.
+    pub payload_bytes: usize,
+    /// Which messages.
+    pub filter: MessageFilter,
+}
+
+/// A message that lies in a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Browsed {
+    /// Its place in the queue, for life.
+    pub sequence: u64,
+    /// `ready`, `unacked` (with a consumer), `delayed` (held back after it failed) or `dead_lettering` (on its way from the queue).
+    pub state: &'static str,
+    /// A consumer may have seen it.
+    pub redelivered: bool,
+    /// When it came, in milliseconds since 1970.
+    pub enqueued_at_ms: u64,
+    /// When its time is over, in milliseconds since 1970.
+    pub expires_at_ms: Option<u64>,
+    /// The exchange to which it was published.
+    pub exchange: String,
+    /// Its routing key.
+    pub routing_key: String,
+    /// Its properties, as on the wire.
+    pub properties: Bytes,
+    /// Length of the payload.
+    pub payload_bytes: usize,
+    /// The payload's beginning, as much as was wanted.
+    pub payload: Bytes,
+}
+
+impl Browsed {
+    /// The fields of [`Browsed::to_row`].
+    pub const FIELDS: [&str; 12] = [
+        "sequence",
+        "state",
+        "redelivered",
+        "exchange",
+        "routing_key",
+        "timestamp",
+        "expires",
+        "properties",
+        "payload_bytes",
+        "payload",
+        "payload_encoding",
+        "truncated",
+    ];
+
+    /// The message as people read it. A payload that is no text is base64.
+    #[must_use]
+    pub fn to_row(&self) -> Row {
+        let properties = values::properties(Properties::from_raw_checked(&self.properties).unwrap_or_default());
+        let is_cut = self.payload.len() < self.payload_bytes;
+        let (payload, encoding) = match std::str::from_utf8(&self.payload) {
+            Ok(text) => (text.to_owned(), "string"),
+            // A cut may go through a letter.
+            Err(error) if is_cut && error.error_len().is_none() => {
+                (String::from_utf8_lossy(&self.payload[..error.valid_up_to()]).into_owned(), "string")
+            }
+            Err(_) => (STANDARD.encode(&self.payload), "base64"),
+        };
+        let values: [Value; 12] = [
+            self.sequence.into(),
+            self.state.into(),
+            self.redelivered.into(),
+            self.exchange.as_str().into(),
+            self.routing_key.as_str().into(),
+            self.enqueued_at_ms.into(),
+            self.expires_at_ms.into(),
+            properties.into(),
+            self.payload_bytes.into(),
+            payload.into(),
+            encoding.into(),
+            is_cut.into(),
+        ];
+        Self::FIELDS.iter().map(|field| (*field).to_owned()).zip(values).collect()
+    }
+}
+
+/// Some of a queue's messages.
+#[derive(Clone, Debug, Default)]
+pub struct Page {
+    /// In the order of their sequences.
+    pub messages: Vec<Browsed>,
+    /// From which sequence on there may be more.
+    pub next: Option<u64>,
+    /// How many messages were looked at for it.
+    pub examined: u64,
+    /// The sequence that the next message to come will get.
+    pub end: u64,
+    /// Messages of a stream that were passed over: they are compressed in batches, which only clients of the stream protocol read.
+    pub compressed: u64,
+}
+
+const STATES: [&str; 4] = ["ready", "unacked", "delayed", "dead_lettering"];
+
+fn state_of(standing: Standing) -> &'static str {
+    let place = match standing {
+        Standing::Ready => 0,
+        Standing::Out(_) => 1,
+        Standing::Delayed => 2,
+        Standing::Leaving => 3,
+    };
+    STATES[place]
+}
+
+/// A message that was found, with all of it.
+pub(crate) struct Found {
+    pub(crate) sequence: Sequence,
+    pub(crate) standing: Standing,
+    pub(crate) redelivered: bool,
+    pub(crate) stamp: Stamp,
+    pub(crate) expires_at_ms: Option<u64>,
+    pub(crate) message: Message,
+}
+
+impl Found {
+    /// What is kept of it: copies, so that the queue's memory is its own.
+    pub(crate) fn browsed(&self, payload_bytes: usize) -> Browsed {
+        let (exchange, routing_key) = split_envelope(self.message.envelope());
+        let body = self.message.body_bytes();
+        Browsed {
+            sequence: self.sequence.0,
+            state: state_of(self.standing),
+            redelivered: self.redelivered,
+            enqueued_at_ms: self.stamp.enqueued_at_ms,
+            expires_at_ms: self.expires_at_ms,
+            exchange: exchange.to_owned(),
+            routing_key: routing_key.to_owned(),
+            properties: Bytes::copy_from_slice(self.message.properties()),
+            payload_bytes: body.len(),
+            payload: Bytes::copy_from_slice(&body[..body.len().min(payload_bytes)]),
+        }
+    }
+}
+
+/// The queue is decided about elsewhere, or by nobody at present.
+struct Elsewhere;
+
+/// One step of a look at a queue of this node. `Ok(None)`: there is no such queue.
+async fn look_at(shards: &Shards, shard: u32, queue: QueueId, from: Sequence) -> Result<Option<Look>, Elsewhere> {
+    let (answer, answered) = oneshot::channel();
+    shards.shard(shard).send(ShardInput::Look(queue, from, answer));
+    timeout(STEP_PATIENCE, answered).await.map_err(|_| Elsewhere)?.map_err(|_| Elsewhere)
+}
+
+impl Admin {
+    /// A page of a queue's messages, whichever node has them.
+    ///
+    /// # Errors
+    /// Virtual host or queue are not there; nobody leads the queue at present.
+    pub async fn browse(&mut self, vhost: &str, queue: &str, browse: &Browse) -> Result<Page, AdminError> {
+        let question = json!({
+            "about": "browse",
+            "vhost": vhost,
+            "queue": queue,
+            "from": browse.from,
+            "count": browse.count,
+            "payload_bytes": browse.payload_bytes,
+            "filter": browse.filter.to_json(),
+        });
+        let question = Bytes::from(question.to_string());
+        for _ in 0..TRIES {
+            let record = self.find_queue(vhost, queue)?;
+            if record.kind == QueueKind::Stream {
+                return self.browse_stream(&record, browse).await;
+            }
+            let page = match self.host_of(record.shard) {
+                Some(host) => self.browse_there(host, question.clone()).await,
+                None => self.browse_here(&record, browse).await.ok(),
+            };
+            if let Some(page) = page {
+                return Ok(page);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        Err(AdminError::Unavailable(format!(
+            "nobody leads queue '{queue}' at present: see which nodes run with 'rabbitmqctl cluster_status'"
+        )))
+    }
+
+    /// The other node that decides about a shard's queues; `None`: this one, or nobody.
+    fn host_of(&self, shard: u32) -> Option<MemberId> {
+        let cluster = self.node.cluster();
+        if self.node.shards().is_elsewhere(shard) {
+            return cluster
+                .peers()
+                .iter()
+                .map(|peer| peer.member)
+                .find(|&member| cluster.transient_shard_of(member) == shard);
+        }
+        let durable_shard = shard.checked_sub(self.node.shards().durable_shard(0))?;
+        cluster.view(shard_group(durable_shard))?.leader.filter(|&leader| leader != cluster.me())
+    }
+
+    async fn browse_there(&self, host: MemberId, question: Bytes) -> Option<Page> {
+        let cluster = self.node.cluster();
+        let answer = timeout(ANSWER_PATIENCE, cluster.ask(host, question)).await.ok()??;
+        page_from_json(&serde_json::from_slice(&answer).ok()?)
+    }
+
+    /// What another node is answered that wants a page. `null`: the queue is not decided about here.
+    pub(crate) async fn answer_browse(&self, question: &Value) -> Value {
+        let text = |name: &str| question[name].as_str().unwrap_or_default();
+        let number = |name: &str| question[name].as_u64().unwrap_or(0);
+        let size = |name: &str| usize::try_from(number(name)).unwrap_or(usize::MAX);
+        let filter = question["filter"].as_object().and_then(|fields| MessageFilter::read(fields).ok());
+        let (Some(filter), Ok(record)) = (filter, self.find_queue(text("vhost"), text("queue"))) else {
+            return Value::Null;
+        };
+        if self.host_of(record.shard).is_some() {
+            return Value::Null;
+        }
+        let browse =
+            Browse { from: number("from"), count: size("count"), payload_bytes: size("payload_bytes"), filter };
+        self.browse_here(&record, &browse).await.map_or(Value::Null, |page| page_to_json(&page))
+    }
+
+    async fn browse_here(&self, record: &QueueRecord, browse: &Browse) -> Result<Page, Elsewhere> {
+        let _place = PAGES.acquire().await.expect("the semaphore is never closed");
+        let deadline = Instant::now() + PAGE_PATIENCE;
+        let count = browse.count.min(MAX_PAGE_MESSAGES);
+        let (mut page, mut bytes) = (Page { next: Some(browse.from), ..Page::default() }, 0);
+        let mut is_first = true;
+        while let Some(from) = page.next.filter(|_| is_first || Instant::now() < deadline) {
+            is_first = false;
+            let Some(look) = look_at(self.node.shards(), record.shard, record.id, Sequence(from)).await? else {
+                return Ok(Page::default());
+            };
+            page.next = look.next.map(|next| next.0);
+            page.end = look.end.0;
+            for seen in &look.seen {
+                let Some(found) = self.read(record, &look, seen).await else {
+                    // It has just been moved, and the queue knows where to.
+                    page.next = Some(first_of(seen));
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    break;
+                };
+                for found in found {
+                    if page.messages.len() >= count || bytes >= MAX_PAGE_BYTES || page.examined >= MAX_EXAMINED {
+                        page.next = Some(found.sequence.0);
+                        return Ok(page);
+                    }
+                    page.examined += 1;
+                    if browse.filter.matches(found.standing, found.stamp.enqueued_at_ms, &found.message) {
+                        let browsed = found.browsed(browse.payload_bytes);
+                        bytes += browsed.properties.len() + browsed.payload.len();
+                        page.messages.push(browsed);
+                    }
+                }
+            }
+        }
+        Ok(page)
+    }
+
+    /// The messages behind what a step has seen, read from the disk if they are there only. `None`: they lie elsewhere by now, or cannot be read at
+    /// present.
+    async fn read(&self, record: &QueueRecord, look: &Look, seen: &Seen) -> Option<Vec<Found>> {
+        let expires_at_ms = |sequence, stamp| look.lifetimes.deadline(sequence, stamp);
+        let (chunk, alive) = match seen {
+            Seen::Here(sight) => {
+                return Some(vec![Found {
+                    sequence: sight.sequence,
+                    standing: sight.standing,
+                    redelivered: sight.redelivered,
+                    stamp: sight.stamp,
+                    expires_at_ms: expires_at_ms(sight.sequence, sight.stamp),
+                    message: sight.message.clone(),
+                }]);
+            }
+            Seen::OnDisk { alive, .. } if alive.is_empty() => return Some(Vec::new()),
+            Seen::OnDisk { chunk, alive } => (*chunk, alive),
+        };
+        let (node, queue) = (std::sync::Arc::clone(&self.node), record.id);
+        let group = shard_group(record.shard.checked_sub(node.shards().durable_shard(0))?);
+        let reading = tokio::task::spawn_blocking(move || read_to_look(node.store(), group, queue, &chunk));
+        let messages = reading.await.ok()?.ok()?;
+        let is_alive = |number: u64| {
+            let run = alive.get(alive.partition_point(|&(_, last)| last < number));
+            run.is_some_and(|&(first, _)| first <= number)
+        };
+        let found = messages.into_iter().filter(|&(number, ..)| is_alive(number)).map(|(number, message, stamp)| {
+            let sequence = Sequence(number);
+            let (standing, redelivered) = (Standing::Ready, sequence < look.marked);
+            Found { sequence, standing, redelivered, stamp, expires_at_ms: expires_at_ms(sequence, stamp), message }
+        });
+        Some(found.collect())
+    }
+}
+
+/// Where a look goes on that begins with this again.
+fn first_of(seen: &Seen) -> u64 {
+    match seen {
+        Seen::Here(sight) => sight.sequence.0,
+        Seen::OnDisk { chunk, alive } => alive.first().map_or(chunk.first, |&(first, _)| first),
+    }
+}
+
+// ---- between nodes ------------------------------------------------------------------------------------------------------
+
+fn page_to_json(page: &Page) -> Value {
+    let message = |message: &Browsed| {
+        json!([
+            message.sequence,
+            message.state,
+            message.redelivered,
+            message.enqueued_at_ms,
+            message.expires_at_ms,
+            message.exchange,
+            message.routing_key,
+            STANDARD.encode(&message.properties),
+            message.payload_bytes,
+            STANDARD.encode(&message.payload),
+        ])
+    };
+    let messages: Vec<Value> = page.messages.iter().map(message).collect();
+    json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end})
+}
+
+fn page_from_json(page: &Value) -> Option<Page> {
+    let bytes = |value: &Value| Some(Bytes::from(STANDARD.decode(value.as_str()?).ok()?));
+    let message = |message: &Value| {
+        Some(Browsed {
+            sequence: message[0].as_u64()?,
+            state: STATES.into_iter().find(|state| message[1] == *state)?,
+            redelivered: message[2].as_bool()?,
+            enqueued_at_ms: message[3].as_u64()?,
+            expires_at_ms: message[4].as_u64(),
+            exchange: message[5].as_str()?.to_owned(),
+            routing_key: message[6].as_str()?.to_owned(),
+            properties: bytes(&message[7])?,
+            payload_bytes: usize::try_from(message[8].as_u64()?).ok()?,
+            payload: bytes(&message[9])?,
+        })
+    };
+    let messages: Option<Vec<Browsed>> = page["messages"].as_array()?.iter().map(message).collect();
+    let number = |name: &str| page[name].as_u64();
+    Some(Page {
+        messages: messages?,
+        next: number("next"),
+        examined: number("examined")?,
+        end: number("end")?,
+        compressed: 0,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_comes_from_another_node_as_it_was() {
+        let message = Browsed {
+            sequence: 7,
+            state: "unacked",
+            redelivered: true,
+            enqueued_at_ms: 1_766_567_890_123,
+            expires_at_ms: None,
+            exchange: "x".to_owned(),
+            routing_key: "k".to_owned(),
+            properties: Bytes::from_static(&[0, 0]),
+            payload_bytes: 5,
+            payload: Bytes::from_static(&[0xff, 0]),
+        };
+        let shown = message.to_row();
+        assert_eq!((&shown["payload"], &shown["payload_encoding"]), (&json!("/wA="), &json!("base64")));
+        let cut = Browsed { payload: Bytes::from_static("aü".as_bytes()).slice(..2), ..message.clone() }.to_row();
+        assert_eq!((&cut["payload"], &cut["truncated"]), (&json!("a"), &json!(true)), "a letter is whole or left out");
+        let page = Page { messages: vec![message], next: Some(8), examined: 3, end: 20, compressed: 0 };
+        let read = page_from_json(&page_to_json(&page)).expect("it is a page");
+        assert_eq!((read.messages, read.next, read.examined, read.end), (page.messages, Some(8), 3, 20));
+        assert!(page_from_json(&Value::Null).is_none());
+    }
+}

@@ -1,0 +1,305 @@
+//! How the nodes of the cluster do, in numbers: what each has and uses of its machine.
+
+use std::collections::HashMap;
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use inboxes::{ConnectionHandle, ShardInput};
+use metadata::{Counted, Happened, Tally};
+use node::Node;
+use queue::{Counts, Figures, QueueId, Tally as QueueTally};
+use rustc_hash::{FxHashMap, FxHashSet};
+use serde_json::{Value, json};
+use tls::TlsAcceptor;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use topology::QueueRecord;
+
+use crate::queue_list::ids;
+use crate::{Admin, Row};
+
+/// How long shards may take to tell their numbers: less than another node waits for them.
+const SURVEY_PATIENCE: Duration = Duration::from_millis(500);
+/// Up to so many queues are asked for by name: a page of a listing.
+const FEW: usize = 1000;
+
+impl Admin {
+    /// Says what the node itself does not know of its process, such as where it listens. Other nodes are told, too. The first one stays.
+    pub fn tell_facts(&self, facts: Row) {
+        let _ = self.shared.facts.set(facts);
+    }
+
+    /// Says which certificates this node has, each with what it is for. The first ones stay.
+    pub fn tell_certificates(&self, certificates: Vec<(String, Arc<TlsAcceptor>)>) {
+        let _ = self.shared.certificates.set(certificates);
+    }
+
+    /// The nodes of the cluster in numbers, this one first. Of those that do not answer there is the name.
+    pub async fn node_figures(&mut self) -> Vec<Row> {
+        let mut rows = vec![self.own_figures()];
+        rows.extend(self.rows_of_others(json!({"about": "figures"})).await);
+        for node in self.nodes() {
+            if !rows.iter().any(|row| row["name"] == node["name"]) {
+                let is_running = node["running"] == true;
+                rows.push(crate::row([
+                    ("name", node["name"].clone()),
+                    ("running", is_running.into()),
+                    ("type", "disc".into()),
+                ]));
+            }
+        }
+        rows
+    }
+
+    /// The name by which this node is known to the others.
+    #[must_use]
+    pub fn own_name(&self) -> Option<String> {
+        self.own_figures().get("name").and_then(Value::as_str).map(str::to_owned)
+    }
+
+    /// This node.
+    pub(crate) fn own_figures(&self) -> Row {
+        let (node, settings) = (&self.node, self.node.settings());
+        let own_name = node.cluster().own_record().name;
+        let alarms = self.local_alarms();
+        let mut connections = node.connections().all();
+        connections.retain(|handle| handle.info.get().is_some());
+        let of_vhosts = of_vhosts(node, &connections);
+        let logins = |right, wrong| [node.counters().churn.get(right), node.counters().churn.get(wrong)];
+        let limits = limits_of_process();
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let usage = fs::read_to_string("/proc/self/io").unwrap_or_default();
+        let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+        let milliseconds = u64::try_from(node.uptime().as_millis()).unwrap_or(u64::MAX);
+        let mut row = crate::row([
+            ("name", (*own_name).into()),
+            ("type", "disc".into()),
+            ("running", true.into()),
+            ("being_drained", node.is_closed_to_clients().into()),
+            ("os_pid", std::process::id().to_string().into()),
+            ("uptime", milliseconds.into()),
+            ("processors", std::thread::available_parallelism().map_or(1, std::num::NonZero::get).into()),
+            ("mem_used", runtime::memory::resident_bytes().unwrap_or(0).into()),
+            ("mem_limit", settings.memory_high_watermark_bytes.bytes().into()),
+            ("mem_alarm", alarms.contains(&"memory").into()),
+            ("mem_of_messages", node.shards().memory().bytes().into()),
+            ("disk_free", node.store().fs().free_bytes(node.store().dir()).unwrap_or(0).into()),
+            ("disk_free_limit", settings.disk_free_limit_bytes.bytes().into()),
+            ("disk_free_alarm", alarms.contains(&"disk").into()),
+            ("db_dir", settings.data_dir.display().to_string().into()),
+            ("fd_used", files.into()),
+            ("fd_total", limits.0.into()),
+            ("sockets_used", node.connections().count().into()),
+            ("sockets_total", limits.0.into()),
+            ("proc_used", number(&status, "Threads:").into()),
+            ("proc_total", limits.1.into()),
+            ("io_read_count", number(&usage, "syscr:").into()),
+            ("io_read_bytes", number(&usage, "read_bytes:").into()),
+            ("io_write_count", number(&usage, "syscw:").into()),
+            ("io_write_bytes", number(&usage, "\nwrite_bytes:").into()),
+            ("vhosts", of_vhosts.into()),
+            (
+                "logins",
+                json!({"amqp091": logins(Happened::AmqpLogin, Happened::AmqpLoginFailed), "http": logins(Happened::HttpLogin, Happened::HttpLoginFailed)}),
+            ),
+            ("context_switches", number(&status, "\nvoluntary_ctxt_switches:").into()),
+        ]);
+        row.extend(node.counters().churn.to_json());
+        row.extend(self.shared.facts.get().cloned().unwrap_or_default());
+        row
+    }
+}
+
+/// What the clients of a node do in each virtual host: those that are here, and those that have gone.
+fn of_vhosts(node: &Node, connections: &[Arc<ConnectionHandle>]) -> Row {
+    let mut all: HashMap<String, ([u64; 4], Tally)> = HashMap::new();
+    for vhost in node.directory().vhosts() {
+        let ([received, sent], tally) = vhost.traffic();
+        all.insert(vhost.name().to_owned(), ([0, 0, received, sent], tally));
+    }
+    for handle in connections {
+        let vhost = handle.info.get().and_then(|info| all.get_mut(&*info.vhost));
+        let Some((numbers, tally)) = vhost else { continue };
+        let bytes = |[bytes, _]: &[AtomicU64; 2]| bytes.load(Ordering::Relaxed);
+        let here = [1, handle.channels.load(Ordering::Relaxed).into(), bytes(&handle.received), bytes(&handle.sent)];
+        numbers.iter_mut().zip(here).for_each(|(sum, number)| *sum += number);
+        tally.plus(&handle.tally.read());
+    }
+    let described = all.into_iter().map(|(name, ([connections, channels, received, sent], tally))| {
+        let vhost = json!({
+            "connections": connections, "channels": channels, "recv_oct": received, "send_oct": sent, "message_stats": tally.to_json(),
+            "publish_to_confirm": tally.get(Counted::PublishToConfirm),
+        });
+        (name, vhost)
+    });
+    described.collect()
+}
+
+/// A queue in numbers, as nodes tell each other.
+fn queue_to_json((queue, figures): &(QueueId, Figures)) -> Value {
+    let Figures { counts, tally, ready_bytes, unacked_bytes, memory_bytes, on_disk, bodies_in_memory, head_timestamp } =
+        figures;
+    json!([
+        queue.0,
+        counts.ready,
+        counts.unacked,
+        counts.delayed,
+        counts.consumers,
+        tally.published,
+        tally.delivered,
+        tally.delivered_no_ack,
+        tally.got,
+        tally.got_no_ack,
+        tally.got_nothing,
+        tally.redelivered,
+        tally.acknowledged,
+        ready_bytes,
+        unacked_bytes,
+        memory_bytes,
+        tally.read,
+        on_disk,
+        bodies_in_memory,
+        // All that is here is a number for nodes of earlier releases: 0 says that there is none.
+        head_timestamp.map_or(0, |seconds| seconds.saturating_add(1)),
+    ])
+}
+
+fn queue_from_json(value: &Value) -> Option<(QueueId, Figures)> {
+    let numbers: Vec<u64> = value.as_array()?.iter().map(Value::as_u64).collect::<Option<_>>()?;
+    let &[
+        queue,
+        ready,
+        unacked,
+        delayed,
+        consumers,
+        published,
+        delivered,
+        delivered_no_ack,
+        got,
+        got_no_ack,
+        got_nothing,
+        redelivered,
+        acknowledged,
+        ready_bytes,
+        unacked_bytes,
+        memory_bytes,
+        read,
+        ..,
+    ] = numbers.as_slice()
+    else {
+        return None;
+    };
+    let consumers = u32::try_from(consumers).ok()?;
+    // Nodes of earlier releases do not say these.
+    let [on_disk, bodies_in_memory, head] = [17, 18, 19].map(|place: usize| numbers.get(place).copied().unwrap_or(0));
+    let head_timestamp = head.checked_sub(1);
+    let counts = Counts { ready, unacked, delayed, consumers, active: None, is_waited_for: false };
+    let tally = QueueTally {
+        published,
+        delivered,
+        delivered_no_ack,
+        got,
+        got_no_ack,
+        got_nothing,
+        redelivered,
+        acknowledged,
+        read,
+    };
+    Some((
+        QueueId(queue),
+        Figures { counts, tally, ready_bytes, unacked_bytes, memory_bytes, on_disk, bodies_in_memory, head_timestamp },
+    ))
+}
+
+impl Admin {
+    /// The numbers of all queues, by their identity, from whoever decides about them. Queues that nobody answers for in time are missing. They are
+    /// asked for once: whoever looks again later has another [`Admin`].
+    pub(crate) async fn queue_figures(&mut self) -> Arc<FxHashMap<QueueId, Figures>> {
+        if let Some(figures) = &self.surveyed {
+            return Arc::clone(figures);
+        }
+        let mut all: FxHashMap<QueueId, Figures> = self.own_queue_figures().await.into_iter().collect();
+        for answer in self.ask_others(json!({"about": "queue_figures"})).await {
+            all.extend(answer.as_array().into_iter().flatten().filter_map(queue_from_json));
+        }
+        let all = Arc::new(all);
+        self.surveyed = Some(Arc::clone(&all));
+        all
+    }
+
+    /// The numbers of these queues. Of few the others' are not kept.
+    pub(crate) async fn figures_of(&mut self, records: &[Arc<QueueRecord>]) -> Arc<FxHashMap<QueueId, Figures>> {
+        if self.surveyed.is_some() || records.len() > FEW {
+            return self.queue_figures().await;
+        }
+        let wanted = ids(records);
+        let own = self.own_queue_figures().await.into_iter().filter(|(queue, _)| wanted.contains(queue));
+        let mut found: FxHashMap<QueueId, Figures> = own.collect();
+        if found.len() < wanted.len() {
+            let queues: Vec<u64> =
+                wanted.iter().filter(|queue| !found.contains_key(queue)).map(|queue| queue.0).collect();
+            for answer in self.ask_others(json!({"about": "queue_figures", "queues": queues})).await {
+                found.extend(answer.as_array().into_iter().flatten().filter_map(queue_from_json));
+            }
+        }
+        Arc::new(found)
+    }
+
+    /// What another node wants to know of the queues that are decided about here: of all, or of some.
+    pub(crate) async fn tell_queue_figures(&self, question: &Value) -> Value {
+        let wanted = question["queues"].as_array();
+        let wanted: Option<FxHashSet<u64>> = wanted.map(|queues| queues.iter().filter_map(Value::as_u64).collect());
+        let own = self.own_queue_figures().await;
+        let is_wanted = |queue: QueueId| wanted.as_ref().is_none_or(|wanted| wanted.contains(&queue.0));
+        own.iter().filter(|(queue, _)| is_wanted(*queue)).map(queue_to_json).collect()
+    }
+
+    /// Forgets the attempts to log in to this node.
+    pub fn forget_logins(&self) {
+        self.node.counters().churn.forget_logins();
+    }
+
+    /// Those that are decided about here.
+    pub(crate) async fn own_queue_figures(&self) -> Vec<(QueueId, Figures)> {
+        let ask = |shard| {
+            let (answer, answered) = oneshot::channel();
+            self.node.shards().shard(shard).send(ShardInput::Survey(answer));
+            answered
+        };
+        let asked: Vec<_> = (0..self.node.shards().first_remote_shard()).map(ask).collect();
+        let deadline = Instant::now() + SURVEY_PATIENCE;
+        let mut all = Vec::new();
+        for answered in asked {
+            if let Ok(Ok(figures)) = timeout_at(deadline, answered).await {
+                all.extend(figures);
+            }
+        }
+        // What a stream has is in no queue.
+        for (queue, figures) in all.iter_mut().filter(|(queue, _)| queue.is_stream()) {
+            if let Some(status) = self.node.shards().stream_status(*queue) {
+                figures.counts.ready = status.messages;
+                (figures.ready_bytes, figures.on_disk) = (status.bytes, status.messages);
+                figures.tally.published = status.next_offset;
+            }
+        }
+        all
+    }
+}
+
+/// The number behind a name in a file of `/proc`.
+fn number(text: &str, name: &str) -> u64 {
+    let behind = text.find(name).map_or("", |at| &text[at + name.len()..]);
+    behind.split_whitespace().next().and_then(|number| number.parse().ok()).unwrap_or(0)
+}
+
+/// How many files and how many threads the process may have.
+fn limits_of_process() -> (u64, u64) {
+    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
+    let limit = |name: &str| match limits.find(name).map(|at| limits[at + name.len()..].split_whitespace().next()) {
+        Some(Some(number)) => number.parse().unwrap_or(u64::MAX >> 1),
+        _ => 0,
+    };
+    (limit("Max open files"), limit("Max processes"))
+}

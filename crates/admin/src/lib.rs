@@ -1,0 +1,185 @@
+//! What an operator can ask of a node and change: the one place behind `warrenmq ctl`, definitions and every other interface for administration.
+//!
+//! An [`Admin`] is a client of the node without a socket. Changes go the way of all changes, through the metadata's log ([`crate::metadata`]), and
+//! are on disk when a method returns; counts of queues are asked of their shards, and what is open on connections of the connections, in
+//! portions, so that a listing of any length takes bounded room in mailboxes. Listings are JSON objects with the names of RabbitMQ's tools.
+//! Who may ask is the caller's to decide.
+
+mod actions;
+mod administration;
+mod browse;
+mod browse_stream;
+mod connections;
+mod definitions;
+mod elsewhere;
+mod features;
+mod figures;
+mod link;
+mod looks;
+mod memory;
+mod message_actions;
+mod message_filter;
+mod nodes;
+mod own;
+mod parameters;
+mod problems;
+mod queue_list;
+mod queues;
+mod rights;
+mod search;
+mod shovel_host;
+mod shovels;
+mod status;
+mod stream_pages;
+mod streams;
+mod traffic;
+mod users;
+mod vhosts;
+
+use std::sync::Arc;
+
+use amqp::{Exception, ReplyCode};
+use metadata::{AdminOp, Applied, Change};
+use node::Node;
+use queue::{Figures, QueueId};
+use rustc_hash::FxHashMap;
+use serde_json::{Map, Value};
+
+use self::link::Link;
+
+pub use cluster::GroupCounts;
+pub use connection::{AckMode, Client, Got, MAX_GOT_BYTES, NewExchange, NewQueue, Refusal};
+pub use dead_letter::DeadLetters;
+pub use metadata::{CHURN, Counted, MESSAGE_SIZES, Tally};
+pub use storage::{LATENCY_BOUNDS_US, LatencyCounts, LogActivity, LogUsage};
+pub use stream::OffsetSpec;
+pub use topology::values;
+
+pub use actions::{Chosen, Deed, NewAction};
+pub use administration::Administration;
+pub use browse::{Browse, Browsed, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, Page};
+pub use connections::{CHANNEL_FIELDS, CONNECTION_FIELDS, CONSUMER_FIELDS};
+pub use definitions::{ImportReport, MAX_DEFINITIONS_BYTES};
+pub use elsewhere::answer_others;
+pub use elsewhere::{OrderError, Orders};
+pub use features::{DEPRECATED_FEATURE_FIELDS, FEATURE_FLAG_FIELDS, deprecated_features, feature_flags};
+pub use looks::{QUEUE_STATS, QueueNumbers};
+pub use message_actions::{ActionError, MAX_NAMED_MESSAGES};
+pub use message_filter::MessageFilter;
+pub use nodes::{LEADER_FIELDS, REPLICA_FIELDS};
+pub use own::{OwnQueue, OwnReplica};
+pub use queue_list::{QueueList, QueueOrder};
+pub use queues::{BINDING_FIELDS, EXCHANGE_FIELDS, QUEUE_FIELDS};
+pub use search::{MAX_FINDS, Visible};
+pub use stream_pages::{StreamPage, Stretch, StretchEnd};
+pub use streams::{STREAM_CONSUMER_FIELDS, STREAM_COPY_FIELDS, STREAM_PUBLISHER_FIELDS, SuperStream};
+pub use traffic::{OwnChannel, OwnConnection, OwnExchange, OwnRoute, OwnWork};
+pub use vhosts::VHOST_FIELDS;
+
+/// An item of a listing: fields by their names.
+pub type Row = Map<String, Value>;
+
+/// Why something was not done.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum AdminError {
+    /// The user is not there.
+    #[error("User \"{0}\" does not exist")]
+    NoSuchUser(String),
+    /// The virtual host is not there.
+    #[error("Virtual host '{0}' does not exist")]
+    NoSuchVhost(String),
+    /// Something else is not there.
+    #[error("{0}")]
+    NotFound(String),
+    /// It is there already.
+    #[error("{0}")]
+    AlreadyExists(String),
+    /// A value that cannot be.
+    #[error("{0}")]
+    Invalid(String),
+    /// The state of things forbids it.
+    #[error("{0}")]
+    Refused(String),
+    /// The node cannot answer.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<Exception> for AdminError {
+    fn from(exception: Exception) -> Self {
+        let text = exception.text.to_string();
+        match exception.code {
+            ReplyCode::NotFound => Self::NotFound(text),
+            ReplyCode::PreconditionFailed => Self::Invalid(text),
+            ReplyCode::InternalError | ReplyCode::ResourceError => Self::Unavailable(text),
+            _ => Self::Refused(text),
+        }
+    }
+}
+
+/// A client for administration.
+#[derive(Debug)]
+pub struct Admin {
+    node: Arc<Node>,
+    shared: Arc<Administration>,
+    link: Link,
+    /// Other nodes that did not answer.
+    silent: Vec<String>,
+    /// Whoever does not answer within a second is not waited for.
+    is_in_a_hurry: bool,
+    /// The numbers of queues, once somebody wanted them.
+    surveyed: Option<Arc<FxHashMap<QueueId, Figures>>>,
+}
+
+impl Admin {
+    /// A client of this node.
+    #[must_use]
+    pub fn new(shared: &Arc<Administration>) -> Self {
+        Self {
+            node: Arc::clone(&shared.node),
+            shared: Arc::clone(shared),
+            link: Link::new(&shared.node),
+            silent: Vec::new(),
+            is_in_a_hurry: false,
+            surveyed: None,
+        }
+    }
+
+    /// The same for somebody who wants what can be known within a second.
+    #[must_use]
+    pub fn in_a_hurry(shared: &Arc<Administration>) -> Self {
+        Self { is_in_a_hurry: true, ..Self::new(shared) }
+    }
+
+    /// Whoever hears of changes hears that this user made them.
+    #[must_use]
+    pub fn in_the_name_of(self, user: &str) -> Self {
+        self.link.act_for(user);
+        self
+    }
+
+    /// Has a change of the directory written and applied.
+    async fn change(&mut self, vhost: &str, op: AdminOp) -> Result<Applied, AdminError> {
+        Ok(self.link.change(Change { vhost: vhost.into(), op: op.into() }).await?)
+    }
+
+    fn check_vhost(&self, vhost: &str) -> Result<(), AdminError> {
+        match self.node.vhost(vhost) {
+            Some(_) => Ok(()),
+            None => Err(AdminError::NoSuchVhost(vhost.to_owned())),
+        }
+    }
+
+    fn check_user(&self, user: &str) -> Result<(), AdminError> {
+        match self.node.access().user(user) {
+            Some(_) => Ok(()),
+            None => Err(AdminError::NoSuchUser(user.to_owned())),
+        }
+    }
+}
+
+/// A row of these fields.
+fn row<const N: usize>(fields: [(&str, Value); N]) -> Row {
+    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}

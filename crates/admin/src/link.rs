@@ -1,0 +1,166 @@
+//! How the administration talks to the metadata and to shards: as a connection does, by tokens, but without a socket.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use amqp::Exception;
+use inboxes::{Asker, ConnectionHandle, Event, MetadataInput, ShardInput};
+use metadata::{Applied, Before, Change};
+use node::ANSWER_PATIENCE;
+use node::{Node, no_answer};
+use queue::{Batch, Op, Reply, Token};
+use rustc_hash::FxHashMap;
+use tokio::time::{Instant, timeout_at};
+
+/// Questions that wait for their answer at a time: what that takes in mailboxes is bounded by it.
+const IN_FLIGHT: usize = 4096;
+
+/// An answer, by the place of its question.
+enum Answer {
+    Reply(Reply),
+    Change(Result<Applied, Exception>),
+}
+
+/// The link.
+#[derive(Debug)]
+pub(crate) struct Link {
+    node: Arc<Node>,
+    handle: Arc<ConnectionHandle>,
+    next_token: u64,
+    /// Shards that know the link, with the number of the last batch.
+    shards: FxHashMap<u32, u64>,
+}
+
+impl Link {
+    pub(crate) fn new(node: &Arc<Node>) -> Self {
+        let handle = ConnectionHandle::new(node.connections().new_id());
+        Self { node: Arc::clone(node), handle, next_token: 1, shards: FxHashMap::default() }
+    }
+
+    /// What is done from now on is done in the name of this user, once and for all.
+    pub(crate) fn act_for(&self, user: &str) {
+        let _ = self.handle.acts_for.set(user.into());
+    }
+
+    /// Who is named for what is done.
+    pub(crate) fn user(&self) -> &str {
+        self.handle.user()
+    }
+
+    /// Has a change written and applied.
+    ///
+    /// # Errors
+    /// Refused as a client's would be, or the node cannot answer.
+    pub(crate) async fn change(&mut self, change: Change) -> Result<Applied, Exception> {
+        self.changes(vec![change]).await.pop().expect("an answer to each change")
+    }
+
+    /// Has changes written and applied, in order, many with one sync. Those behind a refused one are made all the same.
+    pub(crate) async fn changes(&mut self, changes: Vec<Change>) -> Vec<Result<Applied, Exception>> {
+        let mut results = Vec::with_capacity(changes.len());
+        let mut changes = changes.into_iter().peekable();
+        while changes.peek().is_some() {
+            let first = self.next_token;
+            let mut before = Vec::new();
+            for change in changes.by_ref().take(IN_FLIGHT) {
+                let asker = self.asker();
+                before.push(Before::of(self.node.directory(), &change));
+                self.node.cluster().metadata().send(MetadataInput::Change { change, asker: Some(asker) });
+            }
+            for (answer, before) in self.answers(first).await.into_iter().zip(before) {
+                let result = match answer {
+                    Some(Answer::Change(result)) => result,
+                    _ => Err(no_answer()),
+                };
+                if let (Ok(Applied::Changed), Some(before)) = (&result, before) {
+                    before.tell(self.node.events(), self.handle.user());
+                }
+                results.push(result);
+            }
+        }
+        results
+    }
+
+    /// Asks shards, and answers in the order of the questions; `None` where a shard does not.
+    pub(crate) async fn ask(
+        &mut self,
+        questions: impl IntoIterator<Item = (u32, impl FnOnce(Token) -> Op)>,
+    ) -> Vec<Option<Reply>> {
+        let mut replies = Vec::new();
+        let mut questions = questions.into_iter().peekable();
+        while questions.peek().is_some() {
+            let first = self.next_token;
+            let mut by_shard: FxHashMap<u32, Vec<Op>> = FxHashMap::default();
+            for (shard, question) in questions.by_ref().take(IN_FLIGHT) {
+                let token = self.take_token();
+                by_shard.entry(shard).or_default().push(question(token));
+            }
+            for (shard, ops) in by_shard {
+                self.send(shard, ops);
+            }
+            replies.extend(self.answers(first).await.into_iter().map(|answer| match answer {
+                Some(Answer::Reply(reply)) => Some(reply),
+                _ => None,
+            }));
+        }
+        replies
+    }
+
+    fn send(&mut self, shard: u32, ops: Vec<Op>) {
+        let connection = self.handle.id.0;
+        if !self.shards.contains_key(&shard) {
+            self.node.shards().shard(shard).send(ShardInput::Register(Arc::clone(&self.handle)));
+        }
+        let number = self.shards.entry(shard).or_default();
+        *number += 1;
+        let batch = Batch { connection, number: *number, urgent: false, ops, buffers: Vec::new() };
+        self.node.shards().shard(shard).send(ShardInput::Batch(batch));
+    }
+
+    fn take_token(&mut self) -> Token {
+        self.next_token += 1;
+        Token(self.next_token - 1)
+    }
+
+    fn asker(&mut self) -> Asker {
+        let token = self.take_token();
+        Asker { handle: Arc::clone(&self.handle), token }
+    }
+
+    /// The answers to all questions since this token.
+    async fn answers(&mut self, first: u64) -> Vec<Option<Answer>> {
+        let number = usize::try_from(self.next_token - first).expect("a portion of questions");
+        let mut answers: Vec<Option<Answer>> = (0..number).map(|_| None).collect();
+        let mut missing = number;
+        let deadline = Instant::now() + ANSWER_PATIENCE;
+        let mut events = Vec::new();
+        while missing > 0 {
+            let take = poll_fn(|context| self.handle.mailbox.poll_take(context, &mut events));
+            if timeout_at(deadline, take).await.is_err() {
+                break;
+            }
+            for event in events.drain(..) {
+                let (token, answer) = match event {
+                    Event::Reply { token, reply } => (token, Answer::Reply(reply)),
+                    Event::Metadata { token, result } => (token, Answer::Change(result)),
+                    _ => continue,
+                };
+                // One that is late belongs to an earlier portion.
+                let place = token.0.checked_sub(first).and_then(|place| answers.get_mut(usize::try_from(place).ok()?));
+                if let Some(place) = place {
+                    missing -= usize::from(place.is_none());
+                    *place = Some(answer);
+                }
+            }
+        }
+        answers
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        for shard in self.shards.keys() {
+            self.node.shards().shard(*shard).send(ShardInput::Unregister(self.handle.id.0));
+        }
+    }
+}

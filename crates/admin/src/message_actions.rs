@@ -1,0 +1,114 @@
+//! Actions on messages ([`crate::actions`]) for whoever administers a node: who may begin one, and the list of all nodes.
+
+use std::time::Duration;
+
+use connection::Refusal;
+use serde_json::{Value, json};
+use topology::QueueKind;
+use topology::auth::{Permission, Resource};
+
+use crate::actions::{Chosen, Deed, NewAction, RUNNING_AT_ONCE, TooMany};
+use crate::{Admin, AdminError};
+
+/// Messages that can be named one by one in an action. Others are meant by conditions.
+pub const MAX_NAMED_MESSAGES: usize = 10_000;
+/// Most actions are over by then: their end is answered at once.
+const SHORT_ACTION: Duration = Duration::from_secs(2);
+
+/// Why an action does not begin.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ActionError {
+    /// The user may not do that.
+    #[error("{0}")]
+    Refused(#[from] Refusal),
+    /// It cannot be done.
+    #[error("{0}")]
+    Impossible(#[from] AdminError),
+}
+
+impl Admin {
+    /// Begins an action on messages of a queue, and answers how far it is after a moment.
+    ///
+    /// # Errors
+    /// Queue or exchange are not there; the user may not read the one or write to the other; as many actions run as may.
+    pub async fn begin_message_action(&mut self, wanted: NewAction) -> Result<Value, ActionError> {
+        let record = self.find_queue(&wanted.vhost, &wanted.queue)?;
+        if record.exclusive_owner.is_some() && !wanted.is_trial {
+            let text = format!("queue '{}' is exclusive: its messages are its connection's alone", wanted.queue);
+            return Err(AdminError::Refused(text).into());
+        }
+        if record.kind == QueueKind::Stream && !matches!(wanted.deed, Deed::Copy(..)) {
+            let text = format!("queue '{}' is a stream: its messages stay, and can only be copied", wanted.queue);
+            return Err(AdminError::Refused(text).into());
+        }
+        if let Chosen::Sequences(sequences) = &wanted.chosen
+            && sequences.len() > MAX_NAMED_MESSAGES
+        {
+            let text = format!("at most {MAX_NAMED_MESSAGES} messages can be named: say with a filter which are meant");
+            return Err(AdminError::Invalid(text).into());
+        }
+        if let Some(user) = &wanted.user {
+            self.authorize(user, &wanted.vhost, Resource::Queue(&wanted.queue), Permission::Read).await?;
+        }
+        if let Deed::Move(exchange, key) | Deed::Copy(exchange, key) = &wanted.deed {
+            self.check_destination(&wanted, exchange, key.as_deref())?;
+            if let Some(user) = &wanted.user {
+                self.authorize(user, &wanted.vhost, Resource::Exchange(exchange), Permission::Write).await?;
+            }
+        }
+        let action = self.shared.message_actions.begin(&self.shared, wanted).map_err(|TooMany| {
+            let text = format!(
+                "{RUNNING_AT_ONCE} actions on messages run on this node: wait for one of them to end, or stop one (list_message_actions)"
+            );
+            AdminError::Refused(text)
+        })?;
+        action.wait(SHORT_ACTION).await;
+        Ok(action.to_json(&self.own_name().unwrap_or_default()))
+    }
+
+    fn check_destination(&self, wanted: &NewAction, exchange: &str, key: Option<&str>) -> Result<(), ActionError> {
+        let vhost = self.node.vhost(&wanted.vhost).ok_or_else(|| AdminError::NoSuchVhost(wanted.vhost.clone()))?;
+        let is_internal = match vhost.read().find_exchange(exchange) {
+            None => {
+                let text = format!("no exchange '{exchange}' in vhost '{}'", wanted.vhost);
+                return Err(AdminError::Invalid(text).into());
+            }
+            Some(found) => found.internal,
+        };
+        if is_internal {
+            let text = format!("exchange '{exchange}' is internal: nobody can publish to it");
+            return Err(AdminError::Refused(text).into());
+        }
+        if let Some(key) = key.filter(|key| key.len() > usize::from(u8::MAX)) {
+            let text = format!("a routing key has at most 255 bytes, this one has {}", key.len());
+            return Err(AdminError::Invalid(text).into());
+        }
+        // Else each message would say so.
+        if let (true, Some(queue)) = (exchange.is_empty(), key)
+            && vhost.read().find_queue(queue).is_none()
+        {
+            let text = format!("no queue '{queue}' in vhost '{}'", wanted.vhost);
+            return Err(AdminError::Invalid(text).into());
+        }
+        Ok(())
+    }
+
+    /// The actions that run or have run on all nodes, each node's oldest first.
+    pub async fn message_actions(&mut self) -> Vec<Value> {
+        let mut all = self.own_message_actions();
+        let others = self.ask_others(json!({"about": "message_actions"})).await;
+        all.extend(others.into_iter().filter_map(|answer| answer.as_array().cloned()).flatten());
+        all
+    }
+
+    pub(crate) fn own_message_actions(&self) -> Vec<Value> {
+        let node = self.own_name().unwrap_or_default();
+        self.shared.message_actions.all().iter().map(|action| action.to_json(&node)).collect()
+    }
+
+    /// Has an action stop, on whatever node. What it is just moving arrives, or goes back. Answers whether there is one with this id.
+    pub async fn stop_message_action(&mut self, id: &str) -> bool {
+        self.shared.message_actions.stop(id)
+            || self.ask_others(json!({"about": "stop_message_action", "id": id})).await.contains(&true.into())
+    }
+}

@@ -1,0 +1,310 @@
+//! The nodes of a cluster: who is there, who leads what, and taking them out of the way.
+
+use std::time::{Duration, Instant};
+
+use cluster::{GroupView, MemberId};
+use durable::{METADATA, shard_group};
+use metadata::{Change, Transient};
+use replication::ClusterNode;
+use serde_json::{Value, json};
+use shards::Place;
+use storage::GroupId;
+use topology::auth::Pattern;
+use topology::{QueueKind, QueueRecord};
+
+use crate::{Admin, AdminError, Row, row};
+
+/// How long a node that is drained waits for others to take over what it leads.
+const DRAIN_PATIENCE: Duration = Duration::from_secs(10);
+/// A queue without a leader for so long is reported: as long as RabbitMQ waits for a leader's answer.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
+/// Until then it is looked at so often.
+const ELECTION_POLL: Duration = Duration::from_millis(50);
+/// The reason that clients are given, in RabbitMQ's words.
+const MAINTENANCE: &str = "Node was put into maintenance mode";
+/// Queues that are named when a node must not stop: people need to know some, not all.
+const MAX_NAMED: usize = 100;
+
+/// The fields of [`Admin::replicas`], in the words of `rabbitmq-queues quorum_status`.
+pub const REPLICA_FIELDS: &[&str] = &[
+    "Node Name",
+    "Raft State",
+    "Membership",
+    LAST_INDEX,
+    "Last Written",
+    "Last Applied",
+    "Commit Index",
+    "Snapshot Index",
+    "Term",
+    "Machine Version",
+];
+/// Where a replica's log ends.
+const LAST_INDEX: &str = "Last Log Index";
+/// The same in the answers of nodes of older versions, and in those to them.
+const LAST_INDEX_BEFORE: &str = "Log Index";
+/// The fields of [`Admin::leaders`], in the words of `rabbitmq-queues rebalance`. The last one is of a cluster, where classic queues are replicated, too.
+pub const LEADER_FIELDS: &[&str] =
+    &["Node name", "Number of quorum queues", "Number of streams", "Number of replicated classic queues"];
+
+impl Admin {
+    /// The nodes of the cluster, by name: whether each is running and drained, how many durable shards it leads, and whether it has
+    /// everything that the others have. A node that is alone names itself.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<Row> {
+        let cluster = self.node.cluster();
+        let nodes = cluster.nodes().into_iter().map(|node| {
+            row([
+                ("name", node.name.into()),
+                ("running", node.is_running.into()),
+                ("maintenance", node.is_draining.into()),
+                ("durable_shards_led", node.leads.into()),
+                ("is_complete", node.is_complete.into()),
+                ("is_self", (node.member == cluster.me()).into()),
+            ])
+        });
+        nodes.collect()
+    }
+
+    /// The names of the other members of this node's cluster, whether it is ready or not.
+    #[must_use]
+    pub fn other_members(&self) -> Vec<String> {
+        self.node.cluster().others()
+    }
+
+    /// The nodes that a cluster will have, or has, as one of them knows it before it is ready: by name, and whether there is a link.
+    #[must_use]
+    pub fn expected_nodes(&self) -> Vec<Row> {
+        let cluster = self.node.cluster();
+        let peers = cluster.peers();
+        let is_linked = |name: &str| peers.iter().any(|peer| peer.is_up && peer.name == name);
+        let others = cluster.neighbours().into_keys().map(|name| (is_linked(&name), false, name));
+        let mut nodes: Vec<_> = others.chain([(true, true, cluster.own_record().name)]).collect();
+        nodes.sort_by(|one, other| one.2.cmp(&other.2));
+        let row = |(is_linked, is_self, name): (bool, bool, Box<str>)| {
+            row([("name", Value::from(&*name)), ("running", is_linked.into()), ("is_self", is_self.into())])
+        };
+        nodes.into_iter().map(row).collect()
+    }
+
+    /// Takes a node that is not running out of the cluster. It does not come back as who it was.
+    ///
+    /// # Errors
+    /// There is no such node, it is running, or this node is alone.
+    pub async fn forget_node(&mut self, name: &str) -> Result<(), AdminError> {
+        let nodes = self.node.cluster().nodes();
+        let not_there = "{:not_a_cluster_node, 'The node selected is not in the cluster.'}";
+        let found = nodes.into_iter().find(|node| node.name == name);
+        let ClusterNode { member, is_running, .. } = found.ok_or_else(|| AdminError::NotFound(not_there.to_owned()))?;
+        if is_running {
+            return Err(AdminError::Refused(format!(
+                "RabbitMQ on node {name} must be stopped with 'rabbitmqctl -n {name} stop_app' before it can be removed"
+            )));
+        }
+        self.forget(member).await
+    }
+
+    /// Takes a node out of the cluster.
+    pub async fn forget(&mut self, member: MemberId) -> Result<(), AdminError> {
+        let op = Transient::RemoveNode { member: member.raw() }.into();
+        self.link.change(Change { vhost: "".into(), op }).await?;
+        Ok(())
+    }
+
+    /// Puts the node into maintenance: other nodes take over what it leads, and its clients are sent away. Whoever accepts clients has stopped
+    /// that before.
+    pub async fn drain(&self) {
+        self.node.close_to_clients(true);
+        self.node.cluster().drain(DRAIN_PATIENCE).await;
+        let closed = self.node.connections().close(MAINTENANCE, |_| true);
+        tracing::warn!(closed, "this node is in maintenance: it leads nothing and serves no clients");
+    }
+
+    /// Ends maintenance.
+    pub fn revive(&self) {
+        self.node.close_to_clients(false);
+        self.node.cluster().revive();
+        tracing::info!("this node serves clients again");
+    }
+
+    /// What would stop if this node did, because too few others are there: a line for each queue, and for what can be declared. Nothing on a node
+    /// that is alone, where it goes without saying.
+    #[must_use]
+    pub fn endangered(&self) -> Vec<String> {
+        let cluster = self.node.cluster();
+        if cluster.nodes().len() < 2 {
+            return Vec::new();
+        }
+        let (me, up) = (cluster.me(), cluster.connected());
+        let is_critical = |group: GroupId| {
+            cluster.view(group).is_none_or(|GroupView { configuration, .. }| {
+                !configuration.quorum(|member| member != me && up.contains(&member))
+            })
+        };
+        let node = &self.node.settings().node_name;
+        let mut lines = Vec::new();
+        if is_critical(METADATA) {
+            lines.push(format!("nothing could be declared if node {node} is stopped"));
+        }
+        let critical: Vec<bool> =
+            (0..self.node.settings().durable_shards).map(|shard| is_critical(shard_group(shard))).collect();
+        let first = self.node.shards().durable_shard(0);
+        let is_endangered = |record: &QueueRecord| {
+            record
+                .shard
+                .checked_sub(first)
+                .and_then(|shard| critical.get(shard as usize))
+                .is_some_and(|critical| *critical)
+        };
+        for vhost in self.node.directory().vhosts() {
+            let topology = vhost.read();
+            let queues = topology.queues().filter(|record| is_endangered(record));
+            let line = |record: &std::sync::Arc<QueueRecord>| {
+                format!(
+                    "queue '{}' in vhost '{}' would lose quorum if node {node} is stopped",
+                    record.name,
+                    vhost.name()
+                )
+            };
+            lines.extend(queues.map(line).take(MAX_NAMED.saturating_sub(lines.len())));
+        }
+        if lines.is_empty() && critical.contains(&true) {
+            lines.push(format!("new queues could be without a quorum if node {node} is stopped"));
+        }
+        lines
+    }
+
+    /// The durable queues whose names match and that nobody leads: a line for each. `vhost`: in this one, else in all. While some have none,
+    /// they get time to elect one.
+    ///
+    /// # Errors
+    /// No virtual host, or no pattern.
+    pub async fn leaderless(&self, vhost: Option<&str>, pattern: &str) -> Result<Vec<String>, AdminError> {
+        let deadline = Instant::now() + ELECTION_PATIENCE;
+        loop {
+            let lines = self.leaderless_now(vhost, pattern)?;
+            if lines.is_empty() || Instant::now() >= deadline {
+                return Ok(lines);
+            }
+            tokio::time::sleep(ELECTION_POLL).await;
+        }
+    }
+
+    fn leaderless_now(&self, vhost: Option<&str>, pattern: &str) -> Result<Vec<String>, AdminError> {
+        let pattern = Pattern::new(pattern).map_err(|error| AdminError::Invalid(error.to_string()))?;
+        let vhosts = match vhost {
+            Some(name) => vec![self.node.vhost(name).ok_or_else(|| AdminError::NoSuchVhost(name.to_owned()))?],
+            None => self.node.directory().vhosts(),
+        };
+        let places = self.places();
+        let is_led =
+            |record: &QueueRecord| places.get(record.shard as usize).is_some_and(|place| place.leader.is_some());
+        let mut lines = Vec::new();
+        for vhost in vhosts {
+            let topology = vhost.read();
+            let queues = topology.queues().filter(|record| record.durable && pattern.matches(&record.name));
+            let line = |record: &std::sync::Arc<QueueRecord>| {
+                let (queue, vhost) = (&record.name, vhost.name());
+                format!(
+                    "queue '{queue}' in vhost '{vhost}' does not have an elected leader replica or the replica was unresponsive"
+                )
+            };
+            let left = MAX_NAMED.saturating_sub(lines.len());
+            lines.extend(queues.filter(|record| !is_led(record)).map(line).take(left));
+        }
+        Ok(lines)
+    }
+
+    /// The replicas of a durable queue, as each node sees its own.
+    ///
+    /// # Errors
+    /// There is no such queue, or it is in the memory of one node.
+    pub async fn replicas(&mut self, vhost: &str, queue: &str) -> Result<Vec<Row>, AdminError> {
+        let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+        let record =
+            found.read().find_queue(queue).cloned().ok_or_else(|| AdminError::NotFound("not_found".to_owned()))?;
+        let shard = record.shard.checked_sub(self.node.shards().durable_shard(0)).filter(|_| record.durable);
+        let in_memory = || AdminError::Refused("Cannot get quorum status of a queue in memory".to_owned());
+        let shard = shard.ok_or_else(in_memory)?;
+        Ok(self.replicas_of(shard_group(shard)).await)
+    }
+
+    /// The replicas of what was declared, as each node sees its own.
+    pub async fn metadata_replicas(&mut self) -> Vec<Row> {
+        self.replicas_of(METADATA).await
+    }
+
+    async fn replicas_of(&mut self, group: GroupId) -> Vec<Row> {
+        let mut rows: Vec<Row> = self.own_replica(group).into_iter().collect();
+        rows.extend(self.rows_of_others(json!({"about": "group", "group": group.0})).await);
+        for row in &mut rows {
+            if let (None, Some(last)) = (row.get(LAST_INDEX), row.get(LAST_INDEX_BEFORE).cloned()) {
+                row.insert(LAST_INDEX.to_owned(), last);
+            }
+        }
+        rows.sort_by(|one, other| one["Node Name"].as_str().cmp(&other["Node Name"].as_str()));
+        rows
+    }
+
+    /// How this node stands in a group of the log.
+    pub(crate) fn own_replica(&self, group: GroupId) -> Option<Row> {
+        let group = Some(group).filter(|group| group.0 <= self.node.settings().durable_shards)?;
+        let status = self.node.store().log().status(group);
+        let status = status.as_ref();
+        let last = status.map_or(0, |status| status.last.0);
+        let compacted = status.map_or(0, |status| status.compacted.0.0);
+        let cluster = self.node.cluster();
+        let view = cluster.view(group)?;
+        let state = match &view {
+            view if view.leading => "leader",
+            view if view.configuration.learners.contains(&cluster.me()) => "learner",
+            _ => "follower",
+        };
+        let (name, committed, term) = (cluster.own_record().name, view.committed.0, view.term.0);
+        let membership = if state == "learner" { "non_voter" } else { "voter" };
+        Some(row([
+            ("Node Name", (*name).into()),
+            ("Raft State", state.into()),
+            ("Membership", membership.into()),
+            (LAST_INDEX, last.into()),
+            (LAST_INDEX_BEFORE, last.into()),
+            // What is in the log was written, and what was committed is applied in the same turn.
+            ("Last Written", last.into()),
+            ("Last Applied", committed.into()),
+            ("Commit Index", committed.into()),
+            ("Snapshot Index", compacted.into()),
+            ("Term", term.into()),
+            ("Machine Version", durable::entry::FORMAT.into()),
+        ]))
+    }
+
+    /// How many queues each node leads.
+    #[must_use]
+    pub fn leaders(&self) -> Vec<Row> {
+        let places = self.places();
+        let mut counts: Vec<(String, [usize; 3])> =
+            self.nodes().iter().map(|node| (node["name"].as_str().unwrap_or_default().to_owned(), [0; 3])).collect();
+        for vhost in self.node.directory().vhosts() {
+            for record in vhost.read().queues().filter(|record| record.durable) {
+                let leader = places.get(record.shard as usize).and_then(|place| place.leader.as_ref());
+                if let Some((_, counts)) = counts.iter_mut().find(|(name, _)| Some(name) == leader) {
+                    let column = match record.kind {
+                        QueueKind::Quorum => 0,
+                        QueueKind::Stream => 1,
+                        QueueKind::Classic => 2,
+                    };
+                    counts[column] += 1;
+                }
+            }
+        }
+        let row = |(name, [quorum, streams, classic]): (String, [usize; 3])| {
+            let values: [Value; 4] = [name.into(), quorum.into(), streams.into(), classic.into()];
+            LEADER_FIELDS.iter().map(|field| (*field).to_owned()).zip(values).collect()
+        };
+        counts.into_iter().map(row).collect()
+    }
+
+    /// Where queues are, by their shard's place among all shards of this node.
+    pub(crate) fn places(&self) -> Vec<Place> {
+        self.node.shards().places()
+    }
+}

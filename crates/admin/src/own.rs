@@ -1,0 +1,96 @@
+//! What is on this node alone, for monitoring that asks every node for its own.
+
+use std::sync::Arc;
+
+use cluster::GroupCounts;
+use durable::{METADATA, shard_group};
+use queue::{Figures, QueueId};
+use rustc_hash::FxHashMap;
+use storage::GroupId;
+use topology::QueueKind;
+
+use crate::{Admin, Row};
+
+/// A queue that is decided about on this node, in numbers.
+#[derive(Clone, Debug)]
+pub struct OwnQueue {
+    /// Its virtual host.
+    pub vhost: Arc<str>,
+    /// Its name.
+    pub name: Arc<str>,
+    /// Its type.
+    pub kind: QueueKind,
+    /// It survives a restart.
+    pub durable: bool,
+    /// The group of replicas that it is in, as [`Admin::own_replicas`] has it, if it is in one.
+    pub group: Option<u32>,
+    /// Messages, consumers, and what happened so far.
+    pub figures: Figures,
+    /// Files of a stream; other queues have none of their own.
+    pub segments: u64,
+}
+
+/// One of this node's replicas.
+#[derive(Clone, Debug)]
+pub struct OwnReplica {
+    /// Its group: 0 is that of the metadata.
+    pub group: u32,
+    /// How it stands, by the names of `quorum_status`.
+    pub row: Row,
+    /// What it has done since the node started.
+    pub counts: GroupCounts,
+}
+
+impl Admin {
+    /// The queues that are decided about on this node. Those whose numbers do not come in time are missing.
+    pub async fn own_queues(&self) -> Vec<OwnQueue> {
+        let figures: FxHashMap<QueueId, Figures> = self.own_queue_figures().await.into_iter().collect();
+        let mut queues = Vec::with_capacity(figures.len());
+        let first_durable = self.node.shards().durable_shard(0);
+        for vhost in self.node.directory().vhosts() {
+            let name: Arc<str> = vhost.name().into();
+            for record in vhost.read().queues() {
+                if let Some(&figures) = figures.get(&record.id) {
+                    let (vhost, name) = (Arc::clone(&name), Arc::clone(&record.name));
+                    let group = record.shard.checked_sub(first_durable).filter(|_| record.durable);
+                    let group = group.map(|durable_shard| shard_group(durable_shard).0);
+                    let segments = self.node.shards().stream_status(record.id).map_or(0, |stream| stream.segments);
+                    let (kind, durable) = (record.kind, record.durable);
+                    queues.push(OwnQueue { vhost, name, kind, durable, group, figures, segments });
+                }
+            }
+        }
+        queues
+    }
+
+    /// This node in numbers: its process, its machine, and what its clients do.
+    #[must_use]
+    pub fn own_node(&self) -> Row {
+        self.own_figures()
+    }
+
+    /// This node's replicas: that of the metadata, and those of the durable shards.
+    #[must_use]
+    pub fn own_replicas(&self) -> Vec<OwnReplica> {
+        let groups = (0..self.node.settings().durable_shards).map(shard_group);
+        let replica = |group: GroupId| {
+            let view = self.node.cluster().view(group);
+            let counts = view.map(|view| view.counts).unwrap_or_default();
+            Some(OwnReplica { group: group.0, row: self.own_replica(group)?, counts })
+        };
+        std::iter::once(METADATA).chain(groups).filter_map(replica).collect()
+    }
+
+    /// The nodes of the cluster to which this one has no link.
+    #[must_use]
+    pub fn unreachable_nodes(&self) -> usize {
+        self.nodes().iter().filter(|node| node["running"] != true).count()
+    }
+
+    /// What the cluster is known by for good: that of a node that is alone is its own.
+    #[must_use]
+    pub fn cluster_id(&self) -> String {
+        let id = self.node.cluster().id();
+        format!("rabbitmq-cluster-id-{}", id.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    }
+}

@@ -1,0 +1,404 @@
+//! Queues, exchanges and bindings: listings, purge and delete.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use amqp::FieldTable;
+use metadata::VHOST_MAKER;
+use metadata::events::NODE_USER;
+use queue::{Counts, Figures, Op, QueueId, Reply, Token};
+use serde_json::Value;
+use shards::Place;
+use stream::Status;
+use tokio::time::timeout;
+use topology::{BindingView, DestinationKind, Exchange, QueueRecord, values};
+
+use crate::{Admin, AdminError, Row, looks, row};
+
+/// The fields of [`Admin::queues`]. Those that this version has no value for are empty.
+pub const QUEUE_FIELDS: &[&str] = &[
+    "name",
+    "durable",
+    "auto_delete",
+    "arguments",
+    "policy",
+    "operator_policy",
+    "effective_policy_definition",
+    "pid",
+    "owner_pid",
+    "exclusive",
+    "exclusive_consumer_pid",
+    "exclusive_consumer_tag",
+    "messages_ready",
+    "messages_unacknowledged",
+    "messages_delayed",
+    "messages",
+    "messages_ready_ram",
+    "messages_unacknowledged_ram",
+    "messages_ram",
+    "messages_persistent",
+    "message_bytes",
+    "message_bytes_ready",
+    "message_bytes_unacknowledged",
+    "message_bytes_ram",
+    "message_bytes_persistent",
+    "head_message_timestamp",
+    "disk_reads",
+    "disk_writes",
+    "consumers",
+    "consumer_utilisation",
+    "consumer_capacity",
+    "memory",
+    "slave_pids",
+    "synchronised_slave_pids",
+    "state",
+    "type",
+    "leader",
+    "members",
+    "online",
+    "message_stats",
+    "segments",
+    "committed_offset",
+];
+/// The fields of [`Admin::exchanges`].
+pub const EXCHANGE_FIELDS: &[&str] = &["name", "type", "durable", "auto_delete", "internal", "arguments", "policy"];
+/// The fields of [`Admin::bindings`].
+pub const BINDING_FIELDS: &[&str] =
+    &["source_name", "source_kind", "destination_name", "destination_kind", "routing_key", "arguments"];
+
+/// Fields for which the queue's shard is asked.
+const COUNTED: [&str; 5] = ["messages", "messages_ready", "messages_unacknowledged", "messages_delayed", "consumers"];
+
+/// How long a shard may take that did not answer with the others.
+const SHORT_PATIENCE: Duration = Duration::from_millis(300);
+
+/// Fields for which all shards are asked at once.
+const SURVEYED: [&str; 10] = [
+    "message_stats",
+    "memory",
+    "message_bytes",
+    "message_bytes_ready",
+    "message_bytes_unacknowledged",
+    "message_bytes_persistent",
+    "messages_persistent",
+    "consumer_utilisation",
+    "consumer_capacity",
+    "head_message_timestamp",
+];
+
+/// Puts numbers in the place of those fields that are wanted.
+fn add_figures(record: &QueueRecord, figures: &Figures, row: &mut Row) {
+    let all = figures.counts.ready + figures.counts.unacked + figures.counts.delayed;
+    let bytes = figures.ready_bytes + figures.unacked_bytes;
+    let persistent = |number: u64| if record.durable { number } else { 0 };
+    // Now, and not on average: whether consumers could take more at once than there is.
+    let capacity: Value = match (figures.counts.consumers, figures.counts.ready) {
+        (0, _) => 0.into(),
+        (_, 0) => 1.0.into(),
+        _ => 0.0.into(),
+    };
+    let fields = [
+        ("message_stats", looks::message_stats(&figures.tally, record.durable)),
+        ("memory", figures.memory_bytes.into()),
+        ("message_bytes", bytes.into()),
+        ("message_bytes_ready", figures.ready_bytes.into()),
+        ("message_bytes_unacknowledged", figures.unacked_bytes.into()),
+        // All that is in a durable queue is on disk.
+        ("message_bytes_persistent", persistent(bytes).into()),
+        ("messages_persistent", persistent(all).into()),
+        ("consumer_utilisation", capacity.clone()),
+        ("consumer_capacity", capacity),
+        ("head_message_timestamp", figures.head_timestamp.map_or(Value::Null, Into::into)),
+    ];
+    for (name, value) in fields {
+        if let Some(field) = row.get_mut(name) {
+            *field = value;
+        }
+    }
+}
+
+impl Admin {
+    /// The queues of a virtual host with these fields, oldest first. One that goes meanwhile is left out.
+    ///
+    /// # Errors
+    /// The virtual host is not there; a shard does not answer.
+    pub async fn queues(&mut self, vhost: &str, fields: &[&str]) -> Result<Vec<Row>, AdminError> {
+        self.queues_named(vhost, fields, |_| true).await
+    }
+
+    /// The same of those whose names are wanted.
+    ///
+    /// # Errors
+    /// As [`Admin::queues`].
+    pub async fn queues_named(
+        &mut self,
+        vhost: &str,
+        fields: &[&str],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<Row>, AdminError> {
+        let vhost = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+        let records: Vec<Arc<QueueRecord>> =
+            vhost.read().queues().filter(|record| is_wanted(&record.name)).cloned().collect();
+        if fields.iter().any(|field| SURVEYED.contains(field)) {
+            return Ok(self.rows_of(&records, fields).await);
+        }
+        let places = self.places();
+        if !fields.iter().any(|field| COUNTED.contains(field)) {
+            return Ok(records.iter().map(|record| self.queue_row(record, None, fields, &places)).collect());
+        }
+        let counts = self.counts(&records).await?;
+        let rows = records.iter().zip(counts).filter_map(|(record, counts)| {
+            let counts = counts?;
+            Some(self.queue_row(record, Some(counts), fields, &places))
+        });
+        Ok(rows.collect())
+    }
+
+    /// Rows of queues, with what their shards say of them. Where nobody answers in time the numbers are missing.
+    pub(crate) async fn rows_of(&mut self, records: &[Arc<QueueRecord>], fields: &[&str]) -> Vec<Row> {
+        let places = self.places();
+        let figures = self.figures_of(records).await;
+        // Led by a node of an earlier release, or by nobody at present.
+        let others: Vec<_> = records.iter().filter(|record| !figures.contains_key(&record.id)).cloned().collect();
+        let counts = match others.is_empty() {
+            true => Vec::new(),
+            false => timeout(SHORT_PATIENCE, self.counts(&others)).await.ok().and_then(Result::ok).unwrap_or_default(),
+        };
+        let counts: BTreeMap<QueueId, Counts> =
+            others.iter().zip(counts).filter_map(|(record, counts)| Some((record.id, counts?))).collect();
+        let row = |record: &Arc<QueueRecord>| {
+            let figures = figures.get(&record.id);
+            let counts = figures.map(|figures| figures.counts).or_else(|| counts.get(&record.id).copied());
+            let mut row = self.queue_row(record, counts, fields, &places);
+            if let Some(figures) = figures {
+                add_figures(record, figures, &mut row);
+            }
+            row
+        };
+        records.iter().map(row).collect()
+    }
+
+    /// Whether there is a queue of this name.
+    #[must_use]
+    pub fn has_queue(&self, vhost: &str, name: &str) -> bool {
+        self.node.vhost(vhost).is_some_and(|vhost| vhost.read().find_queue(name).is_some())
+    }
+
+    /// How many durable queues there are.
+    #[must_use]
+    pub fn durable_queue_count(&self) -> usize {
+        let vhosts = self.node.directory().vhosts();
+        vhosts.iter().map(|vhost| vhost.read().queues().filter(|record| record.durable).count()).sum()
+    }
+
+    /// The counts of queues; `None` of one that is gone.
+    pub(crate) async fn counts(&mut self, records: &[Arc<QueueRecord>]) -> Result<Vec<Option<Counts>>, AdminError> {
+        let question = |record: &Arc<QueueRecord>| {
+            let queue = record.id;
+            (record.shard, move |token: Token| Op::Count { queue, token })
+        };
+        let replies = self.link.ask(records.iter().map(question)).await;
+        let count = |(reply, record): (Option<Reply>, &Arc<QueueRecord>)| match reply {
+            Some(Reply::Counts(counts)) => {
+                let stream = self.node.shards().stream_status(record.id);
+                Ok(Some(Counts { ready: stream.map_or(counts.ready, |stream| stream.messages), ..counts }))
+            }
+            Some(_) => Ok(None),
+            None => Err(AdminError::Unavailable("a shard of queues does not answer".to_owned())),
+        };
+        replies.into_iter().zip(records).map(count).collect()
+    }
+
+    fn queue_row(&self, record: &QueueRecord, counts: Option<Counts>, fields: &[&str], places: &[Place]) -> Row {
+        let nowhere = Place::default();
+        let place = places.get(record.shard as usize).unwrap_or(&nowhere);
+        let fields = fields.iter().map(|field| ((*field).to_owned(), self.queue_field(record, counts, field, place)));
+        fields.collect()
+    }
+
+    fn queue_field(&self, record: &QueueRecord, counts: Option<Counts>, field: &str, place: &Place) -> Value {
+        let node = place.leader.as_deref().unwrap_or_default();
+        let policy = |policy: &Option<Arc<topology::policy::Policy>>| {
+            policy.as_ref().map_or(Value::Null, |policy| policy.name().into())
+        };
+        let counted = |count: fn(Counts) -> u64| counts.map_or(Value::Null, |counts| count(counts).into());
+        let of_stream = |number: fn(Status) -> Option<u64>| {
+            self.node.shards().stream_status(record.id).and_then(number).map_or(Value::Null, Into::into)
+        };
+        match field {
+            "name" => record.name.as_ref().into(),
+            "durable" => record.durable.into(),
+            "auto_delete" => record.auto_delete.into(),
+            "exclusive" => record.exclusive_owner.is_some().into(),
+            "arguments" => values::triples(&record.arguments),
+            "policy" => policy(&record.policies.policy),
+            "operator_policy" => policy(&record.policies.operator),
+            "effective_policy_definition" => Value::Object(record.policies.definition()),
+            "pid" => format!("<{node}.1.{}.{}>", record.id.0, record.shard).into(),
+            "owner_pid" => record.exclusive_owner.map_or(Value::Null, |owner| self.connection_pid(owner.0).into()),
+            "messages_ready" => counted(|counts| counts.ready),
+            "messages_unacknowledged" => counted(|counts| counts.unacked),
+            "messages_delayed" => counted(|counts| counts.delayed),
+            "messages" => counted(|counts| counts.ready + counts.unacked + counts.delayed),
+            "consumers" => counted(|counts| counts.consumers.into()),
+            "segments" => of_stream(|status| Some(status.segments)),
+            "committed_offset" => of_stream(|status| status.next_offset.checked_sub(1)),
+            "state" => "running".into(),
+            "type" => record.kind.name().into(),
+            "leader" => node.into(),
+            "members" => place.members.as_slice().into(),
+            "online" => place.online.as_slice().into(),
+            _ => Value::Null,
+        }
+    }
+
+    /// Drops the ready messages of a queue, and answers how many there were.
+    ///
+    /// # Errors
+    /// Virtual host or queue are not there.
+    pub async fn purge_queue(&mut self, vhost: &str, name: &str) -> Result<u64, AdminError> {
+        let record = self.find_queue(vhost, name)?;
+        let queue = record.id;
+        let purge = move |token: Token| Op::Purge { queue, token: Some(token) };
+        match self.link.ask([(record.shard, purge)]).await.pop().flatten() {
+            Some(Reply::Purged(messages)) => Ok(messages),
+            Some(_) => Err(no_queue(vhost, name)),
+            None => Err(AdminError::Unavailable("a shard of queues does not answer".to_owned())),
+        }
+    }
+
+    /// Deletes a queue, and answers how many messages were ready.
+    ///
+    /// # Errors
+    /// Virtual host or queue are not there; it has consumers (`if_unused`) or messages (`if_empty`); it is exclusive.
+    pub async fn delete_queue(
+        &mut self,
+        vhost: &str,
+        name: &str,
+        if_unused: bool,
+        if_empty: bool,
+    ) -> Result<u64, AdminError> {
+        let record = self.find_queue(vhost, name)?;
+        if record.exclusive_owner.is_some() {
+            return Err(AdminError::Refused("Queue is exclusive: it goes with its connection".to_owned()));
+        }
+        let queue = record.id;
+        let delete = move |token: Token| Op::Delete { queue, if_unused, if_empty, token: Some(token) };
+        let messages = match self.link.ask([(record.shard, delete)]).await.pop().flatten() {
+            Some(Reply::Deleted(messages)) => messages,
+            Some(Reply::InUse) => return Err(AdminError::Refused("Queue is in use".to_owned())),
+            Some(Reply::NotEmpty) => return Err(AdminError::Refused("Queue is not empty".to_owned())),
+            Some(_) => return Err(no_queue(vhost, name)),
+            None => return Err(AdminError::Unavailable("a shard of queues does not answer".to_owned())),
+        };
+        self.node.wait_for_metadata().await?;
+        Ok(messages)
+    }
+
+    pub(crate) fn find_queue(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, AdminError> {
+        let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+        let record = found.read().find_queue(name).cloned();
+        record.ok_or_else(|| no_queue(vhost, name))
+    }
+
+    /// The exchanges of a virtual host.
+    ///
+    /// # Errors
+    /// The virtual host is not there.
+    pub fn exchanges(&self, vhost: &str) -> Result<Vec<Row>, AdminError> {
+        let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+        let maker = {
+            let parameters = self.node.directory().parameters();
+            parameters.get(vhost, VHOST_MAKER, "user").cloned().unwrap_or_else(|| NODE_USER.into())
+        };
+        let topology = found.read();
+        let rows = topology.exchanges().map(|exchange: &Exchange| {
+            let policy = exchange.policies.policy.as_ref().map_or(Value::Null, |policy| policy.name().into());
+            let is_predeclared = exchange.name.is_empty() || exchange.name.starts_with("amq.");
+            let user = match &exchange.declared_by {
+                Some(user) => Value::from(&**user),
+                None if is_predeclared => maker.clone(),
+                // Of one that was declared before this was noted nobody knows.
+                None => NODE_USER.into(),
+            };
+            row([
+                ("name", exchange.name.as_ref().into()),
+                ("type", exchange.kind.name().into()),
+                ("durable", exchange.durable.into()),
+                ("auto_delete", exchange.auto_delete.into()),
+                ("internal", exchange.internal.into()),
+                ("arguments", values::triples(&exchange.arguments)),
+                ("policy", policy),
+                ("user_who_performed_action", user),
+            ])
+        });
+        Ok(rows.collect())
+    }
+
+    /// The bindings of a virtual host: first those of every queue to the default exchange, then those that were made.
+    ///
+    /// # Errors
+    /// The virtual host is not there.
+    pub fn bindings(&self, vhost: &str) -> Result<Vec<Row>, AdminError> {
+        let vhost = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+        let topology = vhost.read();
+        let binding = |source: &str, destination: &str, kind: &str, key: &str, arguments: Value| {
+            row([
+                ("source_name", source.into()),
+                ("source_kind", "exchange".into()),
+                ("destination_name", destination.into()),
+                ("destination_kind", kind.into()),
+                ("routing_key", key.into()),
+                ("arguments", arguments),
+            ])
+        };
+        let mut rows: Vec<Row> = topology
+            .queues()
+            .map(|queue| binding("", &queue.name, "queue", &queue.name, Value::Array(Vec::new())))
+            .collect();
+        rows.extend(topology.bindings().map(|view: BindingView<'_>| {
+            let kind = destination_kind(view.destination_kind);
+            binding(view.source, view.destination, kind, view.routing_key, values::triples(view.arguments))
+        }));
+        Ok(rows)
+    }
+}
+
+impl Admin {
+    /// The keys and arguments of the bindings that were made between an exchange and a queue, or another exchange.
+    #[must_use]
+    pub fn bindings_between(
+        &self,
+        vhost: &str,
+        source: &str,
+        destination: &str,
+        to_queue: bool,
+    ) -> Vec<(String, FieldTable)> {
+        let kind = if to_queue { DestinationKind::Queue } else { DestinationKind::Exchange };
+        let Some(vhost) = self.node.vhost(vhost) else { return Vec::new() };
+        let topology = vhost.read();
+        let found = topology
+            .bindings_from(source)
+            .filter(|binding| binding.destination_kind == kind && binding.destination == destination);
+        found.map(|binding| (binding.routing_key.to_owned(), binding.arguments.clone())).collect()
+    }
+
+    /// Whether there is an exchange of this name.
+    #[must_use]
+    pub fn has_exchange(&self, vhost: &str, name: &str) -> bool {
+        self.node.vhost(vhost).is_some_and(|vhost| vhost.read().find_exchange(name).is_some())
+    }
+}
+
+/// The word for what a binding leads to.
+pub(crate) fn destination_kind(kind: DestinationKind) -> &'static str {
+    match kind {
+        DestinationKind::Queue => "queue",
+        DestinationKind::Exchange => "exchange",
+    }
+}
+
+pub(crate) fn no_queue(vhost: &str, name: &str) -> AdminError {
+    AdminError::NotFound(format!("no queue '{name}' in vhost '{vhost}'"))
+}

@@ -1,0 +1,288 @@
+//! What this node does for its shovels ([`shovel`]): which of them run here, and connections to itself.
+//!
+//! In a cluster a shovel runs on one node. All nodes know the same shovels and, as soon as one has come or gone, the same nodes, so each finds out by itself who runs
+//! what: no vote is needed. For the moment in which they do not agree a shovel may run twice. Then two consumers share its queue: no message is lost
+//! or comes twice because of that.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use amqp::FieldTable;
+use connection::LocalConnection;
+use serde_json::Value;
+use shovel::{
+    Assigned, Binding, Error, Host, Job, Link, LinkKind, LocalStream, Network, SHOVEL, Shovels, TlsOptions, UPSTREAM,
+    UPSTREAM_SET, Uri, client_properties, upstreams,
+};
+use tokio_rustls::rustls::ClientConfig;
+use topology::auth::{LoginError, User};
+use topology::policy::Applied;
+use topology::{BindingView, QueueKind};
+
+use crate::administration::Administration;
+use crate::{Admin, AdminError};
+
+/// Until a shovel that has done its work is tried to be deleted again.
+const DELETE_AGAIN: Duration = Duration::from_secs(1);
+/// The reply code for a virtual host or a login that is refused.
+const NOT_ALLOWED: u16 = 530;
+
+/// The node, as shovels see it.
+struct ShovelHost(Weak<Administration>);
+
+impl Administration {
+    /// Runs this node's shovels from now on.
+    pub fn start_shovels(self: &Arc<Self>) {
+        let shovels = Arc::new(Shovels::new(Arc::new(ShovelHost(Arc::downgrade(self)))));
+        if self.shovels.set(Arc::clone(&shovels)).is_ok() {
+            tokio::spawn(async move { shovels.keep().await });
+        }
+    }
+
+    /// Stops them, before the node does.
+    pub async fn stop_shovels(&self) {
+        if let Some(shovels) = self.shovels.get() {
+            shovels.stop().await;
+        }
+    }
+
+    /// Says whether a shovel runs on this node, by virtual host and name, as all nodes decide it.
+    fn placement(&self) -> impl Fn(&str, &str) -> bool {
+        let me = self.node.cluster().me();
+        let mut nodes = self.node.cluster().nodes();
+        let all = nodes.len();
+        nodes.retain(|node| node.is_running);
+        // The others may run it, and without them there is no queue to take from.
+        let is_minority = nodes.len() * 2 <= all || !self.node.directory().knows_metadata();
+        move |vhost, name| {
+            // Nodes in maintenance do so only if there are no others.
+            let chosen = nodes.iter().max_by_key(|node| (!node.is_draining, weight(vhost, name, &node.name)));
+            !is_minority && chosen.is_some_and(|node| node.member == me)
+        }
+    }
+
+    /// The links to upstreams that policies want.
+    fn federation_links(&self, is_here: impl Fn(&str, &str) -> bool) -> Vec<Assigned> {
+        let mut by_vhost: BTreeMap<String, Vec<(String, String, Value)>> = BTreeMap::new();
+        for (vhost, component, name, value) in self.node.directory().parameters().iter() {
+            if component == UPSTREAM || component == UPSTREAM_SET {
+                let parameter = (component.to_owned(), name.to_owned(), value.clone());
+                by_vhost.entry(vhost.to_owned()).or_default().push(parameter);
+            }
+        }
+        let mut all = Vec::new();
+        for (vhost, parameters) in by_vhost {
+            let Some(topology) = self.node.vhost(&vhost) else { continue };
+            let topology = topology.read();
+            let mut add = |policies: &Applied, link: Link, is_here: bool| {
+                for (upstream, value) in upstreams(&policies.definition(), &parameters) {
+                    let link = Box::new(Link { upstream, value, ..link.clone() });
+                    all.push(Assigned {
+                        vhost: Some(vhost.clone()),
+                        name: link.name.clone(),
+                        job: Job::Link(link),
+                        is_here,
+                    });
+                }
+            };
+            for exchange in topology.exchanges() {
+                if let Some(policy) = federating(&exchange.policies, &exchange.arguments)
+                    .filter(|_| !exchange.name.is_empty() && !exchange.internal)
+                {
+                    let link = Link {
+                        exchange_type: exchange.kind.name().to_owned(),
+                        is_durable: exchange.durable,
+                        is_auto_delete: exchange.auto_delete,
+                        ..new_link(LinkKind::Exchange, &vhost, &exchange.name, policy, &exchange.arguments)
+                    };
+                    add(&exchange.policies, link, is_here(&vhost, &exchange.name));
+                }
+            }
+            for queue in topology.queues() {
+                let is_possible = queue.exclusive_owner.is_none() && queue.kind != QueueKind::Stream;
+                if let Some(policy) = federating(&queue.policies, &queue.arguments).filter(|_| is_possible) {
+                    let link = Link {
+                        is_durable: queue.durable,
+                        is_auto_delete: queue.auto_delete,
+                        ..new_link(LinkKind::Queue, &vhost, &queue.name, policy, &queue.arguments)
+                    };
+                    // Where the queue is it is known at once what it wants.
+                    let is_led_here =
+                        !self.node.shards().is_elsewhere(queue.shard) && self.node.shards().has_queues_of(queue.shard);
+                    add(&queue.policies, link, is_led_here);
+                }
+            }
+        }
+        all
+    }
+}
+
+/// The name of the policy, if it is one of federation and what it counts for is not there for a link itself.
+fn federating<'a>(policies: &'a Applied, arguments: &FieldTable) -> Option<&'a str> {
+    if arguments.inner().contains_key("x-internal-purpose") {
+        return None;
+    }
+    let policy = policies.policy.as_ref()?;
+    policy.definition().keys().any(|key| key.starts_with("federation-upstream")).then(|| policy.name())
+}
+
+/// A link to no upstream yet.
+fn new_link(kind: LinkKind, vhost: &str, name: &str, policy: &str, arguments: &FieldTable) -> Link {
+    Link {
+        kind,
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+        policy: policy.to_owned(),
+        upstream: String::new(),
+        value: Value::Null,
+        exchange_type: String::new(),
+        is_durable: false,
+        is_auto_delete: false,
+        arguments: arguments.clone(),
+    }
+}
+
+/// How much a node is the one for a shovel. When a node goes, only its shovels move.
+fn weight(vhost: &str, name: &str, node: &str) -> u64 {
+    let sum = crc32c::crc32c([vhost, name, node].join("\0").as_bytes());
+    // A checksum alone keeps differences between names in the same place for all shovels.
+    let mixed = (u64::from(sum) | 1 << 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (mixed ^ mixed >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9) >> 16
+}
+
+fn refused(text: String) -> Error {
+    Error::Refused { code: NOT_ALLOWED, text }
+}
+
+impl Network for ShovelHost {
+    fn connect(&self, uri: &Uri, name: &str) -> Result<LocalStream, Error> {
+        let shared = self.0.upgrade().filter(|shared| !shared.node.is_closed_to_clients());
+        let shared = shared.ok_or_else(|| refused("this node takes no clients now".to_owned()))?;
+        let vhost = shared.node.vhost(&uri.vhost).filter(|vhost| !vhost.is_ended());
+        let vhost = vhost.ok_or_else(|| refused(format!("vhost {} not found", uri.vhost)))?;
+        let user = {
+            let (access, here) = (shared.node.access(), IpAddr::V4(Ipv4Addr::LOCALHOST));
+            let login = match (&uri.user, &uri.password) {
+                (None, _) => Ok(User::of_node()),
+                (Some(user), Some(password)) => access.authenticate(user, password.as_bytes(), here),
+                (Some(user), None) => access.identified(user, here),
+            };
+            let user = login.map_err(|error: LoginError| refused(error.to_string()))?;
+            if !access.vhost_access(user.name(), vhost.name()) {
+                let text = format!("access to vhost '{}' refused for user '{}'", vhost.name(), user.name());
+                return Err(refused(text));
+            }
+            user
+        };
+        let frame_max = shared.node.settings().frame_max;
+        let stream = LocalConnection::open(&shared.node, user, vhost, name, client_properties(name));
+        Ok(LocalStream { stream: Box::new(stream), frame_max })
+    }
+
+    fn tls(&self, options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
+        tls::client_config(options)
+    }
+
+    fn cluster_name(&self) -> String {
+        self.0.upgrade().map(|shared| shared.node.cluster_name()).unwrap_or_default()
+    }
+}
+
+impl Host for ShovelHost {
+    fn assigned(&self) -> Vec<Assigned> {
+        let Some(shared) = self.0.upgrade() else { return Vec::new() };
+        let is_here = shared.placement();
+        let mut all: Vec<Assigned> = {
+            let parameters = shared.node.directory().parameters();
+            let shovels = parameters.iter().filter(|(_, component, ..)| *component == SHOVEL);
+            let assigned = shovels.map(|(vhost, _, name, value)| Assigned {
+                vhost: Some(vhost.to_owned()),
+                name: name.to_owned(),
+                job: Job::Shovel(value.clone()),
+                is_here: is_here(vhost, name),
+            });
+            assigned.collect()
+        };
+        all.extend(shared.node.settings().shovels.iter().map(|shovel| Assigned {
+            vhost: None,
+            name: shovel.name.clone(),
+            job: Job::Static(Box::new(shovel.clone())),
+            is_here: is_here("", &shovel.name),
+        }));
+        all.extend(shared.federation_links(is_here));
+        all
+    }
+
+    fn changed(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async {
+            match self.0.upgrade() {
+                Some(shared) => shared.node.directory().parameters_changed().await,
+                None => std::future::pending().await,
+            }
+        })
+    }
+
+    fn delete(&self, vhost: &str, name: &str) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        let (vhost, name) = (vhost.to_owned(), name.to_owned());
+        Box::pin(async move {
+            while let Some(shared) = self.0.upgrade() {
+                match Admin::new(&shared).clear_parameter(&vhost, SHOVEL, &name).await {
+                    Err(AdminError::Unavailable(reason)) => {
+                        tracing::warn!(shovel = name, vhost, "a shovel that is done cannot be deleted yet: {reason}");
+                        tokio::time::sleep(DELETE_AGAIN).await;
+                    }
+                    // Or it was not there any more.
+                    _ => return,
+                }
+            }
+        })
+    }
+
+    fn version(&self, vhost: &str) -> u64 {
+        let vhost = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost));
+        vhost.map_or(0, |vhost| vhost.read().version())
+    }
+
+    fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding> {
+        let Some(vhost) = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost)) else { return Vec::new() };
+        let topology = vhost.read();
+        let binding = |binding: BindingView<'_>| Binding {
+            routing_key: binding.routing_key.to_owned(),
+            arguments: binding.arguments.clone(),
+        };
+        topology.bindings_from(exchange).map(binding).collect()
+    }
+
+    fn wants_messages<'a>(&'a self, vhost: &'a str, queue: &'a str) -> Pin<Box<dyn Future<Output = bool> + Send + 'a>> {
+        Box::pin(async move {
+            let Some(shared) = self.0.upgrade() else { return false };
+            let record = shared.node.vhost(vhost).and_then(|vhost| vhost.read().find_queue(queue).cloned());
+            let counts = Admin::new(&shared).counts(&record.into_iter().collect::<Vec<_>>()).await.unwrap_or_default();
+            counts.into_iter().flatten().any(|counts| counts.ready == 0 && counts.is_waited_for)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shovels_spread_over_nodes_and_stay_where_they_are_when_another_goes() {
+        let nodes = ["rabbit@a", "rabbit@b", "rabbit@c"];
+        let chosen = |nodes: &[&'static str], shovel: usize| {
+            *nodes.iter().max_by_key(|node| weight("/", &format!("s{shovel}"), node)).expect("a node")
+        };
+        for node in nodes {
+            let count = (0..300).filter(|&shovel| chosen(&nodes, shovel) == node).count();
+            assert!((50..150).contains(&count), "{node} has {count} of 300");
+        }
+        for shovel in (0..300).filter(|&shovel| chosen(&nodes, shovel) != "rabbit@b") {
+            assert_eq!(chosen(&["rabbit@a", "rabbit@c"], shovel), chosen(&nodes, shovel));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Shovels of the whole cluster, for operators.
+
+use serde_json::{Value, json};
+use shovel::{SHOVEL, UPSTREAM, UPSTREAM_SET};
+use topology::auth::{Tag, User};
+
+use crate::{Admin, AdminError, Row};
+
+impl Admin {
+    /// How all shovels are, in the words of RabbitMQ's API.
+    pub async fn shovels(&mut self) -> Vec<Row> {
+        let mut all = self.own_shovels();
+        all.extend(self.rows_of_others(json!({"about": "shovels"})).await);
+        all.sort_by_key(|row| ["vhost", "name"].map(|key| row.get(key).map(Value::to_string)));
+        all
+    }
+
+    /// How the links of federation are, of all nodes, in the words of RabbitMQ's API.
+    pub async fn federation_links(&mut self) -> Vec<Row> {
+        let mut all = self.own_federation_links();
+        all.extend(self.rows_of_others(json!({"about": "federation_links"})).await);
+        all.sort_by_key(|row| ["vhost", "type", "upstream", "id"].map(|key| row.get(key).map(Value::to_string)));
+        all
+    }
+
+    /// Those that run on this node.
+    #[must_use]
+    pub fn own_federation_links(&self) -> Vec<Row> {
+        let node = self.node.settings().node_name.as_str();
+        let mut own = self.shared.shovels.get().map(|shovels| shovels.links()).unwrap_or_default();
+        for row in &mut own {
+            row.insert("node".to_owned(), node.into());
+        }
+        own
+    }
+
+    /// Stops a link and starts it again, on whatever node it runs. Answers whether there is one.
+    pub async fn restart_federation_link(&mut self, id: &str) -> bool {
+        self.restart_own_link(id)
+            || self.ask_others(json!({"about": "restart_federation_link", "id": id})).await.contains(&Value::Bool(true))
+    }
+
+    pub(crate) fn restart_own_link(&self, id: &str) -> bool {
+        self.shared.shovels.get().is_some_and(|shovels| shovels.restart_link(id))
+    }
+
+    /// Those that run on this node.
+    #[must_use]
+    pub fn own_shovels(&self) -> Vec<Row> {
+        let node = self.node.settings().node_name.as_str();
+        let mut own = self.shared.shovels.get().map(|shovels| shovels.status()).unwrap_or_default();
+        for row in &mut own {
+            row.insert("node".to_owned(), node.into());
+        }
+        own
+    }
+
+    /// Stops a shovel and starts it again, on whatever node it runs. Answers whether there is one.
+    pub async fn restart_shovel(&mut self, vhost: &str, name: &str) -> bool {
+        if self.restart_own_shovel(vhost, name) {
+            return true;
+        }
+        let question = json!({"about": "restart_shovel", "vhost": vhost, "name": name});
+        self.ask_others(question).await.contains(&Value::Bool(true))
+    }
+
+    pub(crate) fn restart_own_shovel(&self, vhost: &str, name: &str) -> bool {
+        self.shared.shovels.get().is_some_and(|shovels| shovels.restart(vhost, name))
+    }
+
+    /// Whether a user may define a shovel or an upstream: it needs access to the virtual hosts of this cluster that it opens, and speaks for nobody else.
+    ///
+    /// # Errors
+    /// The first end that is not for this user.
+    pub fn check_local_ends(&self, user: &User, vhost: &str, component: &str, value: &Value) -> Result<(), AdminError> {
+        if ![SHOVEL, UPSTREAM, UPSTREAM_SET].contains(&component) {
+            return Ok(());
+        }
+        let name = user.name();
+        for (vhost, named) in shovel::local_ends(vhost, value) {
+            if !self.has_vhost_access(name, &vhost) {
+                return Err(AdminError::Invalid(format!("user \"{name}\" may not connect to vhost \"{vhost}\"")));
+            }
+            if let Some(named) = named.filter(|named| named != name && !user.has_tag(&Tag::Administrator)) {
+                let text = format!("user \"{name}\" may not connect as \"{named}\" without a password");
+                return Err(AdminError::Invalid(text));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,215 @@
+//! What is in a stream, page by page. Every node has a copy of it, so nobody else is asked, and who publishes or reads does not notice.
+
+use std::sync::Arc;
+
+use amqp::Properties;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use queue::Message;
+use runtime::background;
+use serde_json::Value;
+use shards::convert::{OFFSET, take};
+use shards::split_envelope;
+use stream::{Batch, ChunkRef, Entries, Entry, ReadError, Stream};
+use tokio::sync::oneshot;
+use topology::{QueueKind, values};
+
+use crate::queues::no_queue;
+use crate::{Admin, AdminError, Row, row};
+
+use stream::OffsetSpec;
+
+/// A page ends behind the message that makes it larger than this, in bytes: it is in memory as a whole.
+const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
+/// A page ends behind so many messages: small ones take more room here than in the stream.
+const MAX_PAGE_MESSAGES: usize = 10_000;
+/// Names of what batches can be compressed with, by their numbers in the stream protocol.
+const COMPRESSIONS: [&str; 8] = ["none", "gzip", "snappy", "lz4", "zstd", "user", "user", "user"];
+
+/// The last message that is wanted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StretchEnd {
+    /// That with this offset.
+    Offset(u64),
+    /// The last one that was published until then, in milliseconds since 1970.
+    Time(i64),
+}
+
+/// Which messages of a stream are wanted.
+#[derive(Clone, Copy, Debug)]
+pub struct Stretch {
+    /// The first one.
+    pub from: OffsetSpec,
+    /// The last one; `None`: that of the stream.
+    pub to: Option<StretchEnd>,
+    /// At most so many.
+    pub count: Option<u64>,
+}
+
+/// Some messages of a stream.
+#[derive(Clone, Debug, Default)]
+pub struct StreamPage {
+    /// In the order of their offsets.
+    pub messages: Vec<Row>,
+    /// The offset with which the next page begins, if there is one.
+    pub next: Option<u64>,
+    /// The offset of the last message that is wanted, however many there are; `None`: nothing is.
+    pub last: Option<u64>,
+}
+
+impl Admin {
+    /// A page of a stream's messages.
+    ///
+    /// # Errors
+    /// There is no such stream, or the disk cannot be read.
+    pub async fn stream_page(&self, vhost: &str, name: &str, stretch: Stretch) -> Result<StreamPage, AdminError> {
+        let record = self.find_queue(vhost, name)?;
+        if record.kind != QueueKind::Stream {
+            return Err(no_queue(vhost, name));
+        }
+        let (stream, name) = (self.node.shards().stream(&record), Arc::clone(&record.name));
+        let (done, page) = oneshot::channel();
+        background::run(move || _ = done.send(page_of(&stream, &name, stretch)));
+        match page.await {
+            Ok(Ok(page)) => Ok(page),
+            Ok(Err(ReadError::Deleted)) => Err(no_queue(vhost, &record.name)),
+            Ok(Err(error)) => Err(AdminError::Unavailable(format!("the stream cannot be read at present: {error}"))),
+            Err(_) => Err(AdminError::Unavailable("the node is stopping".to_owned())),
+        }
+    }
+}
+
+fn page_of(stream: &Arc<Stream>, name: &str, stretch: Stretch) -> Result<StreamPage, ReadError> {
+    let end = stream.status().next_offset;
+    let end = match stretch.to {
+        None => end,
+        Some(StretchEnd::Offset(offset)) => end.min(offset.saturating_add(1)),
+        Some(StretchEnd::Time(ms)) => end.min(stream.resolve(OffsetSpec::Timestamp(ms.saturating_add(1)))?),
+    };
+    let mut reader = stream.reader(stretch.from, None)?;
+    let mut writer = Writer {
+        name,
+        // The chunk of an offset begins before it.
+        first: reader.next_offset(),
+        end,
+        left: stretch.count.unwrap_or(u64::MAX),
+        room: MAX_PAGE_BYTES,
+        messages: Vec::new(),
+        next: None,
+    };
+    while reader.next_offset() < end {
+        let before = reader.next_offset();
+        match reader.next_chunk()? {
+            Some(chunk) if writer.chunk(&chunk)? => {}
+            Some(_) => break,
+            // It may have passed over damaged chunks.
+            None if reader.next_offset() == before => break,
+            None => {}
+        }
+    }
+    Ok(StreamPage { messages: writer.messages, next: writer.next, last: end.checked_sub(1) })
+}
+
+/// Puts a page together.
+struct Writer<'a> {
+    name: &'a str,
+    /// The first offset that is wanted, and that behind the last one.
+    first: u64,
+    end: u64,
+    /// Messages that are still wanted.
+    left: u64,
+    /// Bytes for which there is still room.
+    room: usize,
+    messages: Vec<Row>,
+    next: Option<u64>,
+}
+
+impl Writer<'_> {
+    /// Adds what is wanted of a chunk. `false`: the page ends.
+    fn chunk(&mut self, chunk: &ChunkRef) -> Result<bool, ReadError> {
+        let (data, time) = (chunk.read()?, chunk.header().timestamp_ms);
+        let mut offset = chunk.header().first_offset;
+        for entry in Entries::new(&data) {
+            let next = offset + u64::from(entry.records());
+            let goes_on = match entry {
+                Entry::Message(message) => self.message(offset, time, message),
+                Entry::Batch(batch) if batch.compression == 0 => {
+                    (offset..).zip(batch.messages()).all(|(offset, message)| self.message(offset, time, message))
+                }
+                Entry::Batch(batch) => self.compressed(offset, time, &batch),
+            };
+            if !goes_on {
+                return Ok(false);
+            }
+            offset = next;
+        }
+        Ok(true)
+    }
+
+    /// Adds a line for so many messages from this offset on, if they are wanted. `false`: the page ends.
+    fn put(&mut self, offset: u64, messages: u64, bytes: usize, fields: impl FnOnce() -> Row) -> bool {
+        if offset >= self.end || self.left == 0 {
+            return false;
+        }
+        if offset + messages <= self.first {
+            return true;
+        }
+        if self.room == 0 || self.messages.len() >= MAX_PAGE_MESSAGES {
+            self.next = Some(offset);
+            return false;
+        }
+        self.room = self.room.saturating_sub(bytes);
+        self.left = self.left.saturating_sub(messages);
+        self.messages.push(fields());
+        true
+    }
+
+    fn message(&mut self, offset: u64, time: i64, bytes: &[u8]) -> bool {
+        let name = self.name;
+        self.put(offset, 1, bytes.len(), || row_of(offset, time, &take(bytes, name, offset)))
+    }
+
+    /// Messages that only clients of the stream protocol can read stay together.
+    fn compressed(&mut self, offset: u64, time: i64, batch: &Batch<'_>) -> bool {
+        self.put(offset, batch.records.into(), batch.data.len(), || {
+            row([
+                ("offset", offset.into()),
+                ("timestamp", time.into()),
+                ("messages", batch.records.into()),
+                ("compression", COMPRESSIONS[usize::from(batch.compression & 7)].into()),
+                ("payload", STANDARD.encode(batch.data).into()),
+                ("payload_encoding", "base64".into()),
+            ])
+        })
+    }
+}
+
+/// A message as people read it. A payload that is no text is base64.
+fn row_of(offset: u64, time: i64, message: &Message) -> Row {
+    let (exchange, routing_key) = split_envelope(message.envelope());
+    // What clients of AMQP 1.0 alone can read is left out, as for those of 0-9-1.
+    let plain = Properties::from_raw_trusted(message.properties()).without_sections();
+    let plain = plain.as_deref().unwrap_or(message.properties());
+    let mut properties = values::properties(Properties::from_raw_trusted(plain));
+    // The offset has a place of its own.
+    if let Some(Value::Object(headers)) = properties.get_mut("headers") {
+        headers.remove(OFFSET);
+        if headers.is_empty() {
+            properties.remove("headers");
+        }
+    }
+    let body = message.body();
+    let (payload, encoding) = match std::str::from_utf8(&body) {
+        Ok(text) => (text.to_owned(), "string"),
+        Err(_) => (STANDARD.encode(&body), "base64"),
+    };
+    row([
+        ("offset", offset.into()),
+        ("timestamp", time.into()),
+        ("exchange", exchange.into()),
+        ("routing_key", routing_key.into()),
+        ("properties", properties.into()),
+        ("payload", payload.into()),
+        ("payload_encoding", encoding.into()),
+    ])
+}

@@ -1,0 +1,239 @@
+//! Publishers and consumers of the stream protocol: listings, and where the nodes take such clients.
+
+use durable::shard_group;
+use metadata::{Change, Op};
+use runtime::background;
+use serde_json::{Value, json};
+use stream_connection::partitions_of;
+use tokio::sync::oneshot;
+use topology::{QueueKind, QueueRecord};
+
+use crate::queues::no_queue;
+use crate::{Admin, AdminError, Row};
+
+/// A super stream that is to be made.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SuperStream {
+    /// Its name.
+    pub name: String,
+    /// By which messages come to its streams: each key has one, whose name ends with it.
+    pub binding_keys: Vec<String>,
+    /// Those of the streams, as queues have them.
+    pub arguments: Row,
+}
+
+/// The fields of [`Admin::stream_copies`], in the words of `rabbitmq-streams stream_status`.
+pub const STREAM_COPY_FIELDS: &[&str] =
+    &["role", "node", "epoch", "offset", "committed_offset", "committed_chunk_id", "first_offset", "segments"];
+/// The fields of [`Admin::stream_publishers`].
+pub const STREAM_PUBLISHER_FIELDS: &[&str] = &[
+    "connection_pid",
+    "publisher_id",
+    "stream",
+    "reference",
+    "messages_published",
+    "messages_confirmed",
+    "messages_errored",
+];
+/// The fields of [`Admin::stream_consumers`].
+pub const STREAM_CONSUMER_FIELDS: &[&str] = &[
+    "connection_pid",
+    "subscription_id",
+    "stream",
+    "messages_consumed",
+    "offset",
+    "offset_lag",
+    "credits",
+    "active",
+    "activity_status",
+    "properties",
+];
+
+impl Admin {
+    /// What a stream remembers: `offsets` of consumers, and last publishing ids of `writers`, by reference.
+    ///
+    /// # Errors
+    /// There is no such stream.
+    pub fn stream_tracking(&self, vhost: &str, name: &str) -> Result<Value, AdminError> {
+        let record = self.find_queue(vhost, name)?;
+        if record.kind != QueueKind::Stream {
+            return Err(no_queue(vhost, name));
+        }
+        let tracking = self.node.shards().stream(&record).state().tracking;
+        let text = |(reference, number): (&[u8], u64)| (String::from_utf8_lossy(reference).into_owned(), number.into());
+        let (offsets, writers): (Row, Row) =
+            (tracking.offsets().map(text).collect(), tracking.publishers().map(text).collect());
+        Ok(json!({"offsets": offsets, "writers": writers}))
+    }
+
+    /// When the first message of a stream was published, as far as this node has it, in milliseconds since 1970. 0: it has none.
+    ///
+    /// # Errors
+    /// There is no such stream, or the disk cannot be read.
+    pub async fn first_timestamp_ms(&self, vhost: &str, name: &str) -> Result<i64, AdminError> {
+        let record = self.find_queue(vhost, name)?;
+        if record.kind != QueueKind::Stream {
+            return Err(no_queue(vhost, name));
+        }
+        let stream = self.node.shards().stream(&record);
+        let (answer, answered) = oneshot::channel();
+        background::run(move || _ = answer.send(stream.first_timestamp_ms()));
+        match answered.await {
+            Ok(Ok(timestamp)) => Ok(timestamp.unwrap_or(0)),
+            Ok(Err(error)) => Err(AdminError::Unavailable(error.to_string())),
+            Err(_) => Err(AdminError::Unavailable("the node stops".to_owned())),
+        }
+    }
+
+    /// The copies of a stream, as each node sees its own.
+    ///
+    /// # Errors
+    /// There is no such stream.
+    pub async fn stream_copies(&mut self, vhost: &str, name: &str) -> Result<Vec<Row>, AdminError> {
+        let record = self.find_queue(vhost, name)?;
+        if record.kind != QueueKind::Stream {
+            return Err(no_queue(vhost, name));
+        }
+        let mut rows = vec![self.own_stream_copy(&record)];
+        let question = json!({"about": "stream_copy", "vhost": vhost, "stream": name});
+        rows.extend(self.rows_of_others(question).await);
+        rows.sort_by(|one, other| one["node"].as_str().cmp(&other["node"].as_str()));
+        Ok(rows)
+    }
+
+    /// What another node is answered that wants to know of the copy here.
+    pub(crate) fn answer_stream_copy(&self, vhost: &str, name: &str) -> Vec<Row> {
+        self.find_queue(vhost, name).map(|record| self.own_stream_copy(&record)).into_iter().collect()
+    }
+
+    fn own_stream_copy(&self, record: &QueueRecord) -> Row {
+        let status = self.node.shards().stream(record).status();
+        let group = record.shard.checked_sub(self.node.shards().durable_shard(0)).map(shard_group);
+        let view = group.and_then(|group| self.node.cluster().view(group));
+        let role = if view.as_ref().is_some_and(|view| view.leading) { "writer" } else { "replica" };
+        // Readers see only what is committed, and it is all that the files have.
+        let last = status.next_offset.checked_sub(1).map_or(json!(-1), Value::from);
+        crate::row([
+            ("role", role.into()),
+            ("node", self.node.settings().node_name.as_str().into()),
+            ("epoch", view.map_or(0, |view| view.term.0).into()),
+            ("offset", last.clone()),
+            ("committed_offset", last),
+            ("committed_chunk_id", status.last_chunk.map_or(json!(-1), Value::from)),
+            ("first_offset", status.first_offset.into()),
+            ("segments", status.segments.into()),
+        ])
+    }
+
+    /// All publishers of the stream protocol, on all nodes, each with its connection.
+    pub async fn stream_publishers(&mut self) -> Vec<Row> {
+        self.stream_work("publishers").await
+    }
+
+    /// All consumers of the stream protocol, on all nodes, each with its connection.
+    pub async fn stream_consumers(&mut self) -> Vec<Row> {
+        self.stream_work("consumers").await
+    }
+
+    async fn stream_work(&mut self, of: &str) -> Vec<Row> {
+        let mut rows = self.own_stream_work(of).await;
+        rows.extend(self.rows_of_others(json!({"about": "stream_work", "of": of})).await);
+        rows
+    }
+
+    pub(crate) async fn own_stream_work(&self, of: &str) -> Vec<Row> {
+        let mut rows = Vec::new();
+        for (handle, description) in self.describe().await {
+            let Some(info) = handle.info.get().filter(|info| info.is_stream) else { continue };
+            let work = if of == "publishers" { description.stream_publishers } else { description.stream_consumers };
+            for item in work {
+                let Value::Object(mut row) = item else { continue };
+                row.insert("connection_pid".to_owned(), self.connection_pid(handle.id.0).into());
+                row.insert("vhost".to_owned(), info.vhost.as_ref().into());
+                let details = json!({
+                    "name": info.name(),
+                    "user": info.user,
+                    "node": self.node.settings().node_name,
+                    "peer_port": info.peer.port(),
+                    "peer_host": info.peer.ip().to_canonical().to_string(),
+                });
+                row.insert("connection_details".to_owned(), details);
+                rows.push(row);
+            }
+        }
+        rows
+    }
+
+    /// Makes a super stream.
+    ///
+    /// # Errors
+    /// Something of that name is there, or an argument is not valid.
+    pub async fn add_super_stream(&mut self, vhost: &str, new: &SuperStream) -> Result<(), AdminError> {
+        let SuperStream { name, binding_keys, arguments } = new;
+        let partitions: Vec<String> = binding_keys.iter().map(|key| format!("{name}-{key}")).collect();
+        {
+            let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+            let topology = found.read();
+            if topology.find_exchange(name).is_some() {
+                return Err(AdminError::AlreadyExists(format!("there is already an exchange named {name}")));
+            }
+            if let Some(partition) = partitions.iter().find(|partition| topology.find_queue(partition).is_some()) {
+                return Err(AdminError::AlreadyExists(format!("there is already a queue named {partition}")));
+            }
+        }
+        let mut arguments = arguments.clone();
+        arguments.insert("x-queue-type".to_owned(), "stream".into());
+        let queue = |partition: &String| json!({"name": partition, "vhost": vhost, "durable": true, "auto_delete": false, "arguments": arguments});
+        let binding = |(order, (partition, key)): (usize, (&String, &String))| {
+            json!({
+                "source": name, "vhost": vhost, "destination": partition, "destination_type": "queue", "routing_key": key,
+                "arguments": {"x-stream-partition-order": order},
+            })
+        };
+        let definitions = json!({
+            "exchanges": [{
+                "name": name, "vhost": vhost, "type": "direct", "durable": true, "auto_delete": false, "internal": false,
+                "arguments": {"x-super-stream": true},
+            }],
+            "queues": partitions.iter().map(queue).collect::<Value>(),
+            "bindings": partitions.iter().zip(binding_keys).enumerate().map(binding).collect::<Value>(),
+        });
+        let report = self.import_definitions(definitions.to_string().as_bytes()).await?;
+        match report.problems.first() {
+            None => Ok(()),
+            Some(problem) => {
+                // Nothing stays of it.
+                self.delete_parts(vhost, name, &partitions).await;
+                Err(AdminError::Invalid(problem.clone()))
+            }
+        }
+    }
+
+    /// Deletes a super stream with its streams.
+    ///
+    /// # Errors
+    /// There is none of that name.
+    pub async fn delete_super_stream(&mut self, vhost: &str, name: &str) -> Result<(), AdminError> {
+        let partitions: Vec<String> = {
+            let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+            let topology = found.read();
+            if topology.find_exchange(name).is_none() {
+                return Err(AdminError::NotFound(format!("there is no super stream named {name}")));
+            }
+            partitions_of(&topology, name).into_iter().map(|(_, partition)| partition).collect()
+        };
+        self.delete_parts(vhost, name, &partitions).await;
+        Ok(())
+    }
+
+    async fn delete_parts(&mut self, vhost: &str, name: &str, partitions: &[String]) {
+        let op = Op::DeleteExchange { name: name.into(), if_unused: false };
+        if let Err(error) = self.link.change(Change { vhost: vhost.into(), op }).await {
+            tracing::warn!(exchange = name, "not deleted: {}", error.text);
+        }
+        for partition in partitions {
+            // One that was not made is not there to be deleted.
+            let _ = self.delete_queue(vhost, partition, false, false).await;
+        }
+    }
+}

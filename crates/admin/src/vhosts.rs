@@ -1,0 +1,165 @@
+//! Virtual hosts.
+
+use metadata::{AdminOp, Applied, Change, VHOST_MAKER, VhostInfo};
+use serde_json::{Value, json};
+use topology::QueueKind;
+
+use crate::{Admin, AdminError, Row, row};
+
+/// Longest name in bytes: `connection.open` has it as a short string.
+const MAX_NAME_BYTES: usize = 255;
+/// Longest description, and longest list of tags, in bytes.
+const MAX_INFO_BYTES: usize = 64 * 1024;
+
+/// The fields of [`Admin::vhosts`].
+pub const VHOST_FIELDS: &[&str] =
+    &["name", "tracing", "cluster_state", "description", "tags", "default_queue_type", "protected_from_deletion"];
+
+impl Admin {
+    /// Makes a virtual host.
+    ///
+    /// # Errors
+    /// A name, queue type or description that cannot be. One that is there is no error, and is not changed, as with RabbitMQ.
+    pub async fn add_vhost(&mut self, name: &str, info: VhostInfo) -> Result<(), AdminError> {
+        check(name, &info)?;
+        if self.node.vhost(name).is_some() {
+            return Ok(());
+        }
+        if let Some(limit) = self.node.settings().limits.vhosts
+            && self.node.directory().vhosts().len() as u64 >= limit
+        {
+            return Err(AdminError::Refused(format!(
+                "cannot create vhost '{name}': vhost limit of {limit} is reached"
+            )));
+        }
+        self.change(name, AdminOp::PutVhost(info)).await?;
+        let (component, value) = (VHOST_MAKER.into(), Value::from(self.link.user()).to_string().into());
+        self.change(name, AdminOp::SetParameter { component, name: "user".into(), value }).await?;
+        for change in self.vhost_defaults(name)? {
+            self.link.change(change).await?;
+        }
+        Ok(())
+    }
+
+    /// What a new virtual host begins with.
+    ///
+    /// # Errors
+    /// The password of a user that the configuration has for it.
+    pub(crate) fn vhost_defaults(&self, name: &str) -> Result<Vec<Change>, AdminError> {
+        let settings = self.node.settings();
+        let changes = settings.vhost_defaults.changes(name, &settings.logins, self.node.directory());
+        changes.map_err(|error| AdminError::Invalid(format!("default_users: {error}")))
+    }
+
+    /// Gives a virtual host other information.
+    ///
+    /// # Errors
+    /// It is not there; information that cannot be.
+    pub async fn update_vhost(&mut self, name: &str, info: VhostInfo) -> Result<(), AdminError> {
+        check(name, &info)?;
+        self.check_vhost(name)?;
+        self.change(name, AdminOp::PutVhost(info)).await.map(|_| ())
+    }
+
+    /// What is known of a virtual host.
+    ///
+    /// # Errors
+    /// It is not there.
+    pub fn vhost_info(&self, name: &str) -> Result<VhostInfo, AdminError> {
+        let vhost = self.node.vhost(name).ok_or_else(|| AdminError::NoSuchVhost(name.to_owned()))?;
+        Ok(vhost.info().map(|info| VhostInfo::clone(&info)).unwrap_or_default())
+    }
+
+    /// Removes a virtual host with all that is in it, and closes its connections.
+    ///
+    /// # Errors
+    /// It is not there, or protected.
+    pub async fn delete_vhost(&mut self, name: &str) -> Result<(), AdminError> {
+        if self.vhost_info(name)?.protected {
+            let text = format!("Cannot delete virtual host '{name}': it is protected from deletion");
+            return Err(AdminError::Refused(text));
+        }
+        match self.change(name, AdminOp::DeleteVhost).await? {
+            Applied::Changed => Ok(()),
+            Applied::Unchanged => Err(AdminError::NoSuchVhost(name.to_owned())),
+        }
+    }
+
+    /// The names of all virtual hosts, in order.
+    #[must_use]
+    pub fn vhost_names(&self) -> Vec<String> {
+        let mut names: Vec<String> =
+            self.node.directory().vhosts().iter().map(|vhost| vhost.name().to_owned()).collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// Whether there is a virtual host of this name.
+    #[must_use]
+    pub fn has_vhost(&self, name: &str) -> bool {
+        self.node.vhost(name).is_some()
+    }
+
+    /// The type of queues that name none, in virtual hosts without one of their own.
+    #[must_use]
+    pub fn default_queue_type(&self) -> &'static str {
+        self.node.settings().default_queue_type.unwrap_or(QueueKind::Classic).name()
+    }
+
+    /// Has all nodes tell `amq.rabbitmq.trace` what is published and delivered in a virtual host, or no more. A node that is started later does not.
+    ///
+    /// # Errors
+    /// The virtual host is not there.
+    pub async fn trace(&mut self, vhost: &str, is_wanted: bool) -> Result<(), AdminError> {
+        self.check_vhost(vhost)?;
+        self.trace_own(vhost, is_wanted);
+        self.ask_others(json!({"about": "trace", "vhost": vhost, "on": is_wanted})).await;
+        Ok(())
+    }
+
+    pub(crate) fn trace_own(&self, vhost: &str, is_wanted: bool) {
+        if let Some(vhost) = self.node.vhost(vhost) {
+            vhost.trace(is_wanted);
+        }
+    }
+
+    /// All virtual hosts, by name.
+    #[must_use]
+    pub fn vhosts(&self) -> Vec<Row> {
+        let mut vhosts = self.node.directory().vhosts();
+        vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
+        let running = self.nodes().into_iter().filter(|node| node["running"] == true);
+        let names = running.filter_map(|node| Some((node["name"].as_str()?.to_owned(), "running".into())));
+        let cluster_state: Row = names.collect();
+        let each = vhosts.iter().map(|vhost| {
+            let info = vhost.info();
+            let info = info.as_deref().cloned().unwrap_or_default();
+            row([
+                ("name", vhost.name().into()),
+                ("tracing", vhost.is_traced().into()),
+                ("cluster_state", cluster_state.clone().into()),
+                ("description", info.description.as_ref().into()),
+                ("tags", info.tags.iter().map(|tag| Value::from(tag.as_ref())).collect()),
+                ("default_queue_type", info.default_queue_type.as_deref().map_or(Value::Null, Value::from)),
+                ("protected_from_deletion", info.protected.into()),
+            ])
+        });
+        each.collect()
+    }
+}
+
+pub(crate) fn check(name: &str, info: &VhostInfo) -> Result<(), AdminError> {
+    if name.is_empty() || name.len() > MAX_NAME_BYTES {
+        return Err(AdminError::Invalid(format!("the name of a virtual host has 1 to {MAX_NAME_BYTES} bytes")));
+    }
+    let info_bytes = info.description.len() + info.tags.iter().map(|tag| tag.len() + 4).sum::<usize>();
+    if info_bytes > MAX_INFO_BYTES {
+        return Err(AdminError::Invalid(format!("description and tags have more than {MAX_INFO_BYTES} bytes")));
+    }
+    match &info.default_queue_type {
+        Some(kind) if QueueKind::from_name(kind.as_bytes()).is_none() => {
+            Err(AdminError::Invalid(format!("Unsupported default queue type: {kind}")))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,64 @@
+//! What a client of AMQP 1.0 wants of a stream: the filters of its source, as the arguments that a consumer of 0-9-1 has for the same.
+//!
+//! | filter | value | argument |
+//! |---|---|---|
+//! | `rabbitmq:stream-offset-spec` | `first`, `last`, `next`, an age, an offset, a time | `x-stream-offset` |
+//! | `rabbitmq:stream-filter` | a string, or a list of them | `x-stream-filter` |
+//! | `rabbitmq:stream-match-unfiltered` | a boolean | `x-stream-match-unfiltered` |
+
+use amqp::{AMQPValue, FieldArray, FieldTable};
+use amqp10::terminus::{Filter, Terminus};
+use amqp10::value::Value;
+use topology::age_ms;
+
+/// What a link from a stream offers: filters by what messages say, with properties and in SQL.
+pub(super) const CAPABILITIES: [&str; 2] = ["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"];
+
+/// Adds what the filters say. What makes no sense is not in force, as with RabbitMQ.
+pub(super) fn add_arguments(source: &Terminus<'_>, arguments: &mut FieldTable) {
+    for filter in source.filters() {
+        if let Some((argument, value)) = argument_of(filter.kind, filter.value) {
+            arguments.insert(argument.into(), value);
+        }
+    }
+}
+
+/// Whether a filter is in force.
+pub(super) fn counts(filter: &Filter<'_>) -> bool {
+    argument_of(filter.kind, filter.value).is_some()
+}
+
+fn argument_of(filter: &str, value: Value<'_>) -> Option<(&'static str, AMQPValue)> {
+    let text = |value: Value<'_>| value.text().map(|text| AMQPValue::LongString(text.into()));
+    match filter {
+        "rabbitmq:stream-offset-spec" => {
+            let offset = match value {
+                Value::Ulong(offset) => AMQPValue::LongLongInt(i64::try_from(offset).unwrap_or(i64::MAX)),
+                Value::Long(offset) => AMQPValue::LongLongInt(offset),
+                Value::Uint(offset) => AMQPValue::LongLongInt(offset.into()),
+                Value::Timestamp(ms) => AMQPValue::Timestamp(u64::try_from(ms / 1000).unwrap_or(0)),
+                _ => {
+                    let is_known =
+                        |text: &&str| matches!(*text, "first" | "last" | "next") || age_ms(text.as_bytes()).is_some();
+                    AMQPValue::LongString(value.text().filter(is_known)?.into())
+                }
+            };
+            Some(("x-stream-offset", offset))
+        }
+        "rabbitmq:stream-filter" => {
+            let values = match value {
+                Value::List(items) => {
+                    let items = items.iter().map_while(Result::ok).filter_map(text);
+                    AMQPValue::FieldArray(FieldArray::from(items.collect::<Vec<_>>()))
+                }
+                value => text(value)?,
+            };
+            Some(("x-stream-filter", values))
+        }
+        "rabbitmq:stream-match-unfiltered" => match value {
+            Value::Bool(value) => Some(("x-stream-match-unfiltered", AMQPValue::Boolean(value))),
+            _ => None,
+        },
+        _ => None,
+    }
+}

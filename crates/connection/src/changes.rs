@@ -1,0 +1,139 @@
+//! Changes of the topology, which all go through the log of the metadata.
+
+use std::sync::Arc;
+
+use amqp::methods::AMQPClass;
+use amqp::{Exception, MethodId, ReplyCode};
+use inboxes::{Asker, MetadataInput};
+use metadata::{Applied, Change, Op};
+use queue::Token;
+use topology::Topology;
+
+use crate::channel::{Fault, Pending};
+use crate::recall::Bound;
+use crate::session::Session;
+
+/// Arguments larger than this are refused for durable things. A method fits a frame, which is 128 KiB by default; where frames are
+/// not limited, an entry of the log still is.
+const MAX_ARGUMENT_BYTES: usize = 1 << 20;
+
+/// What a method asks of the topology as it is.
+pub(crate) enum Step {
+    /// Nothing: all is as wanted.
+    Nothing,
+    /// A change.
+    Change(Op),
+}
+
+/// A method that changes the topology.
+pub(crate) struct Request {
+    /// Its answer; `None` if the client wants none.
+    pub(crate) ok: Option<AMQPClass>,
+    /// The binding that it makes, if it makes one.
+    pub(crate) binds: Option<Box<Bound>>,
+}
+
+impl Session {
+    /// Makes a change. `look` says what there is to do, or refuses.
+    pub(crate) fn change_topology(
+        &mut self,
+        number: u16,
+        Request { ok, binds }: Request,
+        look: impl Fn(&Topology) -> Result<Step, Exception>,
+    ) -> Result<(), Fault> {
+        let step = look(&self.vhost().read())?;
+        match step {
+            Step::Nothing => self.send_ok(number, ok),
+            Step::Change(op) => {
+                check_size(&op)?;
+                self.log_change(number, op, Pending::Change { ok: ok.map(Box::new), binds });
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a change to the log. The channel waits until it has taken effect.
+    pub(crate) fn log_change(&mut self, number: u16, op: Op, pending: Pending) {
+        let change = Change { vhost: self.vhost().name().into(), op };
+        let asker = self.asker(number, pending);
+        self.node.cluster().metadata().send(MetadataInput::Change { change, asker: Some(asker) });
+    }
+
+    /// The channel waits until changes that were asked for before have taken effect.
+    pub(crate) fn wait_for_metadata(&mut self, number: u16, pending: Pending) {
+        let asker = self.asker(number, pending);
+        self.node.cluster().metadata().send(MetadataInput::Barrier(asker));
+    }
+
+    fn asker(&mut self, number: u16, pending: Pending) -> Asker {
+        let token = self.pend(number, pending);
+        Asker { handle: Arc::clone(&self.handle), token }
+    }
+
+    /// What became of a change. An answer to a channel that was closed meanwhile is passed over.
+    pub(crate) fn metadata(&mut self, token: Token, result: Result<Applied, Exception>) {
+        let Some((number, pending)) = self.take_pending(token) else { return };
+        let answered = match result {
+            Ok(applied) => self.repeat(|session| session.changed(number, pending, applied)),
+            Err(exception) => Err(exception.into()),
+        };
+        if let Err(fault) = answered {
+            self.fault(number, fault);
+        }
+        if !self.waits_for_change() {
+            for local in std::mem::take(&mut self.held_cancels) {
+                self.consumer_cancelled(local);
+            }
+        }
+    }
+
+    /// Whether a channel waits for a change of something durable, the deletion of a queue among them.
+    pub(crate) fn waits_for_change(&self) -> bool {
+        self.channels.values().any(|channel| matches!(channel.pending, Some(Pending::Change { .. })))
+    }
+
+    fn changed(&mut self, number: u16, pending: Pending, applied: Applied) -> Result<(), Fault> {
+        match pending {
+            Pending::Change { ok, binds } => {
+                if let (Applied::Changed, Some(bound)) = (applied, binds) {
+                    self.recall(&bound);
+                }
+                self.send_ok(number, ok.map(|ok| *ok));
+            }
+            Pending::DeclareNew { name, declare } => match applied {
+                Applied::Changed if declare.nowait => {}
+                Applied::Changed => self.declare_ok(number, &name, 0, 0),
+                // Somebody else was quicker: the queue may have messages by now.
+                Applied::Unchanged => self.queue_declare(number, *declare)?,
+            },
+            Pending::Retry(method) => self.cold_method(number, MethodId::NONE, *method, &[])?,
+            pending => {
+                tracing::error!(?pending, "an answer of the metadata does not fit the question");
+                return Err(Exception::new(ReplyCode::InternalError, "", MethodId::NONE).into());
+            }
+        }
+        Ok(())
+    }
+
+    fn send_ok(&mut self, number: u16, ok: Option<AMQPClass>) {
+        if let Some(ok) = ok {
+            self.send(number, ok);
+        }
+    }
+}
+
+/// Refuses arguments that would make an entry too large.
+///
+/// # Errors
+/// 406.
+pub(crate) fn check_size(op: &Op) -> Result<(), Exception> {
+    let Some(arguments) = op.arguments().filter(|arguments| !arguments.inner().is_empty()) else { return Ok(()) };
+    let mut encoded = bytes::BytesMut::new();
+    amqp::table::encode_table(arguments, &mut encoded);
+    if encoded.len() <= MAX_ARGUMENT_BYTES {
+        return Ok(());
+    }
+    let bytes = encoded.len();
+    let text = format!("arguments of {bytes} bytes are larger than the {MAX_ARGUMENT_BYTES} that are kept");
+    Err(Exception::new(ReplyCode::PreconditionFailed, text, op.method()))
+}

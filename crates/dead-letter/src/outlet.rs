@@ -1,0 +1,123 @@
+//! Publishing without a client: for dead letters, and for messages that somebody moves. To shards it is a connection like others; what is routed here needs no
+//! permission.
+
+use std::sync::Arc;
+
+use amqp::Properties;
+use metadata::Vhost;
+use shards::{Record, Route, Shards, Staging};
+use topology::{Claim, Kept, MessageHeaders, QueueRecord, Remembered, RouteSet};
+
+use crate::delayed_message::{self, HeldBack};
+
+/// A message that is to be routed.
+#[derive(Clone, Copy, Debug)]
+pub struct Outgoing<'a> {
+    /// Exchange and routing key as two adjacent short strings.
+    pub envelope: &'a [u8],
+    /// Its properties.
+    pub properties: Properties<'a>,
+    /// Its body.
+    pub body: &'a [u8],
+}
+
+/// Whom a message is on its way to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reached {
+    /// At least one queue.
+    Somebody,
+    /// The queue where it is held back from now on.
+    NextRange,
+    /// No queue, for now.
+    Nobody,
+    /// No queue, for good.
+    Dropped,
+}
+
+/// Routes messages and stages them for the shards that they go to.
+pub struct Outlet {
+    shards: Arc<Shards>,
+    /// What was routed and is not handed to shards yet.
+    pub staging: Staging,
+    routes: RouteSet,
+    /// Of the message that was sent last: by which deduplicating exchanges on its way know it.
+    pub keys: Vec<Kept>,
+}
+
+impl Outlet {
+    /// In the name of this connection.
+    pub fn new(shards: &Arc<Shards>, connection: u64) -> Self {
+        Self {
+            staging: Staging::new(connection, shards.shard_count()),
+            routes: RouteSet::near(shards.first_remote_shard()),
+            keys: Vec::new(),
+            shards: Arc::clone(shards),
+        }
+    }
+
+    /// Routes a message and stages it for where it goes, but for targets that are `barred`. `name` comes back if a queue refuses it.
+    pub fn send(
+        &mut self,
+        vhost: &Vhost,
+        exchange: &str,
+        keys: &[&str],
+        message: Outgoing<'_>,
+        barred: &dyn Fn(&QueueRecord) -> bool,
+        name: u64,
+    ) -> Reached {
+        let Outgoing { envelope, properties, body } = message;
+        self.routes.clear();
+        let version = {
+            let topology = vhost.read();
+            topology.route_internally(exchange, keys, &MessageHeaders(properties), &mut self.routes);
+            topology.version()
+        };
+        let found = self.routes.as_slice();
+        let delayed = delayed_message::held_back(&self.routes, envelope, properties, body);
+        if found.is_empty() && delayed.is_empty() {
+            return Reached::Nobody;
+        }
+        let targets: Vec<Arc<QueueRecord>> = found.iter().filter(|target| !barred(target)).cloned().collect();
+        if targets.is_empty() && delayed.is_empty() {
+            tracing::debug!(exchange, "a dead letter goes round: dropped");
+            return Reached::Dropped;
+        }
+        let histories = Route::found(&self.routes, version);
+        self.keys = self.routes.take_claims().into_iter().map(Claim::keep).collect();
+        for HeldBack { route, record } in delayed {
+            self.stage(&route, record, name);
+        }
+        let record = Record {
+            bytes: [envelope, properties.raw(), body].concat(),
+            envelope_bytes: u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes"),
+            properties_bytes: u32::try_from(properties.raw().len()).expect("headers are smaller than 4 GiB"),
+        };
+        histories.remember(&self.shards, vhost.name(), || Remembered {
+            bytes: self.shards.memory().hold(record.bytes.clone()),
+            envelope_bytes: record.envelope_bytes,
+            properties_bytes: record.properties_bytes,
+        });
+        self.stage(&Route::to(&targets), record, name);
+        Reached::Somebody
+    }
+
+    /// Stages a message for all targets of a route.
+    pub fn stage(&mut self, route: &Route, record: Record, name: u64) {
+        let Record { bytes, envelope_bytes, properties_bytes } = record;
+        let message = self.shards.memory().hold(bytes);
+        for (shard, targets) in &route.shards {
+            let (targets, message) = (targets.clone(), message.clone());
+            self.staging.enqueue_own(*shard, targets, message, envelope_bytes, properties_bytes, name);
+        }
+    }
+
+    /// As with what clients publish: a message that was refused may come again, and of one that arrived all nodes are to know.
+    pub fn look_after_keys(&self, keys: Vec<Kept>, vhost: Option<&Vhost>, is_refused: bool) {
+        if is_refused {
+            return keys.into_iter().for_each(Kept::forget);
+        }
+        if let Some(vhost) = vhost {
+            keys.into_iter().map(Kept::arrived).for_each(|it| self.shards.cluster().tell_memories(vhost.name(), || it));
+        }
+    }
+}

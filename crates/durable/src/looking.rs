@@ -1,0 +1,57 @@
+//! Reading messages that are on disk only for somebody who looks at them: beside the shard, which keeps them where they are.
+//!
+//! The shard may have had them moved since it said where they lie. That is no loss here: it is asked again.
+
+use bytes::Bytes;
+use queue::{Chunk, ChunkKind, Message, QueueId, Stamp};
+use storage::{GroupId, QueueKey, StorageError};
+
+use crate::reader::{location, messages_of, split};
+use crate::stamps::stamp_of;
+use crate::store::Store;
+
+/// What a chunk holds for a queue, with the sequences; without what is lost. Blocks while the disk is read.
+///
+/// # Errors
+/// The chunk lies elsewhere by now, or cannot be read.
+pub fn read_to_look(
+    store: &Store,
+    group: GroupId,
+    queue: QueueId,
+    chunk: &Chunk,
+) -> Result<Vec<(u64, Message, Stamp)>, StorageError> {
+    if let ChunkKind::Run { .. } = chunk.kind {
+        return read_run(store, group, queue, chunk);
+    }
+    let bytes = store.log().read(location(chunk))?;
+    let references = messages_of(queue, chunk, &bytes).unwrap_or_default();
+    let found = (chunk.first..).zip(references).filter_map(|(sequence, reference)| {
+        let message = reference.resolve(std::slice::from_ref(&bytes))?;
+        let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
+        Some((sequence, message, stamp))
+    });
+    Ok(found.collect())
+}
+
+fn read_run(
+    store: &Store,
+    group: GroupId,
+    queue: QueueId,
+    chunk: &Chunk,
+) -> Result<Vec<(u64, Message, Stamp)>, StorageError> {
+    let (mut found, mut next) = (Vec::new(), chunk.first);
+    while next < chunk.end() {
+        let records = store.segments().read_queue(group, QueueKey(queue.0), next, chunk.bytes.into())?;
+        let Some(last) = records.last() else { break };
+        next = last.sequence.saturating_add(1);
+        for record in records.into_iter().filter(|record| record.sequence < chunk.end()) {
+            let Some((reference, enqueued_at_ms)) = split(&record.body) else { continue };
+            let body: Bytes = record.body;
+            if let Some(message) = reference.resolve(&[body]) {
+                let stamp = stamp_of(message.properties(), enqueued_at_ms);
+                found.push((record.sequence, message, stamp));
+            }
+        }
+    }
+    Ok(found)
+}

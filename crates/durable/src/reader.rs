@@ -1,0 +1,297 @@
+//! Reading messages of a queue back from disk.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use queue::{Chunk, ChunkKind, MessageRef, Paged, Place, QueueId, Release};
+use storage::{FileId, FileKind, GroupId, HEAD_BYTES, Location, Log, QueueKey, Segments, StorageError};
+
+use crate::entry::{self, LogOp};
+use crate::stamps::stamp_of;
+
+/// A segment can be rewritten while it is looked for, and the new one, too; not many times within one look.
+const MAX_REWRITES: u32 = 16;
+/// Messages are copied out of what was read when they are less than one part in so many of it, so that few do not keep much.
+const SMALL_PART: usize = 4;
+
+/// Where other nodes have everything, one whose disk could not be read for so long leaves the work to them. Shortages of descriptors or memory, and
+/// network disks that come back, are over by then.
+const OUTAGE_PATIENCE: Duration = Duration::from_secs(60);
+
+/// Reads for one durable shard.
+#[derive(Clone)]
+pub struct Reader {
+    log: Log,
+    segments: Segments,
+    group: GroupId,
+    has_lost: Arc<AtomicBool>,
+    outage: Arc<Outage>,
+}
+
+/// A time in which the system refuses to read: it is told when it begins and when it is over, not for each try.
+#[derive(Debug, Default)]
+struct Outage {
+    is_on: AtomicBool,
+    since: Mutex<Option<Instant>>,
+}
+
+impl Outage {
+    fn goes_on(&self, group: GroupId, error: &StorageError) {
+        let mut since = self.since.lock();
+        if since.is_none() {
+            *since = Some(Instant::now());
+            self.is_on.store(true, Ordering::Relaxed);
+            tracing::error!(%group, %error, "messages cannot be read at present: they stay on disk, and whoever wants them waits");
+        }
+    }
+
+    fn is_over(&self, group: GroupId) {
+        if self.is_on.load(Ordering::Relaxed)
+            && let Some(since) = self.since.lock().take()
+        {
+            self.is_on.store(false, Ordering::Relaxed);
+            let seconds = since.elapsed().as_secs();
+            tracing::warn!(%group, seconds, "messages can be read again");
+        }
+    }
+}
+
+impl Reader {
+    /// For the shard that has this group of the log.
+    pub fn new(log: Log, segments: Segments, group: GroupId) -> Self {
+        Self { log, segments, group, has_lost: Arc::default(), outage: Arc::default() }
+    }
+
+    /// Whether messages that should be there could not be read. Clones know it of each other.
+    pub fn has_lost(&self) -> bool {
+        self.has_lost.load(Ordering::Relaxed) || self.segments.has_lost()
+    }
+
+    /// Whether the system has refused to read for longer than a shortage takes.
+    pub fn is_cut_off(&self) -> bool {
+        self.outage.is_on.load(Ordering::Relaxed)
+            && self.outage.since.lock().is_some_and(|since| since.elapsed() > OUTAGE_PATIENCE)
+    }
+
+    /// Reports work with the shard's files that failed, and is tried again.
+    pub(crate) fn report_failure(&self, error: &StorageError, what: &'static str) {
+        if error.is_refusal() {
+            self.outage.goes_on(self.group, error);
+        } else {
+            tracing::error!(group = %self.group, %error, "{what}");
+        }
+    }
+
+    /// Reports what cannot be read. A file that is gone held nothing that is still wanted.
+    fn report(&self, queue: QueueId, chunk: &Chunk, error: &StorageError) {
+        tracing::error!(?queue, ?chunk, %error, "messages cannot be read: they are lost on this node");
+        if !matches!(error, StorageError::Gone { .. }) {
+            self.has_lost.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Where new messages lie.
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// Where old messages were moved to.
+    pub fn segments(&self) -> &Segments {
+        &self.segments
+    }
+
+    /// The shard's group of the log.
+    pub fn group(&self) -> GroupId {
+        self.group
+    }
+
+    /// Gives up what is needed no more on disk. Answers what else is, as soon as the shard's state without it is stored: lost messages.
+    #[must_use]
+    pub fn release(&self, mut releases: Vec<Release>) -> Vec<Release> {
+        releases.retain(|release| {
+            if !release.lost {
+                self.give_up(release);
+            }
+            release.lost
+        });
+        releases
+    }
+
+    /// Gives up all of this.
+    pub fn release_all(&self, releases: &[Release]) {
+        releases.iter().for_each(|release| self.give_up(release));
+    }
+
+    fn give_up(&self, release: &Release) {
+        match FileId::from_raw(release.file).kind() {
+            FileKind::Log(file) => self.log.release(file, release.bytes),
+            FileKind::Segment(segment) => self.segments.release(segment, release.messages),
+        }
+    }
+
+    /// Reads what a chunk holds for a queue, in order: one for each of its numbers. What is damaged is lost: it is reported, once,
+    /// with file and place, and stands as `None`; so does what has no record. `None` in place of all: the system refuses to read at present,
+    /// which says nothing of the messages.
+    pub fn read_chunk(&self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
+        let read = if let ChunkKind::Run { .. } = chunk.kind {
+            self.read_run(queue, chunk)
+        } else {
+            self.read_entry(queue, chunk)
+        };
+        match read {
+            Ok(messages) => {
+                self.outage.is_over(self.group);
+                Some(messages)
+            }
+            Err(error) => {
+                self.outage.goes_on(self.group, &error);
+                None
+            }
+        }
+    }
+
+    /// # Errors
+    /// The system refuses to read.
+    fn read_entry(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<Paged>>, StorageError> {
+        let lost = || Ok(vec![None; chunk.count as usize]);
+        let bytes = match self.log.read(location(chunk)) {
+            Ok(bytes) => bytes,
+            Err(error) if error.is_refusal() => return Err(error),
+            Err(error) => {
+                self.report(queue, chunk, &error);
+                return lost();
+            }
+        };
+        let Some(messages) = messages_of(queue, chunk, &bytes) else {
+            self.has_lost.store(true, Ordering::Relaxed);
+            return lost();
+        };
+        let wanted: usize = messages.iter().map(|message| message.len as usize).sum();
+        let few = wanted < bytes.len() / SMALL_PART;
+        let page = |reference: &MessageRef| {
+            let message = reference.resolve(std::slice::from_ref(&bytes))?;
+            let place = Place { file: chunk.file, offset: chunk.offset + reference.start };
+            let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
+            Some(Paged { message: if few { message.detached() } else { message }, place, stamp })
+        };
+        Ok(messages.iter().map(page).collect())
+    }
+
+    /// # Errors
+    /// The system refuses to read.
+    fn read_run(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<Paged>>, StorageError> {
+        let mut found = vec![None; chunk.count as usize];
+        let (mut next, mut rewrites) = (chunk.first, 0);
+        while next < chunk.end() {
+            let read = self.segments.read_queue(self.group, QueueKey(queue.0), next, u64::from(chunk.bytes));
+            let messages = match read {
+                Ok(messages) => messages,
+                Err(StorageError::Gone { .. }) if rewrites < MAX_REWRITES => {
+                    rewrites += 1;
+                    continue;
+                }
+                Err(error) if error.is_refusal() => return Err(error),
+                Err(error) => {
+                    self.report(queue, chunk, &error);
+                    break;
+                }
+            };
+            let Some(last) = messages.last() else { break };
+            next = last.sequence.saturating_add(1);
+            for message in messages {
+                let index = usize::try_from(message.sequence - chunk.first).ok();
+                let Some(slot) = index.and_then(|index| found.get_mut(index)) else { break };
+                let Some((reference, enqueued_at_ms)) = split(&message.body) else {
+                    tracing::error!(
+                        ?queue,
+                        sequence = message.sequence,
+                        "a message in a segment is too short: it is lost"
+                    );
+                    continue;
+                };
+                let place = Place { file: chunk.file, offset: 0 };
+                *slot = reference.resolve(&[message.body]).map(|message| {
+                    let stamp = stamp_of(message.properties(), enqueued_at_ms);
+                    Paged { message, place, stamp }
+                });
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Where a chunk of the log lies.
+pub(crate) fn location(chunk: &Chunk) -> Location {
+    Location { file: FileId::from_raw(chunk.file), offset: chunk.offset, length: chunk.length }
+}
+
+/// The messages of a chunk of the log within its bytes, in order. `None`, and an error is logged: it is not what the queue has of it.
+pub(crate) fn messages_of(queue: QueueId, chunk: &Chunk, bytes: &Bytes) -> Option<Vec<MessageRef>> {
+    if let ChunkKind::Message { envelope_bytes, properties_bytes } = chunk.kind {
+        return Some(vec![MessageRef { buffer: 0, start: 0, len: chunk.length, envelope_bytes, properties_bytes }]);
+    }
+    let Some(decoded) = entry::decode(bytes) else {
+        tracing::error!(?queue, ?chunk, "a log entry cannot be decoded: its messages are lost");
+        return None;
+    };
+    let (skip, count) = (chunk.skip as usize, chunk.count as usize);
+    let of_queue = decoded.ops.into_iter().filter_map(|op| match op {
+        LogOp::Enqueue { targets, message, .. } if targets.as_slice().contains(&queue) => Some(message),
+        _ => None,
+    });
+    let messages: Vec<MessageRef> = of_queue.skip(skip).take(count).collect();
+    if messages.len() < count {
+        tracing::error!(?queue, ?chunk, found = messages.len(), "a log entry has not what the queue has of it");
+        return None;
+    }
+    Some(messages)
+}
+
+/// Set in the length of the envelope in a head that has the time. Envelopes are at most 512 bytes.
+const HAS_TIME: u16 = 1 << 15;
+/// Length of a head without the time, as earlier versions wrote it.
+const SHORT_HEAD_BYTES: usize = 6;
+
+/// What is put before a message in a segment: the lengths of its envelope and properties, and when it entered its queue.
+pub(crate) fn head(envelope_bytes: u16, properties_bytes: u32, enqueued_at_ms: u64) -> [u8; HEAD_BYTES] {
+    let mut head = [0; HEAD_BYTES];
+    head[..2].copy_from_slice(&(envelope_bytes | HAS_TIME).to_le_bytes());
+    head[2..6].copy_from_slice(&properties_bytes.to_le_bytes());
+    head[6..].copy_from_slice(&enqueued_at_ms.to_le_bytes());
+    head
+}
+
+/// Where the message is in a segment's record, and when it entered its queue (0: not known).
+pub(crate) fn split(record: &[u8]) -> Option<(MessageRef, u64)> {
+    let (head, rest) = record.split_first_chunk::<SHORT_HEAD_BYTES>()?;
+    let [a, b, properties @ ..] = *head;
+    let (marked, properties_bytes) = (u16::from_le_bytes([a, b]), u32::from_le_bytes(properties));
+    let (enqueued_at_ms, message) = if marked & HAS_TIME == 0 {
+        (0, rest)
+    } else {
+        let (time, message) = rest.split_first_chunk()?;
+        (u64::from_le_bytes(*time), message)
+    };
+    let len = u32::try_from(message.len()).ok()?;
+    let start = u32::try_from(record.len() - message.len()).ok()?;
+    let envelope_bytes = marked & !HAS_TIME;
+    Some((MessageRef { buffer: 0, start, len, envelope_bytes, properties_bytes }, enqueued_at_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heads_of_both_versions_are_read() {
+        let message = MessageRef { buffer: 0, start: 14, len: 5, envelope_bytes: 3, properties_bytes: 2 };
+        let record = [&head(3, 2, 1_700_000_000_000)[..], b"12345"].concat();
+        assert_eq!(split(&record), Some((message, 1_700_000_000_000)));
+        let old = [&[3, 0, 2, 0, 0, 0][..], b"12345"].concat();
+        assert_eq!(split(&old), Some((MessageRef { start: 6, ..message }, 0)));
+        assert_eq!(split(&record[..13]), None);
+    }
+}

@@ -1,0 +1,363 @@
+//! The node's log as the broker uses it: one directory, one log, a group for the metadata and one for each durable shard.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
+
+use parking_lot::Mutex;
+use runtime::AbortOnPanic;
+use storage::fs::Lock;
+use storage::{
+    Completion, DiskFs, FileSystem, GroupId, Identity, Index, Log, LogOptions, LogThreads, Recovered, SegmentOptions,
+    Segments, Snapshots, StorageError, StoredEntry, Ticket, Written,
+};
+use stream::Streams;
+
+/// How much of the log is read at once.
+const READ_BYTES: u64 = 8 * 1024 * 1024;
+
+/// The group of the metadata.
+pub const METADATA: GroupId = GroupId(0);
+
+/// The group of a durable shard.
+pub fn shard_group(durable_shard: u32) -> GroupId {
+    GroupId(durable_shard + 1)
+}
+
+/// Reads the entries of a group behind `applied`, up to `last`.
+///
+/// # Errors
+/// The log cannot be read, or what `take` answers.
+pub fn for_each_entry<E: From<StorageError>>(
+    log: &Log,
+    group: GroupId,
+    applied: Index,
+    last: Index,
+    mut take: impl FnMut(&StoredEntry) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut next = applied.next();
+    while next <= last {
+        let entries = log.entries(group, next, READ_BYTES)?;
+        if entries.is_empty() {
+            break;
+        }
+        for stored in entries {
+            next = stored.index.next();
+            take(&stored)?;
+        }
+    }
+    Ok(())
+}
+
+/// The open data directory.
+pub struct Store {
+    log: Log,
+    snapshots: Snapshots,
+    segments: Segments,
+    streams: Streams,
+    fs: Arc<dyn FileSystem>,
+    dir: PathBuf,
+    threads: Mutex<Option<LogThreads>>,
+    accept_damage: bool,
+    listener: Arc<Listener>,
+    node: [u8; 16],
+    _lock: Box<dyn Lock>,
+}
+
+impl std::fmt::Debug for Store {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Store").field("usage", &self.log.usage()).finish_non_exhaustive()
+    }
+}
+
+/// The consensus core, which hears what became of submissions, once there is one.
+#[derive(Default)]
+struct Listener(OnceLock<Weak<dyn Completion>>);
+
+impl Completion for Listener {
+    fn written(&self, written: Written<'_>) {
+        if let Some(core) = self.0.get().and_then(Weak::upgrade) {
+            core.written(written);
+        }
+    }
+
+    fn failed(&self, group: GroupId, ticket: Ticket, error: &StorageError) {
+        if let Some(core) = self.0.get().and_then(Weak::upgrade) {
+            core.failed(group, ticket, error);
+        }
+    }
+}
+
+impl Store {
+    /// Opens or makes the data directory and recovers its log. Nothing is written before [`Store::start`].
+    ///
+    /// # Errors
+    /// A directory that is in use, cannot be written, is of a newer format, or is damaged.
+    pub fn open(
+        fs: Arc<dyn FileSystem>,
+        dir: &Path,
+        options: LogOptions,
+    ) -> Result<(Self, storage::Writer, Recovered), StorageError> {
+        Self::open_telling(fs, dir, options, || ())
+    }
+
+    /// The same. `claimed` is called when nobody else can use the directory, before it is read.
+    pub fn open_telling(
+        fs: Arc<dyn FileSystem>,
+        dir: &Path,
+        options: LogOptions,
+        claimed: impl FnOnce(),
+    ) -> Result<(Self, storage::Writer, Recovered), StorageError> {
+        let (lock, identity) = claim(&*fs, dir)?;
+        claimed();
+        let snapshots = Snapshots::open(Arc::clone(&fs), &dir.join("snapshots"), identity.node)?;
+        let accept_damage = options.accept_damage;
+        let options_of_segments = SegmentOptions { accept_damage, ..SegmentOptions::default() };
+        let (segments, _) = Segments::open(Arc::clone(&fs), &dir.join("segments"), identity.node, options_of_segments)?;
+        let streams = Streams::open(Arc::clone(&fs), &dir.join(STREAMS))?;
+        let listener = Arc::new(Listener::default());
+        let completion = Arc::clone(&listener) as Arc<dyn Completion>;
+        let (log, writer, recovered) = Log::open(Arc::clone(&fs), &dir.join("log"), identity, options, completion)?;
+        // The directories that were just made: what is promised of their contents holds for them, too.
+        fs.sync_dir(dir).map_err(io("sync", dir))?;
+        let (dir, threads) = (dir.to_path_buf(), Mutex::new(None));
+        let store = Self {
+            log,
+            snapshots,
+            segments,
+            streams,
+            fs,
+            dir,
+            threads,
+            accept_damage,
+            listener,
+            node: identity.node,
+            _lock: lock,
+        };
+        Ok((store, writer, recovered))
+    }
+
+    /// Starts the log's threads.
+    ///
+    /// # Errors
+    /// No thread could be started.
+    pub fn start(&self, writer: storage::Writer) -> std::io::Result<()> {
+        *self.threads.lock() = Some(LogThreads::start(self.log.clone(), writer, &AbortOnPanic::new())?);
+        Ok(())
+    }
+
+    /// The log of all groups.
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// States that are stored under a name.
+    pub fn snapshots(&self) -> &Snapshots {
+        &self.snapshots
+    }
+
+    /// Messages that were moved out of the log.
+    pub fn segments(&self) -> &Segments {
+        &self.segments
+    }
+
+    /// This node's copies of streams.
+    pub fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
+    /// The file system: a real or a simulated one.
+    pub fn fs(&self) -> &Arc<dyn FileSystem> {
+        &self.fs
+    }
+
+    /// Writes something by which the log can get shorter. On a full disk it may have the space of the log's reserve: without it, a log that
+    /// filled the disk could never give any of it back.
+    pub fn write_to_shorten<T>(&self, write: impl Fn() -> Result<T, StorageError>) -> Result<T, StorageError> {
+        loop {
+            match write() {
+                Err(error) if error.is_full() && self.log.give_up_reserve()? => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Whether the node is to start without what is lost.
+    pub fn accepts_damage(&self) -> bool {
+        self.accept_damage
+    }
+
+    /// The data directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The UUID of the node.
+    pub fn node_id(&self) -> [u8; 16] {
+        self.node
+    }
+
+    /// Names who hears what became of submissions. Comes before the first.
+    pub fn listen(&self, core: &Arc<dyn Completion>) {
+        // It has the log, which has the listener: one of them must not keep the other.
+        let is_first = self.listener.0.set(Arc::downgrade(core)).is_ok();
+        debug_assert!(is_first, "there is one consensus core");
+    }
+
+    /// Writes what was submitted and ends the log's threads. Blocks for as long as that takes.
+    pub fn close(&self) {
+        if let Some(threads) = self.threads.lock().take() {
+            threads.close();
+        }
+    }
+}
+
+/// Takes a data directory, and finds out whose it is. A new one gets an identity.
+fn claim(fs: &dyn FileSystem, dir: &Path) -> Result<(Box<dyn Lock>, Identity), StorageError> {
+    fs.create_dir(dir).map_err(refusal("create", dir))?;
+    let lock = fs.lock(&dir.join("lock")).map_err(refusal("lock", dir))?;
+    if dir.join(ERASING).exists() {
+        finish_erasing(dir).map_err(io("empty", dir))?;
+    }
+    let identity = match Identity::load(fs, dir)? {
+        Some(identity) => identity,
+        // With a new identity what is there would be another node's.
+        None if holds_data(fs, dir)? => {
+            let lost = "the file is missing, and with it the identity of the node whose data is here";
+            return Err(StorageError::damaged(dir.join("identity"), 0, lost));
+        }
+        None => {
+            sync_parent(fs, dir);
+            Identity::create(fs, dir)?
+        }
+    };
+    Ok((lock, identity))
+}
+
+/// The snapshots of a data directory, without its log. The lock is to be kept as long as they are used.
+pub fn open_snapshots(dir: &Path) -> Result<(Snapshots, Box<dyn Lock>), StorageError> {
+    let fs: Arc<dyn FileSystem> = Arc::new(DiskFs);
+    let (lock, Identity { node, .. }) = claim(&*fs, dir)?;
+    Ok((Snapshots::open(fs, &dir.join("snapshots"), node)?, lock))
+}
+
+/// Where in a data directory rates for charts are, which say nothing of whether a node has used it.
+pub const HISTORY: &str = "history";
+/// What a node keeps in its data directory: directories, and the beginnings of the names of files.
+const DIRECTORIES: [&str; 4] = ["log", "snapshots", "segments", STREAMS];
+/// Where the segments of streams are.
+const STREAMS: &str = "streams";
+const FILES: [&str; 6] = ["shard-", "replica-", "incoming-", "identity", LEAVING, GROWN];
+/// Is there while the node leaves its cluster, until its data directory is empty.
+const LEAVING: &str = "leaving";
+/// Is there when a node that was alone has become one of a cluster, whose secret is the one that the node made by itself.
+const GROWN: &str = "grown";
+/// Is there while a data directory is being emptied. Whoever finds it goes on with that.
+const ERASING: &str = "erasing";
+
+/// Whether a node began to leave its cluster, and has not ended that: it is to be taken out, and then emptied.
+#[must_use]
+pub fn is_leaving(dir: &Path) -> bool {
+    dir.join(LEAVING).exists()
+}
+
+/// Notes in a data directory whether its node is leaving its cluster. Fails if the directory cannot be written.
+pub fn mark_leaving(dir: &Path, is_leaving: bool) -> std::io::Result<()> {
+    mark(dir, LEAVING, is_leaving)
+}
+
+/// Whether a node that nobody gave a secret is in a cluster all the same: others have joined it, or it has joined them.
+#[must_use]
+pub fn has_grown(dir: &Path) -> bool {
+    dir.join(GROWN).exists()
+}
+
+/// Remembers that it is, or that this came to nothing.
+///
+/// # Errors
+/// The system's.
+pub fn mark_grown(dir: &Path, has_grown: bool) -> std::io::Result<()> {
+    mark(dir, GROWN, has_grown)
+}
+
+fn mark(dir: &Path, name: &str, is_so: bool) -> std::io::Result<()> {
+    let mark = dir.join(name);
+    if is_so {
+        std::fs::File::create(mark)?.sync_all()?
+    } else {
+        std::fs::remove_file(mark)?
+    }
+    std::fs::File::open(dir)?.sync_all()
+}
+
+/// Removes all that a node keeps in its data directory, which no broker uses. What others have there stays.
+///
+/// # Errors
+/// The system's. The rest goes with the next attempt, or the next start.
+pub fn erase(dir: &Path) -> std::io::Result<()> {
+    std::fs::File::create(dir.join(ERASING))?.sync_all()?;
+    std::fs::File::open(dir)?.sync_all()?;
+    finish_erasing(dir)
+}
+
+fn finish_erasing(dir: &Path) -> std::io::Result<()> {
+    for part in DIRECTORIES.into_iter().chain([HISTORY]) {
+        match std::fs::remove_dir_all(dir.join(part)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if FILES.iter().any(|begin| entry.file_name().to_string_lossy().starts_with(begin)) {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    std::fs::File::open(dir)?.sync_all()?;
+    std::fs::remove_file(dir.join(ERASING))
+}
+
+/// Whether no node has used the data directory yet, or what it had there was erased.
+#[must_use]
+pub fn is_unused(dir: &Path) -> bool {
+    holds_data(&DiskFs, dir).is_ok_and(|holds_data| !holds_data)
+}
+
+/// Whether a node has used the data directory.
+fn holds_data(fs: &dyn FileSystem, dir: &Path) -> Result<bool, StorageError> {
+    for part in DIRECTORIES.map(|part| dir.join(part)) {
+        match fs.list(&part) {
+            Ok(files) if !files.is_empty() => return Ok(true),
+            // What cannot be looked into may hold anything.
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(io("list", &part)(error)),
+            _ => {}
+        }
+    }
+    Ok(false)
+}
+
+/// The name of a new data directory is to last as well. Its parent may be somebody else's, and not to be opened: then that is their affair.
+fn sync_parent(fs: &dyn FileSystem, dir: &Path) {
+    if let Some(parent) = dir.parent()
+        && let Err(error) = fs.sync_dir(parent)
+    {
+        tracing::debug!(dir = %parent.display(), %error, "the directory of the data directory cannot be synced");
+    }
+}
+
+fn refusal<'a>(action: &'static str, dir: &'a Path) -> impl FnOnce(std::io::Error) -> StorageError + 'a {
+    move |error| {
+        let dir = dir.to_path_buf();
+        match error.kind() {
+            ErrorKind::WouldBlock => StorageError::InUse { dir },
+            ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
+                StorageError::NotWritable { dir, source: Arc::new(error) }
+            }
+            _ => io(action, &dir)(error),
+        }
+    }
+}
+
+fn io<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -> StorageError + 'a {
+    move |error| StorageError::Io { action, path: path.to_path_buf(), source: Arc::new(error) }
+}

@@ -1,0 +1,74 @@
+//! The connections of a node, by number.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{Mutex, MutexGuard};
+use rustc_hash::FxHashMap;
+use topology::ConnectionId;
+
+use crate::description::ConnectionInfo;
+use crate::handle::{ConnectionHandle, Event};
+
+/// Connections of a run, as a number of bits: the others name the run.
+const CONNECTION_BITS: u32 = 36;
+
+/// All connections that clients have with this node.
+#[derive(Debug)]
+pub struct Connections {
+    handles: Mutex<FxHashMap<u64, Arc<ConnectionHandle>>>,
+    next: AtomicU64,
+}
+
+impl Connections {
+    /// None yet. They get numbers that no other node gives, and no other run of this one.
+    pub fn new(run: u64) -> Self {
+        Self { handles: Mutex::default(), next: AtomicU64::new((run << CONNECTION_BITS).max(1)) }
+    }
+
+    /// A number that no connection has: also for what asks shards without a client.
+    pub fn new_id(&self) -> ConnectionId {
+        ConnectionId(self.next.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Adds a connection.
+    pub fn register(&self) -> Arc<ConnectionHandle> {
+        let handle = ConnectionHandle::new(self.new_id());
+        self.handles.lock().insert(handle.id.0, Arc::clone(&handle));
+        handle
+    }
+
+    /// A connection is gone.
+    pub fn unregister(&self, connection: ConnectionId) {
+        self.handles.lock().remove(&connection.0);
+    }
+
+    /// How many there are.
+    pub fn count(&self) -> usize {
+        self.handles.lock().len()
+    }
+
+    /// All of them, by number. None comes or goes while the guard lives.
+    pub fn lock(&self) -> MutexGuard<'_, FxHashMap<u64, Arc<ConnectionHandle>>> {
+        self.handles.lock()
+    }
+
+    /// All of them, in the order of their numbers.
+    pub fn all(&self) -> Vec<Arc<ConnectionHandle>> {
+        let mut handles: Vec<_> = self.handles.lock().values().cloned().collect();
+        handles.sort_unstable_by_key(|handle| handle.id);
+        handles
+    }
+
+    /// Sends each an event.
+    pub fn tell_all(&self, event: impl Fn() -> Event) {
+        self.all().iter().for_each(|handle| handle.mailbox.send(event()));
+    }
+
+    /// Closes connections with `320 CONNECTION_FORCED` and this text. Returns how many were told.
+    pub fn close(&self, text: &str, is_meant: impl Fn(&ConnectionInfo) -> bool) -> usize {
+        let meant = self.all().into_iter().filter(|handle| handle.info.get().is_some_and(&is_meant));
+        let text: Arc<str> = text.into();
+        meant.map(|handle| handle.mailbox.send(Event::Close(Arc::clone(&text)))).count()
+    }
+}

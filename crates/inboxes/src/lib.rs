@@ -1,0 +1,31 @@
+//! What tasks and nodes say to each other, and where.
+//!
+//! A shard is sent [`ShardInput`], the metadata [`MetadataInput`], a connection an [`Event`] through its [`ConnectionHandle`], and another node a
+//! [`NodeMessage`]. Senders depend on this crate and not on the receivers, so tasks that talk both ways need not know each other.
+
+mod connection_facts;
+mod connections;
+mod description;
+mod direct_replies;
+#[doc(hidden)]
+pub mod fuzzing;
+mod handle;
+mod limiter;
+mod link_credit;
+mod metadata_input;
+pub mod names;
+mod shard_input;
+mod stream_users;
+mod wire;
+
+pub use connection_facts::{address, of_closed_connection, of_connection};
+pub use connections::Connections;
+pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description};
+pub use direct_replies::{ADDRESS_PREFIX, DirectReplies, ReplyConsumer, ReplyKey, Requester, RequesterQuestion};
+pub use handle::{ConnectionHandle, Event, ReadAhead, ServeNow};
+pub use limiter::{Limit, Limiter, Share};
+pub use link_credit::LinkCredit;
+pub use metadata_input::{Asker, Freshness, MetadataInput, Progress};
+pub use shard_input::{ShardInput, wait_for_work, work_or_time};
+pub use stream_users::{Notice, StreamUsers};
+pub use wire::{ExchangeStateSync, MAX_NODES, NodeMessage, Request, encode_batch};

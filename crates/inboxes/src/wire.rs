@@ -1,0 +1,363 @@
+//! What nodes say to each other about queues, exchanges and themselves, as bytes. It travels as user messages of a link
+//! ([`cluster::wire`]), which know who sent them. `docs/formats.md` has the table.
+//!
+//! A *host* has a queue: it leads the queue's shard, or the queue lives in its memory. A *forwarder* has clients that use it. Numbers are
+//! varints, messages of queues lie in the frame as they will be delivered and are not copied when they are read. Everything is checked
+//! against what is there, so that bytes of a peer neither panic nor take more memory than the frame that they came in.
+
+mod events;
+mod fields;
+mod ops;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod version_1;
+
+use bytes::Bytes;
+use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
+use topology::ExchangeState as ExchangeStates;
+
+use self::events::{put_event, read_event};
+use self::fields::{Reader, Writer};
+use self::ops::{put_op, read_op};
+use crate::handle::Event;
+use crate::metadata_input::Progress;
+
+/// A message with less than this is copied behind what is before it; a larger one is sent as it lies in memory.
+const COPY_BELOW_BYTES: usize = 4096;
+
+/// Most nodes that one tells another about: those of a cluster, and those of a configuration.
+pub const MAX_NODES: usize = 2 * cluster::MAX_MEMBERS;
+
+/// What a forwarder asks of a host.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the text of a variant says what its fields are")]
+pub enum Request {
+    /// The first thing in a session: what the forwarder's clients hold. What was said in sessions before counts no more.
+    Hello {
+        /// The run of the forwarder's node: its batches are numbered within it.
+        run: u64,
+        /// The consumers of its clients, and what they hold.
+        holdings: Vec<Holding>,
+    },
+    /// Ops of a connection. The batch has the forwarder's number, and the connection's own stays there.
+    Batch(Batch),
+    /// A connection is gone, and has given back what it held.
+    Ended { connection: u64 },
+    /// The connection's socket has taken so many bytes of deliveries.
+    Taken { connection: u64, bytes: u64 },
+}
+
+/// A message between nodes.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the text of a variant says what its fields are")]
+pub enum NodeMessage {
+    /// To the host of a shard; 0 stands for what is in its memory.
+    ToLeader { shard: u32, session: u64, request: Request },
+    /// To a forwarder: what its connections are told.
+    ToForwarder { shard: u32, session: u64, events: Vec<(u64, Event)> },
+    /// To the leader of the metadata: changes, numbered within the run of the sender, in the form of a log entry.
+    Changes(Bytes),
+    /// How far the sender is in forming a cluster.
+    Formation(Bytes),
+    /// Which run of the sender this is, and whether it is short of something.
+    Greeting { run: u64, alarms: u8 },
+    /// A message for whoever takes direct replies under this key.
+    DirectReply { key: [u8; 22], message: Message },
+    /// How far the metadata is, between its leader and the others.
+    Progress(Progress),
+    /// Names and addresses of the nodes that the sender knows, itself first.
+    Nodes(Vec<(Box<str>, Box<str>)>),
+    /// The receiver was taken out of the cluster, and has no part in it any more.
+    Forgotten,
+    /// What an operator asks of the receiver, as JSON. The sender's number comes back with the answer.
+    Question { number: u64, question: Bytes },
+    /// A piece of the answer.
+    Answer { number: u64, is_last: bool, piece: Bytes },
+    /// What exchanges remember of messages.
+    ExchangeStateSync(ExchangeStateSync),
+    /// Does somebody take direct replies under this key?
+    IsRequester { number: u64, key: [u8; 22] },
+    /// The answer to the question with this number.
+    RequesterIs { number: u64, is_there: bool },
+}
+
+/// What nodes say about what exchanges remember.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the text of a variant says what its fields are")]
+pub enum ExchangeStateSync {
+    /// The sender wants to know all.
+    Ask,
+    /// An exchange in this virtual host remembers this.
+    Told { vhost: Box<str>, memories: ExchangeStates },
+    /// That was all.
+    Done,
+}
+
+/// Why bytes are no note: somebody speaks another version, or means ill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a note of another node cannot be read")]
+pub struct Unreadable;
+
+type Read<T> = Option<T>;
+
+impl NodeMessage {
+    /// The note as parts, one after the other.
+    pub fn encode(&self) -> Vec<Bytes> {
+        let mut out = Writer::default();
+        match self {
+            Self::ToLeader { shard, session, request } => {
+                out.byte(1);
+                out.number(u64::from(*shard));
+                out.number(*session);
+                put_request(&mut out, request);
+            }
+            Self::ToForwarder { shard, session, events } => {
+                out.byte(2);
+                out.number(u64::from(*shard));
+                out.number(*session);
+                for (connection, event) in events {
+                    out.number(*connection);
+                    put_event(&mut out, event);
+                }
+            }
+            Self::Changes(changes) => {
+                out.byte(3);
+                out.shared(changes);
+            }
+            Self::Formation(announcement) => {
+                out.byte(4);
+                out.shared(announcement);
+            }
+            Self::Greeting { run, alarms } => {
+                out.byte(5);
+                out.number(*run);
+                out.byte(*alarms);
+            }
+            Self::DirectReply { key, message } => {
+                out.byte(6);
+                out.open.extend_from_slice(key);
+                out.message(message);
+            }
+            Self::Progress(progress) => {
+                let (kind, numbers) = match *progress {
+                    Progress::Applied(index) => (7, [Some(index), None]),
+                    Progress::Question { asked_at_us, applied } => (8, [Some(asked_at_us), Some(applied)]),
+                    Progress::Lease { asked_at_us, applied } => (9, [Some(asked_at_us), Some(applied)]),
+                    Progress::KnownToAll(index) => (10, [Some(index), None]),
+                };
+                out.byte(kind);
+                numbers.into_iter().flatten().for_each(|number| out.number(number));
+            }
+            Self::Nodes(nodes) => {
+                out.byte(11);
+                nodes.iter().flat_map(|(name, address)| [name, address]).for_each(|text| out.text(text));
+            }
+            Self::Forgotten => out.byte(12),
+            Self::Question { number, question } => {
+                out.byte(13);
+                out.number(*number);
+                out.shared(question);
+            }
+            Self::Answer { number, is_last, piece } => {
+                out.byte(14);
+                out.number(*number);
+                out.flag(*is_last);
+                out.shared(piece);
+            }
+            Self::ExchangeStateSync(ExchangeStateSync::Ask) => out.byte(15),
+            Self::ExchangeStateSync(ExchangeStateSync::Told { vhost, memories }) => {
+                out.byte(16);
+                out.bytes(vhost.as_bytes());
+                put_memories(&mut out, memories);
+            }
+            Self::ExchangeStateSync(ExchangeStateSync::Done) => out.byte(17),
+            Self::IsRequester { number, key } => {
+                out.byte(18);
+                out.number(*number);
+                out.open.extend_from_slice(key);
+            }
+            Self::RequesterIs { number, is_there } => {
+                out.byte(19);
+                out.number(*number);
+                out.flag(*is_there);
+            }
+        }
+        out.finish()
+    }
+
+    /// Reads a note.
+    ///
+    /// # Errors
+    /// Bytes that are none.
+    pub fn decode(frame: &Bytes) -> Result<Self, Unreadable> {
+        let mut input = Reader { frame, rest: frame };
+        read_note(&mut input).ok_or(Unreadable)
+    }
+}
+
+/// A batch to a host, without the parts of it that were answered already.
+pub fn encode_batch(shard: u32, session: u64, number: u64, batch: &Batch, wanted: impl Fn(&Op) -> bool) -> Vec<Bytes> {
+    let mut out = Writer::default();
+    out.byte(1);
+    out.number(u64::from(shard));
+    out.number(session);
+    out.byte(2);
+    put_batch(&mut out, number, batch, wanted);
+    out.finish()
+}
+
+fn read_note(input: &mut Reader<'_>) -> Read<NodeMessage> {
+    Some(match input.byte()? {
+        1 => NodeMessage::ToLeader { shard: input.as_()?, session: input.number()?, request: read_request(input)? },
+        2 => {
+            let (shard, session) = (input.as_()?, input.number()?);
+            let mut events = Vec::new();
+            while !input.rest.is_empty() {
+                let connection = input.number()?;
+                events.push((connection, read_event(input, connection)?));
+            }
+            NodeMessage::ToForwarder { shard, session, events }
+        }
+        3 => NodeMessage::Changes(input.all()),
+        4 => NodeMessage::Formation(input.all()),
+        5 => NodeMessage::Greeting { run: input.number()?, alarms: input.byte()? },
+        6 => NodeMessage::DirectReply { key: input.reply_key()?, message: input.message()? },
+        7 => NodeMessage::Progress(Progress::Applied(input.number()?)),
+        8 => NodeMessage::Progress(Progress::Question { asked_at_us: input.number()?, applied: input.number()? }),
+        9 => NodeMessage::Progress(Progress::Lease { asked_at_us: input.number()?, applied: input.number()? }),
+        10 => NodeMessage::Progress(Progress::KnownToAll(input.number()?)),
+        11 => {
+            let mut nodes = Vec::new();
+            while !input.rest.is_empty() {
+                if nodes.len() == MAX_NODES {
+                    return None;
+                }
+                nodes.push((input.text()?, input.text()?));
+            }
+            NodeMessage::Nodes(nodes)
+        }
+        12 => NodeMessage::Forgotten,
+        13 => NodeMessage::Question { number: input.number()?, question: input.all() },
+        14 => NodeMessage::Answer { number: input.number()?, is_last: input.flag()?, piece: input.all() },
+        15 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask),
+        16 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Told {
+            vhost: input.utf8()?.into(),
+            memories: read_memories(input)?,
+        }),
+        17 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Done),
+        18 => NodeMessage::IsRequester { number: input.number()?, key: input.reply_key()? },
+        19 => NodeMessage::RequesterIs { number: input.number()?, is_there: input.flag()? },
+        _ => return None,
+    })
+}
+
+fn put_memories(out: &mut Writer, memories: &ExchangeStates) {
+    let ExchangeStates { exchange, is_all, keys, messages } = memories;
+    out.bytes(exchange.as_bytes());
+    out.flag(*is_all);
+    out.number(keys.len() as u64);
+    for (key, until_ms) in keys {
+        out.bytes(key);
+        out.number(*until_ms);
+    }
+    messages.iter().for_each(|message| out.message(message));
+}
+
+fn read_memories(input: &mut Reader<'_>) -> Read<ExchangeStates> {
+    let mut memories = ExchangeStates::of(&input.utf8()?.into());
+    memories.is_all = input.flag()?;
+    let keys: usize = input.as_()?;
+    for _ in 0..keys {
+        memories.keys.push((input.bytes()?.into(), input.number()?));
+    }
+    while !input.rest.is_empty() {
+        memories.messages.push(input.message()?);
+    }
+    Some(memories)
+}
+
+// ---- requests ---------------------------------------------------------------------------------------------------------
+
+fn put_request(out: &mut Writer, request: &Request) {
+    match request {
+        Request::Hello { run, holdings } => {
+            out.byte(1);
+            out.number(*run);
+            for Holding { queue, consumer, spec, arrival, held } in holdings {
+                out.number(queue.0);
+                out.consumer(*consumer);
+                out.number(*arrival);
+                out.flag(spec.is_some());
+                if let Some(spec) = spec {
+                    put_spec(out, spec);
+                }
+                out.intervals(held);
+            }
+        }
+        Request::Batch(batch) => {
+            out.byte(2);
+            put_batch(out, batch.number, batch, |_| true);
+        }
+        Request::Ended { connection } => {
+            out.byte(3);
+            out.number(*connection);
+        }
+        Request::Taken { connection, bytes } => {
+            out.byte(4);
+            out.number(*connection);
+            out.number(*bytes);
+        }
+    }
+}
+
+fn read_request(input: &mut Reader<'_>) -> Read<Request> {
+    Some(match input.byte()? {
+        1 => {
+            let run = input.number()?;
+            let mut holdings = Vec::new();
+            while !input.rest.is_empty() {
+                let (queue, consumer, arrival) = (QueueId(input.number()?), input.consumer()?, input.number()?);
+                let spec = if input.flag()? { Some(read_spec(input)?) } else { None };
+                holdings.push(Holding { queue, consumer, spec, arrival, held: input.intervals()? });
+            }
+            Request::Hello { run, holdings }
+        }
+        2 => Request::Batch(read_batch(input)?),
+        3 => Request::Ended { connection: input.number()? },
+        4 => Request::Taken { connection: input.number()?, bytes: input.number()? },
+        _ => return None,
+    })
+}
+
+fn put_batch(out: &mut Writer, number: u64, batch: &Batch, wanted: impl Fn(&Op) -> bool) {
+    out.number(batch.connection);
+    out.number(number);
+    out.flag(batch.urgent);
+    for op in batch.ops.iter().filter(|op| wanted(op)) {
+        put_op(out, op, &batch.buffers);
+    }
+}
+
+fn read_batch(input: &mut Reader<'_>) -> Read<Batch> {
+    let (connection, number, urgent) = (input.number()?, input.number()?, input.flag()?);
+    let mut ops = Vec::new();
+    while !input.rest.is_empty() {
+        ops.push(read_op(input)?);
+    }
+    // The messages lie in the frame.
+    Some(Batch { connection, number, urgent, ops, buffers: vec![input.frame.clone()] })
+}
+
+fn put_spec(out: &mut Writer, spec: &ConsumerSpec) {
+    let ConsumerSpec { no_ack, exclusive, prefetch, priority } = spec;
+    out.flag(*no_ack);
+    out.flag(*exclusive);
+    out.number(u64::from(*prefetch));
+    out.number(u64::from(priority.cast_unsigned()));
+}
+
+fn read_spec(input: &mut Reader<'_>) -> Read<ConsumerSpec> {
+    let (no_ack, exclusive, prefetch) = (input.flag()?, input.flag()?, input.as_()?);
+    Some(ConsumerSpec { no_ack, exclusive, prefetch, priority: input.as_::<u32>()?.cast_signed() })
+}

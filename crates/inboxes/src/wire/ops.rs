@@ -1,0 +1,266 @@
+//! What clients ask of queues on another node, as nodes say it.
+
+use bytes::Bytes;
+use durable::annotations;
+use queue::{
+    ConsumerStrategy, Enqueue, KeyOf, Op, Order, Outcome, Overflow, Priorities, QueueId, QueueLimits, Retry, RetryOf,
+    Settings, Targets, Token,
+};
+use topology::key_of_message;
+
+use super::fields::{Reader, Writer};
+use super::{Read, put_spec, read_spec};
+
+pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
+    match op {
+        Op::Enqueue(Enqueue { targets, message, ttl_ms, priority, publish }) => {
+            out.byte(1);
+            let targets = targets.as_slice();
+            out.number(targets.len() as u64);
+            targets.iter().for_each(|target| out.number(target.0));
+            out.number(u64::from(*ttl_ms));
+            out.option(priority.map(u64::from));
+            out.number(*publish);
+            out.message(&message.resolve(buffers).expect("a message lies in its batch's buffers"));
+        }
+        Op::Settle { queue, consumer, outcome, sequences } => {
+            out.byte(2);
+            out.number(queue.0);
+            out.consumer(*consumer);
+            out.byte(match outcome {
+                Outcome::Ack => 0,
+                Outcome::Requeue => 1,
+                Outcome::Discard => 2,
+                Outcome::Fail => 3,
+            });
+            out.intervals(sequences);
+        }
+        Op::Create { queue, settings } => {
+            out.byte(3);
+            out.number(queue.0);
+            put_settings(out, settings);
+        }
+        Op::Configure { queue, settings } => {
+            out.byte(4);
+            out.number(queue.0);
+            put_settings(out, settings);
+        }
+        Op::DeadLetterDone { queue, sequences } => {
+            out.byte(5);
+            out.number(queue.0);
+            out.intervals(sequences);
+        }
+        Op::Declared { queue, token } => out.question(6, *queue, *token),
+        Op::Delete { queue, if_unused, if_empty, token } => {
+            out.byte(7);
+            out.number(queue.0);
+            out.flag(*if_unused);
+            out.flag(*if_empty);
+            out.token(*token);
+        }
+        Op::Count { queue, token } => out.question(8, *queue, *token),
+        Op::Purge { queue, token } => {
+            out.byte(9);
+            out.number(queue.0);
+            out.token(*token);
+        }
+        Op::Get { queue, holder, no_ack, token } => {
+            out.question(10, *queue, *token);
+            out.consumer(*holder);
+            out.flag(*no_ack);
+        }
+        Op::Attach { queue, consumer, spec, token } => {
+            out.byte(11);
+            out.number(queue.0);
+            out.consumer(*consumer);
+            put_spec(out, spec);
+            out.token(*token);
+        }
+        Op::Detach { queue, consumer, requeue, token } => {
+            out.byte(12);
+            out.number(queue.0);
+            out.consumer(*consumer);
+            out.flag(*requeue);
+            out.token(*token);
+        }
+        Op::Resume { queue, consumer } => {
+            out.byte(13);
+            out.number(queue.0);
+            out.consumer(*consumer);
+        }
+        Op::Abandon => out.byte(14),
+        Op::Pick { queue, mover, sequences, token } => {
+            out.question(15, *queue, *token);
+            out.consumer(*mover);
+            out.intervals(sequences);
+        }
+        Op::Annotate { queue, sequences, annotations, until_ms } => {
+            out.byte(16);
+            out.number(queue.0);
+            out.number(*until_ms);
+            out.bytes(&annotations.bytes);
+            out.intervals(sequences);
+        }
+    }
+}
+
+pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
+    let kind = input.byte()?;
+    if kind == 1 {
+        let count: usize = input.as_()?;
+        // Each takes a byte at least: a count beyond that is a lie.
+        if count == 0 || count > input.rest.len() {
+            return None;
+        }
+        let targets = if count == 1 {
+            Targets::One(QueueId(input.number()?))
+        } else {
+            Targets::Many((0..count).map(|_| input.number().map(QueueId)).collect::<Read<_>>()?)
+        };
+        let (ttl_ms, priority, publish) = (input.as_()?, input.option()?, input.number()?);
+        return Some(Op::Enqueue(Enqueue { targets, message: input.place()?, ttl_ms, priority, publish }));
+    }
+    if kind == 14 {
+        return Some(Op::Abandon);
+    }
+    let queue = QueueId(input.number()?);
+    Some(match kind {
+        2 => {
+            let consumer = input.consumer()?;
+            let outcome = match input.byte()? {
+                0 => Outcome::Ack,
+                1 => Outcome::Requeue,
+                2 => Outcome::Discard,
+                3 => Outcome::Fail,
+                _ => return None,
+            };
+            Op::Settle { queue, consumer, outcome, sequences: input.intervals()? }
+        }
+        3 => Op::Create { queue, settings: read_settings(input)? },
+        4 => Op::Configure { queue, settings: read_settings(input)? },
+        5 => Op::DeadLetterDone { queue, sequences: input.intervals()? },
+        6 => Op::Declared { queue, token: Token(input.number()?) },
+        7 => Op::Delete { queue, if_unused: input.flag()?, if_empty: input.flag()?, token: input.token()? },
+        8 => Op::Count { queue, token: Token(input.number()?) },
+        9 => Op::Purge { queue, token: input.token()? },
+        10 => {
+            let token = Token(input.number()?);
+            Op::Get { queue, holder: input.consumer()?, no_ack: input.flag()?, token }
+        }
+        11 => Op::Attach { queue, consumer: input.consumer()?, spec: read_spec(input)?, token: input.token()? },
+        12 => Op::Detach { queue, consumer: input.consumer()?, requeue: input.flag()?, token: input.token()? },
+        13 => Op::Resume { queue, consumer: input.consumer()? },
+        15 => {
+            let token = Token(input.number()?);
+            Op::Pick { queue, mover: input.consumer()?, sequences: input.intervals()?, token }
+        }
+        16 => {
+            let (until_ms, annotations) = (input.number()?, annotations(input.bytes()?));
+            Op::Annotate { queue, sequences: input.intervals()?, annotations, until_ms }
+        }
+        _ => return None,
+    })
+}
+
+pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
+    let Settings { auto_delete, serving, durable, rules } = settings;
+    out.byte(match serving {
+        ConsumerStrategy::All => 0,
+        ConsumerStrategy::OneByArrival => 1,
+        ConsumerStrategy::OneByPriority => 2,
+    });
+    [*auto_delete, *durable, rules.is_some()].into_iter().for_each(|flag| out.flag(flag));
+    let Some(rules) = rules.as_deref() else { return };
+    let QueueLimits {
+        message_ttl_ms,
+        expires_ms,
+        expires_though_declared,
+        max_length,
+        max_length_bytes,
+        overflow,
+        dead_letters,
+        order,
+        tracks_returns,
+        delivery_limit,
+        retry,
+        unique,
+    } = rules;
+    out.option(message_ttl_ms.map(u64::from));
+    out.option(*expires_ms);
+    out.flag(*expires_though_declared);
+    out.option(*max_length);
+    out.option(*max_length_bytes);
+    out.byte(match overflow {
+        Overflow::DropHead => 0,
+        Overflow::RejectPublish => 1,
+        Overflow::RejectPublishDlx => 2,
+    });
+    out.flag(*dead_letters);
+    out.option(delivery_limit.map(u64::from));
+    out.flag(*tracks_returns);
+    match order {
+        Order::Arrival => out.byte(0),
+        Order::Priority(Priorities { max, normal }) => [1, *max, *normal].into_iter().for_each(|byte| out.byte(byte)),
+        Order::Deadline => out.byte(2),
+    }
+    out.flag(unique.is_some());
+    out.flag(retry.is_some());
+    if let Some(Retry { returns, min_ms, max_ms }) = retry {
+        out.byte(match returns {
+            RetryOf::All => 0,
+            RetryOf::Failed => 1,
+            RetryOf::Returned => 2,
+        });
+        out.number(*min_ms);
+        out.number(*max_ms);
+    }
+}
+
+pub(super) fn read_settings(input: &mut Reader<'_>) -> Read<Settings> {
+    let serving = match input.byte()? {
+        0 => ConsumerStrategy::All,
+        1 => ConsumerStrategy::OneByArrival,
+        2 => ConsumerStrategy::OneByPriority,
+        _ => return None,
+    };
+    let (auto_delete, durable) = (input.flag()?, input.flag()?);
+    let rules = if input.flag()? { Some(Box::new(read_rules(input)?)) } else { None };
+    Some(Settings { auto_delete, serving, durable, rules })
+}
+
+pub(super) fn read_rules(input: &mut Reader<'_>) -> Read<QueueLimits> {
+    Some(QueueLimits {
+        message_ttl_ms: input.option()?,
+        expires_ms: input.option()?,
+        expires_though_declared: input.flag()?,
+        max_length: input.option()?,
+        max_length_bytes: input.option()?,
+        overflow: match input.byte()? {
+            0 => Overflow::DropHead,
+            1 => Overflow::RejectPublish,
+            2 => Overflow::RejectPublishDlx,
+            _ => return None,
+        },
+        dead_letters: input.flag()?,
+        delivery_limit: input.option()?,
+        tracks_returns: input.flag()?,
+        order: match input.byte()? {
+            0 => Order::Arrival,
+            1 => Order::Priority(Priorities { max: input.byte()?, normal: input.byte()? }),
+            2 => Order::Deadline,
+            _ => return None,
+        },
+        unique: input.flag()?.then_some(KeyOf(key_of_message)),
+        retry: if input.flag()? { Some(read_retry(input)?) } else { None },
+    })
+}
+
+pub(super) fn read_retry(input: &mut Reader<'_>) -> Read<Retry> {
+    let returns = match input.byte()? {
+        0 => RetryOf::All,
+        1 => RetryOf::Failed,
+        2 => RetryOf::Returned,
+        _ => return None,
+    };
+    Some(Retry { returns, min_ms: input.number()?, max_ms: input.number()? })
+}

@@ -1,0 +1,274 @@
+//! What a node knows beside queues and exchanges: the virtual hosts, the users and their permissions, the runtime parameters.
+//!
+//! Changed only by changes that are in the metadata's log (`metadata::admin`), so that it is the same after a restart, and read by everyone. The one
+//! thing in it that comes from the configuration is who may only log in over loopback.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::{RwLock, RwLockReadGuard};
+use queue::QueueId;
+use rustc_hash::FxHashMap;
+use serde_json::Value;
+use tokio::sync::Notify;
+use topology::Topology;
+use topology::auth::AccessControl;
+
+use crate::admin_op::VhostInfo;
+use crate::events::Events;
+use crate::limits::UserLimits;
+use crate::vhost::Vhost;
+
+/// Component of the limits of a virtual host, which have the name `limits`.
+pub const VHOST_LIMITS: &str = "vhost-limits";
+
+/// The global parameter that has the name of the cluster.
+pub const CLUSTER_NAME: &str = "cluster_name";
+
+/// Component of the limits of users, in no virtual host; the name is the user's. RabbitMQ keeps them with the user, so listings leave
+/// this component out.
+pub const USER_LIMITS: &str = "user-limits";
+
+/// Component of who made a virtual host, under the name `user`: its predeclared exchanges are that user's. Listings leave it out.
+pub const VHOST_MAKER: &str = "vhost-declared-by";
+
+/// Component and name of a runtime parameter.
+type ParameterKey = (Box<str>, Box<str>);
+
+/// Runtime parameters by virtual host (empty: none), component and name.
+#[derive(Debug, Default)]
+pub struct Parameters(BTreeMap<Box<str>, BTreeMap<ParameterKey, Value>>);
+
+impl Parameters {
+    /// Sets one. Answers whether that changed anything.
+    pub(crate) fn set(&mut self, vhost: &str, component: &str, name: &str, value: Value) -> bool {
+        let of_vhost = self.0.entry(vhost.into()).or_default();
+        let before = of_vhost.insert((component.into(), name.into()), value.clone());
+        before != Some(value)
+    }
+
+    /// Removes one. Answers whether it was there.
+    pub(crate) fn clear(&mut self, vhost: &str, component: &str, name: &str) -> bool {
+        let Some(of_vhost) = self.0.get_mut(vhost) else { return false };
+        let found = of_vhost.remove(&(component.into(), name.into())).is_some();
+        if of_vhost.is_empty() {
+            self.0.remove(vhost);
+        }
+        found
+    }
+
+    /// Forgets those of a virtual host.
+    pub(crate) fn forget_vhost(&mut self, vhost: &str) {
+        self.0.remove(vhost);
+    }
+
+    pub fn get(&self, vhost: &str, component: &str, name: &str) -> Option<&Value> {
+        self.0.get(vhost)?.get(&(component.into(), name.into()))
+    }
+
+    /// Virtual host, component, name and value of each, in the order of these.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str, &str, &Value)> {
+        self.0.iter().flat_map(|(vhost, of_vhost)| {
+            of_vhost.iter().map(move |((component, name), value)| (&**vhost, &**component, &**name, value))
+        })
+    }
+}
+
+/// The directory.
+#[derive(Debug)]
+pub struct Directory {
+    vhosts: RwLock<FxHashMap<String, Arc<Vhost>>>,
+    access: RwLock<AccessControl>,
+    access_version: AtomicU64,
+    parameters: RwLock<Parameters>,
+    parameters_changed: Notify,
+    user_limits: RwLock<FxHashMap<String, UserLimits>>,
+    events: Arc<Events>,
+    /// The last entry of the metadata that was applied here.
+    metadata_applied: AtomicU64,
+    /// What was declared before this node started is known here.
+    knows_metadata: AtomicBool,
+}
+
+impl Directory {
+    /// An empty one. Events are published in the default virtual host.
+    pub fn new(node_name: &str, default_vhost: &str, loopback_users: &[String]) -> Self {
+        let mut access = AccessControl::new();
+        access.set_loopback_users(loopback_users.iter().cloned());
+        Self {
+            vhosts: RwLock::default(),
+            access_version: AtomicU64::new(access.version()),
+            access: RwLock::new(access),
+            parameters: RwLock::default(),
+            parameters_changed: Notify::new(),
+            user_limits: RwLock::default(),
+            metadata_applied: AtomicU64::new(0),
+            knows_metadata: AtomicBool::new(false),
+            events: Events::new(node_name, default_vhost),
+        }
+    }
+
+    /// Whether no change of users or virtual hosts was ever made: the configuration says what to begin with.
+    pub fn is_new(&self) -> bool {
+        let nobody = self.access.read().users().next().is_none();
+        nobody && self.vhosts.read().values().all(|vhost| vhost.info().is_none())
+    }
+
+    /// Up to where this node knows the metadata of its cluster.
+    pub fn metadata_applied(&self) -> u64 {
+        self.metadata_applied.load(Ordering::Acquire)
+    }
+
+    /// Whether the metadata says what queues there are, and how they behave: nothing is led before.
+    pub fn knows_metadata(&self) -> bool {
+        self.knows_metadata.load(Ordering::Acquire)
+    }
+
+    /// All that was declared before this node started has been applied.
+    pub fn set_knows_metadata(&self) {
+        self.knows_metadata.store(true, Ordering::Release);
+    }
+
+    /// The entries up to this one have been applied.
+    pub fn set_metadata_applied(&self, index: u64) {
+        self.metadata_applied.store(index, Ordering::Release);
+    }
+
+    /// The queues on a shard, and how they behave.
+    pub fn queues_of_shard(&self, shard: u32) -> Vec<(QueueId, queue::Settings)> {
+        let mut queues = Vec::new();
+        for vhost in self.vhosts() {
+            let topology = vhost.read();
+            let of_shard = topology.all_queues().filter(|record| record.shard == shard);
+            queues.extend(of_shard.map(|record| (record.id, record.machine_settings())));
+        }
+        queues
+    }
+
+    /// The virtual host that a queue is in.
+    pub fn vhost_of(&self, queue: QueueId) -> Option<Arc<Vhost>> {
+        self.vhosts().into_iter().find(|vhost| vhost.read().find_queue_by_id(queue).is_some())
+    }
+
+    /// The sum of a number over all virtual hosts.
+    pub fn count(&self, of_vhost: impl Fn(&Topology) -> usize) -> u64 {
+        self.vhosts().iter().map(|vhost| of_vhost(&vhost.read()) as u64).sum()
+    }
+
+    /// How many queues there are.
+    pub fn queue_count(&self) -> u64 {
+        self.count(Topology::queue_count)
+    }
+
+    /// Forgets everything: another state takes its place.
+    pub fn clear(&self) {
+        for vhost in std::mem::take(&mut *self.vhosts.write()).into_values() {
+            vhost.end();
+        }
+        self.change_access(|access| {
+            let names: Vec<String> = access.users().map(|user| user.name().to_owned()).collect();
+            for name in names {
+                access.delete_user(&name).expect("just listed");
+            }
+        });
+        *self.parameters.write() = Parameters::default();
+        self.user_limits.write().clear();
+    }
+
+    /// Whoever hears of what comes and goes.
+    pub fn events(&self) -> &Arc<Events> {
+        &self.events
+    }
+
+    /// Messages of a queue are lost in damage that was accepted.
+    pub fn report_lost(&self, queue: QueueId, messages: u64) {
+        for vhost in self.vhosts() {
+            if let Some(record) = vhost.read().all_queues().find(|record| record.id == queue) {
+                let (vhost, queue) = (vhost.name(), &*record.name);
+                tracing::error!(queue, vhost, messages, "messages are lost in damage that was accepted");
+                return;
+            }
+        }
+        // A node of a cluster reads the newest declarations later. `warrenmq salvage` has the number with each message.
+        tracing::error!(number = queue.0, messages, "messages of a queue are lost in damage that was accepted");
+    }
+
+    // ---- virtual hosts ------------------------------------------------------------------------------------------------
+
+    /// The virtual host of this name.
+    pub fn vhost(&self, name: &str) -> Option<Arc<Vhost>> {
+        self.vhosts.read().get(name).cloned()
+    }
+
+    /// All virtual hosts, in any order.
+    pub fn vhosts(&self) -> Vec<Arc<Vhost>> {
+        self.vhosts.read().values().cloned().collect()
+    }
+
+    /// Makes a virtual host, or gives one other information. Without any it is one of data that knew of none.
+    pub(crate) fn put_vhost(&self, name: &str, info: Option<VhostInfo>) -> bool {
+        let mut vhosts = self.vhosts.write();
+        let made = !vhosts.contains_key(name);
+        let new = || Arc::new(Vhost::new(name, Arc::clone(&self.events)));
+        let vhost = vhosts.entry(name.to_owned()).or_insert_with(new);
+        let updated = info.is_some_and(|info| vhost.set_info(info));
+        made || updated
+    }
+
+    pub(crate) fn remove_vhost(&self, name: &str) -> Option<Arc<Vhost>> {
+        self.vhosts.write().remove(name)
+    }
+
+    // ---- users --------------------------------------------------------------------------------------------------------
+
+    /// Users and permissions.
+    pub fn access(&self) -> RwLockReadGuard<'_, AccessControl> {
+        self.access.read()
+    }
+
+    /// Goes up with every change of users or permissions.
+    pub fn access_version(&self) -> u64 {
+        self.access_version.load(Ordering::Acquire)
+    }
+
+    /// Changes users or permissions. Whoever sees the new version sees the change.
+    pub(crate) fn change_access<R>(&self, change: impl FnOnce(&mut AccessControl) -> R) -> R {
+        let mut access = self.access.write();
+        let result = change(&mut access);
+        self.access_version.store(access.version(), Ordering::Release);
+        result
+    }
+
+    /// The limits of a user.
+    pub fn user_limits(&self, user: &str) -> UserLimits {
+        self.user_limits.read().get(user).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set_user_limits(&self, user: &str, limits: UserLimits) {
+        let mut all = self.user_limits.write();
+        if limits == UserLimits::default() {
+            all.remove(user);
+        } else {
+            all.insert(user.to_owned(), limits);
+        }
+    }
+
+    // ---- parameters ---------------------------------------------------------------------------------------------------
+
+    /// Runtime parameters.
+    pub fn parameters(&self) -> RwLockReadGuard<'_, Parameters> {
+        self.parameters.read()
+    }
+
+    pub(crate) fn change_parameters<R>(&self, change: impl FnOnce(&mut Parameters) -> R) -> R {
+        let result = change(&mut self.parameters.write());
+        self.parameters_changed.notify_one();
+        result
+    }
+
+    /// Returns when parameters have changed since the last time. One task asks.
+    pub async fn parameters_changed(&self) {
+        self.parameters_changed.notified().await;
+    }
+}

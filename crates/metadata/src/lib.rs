@@ -1,0 +1,41 @@
+//! What is declared: virtual hosts, exchanges, queues, bindings, users, permissions and parameters.
+//!
+//! A state machine without a task. The [`Directory`] is its state, a [`Change`] its input: the same changes in the same order give the same state, on
+//! every node and after a restart. The task that has changes replicated and applies them is in the crate `node`.
+//!
+//! [`snapshot`] writes the state as changes, which lets the log forget entries. `recovery` reads what releases wrote for which a lone node was no cluster.
+
+pub mod admin;
+mod admin_op;
+mod apply;
+mod directory;
+mod directory_events;
+#[cfg(test)]
+mod directory_tests;
+mod event_facts;
+pub mod events;
+mod limits;
+mod op;
+mod queue_ids;
+mod recovery;
+pub mod snapshot;
+mod tally;
+#[cfg(test)]
+mod tests;
+mod transient;
+mod vhost;
+mod vhost_defaults;
+
+pub use admin_op::{AdminOp, VhostInfo};
+pub use apply::{Applied, apply_in_cluster, delete_used_up};
+pub use directory::{CLUSTER_NAME, Directory, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER};
+pub use directory_events::Before;
+pub use event_facts::{channel_pid, connection_pid};
+pub use limits::{UserLimits, VhostLimits};
+pub use op::{Binding, Change, Changes, DeclareQueue, ENTRY_FORMAT, Input, Op, OpError, decode_entry};
+pub use queue_ids::{PLACE_BITS, index_of, is_durable, local_queue};
+pub use recovery::{LostEntries, RecoveryError, record_for, recover, recovered_queues, remove_alone};
+pub use tally::{ByExchangeAndQueue, CHURN, Churn, Counted, Happened, MESSAGE_SIZES, Shown, ShownSizes, Sizes, Tally};
+pub use transient::{NodeRecord, OwnerNode, Transient};
+pub use vhost::Vhost;
+pub use vhost_defaults::{DefaultUser, DefaultValue, VhostDefaults};

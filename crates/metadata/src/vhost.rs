@@ -1,0 +1,214 @@
+//! A virtual host: its topology behind a lock, and a version that tells without the lock whether a cached route still holds.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use queue::QueueId;
+use runtime::clock;
+use rustc_hash::FxHashMap;
+use topology::Topology;
+
+use crate::admin_op::VhostInfo;
+use crate::events::{Cause, Events};
+use crate::limits::VhostLimits;
+use crate::tally::{ByExchangeAndQueue, Tally};
+
+/// From so many exchanges on it is looked which of them are still there.
+const FORGET_AT: usize = 1024;
+
+/// What went from exchanges to queues on channels that have ended.
+#[derive(Debug)]
+struct Routed {
+    all: ByExchangeAndQueue,
+    /// From so many on it is looked which queues are still there: twice as many as there were the last time, so that it costs little.
+    forget_at: usize,
+}
+
+impl Default for Routed {
+    fn default() -> Self {
+        Self { all: ByExchangeAndQueue::default(), forget_at: FORGET_AT }
+    }
+}
+
+/// A virtual host.
+#[derive(Debug)]
+pub struct Vhost {
+    name: Box<str>,
+    topology: RwLock<Topology>,
+    version: AtomicU64,
+    events: Arc<Events>,
+    /// `None`: of data that knew no virtual hosts.
+    info: RwLock<Option<Arc<VhostInfo>>>,
+    limits: RwLock<VhostLimits>,
+    /// Bytes that came and went on connections that have ended, and what these did.
+    traffic: Mutex<([u64; 2], Tally)>,
+    /// What was published on channels that have ended, by exchange.
+    published: Mutex<FxHashMap<Arc<str>, Tally>>,
+    /// And where that went, by exchange and queue.
+    routed: Mutex<Routed>,
+    /// An operator wants to see what is published and delivered.
+    traced: AtomicBool,
+    /// It is deleted: nothing is made in it any more. Set under the topology's lock.
+    ended: AtomicBool,
+}
+
+impl Vhost {
+    /// A new virtual host. What comes and goes is told to `events`.
+    pub(crate) fn new(name: &str, events: Arc<Events>) -> Self {
+        let mut topology = Topology::with_clock(name, clock::now_ms);
+        events.add_exchanges(&mut topology);
+        let version = AtomicU64::new(topology.version());
+        Self {
+            name: name.into(),
+            topology: RwLock::new(topology),
+            version,
+            events,
+            info: RwLock::default(),
+            limits: RwLock::default(),
+            traffic: Mutex::default(),
+            published: Mutex::default(),
+            routed: Mutex::default(),
+            traced: AtomicBool::new(false),
+            ended: AtomicBool::new(false),
+        }
+    }
+
+    /// Its name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// What is known of it.
+    pub fn info(&self) -> Option<Arc<VhostInfo>> {
+        self.info.read().clone()
+    }
+
+    /// Answers whether that is news.
+    pub(crate) fn set_info(&self, info: VhostInfo) -> bool {
+        let mut known = self.info.write();
+        let is_news = known.as_deref() != Some(&info);
+        *known = Some(Arc::new(info));
+        is_news
+    }
+
+    /// Its limits.
+    pub fn limits(&self) -> VhostLimits {
+        *self.limits.read()
+    }
+
+    pub(crate) fn set_limits(&self, limits: VhostLimits) {
+        *self.limits.write() = limits;
+    }
+
+    /// A connection ends that did this.
+    pub fn keep_traffic(&self, bytes: [u64; 2], tally: &Tally) {
+        let mut kept = self.traffic.lock();
+        kept.0.iter_mut().zip(bytes).for_each(|(sum, bytes)| *sum += bytes);
+        kept.1.plus(tally);
+    }
+
+    /// A channel ends that published this, by exchange, and from there to queues.
+    pub fn keep_published<'a>(
+        &self,
+        exchanges: impl Iterator<Item = &'a (Arc<str>, Tally)>,
+        routed: ByExchangeAndQueue,
+    ) {
+        if !routed.is_empty() {
+            let mut kept = self.routed.lock();
+            routed.into_iter().for_each(|(way, messages)| *kept.all.entry(way).or_default() += messages);
+            if kept.all.len() > kept.forget_at {
+                let topology = self.topology.read();
+                kept.all.retain(|(exchange, queue), _| {
+                    topology.find_queue_by_id(*queue).is_some() && topology.find_exchange(exchange).is_some()
+                });
+                kept.forget_at = FORGET_AT.max(2 * kept.all.len());
+            }
+        }
+        let mut exchanges = exchanges.peekable();
+        if exchanges.peek().is_none() {
+            return;
+        }
+        let mut published = self.published.lock();
+        for (exchange, tally) in exchanges {
+            published.entry(Arc::clone(exchange)).or_default().plus(tally);
+        }
+        if published.len() > FORGET_AT {
+            // Not of exchanges that are gone.
+            let topology = self.topology.read();
+            published.retain(|exchange, _| topology.find_exchange(exchange).is_some());
+        }
+    }
+
+    /// What was published on channels that have ended, by exchange.
+    pub fn published(&self) -> FxHashMap<Arc<str>, Tally> {
+        self.published.lock().clone()
+    }
+
+    /// Where that went, by exchange and queue.
+    pub fn routed(&self) -> ByExchangeAndQueue {
+        self.routed.lock().all.clone()
+    }
+
+    /// Bytes in and out, and messages, of its connections that are gone.
+    pub fn traffic(&self) -> ([u64; 2], Tally) {
+        *self.traffic.lock()
+    }
+
+    /// Whether an operator wants to see what is published and delivered.
+    #[inline]
+    pub fn is_traced(&self) -> bool {
+        self.traced.load(Ordering::Relaxed)
+    }
+
+    /// Switches `amq.rabbitmq.trace` on or off.
+    pub fn trace(&self, is_wanted: bool) {
+        self.traced.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// Whether it is deleted. Who makes something in memory looks under the topology's lock.
+    pub fn is_ended(&self) -> bool {
+        self.ended.load(Ordering::Acquire)
+    }
+
+    /// It is deleted. Answers the queues that were in it, by shard.
+    pub(crate) fn end(&self) -> Vec<(u32, QueueId)> {
+        let topology = self.topology.write();
+        self.ended.store(true, Ordering::Release);
+        topology.all_queues().map(|queue| (queue.shard, queue.id)).collect()
+    }
+
+    /// Goes up with every change of the topology.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Its exchanges, queues and bindings.
+    pub fn read(&self) -> RwLockReadGuard<'_, Topology> {
+        self.topology.read()
+    }
+
+    /// Applies a change that is in the log. Whoever sees the new version sees the change.
+    pub fn apply<R>(&self, cause: Cause<'_>, change: impl FnOnce(&mut Topology) -> R) -> R {
+        let mut topology = self.topology.write();
+        topology.watch(matches!(cause, Cause::User(_)) && self.events.are_wanted());
+        let result = change(&mut topology);
+        self.version.store(topology.version(), Ordering::Release);
+        self.events.look_at(&topology);
+        if let Cause::User(user) = cause {
+            self.events.tell_happenings(&self.name, user, topology.take_happenings());
+        }
+        result
+    }
+
+    /// Applies a change again that is in the log, with all that followed from it.
+    pub(crate) fn replay<R>(&self, change: impl FnOnce(&mut Topology) -> R) -> R {
+        let mut topology = self.topology.write();
+        let result = change(&mut topology);
+        topology.take_used_up();
+        topology.take_orphans();
+        self.events.look_at(&topology);
+        self.version.store(topology.version(), Ordering::Release);
+        result
+    }
+}

@@ -1,0 +1,159 @@
+//! Alarms: what this node or another one runs short of, and who has to know.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use inboxes::{Connections, Event};
+use serde_json::json;
+use shards::Shards;
+use storage::Admission as LogAdmission;
+
+use crate::settings::Settings;
+
+/// How often memory use and free space are looked at. A flood of 400 MB/s grows by 40 MB in that time.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The same when more than [`MEMORY_NEAR_PERCENT`] of the memory is in use: a fast publisher takes a tenth of a gigabyte in the time above.
+const CHECK_INTERVAL_NEAR: Duration = Duration::from_millis(20);
+/// See [`CHECK_INTERVAL_NEAR`].
+const MEMORY_NEAR_PERCENT: u64 = 75;
+/// The alarm ends when memory use is below this share (in percent) of the limit: not at the limit itself, or it would flutter.
+const MEMORY_ALARM_END_PERCENT: u64 = 95;
+/// What a node tells others that it is short of; they block publishers, too.
+const MEMORY_SHORT: u8 = 1;
+const DISK_SHORT: u8 = 2;
+/// They know this only to say so: whose disk hangs holds up nobody's publishers but its own.
+const DISK_HANGS: u8 = 4;
+/// The log has no file to go on in: whoever leads its groups holds messages back, so that what makes the log shorter finds room.
+const LOG_FULL: u8 = 8;
+/// A disk hangs when a write with its sync takes longer than this. One that is only busy needs a second or two.
+const HANGS_AFTER: Duration = Duration::from_secs(5);
+
+/// The alarms of this node and the others.
+#[derive(Debug)]
+pub struct Alarms {
+    settings: Arc<Settings>,
+    shards: Arc<Shards>,
+    connections: Arc<Connections>,
+    memory_alarm: AtomicBool,
+    disk_alarm: AtomicBool,
+    /// Does not block publishers.
+    hanging_disk_alarm: AtomicBool,
+}
+
+impl Alarms {
+    /// None is on.
+    pub(crate) fn new(settings: Arc<Settings>, shards: Arc<Shards>, connections: Arc<Connections>) -> Self {
+        let [memory_alarm, disk_alarm, hanging_disk_alarm] = [false; 3].map(AtomicBool::new);
+        Self { settings, shards, connections, memory_alarm, disk_alarm, hanging_disk_alarm }
+    }
+
+    /// Whether memory, and disk space, are short, and whether a disk does not answer.
+    pub fn all(&self) -> [(&'static str, bool); 3] {
+        [("memory", &self.memory_alarm), ("disk", &self.disk_alarm), ("frozen disk", &self.hanging_disk_alarm)]
+            .map(|(name, alarm)| (name, alarm.load(Ordering::Relaxed)))
+    }
+
+    /// The same, without those of other nodes.
+    pub fn local(&self) -> [(&'static str, bool); 3] {
+        let cluster = self.shards.cluster();
+        [("memory", MEMORY_SHORT), ("disk", DISK_SHORT), ("frozen disk", DISK_HANGS)]
+            .map(|(name, alarm)| (name, cluster.own_alarms() & alarm != 0))
+    }
+
+    /// Whether publishers are to be blocked.
+    #[inline]
+    pub fn block_publishers(&self) -> bool {
+        self.memory_alarm.load(Ordering::Relaxed) || self.disk_alarm.load(Ordering::Relaxed)
+    }
+
+    /// Why publishers are blocked, in RabbitMQ's words; `None` when they are not.
+    pub fn reason(&self) -> Option<&'static str> {
+        match (self.memory_alarm.load(Ordering::Relaxed), self.disk_alarm.load(Ordering::Relaxed)) {
+            (false, false) => None,
+            (true, false) => Some("low on memory"),
+            (false, true) => Some("low on disk"),
+            (true, true) => Some("low on memory & low on disk"),
+        }
+    }
+
+    /// Publishers are blocked while there is little space left, or none that the log could use. Answers whether it is so here.
+    fn check_disk(&self) -> bool {
+        let limit = self.settings.disk_free_limit_bytes.bytes();
+        let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).unwrap_or(u64::MAX);
+        let refused = match self.shards.store().log().admission() {
+            LogAdmission::Open => false,
+            LogAdmission::CriticalOnly => true,
+            // This node ends, which nobody need wait for. Why is for those to say who hear of their groups.
+            LogAdmission::Stopped => false,
+        };
+        let others = self.shards.cluster().alarms_of_others();
+        let is_short = free < limit || refused;
+        self.set_alarm(&self.disk_alarm, is_short || others & DISK_SHORT != 0, "disk", limit);
+        is_short
+    }
+
+    /// Looks whether the log's disk answers. `others`: the alarms of other nodes. Answers whether it hangs here.
+    fn check_answers(&self, others: u8) -> bool {
+        let hangs = self.shards.store().log().time_at_disk() > HANGS_AFTER;
+        let is_on = hangs || others & DISK_HANGS != 0;
+        if self.hanging_disk_alarm.swap(is_on, Ordering::AcqRel) != is_on {
+            match is_on {
+                true => tracing::warn!(here = hangs, "alarm: a disk does not answer"),
+                false => tracing::info!("alarm cleared: all disks answer"),
+            }
+        }
+        hangs
+    }
+
+    /// Raises or clears an alarm, and has all connections look when it changed.
+    fn set_alarm(&self, alarm: &AtomicBool, on: bool, resource: &str, limit_bytes: u64) {
+        if alarm.swap(on, Ordering::AcqRel) == on {
+            return;
+        }
+        if on {
+            tracing::warn!(resource, limit_bytes, "alarm: publishers are blocked until there is enough again");
+        } else {
+            tracing::info!(resource, limit_bytes, "alarm cleared");
+        }
+        self.connections.tell_all(|| Event::Alarm);
+    }
+}
+
+/// Raises and clears the alarms.
+pub(crate) async fn watch(alarms: Arc<Alarms>) {
+    let mut is_short = false;
+    let mut known = [false; 2];
+    loop {
+        let limit = alarms.settings.memory_high_watermark_bytes.bytes();
+        let used = runtime::memory::resident_bytes().unwrap_or(0).max(alarms.shards.memory().bytes());
+        if used > limit {
+            is_short = true;
+        } else if used < limit / 100 * MEMORY_ALARM_END_PERCENT {
+            is_short = false;
+        }
+        let others = alarms.shards.cluster().alarms_of_others();
+        alarms.set_alarm(&alarms.memory_alarm, is_short || others & MEMORY_SHORT != 0, "memory", limit);
+        let disk_is_short = alarms.check_disk();
+        let disk_hangs = alarms.check_answers(others);
+        for ((known, now), source) in known.iter_mut().zip([is_short, disk_is_short]).zip(["memory", "disk"]) {
+            if std::mem::replace(known, now) != now {
+                let key = if now { "alarm.set" } else { "alarm.cleared" };
+                alarms
+                    .shards
+                    .directory()
+                    .events()
+                    .tell(key, || json!({"source": source, "node": alarms.settings.node_name}));
+            }
+        }
+        let short = (u8::from(is_short) * MEMORY_SHORT) | (u8::from(disk_is_short) * DISK_SHORT);
+        let log_is_full = alarms.shards.store().log().admission() == LogAdmission::CriticalOnly;
+        alarms.shards.set_log_of_others_full(others & LOG_FULL != 0);
+        alarms
+            .shards
+            .cluster()
+            .set_alarms(short | (u8::from(disk_hangs) * DISK_HANGS) | (u8::from(log_is_full) * LOG_FULL));
+        let is_near = used > limit / 100 * MEMORY_NEAR_PERCENT;
+        tokio::time::sleep(if is_near { CHECK_INTERVAL_NEAR } else { CHECK_INTERVAL }).await;
+    }
+}

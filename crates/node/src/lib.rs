@@ -1,0 +1,25 @@
+//! A node without its protocols: settings, start, replicated metadata, alarms and limits.
+//!
+//! [`Node`] puts store, directory, cluster and shards together, and is what connections and the administration stand on. The tests in `simulation` run
+//! whole clusters of it on one thread.
+
+mod alarms;
+mod cluster_limits;
+mod first_changes;
+pub mod logins;
+mod lone_data;
+mod metadata_task;
+mod node;
+pub mod quota;
+mod settings;
+#[cfg(test)]
+mod simulation;
+mod start;
+mod stream_settings;
+mod threshold;
+
+pub use alarms::Alarms;
+pub use node::{ANSWER_PATIENCE, Counters, Node, no_answer};
+pub use settings::{Limits, RABBITMQ_VERSION, Settings};
+pub use stream_settings::StreamSettings;
+pub use threshold::Threshold;

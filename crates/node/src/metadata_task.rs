@@ -1,0 +1,549 @@
+//! The metadata on one of several nodes: a group of the log that all nodes apply alike.
+//!
+//! Whoever wants a change gives it to this task, which numbers it and sends it to the leader; the leader puts what comes in a turn, from all
+//! nodes, into one entry. When the entry is committed every node applies it, and the node that asked finds its own change there and answers.
+//! So whoever has an answer finds the change on the node that gave it. Changes are kept until then, and sent again when there is another
+//! leader; those of a run count in their order and once: one that comes again, or before its turn, is passed over.
+//!
+//! In a cluster all changes go this way, also those of what lives in memory, which all nodes have to know.
+//! The form of an entry: `items`.
+
+mod answers;
+mod damage;
+mod early;
+mod items;
+mod leases;
+mod members;
+mod queue_limits;
+mod reliance;
+mod side_effects;
+pub(crate) mod state;
+mod transfer;
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use amqp::Exception;
+use bytes::Bytes;
+use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError, SnapshotId};
+use durable::METADATA;
+use inboxes::{Asker, Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress};
+use metadata::events::{Cause, NODE_USER};
+use metadata::{
+    AdminOp, Applied, CLUSTER_NAME, Change, NodeRecord, Op, OwnerNode, PLACE_BITS, Transient, admin, apply_in_cluster,
+    local_queue,
+};
+use queue::{Op as QueueOp, QueueId};
+use replication::{Cluster, Payload};
+use runtime::{Mailbox, background};
+use shards::Shards;
+use storage::{Index, StorageError};
+use tokio::time::{Instant, timeout_at};
+use topology::QueueRecord;
+
+use self::answers::Answers;
+use self::items::{FORMAT, Items, item, of_nobody, payload};
+use self::leases::{Holders, Lease};
+use self::queue_limits::DeclaredQueues;
+use self::state::{Replicated, encode};
+use crate::first_changes::first_changes;
+use crate::settings::Settings;
+
+pub(crate) use self::state::store_replicated;
+
+/// An entry with so many bytes is closed.
+const ENTRY_BYTES: usize = 256 * 1024;
+/// Changes that are not applied after this are sent again: they may have been lost on the way to a leader that has not changed.
+const SEND_AGAIN: Duration = Duration::from_secs(1);
+/// The state is stored when so many bytes were applied since the last time.
+const SAVE_AFTER_BYTES: usize = 4 << 20;
+const NAME: &str = "replicated-metadata";
+/// A state that came from another node, until the log has taken it over.
+const INCOMING: &str = "incoming-metadata";
+/// So often it is looked who asks to be let in, and what the log keeps.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The log keeps what is younger, though it could forget it: a node that was away for so long gets what it lacks from there. With the whole state
+/// in its place it would have to cut its clients off.
+const KEEP_FOR: Duration = Duration::from_secs(10);
+/// While all nodes are there, they have everything that is older than this: it keeps no files of the log.
+const KNOWN_AFTER: Duration = Duration::from_secs(2);
+/// So much of what others say is kept for when this node leads: a moment's worth. The rest is said again.
+const MAX_EARLY: usize = 1024;
+
+/// A change that was not applied yet.
+struct Kept {
+    number: u64,
+    item: Bytes,
+    asker: Option<Asker>,
+}
+
+/// The task.
+pub(crate) struct ReplicatedMetadata {
+    settings: Arc<Settings>,
+    shards: Arc<Shards>,
+    connections: Arc<Connections>,
+    cluster: Arc<Cluster>,
+    inbox: Arc<Mailbox<MetadataInput>>,
+    state: Replicated,
+    next: u64,
+    kept: VecDeque<Kept>,
+    leader: Option<MemberId>,
+    leads: bool,
+    /// What others said to this node as their leader before it began to lead.
+    early: Vec<MetadataInput>,
+    /// To be sent to the leader at the end of the turn, or, on the leader, to be proposed.
+    gathered: Vec<Bytes>,
+    /// Made and not proposed.
+    entries: VecDeque<Payload>,
+    send_again_at: Option<Instant>,
+    unsaved_bytes: usize,
+    is_saving: bool,
+    saved_at: Instant,
+    /// When something was applied last.
+    applied_at: Instant,
+    /// The last entry in the newest stored state, and in the one before.
+    saved: Index,
+    older: Index,
+    /// When it is looked next who is there, and what the log keeps.
+    look_at: Instant,
+    transfers: Transfers,
+    answers: Answers,
+    /// Who relies on the metadata, while this node leads.
+    holders: Holders,
+    /// How far all are, as they were told.
+    known_to_all: Index,
+    lease: Lease,
+    /// The last node for which there was no place in the cluster.
+    refused: Option<u64>,
+    declared_queues: DeclaredQueues,
+    /// The last entry that was applied before it was committed.
+    applied_early: Index,
+    /// Changes may be missing before others of the same run, in damage that was accepted.
+    has_gaps: bool,
+}
+
+/// The state on its way from or to another node.
+#[derive(Default)]
+struct Transfers {
+    outgoing: Option<(SnapshotId, Bytes)>,
+    incoming: Option<(SnapshotId, Vec<u8>)>,
+    /// Stored here, until the log has taken it over.
+    arrived: Option<(SnapshotId, Bytes)>,
+}
+
+impl ReplicatedMetadata {
+    pub(crate) fn new(
+        settings: Arc<Settings>,
+        shards: Arc<Shards>,
+        connections: Arc<Connections>,
+        state: Replicated,
+    ) -> Self {
+        let cluster = Arc::clone(shards.cluster());
+        let (inbox, saved) = (Arc::clone(shards.cluster().metadata()), state.applied);
+        Self {
+            settings,
+            shards,
+            connections,
+            cluster,
+            inbox,
+            state,
+            next: 1,
+            kept: VecDeque::new(),
+            leader: None,
+            leads: false,
+            early: Vec::new(),
+            gathered: Vec::new(),
+            entries: VecDeque::new(),
+            send_again_at: None,
+            unsaved_bytes: 0,
+            is_saving: false,
+            saved_at: Instant::now(),
+            applied_at: Instant::now(),
+            saved,
+            older: saved,
+            look_at: Instant::now(),
+            transfers: Transfers::default(),
+            answers: Answers::default(),
+            holders: Holders::default(),
+            known_to_all: Index(0),
+            lease: Lease::default(),
+            refused: None,
+            declared_queues: DeclaredQueues::default(),
+            applied_early: Index(0),
+            has_gaps: false,
+        }
+    }
+
+    /// Runs for as long as the node does.
+    pub(crate) async fn run(mut self) {
+        if !self.state.nodes.is_empty() {
+            // Whoever asks need not wait for an election.
+            self.tell_nodes();
+        }
+        let mut inputs = Vec::new();
+        loop {
+            let take = poll_fn(|context| self.inbox.poll_take(context, &mut inputs));
+            let ats = [Some(self.look_at), self.send_again_at, self.lease_deadline()];
+            let at = ats.into_iter().flatten().min().unwrap_or(self.look_at);
+            // In time or not: there may be something to take either way.
+            let _ = timeout_at(at, take).await;
+            for input in inputs.drain(..) {
+                self.take(input);
+            }
+            self.end_turn();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn take(&mut self, input: MetadataInput) {
+        match input {
+            MetadataInput::Change { change, asker } => self.keep(&change, asker),
+            // Whoever waits for earlier changes waits for one of its own, behind them.
+            MetadataInput::Barrier(asker) => self.keep(&of_nobody(Transient::Nothing), Some(asker)),
+            // It was elected, and will lead in a moment.
+            MetadataInput::Forwarded(_) | MetadataInput::Progress(..) if !self.leads && self.leader.is_none() => {
+                if self.early.len() < MAX_EARLY {
+                    self.early.push(input);
+                }
+            }
+            MetadataInput::Forwarded(items) if self.leads => self.gathered.push(items),
+            MetadataInput::Forwarded(_) => {}
+            MetadataInput::HomeLost => self.look_at = Instant::now(),
+            MetadataInput::Link(member) => {
+                if self.leads {
+                    let known = Progress::KnownToAll(self.known_to_all.0);
+                    self.cluster.tell(member, NodeMessage::Progress(known).encode());
+                }
+                if self.leader == Some(member) {
+                    self.greet_leader();
+                    self.send_all_again();
+                }
+                if self.shards.directory().knows_metadata() {
+                    self.cluster.tell(member, NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask).encode());
+                }
+            }
+            MetadataInput::ExchangeStateSync(from, recall) => {
+                self.cluster.recall_says(from, recall, self.shards.directory(), self.shards.memory())
+            }
+            MetadataInput::CatchUp(asker) => self.lease.wait(self.cluster.now(), asker),
+            MetadataInput::Progress(from, progress) => self.progress(from, progress),
+            MetadataInput::Group(event) => self.group_event(event),
+            MetadataInput::Stored(index, result) => self.stored(index, result),
+        }
+    }
+
+    // ---- changes on their way -------------------------------------------------------------------------------------------
+
+    fn keep(&mut self, change: &Change, asker: Option<Asker>) {
+        let item = item(self.cluster.run_id(), self.next, change);
+        self.gathered.push(item.clone());
+        self.kept.push_back(Kept { number: self.next, item, asker });
+        self.next += 1;
+    }
+
+    fn send_all_again(&mut self) {
+        self.gathered.extend(self.kept.iter().map(|kept| kept.item.clone()));
+    }
+
+    fn end_turn(&mut self) {
+        let now = Instant::now();
+        if self.send_again_at.is_some_and(|at| at <= now) {
+            self.send_again_at = None;
+            self.send_all_again();
+        }
+        if self.look_at <= now {
+            self.look_at = now + LOOK_INTERVAL;
+            self.reconcile_members();
+        }
+        self.look_after_leases();
+        let gathered = std::mem::take(&mut self.gathered);
+        if self.leads {
+            self.propose(gathered);
+        } else if let (Some(leader), false) = (self.leader, gathered.is_empty()) {
+            self.cluster.tell(leader, NodeMessage::Changes(gathered.concat().into()).encode());
+        }
+        if self.kept.is_empty() {
+            self.send_again_at = None;
+        } else if self.send_again_at.is_none() {
+            self.send_again_at = Some(now + SEND_AGAIN);
+        }
+        if self.unsaved_bytes > SAVE_AFTER_BYTES {
+            self.save();
+        }
+    }
+
+    /// Takes declares out for which there is no room.
+    fn limit_queues(&mut self, gathered: &[Bytes]) -> Vec<Bytes> {
+        let mut admitted = Vec::new();
+        for bytes in gathered {
+            let mut items = Items(bytes);
+            let mut rest = bytes.len();
+            while let Some(item_read) = items.next() {
+                let start = bytes.len() - std::mem::replace(&mut rest, items.0.len());
+                let Ok((run, number, change)) = item_read else {
+                    // Who applies it says what is wrong.
+                    admitted.push(bytes.slice(start..));
+                    break;
+                };
+                let is_admitted = self.declared_queues.admit(
+                    self.shards.directory(),
+                    self.settings.limits,
+                    &change.vhost,
+                    &change.op,
+                );
+                admitted.push(match is_admitted {
+                    true => bytes.slice(start..bytes.len() - rest),
+                    false => item(run, number, &of_nobody(Transient::Nothing)),
+                });
+            }
+        }
+        admitted
+    }
+
+    fn propose(&mut self, mut gathered: Vec<Bytes>) {
+        if !gathered.is_empty() && DeclaredQueues::are_limited(self.shards.directory(), self.settings.limits) {
+            gathered = self.limit_queues(&gathered);
+        }
+        let mut entry = vec![FORMAT];
+        for item in gathered {
+            entry.extend_from_slice(&item);
+            if entry.len() > ENTRY_BYTES {
+                self.entries.push_back(payload(std::mem::replace(&mut entry, vec![FORMAT])));
+            }
+        }
+        if entry.len() > 1 {
+            self.entries.push_back(payload(entry));
+        }
+        if self.entries.is_empty() {
+            return;
+        }
+        let (made, mut proposed) = (Vec::from_iter(self.entries.iter().cloned()), Vec::new());
+        match self.cluster.propose(METADATA, &mut self.entries, |each| proposed.push(each)) {
+            Ok(()) => self.apply_early(&proposed, &made),
+            Err(ProposeError::Busy | ProposeError::Transferring) => {}
+            Err(error) => {
+                tracing::warn!(%error, "changes are not taken: they are sent again");
+                self.entries.clear();
+            }
+        }
+    }
+
+    // ---- the group ----------------------------------------------------------------------------------------------------
+
+    fn group_event(&mut self, event: GroupEvent) {
+        match event {
+            GroupEvent::Committed { entries, up_to } => {
+                self.applied_at = Instant::now();
+                for entry in entries {
+                    self.unsaved_bytes += entry.payload.len();
+                    self.apply_entry(entry.index, &entry.payload);
+                }
+                self.state.applied = up_to;
+                self.shards.directory().set_metadata_applied(up_to.0);
+                self.cluster.applied(METADATA, up_to);
+                self.tell_leader(Progress::Applied(up_to.0));
+            }
+            GroupEvent::Leading { term, lease } => {
+                tracing::info!(%term, "this node leads the metadata");
+                self.cluster.lead_metadata(lease);
+                (self.leads, self.leader) = (true, None);
+                self.holders.begin(self.cluster.now(), self.lease_time());
+                self.declared_queues.clear();
+                self.known_to_all = Index(0);
+                if self.shards.directory().is_new() && !self.settings.begins_empty {
+                    match first_changes(&self.settings, self.shards.directory()) {
+                        Ok(changes) => changes.iter().for_each(|change| self.keep(change, None)),
+                        Err(error) => tracing::error!(%error, "the first user cannot be made as configured"),
+                    }
+                }
+                if self.state.nodes.is_empty() {
+                    for (member, name) in self.cluster.founders() {
+                        // They say themselves where they are reached.
+                        let node = NodeRecord { name: name.into(), address: Box::default() };
+                        self.keep(&of_nobody(Transient::AddNode { member: member.raw(), node }), None);
+                    }
+                }
+                if self.cluster.has_links() && self.shards.directory().parameters().get("", "", CLUSTER_NAME).is_none()
+                {
+                    // One for all: each has its own in the configuration, if it says nothing.
+                    let value = serde_json::Value::from(self.settings.cluster_name.as_str()).to_string().into();
+                    let op = AdminOp::SetParameter { component: "".into(), name: CLUSTER_NAME.into(), value };
+                    self.keep(&Change { vhost: "".into(), op: op.into() }, None);
+                }
+                if self.state.nodes.len() == 1 && !self.shards.directory().knows_metadata() {
+                    self.delete_transient_exchanges();
+                }
+                self.look_at = Instant::now();
+                self.tell_nodes();
+                self.gathered.clear();
+                self.send_all_again();
+                std::mem::take(&mut self.early).into_iter().for_each(|input| self.take(input));
+            }
+            GroupEvent::Following { leader, .. } => {
+                self.cluster.lead_metadata(LeaseTerm::default());
+                self.leads = false;
+                self.entries.clear();
+                self.gathered.clear();
+                self.declared_queues.clear();
+                self.early.clear();
+                self.leader = leader.filter(|&leader| leader != self.cluster.me());
+                self.tell_nodes();
+                self.greet_leader();
+                self.send_all_again();
+            }
+            // Questions that waited for it are answered in this turn.
+            GroupEvent::Lease => {}
+            GroupEvent::Failed(fault) => {
+                tracing::debug!(%fault, "the metadata has stopped on this node");
+                self.leads = false;
+                self.shards.failure().give_up(&fault);
+            }
+            other => self.transfer_event(other),
+        }
+    }
+
+    fn apply_entry(&mut self, index: Index, payload: &[u8]) {
+        let items = match Items::new(payload) {
+            Ok(items) => items,
+            Err(error) => panic!("entry {index} of the metadata cannot be read: {error}"),
+        };
+        for (place, item) in (0..).zip(items) {
+            let (run, number, change) =
+                item.unwrap_or_else(|error| panic!("entry {index} of the metadata cannot be read: {error}"));
+            self.declared_queues.applied(&change.vhost, &change.op);
+            let last = self.state.runs.entry(run).or_default();
+            if !(number == *last + 1 || self.has_gaps && number > *last) {
+                continue;
+            }
+            *last = number;
+            let is_own = run == self.cluster.run_id();
+            let asker = self.kept.front().filter(|kept| is_own && kept.number == number);
+            let asker = asker.and_then(|kept| kept.asker.as_ref()).map(|asker| Arc::clone(&asker.handle));
+            let user = asker.as_ref().map_or(NODE_USER, |handle| handle.user());
+            let cause = if is_own { Cause::User(user) } else { Cause::Elsewhere };
+            let result = self.apply(&change, QueueId(index.0 << PLACE_BITS | place), cause);
+            if is_own && let Some(kept) = self.kept.pop_front_if(|kept| kept.number == number) {
+                self.answers.add(index, kept.asker, result);
+            }
+        }
+    }
+
+    fn apply(&mut self, change: &Change, id: QueueId, cause: Cause<'_>) -> Result<Applied, Exception> {
+        match &change.op {
+            Op::Admin(op) => {
+                let (applied, consequences) = admin::apply(self.shards.directory(), &change.vhost, op)?;
+                self.apply_side_effects(consequences);
+                return Ok(applied);
+            }
+            Op::Transient(change) => match **change {
+                Transient::Nothing => return Ok(Applied::Unchanged),
+                Transient::OwnerGone { run } => return Ok(self.forget_home(run, cause)),
+                Transient::AddNode { member, ref node } => {
+                    // Two changes that crossed: who was taken out stays out.
+                    if !self.state.forgotten.contains(&member) {
+                        self.state.nodes.insert(member, node.clone());
+                        self.tell_nodes();
+                    }
+                    return Ok(Applied::Changed);
+                }
+                Transient::RemoveNode { member } => {
+                    let found = self.state.nodes.remove(&member).is_some();
+                    self.state.forgotten.insert(member);
+                    self.tell_nodes();
+                    return Ok(if found { Applied::Changed } else { Applied::Unchanged });
+                }
+                _ => {}
+            },
+            _ => {}
+        }
+        let Some(vhost) = self.shards.directory().vhost(&change.vhost) else {
+            let text = format!("vhost '{}' is down", change.vhost);
+            return Err(Exception::new(amqp::ReplyCode::InternalError, text, amqp::MethodId::NONE));
+        };
+        let Self { shards, cluster, state, .. } = self;
+        let place_of = |home: &OwnerNode| match MemberId::from_raw(home.member) {
+            Some(_) if home.run == cluster.run_id() => shards.local_shard_of(id),
+            Some(member) => cluster.transient_shard_of(member),
+            None => 0,
+        };
+        let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {
+            if let Some(home) = home {
+                state.homes.insert(record.id, *home);
+            }
+            shards.configure_stream(record);
+            // Under the lock: whoever finds the record later sends its ops behind this one. Whoever is a guest tells the host, too, which may be
+            // behind.
+            if home.is_none_or(|home| home.run == cluster.run_id()) {
+                let create = QueueOp::Create { queue: record.id, settings: record.machine_settings() };
+                shards.send_ops(record.shard, vec![create]);
+            }
+        };
+        let first_durable = shards.durable_shard(0);
+        let result = vhost.apply(cause, |topology| {
+            apply_in_cluster(topology, &change.op, id, local_queue(id), first_durable, &place_of, &mut created)
+        });
+        let (applied, gone) = result?;
+        gone.iter().for_each(|record| self.forget(record));
+        Ok(applied)
+    }
+
+    /// The record of a queue is gone: so is the queue, if it is not already.
+    fn forget(&mut self, record: &QueueRecord) {
+        let home = self.state.homes.remove(&record.id);
+        if home.is_none_or(|home| home.run == self.cluster.run_id()) {
+            let delete = QueueOp::Delete { queue: record.id, if_unused: false, if_empty: false, token: None };
+            self.shards.send_ops(record.shard, vec![delete]);
+        }
+    }
+
+    /// A run of a node has ended, and what lived in its memory with it.
+    fn forget_home(&mut self, run: u64, cause: Cause<'_>) -> Applied {
+        let lost: Vec<(QueueId, OwnerNode)> =
+            self.state.homes.iter().filter(|(_, home)| home.run == run).map(|(queue, home)| (*queue, *home)).collect();
+        let Some(&(_, home)) = lost.first() else { return Applied::Unchanged };
+        tracing::info!(queues = lost.len(), "queues that lived in the memory of a node that is gone are gone");
+        for (queue, _) in lost {
+            let Some(vhost) = self.shards.directory().vhost_of(queue) else { continue };
+            let record = vhost.apply(cause, |topology| {
+                let record = topology.delete_queue(queue);
+                metadata::delete_used_up(topology);
+                record
+            });
+            record.iter().for_each(|record| self.forget(record));
+        }
+        if let Some(member) = MemberId::from_raw(home.member).filter(|_| run != self.cluster.run_id()) {
+            self.shards.shard(self.cluster.transient_shard_of(member)).send(inboxes::ShardInput::OwnerGone);
+        }
+        Applied::Changed
+    }
+
+    // ---- the state on disk ----------------------------------------------------------------------------------------------
+
+    fn save(&mut self) {
+        if std::mem::replace(&mut self.is_saving, true) {
+            return;
+        }
+        (self.unsaved_bytes, self.saved_at) = (0, Instant::now());
+        let contents = encode(&self.shards, &self.state);
+        let (shards, inbox, index) = (Arc::clone(&self.shards), Arc::clone(&self.inbox), self.state.applied);
+        background::run(move || {
+            let store = shards.store();
+            let stored = store.write_to_shorten(|| store.snapshots().store(NAME, std::slice::from_ref(&contents)));
+            inbox.send(MetadataInput::Stored(index, stored.map(|_| ())));
+        });
+    }
+
+    fn stored(&mut self, index: Index, result: Result<(), StorageError>) {
+        self.is_saving = false;
+        match result {
+            Ok(()) => {
+                // The one before stays good for a node that was away, and should the newest be damaged.
+                self.older = std::mem::replace(&mut self.saved, index);
+                self.cluster.compact(METADATA, self.older);
+            }
+            Err(error) => tracing::error!(%error, "the metadata cannot be stored: the log keeps its entries"),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Who belongs to the cluster: nodes that come, go, and are replaced.
+
+use std::collections::BTreeMap;
+
+use cluster::MAX_MEMBERS;
+use durable::METADATA;
+use metadata::{Change, NodeRecord, Op, OwnerNode, Transient};
+use storage::Admission;
+
+use super::items::of_nobody;
+use super::{KEEP_FOR, KNOWN_AFTER, ReplicatedMetadata};
+
+impl ReplicatedMetadata {
+    /// Lets nodes in that ask for it, and the log forget what it keeps for the metadata alone.
+    pub(super) fn reconcile_members(&mut self) {
+        let log = self.shards.store().log();
+        let peers = self.cluster.peers();
+        let is_there = |member: &u64| {
+            *member == self.cluster.me().raw() || peers.iter().any(|peer| peer.is_up && peer.member.raw() == *member)
+        };
+        let is_alone = self.state.nodes.len() == 1;
+        let is_known = is_alone || self.applied_at.elapsed() >= KNOWN_AFTER && self.state.nodes.keys().all(is_there);
+        let is_due = is_known || self.saved_at.elapsed() >= KEEP_FOR || log.admission() != Admission::Open;
+        let retained = log.most_retentive_groups();
+        if is_due && retained.is_some_and(|(groups, file)| groups.contains(&METADATA) && file < log.end().0) {
+            self.save();
+        }
+        for peer in peers.iter().filter(|peer| peer.is_up && self.state.forgotten.contains(&peer.member.raw())) {
+            self.cluster.dismiss(peer.member);
+        }
+        self.cluster.free_places(|member| {
+            self.state.nodes.contains_key(&member) || self.state.homes.values().any(|home| home.member == member)
+        });
+        if !self.leads || self.state.nodes.is_empty() {
+            return;
+        }
+        let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
+        for (run, member) in homes {
+            if self.cluster.is_over(OwnerNode { run, member }) {
+                self.keep(&of_nobody(Transient::OwnerGone { run }), None);
+            }
+        }
+        let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
+        let mut changes = Vec::new();
+        let there = peers.iter().filter(|peer| peer.is_up && peer.has_joined);
+        let there = there.map(|peer| {
+            let node = NodeRecord { name: peer.name.as_str().into(), address: peer.address.clone() };
+            (peer.member.raw(), node)
+        });
+        for (member, node) in there.chain([(self.cluster.me().raw(), self.cluster.own_record())]) {
+            let known = self.state.nodes.get(&member);
+            // Others say a little later where they are reached.
+            let is_sure = known.is_none() || !node.address.is_empty() || member == self.cluster.me().raw();
+            let is_news = known != Some(&node) && is_sure;
+            if self.state.forgotten.contains(&member) || !is_news {
+                continue;
+            }
+            if known.is_none() {
+                // One that comes back without its data is another, and takes the place of who it was.
+                let before = self.state.nodes.iter().find(|(old, before)| before.name == node.name && !is_up(**old));
+                if before.is_none() && self.state.nodes.len() + changes.len() >= MAX_MEMBERS {
+                    if self.refused.replace(member) != Some(member) {
+                        tracing::error!(
+                            node = &*node.name,
+                            "a node is not let in: {MAX_MEMBERS} belong to the cluster, which is all it can have"
+                        );
+                    }
+                    continue;
+                }
+                changes.extend(before.map(|(&member, _)| Transient::RemoveNode { member }));
+                tracing::info!(node = &*node.name, replaces = before.is_some(), "a node is let in");
+            }
+            changes.push(Transient::AddNode { member, node });
+        }
+        changes.into_iter().for_each(|change| self.keep(&of_nobody(change), None));
+    }
+
+    /// All nodes were down, this only one: exchanges that are not durable are gone with the run before.
+    pub(super) fn delete_transient_exchanges(&mut self) {
+        for vhost in self.shards.directory().vhosts() {
+            let names: Vec<Box<str>> = {
+                let topology = vhost.read();
+                topology.exchanges().filter(|it| !it.durable).map(|it| (*it.name).into()).collect()
+            };
+            for name in names {
+                let op = Op::DeleteExchange { name, if_unused: false };
+                self.keep(&Change { vhost: vhost.name().into(), op }, None);
+            }
+        }
+    }
+
+    /// Everybody is told who belongs to the cluster: the leader of each group makes it so.
+    pub(super) fn tell_nodes(&self) {
+        self.cluster.set_nodes(&self.state.nodes);
+    }
+}

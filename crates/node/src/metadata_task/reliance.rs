@@ -1,0 +1,95 @@
+//! Until when nodes may rely on what they know of the metadata, and which changes all of them have.
+
+use std::time::Duration;
+
+use cluster::MemberId;
+use durable::METADATA;
+use inboxes::{NodeMessage, Progress};
+use metadata::Applied;
+use storage::Index;
+use tokio::time::Instant;
+
+use super::{ReplicatedMetadata, leases};
+
+impl ReplicatedMetadata {
+    pub(super) fn lease_time(&self) -> Duration {
+        leases::lease(self.cluster.election_timeout())
+    }
+
+    pub(super) fn tell_leader(&self, progress: Progress) {
+        if let Some(leader) = self.leader {
+            self.cluster.tell(leader, NodeMessage::Progress(progress).encode());
+        }
+    }
+
+    /// The leader is another one, or may have missed something.
+    pub(super) fn greet_leader(&mut self) {
+        self.lease.forget_question();
+        self.tell_leader(Progress::Applied(self.state.applied.0));
+    }
+
+    pub(super) fn progress(&mut self, from: MemberId, progress: Progress) {
+        match progress {
+            Progress::Applied(index) if self.leads => self.holders.heard(from, Index(index)),
+            Progress::Question { asked_at_us, applied } if self.leads => {
+                self.holders.asked(from, Duration::from_micros(asked_at_us), Index(applied));
+            }
+            Progress::Lease { asked_at_us, applied } if self.leader == Some(from) => {
+                self.lease.answered(Duration::from_micros(asked_at_us), Index(applied));
+            }
+            Progress::KnownToAll(index) if self.leader == Some(from) => self.answers.give(Index(index)),
+            // From or for somebody who does not lead any more.
+            _ => {}
+        }
+    }
+
+    /// When [`Self::look_after_leases`] has something to do without being told.
+    pub(super) fn lease_deadline(&self) -> Option<Instant> {
+        let now = self.cluster.now();
+        let at = if self.leads {
+            self.holders.deadline(self.state.applied, now)
+        } else {
+            self.leader.and_then(|_| self.lease.deadline(now, self.lease_time()))
+        };
+        at.map(|at| Instant::now() + at.saturating_sub(now))
+    }
+
+    pub(super) fn look_after_leases(&mut self) {
+        let (now, lease, applied) = (self.cluster.now(), self.lease_time(), self.state.applied);
+        if self.leads {
+            let is_asked = self.holders.are_asking() || self.lease.is_awaited();
+            if is_asked && self.cluster.leads_surely(METADATA) {
+                for (member, asked_at) in self.holders.grant(now, lease) {
+                    let asked_at_us = u64::try_from(asked_at.as_micros()).unwrap_or(u64::MAX);
+                    let granted = Progress::Lease { asked_at_us, applied: applied.0 };
+                    self.cluster.tell(member, NodeMessage::Progress(granted).encode());
+                }
+                self.serve(Duration::MAX);
+            }
+            let others = self.state.nodes.keys().copied().filter_map(MemberId::from_raw);
+            let me = self.cluster.me();
+            let known = self.holders.known_to_all(applied, others.filter(|member| *member != me), now);
+            if known > self.known_to_all {
+                self.known_to_all = known;
+                self.cluster.tell_all(&NodeMessage::Progress(Progress::KnownToAll(known.0)));
+            }
+            self.answers.give(known);
+            return;
+        }
+        if let Some(until) = self.lease.renewed(applied, lease) {
+            self.cluster.set_up_to_date_until(until);
+            self.serve(until);
+        }
+        if self.leader.is_some() && self.lease.must_ask(now, lease, || self.cluster.take_relied_on()) {
+            let asked_at_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+            self.tell_leader(Progress::Question { asked_at_us, applied: applied.0 });
+        }
+    }
+
+    /// Lets those go on who waited for a lease.
+    pub(super) fn serve(&mut self, until: Duration) {
+        for asker in self.lease.served(until) {
+            asker.answer(Ok(Applied::Unchanged));
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! What all nodes of a cluster have alike, in memory and on disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use cluster::MemberId;
+use durable::METADATA;
+use metadata::{Directory, Input as Fields, NodeRecord, Op, OwnerNode, Transient, admin, apply_in_cluster, snapshot};
+use queue::QueueId;
+use replication::Cluster;
+use rustc_hash::FxHashMap;
+use shards::Shards;
+use storage::{Index, Snapshots, StorageError};
+use topology::QueueRecord;
+
+use super::{INCOMING, NAME};
+
+/// What all nodes have alike, beside the directory.
+#[derive(Debug, Default)]
+pub(crate) struct Replicated {
+    pub(crate) applied: Index,
+    /// Of each run of a node the last change that counted.
+    pub(super) runs: FxHashMap<u64, u64>,
+    /// Where queues in memory live.
+    pub(super) homes: FxHashMap<QueueId, OwnerNode>,
+    /// The nodes of the cluster.
+    pub(crate) nodes: BTreeMap<u64, NodeRecord>,
+    /// Those that were taken out. They are not let in again: their votes were given to others.
+    pub(super) forgotten: BTreeSet<u64>,
+}
+
+/// Stores what a node had alone as the state of a cluster that knows of no node yet.
+///
+/// # Errors
+/// The disk.
+pub(crate) fn store_replicated(
+    snapshots: &Snapshots,
+    directory: &Directory,
+    first_durable: u32,
+    applied: Index,
+) -> Result<(), StorageError> {
+    let state = Replicated { applied, ..Replicated::default() };
+    snapshots.store(NAME, &[encode_all(directory, first_durable, &state)]).map(drop)
+}
+
+pub(super) fn encode(shards: &Shards, state: &Replicated) -> Bytes {
+    encode_all(shards.directory(), shards.durable_shard(0), state)
+}
+
+/// The state as bytes: counts and pairs of what is in no directory, then the directory as everywhere, then what lives in memory.
+fn encode_all(directory: &Directory, first_durable: u32, state: &Replicated) -> Bytes {
+    let mut out = BytesMut::new();
+    out.extend_from_slice(&(state.runs.len() as u64).to_le_bytes());
+    for (run, number) in &state.runs {
+        out.extend_from_slice(&run.to_le_bytes());
+        out.extend_from_slice(&number.to_le_bytes());
+    }
+    out.extend_from_slice(&(state.nodes.len() as u64).to_le_bytes());
+    for (member, node) in &state.nodes {
+        out.extend_from_slice(&member.to_le_bytes());
+        node.encode(&mut out);
+    }
+    out.extend_from_slice(&(state.forgotten.len() as u64).to_le_bytes());
+    state.forgotten.iter().for_each(|member| out.extend_from_slice(&member.to_le_bytes()));
+    let mut builder = snapshot::Builder::new(state.applied, first_durable);
+    builder.add_directory(directory);
+    builder.add_transient(directory, &state.homes);
+    out.extend_from_slice(&builder.finish());
+    out.freeze()
+}
+
+/// Fills the directory with what is on disk.
+///
+/// # Errors
+/// A damaged state: the node has to get it from the others.
+pub(crate) fn restore_replicated(shards: &Shards, cluster: &Cluster) -> Result<Replicated, StorageError> {
+    let compacted = shards.store().log().status(METADATA).map_or(Index(0), |status| status.compacted.0);
+    let mut state = Replicated::default();
+    // The second counts if the node ended between the log's taking over of a state from another node and ours.
+    for name in [NAME, INCOMING] {
+        if state.applied >= compacted && state.applied > Index(0) {
+            break;
+        }
+        let loaded = match shards.store().snapshots().load(name) {
+            Err(StorageError::Damaged(damage)) if shards.store().accepts_damage() => {
+                tracing::error!(%damage, "no state of the metadata is good: started with what the log still has");
+                shards.store().snapshots().set_aside(name)?;
+                None
+            }
+            loaded => loaded?,
+        };
+        if let Some(loaded) = loaded {
+            let damaged = || StorageError::damaged(name, 0, "exchanges, queues, bindings and users");
+            shards.directory().clear();
+            state = decode(shards, cluster, &loaded.contents).ok_or_else(damaged)?;
+        }
+    }
+    Ok(state)
+}
+
+pub(super) fn decode(shards: &Shards, cluster: &Cluster, contents: &[u8]) -> Option<Replicated> {
+    let (count, mut rest) = contents.split_first_chunk()?;
+    let mut state = Replicated::default();
+    for _ in 0..u64::from_le_bytes(*count) {
+        let (run, after) = rest.split_first_chunk()?;
+        let (number, after) = after.split_first_chunk()?;
+        state.runs.insert(u64::from_le_bytes(*run), u64::from_le_bytes(*number));
+        rest = after;
+    }
+    let mut input = Fields(rest);
+    for _ in 0..input.u64().ok()? {
+        state.nodes.insert(input.u64().ok()?, NodeRecord::decode(&mut input).ok()?);
+    }
+    for _ in 0..input.u64().ok()? {
+        state.forgotten.insert(input.u64().ok()?);
+    }
+    let (_, applied, changes) = snapshot::decode(input.0).ok()?;
+    for change in changes {
+        let change = change.ok()?;
+        if let Op::Admin(op) = &change.op {
+            let _ = admin::apply(shards.directory(), &change.vhost, op);
+            continue;
+        }
+        let id = match &change.op {
+            Op::DeclareQueue(declare) => declare.id,
+            Op::DeclareDelays { id, .. } => *id,
+            Op::Transient(change) => match &**change {
+                Transient::DeclareQueue { declare, .. } => declare.id,
+                _ => QueueId(0),
+            },
+            _ => QueueId(0),
+        };
+        let vhost = shards.directory().vhost(&change.vhost)?;
+        let place_of =
+            |home: &OwnerNode| MemberId::from_raw(home.member).map_or(0, |member| cluster.transient_shard_of(member));
+        let homes = &mut state.homes;
+        let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {
+            if let Some(home) = home {
+                homes.insert(record.id, *home);
+            }
+        };
+        let first_durable = shards.durable_shard(0);
+        let _ = vhost.apply(metadata::events::Cause::Elsewhere, |topology| {
+            apply_in_cluster(topology, &change.op, id, id, first_durable, &place_of, &mut created)
+        });
+    }
+    state.applied = applied;
+    Some(state)
+}

@@ -1,0 +1,90 @@
+//! The whole state on its way from or to another node.
+
+use std::sync::Arc;
+
+use amqp::Exception;
+use bytes::Bytes;
+use cluster::Event as GroupEvent;
+use durable::METADATA;
+use metadata::{Applied, Transient};
+use storage::Index;
+
+use super::items::Items;
+use super::state::{decode, encode};
+use super::{INCOMING, NAME, ReplicatedMetadata, Transfers};
+
+impl ReplicatedMetadata {
+    /// The whole state goes to a node that lacks too much for the log, or comes from one.
+    pub(super) fn transfer_event(&mut self, event: GroupEvent) {
+        let Transfers { outgoing, incoming, arrived } = &mut self.transfers;
+        match event {
+            GroupEvent::SnapshotWanted => {
+                let applied = self.state.applied;
+                let offered = self.cluster.call(|node, now| node.offer_snapshot(METADATA, applied, now)).flatten();
+                *outgoing = offered.map(|snapshot| (snapshot, encode(&self.shards, &self.state)));
+            }
+            GroupEvent::SnapshotReleased { .. } => *outgoing = None,
+            GroupEvent::PieceWanted { to, snapshot, offset, max_bytes, .. } => {
+                let Some((_, state)) = outgoing.as_ref().filter(|(id, _)| *id == snapshot) else { return };
+                let from = usize::try_from(offset).unwrap_or(usize::MAX).min(state.len());
+                let piece = state.slice(from..state.len().min(from + max_bytes));
+                let last = from + piece.len() == state.len();
+                self.cluster.call(|node, _| node.snapshot_piece(METADATA, to, snapshot, offset, piece, last));
+            }
+            GroupEvent::SnapshotOffered { snapshot } => {
+                *incoming = Some((snapshot, Vec::new()));
+                self.cluster.call(|node, now| node.accept_snapshot(METADATA, snapshot, 0, Bytes::new(), now));
+            }
+            GroupEvent::SnapshotPiece { snapshot, bytes, last, .. } => {
+                let Some((_, state)) = incoming.as_mut().filter(|(id, _)| *id == snapshot) else { return };
+                state.extend_from_slice(&bytes);
+                let stored = state.len() as u64;
+                if last {
+                    let state = Bytes::from(std::mem::take(state));
+                    if let Err(error) = self.shards.store().snapshots().store(INCOMING, std::slice::from_ref(&state)) {
+                        return tracing::error!(%error, "the metadata of another node cannot be stored");
+                    }
+                    *arrived = Some((snapshot, state));
+                }
+                self.cluster.call(|node, now| node.snapshot_stored(METADATA, snapshot, stored, now));
+            }
+            GroupEvent::SnapshotDropped { .. } => *incoming = None,
+            GroupEvent::SnapshotInstalled { index, .. } => {
+                let (_, state) = arrived.take_if(|(id, _)| id.index == index).expect("it was stored before");
+                *incoming = None;
+                self.install(index, &state);
+            }
+            other => tracing::debug!(event = ?other, "nothing to do"),
+        }
+    }
+
+    /// The log begins behind a state that came from another node: it is the state from now on.
+    pub(super) fn install(&mut self, index: Index, contents: &Bytes) {
+        let shards = Arc::clone(&self.shards);
+        self.connections.close("this node was away for too long", |_| true);
+        shards.directory().clear();
+        self.state = decode(&shards, &self.cluster, contents).expect("a leader sends what it can read itself");
+        self.state.applied = index;
+        shards.directory().set_metadata_applied(index.0);
+        (self.saved, self.older) = (index, index);
+        self.answer_from_afar(index);
+        if let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(contents)) {
+            tracing::error!(%error, "the metadata cannot be stored: it is found at the next start");
+        }
+        self.tell_nodes();
+    }
+
+    /// Changes of this node that the state of another contains already will not come by any more, and nobody knows what became of them.
+    pub(super) fn answer_from_afar(&mut self, index: Index) {
+        let last = self.state.runs.get(&self.cluster.run_id()).copied().unwrap_or(0);
+        while let Some(kept) = self.kept.pop_front_if(|kept| kept.number <= last) {
+            let was_a_question =
+                matches!(Items(&kept.item).next(), Some(Ok((.., change))) if change.op == Transient::Nothing.into());
+            let lost = || {
+                let text = "this node was away for too long to know what became of the request";
+                Exception::new(amqp::ReplyCode::InternalError, text, amqp::MethodId::NONE)
+            };
+            self.answers.add(index, kept.asker, if was_a_question { Ok(Applied::Unchanged) } else { Err(lost()) });
+        }
+    }
+}

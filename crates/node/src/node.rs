@@ -1,0 +1,229 @@
+//! The parts of a running node, for the protocols and the administration above it.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use amqp::{Exception, MethodId, ReplyCode};
+use dead_letter::DeadLetterCounts;
+use durable::Store;
+use inboxes::MetadataInput;
+use inboxes::{Asker, ConnectionHandle, Connections, Event};
+use metadata::events::Events;
+use metadata::{CLUSTER_NAME, Churn, Directory, ShownSizes, Vhost};
+use parking_lot::Mutex;
+use queue::{QueueId, Token};
+use replication::Cluster;
+use shards::Shards;
+use topology::auth::AccessControl;
+
+use crate::alarms::Alarms;
+use crate::quota::Quotas;
+use crate::settings::Settings;
+
+/// How long a node that stops waits for others to take over what it leads.
+const DRAIN_PATIENCE: Duration = Duration::from_secs(3);
+
+/// How long an answer is waited for. On a full disk changes wait for space; whoever asked is told that they do.
+pub const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+
+/// What a start found on disk, until the node takes part in its cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Recovered {
+    pub(crate) groups: Vec<cluster::GroupStart>,
+    /// Messages that are lost in damage that was accepted, by queue.
+    pub(crate) lost: Vec<(QueueId, u64)>,
+}
+
+/// What is counted for the node as a whole.
+#[derive(Debug, Default)]
+pub struct Counters {
+    /// Connections, channels and queues that came and went.
+    pub churn: Churn,
+    /// Sizes of the messages of connections that are gone.
+    pub message_sizes: ShownSizes,
+    /// Dead letters, by queue type and reason.
+    pub dead_letters: Arc<DeadLetterCounts>,
+    /// From publishes to their confirms.
+    pub confirm_latencies: storage::Latencies,
+}
+
+/// A running node.
+#[derive(Debug)]
+pub struct Node {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) alarms: Arc<Alarms>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) counters: Counters,
+    pub(crate) closed_to_clients: AtomicBool,
+    pub(crate) started_at: Instant,
+    pub(crate) recovered: Mutex<Recovered>,
+}
+
+impl Node {
+    /// The node's settings.
+    #[inline]
+    pub fn settings(&self) -> &Arc<Settings> {
+        &self.settings
+    }
+
+    /// The open data directory.
+    #[inline]
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Virtual hosts, users, permissions and parameters.
+    #[inline]
+    pub fn directory(&self) -> &Arc<Directory> {
+        &self.directory
+    }
+
+    /// This node among others.
+    #[inline]
+    pub fn cluster(&self) -> &Arc<Cluster> {
+        &self.cluster
+    }
+
+    /// Where the queues are.
+    #[inline]
+    pub fn shards(&self) -> &Arc<Shards> {
+        &self.shards
+    }
+
+    /// The connections of clients.
+    #[inline]
+    pub fn connections(&self) -> &Arc<Connections> {
+        &self.connections
+    }
+
+    /// What this node or another runs short of.
+    #[inline]
+    pub fn alarms(&self) -> &Arc<Alarms> {
+        &self.alarms
+    }
+
+    /// Limits of connections and channels.
+    #[inline]
+    pub fn quotas(&self) -> &Arc<Quotas> {
+        &self.quotas
+    }
+
+    /// What is counted for the node as a whole.
+    #[inline]
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Returns, with the reason, when the other nodes say that this one is not in their cluster any more. It has to stop then.
+    pub async fn dismissed(&self) -> String {
+        let (this, other) = (&self.settings.node_name, self.cluster.dismissed().await);
+        format!(
+            "Node {this} thinks it's clustered with node {other}, but {other} disagrees: it was taken out of the cluster. Start it with an \
+             empty data directory to have it join as a new node"
+        )
+    }
+
+    /// For how long the node has run.
+    #[must_use]
+    pub fn uptime(&self) -> Duration {
+        self.started_at.elapsed()
+    }
+
+    /// Whether new clients are turned away: the node is on its way down, or in maintenance.
+    #[must_use]
+    pub fn is_closed_to_clients(&self) -> bool {
+        self.closed_to_clients.load(Ordering::Acquire)
+    }
+
+    /// Turns new clients away, or lets them in again.
+    pub fn close_to_clients(&self, is_closed: bool) {
+        self.closed_to_clients.store(is_closed, Ordering::Release);
+    }
+
+    /// The name of the cluster, the same on all nodes: the configuration has the first one.
+    #[must_use]
+    pub fn cluster_name(&self) -> String {
+        let parameters = self.directory.parameters();
+        let set = parameters.get("", "", CLUSTER_NAME).and_then(serde_json::Value::as_str);
+        set.unwrap_or(&self.settings.cluster_name).to_owned()
+    }
+
+    /// Tells a log line to whoever is bound to `amq.rabbitmq.log`. `level` is its routing key. Never waits.
+    pub fn tell_log(&self, level: &str, content_type: &str, line: &[u8]) {
+        if self.events().log_is_wanted() {
+            self.events().tell_log(level, content_type, line.to_vec());
+        }
+    }
+
+    /// Closes all client connections with `320 CONNECTION_FORCED` and waits until they are gone, at most `patience`.
+    pub async fn stop(&self, patience: Duration) {
+        self.close_to_clients(true);
+        self.cluster.drain(DRAIN_PATIENCE).await;
+        self.connections.tell_all(|| Event::Shutdown);
+        let deadline = tokio::time::Instant::now() + patience;
+        while self.connections.count() > 0 && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Writes what the durable shards still have for the log, and closes it. Comes last: nothing durable works after it.
+    pub async fn close(self: &Arc<Self>) {
+        self.shards.flush().await;
+        let node = Arc::clone(self);
+        if tokio::task::spawn_blocking(move || node.store.close()).await.is_err() {
+            tracing::error!("the log could not be closed in order");
+        }
+    }
+
+    /// Whoever hears of what happens.
+    pub fn events(&self) -> &Arc<Events> {
+        self.directory.events()
+    }
+
+    /// The virtual host of this name.
+    pub fn vhost(&self, name: &str) -> Option<Arc<Vhost>> {
+        self.directory.vhost(name)
+    }
+
+    /// Users and permissions.
+    pub fn access(&self) -> parking_lot::RwLockReadGuard<'_, AccessControl> {
+        self.directory.access()
+    }
+
+    /// Returns, with the reason, when this node has to stop because it cannot go on.
+    pub async fn has_failed(&self) -> String {
+        let why = self.shards.failure().wait().await;
+        match self.cluster.others().is_empty() {
+            false => format!("this node cannot do its part in its cluster: {why}"),
+            true => format!("this node cannot go on: {why}"),
+        }
+    }
+
+    /// Waits until all that was changed before, on whatever node, has taken effect here.
+    ///
+    /// # Errors
+    /// It takes longer than [`ANSWER_PATIENCE`].
+    pub async fn wait_for_metadata(&self) -> Result<(), Exception> {
+        let (handle, mut events) = (ConnectionHandle::new(self.connections.new_id()), Vec::new());
+        self.cluster.metadata().send(MetadataInput::Barrier(Asker { handle: Arc::clone(&handle), token: Token(1) }));
+        let answered = poll_fn(|context| handle.mailbox.poll_take(context, &mut events));
+        let _ = tokio::time::timeout(ANSWER_PATIENCE, answered).await;
+        match events.pop() {
+            Some(Event::Metadata { result, .. }) => result.map(drop),
+            _ => Err(no_answer()),
+        }
+    }
+}
+
+/// The error for a change that was not answered within [`ANSWER_PATIENCE`].
+pub fn no_answer() -> Exception {
+    let text = format!("no answer within {ANSWER_PATIENCE:?}; the change may still be made");
+    Exception::new(ReplyCode::ResourceError, text, MethodId::NONE)
+}

@@ -1,0 +1,175 @@
+//! What an operator can set, as the broker needs it: checked, with units, defaults as RabbitMQ's.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth_backends::Backends;
+use metadata::{Directory, VhostDefaults};
+use replication::ClusterSettings;
+use tls::LoginName;
+use topology::QueueKind;
+use topology::auth::{LoginRules, Tag};
+
+use crate::stream_settings::StreamSettings;
+use crate::threshold::Threshold;
+
+/// The release of RabbitMQ that the node says it is: to clients in the handshake, who switch features by it, on the command line and in definitions.
+pub const RABBITMQ_VERSION: &str = "4.3.6";
+
+/// How many there may be. `None`: as many as there is room for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// Client connections of the node.
+    pub connections: Option<u64>,
+    /// Channels of the node, on all its connections.
+    pub channels: Option<u64>,
+    /// Virtual hosts.
+    pub vhosts: Option<u64>,
+    /// Exchanges, the predeclared ones of each virtual host among them.
+    pub exchanges: Option<u64>,
+    /// Queues.
+    pub queues: Option<u64>,
+}
+
+/// Settings of a node.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The node's name, for logs and listings.
+    pub node_name: String,
+    /// The cluster's name, told to clients.
+    pub cluster_name: String,
+    /// `product` of the server properties. Clients switch features by it.
+    pub product: String,
+    /// `version` of the server properties. Clients switch features by it.
+    pub product_version: String,
+    /// Most channels of a connection; 0 is no limit.
+    pub channel_max: u16,
+    /// Largest frame in bytes; 0 is no limit.
+    pub frame_max: u32,
+    /// Proposed heartbeat interval in seconds; 0 is off.
+    pub heartbeat_secs: u16,
+    /// How long a client may take from connecting to an open connection.
+    pub handshake_timeout: Duration,
+    /// How long a client may take to settle a delivery; zero: for ever. `None`: half an hour, and only for quorum queues.
+    pub consumer_timeout: Option<Duration>,
+    /// Most consumers of a channel.
+    pub consumers_per_channel: Option<u32>,
+    /// Most of whatever clients and operators make.
+    pub limits: Limits,
+    /// What of a client's certificate is the name of its user.
+    pub login_name: LoginName,
+    /// The type of durable queues whose declares name none, in virtual hosts that have no default of their own.
+    pub default_queue_type: Option<QueueKind>,
+    /// Static shovels: those of the configuration, which all nodes of a cluster share.
+    pub shovels: Vec<shovel::StaticShovel>,
+    /// Channels count what they do by exchange and by queue, not only together.
+    pub counts_by_exchange_and_queue: bool,
+    /// Largest frame in bytes before the connection is tuned.
+    pub initial_frame_max: u32,
+    /// Largest message body in bytes.
+    pub max_message_bytes: u64,
+    /// Clients of AMQP 1.0 may use addresses of version 1, which RabbitMQ took until 4.2.
+    pub permits_amqp_address_v1: bool,
+    /// Of clients of the stream protocol.
+    pub stream: StreamSettings,
+    /// Above this many bytes of memory publishers are blocked.
+    pub memory_high_watermark_bytes: Threshold,
+    /// Bytes of durable messages that may stay in memory; beyond it they are on disk only until they are wanted.
+    pub body_budget_bytes: u64,
+    /// Size of a file of the log of durable queues, in bytes.
+    pub log_file_bytes: u32,
+    /// Size of that log, in bytes, beyond which its oldest messages are moved to segments.
+    pub log_budget_bytes: u64,
+    /// Every sync of a file takes so much longer, to see how a node does on a slow device.
+    pub sync_delay: Duration,
+    /// Below this many free bytes on the data directory's disk publishers are blocked.
+    pub disk_free_limit_bytes: Threshold,
+    /// Definitions will be imported: a new node begins without the user and virtual hosts below.
+    pub begins_empty: bool,
+    /// Virtual hosts beside the default one.
+    pub vhosts: Vec<String>,
+    /// The virtual host that is there from the start.
+    pub default_vhost: String,
+    /// The user that is there from the start.
+    pub default_user: String,
+    /// Its password.
+    pub default_password: String,
+    /// Its tags.
+    pub default_user_tags: Vec<Tag>,
+    /// Its configure, write and read permissions on the default virtual host.
+    pub default_permissions: [String; 3],
+    /// What new virtual hosts begin with.
+    pub vhost_defaults: VhostDefaults,
+    /// Users that may only log in over loopback.
+    pub loopback_users: Vec<String>,
+    /// How clients log in, and what passwords may be.
+    pub logins: LoginRules,
+    /// Who is asked about users. `None`: nobody, the node knows all itself.
+    pub auth_backends: Option<Arc<Backends>>,
+    /// Where the node keeps its data.
+    pub data_dir: PathBuf,
+    /// Start with a damaged data directory, without what is lost.
+    pub accept_damage: bool,
+    /// Tasks that own queues in memory; 0 is one per core.
+    pub shards: usize,
+    /// What it takes to be one of several nodes; `None`: the node is alone.
+    pub cluster: Option<ClusterSettings>,
+    /// Shards of durable queues. Fixed when a data directory is made.
+    pub durable_shards: u32,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            node_name: "warrenmq@localhost".to_owned(),
+            cluster_name: "warrenmq@localhost".to_owned(),
+            product: "RabbitMQ".to_owned(),
+            product_version: RABBITMQ_VERSION.to_owned(),
+            channel_max: 2047,
+            frame_max: 131_072,
+            heartbeat_secs: 60,
+            handshake_timeout: Duration::from_secs(10),
+            consumer_timeout: None,
+            consumers_per_channel: None,
+            limits: Limits::default(),
+            login_name: LoginName::default(),
+            default_queue_type: None,
+            shovels: Vec::new(),
+            counts_by_exchange_and_queue: true,
+            initial_frame_max: 8192,
+            max_message_bytes: 134_217_728,
+            permits_amqp_address_v1: true,
+            stream: StreamSettings::default(),
+            memory_high_watermark_bytes: u64::MAX.into(),
+            body_budget_bytes: u64::MAX,
+            log_file_bytes: 64 << 20,
+            log_budget_bytes: 16 << 30,
+            sync_delay: Duration::ZERO,
+            disk_free_limit_bytes: 50_000_000.into(),
+            begins_empty: false,
+            vhosts: Vec::new(),
+            default_vhost: "/".to_owned(),
+            default_user: "guest".to_owned(),
+            default_password: "guest".to_owned(),
+            default_user_tags: vec![Tag::Administrator],
+            default_permissions: [".*".to_owned(), ".*".to_owned(), ".*".to_owned()],
+            vhost_defaults: VhostDefaults::default(),
+            loopback_users: vec!["guest".to_owned()],
+            logins: LoginRules::default(),
+            auth_backends: None,
+            data_dir: PathBuf::from("warrenmq-data"),
+            accept_damage: false,
+            shards: 0,
+            cluster: None,
+            durable_shards: 12,
+        }
+    }
+}
+
+impl Settings {
+    /// A directory with nothing in it yet.
+    pub(crate) fn empty_directory(&self) -> Directory {
+        Directory::new(&self.node_name, &self.default_vhost, &self.loopback_users)
+    }
+}

@@ -1,0 +1,152 @@
+//! What goes wrong, and how much of it. Everything here can happen to a cluster that loses nothing.
+
+use durable::shard_group;
+use inboxes::ShardInput;
+use storage::SimRng;
+
+use super::wire::Wire;
+use super::world::{Process, SHARDS, World};
+
+/// How much of what.
+#[derive(Debug)]
+pub(super) struct Trouble {
+    pub(super) is_over: bool,
+    /// Between two troubles, in milliseconds.
+    interval: u64,
+    crashes: bool,
+    power_cuts: bool,
+    partitions: bool,
+    pauses: bool,
+    slow_disks: bool,
+    slow_links: bool,
+    /// Nodes come back at once.
+    quick_restarts: bool,
+}
+
+impl Trouble {
+    pub(super) fn draw(rng: &mut SimRng) -> Self {
+        Self {
+            is_over: true,
+            interval: 100 + rng.below(1500),
+            crashes: !rng.one_in(4),
+            power_cuts: rng.one_in(2),
+            partitions: rng.one_in(2),
+            pauses: rng.one_in(3),
+            slow_disks: rng.one_in(3),
+            slow_links: rng.one_in(3),
+            quick_restarts: rng.one_in(2),
+        }
+    }
+
+    /// Whether nodes die in this story.
+    pub(super) fn may_kill(&self) -> bool {
+        self.crashes || self.power_cuts
+    }
+
+    pub(super) fn restart_delay(&self, rng: &mut SimRng) -> u64 {
+        if self.quick_restarts || self.is_over { 10 + rng.below(60) } else { rng.below(2000) }
+    }
+
+    pub(super) fn disk_delay(&self, rng: &mut SimRng) -> u64 {
+        if self.slow_disks && rng.one_in(4) { 1 + rng.below(60) } else { 1 + rng.below(3) }
+    }
+
+    /// Packets are lost now and then, and what follows them waits until they were sent again: on the way there and back not as long as a new
+    /// leader waits for news of clients.
+    pub(super) fn network_delay(&self, rng: &mut SimRng) -> u64 {
+        if self.slow_links && rng.one_in(50) { 1 + rng.below(120) } else { rng.below(3) }
+    }
+}
+
+impl World {
+    /// The next trouble, and when there will be another.
+    pub(super) fn make_trouble(&mut self) -> u64 {
+        let count = self.hosts.len() as u64;
+        let (host, other) = (self.rng.below(count) as usize, self.rng.below(count) as usize);
+        let runs = self.process(host).is_some();
+        match self.rng.below(13) {
+            0 | 1 if runs && self.trouble.crashes => self.crash(host, false),
+            2 if runs && self.trouble.power_cuts => self.crash(host, true),
+            3 if runs && self.trouble.power_cuts => {
+                // In the middle of something.
+                let calls = self.rng.below(12);
+                self.hosts[host].fs.lose_power_after(calls);
+            }
+            4 | 5 if self.trouble.partitions => self.partition(host),
+            6 if host != other && self.trouble.partitions => {
+                let between = |hosts: [usize; 2]| hosts.contains(&host) && hosts.contains(&other);
+                self.wires.iter_mut().filter(|wire| between(wire.hosts)).for_each(Wire::cut);
+                // Both hear of it at once, and may meet in the middle.
+                [host, other].into_iter().for_each(|host| self.hosts[host].connect_at = self.now + self.rng.below(4));
+            }
+            7 if self.trouble.pauses => self.hosts[host].paused_until = self.now + self.rng.below(1500),
+            8 if self.trouble.slow_disks => self.hosts[host].stalled_until = self.now + self.rng.below(1500),
+            9 | 10 if runs => self.shorten_log(host),
+            11 if self.trouble.partitions => {
+                let until = self.now + self.rng.below(2000);
+                self.deafen(host, until);
+            }
+            _ => self.hand_over(other),
+        }
+        20 + self.rng.below(self.trouble.interval * 2)
+    }
+
+    /// A host no longer reaches some of the others, or is no longer reached, or both.
+    fn partition(&mut self, host: usize) {
+        let ways = 1 + self.rng.below(3);
+        let until = self.now + self.rng.below(3000);
+        for other in (0..self.hosts.len()).filter(|other| *other != host) {
+            if self.rng.one_in(3) {
+                continue;
+            }
+            for (from, to, bit) in [(host, other, 1), (other, host, 2)] {
+                if ways & bit != 0 {
+                    self.blocked_until[from][to] = until;
+                }
+            }
+        }
+    }
+
+    /// Something in the network resets the others' ends of a host's connections. Its own ends stay open, and nothing comes out of them any more; until
+    /// then there are no new ones.
+    pub(super) fn deafen(&mut self, host: usize, until: u64) {
+        for other in (0..self.hosts.len()).filter(|other| *other != host) {
+            let between = |wire: &&mut Wire| wire.hosts.contains(&host) && wire.hosts.contains(&other);
+            self.wires.iter_mut().filter(between).for_each(|wire| wire.fall_silent(other));
+            (self.blocked_until[host][other], self.blocked_until[other][host]) = (until, until);
+        }
+    }
+
+    /// Its log wants to be rid of old entries: who needs them later has to be sent the state.
+    pub(super) fn shorten_log(&self, host: usize) {
+        let Some(process) = self.process(host) else { return };
+        let broker = &process.broker;
+        process.within(|_| {
+            (0..SHARDS).for_each(|shard| {
+                broker.shards().shard(broker.shards().durable_shard(shard)).send(ShardInput::MakeSnapshot)
+            });
+        });
+    }
+
+    /// An operator moves a leader.
+    fn hand_over(&mut self, to: usize) {
+        let group = shard_group(self.rng.below(u64::from(SHARDS)) as u32);
+        let Some(to) = self.process(to).map(|process| process.cluster.me()) else { return };
+        let leads = |process: &&Process| process.cluster.view(group).is_some_and(|view| view.leading);
+        if let Some(leader) = self.processes().find(leads) {
+            leader.within(|leader| leader.cluster.call(|node, _| node.transfer_leader(group, to)));
+        }
+    }
+
+    /// No more trouble: whatever is broken is mended.
+    pub(super) fn become_calm(&mut self) {
+        self.trouble.is_over = true;
+        (self.trouble.slow_disks, self.trouble.slow_links) = (false, false);
+        self.blocked_until.iter_mut().flatten().for_each(|until| *until = 0);
+        for host in &mut self.hosts {
+            host.fs.clear_faults();
+            (host.paused_until, host.stalled_until) = (self.now, self.now);
+            host.start_at = host.start_at.min(self.now);
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! How a broker is put together from its directory.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use dead_letter::DeadLetterPublisher;
+use durable::Store;
+use inboxes::{Connections, ShardInput};
+use parking_lot::Mutex;
+use replication::{
+    Cluster, ClusterSettings, Credentials, Inboxes, MAX_OTHER_NODES, Question, StartError, StoredFormation,
+};
+use runtime::{Mailbox, abort_on_panic};
+use shards::{LogKeeper, RemoteTransientQueues, ShardSettings, Shards, retain_streams, run_local_shard, start_replica};
+use storage::{DiskFs, FileSystem, LogOptions, SlowSync, StorageError, Verify};
+use tokio::sync::mpsc;
+
+use crate::alarms::{Alarms, watch};
+use crate::metadata_task::ReplicatedMetadata;
+use crate::metadata_task::state::restore_replicated;
+use crate::node::{Counters, Node, Recovered};
+use crate::quota::Quotas;
+use crate::settings::Settings;
+
+/// A reserve file is one part in so many of an ordinary one: it takes acknowledgements and removals only.
+const RESERVE_SHARE: u32 = 8;
+/// The log may be so many files larger than twice what is alive in it: below that, letting go of entries costs more than it frees. Two files:
+/// the one that is written, and the one before it.
+const LOG_SLACK_FILES: u64 = 2;
+
+/// Listens for other nodes.
+fn listen(address: std::net::SocketAddr) -> Result<tokio::net::TcpListener, StartError> {
+    std::net::TcpListener::bind(address)
+        .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
+        .and_then(tokio::net::TcpListener::from_std)
+        .map_err(|error| StartError::Links(format!("cannot listen on {address}: {error}")))
+}
+
+impl Node {
+    /// Starts a node: its shards run from now on. What other nodes ask for their operators goes to `questions`.
+    /// `claimed` is called when the data directory is this node's, and no other can use it; to read it can take long.
+    ///
+    /// # Errors
+    /// A data directory that cannot be opened; a default user whose password or permissions are not valid.
+    pub fn start(
+        settings: Settings,
+        questions: mpsc::Sender<Question>,
+        claimed: impl FnOnce(),
+    ) -> Result<Arc<Self>, StartError> {
+        let disk: Arc<dyn FileSystem> = match settings.sync_delay {
+            Duration::ZERO => Arc::new(DiskFs),
+            delay => Arc::new(SlowSync::new(DiskFs, delay)),
+        };
+        let opened = Store::open_telling(disk, &settings.data_dir, log_options(&settings), claimed);
+        let (store, writer, _recovered) = match opened.map_err(StartError::from) {
+            Err(error) if settings.cluster.is_some() => return Err(error.of_replica()),
+            opened => opened?,
+        };
+        let wanted = settings.cluster.clone().unwrap_or_else(|| ClusterSettings::alone(&settings.node_name));
+        crate::lone_data::prepare(&settings, &wanted, &store)?;
+        Self::start_in_cluster(settings, &wanted, store, writer, questions).map_err(StartError::of_replica)
+    }
+
+    /// Starts a node that is one of several.
+    fn start_in_cluster(
+        settings: Settings,
+        wanted: &ClusterSettings,
+        store: Store,
+        writer: storage::Writer,
+        questions: mpsc::Sender<Question>,
+    ) -> Result<Arc<Self>, StartError> {
+        let links = match wanted.listen {
+            Some(address) => Some((listen(address)?, Credentials::load(wanted)?)),
+            None => None,
+        };
+        let mut run = [0; 8];
+        getrandom::fill(&mut run).map_err(|error| StartError::Links(error.to_string()))?;
+        let node = Self::assemble_in_cluster(settings, wanted, store, u64::from_le_bytes(run).max(1), questions)?;
+        node.store.start(writer)?;
+        abort_on_panic::spawn(watch(Arc::clone(&node.alarms)));
+        if let Some((listener, credentials)) = links {
+            abort_on_panic::spawn(Arc::clone(&node.cluster).keep_links(listener, credentials));
+        }
+        Ok(node)
+    }
+
+    /// A node of a cluster with all its tasks, but without what connects it with the world: the log's threads, links, and the look at free memory.
+    /// `run` names this run of the node. Where other nodes may come, queues in memory are on one shard, so that they need not know how many cores there are.
+    pub(crate) fn assemble_in_cluster(
+        mut settings: Settings,
+        wanted: &ClusterSettings,
+        store: Store,
+        run: u64,
+        questions: mpsc::Sender<Question>,
+    ) -> Result<Arc<Self>, StartError> {
+        if wanted.has_links() {
+            // A message is in one entry of a replicated log, and that in one message between nodes.
+            settings.max_message_bytes = settings.max_message_bytes.min(replication::MAX_MESSAGE_BYTES);
+        }
+        let durable_shards = settings.durable_shards;
+        let (local_shards, others) = match (wanted.has_links(), settings.shards) {
+            (true, _) => (1, MAX_OTHER_NODES),
+            (false, 0) => (u32::try_from(std::thread::available_parallelism().map_or(1, usize::from)).unwrap_or(1), 0),
+            (false, shards) => (u32::try_from(shards).unwrap_or(1), 0),
+        };
+        let shards: Vec<Arc<Mailbox<ShardInput>>> =
+            (0..local_shards + durable_shards + others).map(|_| Arc::default()).collect();
+        let cluster = Cluster::new(
+            wanted.clone(),
+            store.node_id(),
+            run,
+            settings.max_message_bytes,
+            store.log().clone(),
+            StoredFormation::load(wanted, store.node_id(), store.snapshots().clone())?,
+            Inboxes {
+                metadata: Arc::default(),
+                shards: shards.clone(),
+                local_shards,
+                durable_shards,
+                direct_replies: Arc::default(),
+                questions,
+            },
+        );
+        let completion = Arc::clone(&cluster) as Arc<dyn storage::Completion>;
+        store.listen(&completion);
+        let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));
+        let Settings { body_budget_bytes, log_file_bytes, .. } = settings;
+        let of_shards = ShardSettings { local_shards, durable_shards, body_budget_bytes, log_file_bytes };
+        let shards =
+            Arc::new(Shards::new(of_shards, Arc::clone(&store), Arc::clone(&directory), Arc::clone(&cluster), shards));
+        let (settings, connections) = (Arc::new(settings), Arc::new(Connections::new(run)));
+        let quotas =
+            Quotas::new(Arc::clone(&settings), Arc::clone(&directory), Arc::clone(&cluster), Arc::clone(&connections));
+        let node = Arc::new(Self {
+            alarms: Arc::new(Alarms::new(Arc::clone(&settings), Arc::clone(&shards), Arc::clone(&connections))),
+            quotas: Arc::new(quotas),
+            settings,
+            store,
+            directory,
+            cluster,
+            shards,
+            connections,
+            counters: Counters::default(),
+            closed_to_clients: AtomicBool::new(false),
+            started_at: Instant::now(),
+            recovered: Mutex::default(),
+        });
+        node.restore()?;
+        Ok(node)
+    }
+
+    /// Reads the stored states, and starts the tasks that own them.
+    fn restore(&self) -> Result<(), StartError> {
+        let Self { settings, cluster, shards, connections, .. } = self;
+        let ShardSettings { local_shards, durable_shards, .. } = *shards.settings();
+        let accept_damage = self.settings.accept_damage;
+        if accept_damage {
+            let members = cluster::stored_members(self.store.log(), durable::METADATA)?;
+            if members.map_or(cluster.founders().len(), |members| members.members().len()) > 1 {
+                let text =
+                    "damage is not accepted where other nodes have what is lost: start it with an empty data directory";
+                return Err(StartError::Links(text.to_owned()));
+            }
+        }
+        let state = restore_replicated(shards, cluster)?;
+        let mut metadata =
+            ReplicatedMetadata::new(Arc::clone(settings), Arc::clone(shards), Arc::clone(connections), state);
+        if accept_damage {
+            metadata.pass_over_damage()?;
+        }
+        self.directory.set_metadata_applied(metadata.applied().0);
+        let mut lost = Vec::new();
+        let start = |group, applied| cluster::GroupStart { group, applied, bootstrap: None, accept_damage };
+        let mut groups = vec![start(durable::METADATA, metadata.applied())];
+        let replicas = shards::replica_snapshot::restore_all(&self.store, durable_shards, cluster.me())?;
+        // Before replicas run, which write files of the same names.
+        let streams = self.store.streams();
+        match accept_damage {
+            true => streams.keep_others().map_err(StorageError::io("read", self.store.dir()))?,
+            false => streams.forget_others(),
+        }
+        for (durable_shard, restored) in (0..).zip(replicas) {
+            lost.extend(restored.lost.iter().map(|(&queue, &messages)| (queue, messages)));
+            groups.push(start(durable::shard_group(durable_shard), storage::Index(restored.applied)));
+            start_replica(shards, durable_shard, restored);
+        }
+        *self.recovered.lock() = Recovered { groups, lost };
+        // Nobody else has what is lost.
+        self.store.log().remember_accepted()?;
+        self.store.log().accounting_complete();
+        abort_on_panic::spawn(metadata.run());
+        for shard in 0..local_shards {
+            abort_on_panic::spawn(run_local_shard(Arc::clone(shards), shard));
+        }
+        for shard in shards.first_remote_shard()..shards.shard_count() {
+            abort_on_panic::spawn(RemoteTransientQueues::new(Arc::clone(shards), Arc::clone(cluster), shard).run());
+        }
+        abort_on_panic::spawn(
+            DeadLetterPublisher::new(Arc::clone(shards), connections.new_id(), Arc::clone(&self.counters.dead_letters))
+                .run(),
+        );
+        abort_on_panic::spawn(LogKeeper::new(Arc::clone(shards)).run());
+        abort_on_panic::spawn(retain_streams(Arc::clone(&self.store)));
+        abort_on_panic::spawn(Arc::clone(cluster).tick());
+        Ok(())
+    }
+
+    /// Waits until clients can be served: at once on a node that is alone; in a cluster when a majority of the nodes is there, and this one
+    /// knows all that was declared.
+    ///
+    /// # Errors
+    /// This node cannot take part.
+    pub async fn ready(self: &Arc<Self>) -> Result<(), StartError> {
+        let cluster = &self.cluster;
+        let Recovered { groups, lost } = std::mem::take(&mut *self.recovered.lock());
+        cluster.join(groups).await.map_err(|error| StartError::from(error).of_replica())?;
+        while let Err(error) = self.wait_for_metadata().await {
+            match cluster.slow_disks() {
+                slow if slow.is_empty() => tracing::warn!(%error, "still waiting for a majority of the nodes"),
+                slow => {
+                    tracing::warn!(%error, nodes = slow.join(", "), "still waiting for disks that take long to write")
+                }
+            }
+        }
+        if cluster.read_own_log().await {
+            // What lived in the memory of the run before is on its way out: nobody is to find it.
+            while self.wait_for_metadata().await.is_err() {}
+        }
+        lost.into_iter().for_each(|(queue, messages)| self.directory.report_lost(queue, messages));
+        cluster.recall().await;
+        self.shards.configure_streams();
+        self.directory.set_knows_metadata();
+        for durable_shard in 0..self.settings.durable_shards {
+            self.shards.shard(self.shards.durable_shard(durable_shard)).send(ShardInput::Retry);
+        }
+        Ok(())
+    }
+}
+
+/// The log as the settings want it.
+pub(crate) fn log_options(settings: &Settings) -> LogOptions {
+    LogOptions {
+        file_bytes: settings.log_file_bytes,
+        reserve_bytes: settings.log_file_bytes / RESERVE_SHARE,
+        min_free_bytes: u64::from(settings.log_file_bytes),
+        budget_bytes: settings.log_budget_bytes,
+        accept_damage: settings.accept_damage,
+        // Then the log has to end before whatever is damaged: a replay that passes over an entry would number messages anew.
+        verify: if settings.accept_damage { Verify::All } else { Verify::Newest },
+        slack_bytes: u64::from(settings.log_file_bytes) * LOG_SLACK_FILES,
+        ..LogOptions::default()
+    }
+}

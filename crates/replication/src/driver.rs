@@ -1,0 +1,588 @@
+//! The one who drives the consensus core: takes what happens to it, has it work, and carries out what it wants.
+
+mod members;
+mod others;
+mod start;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::{GroupView, LeaseTerm, MAX_MEMBERS, MemberId, Node, Outputs, ProposeError, Proposed};
+use durable::{METADATA, shard_group};
+use inboxes::MetadataInput;
+use inboxes::{DirectReplies, ShardInput};
+use metadata::{NodeRecord, OwnerNode};
+use parking_lot::{Mutex, RwLock};
+use runtime::{AbortOnPanic, Mailbox, background};
+use rustc_hash::FxHashMap;
+use storage::{Completion, GroupId, Index, Latencies, LatencyCounts, Log, StorageError, Ticket, Written};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::time::Instant;
+
+use crate::link::Link;
+use crate::pause_detector::PauseDetector;
+use crate::questions::{Asked, Question};
+use crate::settings::ClusterSettings;
+use crate::stored_formation::StoredFormation;
+
+/// Other nodes that a cluster can have: each has a place among the shards, for the queues in its memory.
+pub const MAX_OTHER_NODES: u32 = MAX_MEMBERS as u32 - 1;
+/// Messages that come with a state are in a group of the log beside that of the shard.
+pub const INCOMING_GROUP_OFFSET: u32 = 1 << 16;
+/// Longest address of a node: it is a short string in the metadata.
+pub const MAX_ADDRESS_BYTES: usize = 255;
+/// A node that has closed its links and is not back after this is taken for dead: what was in its memory is gone, and what its clients held goes
+/// back to the queues. Twice the time after which somebody has tried to connect again.
+const CLOSED_PATIENCE: Duration = Duration::from_millis(600);
+/// The same for one that has fallen silent: the network may be back any moment, and its clients may be well.
+const SILENT_PATIENCE: Duration = Duration::from_secs(5);
+// By then it is known who of a queue's consumers is still there.
+const _: () = assert!(queue::CONSUMERS_RETURN_MS as u128 > SILENT_PATIENCE.as_millis());
+/// A node that was stopped for so long has missed something: a new leader does not wait much longer for news of what clients hold.
+const STOPPED: Duration = Duration::from_millis(200);
+/// All tasks that had something to do have run when a node is up again for so long.
+const AWAKE_AFTER: Duration = Duration::from_secs(1);
+/// Entries that could not be read for another node are read again after this.
+const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// So often all others are told that this node is there, whatever else is to be said.
+const GREETING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// So many messages for queues, and removals, are little: more come under load, and then the log's thread has to write.
+pub const MAX_INLINE_STEPS: usize = 16;
+
+/// A replica, as the log's thread sees it.
+pub trait InlineTurn: Send + Sync {
+    /// Makes the replica's turn on this thread, if it is free and has little to do. Else its task is woken.
+    fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle);
+}
+
+/// An entry to propose: messages as they came, and what is said of them.
+#[derive(Clone, Debug, Default)]
+pub struct Payload {
+    /// The messages of a batch; empty if they are part of `ops`.
+    pub messages: Bytes,
+    /// The rest of the entry.
+    pub ops: Bytes,
+}
+
+/// The shards' inboxes, and the others that hear of nodes and groups.
+pub struct Inboxes {
+    /// That of the metadata.
+    pub metadata: Arc<Mailbox<MetadataInput>>,
+    /// What is in memory here, then the durable shards, then the neighbours.
+    pub shards: Vec<Arc<Mailbox<ShardInput>>>,
+    /// One, if other nodes may come.
+    pub local_shards: u32,
+    /// How many durable shards there are.
+    pub durable_shards: u32,
+    /// For replies from clients of other nodes.
+    pub direct_replies: Arc<DirectReplies>,
+    /// For what other nodes ask on behalf of operators.
+    pub questions: mpsc::Sender<Question>,
+}
+
+impl Inboxes {
+    /// That of the shard whose group this is: local shards come first, then those of the groups from 1 on.
+    fn of_group(&self, group: GroupId) -> &Mailbox<ShardInput> {
+        &self.shards[(self.local_shards + group.0 - 1) as usize]
+    }
+}
+
+/// Another node, as this one has met it.
+#[derive(Clone, Debug)]
+pub struct PeerState {
+    pub member: MemberId,
+    /// Its UUID.
+    pub(crate) id: [u8; 16],
+    pub name: String,
+    /// Where it says that it is reached.
+    pub address: Box<str>,
+    /// Its run, once it has said so.
+    pub(crate) run: u64,
+    /// There is a link.
+    pub is_up: bool,
+    /// Since the link is gone: when it is taken for dead.
+    pub(crate) dead_at: Option<Duration>,
+    /// The last time at which there was a link.
+    seen_at: Duration,
+    alarms: u8,
+    /// It says that it is in this cluster, or wants to be.
+    pub has_joined: bool,
+    /// It has no part in the cluster, and nothing is left of it: the next new node takes this place.
+    is_free: bool,
+}
+
+impl PeerState {
+    fn new(member: MemberId) -> Self {
+        Self {
+            member,
+            id: [0; 16],
+            name: String::new(),
+            address: Box::default(),
+            run: 0,
+            is_up: false,
+            dead_at: None,
+            seen_at: Duration::ZERO,
+            alarms: 0,
+            has_joined: false,
+            is_free: false,
+        }
+    }
+}
+
+/// A node of the cluster, as this one sees it.
+#[derive(Clone, Debug)]
+pub struct ClusterNode {
+    /// Its identity in Raft groups.
+    pub member: MemberId,
+    /// Its node name.
+    pub name: String,
+    /// It is this one, or there is a link.
+    pub is_running: bool,
+    /// It hands over what it leads: an operator wants it out of the way.
+    pub is_draining: bool,
+    /// Durable shards that it leads.
+    pub leads: usize,
+    /// In each group, those of the durable shards and of the metadata, it has the part that it should have: it has what the others have, and votes
+    /// where it is to vote.
+    pub is_complete: bool,
+}
+
+/// This node in its cluster.
+pub struct Cluster {
+    this: Weak<Self>,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) id: [u8; 16],
+    me: MemberId,
+    /// Names this run of the node.
+    run: u64,
+    /// Largest entry of a log.
+    max_entry_bytes: usize,
+    started: Instant,
+    runtime: Handle,
+    log: Log,
+    pub(crate) inboxes: Inboxes,
+    node: Mutex<Option<Node>>,
+    /// Those of the durable shards, in their order.
+    replicas: RwLock<Vec<Weak<dyn InlineTurn>>>,
+    pub(crate) links: RwLock<FxHashMap<MemberId, Arc<Link>>>,
+    /// Held while a link comes or goes, and until everybody has heard of it: else a node could be taken for gone to which there is a new link.
+    pub(crate) link_changes: Mutex<()>,
+    /// In the order in which they were met: the place of each among the neighbours.
+    peers: RwLock<Vec<PeerState>>,
+    /// Who belongs to the cluster.
+    nodes: RwLock<BTreeMap<u64, NodeRecord>>,
+    /// Those of them that have been away for so long that others have their votes.
+    lost: RwLock<BTreeSet<u64>>,
+    /// There may be other nodes to connect to.
+    pub(crate) new_neighbours: Notify,
+    /// Who said that this node was taken out of the cluster.
+    dismissed_by: watch::Sender<Option<String>>,
+    /// The core's next deadline may be earlier than it was.
+    hurry: Notify,
+    next_session: AtomicU64,
+    next_queue: AtomicU32,
+    pub(crate) forming: StoredFormation,
+    /// What this node is short of, for the others.
+    alarms: AtomicU8,
+    /// As many as nodes have said all that their exchanges remember.
+    pub(crate) recalled: Semaphore,
+    /// Until when this node may rely on its metadata, in microseconds of [`Self::now`].
+    up_to_date_until: AtomicU64,
+    /// The same, while it leads it.
+    metadata_lease: RwLock<LeaseTerm>,
+    /// It did since this was looked at.
+    was_relied_on: AtomicBool,
+    /// What other nodes were asked and have not answered.
+    pub(crate) asked: Asked,
+    /// PauseDetector after which news from other nodes is old.
+    stops: PauseDetector,
+    /// Those after which others may lead what this node led.
+    long_stops: PauseDetector,
+    /// Groups without a leader, and since when.
+    leaderless: Mutex<FxHashMap<GroupId, Duration>>,
+    elections: Latencies,
+}
+
+impl std::fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Cluster").field("me", &self.me).field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+impl Cluster {
+    /// The node with the UUID `id`, in its run `run`. It takes part after [`Self::join`].
+    pub fn new(
+        settings: ClusterSettings,
+        id: [u8; 16],
+        run: u64,
+        max_message_bytes: u64,
+        log: Log,
+        forming: StoredFormation,
+        inboxes: Inboxes,
+    ) -> Arc<Self> {
+        // A follower whose link stays open elects nobody within the election timeout after it heard of its leader, which may have been some
+        // heartbeats ago.
+        let until_replaced = Duration::from_millis(settings.election_timeout_ms) * 3 / 4;
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            settings,
+            id,
+            me: MemberId::of(id),
+            run,
+            // A message, and what comes with it.
+            max_entry_bytes: usize::try_from(max_message_bytes).unwrap_or(usize::MAX).saturating_add(1 << 20),
+            started: Instant::now(),
+            runtime: Handle::current(),
+            log,
+            inboxes,
+            node: Mutex::default(),
+            replicas: RwLock::default(),
+            links: RwLock::default(),
+            link_changes: Mutex::default(),
+            peers: RwLock::default(),
+            nodes: RwLock::default(),
+            lost: RwLock::default(),
+            new_neighbours: Notify::new(),
+            dismissed_by: watch::Sender::default(),
+            hurry: Notify::new(),
+            next_session: AtomicU64::new(1),
+            next_queue: AtomicU32::new(0),
+            forming,
+            alarms: AtomicU8::new(0),
+            recalled: Semaphore::new(0),
+            up_to_date_until: AtomicU64::new(0),
+            metadata_lease: RwLock::default(),
+            was_relied_on: AtomicBool::new(false),
+            asked: Asked::default(),
+            stops: PauseDetector::of(STOPPED),
+            long_stops: PauseDetector::of(until_replaced),
+            leaderless: Mutex::default(),
+            elections: Latencies::default(),
+        })
+    }
+
+    /// This node's identity in Raft groups.
+    pub fn me(&self) -> MemberId {
+        self.me
+    }
+
+    /// The inbox of the metadata.
+    pub fn metadata(&self) -> &Arc<Mailbox<MetadataInput>> {
+        &self.inboxes.metadata
+    }
+
+    /// The channels that take direct replies.
+    pub fn direct_replies(&self) -> &Arc<DirectReplies> {
+        &self.inboxes.direct_replies
+    }
+
+    /// Names the time from this start of the node to its end.
+    pub fn run_id(&self) -> u64 {
+        self.run
+    }
+
+    /// Whether other nodes may come.
+    pub fn has_links(&self) -> bool {
+        self.settings.has_links()
+    }
+
+    /// Time as the core knows it.
+    pub fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// When this node last went on after it was stopped: what it was told before is out of date.
+    pub fn resumed_at(&self) -> Duration {
+        self.stops.last(self.now())
+    }
+
+    /// Whether this node has just gone on after a pause so long that others may lead what it led. `known` is the last such time that the caller
+    /// knew of, and is brought up to date.
+    pub fn resumed_from_pause(&self, known: &mut Duration) -> bool {
+        if !self.has_links() {
+            return false;
+        }
+        let now = self.now();
+        let resumed_at = self.long_stops.last(now);
+        // What was left from before is soon taken.
+        std::mem::replace(known, resumed_at) != resumed_at && now < resumed_at + AWAKE_AFTER
+    }
+
+    /// Whether this node surely knows what was changed, on whatever node, until now. Where it does not, [`MetadataInput::CatchUp`] says when it
+    /// does.
+    pub fn is_up_to_date(&self) -> bool {
+        if !self.was_relied_on.load(Ordering::Relaxed) {
+            self.was_relied_on.store(true, Ordering::Relaxed);
+        }
+        let now = self.now();
+        let is_leased = now.as_micros() < u128::from(self.up_to_date_until.load(Ordering::Acquire));
+        is_leased || now < self.metadata_lease.read().until()
+    }
+
+    /// This node leads the metadata, and relies on it for as long as that is sure; or it does not, any more.
+    pub fn lead_metadata(&self, lease: LeaseTerm) {
+        *self.metadata_lease.write() = lease;
+    }
+
+    /// Until when this node may rely on its metadata.
+    pub fn set_up_to_date_until(&self, until: Duration) {
+        self.up_to_date_until.store(u64::try_from(until.as_micros()).unwrap_or(u64::MAX), Ordering::Release);
+    }
+
+    /// Whether anybody asked [`Self::is_up_to_date`] since the last call.
+    pub fn take_relied_on(&self) -> bool {
+        self.was_relied_on.swap(false, Ordering::Relaxed)
+    }
+
+    /// How long a leader may be silent before it is replaced.
+    pub fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.election_timeout_ms)
+    }
+
+    /// A new number for a session between a forwarder and a leader.
+    pub fn next_session(&self) -> u64 {
+        self.next_session.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Calls the core, has it take its turn, and carries out what comes of it. `None`: this node does not take part yet.
+    fn with<R>(&self, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
+        self.with_quiet(None, call)
+    }
+
+    /// The same. The task of the group `quiet` is not woken: the caller sees to what comes of it.
+    fn with_quiet<R>(&self, quiet: Option<GroupId>, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
+        let _vital = AbortOnPanic::new();
+        let mut node = self.node.lock();
+        let node = node.as_mut()?;
+        let now = self.now();
+        let result = call(node, now);
+        // Under the lock, so that everybody hears of things in their order.
+        self.carry_out(node.turn(now), quiet);
+        Some(result)
+    }
+
+    fn carry_out(&self, outputs: Outputs, quiet: Option<GroupId>) {
+        let Outputs { sends, events, fetches, .. } = outputs;
+        if !sends.is_empty() {
+            let links = self.links.read();
+            for (to, message) in sends {
+                if let Some(link) = links.get(&to) {
+                    link.send(message);
+                }
+            }
+        }
+        for (group, event) in events {
+            self.time_election(group, &event);
+            if group == METADATA {
+                self.inboxes.metadata.send(MetadataInput::Group(event));
+            } else {
+                let inbox = self.inboxes.of_group(group);
+                let send = if Some(group) == quiet { Mailbox::put } else { Mailbox::send };
+                send(inbox, ShardInput::Group(event));
+            }
+        }
+        for (group, fetch) in fetches {
+            let Some(cluster) = self.this.upgrade() else { continue };
+            background::run_in(&self.runtime, move || match cluster.log.entries(group, fetch.from, fetch.max_bytes) {
+                Err(error) if error.is_refusal() => cluster.fetch_later(group, fetch.from, &error),
+                entries => _ = cluster.with(|node, _| node.fetched(group, fetch.from, entries)),
+            });
+        }
+    }
+
+    /// Counts for how long a group has no leader.
+    fn time_election(&self, group: GroupId, event: &cluster::Event) {
+        match event {
+            cluster::Event::Following { leader: None, .. } => {
+                let since = self.now();
+                self.leaderless.lock().entry(group).or_insert(since);
+            }
+            cluster::Event::Following { .. } | cluster::Event::Leading { .. } => {
+                if let Some(since) = self.leaderless.lock().remove(&group) {
+                    self.elections.count(self.now().saturating_sub(since));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The cluster's id; zeros before there is one.
+    pub fn id(&self) -> [u8; 16] {
+        self.forming.cluster_id()
+    }
+
+    /// For how long groups had no leader.
+    pub fn elections(&self) -> LatencyCounts {
+        self.elections.read()
+    }
+
+    /// The disk cannot be read at present. After a while the group hears that nothing came, and asks again if it still wants it.
+    fn fetch_later(self: Arc<Self>, group: GroupId, from: storage::Index, error: &storage::StorageError) {
+        tracing::debug!(%group, %error, "entries for another node cannot be read at present");
+        let runtime = self.runtime.clone();
+        runtime.spawn(async move {
+            tokio::time::sleep(FETCH_AGAIN_AFTER).await;
+            self.with(|node, _| node.fetched(group, from, Ok(Vec::new())));
+        });
+    }
+
+    /// There is a replica of the next durable shard.
+    pub fn add_replica(&self, replica: Weak<dyn InlineTurn>) {
+        self.replicas.write().push(replica);
+    }
+
+    /// Who hears of what is written beside a group: its shard.
+    fn beside(&self, group: GroupId) -> Option<&Mailbox<ShardInput>> {
+        let group = GroupId(group.0.checked_sub(INCOMING_GROUP_OFFSET)?);
+        Some(self.inboxes.of_group(group))
+    }
+
+    /// Keeps the core's time. Runs for as long as the node does.
+    pub async fn tick(self: Arc<Self>) {
+        let mut greeted_at = Duration::ZERO;
+        loop {
+            self.stops.runs(self.now());
+            self.long_stops.runs(self.now());
+            if self.now() >= greeted_at + GREETING_INTERVAL {
+                greeted_at = self.now();
+                self.tell_all(&self.greeting());
+                self.update_lost_voters();
+            }
+            let deadline = self.node.lock().as_ref().map(Node::deadline);
+            match deadline {
+                None => _ = tokio::time::timeout(GREETING_INTERVAL, self.hurry.notified()).await,
+                Some(deadline) => {
+                    let wait = deadline.saturating_sub(self.now());
+                    tokio::select! {
+                        biased;
+                        () = self.hurry.notified() => {}
+                        () = tokio::time::sleep(wait) => {}
+                    }
+                    self.with(|node, now| node.tick(now));
+                    self.expire_dead_nodes();
+                }
+            }
+        }
+    }
+
+    // ---- groups -------------------------------------------------------------------------------------------------------
+
+    /// Proposes entries, in order, until one is not taken; `each` hears of those that were.
+    pub fn propose(
+        &self,
+        group: GroupId,
+        entries: &mut VecDeque<Payload>,
+        mut each: impl FnMut(Proposed),
+    ) -> Result<(), ProposeError> {
+        let proposed = self.with(|node, _| {
+            while let Some(entry) = entries.front() {
+                let Payload { messages, ops } = entry.clone();
+                each(match messages.is_empty() {
+                    true => node.propose(group, ops)?,
+                    false => node.propose_with_tail(group, messages, ops)?,
+                });
+                entries.pop_front();
+            }
+            Ok(())
+        });
+        proposed.unwrap_or(Err(ProposeError::NoGroup))
+    }
+
+    /// The durable shard that a new queue is to be on: one that is led here, so that whoever declares it has a short way; else any.
+    pub fn shard_for_new_queue(&self) -> u32 {
+        let shards = self.inboxes.durable_shards;
+        let any = self.next_queue.fetch_add(1, Ordering::Relaxed);
+        let led: Vec<u32> = match &*self.node.lock() {
+            Some(node) => {
+                let leads = |shard: &u32| node.view(shard_group(*shard)).is_some_and(|view| view.leading);
+                (0..shards).filter(leads).collect()
+            }
+            None => Vec::new(),
+        };
+        if led.is_empty() { any % shards } else { led[any as usize % led.len()] }
+    }
+
+    /// Where what is in this node's memory lives.
+    pub fn home(&self) -> OwnerNode {
+        OwnerNode { run: self.run, member: self.me.raw() }
+    }
+
+    /// A group's entries up to this one are applied.
+    pub fn applied(&self, group: GroupId, up_to: Index) {
+        self.with(|node, _| node.applied(group, up_to));
+    }
+
+    /// The state up to this entry is on disk: the log may forget them.
+    pub fn compact(&self, group: GroupId, up_to: Index) {
+        self.with(|node, now| node.compact(group, up_to, now));
+    }
+
+    /// How a group stands here.
+    pub fn view(&self, group: GroupId) -> Option<GroupView> {
+        self.node.lock().as_ref()?.view(group)
+    }
+
+    /// Whether this node leads a group, and nobody else can have been elected.
+    pub fn leads_surely(&self, group: GroupId) -> bool {
+        self.node.lock().as_ref().is_some_and(|node| node.lease_until(group) > self.now())
+    }
+
+    /// For what only the core's own methods can do.
+    pub fn call<R>(&self, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
+        self.with(call)
+    }
+
+    /// This node may lead again.
+    pub fn revive(&self) {
+        self.with(|node, _| node.revive());
+    }
+
+    /// Hands over what this node leads, for at most so long.
+    pub async fn drain(&self, patience: Duration) {
+        let deadline = self.now() + patience;
+        while self.with(|node, _| (node.drain(), node.is_drained()).1) == Some(false) && self.now() < deadline {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+/// The largest message body in a cluster: what the default of a node that is alone is, too.
+pub const MAX_MESSAGE_BYTES: u64 = 128 << 20;
+
+/// The log's writer reports here, and the core goes on at once, on the writer's thread.
+impl Completion for Cluster {
+    fn written(&self, written: Written<'_>) {
+        if let Some(inbox) = self.beside(written.group) {
+            return inbox.send(ShardInput::Written(written.placed.to_vec()));
+        }
+        let replica = || self.replicas.read().get(written.group.0.checked_sub(1)? as usize)?.upgrade();
+        let is_little = written.is_calm && written.placed.len() <= MAX_INLINE_STEPS;
+        let replica = is_little.then(replica).flatten();
+        let quiet = replica.is_some().then_some(written.group);
+        self.with_quiet(quiet, |node, now| node.written(written.group, written.up_to, written.placed, now));
+        if let Some(replica) = replica {
+            replica.take_turn(self.inboxes.of_group(written.group), &self.runtime);
+        }
+    }
+
+    fn failed(&self, group: GroupId, ticket: Ticket, error: &StorageError) {
+        if let Some(inbox) = self.beside(group) {
+            return inbox.send(ShardInput::Failed(error.clone()));
+        }
+        self.with(|node, now| {
+            node.write_failed(group, ticket, error);
+            // Changes of the metadata are small, and some were applied already.
+            if error.is_full()
+                && group != METADATA
+                && let Err(error) = node.withdraw_refused(group, now)
+            {
+                tracing::error!(%group, %error, "a group waits for space on the disk");
+            }
+        });
+    }
+}

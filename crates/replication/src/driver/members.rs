@@ -1,0 +1,125 @@
+//! The nodes of the cluster, as far as this one knows them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cluster::{GroupView, MemberId, Node, voters_of};
+use metadata::NodeRecord;
+use storage::GroupId;
+
+use super::{Cluster, ClusterNode};
+
+impl Cluster {
+    /// The nodes that founded the cluster, if this is one of them.
+    pub fn founders(&self) -> Vec<(MemberId, String)> {
+        self.forming.founders()
+    }
+
+    /// Who belongs to the cluster.
+    pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
+        self.nodes.write().clone_from(nodes);
+        self.new_neighbours.notify_one();
+        self.set_members();
+    }
+
+    /// The core is told who should vote: it matters where this node leads. The others have everything, too, and can take a vote over at any time.
+    pub(super) fn set_members(&self) {
+        let members = self.members();
+        if members.is_empty() {
+            return;
+        }
+        let groups = (0..=self.inboxes.durable_shards).map(GroupId);
+        let voters: Vec<_> = groups.map(|group| (group, self.voters(group, &members))).collect();
+        self.with(|node, _| {
+            voters.into_iter().for_each(|(group, voters)| node.set_members(group, voters, members.clone()));
+        });
+    }
+
+    /// All nodes, this one too.
+    pub fn members(&self) -> Vec<MemberId> {
+        self.nodes.read().keys().copied().filter_map(MemberId::from_raw).collect()
+    }
+
+    /// Who should vote in a group.
+    pub(super) fn voters(&self, group: GroupId, members: &[MemberId]) -> Vec<MemberId> {
+        let lost = self.lost.read();
+        voters_of(group, members, self.settings.replicas, |member| lost.contains(&member.raw()))
+    }
+
+    /// Who is away for too long gives its votes to others, and gets them again when it is back.
+    pub(super) fn update_lost_voters(&self) {
+        let (now, patience) = (self.now(), Duration::from_millis(self.settings.lost_after_ms));
+        let lost: BTreeSet<u64> = {
+            let peers = self.peers.read();
+            let is_lost = |member: u64| match peers.iter().find(|peer| peer.member.raw() == member) {
+                Some(peer) => !peer.is_up && now.saturating_sub(peer.seen_at) > patience,
+                None => now > patience,
+            };
+            self.nodes.read().keys().copied().filter(|&node| node != self.me.raw() && is_lost(node)).collect()
+        };
+        if *self.lost.read() != lost {
+            *self.lost.write() = lost;
+            self.set_members();
+        }
+    }
+
+    /// The names of those whose disks do not keep up.
+    pub fn slow_disks(&self) -> Vec<String> {
+        let stalled = self.node.lock().as_ref().map(Node::stalled).unwrap_or_default();
+        let peers = self.peers();
+        let name = |member: MemberId| match peers.iter().find(|peer| peer.member == member) {
+            Some(peer) => peer.name.clone(),
+            None => self.settings.name.clone(),
+        };
+        stalled.into_iter().map(name).collect()
+    }
+
+    /// The names of the other members. Until a leader is elected, which applies the log, they may be known only from the
+    /// time when this node founded or joined the cluster.
+    pub fn others(&self) -> Vec<String> {
+        let mut names: Vec<String> = self.nodes.read().values().map(|node| node.name.to_string()).collect();
+        if names.is_empty() {
+            names.extend(self.forming.founders().into_iter().map(|(_, name)| name));
+            names.extend(self.forming.contacts().into_iter().map(|(name, _)| name.into()));
+        }
+        names.retain(|name| *name != self.settings.name);
+        names.sort();
+        names
+    }
+
+    /// The nodes of the cluster, by name.
+    pub fn nodes(&self) -> Vec<ClusterNode> {
+        let members = self.members();
+        let with_voters = |group| Some((self.view(group)?, self.voters(group, &members)));
+        let groups: Vec<(GroupView, Vec<MemberId>)> =
+            (0..=self.inboxes.durable_shards).map(GroupId).filter_map(with_voters).collect();
+        let up = self.connected();
+        let nodes = self.nodes.read();
+        let has_its_part = |view: &GroupView, voters: &[MemberId], member: MemberId| {
+            let GroupView { configuration, .. } = view;
+            // While members change the old ones have a say, too, and another loss may be one too many.
+            if configuration.is_joint() {
+                return false;
+            }
+            if voters.contains(&member) {
+                configuration.voters.contains(&member)
+            } else {
+                configuration.learners.contains(&member)
+            }
+        };
+        let node = |(&raw, node): (&u64, &NodeRecord)| {
+            let member = MemberId::from_raw(raw)?;
+            Some(ClusterNode {
+                member,
+                name: node.name.to_string(),
+                is_running: member == self.me || up.contains(&member),
+                is_draining: self.node.lock().as_ref().is_some_and(|node| node.is_draining(member)),
+                leads: groups.iter().skip(1).filter(|(view, _)| view.leader == Some(member)).count(),
+                is_complete: groups.iter().all(|(view, voters)| has_its_part(view, voters, member)),
+            })
+        };
+        let mut nodes: Vec<ClusterNode> = nodes.iter().filter_map(node).collect();
+        nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        nodes
+    }
+}

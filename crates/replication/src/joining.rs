@@ -1,0 +1,182 @@
+//! Having a node that is stopped join a cluster: one of the cluster's nodes is asked which it is and who is in it, and the answer is kept in a new
+//! data directory. When the node starts it connects to all of them, and is let in.
+//!
+//! What was in the data directory goes when the answer is there. A crash in between leaves an empty one: a node that has not joined.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use cluster::MemberId;
+use cluster::formation::{Announcement, Id, Standing};
+use cluster::link::{Established, HandshakeError, Inbox, Local, Role};
+use cluster::wire::PeerMessage;
+use durable::{erase, open_snapshots};
+use inboxes::NodeMessage;
+use storage::StorageError;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::link::{Credentials, HANDSHAKE_PATIENCE, NoLink};
+use crate::settings::ClusterSettings;
+use crate::start_error::StartError;
+use crate::stored_formation::{Contacts, store_joined};
+
+/// How long a node of the list may take to say whether it is in a cluster. One that is silent may be stopped as well.
+const PEER_PATIENCE: Duration = Duration::from_secs(2);
+
+/// A node that was alone becomes a cluster when it is asked, and is asked again until then: it reads its data once more.
+const GROWTH_PATIENCE: Duration = Duration::from_secs(60);
+/// So long after the last time.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
+
+/// Why a node has not joined.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum JoinError {
+    /// Nobody answers there, or no node.
+    #[error("{address}: {reason}")]
+    Unreachable {
+        /// Who was asked.
+        address: String,
+        /// What happened.
+        reason: String,
+    },
+    /// The secrets differ.
+    #[error("{address} knows another secret: cluster.secret_file must be the same on all nodes of a cluster")]
+    Secret {
+        /// Who was asked.
+        address: String,
+    },
+    /// The node that was asked has none itself.
+    #[error("{address} has no cluster yet: it waits for the other nodes of its configuration")]
+    NoCluster {
+        /// Who was asked.
+        address: String,
+    },
+    /// This node cannot be one of several as it is.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+impl From<StorageError> for JoinError {
+    fn from(error: StorageError) -> Self {
+        Self::Start(error.into())
+    }
+}
+
+/// Has a node join the cluster that the node at `address` is in. No broker runs on its data directory, and what is there is given up.
+///
+/// # Errors
+/// It has joined nothing then, and can try again; unless its disk failed, it is as it was.
+pub async fn join_cluster(own: &ClusterSettings, data_dir: &Path, address: &str) -> Result<(), JoinError> {
+    let credentials = Credentials::load(own)?;
+    let local = stranger(own)?;
+    let deadline = Instant::now() + GROWTH_PATIENCE;
+    let mut has_hung_up = false;
+    let answered = loop {
+        let asked = timeout(HANDSHAKE_PATIENCE, ask(local.clone(), &credentials, address, &mut has_hung_up)).await;
+        let answered = asked.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()));
+        if matches!(answered, Ok(Some(_))) || !has_hung_up || Instant::now() >= deadline {
+            break answered;
+        }
+        tokio::time::sleep(ASK_AGAIN_AFTER).await;
+    };
+    let address = address.to_owned();
+    let (cluster, mut contacts) = match answered {
+        Ok(Some(answer)) => answer,
+        Ok(None) => return Err(JoinError::NoCluster { address }),
+        Err(NoLink::Refused(HandshakeError::Refused | HandshakeError::Secret)) => {
+            return Err(JoinError::Secret { address });
+        }
+        Err(error) => return Err(JoinError::Unreachable { address, reason: error.to_string() }),
+    };
+    if let Some((_, first)) = contacts.first_mut() {
+        // What it calls itself may not be known here; the operator's word for it is.
+        *first = address.into();
+    }
+    erase(data_dir).map_err(StorageError::io("empty", data_dir))?;
+    let (snapshots, _lock) = open_snapshots(data_dir)?;
+    Ok(store_joined(&snapshots, cluster, &contacts)?)
+}
+
+/// This node for others that do not know it yet. They will know it by the id that is in its data directory when it is one of them.
+pub(crate) fn stranger(own: &ClusterSettings) -> Result<Local, StartError> {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).map_err(|error| StartError::Links(format!("no random bytes: {error}")))?;
+    Ok(Local { node: storage::identity::uuid(random), cluster: [0; 16], name: own.name.clone() })
+}
+
+/// Which of the other nodes of a list is in another cluster than `cluster` already, as far as they answer. Waits for each for [`PEER_PATIENCE`] at most.
+///
+/// # Errors
+/// The secret or the certificates cannot be used.
+pub fn member_among_peers(own: &ClusterSettings, cluster: Id) -> Result<Option<String>, StartError> {
+    if own.peers.is_empty() {
+        return Ok(None);
+    }
+    let credentials = Credentials::load(own)?;
+    let local = stranger(own)?;
+    let look = async {
+        for (name, address) in own.peers.iter().filter(|(name, _)| *name != own.name) {
+            let mut has_hung_up = false;
+            let asked = ask(local.clone(), &credentials, address, &mut has_hung_up);
+            if let Ok(Ok(Some((other, _)))) = timeout(PEER_PATIENCE, asked).await
+                && other != cluster
+            {
+                return Some(name.clone());
+            }
+        }
+        None
+    };
+    // The node is being started by a thread of a runtime, which cannot wait for anything.
+    std::thread::scope(|scope| {
+        let asked = scope.spawn(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            Ok(runtime.block_on(look))
+        });
+        asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Asks a node which cluster it is in, and for the addresses of the nodes that it knows. `has_hung_up`: it was there, and did not answer.
+async fn ask(
+    local: Local,
+    credentials: &Credentials,
+    address: &str,
+    has_hung_up: &mut bool,
+) -> Result<Option<(Id, Contacts)>, NoLink> {
+    let me = MemberId::of(local.node);
+    let socket = TcpStream::connect(address).await?;
+    // The other direction is kept: closing it would end the link.
+    let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
+    let Established { node, rest, .. } = established;
+    let (mut inbox, mut buffer) = (Inbox::default(), vec![0; 4096]);
+    inbox.input(&rest);
+    let (mut standing, mut nodes) = (None, None);
+    let unreadable = |_| std::io::Error::other("the answer cannot be read");
+    loop {
+        while let Some((_, bytes)) = inbox.next_message().map_err(unreadable)? {
+            let Ok(PeerMessage::User(bytes)) = cluster::wire::decode(&bytes, MemberId::of(node), me) else { continue };
+            match NodeMessage::decode(&bytes) {
+                Ok(NodeMessage::Formation(said)) => {
+                    standing = Announcement::decode(&said, node).ok().map(|said| said.standing)
+                }
+                Ok(NodeMessage::Nodes(said)) => nodes = Some(said),
+                _ => {}
+            }
+        }
+        if let (Some(standing), Some(nodes)) = (&standing, &mut nodes) {
+            *has_hung_up = false;
+            return Ok(match standing {
+                Standing::Member(cluster) => Some((*cluster, std::mem::take(nodes))),
+                _ => None,
+            });
+        }
+        *has_hung_up = true;
+        match reader.read(&mut buffer).await? {
+            0 => return Err(std::io::Error::other("it hung up").into()),
+            count => inbox.input(&buffer[..count]),
+        }
+    }
+}

@@ -1,0 +1,492 @@
+//! Links over TCP: one connection for each pair of nodes, whichever of the two made it.
+//!
+//! What is to be sent waits in an outbox, which a task empties. A short message that meets an empty one goes to the socket at once, on the thread
+//! that has it: most of what nodes tell each other is an answer, and somebody waits for it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::io::IoSlice;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use cluster::MemberId;
+use cluster::link::{Established, Handshake, HandshakeError, Inbox, Local, Outbox, OutboxLimits, Role, Secret};
+use cluster::wire::{Class, Outgoing};
+use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::driver::Cluster;
+use crate::link_tls::Tls;
+use crate::settings::ClusterSettings;
+use crate::start_error::StartError;
+
+/// How long connecting and the handshake may take.
+pub(crate) const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
+/// Shorter ones can be guessed from one recorded handshake.
+const MIN_SECRET_BYTES: usize = 16;
+/// Between two attempts to connect: short, because a node that comes back is wanted back.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
+/// Handshakes of strangers at a time: each holds a socket and half a kilobyte.
+const MAX_HANDSHAKES: usize = 64;
+/// A node that says nothing for so long is not there: the network has lost it, or it does not run.
+const SILENCE: Duration = Duration::from_secs(5);
+/// Written at once: what is gathered while the socket takes this.
+const WRITE_BYTES: usize = 256 * 1024;
+/// Pieces that go into one system call.
+const MAX_IO_SLICES: usize = 64;
+/// A message of at most this size is written by whoever has it, if nothing else waits. With more others would wait for the copy.
+const SHORT_BYTES: usize = 4096;
+
+/// The sending side of a link.
+#[derive(Debug)]
+pub(crate) struct Link {
+    outbox: Mutex<Outbox>,
+    /// Locked before `outbox`.
+    socket: Mutex<Sending>,
+    ready: Notify,
+    /// Somebody wants it closed.
+    closed: AtomicBool,
+    /// Who made the connection: of two for the same pair that of the larger id stays.
+    maker: [u8; 16],
+}
+
+/// The socket, and what is on its way into it.
+struct Sending {
+    /// `None`: the link is over.
+    writer: Option<Writer>,
+    parts: VecDeque<Bytes>,
+    /// The task waits until the socket takes more, and must be the one that is told.
+    is_awaited: bool,
+}
+
+impl std::fmt::Debug for Sending {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Sending").field("parts", &self.parts.len()).finish_non_exhaustive()
+    }
+}
+
+/// Closes the socket when the link ends, however that comes: others may know the link for a while.
+struct HangUp(Arc<Link>);
+
+impl Drop for HangUp {
+    fn drop(&mut self) {
+        self.0.socket.lock().writer = None;
+    }
+}
+
+impl Link {
+    fn new(maker: [u8; 16], writer: Writer) -> Arc<Self> {
+        // What users send is bounded by what connections may have on its way, not here: none of it may be dropped.
+        let limits = OutboxLimits([4 << 20, 32 << 20, usize::MAX / 2, 8 << 20]);
+        Arc::new(Self {
+            outbox: Mutex::new(Outbox::new(limits)),
+            socket: Mutex::new(Sending { writer: Some(writer), parts: VecDeque::new(), is_awaited: false }),
+            ready: Notify::new(),
+            closed: AtomicBool::new(false),
+            maker,
+        })
+    }
+
+    /// Sends a message, or puts it in line.
+    pub(crate) fn send(&self, message: Outgoing) {
+        let (is_users, is_short) = (message.class == Class::User, message.len() <= SHORT_BYTES);
+        let is_alone = {
+            let mut outbox = self.outbox.lock();
+            let is_alone = outbox.waiting() == 0;
+            if !outbox.push(message) && is_users {
+                tracing::error!("a message for another node is too large: the link is closed");
+                self.close();
+            }
+            is_alone
+        };
+        if !(is_short && is_alone && self.write_now()) {
+            self.ready.notify_one();
+        }
+    }
+
+    /// Writes what waits, on this thread. Answers `false` if something is left for the task.
+    fn write_now(&self) -> bool {
+        let Some(mut socket) = self.socket.try_lock() else { return false };
+        if socket.is_awaited || self.closed.load(Ordering::Acquire) {
+            return false;
+        }
+        let mut context = Context::from_waker(Waker::noop());
+        matches!(self.poll_socket(&mut socket, &mut context), Poll::Ready(Ok(())))
+    }
+
+    /// Bytes that are not on their way yet.
+    fn waiting(&self) -> usize {
+        self.outbox.lock().waiting()
+    }
+
+    fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.ready.notify_one();
+    }
+
+    /// Writes what waits whenever there is something, until the link is over.
+    async fn write(self: Arc<Self>) -> std::io::Result<()> {
+        while !self.closed.load(Ordering::Acquire) {
+            poll_fn(|context| {
+                if self.closed.load(Ordering::Acquire) {
+                    return Poll::Ready(Ok(()));
+                }
+                let mut socket = self.socket.lock();
+                let written = self.poll_socket(&mut socket, context);
+                socket.is_awaited = written.is_pending();
+                written
+            })
+            .await?;
+            self.ready.notified().await;
+        }
+        Ok(())
+    }
+
+    /// Writes until nothing waits, as many pieces as possible at once and without copying them.
+    fn poll_socket(&self, socket: &mut Sending, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        let Sending { writer: Some(writer), parts, .. } = socket else { return Poll::Ready(Ok(())) };
+        loop {
+            if parts.is_empty() {
+                self.take_parts(parts);
+            }
+            if parts.is_empty() {
+                // TLS may have kept something.
+                return Pin::new(writer).poll_flush(context);
+            }
+            let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
+            let count = parts.len().min(MAX_IO_SLICES);
+            for (slice, part) in slices.iter_mut().zip(&*parts) {
+                *slice = IoSlice::new(part);
+            }
+            let mut written = ready!(Pin::new(&mut *writer).poll_write_vectored(context, &slices[..count]))?;
+            if written == 0 {
+                return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
+            }
+            while let Some(part) = parts.front_mut()
+                && written > 0
+            {
+                let piece = written.min(part.len());
+                part.advance(piece);
+                written -= piece;
+                if part.is_empty() {
+                    parts.pop_front();
+                }
+            }
+        }
+    }
+
+    fn take_parts(&self, parts: &mut VecDeque<Bytes>) {
+        let mut outbox = self.outbox.lock();
+        let mut bytes = 0;
+        while bytes < WRITE_BYTES {
+            let fragment = outbox.next_fragment();
+            if fragment.is_empty() {
+                return;
+            }
+            bytes += fragment.iter().map(Bytes::len).sum::<usize>();
+            parts.extend(fragment);
+        }
+    }
+}
+
+impl Cluster {
+    /// Accepts links and makes them. Runs for as long as the node does.
+    pub async fn keep_links(self: Arc<Self>, listener: TcpListener, credentials: Credentials) {
+        tokio::spawn(Arc::clone(&self).seek_neighbours(credentials.clone()));
+        let handshakes = Arc::new(tokio::sync::Semaphore::new(MAX_HANDSHAKES));
+        loop {
+            let accepted = listener.accept().await;
+            let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await else { return };
+            match accepted {
+                Ok((socket, peer)) => {
+                    let (cluster, credentials) = (Arc::clone(&self), credentials.clone());
+                    tokio::spawn(async move {
+                        cluster.shake_hands(socket, Role::Listener, credentials, peer, permit).await;
+                    });
+                }
+                Err(error) => {
+                    tracing::error!(%error, "a node cannot be let in");
+                    tokio::time::sleep(CONNECT_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Bytes that wait for a node. None do for one without a link.
+    pub(crate) fn waiting_for(&self, member: MemberId) -> usize {
+        self.links.read().get(&member).map_or(0, |link| link.waiting())
+    }
+
+    /// Sees to it that there is somebody who connects to each neighbour.
+    async fn seek_neighbours(self: Arc<Self>, credentials: Credentials) {
+        let mut seekers: BTreeMap<Box<str>, JoinHandle<()>> = BTreeMap::new();
+        loop {
+            for name in self.neighbours().into_keys() {
+                if seekers.get(&name).is_none_or(JoinHandle::is_finished) {
+                    let seeker = tokio::spawn(Arc::clone(&self).keep_connected(name.clone(), credentials.clone()));
+                    seekers.insert(name, seeker);
+                }
+            }
+            // Now and then without news, too: a seeker may have gone just when its node came back into the cluster.
+            let _ = timeout(SILENCE, self.new_neighbours.notified()).await;
+        }
+    }
+
+    /// Connects to a node whenever there is no link to it, until it is no neighbour any more.
+    async fn keep_connected(self: Arc<Self>, name: Box<str>, credentials: Credentials) {
+        let handshakes = Arc::new(tokio::sync::Semaphore::new(1));
+        let mut silent = false;
+        // One of each pair begins, so that they do not meet in the middle; the other waits whether it has to.
+        if *self.settings.name > *name && self.is_expected() {
+            tokio::time::sleep(CONNECT_INTERVAL * 4).await;
+        }
+        while let Some(address) = self.neighbours().remove(&name) {
+            let known = self.peers().iter().any(|peer| *peer.name == *name && peer.is_up);
+            if !known {
+                match timeout(HANDSHAKE_PATIENCE, TcpStream::connect(&*address)).await {
+                    Ok(Ok(socket)) => {
+                        silent = false;
+                        let peer = socket.peer_addr();
+                        if let (Ok(peer), Ok(permit)) = (peer, Arc::clone(&handshakes).acquire_owned().await) {
+                            let this = Arc::clone(&self);
+                            this.shake_hands(socket, Role::Connector, credentials.clone(), peer, permit).await;
+                        }
+                    }
+                    Ok(Err(error)) if !silent => {
+                        silent = true;
+                        tracing::info!(node = &*name, address = &*address, %error, "a node is not there yet: tried again and again");
+                    }
+                    _ => {}
+                }
+            }
+            tokio::time::sleep(CONNECT_INTERVAL).await;
+        }
+    }
+
+    /// Finds out who is at the other end; then the link lives until one side closes it.
+    async fn shake_hands(
+        self: Arc<Self>,
+        socket: TcpStream,
+        role: Role,
+        credentials: Credentials,
+        peer: SocketAddr,
+        permit: tokio::sync::OwnedSemaphorePermit,
+    ) {
+        let local = Local { node: self.id, cluster: self.forming.cluster_id(), name: self.settings.name.clone() };
+        match timeout(HANDSHAKE_PATIENCE, credentials.open(socket, role, local)).await {
+            Ok(Ok((reader, writer, established))) => {
+                drop(permit);
+                self.run_link(reader, writer, role, established).await;
+            }
+            Ok(Err(error)) => {
+                tracing::warn!(%peer, %error, "no link");
+                // Whoever is refused is refused again: no hurry.
+                tokio::time::sleep(HANDSHAKE_PATIENCE / 5).await;
+            }
+            Err(_) => tracing::warn!(%peer, "no link: the handshake took too long"),
+        }
+    }
+
+    /// A link over any stream: for the simulation, which has no sockets.
+    pub async fn link_over(
+        self: Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+        role: Role,
+        secret: Secret,
+    ) {
+        let (reader, writer) = tokio::io::split(stream);
+        let (mut reader, mut writer): (Reader, Writer) = (Box::new(reader), Box::new(writer));
+        let local = Local { node: self.id, cluster: self.forming.cluster_id(), name: self.settings.name.clone() };
+        let shaken = timeout(HANDSHAKE_PATIENCE, handshake(&mut reader, &mut writer, role, local, secret)).await;
+        if let Ok(Ok(established)) = shaken {
+            self.run_link(reader, writer, role, established).await;
+        }
+    }
+
+    async fn run_link(self: Arc<Self>, mut reader: Reader, writer: Writer, role: Role, established: Established) {
+        let member = MemberId::of(established.node);
+        let maker = if role == Role::Connector { self.id } else { established.node };
+        let link = Link::new(maker, writer);
+        let hang_up = HangUp(Arc::clone(&link));
+        if !self.begin_link(member, &link, &established) {
+            return;
+        }
+        let mut writing = tokio::spawn(Arc::clone(&link).write());
+        let mut inbox = Inbox::default();
+        inbox.input(&established.rest);
+        let closed_by_peer = loop {
+            match self.take_messages(member, &mut inbox) {
+                Ok(()) => {}
+                Err(()) => {
+                    tracing::error!(node = established.name, "a node sent what cannot be read: the link is closed");
+                    break false;
+                }
+            }
+            let mut space = inbox.space();
+            tokio::select! {
+                biased;
+                read = timeout(SILENCE, reader.read_buf(&mut space)) => match read {
+                    Ok(Ok(0) | Err(_)) => break true,
+                    Ok(Ok(_)) => {}
+                    // Whoever is there says so every second.
+                    Err(_) => break false,
+                },
+                _ = &mut writing => break !link.closed.load(Ordering::Acquire),
+            }
+        };
+        link.close();
+        writing.abort();
+        drop(hang_up);
+        self.end_link(member, &link, closed_by_peer);
+    }
+
+    /// There is a link to a node. Answers `false` if there is a better one.
+    fn begin_link(&self, member: MemberId, link: &Arc<Link>, established: &Established) -> bool {
+        let _in_order = self.link_changes.lock();
+        {
+            let mut links = self.links.write();
+            // Both have connected at the same time: both find the same one to keep.
+            if let Some(other) = links.get(&member)
+                && cluster::link::keeps_connection_of(self.id, established.node) != link.maker
+                && other.maker != link.maker
+            {
+                return false;
+            }
+            if let Some(old) = links.insert(member, Arc::clone(link)) {
+                old.close();
+            }
+        }
+        self.link_up(member, established.node, &established.name);
+        true
+    }
+
+    /// A link is over. There may be another one to the same node.
+    fn end_link(&self, member: MemberId, link: &Arc<Link>, closed_by_peer: bool) {
+        let _in_order = self.link_changes.lock();
+        let is_current = |links: &FxHashMap<MemberId, Arc<Link>>| {
+            links.get(&member).is_some_and(|current| Arc::ptr_eq(current, link))
+        };
+        if !is_current(&self.links.read()) {
+            return;
+        }
+        self.links.write().remove(&member);
+        self.link_down(member, closed_by_peer);
+    }
+
+    fn take_messages(self: &Arc<Self>, from: MemberId, inbox: &mut Inbox) -> Result<(), ()> {
+        while let Some((class, bytes)) = inbox.next_message().map_err(drop)? {
+            if !self.receive(from, class, &bytes) {
+                return Err(());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Why there is no link.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoLink {
+    #[error(transparent)]
+    Refused(#[from] HandshakeError),
+    #[error("TLS: {0}. All nodes of a cluster have it, with certificates of one authority, or none")]
+    Tls(std::io::Error),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
+/// The two directions of a connection, with or without TLS.
+pub(crate) type Reader = Box<dyn AsyncRead + Send + Unpin>;
+type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+
+/// What a node proves itself with, and expects of others.
+#[derive(Clone)]
+pub struct Credentials {
+    secret: Secret,
+    tls: Option<Arc<Tls>>,
+}
+
+impl Credentials {
+    /// As the settings say.
+    ///
+    /// # Errors
+    /// What is wrong with which file.
+    pub fn load(settings: &ClusterSettings) -> Result<Self, StartError> {
+        let file = settings.secret_file.display();
+        let secret =
+            std::fs::read(&settings.secret_file).map_err(|error| StartError::Links(format!("{file}: {error}")))?;
+        if secret.trim_ascii().len() < MIN_SECRET_BYTES {
+            return Err(StartError::Links(format!(
+                "{file}: a secret has at least {MIN_SECRET_BYTES} bytes: make one (head -c 32 /dev/urandom | base64) and copy it to all nodes"
+            )));
+        }
+        let tls = settings.tls.as_ref().map(Tls::load).transpose().map_err(StartError::Links)?;
+        Ok(Self { secret: Secret::new(&secret), tls: tls.map(Arc::new) })
+    }
+
+    /// Has both ends of a connection prove that they may take part.
+    ///
+    /// # Errors
+    /// One of them may not, or the connection broke.
+    pub(crate) async fn open(
+        &self,
+        socket: TcpStream,
+        role: Role,
+        local: Local,
+    ) -> Result<(Reader, Writer, Established), NoLink> {
+        let _ = socket.set_nodelay(true);
+        let (mut reader, mut writer, secret): (Reader, Writer, Secret) = match &self.tls {
+            None => {
+                let (reader, writer) = socket.into_split();
+                (Box::new(reader), Box::new(writer), self.secret.clone())
+            }
+            Some(tls) => {
+                let (stream, secret) = tls.wrap(socket, role, &self.secret).await.map_err(NoLink::Tls)?;
+                let (reader, writer) = tokio::io::split(stream);
+                (Box::new(reader), Box::new(writer), secret)
+            }
+        };
+        let established = handshake(&mut reader, &mut writer, role, local, secret).await?;
+        Ok((reader, writer, established))
+    }
+}
+
+async fn handshake(
+    reader: &mut Reader,
+    writer: &mut Writer,
+    role: Role,
+    local: Local,
+    secret: Secret,
+) -> Result<Established, NoLink> {
+    let mut nonce = [0; cluster::link::NONCE_BYTES];
+    getrandom::fill(&mut nonce).map_err(|error| std::io::Error::other(error.to_string()))?;
+    let mut handshake = Handshake::new(role, local, secret, nonce);
+    let mut buffer = [0; 1024];
+    loop {
+        while let Some(bytes) = handshake.output() {
+            writer.write_all(&bytes).await?;
+        }
+        writer.flush().await?;
+        let count = reader.read(&mut buffer).await?;
+        if count == 0 {
+            return Err(std::io::Error::other("the other end hung up").into());
+        }
+        let result = handshake.input(&buffer[..count]);
+        while let Some(bytes) = handshake.output() {
+            writer.write_all(&bytes).await?;
+        }
+        writer.flush().await?;
+        if let Some(established) = result? {
+            return Ok(established);
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Questions of operators to other nodes, about what only those know, and the answers in pieces: what is between them on the link does not wait
+//! for a long listing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::MemberId;
+use inboxes::NodeMessage;
+use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
+use tokio::sync::oneshot;
+
+use crate::driver::Cluster;
+
+/// Longest answer in bytes that is taken: the connections of a node with 50,000 of them.
+pub(crate) const MAX_ANSWER_BYTES: usize = 64 << 20;
+const PIECE_BYTES: usize = 128 << 10;
+/// While so much waits for a node, its answer does, too: deliveries are not to wait behind it.
+const MAX_WAITING_BYTES: usize = 1 << 20;
+const PAUSE: Duration = Duration::from_millis(2);
+/// Questions that wait for their turn. Who asks more gets no answer.
+pub const MAX_QUESTIONS: usize = 256;
+
+/// What another node asks.
+#[derive(Debug)]
+pub struct Question {
+    pub(crate) from: MemberId,
+    pub(crate) number: u64,
+    /// JSON.
+    pub question: Bytes,
+}
+
+/// An answer that is on its way.
+#[derive(Debug)]
+struct Awaited {
+    of: MemberId,
+    bytes: Vec<u8>,
+    done: oneshot::Sender<Vec<u8>>,
+}
+
+/// Questions without an answer yet, by number.
+#[derive(Debug, Default)]
+pub(crate) struct Asked {
+    next: AtomicU64,
+    open: Mutex<FxHashMap<u64, Awaited>>,
+}
+
+impl Asked {
+    /// A piece has come. Of what nobody waits for, or is too long, nothing is kept.
+    pub(crate) fn answered(&self, from: MemberId, number: u64, is_last: bool, piece: &[u8]) {
+        let mut open = self.open.lock();
+        let Some(awaited) = open.get_mut(&number).filter(|awaited| awaited.of == from) else { return };
+        if awaited.bytes.len() + piece.len() > MAX_ANSWER_BYTES || awaited.done.is_closed() {
+            open.remove(&number);
+            return;
+        }
+        awaited.bytes.extend_from_slice(piece);
+        if is_last && let Some(awaited) = open.remove(&number) {
+            // Who asked may have stopped waiting.
+            let _ = awaited.done.send(awaited.bytes);
+        }
+    }
+}
+
+impl Cluster {
+    /// Asks another node. `None`: it is gone, or its answer is too long. It may never answer, so the caller has a deadline.
+    pub async fn ask(&self, member: MemberId, question: Bytes) -> Option<Vec<u8>> {
+        let number = self.asked.next.fetch_add(1, Ordering::Relaxed);
+        let (done, answer) = oneshot::channel();
+        {
+            let mut open = self.asked.open.lock();
+            open.retain(|_, awaited| !awaited.done.is_closed());
+            open.insert(number, Awaited { of: member, bytes: Vec::new(), done });
+        }
+        self.tell(member, NodeMessage::Question { number, question }.encode());
+        answer.await.ok()
+    }
+
+    /// Asks all nodes that there is a link to, at the same time. Returns the answers that came in time.
+    pub async fn ask_connected(self: &Arc<Self>, question: Bytes, patience: Duration) -> Vec<Vec<u8>> {
+        let mut asked = tokio::task::JoinSet::new();
+        for member in self.connected() {
+            let (cluster, question) = (Arc::clone(self), question.clone());
+            asked.spawn(
+                async move { tokio::time::timeout(patience, cluster.ask(member, question)).await.ok().flatten() },
+            );
+        }
+        asked.join_all().await.into_iter().flatten().collect()
+    }
+
+    /// Somebody asks.
+    pub(crate) fn hear_question(&self, question: Question) {
+        if let Err(error) = self.inboxes.questions.try_send(question) {
+            tracing::warn!(%error, "a question of another node is not answered");
+        }
+    }
+
+    /// Answers a question.
+    pub async fn answer(&self, question: &Question, answer: Bytes) {
+        let (to, number) = (question.from, question.number);
+        let mut rest = answer;
+        loop {
+            let piece = rest.split_to(rest.len().min(PIECE_BYTES));
+            let is_last = rest.is_empty();
+            self.tell(to, NodeMessage::Answer { number, is_last, piece }.encode());
+            if is_last {
+                return;
+            }
+            while self.waiting_for(to) > MAX_WAITING_BYTES {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+}

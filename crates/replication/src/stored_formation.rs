@@ -1,0 +1,269 @@
+//! Becoming a member of a cluster, once in the life of a data directory: the rules are in [`cluster::formation`], here they are kept on disk.
+//!
+//! | bytes of the snapshot `cluster` | field |
+//! |---|---|
+//! | 1 | 1: agreed to a cluster that may come to be; 2: founded it; 3: joined it |
+//! | .. | the agreement; of who joined the cluster's id, then names and addresses of nodes that are in it, each with its length (1) |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::formation::{Action, Agreement, Announcement, Formation, Founder, Id, Standing};
+use cluster::{ClusterError, Configuration, MemberId};
+use durable::METADATA;
+use inboxes::NodeMessage;
+use parking_lot::Mutex;
+use storage::{Log, Snapshots, StorageError};
+
+use crate::driver::Cluster;
+use crate::settings::ClusterSettings;
+
+pub(crate) const NAME: &str = "cluster";
+const AGREED: u8 = 1;
+const FOUNDED: u8 = 2;
+const JOINED: u8 = 3;
+/// Others' agreements that are remembered: there is one, or two if the first came to nothing.
+const MAX_AGREEMENTS: usize = 16;
+/// How often it is looked whether something is to be done: forming a cluster waits for people and processes.
+const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How far this node is.
+pub struct StoredFormation {
+    own: Founder,
+    list: Vec<String>,
+    /// It looks for a cluster of others before it begins one alone.
+    is_patient: bool,
+    snapshots: Snapshots,
+    state: Mutex<State>,
+    /// What others have agreed to: this node may be among the founders though it had no time to agree.
+    agreements: Mutex<Vec<Agreement>>,
+}
+
+enum State {
+    Forming(Formation),
+    /// The members that its groups begin with, if it founded the cluster.
+    Member {
+        cluster: Id,
+        founders: Vec<Founder>,
+        /// Nodes that were in the cluster when an operator had this one join it, with their addresses.
+        contacts: Contacts,
+    },
+}
+
+/// Nodes by name, with their addresses.
+pub(crate) type Contacts = Vec<(Box<str>, Box<str>)>;
+
+/// Has the node of a new data directory join a cluster when it starts.
+///
+/// # Errors
+/// The disk.
+pub fn store_joined(snapshots: &Snapshots, cluster: Id, contacts: &Contacts) -> Result<(), StorageError> {
+    let mut bytes = [&[JOINED], &cluster[..]].concat();
+    for text in contacts.iter().flat_map(|(name, address)| [name, address]) {
+        bytes.push(u8::try_from(text.len()).expect("names and addresses are short"));
+        bytes.extend_from_slice(text.as_bytes());
+    }
+    snapshots.store(NAME, &[bytes.into()]).map(drop)
+}
+
+/// Has the node of a data directory be the founder, and the only node, of a cluster.
+///
+/// # Errors
+/// The disk.
+pub fn found_alone(snapshots: &Snapshots, name: &str, node: Id) -> Result<(), StorageError> {
+    let agreement = Agreement::of(vec![Founder { name: name.to_owned(), node }]);
+    snapshots.store(NAME, &[[&[FOUNDED], &agreement.encode()[..]].concat().into()]).map(drop)
+}
+
+fn read_joined(bytes: &[u8]) -> Option<State> {
+    let (cluster, mut rest) = bytes.split_first_chunk()?;
+    let mut text = || {
+        let (&length, after) = rest.split_first()?;
+        let (text, after) = after.split_at_checked(length.into())?;
+        rest = after;
+        Some(Box::from(std::str::from_utf8(text).ok()?))
+    };
+    let mut contacts = Vec::new();
+    while let Some(name) = text() {
+        contacts.push((name, text()?));
+    }
+    Some(State::Member { cluster: *cluster, founders: Vec::new(), contacts })
+}
+
+impl StoredFormation {
+    /// As the data directory has it.
+    ///
+    /// # Errors
+    /// A damaged snapshot, or one of a later release.
+    pub fn load(wanted: &ClusterSettings, node: Id, snapshots: Snapshots) -> Result<Self, StorageError> {
+        let own = Founder { name: wanted.name.clone(), node };
+        let list = match &wanted.founder {
+            Some(founder) => vec![founder.clone()],
+            None => wanted.peers.iter().map(|(name, _)| name.clone()).collect(),
+        };
+        let is_patient = wanted.founder.is_some() && wanted.peers.len() > 1;
+        let formation = |agreement| forming(&own, &list, is_patient, agreement);
+        let damaged = || StorageError::damaged("snapshots/cluster", 0, "which cluster this node belongs to");
+        let state = match snapshots.load(NAME)? {
+            None => formation(None),
+            Some(loaded) => match loaded.contents.split_first() {
+                Some((&AGREED, rest)) => formation(Some(Agreement::decode(rest).map_err(|_| damaged())?)),
+                Some((&FOUNDED, rest)) => founded(&Agreement::decode(rest).map_err(|_| damaged())?),
+                Some((&JOINED, rest)) => read_joined(rest).ok_or_else(damaged)?,
+                _ => return Err(damaged()),
+            },
+        };
+        Ok(Self { own, list, is_patient, snapshots, state: Mutex::new(state), agreements: Mutex::default() })
+    }
+
+    /// The cluster; zeros before there is one.
+    pub fn cluster_id(&self) -> Id {
+        match &*self.state.lock() {
+            State::Forming(_) => [0; 16],
+            State::Member { cluster, .. } => *cluster,
+        }
+    }
+
+    /// Whether there is no cluster yet.
+    pub fn is_forming(&self) -> bool {
+        matches!(&*self.state.lock(), State::Forming(_))
+    }
+
+    /// Whether this node is the only one of its cluster, as far as its log remembers.
+    ///
+    /// # Errors
+    /// The log's record cannot be read.
+    pub fn is_alone(&self, log: &Log) -> Result<bool, ClusterError> {
+        let members = cluster::stored_members(log, METADATA)?;
+        Ok(members.map_or(self.founders().len(), |members| members.members().len()) == 1)
+    }
+
+    /// The nodes that founded the cluster, if this is one of them.
+    pub(crate) fn founders(&self) -> Vec<(MemberId, String)> {
+        match &*self.state.lock() {
+            State::Forming(_) => Vec::new(),
+            State::Member { founders, .. } => {
+                founders.iter().map(|founder| (MemberId::of(founder.node), founder.name.clone())).collect()
+            }
+        }
+    }
+
+    /// Nodes that are known from the time when this one joined the cluster.
+    pub(crate) fn contacts(&self) -> Contacts {
+        match &*self.state.lock() {
+            State::Forming(_) => Vec::new(),
+            State::Member { contacts, .. } => contacts.clone(),
+        }
+    }
+
+    /// Whether another node says that it is in the same cluster as this one.
+    pub(crate) fn is_of_this_cluster(&self, announcement: &Bytes) -> bool {
+        // Who says it is known by the link.
+        let said = announcement.get(1..17).and_then(|id| Announcement::decode(announcement, id.try_into().ok()?).ok());
+        said.is_some_and(|said| said.standing == Standing::Member(self.cluster_id()))
+    }
+
+    /// What others are told.
+    pub(crate) fn announcement(&self) -> Vec<u8> {
+        let announcement = match &*self.state.lock() {
+            State::Forming(formation) => formation.announcement(),
+            State::Member { cluster, .. } => {
+                let blank = Formation::new(self.own.clone(), self.list.clone(), None).announcement();
+                Announcement { standing: Standing::Member(*cluster), ..blank }
+            }
+        };
+        announcement.encode()
+    }
+
+    /// Another node says how it is. `false`: it says nothing that can be understood.
+    pub(crate) fn heard(&self, from: Id, announcement: &Bytes) -> bool {
+        let Ok(announcement) = Announcement::decode(announcement, from) else { return false };
+        if let Standing::Agreed(agreement) = &announcement.standing {
+            let mut agreements = self.agreements.lock();
+            if !agreements.contains(agreement) && agreements.len() < MAX_AGREEMENTS {
+                agreements.push(agreement.clone());
+            }
+        }
+        if let State::Forming(formation) = &mut *self.state.lock() {
+            formation.heard(announcement);
+        }
+        true
+    }
+
+    pub(crate) fn lost(&self, node: Id) {
+        if let State::Forming(formation) = &mut *self.state.lock() {
+            formation.lost(node);
+        }
+    }
+
+    /// Waits until this node is in a cluster, and answers the members that its groups begin with: none if they are there already, or if
+    /// others are to let it in.
+    ///
+    /// # Errors
+    /// The disk.
+    pub(crate) async fn wait(&self, cluster: &Arc<Cluster>) -> Result<Configuration, StorageError> {
+        loop {
+            let action = match &mut *self.state.lock() {
+                State::Member { founders, .. } => {
+                    return Ok(Configuration::of_voters(founders.iter().map(|founder| MemberId::of(founder.node))));
+                }
+                State::Forming(formation) => formation.poll(cluster.now()),
+            };
+            if let Some(action) = action {
+                self.act(action)?;
+                cluster.tell_all(&NodeMessage::Formation(self.announcement().into()));
+            } else {
+                tokio::time::sleep(LOOK_INTERVAL).await;
+            }
+        }
+    }
+
+    /// What the founders of a cluster agreed to, if this node is one of them.
+    fn founders_of(&self, cluster: Id) -> Option<Agreement> {
+        let agreements = self.agreements.lock();
+        agreements.iter().find(|it| it.cluster == cluster && it.founders.contains(&self.own)).cloned()
+    }
+
+    fn act(&self, action: Action) -> Result<(), StorageError> {
+        let store = |kind: u8, rest: &[u8]| self.snapshots.store(NAME, &[[&[kind], rest].concat().into()]);
+        match action {
+            Action::Agree(agreement) => {
+                store(AGREED, &agreement.encode())?;
+                if let State::Forming(formation) = &mut *self.state.lock() {
+                    formation.agreed(agreement);
+                }
+            }
+            Action::Begin(agreement) => {
+                store(FOUNDED, &agreement.encode())?;
+                let names: Vec<&str> = agreement.founders.iter().map(|founder| founder.name.as_str()).collect();
+                tracing::info!(nodes = names.join(", "), "the cluster is formed");
+                *self.state.lock() = founded(&agreement);
+            }
+            Action::Join(cluster) if self.founders_of(cluster).is_some() => {
+                let agreement = self.founders_of(cluster).expect("just found");
+                return self.act(Action::Begin(agreement));
+            }
+            Action::Join(cluster) => {
+                store(JOINED, &cluster)?;
+                tracing::info!("there is a cluster already: this node asks to be let in");
+                *self.state.lock() = State::Member { cluster, founders: Vec::new(), contacts: Vec::new() };
+            }
+            Action::StartOver(_) => {
+                // It agreed to a cluster that cannot be any more, and has done nothing in it.
+                self.snapshots.remove(NAME)?;
+                *self.state.lock() = forming(&self.own, &self.list, self.is_patient, None);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn forming(own: &Founder, list: &[String], is_patient: bool, agreement: Option<Agreement>) -> State {
+    let formation = Formation::new(own.clone(), list.to_vec(), agreement);
+    State::Forming(if is_patient { formation.patient() } else { formation })
+}
+
+fn founded(agreement: &Agreement) -> State {
+    State::Member { cluster: agreement.cluster, founders: agreement.founders.clone(), contacts: Vec::new() }
+}

@@ -1,0 +1,275 @@
+//! The leader's side of a session with another node: whose clients use the queues here, and what they are told.
+
+use std::collections::BTreeSet;
+
+use cluster::MemberId;
+use inboxes::{Event, NodeMessage, Request};
+use queue::{Batch, Effect, Enqueue, Op, QueueId, Shard};
+use replication::Cluster;
+use rustc_hash::FxHashMap;
+
+use crate::shard_connections::ShardConnections;
+
+/// So many refusals are remembered of each forwarder: more than can be on their way, and a megabyte at most.
+const MAX_REFUSED: usize = 32 * 1024;
+
+/// What is known of another node's clients.
+#[derive(Debug, Default)]
+struct ForwardingNode {
+    session: u64,
+    /// It is to begin another session: nothing counts that is said in this one.
+    is_over: bool,
+    /// The run of the node.
+    run: u64,
+    /// Of that run, the last batch that was taken.
+    last: u64,
+    /// The last batch of this session. What is open beyond it is said again, before anything new is.
+    heard: u64,
+    connections: BTreeSet<u64>,
+    /// Of the run, what was refused last: batch and publish. The news may be lost with a link, and the batch is then said again.
+    refused: BTreeSet<(u64, u64)>,
+    /// What is to be said to it at the end of this turn.
+    news: Vec<(u64, Event)>,
+    /// Batches that are done: said last, when all that came of them was said.
+    done: Vec<(u64, Event)>,
+}
+
+/// All forwarders of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardedClients(FxHashMap<MemberId, ForwardingNode>);
+
+/// A batch of a forwarder's connection.
+#[derive(Debug)]
+pub(crate) struct ForwardedBatch {
+    pub(crate) from: MemberId,
+    pub(crate) run: u64,
+    pub(crate) batch: Batch,
+}
+
+impl ForwardedClients {
+    /// Says something to a connection of a forwarder, at the end of the turn.
+    pub(crate) fn tell(&mut self, forwarder: MemberId, connection: u64, event: Event) {
+        if let Some(forwarder) = self.0.get_mut(&forwarder) {
+            if let Event::Rejected { number, publish, .. } = event {
+                forwarder.refused.insert((number, publish));
+                if forwarder.refused.len() > MAX_REFUSED {
+                    forwarder.refused.pop_first();
+                }
+            }
+            forwarder.news.push((connection, event));
+        }
+    }
+
+    /// Refuses a publish of a batch, also if its connection has not said anything in this session yet: it will say the batch again. The node's next
+    /// run numbers its batches anew, and hears nothing of it.
+    pub(crate) fn refuse(&mut self, forwarder: MemberId, run: u64, batch: &Batch, publish: u64) {
+        if self.0.get(&forwarder).is_some_and(|forwarder| forwarder.run == run) {
+            self.tell(forwarder, batch.connection, Event::Rejected { shard: 0, number: batch.number, publish });
+        }
+    }
+
+    /// A batch that was carried out before is said again: what of it was refused is refused once more.
+    pub(crate) fn refuse_again(&mut self, batch: &ForwardedBatch) {
+        let Some(forwarder) = self.0.get_mut(&batch.from) else { return };
+        let (connection, number) = (batch.batch.connection, batch.batch.number);
+        let refused = forwarder.refused.range((number, 0)..=(number, u64::MAX));
+        forwarder.news.extend(refused.map(|&(_, publish)| (connection, Event::Rejected { shard: 0, number, publish })));
+    }
+
+    /// Whether a batch of an earlier session is still to come again in this one: its questions are answered then, and only once. What a node asked before
+    /// it died does not come again.
+    pub(crate) fn will_repeat(&self, forwarder: MemberId, run: u64, number: u64) -> bool {
+        self.0.get(&forwarder).is_some_and(|forwarder| forwarder.run == run && forwarder.heard < number)
+    }
+
+    /// Says, behind everything else of this turn, that a batch is done: to the run of the node that sent it, as the next one numbers its own anew.
+    pub(crate) fn tell_done(&mut self, forwarder: MemberId, run: u64, connection: u64, number: u64) {
+        let asked = |forwarder: &&mut ForwardingNode| forwarder.run == run && forwarder.heard >= number;
+        if let Some(forwarder) = self.0.get_mut(&forwarder).filter(asked) {
+            forwarder.done.push((connection, Event::BatchDone { shard: 0, number }));
+        }
+    }
+
+    /// Sends what was gathered. `shard` is what the forwarders call it.
+    pub(crate) fn flush(&mut self, cluster: &Cluster, shard: u32) {
+        for (member, forwarder) in &mut self.0 {
+            forwarder.news.append(&mut forwarder.done);
+            let events = std::mem::take(&mut forwarder.news);
+            if !forwarder.is_over && !events.is_empty() {
+                cluster.tell(*member, NodeMessage::ToForwarder { shard, session: forwarder.session, events }.encode());
+            }
+        }
+    }
+
+    /// There is a new link to a node. Something may have been lost with the old one, and what comes now must not overtake it: the node says all
+    /// again, in another session.
+    pub(crate) fn await_hello(&mut self, member: MemberId) {
+        if let Some(forwarder) = self.0.get_mut(&member) {
+            forwarder.is_over = true;
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Refuses what is published to queues that are not there, if somebody wants to know: they may have gone with an earlier run of this node, and
+    /// nobody has the message.
+    pub(crate) fn refuse_lost(&mut self, batch: &ForwardedBatch, is_there: impl Fn(QueueId) -> bool) {
+        let ForwardedBatch { from, batch, .. } = batch;
+        for op in &batch.ops {
+            if let Op::Enqueue(Enqueue { targets, publish: publish @ 1.., .. }) = op
+                && !targets.as_slice().iter().any(|queue| is_there(*queue))
+            {
+                let (number, publish) = (batch.number, *publish);
+                self.tell(*from, batch.connection, Event::Rejected { shard: 0, number, publish });
+            }
+        }
+    }
+
+    /// Whether a batch was taken before, and is said again because the answer may be lost.
+    pub(crate) fn is_repeated(&mut self, batch: &ForwardedBatch) -> bool {
+        let Some(forwarder) = self.0.get_mut(&batch.from) else { return false };
+        let is_repeated = batch.batch.number <= forwarder.last;
+        forwarder.last = forwarder.last.max(batch.batch.number);
+        is_repeated
+    }
+}
+
+/// Takes what a forwarder asks, as far as that does not depend on what kind of shard this is. Answers a batch that is to be carried out.
+pub(crate) fn take(
+    from: MemberId,
+    session: u64,
+    request: Request,
+    shard: &mut Shard,
+    peers: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) -> Option<ForwardedBatch> {
+    if let Request::Hello { run, holdings } = request {
+        tracing::debug!(?from, session, holdings = holdings.len(), "guest");
+        let forwarder = peers.forwarders.0.entry(from).or_default();
+        if forwarder.run == run && session < forwarder.session {
+            // It was on its way over a link that another has replaced.
+            return None;
+        }
+        let (last, refused) = match forwarder.run == run {
+            true => (forwarder.last, std::mem::take(&mut forwarder.refused)),
+            false => Default::default(),
+        };
+        let before =
+            std::mem::replace(forwarder, ForwardingNode { session, run, last, refused, ..ForwardingNode::default() })
+                .connections;
+        let named: BTreeSet<u64> = holdings.iter().map(|holding| holding.consumer.connection).collect();
+        for &connection in before.difference(&named) {
+            shard.forget_connection(connection, effects);
+            peers.unregister(connection);
+        }
+        // Answers of this leader may have been lost.
+        let known = before.intersection(&named).copied().collect();
+        shard.forget_unnamed(&known, &holdings);
+        for holding in holdings {
+            register(peers, from, holding.consumer.connection);
+            peers.consumes(holding.consumer, holding.queue);
+            if !shard.adopt(&holding, peers) && holding.spec.is_some() {
+                // Its queue went while nobody was told.
+                effects.push(Effect::CancelConsumer { consumer: holding.consumer });
+            }
+        }
+        return None;
+    }
+    // What is left of an earlier session was said again in this one.
+    let forwarder =
+        peers.forwarders.0.get(&from).filter(|forwarder| forwarder.session == session && !forwarder.is_over)?;
+    let run = forwarder.run;
+    match request {
+        Request::Batch(batch) => {
+            register(peers, from, batch.connection);
+            if let Some(forwarder) = peers.forwarders.0.get_mut(&from) {
+                forwarder.heard = batch.number;
+            }
+            for op in &batch.ops {
+                if let Op::Attach { queue, consumer, .. } = op {
+                    peers.consumes(*consumer, *queue);
+                }
+            }
+            return Some(ForwardedBatch { from, run, batch });
+        }
+        Request::Ended { connection } => {
+            if let Some(forwarder) = peers.forwarders.0.get_mut(&from) {
+                forwarder.connections.remove(&connection);
+            }
+            peers.unregister(connection);
+        }
+        Request::Taken { connection, bytes } => {
+            for resume in peers.taken(connection, bytes) {
+                shard.execute(connection, resume, peers, effects);
+            }
+        }
+        Request::Hello { .. } => unreachable!("taken above"),
+    }
+    None
+}
+
+/// A forwarder is gone for good, or its clients have another leader: what is out with them goes back.
+pub(crate) fn dismiss(from: MemberId, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
+    let Some(forwarder) = peers.forwarders.0.remove(&from) else { return };
+    for connection in forwarder.connections {
+        shard.forget_connection(connection, effects);
+        peers.unregister(connection);
+    }
+}
+
+fn register(peers: &mut ShardConnections, from: MemberId, connection: u64) {
+    if let Some(forwarder) = peers.forwarders.0.get_mut(&from)
+        && forwarder.connections.insert(connection)
+    {
+        peers.register_forwarded(from, connection);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// It was confirmed: the second time nothing was published any more, and so nothing refused.
+    #[test]
+    fn what_a_full_queue_refused_is_refused_again_when_the_news_was_lost() {
+        let from = MemberId::from_raw(7).expect("not zero");
+        let hello = |session| (session, Request::Hello { run: 1, holdings: Vec::new() });
+        let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
+        let mut says = |peers: &mut ShardConnections, (session, request)| {
+            take(from, session, request, &mut shard, peers, &mut effects)
+        };
+        let batch = || Batch { connection: 5, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
+
+        says(&mut peers, hello(1));
+        let first = says(&mut peers, (1, Request::Batch(batch()))).expect("a batch");
+        assert!(!peers.forwarders.is_repeated(&first));
+        peers.forwarders.tell(from, 5, Event::Rejected { shard: 0, number: 3, publish: 9 });
+        says(&mut peers, hello(2));
+        let again = says(&mut peers, (2, Request::Batch(batch()))).expect("a batch");
+        assert!(peers.forwarders.is_repeated(&again));
+        peers.forwarders.refuse_again(&again);
+        let news = &peers.forwarders.0[&from].news;
+        assert!(matches!(news[..], [(5, Event::Rejected { number: 3, publish: 9, .. })]), "{news:?}");
+    }
+
+    #[test]
+    fn what_a_node_asked_before_it_died_is_neither_awaited_nor_said_to_be_done() {
+        let from = MemberId::from_raw(7).expect("not zero");
+        let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
+        for run in [1, 2] {
+            let hello = Request::Hello { run, holdings: Vec::new() };
+            assert!(take(from, 1, hello, &mut shard, &mut peers, &mut effects).is_none());
+            let batch = Batch { connection: run, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
+            let batch = take(from, 1, Request::Batch(batch), &mut shard, &mut peers, &mut effects).expect("a batch");
+            assert_eq!((batch.run, peers.forwarders.will_repeat(from, run, 4)), (run, true));
+        }
+        // The first run's fourth batch was waiting for the log.
+        assert!(!peers.forwarders.will_repeat(from, 1, 4));
+        peers.forwarders.tell_done(from, 1, 1, 3);
+        assert!(peers.forwarders.0[&from].done.is_empty(), "the second run numbers its own anew");
+        peers.forwarders.tell_done(from, 2, 2, 3);
+        assert_eq!(peers.forwarders.0[&from].done.len(), 1);
+    }
+}

@@ -1,0 +1,571 @@
+//! The forwarder's side of a session with the leader of a shard: keeps what this node's clients asked and what they hold, so that the next leader can
+//! be told.
+//!
+//! A batch is kept until it is done. When there is another leader, or the link was gone, everything is said again: first what is out
+//! with whom (also what is named by settlements that are not done: else it would be handed out before they come), then the batches,
+//! without the questions that were answered.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::MemberId;
+use inboxes::{ConnectionHandle, Event, NodeMessage, Request, Share, encode_batch};
+use queue::{
+    Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Sequence,
+    Token,
+};
+use replication::Cluster;
+use rustc_hash::FxHashMap;
+
+use crate::shard_connections::ShardConnections;
+
+/// The leader hears of bytes that a socket has taken when they are so many: it holds deliveries back at four times that.
+const TAKEN_BYTES: usize = ConnectionHandle::OUTSTANDING_HIGH / 8;
+
+/// A batch that is not done.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingBatch {
+    /// Its number within this node's run; the connection's own is in the batch.
+    pub(crate) number: u64,
+    pub(crate) batch: Arc<Batch>,
+}
+
+/// What a consumer or holder has of a queue.
+#[derive(Clone, Debug, Default)]
+struct Held {
+    spec: Option<ConsumerSpec>,
+    /// Its place among all consumers of the queue.
+    arrival: u64,
+    sequences: BTreeSet<u64>,
+}
+
+/// A question that was not answered, if the answer says what somebody holds.
+#[derive(Clone, Copy, Debug)]
+enum Asked {
+    Attach(ConsumerId, QueueId, ConsumerSpec),
+    /// Whether what is out with it goes back.
+    Detach(ConsumerId, QueueId, bool),
+    Get(ConsumerId, QueueId, bool),
+    Pick(ConsumerId, QueueId),
+    Other,
+}
+
+/// The forwarder of a shard.
+pub(crate) struct Forwarder {
+    cluster: Arc<Cluster>,
+    /// What this node's connections call the shard.
+    shard: u32,
+    /// What the leader calls it.
+    address: u32,
+    leader: Option<MemberId>,
+    session: u64,
+    /// When the session began.
+    since: Duration,
+    next: u64,
+    /// No leader has seen batches from this number on.
+    unseen: u64,
+    kept: VecDeque<PendingBatch>,
+    /// By connection and token, with the number of the batch: a channel uses its token again for its next question.
+    asked: FxHashMap<(u64, Token), (u64, Asked)>,
+    held: BTreeMap<(ConsumerId, QueueId), Held>,
+    /// The leader was told that they are gone, and has not said that this is done. What still comes for them goes back there, and may be with others.
+    leaving: BTreeSet<(ConsumerId, QueueId)>,
+    /// Bytes that were taken and that the leader has not heard of.
+    taken: FxHashMap<u64, usize>,
+    /// Deliveries beyond the limit that a whole channel has.
+    beyond: BTreeMap<ConsumerId, VecDeque<Delivery>>,
+    /// Who got one of these last.
+    served: ConsumerId,
+}
+
+impl Forwarder {
+    pub(crate) fn new(cluster: Arc<Cluster>, shard: u32, address: u32) -> Self {
+        Self {
+            cluster,
+            shard,
+            address,
+            leader: None,
+            session: 0,
+            since: Duration::ZERO,
+            next: 1,
+            unseen: 1,
+            kept: VecDeque::new(),
+            asked: FxHashMap::default(),
+            held: BTreeMap::new(),
+            leaving: BTreeSet::new(),
+            taken: FxHashMap::default(),
+            beyond: BTreeMap::new(),
+            served: ConsumerId { connection: 0, local: 0 },
+        }
+    }
+
+    pub(crate) fn leader(&self) -> Option<MemberId> {
+        self.leader
+    }
+
+    /// The batches that are not done, from this number on.
+    pub(crate) fn kept_from(&self, number: u64) -> Vec<PendingBatch> {
+        let start = self.kept.partition_point(|kept| kept.number < number);
+        self.kept.range(start..).cloned().collect()
+    }
+
+    pub(crate) fn find(&self, number: u64) -> Option<&Arc<Batch>> {
+        let at = self.kept.binary_search_by_key(&number, |kept| kept.number).ok()?;
+        Some(&self.kept[at].batch)
+    }
+
+    /// Takes a batch in.
+    pub(crate) fn keep(&mut self, batch: Batch) {
+        for op in &batch.ops {
+            let asked = match op {
+                Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } => continue,
+                Op::Attach { queue, consumer, spec, token: Some(token) } => {
+                    (*token, Asked::Attach(*consumer, *queue, *spec))
+                }
+                Op::Detach { queue, consumer, requeue, token: Some(token) } => {
+                    (*token, Asked::Detach(*consumer, *queue, *requeue))
+                }
+                Op::Get { queue, holder, no_ack, token } => (*token, Asked::Get(*holder, *queue, *no_ack)),
+                Op::Pick { queue, mover, token, .. } => (*token, Asked::Pick(*mover, *queue)),
+                other => match token_of(other) {
+                    Some(token) => (token, Asked::Other),
+                    None => continue,
+                },
+            };
+            self.asked.insert((batch.connection, asked.0), (self.next, asked.1));
+        }
+        self.kept.push_back(PendingBatch { number: self.next, batch: Arc::new(batch) });
+        self.next += 1;
+    }
+
+    /// Whether an op is still to be carried out: it is no question, or one without an answer.
+    pub(crate) fn is_open(&self, number: u64, connection: u64, op: &Op) -> bool {
+        let asked = |token| self.asked.get(&(connection, token)).is_some_and(|(asked, _)| *asked == number);
+        token_of(op).is_none_or(asked)
+    }
+
+    /// Questions of a batch were answered.
+    pub(crate) fn answered(&mut self, number: u64, connection: u64, ops: &[Op]) {
+        for token in ops.iter().filter_map(token_of) {
+            let key = (connection, token);
+            if self.asked.get(&key).is_some_and(|(asked, _)| *asked == number) {
+                self.asked.remove(&key);
+            }
+        }
+    }
+
+    /// A batch is done. Answers it, once.
+    pub(crate) fn done(&mut self, number: u64) -> Option<Arc<Batch>> {
+        let at = self.kept.binary_search_by_key(&number, |kept| kept.number).ok()?;
+        let batch = self.kept.remove(at)?.batch;
+        self.answered(number, batch.connection, &batch.ops);
+        for op in &batch.ops {
+            match op {
+                Op::Detach { queue, consumer, requeue, .. } => self.detached(*consumer, *queue, *requeue),
+                Op::Abandon => {
+                    self.held.retain(|(consumer, _), _| consumer.connection != batch.connection);
+                    self.leaving.retain(|(consumer, _)| consumer.connection != batch.connection);
+                }
+                _ => {}
+            }
+        }
+        Some(batch)
+    }
+
+    /// A consumer is gone from its queue. Until then the next leader is told of it: a queue may go with it.
+    fn detached(&mut self, consumer: ConsumerId, queue: QueueId, requeue: bool) {
+        if requeue {
+            self.leaving.remove(&(consumer, queue));
+        }
+        if let Some(held) = self.held.get_mut(&(consumer, queue)) {
+            held.spec = None;
+            if requeue || held.sequences.is_empty() {
+                self.held.remove(&(consumer, queue));
+            }
+        }
+    }
+
+    // ---- sessions -----------------------------------------------------------------------------------------------------
+
+    /// Somebody else has the queues from now on, or the link to the leader is new: everything is said again.
+    pub(crate) fn connect(&mut self, leader: Option<MemberId>, peers: &ShardConnections) {
+        self.leader = leader;
+        (self.session, self.since) = (self.cluster.next_session(), self.cluster.now());
+        self.taken.clear();
+        tracing::debug!(shard = self.address, ?leader, session = self.session, kept = self.kept.len(), "leader");
+        self.forget_returns();
+        let Some(leader) = leader else { return };
+        let hello = Request::Hello { run: self.cluster.run_id(), holdings: self.holdings() };
+        self.say(leader, hello);
+        let mut ended = BTreeSet::new();
+        for kept in std::mem::take(&mut self.kept) {
+            self.send(leader, &kept);
+            if kept.batch.connection != 0 && !peers.is_local(kept.batch.connection) {
+                ended.insert(kept.batch.connection);
+            }
+            self.kept.push_back(kept);
+        }
+        for connection in ended {
+            self.say(leader, Request::Ended { connection });
+        }
+    }
+
+    /// What is out with whom, as the next leader is to know it.
+    pub(crate) fn holdings(&self) -> Vec<Holding> {
+        let mut all = self.held.clone();
+        for op in self.kept.iter().flat_map(|kept| &kept.batch.ops) {
+            // What goes back to the queue need not be claimed: it is as good as there.
+            if let Op::Settle { queue, consumer, sequences, outcome: Outcome::Ack | Outcome::Discard } = op
+                && !sequences.is_empty()
+            {
+                let claimed = sequences.iter().map(|sequence| sequence.0);
+                all.entry((*consumer, *queue)).or_default().sequences.extend(claimed);
+            }
+        }
+        let holding = |((consumer, queue), Held { spec, arrival, sequences })| {
+            let held: Intervals = sequences.into_iter().map(Sequence).collect();
+            Holding { queue, consumer, spec, arrival, held }
+        };
+        all.into_iter().map(holding).collect()
+    }
+
+    /// What went back to its queue is as good as there for the next leader, and somebody may have it by now, even the same consumer: that it went back
+    /// is not said again. Of a message that failed, the failure is not counted if the last leader had no time to log it.
+    fn forget_returns(&mut self) {
+        let goes_back = |op: &Op| matches!(op, Op::Settle { outcome: Outcome::Requeue | Outcome::Fail, .. });
+        // What no leader has seen did not happen yet.
+        let seen = self.kept.iter_mut().take_while(|kept| kept.number < self.unseen);
+        for kept in seen.filter(|kept| kept.batch.ops.iter().any(goes_back)) {
+            let Batch { connection, number, urgent, ref ops, ref buffers } = *kept.batch;
+            let ops = ops.iter().filter(|op| !goes_back(op)).cloned().collect();
+            kept.batch = Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() });
+        }
+    }
+
+    /// This node led, and knows from the queues themselves what its clients hold. It has not looked at their batches from `unseen` on.
+    pub(crate) fn take_over(&mut self, holdings: Vec<Holding>, unseen: u64) {
+        self.unseen = self.unseen.max(unseen);
+        let entry = |holding: Holding| {
+            let sequences = holding.held.iter().map(|sequence| sequence.0).collect();
+            ((holding.consumer, holding.queue), Held { spec: holding.spec, arrival: holding.arrival, sequences })
+        };
+        self.held = holdings.into_iter().map(entry).collect();
+    }
+
+    /// This node leads from now on: the queues themselves know what its clients hold.
+    pub(crate) fn hand_over(&mut self) -> Vec<Holding> {
+        self.forget_returns();
+        let holdings = self.holdings();
+        self.held.clear();
+        self.leader = None;
+        self.session = self.cluster.next_session();
+        holdings
+    }
+
+    /// Sends what was taken in since.
+    pub(crate) fn send_from(&mut self, number: u64) -> u64 {
+        if let Some(leader) = self.leader {
+            for kept in self.kept_from(number) {
+                self.send(leader, &kept);
+            }
+        }
+        self.next
+    }
+
+    fn send(&mut self, leader: MemberId, kept: &PendingBatch) {
+        let PendingBatch { number, batch } = kept;
+        self.unseen = self.unseen.max(number + 1);
+        self.track(batch);
+        let wanted = |op: &Op| self.is_open(*number, batch.connection, op);
+        let parts: Vec<Bytes> = encode_batch(self.address, self.session, *number, batch, wanted);
+        self.cluster.tell(leader, parts);
+    }
+
+    fn say(&self, leader: MemberId, request: Request) {
+        let (shard, session) = (self.address, self.session);
+        self.cluster.tell(leader, NodeMessage::ToLeader { shard, session, request }.encode());
+    }
+
+    /// A connection is gone; its batches were taken in before.
+    pub(crate) fn end(&mut self, connection: u64) {
+        self.taken.remove(&connection);
+        self.beyond.retain(|consumer, _| consumer.connection != connection);
+        if let Some(leader) = self.leader {
+            self.say(leader, Request::Ended { connection });
+        }
+    }
+
+    /// Notes what a batch changes of what clients hold.
+    fn track(&mut self, batch: &Batch) {
+        let mut resumed = false;
+        for op in &batch.ops {
+            match op {
+                Op::Settle { queue, consumer, sequences, .. } => {
+                    if let Some(held) = self.held.get_mut(&(*consumer, *queue)) {
+                        sequences.iter().for_each(|sequence| _ = held.sequences.remove(&sequence.0));
+                        if held.spec.is_none() && held.sequences.is_empty() {
+                            self.held.remove(&(*consumer, *queue));
+                        }
+                    }
+                }
+                Op::Detach { queue, consumer, requeue: true, .. } => {
+                    if let Some(held) = self.held.get_mut(&(*consumer, *queue)) {
+                        held.sequences.clear();
+                    }
+                    self.leaving.insert((*consumer, *queue));
+                    self.beyond.remove(consumer);
+                }
+                Op::Abandon => {
+                    let of_connection = |(key, _): &(&(ConsumerId, QueueId), _)| key.0.connection == batch.connection;
+                    for (key, held) in self.held.iter_mut().filter(of_connection) {
+                        held.sequences.clear();
+                        self.leaving.insert(*key);
+                    }
+                }
+                Op::Resume { .. } => resumed = true,
+                _ => {}
+            }
+        }
+        if resumed {
+            self.tell_taken(batch.connection);
+        }
+    }
+
+    // ---- what the leader says ---------------------------------------------------------------------------------------------
+
+    /// This node was stopped since the session began. What comes in it may have been said before others were given the same messages: it does
+    /// not count, and there has to be another session.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.since < self.cluster.resumed_at()
+    }
+
+    /// Passes on what the leader says to connections of this node.
+    pub(crate) fn hear(
+        &mut self,
+        from: MemberId,
+        session: u64,
+        events: Vec<(u64, Event)>,
+        peers: &mut ShardConnections,
+    ) {
+        if self.leader != Some(from) || self.session != session {
+            tracing::debug!(shard = self.address, ?from, session, "news of an earlier session");
+            if self.leader == Some(from) {
+                self.deliver_settled(events, peers);
+            }
+            return;
+        }
+        let mut delivered = BTreeSet::new();
+        for (connection, event) in events {
+            match event {
+                Event::BatchDone { number, .. } => {
+                    if let Some(batch) = self.done(number) {
+                        let (shard, number) = (self.shard, batch.number);
+                        peers.send(batch.connection, Event::BatchDone { shard, number });
+                    }
+                }
+                Event::Rejected { number, publish, .. } => {
+                    if let Some(batch) = self.find(number) {
+                        let (shard, number) = (self.shard, batch.number);
+                        peers.send(batch.connection, Event::Rejected { shard, number, publish });
+                    }
+                }
+                Event::Reply { token, reply } => {
+                    // One that comes again was given before the leader changed.
+                    if let Some((_, asked)) = self.asked.remove(&(connection, token)) {
+                        self.learn(asked, &reply);
+                        peers.send(connection, Event::Reply { token, reply });
+                    }
+                }
+                Event::Deliver(delivery) => {
+                    self.deliver(delivery, peers);
+                    delivered.insert(connection);
+                }
+                Event::Cancelled { consumer } => {
+                    self.held.retain(|(id, _), _| *id != ConsumerId { connection, local: consumer });
+                    peers.send(connection, Event::Cancelled { consumer });
+                }
+                Event::Activity { .. } => peers.send(connection, event),
+                _ => {}
+            }
+        }
+        for connection in delivered {
+            self.look_at_socket(connection, peers);
+        }
+    }
+
+    /// Of what the leader said in an earlier session, deliveries that need no acknowledgement count: they have left their queues, and do not come again.
+    fn deliver_settled(&mut self, events: Vec<(u64, Event)>, peers: &mut ShardConnections) {
+        for (_, event) in events {
+            if let Event::Deliver(delivery) = event
+                && let Some(held) = self.held.get(&(delivery.consumer, delivery.queue))
+                && held.spec.is_some_and(|spec| spec.no_ack)
+            {
+                self.deliver(delivery, peers);
+            }
+        }
+    }
+
+    /// What an answer says of what somebody holds.
+    fn learn(&mut self, asked: Asked, reply: &Reply) {
+        match (asked, reply) {
+            (Asked::Attach(consumer, queue, spec), Reply::Attached { arrival }) => {
+                let held = self.held.entry((consumer, queue)).or_default();
+                (held.spec, held.arrival) = (Some(spec), *arrival);
+            }
+            (Asked::Get(holder, queue, false), Reply::Get(Some(got))) if !self.leaving.contains(&(holder, queue)) => {
+                self.held.entry((holder, queue)).or_default().sequences.insert(got.sequence.0);
+            }
+            (Asked::Pick(mover, queue), Reply::Picked(picked)) => {
+                self.held.entry((mover, queue)).or_default().sequences.extend(picked.iter().map(|sequence| sequence.0));
+            }
+            (Asked::Detach(consumer, queue, requeue), _) => self.detached(consumer, queue, requeue),
+            _ => {}
+        }
+    }
+
+    fn deliver(&mut self, delivery: Delivery, peers: &mut ShardConnections) {
+        let (consumer, connection) = (delivery.consumer, delivery.consumer.connection);
+        if let Some(held) = self.held.get_mut(&(consumer, delivery.queue))
+            && !self.leaving.contains(&(consumer, delivery.queue))
+            && !held.spec.is_some_and(|spec| spec.no_ack)
+        {
+            held.sequences.insert(delivery.sequence.0);
+        }
+        let cost = delivery.message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
+        *self.taken.entry(connection).or_default() += cost;
+        if let Some(handle) = peers.local_handle(connection) {
+            handle.outstanding.fetch_add(cost, Ordering::Relaxed);
+        }
+        let is_beyond = self.beyond.contains_key(&consumer) || peers.share(consumer).is_some_and(|share| !share.take());
+        if is_beyond {
+            self.beyond.entry(consumer).or_default().push_back(delivery);
+        } else {
+            peers.send(connection, Event::Deliver(delivery));
+        }
+    }
+
+    /// A channel's limit leaves room again for what waited beyond it: its consumers get that in turn.
+    pub(crate) fn go_on(&mut self, peers: &mut ShardConnections) {
+        let mut is_going_on = !self.beyond.is_empty();
+        while std::mem::take(&mut is_going_on) {
+            let later = self.beyond.range((Bound::Excluded(self.served), Bound::Unbounded));
+            let in_turn: Vec<ConsumerId> =
+                later.chain(self.beyond.range(..=self.served)).map(|(&consumer, _)| consumer).collect();
+            for consumer in in_turn {
+                if peers.share(consumer).is_none_or(Share::take) {
+                    self.pass_on(consumer, 1, peers);
+                    (self.served, is_going_on) = (consumer, true);
+                }
+            }
+        }
+    }
+
+    /// Passes deliveries on that waited beyond a limit.
+    fn pass_on(&mut self, consumer: ConsumerId, count: usize, peers: &mut ShardConnections) {
+        let Some(waiting) = self.beyond.get_mut(&consumer) else { return };
+        for delivery in waiting.drain(..count.min(waiting.len())) {
+            peers.send(consumer.connection, Event::Deliver(delivery));
+        }
+        if waiting.is_empty() {
+            self.beyond.remove(&consumer);
+        }
+    }
+
+    /// The leader holds deliveries back while too much of them is on its way: it is told of what the socket has taken, unless too much waits
+    /// here already. Then the connection says when it has drained, by resuming its consumers.
+    fn look_at_socket(&mut self, connection: u64, peers: &ShardConnections) {
+        if self.taken.get(&connection).is_none_or(|&taken| taken < TAKEN_BYTES) {
+            return;
+        }
+        if let Some(handle) = peers.local_handle(connection)
+            && handle.outstanding.load(Ordering::Relaxed) >= ConnectionHandle::OUTSTANDING_HIGH
+        {
+            handle.parked.store(true, Ordering::SeqCst);
+            // It may have drained just before the flag went up.
+            if handle.outstanding.load(Ordering::SeqCst) >= ConnectionHandle::OUTSTANDING_LOW {
+                return;
+            }
+        }
+        self.tell_taken(connection);
+    }
+
+    fn tell_taken(&mut self, connection: u64) {
+        if let (Some(bytes), Some(leader)) = (self.taken.remove(&connection), self.leader) {
+            self.say(leader, Request::Taken { connection, bytes: bytes as u64 });
+        }
+    }
+
+    /// What lived at the leader is gone: nobody will answer any more. What was published to there only is refused.
+    pub(crate) fn give_up(&mut self, peers: &mut ShardConnections) {
+        let asked = std::mem::take(&mut self.asked);
+        for PendingBatch { number, batch } in std::mem::take(&mut self.kept) {
+            for token in batch.ops.iter().filter_map(token_of) {
+                if asked.get(&(batch.connection, token)).is_some_and(|(asked, _)| *asked == number) {
+                    peers.send(batch.connection, Event::Reply { token, reply: Reply::Gone });
+                }
+            }
+            for op in &batch.ops {
+                if let Op::Enqueue(Enqueue { publish: publish @ 1.., .. }) = *op {
+                    let (shard, number) = (self.shard, batch.number);
+                    peers.send(batch.connection, Event::Rejected { shard, number, publish });
+                }
+            }
+            peers.send(batch.connection, Event::BatchDone { shard: self.shard, number: batch.number });
+        }
+        for ((consumer, _), held) in std::mem::take(&mut self.held) {
+            if held.spec.is_some() {
+                peers.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
+            }
+        }
+        self.leaving.clear();
+        self.beyond.clear();
+        self.taken.clear();
+    }
+}
+
+/// What is beyond a limit when its consumer ends goes back: nobody has seen it. But what needs no acknowledgement is not in its queue any more.
+pub(crate) fn return_unseen(forwarder: &mut Forwarder, batch: &mut Batch, peers: &mut ShardConnections) {
+    if forwarder.beyond.is_empty() {
+        return;
+    }
+    let mut at = 0;
+    while at < batch.ops.len() {
+        if let Op::Detach { consumer, requeue: false, .. } = &batch.ops[at]
+            && peers.share(*consumer).is_some_and(|share| share.no_ack)
+        {
+            forwarder.pass_on(*consumer, usize::MAX, peers);
+        } else if let Op::Detach { consumer, requeue: false, .. } = &batch.ops[at]
+            && let Some(unseen) = forwarder.beyond.remove(consumer)
+        {
+            let (consumer, queue) = (*consumer, unseen[0].queue);
+            let sequences = unseen.iter().map(|delivery| delivery.sequence).collect();
+            batch.ops.insert(at, Op::Settle { queue, consumer, outcome: Outcome::Requeue, sequences });
+            at += 1;
+        }
+        at += 1;
+    }
+}
+
+/// What an op's answer is known by.
+fn token_of(op: &Op) -> Option<Token> {
+    match op {
+        Op::Declared { token, .. } | Op::Count { token, .. } | Op::Get { token, .. } | Op::Pick { token, .. } => {
+            Some(*token)
+        }
+        Op::Delete { token, .. } | Op::Purge { token, .. } | Op::Attach { token, .. } | Op::Detach { token, .. } => {
+            *token
+        }
+        Op::Enqueue(_)
+        | Op::Settle { .. }
+        | Op::Annotate { .. }
+        | Op::Create { .. }
+        | Op::Configure { .. }
+        | Op::DeadLetterDone { .. }
+        | Op::Resume { .. }
+        | Op::Abandon => None,
+    }
+}

@@ -1,0 +1,534 @@
+//! A replica while its node leads: it decides who gets what, at once, and proposes what is to be remembered.
+//!
+//! What clients ask in a turn becomes an entry: the messages of all their batches side by side, and the removals that came of what they
+//! settled. When it is committed its messages are in their queues and its batches done. Settlements alone do not hurry: they ride
+//! along with the next entry, or make one of their own after a few milliseconds.
+//!
+//! A new leader first hears from all nodes it is linked to what their clients hold. Until then, and whenever it cannot be sure to lead (its
+//! lease has run out), it does nothing that clients could see.
+
+mod log;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cluster::{MemberId, Proposed};
+use durable::plain;
+use inboxes::{Request, ShardInput};
+use queue::{Batch, Effect, Journal, Machine, Op, QueueId, Settings};
+use replication::{MAX_INLINE_STEPS, Payload};
+use runtime::clock;
+use rustc_hash::FxHashMap;
+
+use crate::entry_builder::{EntryBuilder, bytes_of, is_entry_by_itself};
+use crate::forwarded_clients::{self, ForwardedBatch};
+use crate::forwarder::PendingBatch;
+use crate::replica::Replica;
+use crate::replica_snapshot::rebuild;
+use crate::shards::Shards;
+
+/// An entry with so many bytes of messages is closed.
+const ENTRY_BYTES: usize = 256 * 1024;
+/// Settlements wait so long for an entry to ride along with.
+const SETTLE_MS: u64 = 5;
+/// A proposal that was not taken is made again after this.
+const RETRY_MS: u64 = 10;
+/// While a log is full it is looked at so often, and settlements wait so long for others: its reserve has to last until consumers have made space.
+const FULL_LOG_MS: u64 = 100;
+/// The entry that a batch waits for whose messages are held back: there is none yet.
+pub(crate) const HELD: u64 = u64::MAX;
+/// A new leader waits so long for nodes to say what their clients hold; each has been told of it as quickly as of the leader.
+const HELLO_PATIENCE_MS: u64 = 300;
+
+/// A batch that is not done.
+pub(crate) struct Open {
+    pub(crate) from: Option<MemberId>,
+    number: u64,
+    pub(crate) batch: Arc<Batch>,
+    /// It waits in the line, for a removal, or for both.
+    parts: u8,
+    /// What is neither messages nor settlements has been done,
+    is_carried_out: bool,
+    /// or, of its ops, those before this one.
+    next_op: usize,
+}
+
+/// Of which run which batch.
+pub(crate) type Key = (u64, u64);
+
+/// What only a leader knows beside its queues.
+pub(crate) struct Leading {
+    /// Nodes that have not said what their clients hold, and until when they are waited for.
+    awaited: BTreeSet<MemberId>,
+    open_at: u64,
+    /// This node's own batches from this number on were not served.
+    next_own: u64,
+    pub(crate) entry: EntryBuilder,
+    /// Queues that have ended here, and whose end is not in an entry.
+    pub(crate) ending: Vec<QueueId>,
+    journals: Vec<(QueueId, Journal)>,
+    /// Made and not proposed.
+    entries: VecDeque<Payload>,
+    proposed: VecDeque<Proposed>,
+    /// Entries that were made, and those that were committed.
+    made: u64,
+    committed: u64,
+    retry_at: Option<u64>,
+    pub(crate) open: FxHashMap<Key, Open>,
+    /// Batches with messages and what must not overtake them, each with the entry that it waits for.
+    pub(crate) line: VecDeque<(u64, Key)>,
+    /// Batches whose messages wait until the log has room for them. They are the last in the line, with those that must not overtake them.
+    pub(crate) held: Vec<Key>,
+    /// Batches in the line, by connection.
+    in_line: FxHashMap<u64, u32>,
+    /// Batches that settled something which is not in an entry yet.
+    settling: Vec<Key>,
+    settle_at: Option<u64>,
+    pub(crate) is_urgent: bool,
+    /// Those whose settlements are in an entry.
+    settled: VecDeque<(u64, Vec<Key>)>,
+}
+
+impl Leading {
+    fn new(awaited: BTreeSet<MemberId>, next_own: u64) -> Self {
+        Self {
+            awaited,
+            open_at: clock::now_ms() + HELLO_PATIENCE_MS,
+            next_own,
+            entry: EntryBuilder::default(),
+            ending: Vec::new(),
+            journals: Vec::new(),
+            entries: VecDeque::new(),
+            proposed: VecDeque::new(),
+            made: 0,
+            committed: 0,
+            retry_at: None,
+            open: FxHashMap::default(),
+            line: VecDeque::new(),
+            held: Vec::new(),
+            in_line: FxHashMap::default(),
+            settling: Vec::new(),
+            settle_at: None,
+            is_urgent: false,
+            settled: VecDeque::new(),
+        }
+    }
+
+    /// A queue ends in the log when nobody finds it any more: should this node die before, the next leader has it still, and finds out again
+    /// that it is to go. The metadata says when its record is gone: it wants the queue deleted.
+    pub(crate) fn log_ends(&mut self, shards: &Shards) {
+        for queue in self.ending.extract_if(.., |queue| shards.directory().vhost_of(*queue).is_none()) {
+            self.entry.drop_queue(queue);
+        }
+    }
+
+    /// Whether few batches wait for the log, with such ops only.
+    pub(crate) fn has_little_in_line(&self, is_plain: impl Fn(&Op) -> bool) -> bool {
+        let is_all_plain =
+            |(_, key): &(u64, Key)| self.open.get(key).is_some_and(|open| open.batch.ops.iter().all(&is_plain));
+        self.line.len() <= MAX_INLINE_STEPS && self.line.iter().all(is_all_plain)
+    }
+
+    /// Adds the messages of a batch to an entry. Answers to which.
+    pub(crate) fn add_messages(
+        &mut self,
+        run: u64,
+        number: u64,
+        batch: &Batch,
+        hold: impl Fn(Vec<u8>) -> Bytes,
+    ) -> u64 {
+        let is_by_itself = is_entry_by_itself(batch);
+        if is_by_itself || self.entry.messages.len() > ENTRY_BYTES {
+            self.close_entry(&hold);
+        }
+        self.entry.add(run, number, batch);
+        let entry = self.made + 1;
+        if is_by_itself {
+            self.close_entry(&hold);
+        }
+        entry
+    }
+
+    /// Ends the entry in the making, if there is something in it.
+    fn close_entry(&mut self, hold: impl FnOnce(Vec<u8>) -> Bytes) {
+        let EntryBuilder { mut messages, uncopied, ops: Some(ops), .. } = std::mem::take(&mut self.entry) else {
+            return;
+        };
+        self.entries.push_back(if uncopied.is_empty() {
+            ops.finish(&mut messages);
+            Payload { messages: Bytes::new(), ops: hold(messages) }
+        } else {
+            Payload { messages: uncopied, ops: ops.into_bytes().into() }
+        });
+        self.made += 1;
+    }
+}
+
+impl Replica {
+    /// When there is something to do though nothing comes.
+    pub(crate) fn next_timer(&self) -> Option<u64> {
+        let Some(leading) = &self.leading else { return None };
+        let opens = (!leading.awaited.is_empty()).then_some(leading.open_at);
+        [self.shard.next_timer(), opens, leading.retry_at, leading.settle_at].into_iter().flatten().min()
+    }
+
+    // ---- beginning and end ----------------------------------------------------------------------------------------------
+
+    pub(crate) fn begin_to_lead(&mut self) {
+        self.step_down();
+        // Asked before the records: what comes in between is then not taken for deleted.
+        let known_up_to = self.shards.directory().metadata_applied();
+        let records: FxHashMap<QueueId, Settings> =
+            self.shards.directory().queues_of_shard(self.index).into_iter().collect();
+        self.replace_shard(rebuild(&self.shard, |queue| records.get(&queue).cloned().unwrap_or_else(plain)));
+        self.shard.keep_ended();
+        let mut leading = Leading::new(self.cluster.connected().into_iter().collect(), 0);
+        let gone: Vec<QueueId> = self
+            .shard
+            .queues()
+            .map(|(queue, _)| queue)
+            .filter(|queue| !records.contains_key(queue) && metadata::index_of(*queue) <= known_up_to)
+            .collect();
+        for queue in gone {
+            // Somebody deleted it, and the last leader had no time to say so.
+            tracing::debug!(?queue, "a queue without a record");
+            self.shard.drop_logged(queue);
+            leading.entry.drop_queue(queue);
+        }
+        for (queue, settings) in records {
+            if self.shard.queue(queue).is_none() {
+                self.shard.restore(queue, Machine::new(queue, settings));
+                leading.entry.create_queue(queue);
+            }
+        }
+        let after_start = !std::mem::replace(&mut self.knows_a_leader, true);
+        self.shard.begin(clock::now_ms(), self.up_since_ms, after_start);
+        for holding in self.forwarder.hand_over() {
+            if !self.shard.adopt(&holding, &mut self.peers) && holding.spec.is_some() {
+                self.effects.push(Effect::CancelConsumer { consumer: holding.consumer });
+            }
+        }
+        self.leading = Some(leading);
+        for input in std::mem::take(&mut self.early) {
+            self.take_forwarded(input);
+        }
+    }
+
+    /// This node leads no more. What it decided and did not get into the log did not happen: its own clients' batches are still kept, others
+    /// have theirs.
+    pub(crate) fn step_down(&mut self) {
+        let Some(next_own) = self.leading.as_ref().map(|leading| leading.next_own) else { return };
+        tracing::info!(shard = self.durable_shard, "this node leads a durable shard no more");
+        self.dispatch();
+        self.leading = None;
+        self.shard.revive_ended();
+        let holdings = self.shard.holdings();
+        let own = holdings.into_iter().filter(|holding| self.peers.is_local(holding.consumer.connection)).collect();
+        self.forwarder.take_over(own, next_own);
+        self.peers.dismiss_forwarders();
+        self.report_usage();
+        let in_memory: usize =
+            self.shard.queues().flat_map(|(_, machine)| machine.messages()).map(|(_, m, ..)| m.len()).sum();
+        self.shards.bodies.fetch_sub(in_memory as u64, std::sync::atomic::Ordering::Relaxed);
+        self.replace_shard(rebuild(&self.shard, |_| plain()));
+    }
+
+    // ---- turns --------------------------------------------------------------------------------------------------------
+
+    /// The part of a turn that only a leader has.
+    pub(crate) fn lead(&mut self) {
+        let now = clock::now_ms();
+        let Some(leading) = &mut self.leading else { return };
+        if leading.open_at <= now {
+            leading.awaited.clear();
+        }
+        if self.may_serve() {
+            self.complete();
+            self.take_up_held();
+            for input in std::mem::take(&mut self.early) {
+                self.take_forwarded(input);
+            }
+            self.serve_own();
+            self.shard.deliver(&mut self.peers, &mut self.effects);
+        }
+        self.dispatch();
+        self.log_turn(now);
+        self.propose(now);
+    }
+
+    /// Whether it is sure that nobody else decides who gets what.
+    pub(crate) fn may_serve(&self) -> bool {
+        let is_open = |leading: &Leading| leading.awaited.is_empty();
+        self.leading.as_ref().is_some_and(is_open) && self.cluster.now() < self.lease.until()
+    }
+
+    pub(crate) fn serve_own(&mut self) {
+        if !self.may_serve() {
+            return;
+        }
+        let Some(leading) = &mut self.leading else { return };
+        let kept = self.forwarder.kept_from(leading.next_own);
+        // They go into one entry, as far as it may grow; one that grows bit by bit is copied each time.
+        let copied = kept.iter().filter(|kept| !is_entry_by_itself(&kept.batch));
+        let bytes: usize = copied.map(|kept| bytes_of(&kept.batch)).sum();
+        leading.entry.messages.reserve(bytes.min(ENTRY_BYTES));
+        let run = self.cluster.run_id();
+        for PendingBatch { number, batch } in kept {
+            if let Some(leading) = &mut self.leading {
+                leading.next_own = number + 1;
+            }
+            self.serve(None, run, number, batch, false);
+        }
+    }
+
+    /// Takes what a forwarder asks, or keeps it for later.
+    pub(crate) fn take_forwarded(&mut self, input: ShardInput) {
+        let may_serve = self.may_serve();
+        let ShardInput::Forwarded { from, session, request } = input else { return };
+        let is_hello = matches!(request, Request::Hello { .. });
+        // What came before goes before.
+        let is_next = may_serve && self.early.is_empty();
+        let Some(leading) = self.leading.as_mut().filter(|_| is_hello || is_next) else {
+            return self.early.push(ShardInput::Forwarded { from, session, request });
+        };
+        if is_hello {
+            leading.awaited.remove(&from);
+            // What was decided before belongs to the session before.
+            self.dispatch();
+        }
+        let (shard, peers, effects) = (&mut self.shard, &mut self.peers, &mut self.effects);
+        if let Some(forwarder) = forwarded_clients::take(from, session, request, shard, peers, effects) {
+            let is_repeated = peers.forwarders.is_repeated(&forwarder);
+            if is_repeated {
+                peers.forwarders.refuse_again(&forwarder);
+            }
+            let ForwardedBatch { from, run, batch } = forwarder;
+            self.serve(Some(from), run, batch.number, Arc::new(batch), is_repeated);
+        }
+    }
+
+    pub(crate) fn forwarder_link_changed(&mut self, member: MemberId, is_up: bool) {
+        if is_up {
+            self.peers.forwarders.await_hello(member);
+            self.early.retain(|input| !matches!(input, ShardInput::Forwarded { from, .. } if *from == member));
+        } else if let Some(leading) = &mut self.leading {
+            leading.awaited.remove(&member);
+        }
+    }
+
+    /// Settlements count at once; messages go into the entry; the rest is done now, unless it would overtake messages of its connection.
+    fn serve(&mut self, from: Option<MemberId>, run: u64, number: u64, batch: Arc<Batch>, is_repeated: bool) {
+        let key = (run, number);
+        let Some(leading) = &mut self.leading else { return };
+        if let Some(open) = leading.open.get_mut(&key) {
+            // Said again because a link was new: it is answered when it is done. Answers that were lost with the old link are given again.
+            open.next_op = 0;
+            if open.is_carried_out
+                && let Some(next_op) = self.carry_out(from, number, &batch, 0)
+            {
+                let open = self.open(key);
+                (open.is_carried_out, open.next_op) = (false, next_op);
+                open.parts += 1;
+                self.enter_line(key, batch.connection, None);
+            }
+            return;
+        }
+        let (mut has_messages, mut settles) = (false, batch.urgent);
+        for op in &batch.ops {
+            match op {
+                Op::Enqueue(_) => has_messages = true,
+                Op::Settle { queue, consumer, outcome, sequences } => {
+                    self.shard.settle(*queue, *consumer, sequences, *outcome);
+                    settles = true;
+                }
+                Op::Annotate { queue, sequences, annotations, until_ms } => {
+                    self.shard.annotate(*queue, sequences, annotations, *until_ms);
+                    settles = true;
+                }
+                // Done when that is in the log: else the next leader might not hear of the queue.
+                Op::Create { .. } => settles = true,
+                // Else the next leader might send these letters once more.
+                Op::DeadLetterDone { .. } => settles = true,
+                _ => {}
+            }
+        }
+        if has_messages && self.runs.get(&run).is_some_and(|&last| number <= last) {
+            // They are in the log already.
+            has_messages = false;
+            if !is_repeated {
+                self.doubt(from, run, &batch);
+            }
+        }
+        let batch = if has_messages { self.without_what_has_no_place(from, run, batch) } else { batch };
+        has_messages &= has_enqueue(&batch);
+        let is_held = has_messages && self.holds_messages_back();
+        let batch = if has_messages && !is_held { self.without_moved(batch) } else { batch };
+        has_messages &= has_enqueue(&batch);
+        tracing::trace!(
+            shard = self.index,
+            connection = batch.connection,
+            run,
+            number,
+            has_messages,
+            settles,
+            "serves"
+        );
+        let connection = batch.connection;
+        let has_to_follow = |leading: &Leading| leading.in_line.contains_key(&connection);
+        // One that was done before, and is said again, comes before what is in line.
+        let mut in_line = has_messages || (!is_repeated && self.leading.as_ref().is_some_and(has_to_follow));
+        let mut next_op = 0;
+        if !in_line && let Some(waiting) = self.carry_out(from, number, &batch, 0) {
+            (in_line, next_op) = (true, waiting);
+        }
+        let Some(leading) = &mut self.leading else { return };
+        let mut awaited = None;
+        if is_held {
+            leading.held.push(key);
+            awaited = Some(HELD);
+        } else if has_messages {
+            awaited = Some(leading.add_messages(run, number, &batch, |bytes| self.shards.memory().hold(bytes)));
+        }
+        if settles {
+            leading.settling.push(key);
+            leading.is_urgent |= batch.urgent;
+        }
+        let parts = u8::from(in_line) + u8::from(settles);
+        if parts > 0 {
+            let batch = Arc::clone(&batch);
+            leading.open.insert(key, Open { from, number, batch, parts, is_carried_out: !in_line, next_op });
+        }
+        if in_line {
+            self.enter_line(key, connection, awaited);
+        }
+        if parts == 0 {
+            self.done(from, run, number, connection);
+        }
+    }
+
+    /// A letter that goes on to another queue of this shard comes with the end of its stay in the one before: both are in one entry. If it has gone on
+    /// already, because an earlier leader, or this one, has sent it as well, it does not go once more.
+    pub(crate) fn without_moved(&mut self, batch: Arc<Batch>) -> Arc<Batch> {
+        if !batch.ops.iter().any(|op| matches!(op, Op::DeadLetterDone { .. })) {
+            return batch;
+        }
+        let mut ops: Vec<Op> = Vec::with_capacity(batch.ops.len());
+        for op in &batch.ops {
+            if let Op::DeadLetterDone { queue, sequences } = op
+                && !self.shard.move_on(*queue, sequences, &mut self.peers)
+            {
+                ops.pop_if(|before| matches!(before, Op::Enqueue(_)));
+            }
+            ops.push(op.clone());
+        }
+        let Batch { connection, number, urgent, ref buffers, .. } = *batch;
+        Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() })
+    }
+
+    /// The ops of a batch that are neither messages nor settlements, from one on. Answers which of them has to wait for the log: it asks for a message
+    /// that may not be handed out yet.
+    fn carry_out(&mut self, from: Option<MemberId>, number: u64, batch: &Batch, first: usize) -> Option<usize> {
+        let connection = batch.connection;
+        // It may have ended since it asked, or its node.
+        let is_there = self.peers.has(connection);
+        for (index, op) in batch.ops.iter().enumerate().skip(first) {
+            match op {
+                Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } => {}
+                // Nobody would ever settle what it got.
+                Op::Attach { .. } | Op::Get { .. } | Op::Pick { .. } if !is_there => {}
+                Op::Create { queue, settings } => self.create_queue(*queue, settings),
+                // One that was answered by an earlier leader is not asked again.
+                other if from.is_some() || self.forwarder.is_open(number, connection, other) => {
+                    if self.shard.must_wait(other, &mut self.peers, &mut self.effects) {
+                        return Some(index);
+                    }
+                    self.shard.execute(connection, other.clone(), &mut self.peers, &mut self.effects);
+                    if from.is_none() {
+                        self.forwarder.answered(number, connection, std::slice::from_ref(op));
+                    }
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+
+    /// Every node says of every queue that it is there, before its clients use it. The first one counts.
+    fn create_queue(&mut self, queue: QueueId, settings: &Settings) {
+        match self.shard.queue(queue) {
+            // Whoever says so has not heard of its end.
+            None if self.shard.is_ended(queue) => {}
+            Some(machine) if machine.settings() == settings => {}
+            // It was made by an earlier leader, and this one has not heard of it before.
+            Some(_) => {
+                let (queue, settings) = (queue, settings.clone());
+                self.shard.execute(0, Op::Configure { queue, settings }, &mut self.peers, &mut self.effects);
+            }
+            None => {
+                let create = Op::Create { queue, settings: settings.clone() };
+                self.shard.execute(0, create, &mut self.peers, &mut self.effects);
+                if let Some(leading) = &mut self.leading {
+                    leading.entry.create_queue(queue);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn open(&mut self, key: Key) -> &mut Open {
+        let open = self.leading.as_mut().and_then(|leading| leading.open.get_mut(&key));
+        open.expect("what is in line is open")
+    }
+
+    /// A batch is carried out when those before it are, and when its messages are committed, if an entry has some.
+    fn enter_line(&mut self, key: Key, connection: u64, awaited: Option<u64>) {
+        let Some(leading) = &mut self.leading else { return };
+        let is_behind_held = |leading: &Leading| {
+            let is_of_connection = |key| leading.open.get(key).is_some_and(|open| open.batch.connection == connection);
+            leading.held.iter().any(is_of_connection)
+        };
+        let at = if awaited.is_some() || leading.held.is_empty() || is_behind_held(leading) {
+            leading.line.len()
+        } else {
+            leading.line.partition_point(|&(entry, _)| entry < HELD)
+        };
+        let behind = at.checked_sub(1).map_or(0, |before| leading.line[before].0);
+        leading.line.insert(at, (awaited.unwrap_or(behind), key));
+        *leading.in_line.entry(connection).or_default() += 1;
+    }
+
+    /// The first batch in the line is carried out.
+    fn leave_line(&mut self, connection: u64) {
+        let Some(leading) = &mut self.leading else { return };
+        leading.line.pop_front();
+        let count = leading.in_line.get_mut(&connection).expect("what is in line is counted");
+        *count -= 1;
+        if *count == 0 {
+            leading.in_line.remove(&connection);
+        }
+    }
+
+    fn finish_part(&mut self, key: Key) {
+        let Some(leading) = &mut self.leading else { return };
+        let open = leading.open.get_mut(&key).expect("it has a part that is not finished");
+        open.parts -= 1;
+        if open.parts == 0 {
+            let Open { from, number, batch, .. } = leading.open.remove(&key).expect("just seen");
+            self.done(from, key.0, number, batch.connection);
+        }
+    }
+
+    fn done(&mut self, from: Option<MemberId>, run: u64, number: u64, connection: u64) {
+        if let Some(forwarder) = from {
+            return self.peers.forwarders.tell_done(forwarder, run, connection, number);
+        }
+        if let Some(batch) = self.forwarder.done(number) {
+            self.effects.push(Effect::BatchDone { connection, number: batch.number });
+        }
+    }
+}
+
+/// Whether a batch has messages.
+pub(crate) fn has_enqueue(batch: &Batch) -> bool {
+    batch.ops.iter().any(|op| matches!(op, Op::Enqueue(_)))
+}

@@ -1,0 +1,102 @@
+//! What a leader writes to the log, and what follows when it is committed.
+
+use std::sync::Arc;
+
+use cluster::{Committed, ProposeError, Proposed};
+
+use super::{FULL_LOG_MS, Leading, RETRY_MS, SETTLE_MS};
+use crate::replica::Replica;
+
+impl Replica {
+    pub(super) fn log_turn(&mut self, now: u64) {
+        let Some(leading) = &mut self.leading else { return };
+        let journals = &mut leading.journals;
+        let is_urgent = &mut leading.is_urgent;
+        self.shard.take_journals(|queue, journal| {
+            *is_urgent |= journal.is_urgent();
+            journals.push((queue, journal));
+        });
+        let settles = !leading.settling.is_empty();
+        let waits = settles || !leading.journals.is_empty();
+        let patience = if self.shards.is_log_full() { FULL_LOG_MS } else { SETTLE_MS };
+        leading.settle_at = waits.then(|| leading.settle_at.unwrap_or(now + patience));
+        if !leading.entry.is_pressing && !leading.is_urgent && leading.settle_at.is_none_or(|at| at > now) {
+            return;
+        }
+        (leading.settle_at, leading.is_urgent) = (None, false);
+        for (queue, journal) in std::mem::take(&mut leading.journals) {
+            leading.entry.ops().journal(queue, &journal);
+        }
+        leading.close_entry(|bytes| self.shards.memory().hold(bytes));
+        if settles {
+            // If nothing came of them, what was settled before may still be on its way.
+            let settling = std::mem::take(&mut leading.settling);
+            leading.settled.push_back((leading.made, settling));
+            self.complete();
+        }
+    }
+
+    pub(super) fn propose(&mut self, now: u64) {
+        if self.is_damaged() {
+            // Nobody is to hear that something is gone.
+            return;
+        }
+        let Some(leading) = &mut self.leading else { return };
+        let Leading { entries, proposed, retry_at, held, .. } = leading;
+        *retry_at = (!held.is_empty()).then_some(now + FULL_LOG_MS);
+        if entries.is_empty() {
+            return;
+        }
+        match self.cluster.propose(self.group, entries, |each| proposed.push_back(each)) {
+            // The next leader is told again by those who keep the batches.
+            Ok(()) | Err(ProposeError::NotLeader) => {}
+            Err(ProposeError::Size) => {
+                tracing::error!(shard = self.index, "an entry is too large for the log: this node hands over");
+                *retry_at = Some(now + RETRY_MS);
+            }
+            Err(_) => *retry_at = Some(now + RETRY_MS),
+        }
+    }
+
+    /// An entry was applied.
+    pub(crate) fn committed(&mut self, entry: &Committed) {
+        let Some(leading) = &mut self.leading else { return };
+        let is_own = |next: &mut Proposed| (next.index, next.term) == (entry.index, entry.term);
+        if leading.proposed.pop_front_if(is_own).is_some() {
+            leading.committed += 1;
+            self.complete();
+        }
+    }
+
+    /// Finishes what waited for entries that are committed. Who asked behind messages may get some now, and so may consumers: if another node
+    /// may lead by now, it waits until that is clear, and the other one is told again what was asked.
+    pub(super) fn complete(&mut self) {
+        if !self.may_serve() {
+            return;
+        }
+        let mut must_wait = false;
+        while let Some(leading) = &mut self.leading {
+            let committed = leading.committed;
+            let first = leading.line.front().filter(|(entry, _)| *entry <= committed && !must_wait);
+            if let Some(&(_, key)) = first {
+                let open = leading.open.get_mut(&key).expect("what is in line is open");
+                let (from, number, batch, next_op) = (open.from, open.number, Arc::clone(&open.batch), open.next_op);
+                if from.is_none_or(|forwarder| !self.peers.forwarders.will_repeat(forwarder, key.0, number))
+                    && let Some(next_op) = self.carry_out(from, number, &batch, next_op)
+                {
+                    // The log is being asked, and then it goes on from there.
+                    self.open(key).next_op = next_op;
+                    must_wait = true;
+                    continue;
+                }
+                self.open(key).is_carried_out = true;
+                self.leave_line(batch.connection);
+                self.finish_part(key);
+            } else if let Some((_, keys)) = leading.settled.pop_front_if(|(entry, _)| *entry <= committed) {
+                keys.into_iter().for_each(|key| self.finish_part(key));
+            } else {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! What shards tell the publisher of dead letters.
+
+use queue::{Letter, QueueId};
+
+/// A letter, and the shard that its queue is on.
+#[derive(Debug)]
+pub struct Due {
+    /// The shard, counted among all.
+    pub shard: u32,
+    /// The letter.
+    pub letter: Letter,
+}
+
+/// What the task is told.
+#[derive(Debug)]
+pub enum Mail {
+    /// A message leaves a queue.
+    Due(Due),
+    /// A queue was purged: of its letters none is tried again.
+    Purged(QueueId),
+}

@@ -1,0 +1,197 @@
+//! The queues of one shard in memory, and the task that serves them: takes what waits in the inbox, applies it, and hands each connection
+//! what is for it, all at once.
+
+use std::fmt;
+use std::sync::Arc;
+
+use cluster::MemberId;
+use durable::timestamp_of;
+use inboxes::work_or_time;
+use inboxes::{Request, ShardInput};
+use queue::{Batch, Effect, Op, Shard};
+use runtime::{AbortOnPanic, Mailbox, YieldPolicy, clock};
+use topology::ConnectionId;
+
+use crate::forwarded_clients;
+use crate::shard_connections::ShardConnections;
+use crate::shards::Shards;
+
+/// Effects are handed to connections at least this often within a turn, so that a long inbox does not hold them back.
+const DISPATCH_AT: usize = 4096;
+/// A connection makes the turn for a batch of at most so many ops by itself. Larger ones come under load: there the task, on another core,
+/// takes many of them together while the connection reads on.
+const DIRECT_OPS: usize = 16;
+
+/// The queues of a shard in memory, and what a turn needs.
+///
+/// Whoever has the lock around it makes a turn. Mostly that is the shard's task. A connection that has little work for the queues while nobody is at
+/// them does it by itself ([`Shards::hand_over`]): to wake the task would cost several times as much.
+///
+/// Invariant: inputs are taken out of the inbox and applied under one lock, so they take effect in the order in which they were sent.
+pub(crate) struct LocalShard {
+    index: u32,
+    shard: Shard,
+    peers: ShardConnections,
+    inputs: Vec<ShardInput>,
+    effects: Vec<Effect>,
+    /// When the task will look at the queues, if nothing is in the inbox before.
+    task_sleeps_until: Option<u64>,
+}
+
+/// The task of a shard in memory. Runs for as long as the node does.
+pub async fn run_local_shard(shards: Arc<Shards>, index: u32) {
+    let inbox = shards.shard_inbox(index as usize);
+    let mut pace = YieldPolicy::default();
+    loop {
+        let timer = shards.local_shard(index).lock().task_sleeps();
+        work_or_time(&inbox, timer).await;
+        let taken = shards.local_shard(index).lock().take_turn(&shards, &inbox);
+        pace.pause(&inbox, taken).await;
+    }
+}
+
+impl Shards {
+    /// Gives a batch of a connection to a shard; it comes behind all that the connection sent there before. The caller holds no lock.
+    pub fn hand_over(&self, shard: u32, batch: Batch) {
+        let inbox = self.shard(shard);
+        if shard < self.local_shard_count()
+            && batch.ops.len() <= DIRECT_OPS
+            && let Some(mut local) = self.local_shard(shard).try_lock()
+            && inbox.is_empty()
+        {
+            return local.serve(self, inbox, batch);
+        }
+        inbox.send(ShardInput::Batch(batch));
+    }
+
+    /// A connection is gone, and nobody knows what it had where: all shards look, behind what it sent them before.
+    pub fn abandon(&self, connection: ConnectionId) {
+        for shard in 0..self.shard_count() {
+            let (connection, ops) = (connection.0, vec![Op::Abandon]);
+            let batch = Batch { connection, number: u64::MAX, urgent: false, ops, buffers: Vec::new() };
+            self.shard(shard).send(ShardInput::Batch(batch));
+            self.shard(shard).send(ShardInput::Unregister(connection));
+        }
+    }
+}
+
+impl fmt::Debug for LocalShard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalShard")
+            .field("index", &self.index)
+            .field("queues", &self.shard.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl LocalShard {
+    pub(crate) fn new(index: u32) -> Self {
+        Self {
+            index,
+            shard: Shard::new(),
+            peers: ShardConnections::new(None),
+            inputs: Vec::new(),
+            effects: Vec::new(),
+            task_sleeps_until: None,
+        }
+    }
+
+    /// The task is about to sleep: answers until when, at the latest.
+    fn task_sleeps(&mut self) -> Option<u64> {
+        self.task_sleeps_until = self.shard.next_timer();
+        self.task_sleeps_until
+    }
+
+    /// Applies all that waits in the inbox, and answers how much that was.
+    fn take_turn(&mut self, shards: &Shards, inbox: &Mailbox<ShardInput>) -> usize {
+        let mut inputs = std::mem::take(&mut self.inputs);
+        inbox.take(&mut inputs);
+        let taken = inputs.len();
+        self.turn(shards, &mut inputs);
+        self.inputs = inputs;
+        taken
+    }
+
+    /// A turn for one batch, on behalf of the task.
+    fn serve(&mut self, shards: &Shards, inbox: &Mailbox<ShardInput>, batch: Batch) {
+        let _vital = AbortOnPanic::new();
+        self.shard.set_now(clock::now_ms());
+        self.shard.apply(batch, &mut self.peers, &mut self.effects);
+        self.shard.deliver(&mut self.peers, &mut self.effects);
+        self.dispatch(shards);
+        let timer = self.shard.next_timer();
+        if timer.is_some_and(|timer| self.task_sleeps_until.is_none_or(|until| timer < until)) {
+            // With nothing to do, the task only finds out how long it may sleep now.
+            self.task_sleeps_until = timer;
+            inbox.send(ShardInput::Ops(Vec::new()));
+        }
+    }
+
+    /// Applies all inputs and hands out the effects.
+    fn turn(&mut self, shards: &Shards, inputs: &mut Vec<ShardInput>) {
+        self.shard.set_now(clock::now_ms());
+        for input in inputs.drain(..) {
+            match input {
+                ShardInput::Batch(batch) => self.shard.apply(batch, &mut self.peers, &mut self.effects),
+                ShardInput::Ops(ops) => {
+                    // Connection 0 is nobody: its replies go nowhere.
+                    let batch = Batch { connection: 0, number: 0, urgent: false, ops, buffers: Vec::new() };
+                    self.shard.apply(batch, &mut self.peers, &mut self.effects);
+                }
+                ShardInput::Register(handle) => self.peers.register(handle),
+                ShardInput::Unregister(connection) => {
+                    self.dispatch(shards);
+                    self.peers.unregister(connection);
+                }
+                ShardInput::Limit(consumer, share) => self.peers.limit(consumer, share),
+                ShardInput::Written(_)
+                | ShardInput::Failed(_)
+                | ShardInput::SnapshotStored { .. }
+                | ShardInput::MakeSnapshot
+                | ShardInput::Leave { .. }
+                | ShardInput::Moved { .. }
+                | ShardInput::Retry
+                | ShardInput::Group(_)
+                | ShardInput::Flush(_) => unreachable!("only durable shards have a log"),
+                ShardInput::Forwarded { from, session, request } => {
+                    if matches!(request, Request::Hello { .. }) {
+                        // What was decided before belongs to the session before.
+                        self.dispatch(shards);
+                    }
+                    self.take_forwarded(from, session, request);
+                }
+                // Whoever asked may have lost patience.
+                ShardInput::Survey(answer) => _ = answer.send(self.shard.figures(timestamp_of)),
+                ShardInput::Look(queue, from, answer) => _ = answer.send(self.shard.look(queue, from)),
+                ShardInput::ForwarderLost(member) => {
+                    forwarded_clients::dismiss(member, &mut self.shard, &mut self.peers, &mut self.effects);
+                }
+                ShardInput::Link { member, is_up: true } => self.peers.forwarders.await_hello(member),
+                ShardInput::FromLeader { .. } | ShardInput::Link { .. } | ShardInput::OwnerGone => {}
+            }
+            if self.effects.len() >= DISPATCH_AT {
+                self.shard.deliver(&mut self.peers, &mut self.effects);
+                self.dispatch(shards);
+            }
+        }
+        self.shard.deliver(&mut self.peers, &mut self.effects);
+        self.dispatch(shards);
+    }
+
+    fn take_forwarded(&mut self, from: MemberId, session: u64, request: Request) {
+        let (shard, peers, effects) = (&mut self.shard, &mut self.peers, &mut self.effects);
+        if let Some(mut forwarder) = forwarded_clients::take(from, session, request, shard, peers, effects) {
+            if peers.forwarders.is_repeated(&forwarder) {
+                // Its messages are in their queues already.
+                forwarder.batch.ops.retain(|op| !matches!(op, Op::Enqueue(_)));
+                peers.forwarders.refuse_again(&forwarder);
+            }
+            peers.forwarders.refuse_lost(&forwarder, |queue| shard.queue(queue).is_some());
+            shard.apply(forwarder.batch, peers, effects);
+        }
+    }
+
+    fn dispatch(&mut self, shards: &Shards) {
+        self.peers.dispatch(shards, self.index, &mut self.effects);
+    }
+}

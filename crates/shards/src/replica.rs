@@ -1,0 +1,560 @@
+//! A durable shard on one of several nodes: applies what is committed, and is leader of the queues while this node leads, forwarder else.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use cluster::{Committed, Event as GroupEvent, LeaseTerm, MemberId};
+use durable::entry::{self, LogOp};
+use durable::{Files, Guard, Moved, Reader, annotations, moving, plain, shard_group, snapshot, stamp_of, timestamp_of};
+use inboxes::ShardInput;
+use queue::{Batch, CommittedMessage, Effect, Machine, Message, Place, QueueId, Release, Shard, Targets};
+use replication::Cluster;
+use runtime::{Mailbox, background, clock};
+use storage::{FileKind, GroupId, Index, Log};
+use tokio::sync::oneshot;
+
+use crate::catching_up::Transfers;
+use crate::forwarded_clients;
+use crate::forwarder::{Forwarder, return_unseen};
+use crate::inline::is_quick;
+use crate::leading::Leading;
+use crate::replica_snapshot::{self, Restored, Runs};
+use crate::shard_connections::ShardConnections;
+use crate::shards::Shards;
+use crate::stream_appends::StreamAppends;
+use crate::stream_states::{states_of, streams_of};
+
+/// The state is stored when this much was logged since the last time: so much is applied again after a start, and so much at least stays in the
+/// log for a node that was away.
+const SAVE_AFTER_BYTES: u64 = 128 * 1024 * 1024;
+
+/// What is known of the state on disk.
+#[derive(Default)]
+struct Saving {
+    is_under_way: bool,
+    /// Bytes of entries since it was made.
+    bytes: u64,
+    /// The last entry in the newest state, and in the one before: the log keeps what followed that one.
+    newest: u64,
+    older: u64,
+    /// The log wants to be rid of old entries: it keeps less.
+    is_pressed: bool,
+    is_due: bool,
+    /// Messages that were moved, or are lost: their old places are given up when a state without these is on disk.
+    moved: Vec<(Vec<Release>, Guard)>,
+    /// The same, in the state that is being stored.
+    storing: Vec<(Vec<Release>, Guard)>,
+}
+
+/// The task.
+pub(crate) struct Replica {
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) cluster: Arc<Cluster>,
+    /// Among all shards of the node; other nodes call it the same.
+    pub(crate) index: u32,
+    pub(crate) durable_shard: u32,
+    pub(crate) group: GroupId,
+    inbox: Arc<Mailbox<ShardInput>>,
+    pub(crate) log: Log,
+    pub(crate) reader: Reader,
+    pub(crate) shard: Shard,
+    /// What is being moved was listed in this very shard. One that was put together anew may have more: what a leader had settled and did not get into
+    /// the log is there again.
+    is_listed: bool,
+    pub(crate) peers: ShardConnections,
+    pub(crate) effects: Vec<Effect>,
+    pub(crate) forwarder: Forwarder,
+    /// Batches from this number on were not sent to the leader.
+    unsent: u64,
+    pub(crate) runs: Runs,
+    pub(crate) applied: u64,
+    /// When the node started, in milliseconds since 1970.
+    pub(crate) up_since_ms: u64,
+    pub(crate) leading: Option<Leading>,
+    /// Somebody has led since this node started.
+    pub(crate) knows_a_leader: bool,
+    /// The group is led here, and this task has to know the metadata first.
+    was_elected: bool,
+    /// Until when the group's lead is sure.
+    pub(crate) lease: LeaseTerm,
+    /// What forwarders said while this node did not lead, or not yet.
+    pub(crate) early: Vec<ShardInput>,
+    saving: Saving,
+    pub(crate) transfers: Transfers,
+    stream_appends: StreamAppends,
+    /// When the task will look at the queues, if nothing is in the inbox before.
+    pub(crate) task_sleeps_until: Option<u64>,
+}
+
+impl Replica {
+    pub(crate) fn new(shards: Arc<Shards>, cluster: Arc<Cluster>, durable_shard: u32, restored: Restored) -> Self {
+        let index = shards.durable_shard(durable_shard);
+        let log = shards.store().log().clone();
+        let group = shard_group(durable_shard);
+        let reader = Reader::new(log.clone(), shards.store().segments().clone(), group);
+        let Restored { shard, runs, applied, .. } = restored;
+        Self {
+            inbox: shards.shard_inbox(index as usize),
+            forwarder: Forwarder::new(Arc::clone(&cluster), index, index),
+            peers: ShardConnections::new(Some(reader.clone())),
+            transfers: Transfers::new(&log, group),
+            stream_appends: StreamAppends::default(),
+            shards,
+            cluster,
+            index,
+            durable_shard,
+            group,
+            log,
+            reader,
+            shard,
+            is_listed: false,
+            effects: Vec::new(),
+            unsent: 1,
+            runs,
+            applied,
+            up_since_ms: clock::now_ms(),
+            leading: None,
+            knows_a_leader: false,
+            was_elected: false,
+            lease: LeaseTerm::default(),
+            early: Vec::new(),
+            saving: Saving { newest: applied, older: applied, ..Saving::default() },
+            task_sleeps_until: None,
+        }
+    }
+
+    /// Comes before the first turn. Answers where the inputs come.
+    pub(crate) fn begin(&mut self) -> Arc<Mailbox<ShardInput>> {
+        self.forget_incoming();
+        Arc::clone(&self.inbox)
+    }
+
+    /// Does all that waits in the inbox, and answers how much that was.
+    pub(crate) fn take_turn(&mut self) -> usize {
+        let mut inputs = Vec::new();
+        self.inbox.take(&mut inputs);
+        let taken = inputs.len();
+        self.shard.set_now(clock::now_ms());
+        self.turn(&mut inputs);
+        taken
+    }
+
+    /// Has the task take a turn.
+    pub(crate) fn wake_task(&self) {
+        self.inbox.send(ShardInput::Retry);
+    }
+
+    pub(crate) fn turn(&mut self, inputs: &mut Vec<ShardInput>) {
+        let mut flushed = Vec::new();
+        for input in inputs.drain(..) {
+            self.take(input, &mut flushed);
+        }
+        if self.leading.is_some() {
+            self.lead();
+        } else {
+            self.unsent = self.forwarder.send_from(self.unsent);
+            self.forwarder.go_on(&mut self.peers);
+        }
+        if self.is_damaged() {
+            self.shards
+                .failure()
+                .give_up(&"messages cannot be read that others have: start it with an empty data directory");
+        } else if self.reader.is_cut_off() && self.has_others() {
+            self.shards
+                .failure()
+                .give_up(&"its disk has not been readable for a minute, and others have what is there");
+        }
+        self.report_usage();
+        self.dispatch();
+        for done in flushed {
+            // Whoever asked may have stopped waiting.
+            let _ = done.send(());
+        }
+        self.offer();
+        if !self.peers.is_inline && (self.saving.is_due || self.saving.bytes > SAVE_AFTER_BYTES) {
+            self.save();
+        }
+    }
+
+    fn take(&mut self, input: ShardInput, flushed: &mut Vec<oneshot::Sender<()>>) {
+        match input {
+            ShardInput::Batch(mut batch) => {
+                return_unseen(&mut self.forwarder, &mut batch, &mut self.peers);
+                self.forwarder.keep(batch);
+            }
+            ShardInput::Ops(ops) => {
+                self.forwarder.keep(Batch { connection: 0, number: 0, urgent: false, ops, buffers: Vec::new() });
+            }
+            ShardInput::Register(handle) => self.peers.register(handle),
+            ShardInput::Unregister(connection) => self.end(connection),
+            ShardInput::Limit(consumer, share) => self.peers.limit(consumer, share),
+            ShardInput::Group(event) => self.group_event(event),
+            ShardInput::Forwarded { .. } => self.take_forwarded(input),
+            ShardInput::FromLeader { from, session, events } => {
+                if self.leading.is_none() && self.forwarder.is_outdated() {
+                    self.connect(self.forwarder.leader());
+                }
+                self.forwarder.hear(from, session, events, &mut self.peers);
+            }
+            ShardInput::Link { member, is_up } => self.link_changed(member, is_up),
+            ShardInput::MakeSnapshot => (self.saving.is_due, self.saving.is_pressed) = (true, true),
+            ShardInput::SnapshotStored { applied } => self.saved(applied),
+            ShardInput::Leave { files, guard } => self.leave(files, guard),
+            ShardInput::Moved { moved, guard } => self.moved(moved, guard),
+            ShardInput::Flush(done) => {
+                if let Some(leading) = &mut self.leading {
+                    self.shard.end_to_hand_out();
+                    // There is no later entry for it to ride along with.
+                    leading.is_urgent = true;
+                }
+                flushed.push(done);
+            }
+            ShardInput::Survey(answer) => {
+                if self.leading.is_some() {
+                    let _ = answer.send(self.shard.figures(timestamp_of));
+                }
+            }
+            // Who asks a node that does not lead, or not surely, hears nothing, and asks again.
+            ShardInput::Look(queue, from, answer) => {
+                if self.may_serve() {
+                    let _ = answer.send(self.shard.look(queue, from));
+                }
+            }
+            ShardInput::ForwarderLost(member) => {
+                if self.leading.is_some() {
+                    forwarded_clients::dismiss(member, &mut self.shard, &mut self.peers, &mut self.effects);
+                }
+            }
+            // These are of what came from another node: entries of the group itself are reported by the core.
+            ShardInput::Written(placed) => self.incoming_written(&placed),
+            ShardInput::Failed(error) => self.incoming_refused(&error),
+            ShardInput::Retry => {
+                self.send_pieces();
+                self.lead_if_ready();
+            }
+            ShardInput::OwnerGone => {}
+        }
+    }
+
+    /// Messages cannot be read here that other nodes have: this one is to say nothing more of them.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.reader.has_lost() && self.has_others()
+    }
+
+    fn has_others(&self) -> bool {
+        self.cluster.view(self.group).is_some_and(|view| view.configuration.members().len() > 1)
+    }
+
+    pub(crate) fn dispatch(&mut self) {
+        if self.peers.is_inline && !self.effects.iter().all(is_quick) {
+            // The task has time to wait for others.
+            return;
+        }
+        if let Some(leading) = &mut self.leading {
+            for effect in &self.effects {
+                if let Effect::QueueGone { queue } = effect {
+                    leading.ending.push(*queue);
+                }
+            }
+            leading.log_ends(&self.shards);
+        }
+        self.peers.dispatch(&self.shards, self.index, &mut self.effects);
+    }
+
+    /// A connection of this node is gone.
+    fn end(&mut self, connection: u64) {
+        if self.leading.is_some() {
+            self.serve_own();
+        } else {
+            self.unsent = self.forwarder.send_from(self.unsent);
+            self.forwarder.end(connection);
+        }
+        self.dispatch();
+        self.peers.unregister(connection);
+    }
+
+    fn link_changed(&mut self, member: MemberId, is_up: bool) {
+        self.forwarder_link_changed(member, is_up);
+        if self.leading.is_none() && is_up && self.forwarder.leader() == Some(member) {
+            self.connect(Some(member));
+        }
+    }
+
+    fn connect(&mut self, leader: Option<MemberId>) {
+        self.forwarder.connect(leader, &self.peers);
+        self.unsent = self.forwarder.send_from(u64::MAX);
+    }
+
+    // ---- the group ----------------------------------------------------------------------------------------------------
+
+    fn group_event(&mut self, event: GroupEvent) {
+        match event {
+            GroupEvent::Committed { entries, up_to } => {
+                for entry in &entries {
+                    self.apply(entry);
+                    self.committed(entry);
+                }
+                self.applied = up_to.0;
+                self.cluster.applied(self.group, up_to);
+            }
+            GroupEvent::Leading { term, lease } => {
+                tracing::info!(shard = self.durable_shard, %term, "this node leads a durable shard");
+                (self.was_elected, self.lease) = (true, lease);
+                self.lead_if_ready();
+            }
+            GroupEvent::Following { leader, .. } => {
+                (self.was_elected, self.lease) = (false, LeaseTerm::default());
+                self.step_down();
+                let leader = leader.filter(|&leader| leader != self.cluster.me());
+                if leader.is_some() {
+                    self.knows_a_leader = true;
+                    // ForwardedClients who took this node for the leader have heard better by now.
+                    self.early.clear();
+                }
+                self.connect(leader);
+            }
+            // What had to wait for it is done in this turn.
+            GroupEvent::Lease => {}
+            GroupEvent::Failed(fault) => {
+                tracing::debug!(shard = self.durable_shard, %fault, "a durable shard has stopped on this node");
+                self.was_elected = false;
+                self.step_down();
+                self.connect(None);
+                self.shards.failure().give_up(&fault);
+            }
+            other => self.transfer_event(other),
+        }
+    }
+
+    /// Begins to lead, if this node was elected and knows how the queues behave.
+    fn lead_if_ready(&mut self) {
+        if self.was_elected && self.shards.directory().knows_metadata() {
+            self.was_elected = false;
+            self.begin_to_lead();
+        }
+    }
+
+    /// Applies an entry: on every replica alike.
+    fn apply(&mut self, committed: &Committed) {
+        let Committed { payload, tail, location, index, .. } = committed;
+        self.saving.bytes += (payload.len() + tail.len()) as u64;
+        let Some(decoded) = entry::decode_committed(committed) else {
+            // It was checked by the leader's release, which is newer than this one, or the memory is not to be trusted.
+            tracing::error!(shard = self.durable_shard, %index, "an entry cannot be read: this node must not go on");
+            panic!("entry {index} of durable shard {} cannot be read", self.durable_shard);
+        };
+        let leads = self.leading.is_some();
+        let hot = leads && self.shards.has_room_for_bodies();
+        let may_deliver = self.may_serve();
+        let (mut batch, mut place_in_batch) = ((0, 0), 0);
+        let mut retained = 0;
+        for op in decoded.ops {
+            match op {
+                LogOp::Batch { run, number } => {
+                    self.runs.insert(run, number);
+                    (batch, place_in_batch) = ((run, number), 0);
+                }
+                LogOp::Enqueue { targets, message, marks } => {
+                    let chunk = entry::chunk_of(*location, &message, decoded.now_ms, marks);
+                    let place = Place { file: chunk.file, offset: location.offset + message.start };
+                    let message = message.resolve(std::slice::from_ref(payload)).expect("checked when it was decoded");
+                    // Most say nothing of it: what nobody looks at need not come out of memory.
+                    let says_more = marks.timed || marks.ranked;
+                    let stamp = stamp_of(if says_more { message.properties() } else { &[] }, decoded.now_ms);
+                    let (targets, is_gone) = self.append_to_streams(targets, &message, decoded.now_ms);
+                    if is_gone {
+                        self.refused(batch, place_in_batch);
+                    }
+                    let (targets, bytes) = (targets.as_slice(), message.len() as u64);
+                    let logged = CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver };
+                    let taken = self.shard.enqueue_logged(logged, &mut self.peers, &mut self.effects);
+                    retained += taken.queues * bytes;
+                    if taken.refused {
+                        self.refused(batch, place_in_batch);
+                    }
+                    place_in_batch += 1;
+                }
+                LogOp::Remove { queue, sequences } => self.shard.remove(queue, &sequences),
+                // The leader counted these when they happened.
+                LogOp::Returned { queue, returned } if !leads => {
+                    if let Some(machine) = self.shard.queue_mut(queue) {
+                        machine.note_return(&returned);
+                    }
+                }
+                LogOp::Annotated { queue, annotations: added, sequences } if !leads => {
+                    if let Some(machine) = self.shard.queue_mut(queue) {
+                        machine.note_annotations(&sequences, &annotations(&added));
+                    }
+                }
+                LogOp::Leaving { queue, reason, sequences } if !leads => {
+                    if let Some(machine) = self.shard.queue_mut(queue) {
+                        machine.note_leaving(reason, &sequences);
+                    }
+                }
+                LogOp::Used { queue, until_ms } if !leads => {
+                    if let Some(machine) = self.shard.queue_mut(queue) {
+                        machine.note_use(until_ms);
+                    }
+                }
+                LogOp::Delivered { queue, up_to } => self.shard.note_handed_out(queue, up_to),
+                LogOp::Returned { .. } | LogOp::Annotated { .. } | LogOp::Leaving { .. } | LogOp::Used { .. } => {}
+                LogOp::Create { queue } => {
+                    if self.shard.queue(queue).is_none() {
+                        self.shard.restore(queue, Machine::new(queue, plain()));
+                    }
+                }
+                LogOp::Drop { queue } => {
+                    self.shard.drop_logged(queue);
+                    if queue.is_stream() {
+                        self.shards.store().streams().delete(queue.0);
+                        self.shards.stream_users().gone(queue);
+                    }
+                }
+            }
+        }
+        self.finish_appends(decoded.now_ms);
+        if retained > 0
+            && let FileKind::Log(file) = location.file.kind()
+        {
+            self.log.retain(file, retained);
+        }
+    }
+
+    /// Gives a message to those of its targets that are streams. Answers the others, and whether a stream is gone.
+    fn append_to_streams(&mut self, targets: Targets, message: &Message, now_ms: u64) -> (Targets, bool) {
+        if !targets.as_slice().iter().any(|queue| queue.is_stream()) {
+            return (targets, false);
+        }
+        let (streams, others): (Vec<QueueId>, Vec<QueueId>) =
+            targets.as_slice().iter().partition(|queue| queue.is_stream());
+        let mut is_gone = false;
+        for queue in streams {
+            // One that has ended here may be there again: the log decides.
+            if self.shard.queue(queue).is_none() && !self.shard.is_ended(queue) {
+                is_gone = true;
+                continue;
+            }
+            if let Err(error) = self.stream_appends.add(self.shards.store().streams(), queue, message, now_ms) {
+                self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
+            }
+        }
+        (Targets::Many(others.into()), is_gone)
+    }
+
+    fn finish_appends(&mut self, now_ms: u64) {
+        if let Err(error) = self.stream_appends.finish(now_ms) {
+            self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
+        }
+    }
+
+    // ---- accounts -----------------------------------------------------------------------------------------------------
+
+    pub(crate) fn report_usage(&mut self) {
+        let lost = self.shards.report_usage(&mut self.shard, &self.reader);
+        if !lost.is_empty() {
+            self.saving.moved.push((lost, Guard::default()));
+            self.saving.is_due = true;
+        }
+    }
+
+    /// The queues are put together anew. Answers what they were.
+    pub(crate) fn replace_shard(&mut self, shard: Shard) -> Shard {
+        self.is_listed = false;
+        std::mem::replace(&mut self.shard, shard)
+    }
+
+    /// Has what the shard needs of these files copied.
+    fn leave(&mut self, files: Files, guard: Guard) {
+        if self.is_being_copied() {
+            // What is being read for another node stays where it is; the files are tried again.
+            return;
+        }
+        self.is_listed = true;
+        let inbox = Arc::clone(&self.inbox);
+        moving::leave(&self.shard, &self.reader, files, move |moved| inbox.send(ShardInput::Moved { moved, guard }));
+    }
+
+    /// The messages lie in new places from now on. The old ones are given up when the new ones are in the state on disk: entries behind that
+    /// are applied again after a start, one after the other, and nobody could look for what is missing.
+    fn moved(&mut self, moved: Option<Moved>, guard: Guard) {
+        let Some(moved) = moved else { return };
+        if !self.is_listed {
+            return moving::discard(&self.reader, &moved);
+        }
+        self.report_usage();
+        let releases = moving::arrive(&mut self.shard, &self.reader, &moved);
+        self.saving.moved.push((releases, guard));
+        self.saving.is_due = true;
+    }
+
+    // ---- the state on disk ----------------------------------------------------------------------------------------------
+
+    fn save(&mut self) {
+        // What has arrived from another node takes the place of this state.
+        if self.saving.is_under_way || self.applied == 0 || self.transfers.has_arrived() {
+            return;
+        }
+        self.saving.is_under_way = true;
+        (self.saving.is_due, self.saving.bytes) = (false, 0);
+        self.saving.storing.append(&mut self.saving.moved);
+        let applied = self.applied;
+        let streams = streams_of(&self.shard);
+        let states = states_of(self.shards.store().streams(), &streams);
+        let bytes = replica_snapshot::encode(&self.shard, &self.runs, &states, applied);
+        let (shards, inbox, durable_shard) = (Arc::clone(&self.shards), Arc::clone(&self.inbox), self.durable_shard);
+        background::run(move || {
+            let store = shards.store();
+            // Their files are written without a sync: from now on the log may forget what is in them.
+            if let Err(error) = store.streams().sync(streams.iter().map(|stream| stream.0)) {
+                shards.failure().give_up(&error);
+                return inbox.send(ShardInput::SnapshotStored { applied: None });
+            }
+            let path = replica_snapshot::path(store.dir(), durable_shard);
+            let stored = store.write_to_shorten(|| snapshot::store_at(&**store.fs(), store.dir(), &path, &bytes));
+            if let Err(error) = &stored {
+                tracing::error!(shard = durable_shard, %error, "the state could not be stored: the log keeps its entries");
+            }
+            inbox.send(ShardInput::SnapshotStored { applied: stored.is_ok().then_some(applied) });
+        });
+    }
+
+    /// The state on disk is that of this entry, and the log begins behind it.
+    pub(crate) fn saved_as(&mut self, applied: u64) {
+        (self.saving.newest, self.saving.older, self.saving.bytes) = (applied, applied, 0);
+    }
+
+    /// Nothing of this shard is needed any more.
+    pub(crate) fn release_all(&self, mut shard: Shard) {
+        let queues: Vec<QueueId> = shard.queues().map(|(queue, _)| queue).collect();
+        queues.into_iter().for_each(|queue| shard.drop_logged(queue));
+        self.reader.release_all(&shard.take_releases());
+        let memory = shard.take_memory_change();
+        self.shards.bodies.fetch_sub(memory.removed, Ordering::Relaxed);
+    }
+
+    /// Whether the state is being stored.
+    pub(crate) fn is_saving(&self) -> bool {
+        self.saving.is_under_way
+    }
+
+    fn saved(&mut self, applied: Option<u64>) {
+        self.saving.is_under_way = false;
+        if self.transfers.is_complete() {
+            self.acknowledge();
+        }
+        let Some(applied) = applied else {
+            let mut storing = std::mem::take(&mut self.saving.storing);
+            storing.append(&mut self.saving.moved);
+            self.saving.moved = storing;
+            return;
+        };
+        for (releases, _guard) in std::mem::take(&mut self.saving.storing) {
+            self.reader.release_all(&releases);
+        }
+        self.saving.older = std::mem::replace(&mut self.saving.newest, applied);
+        // Who is away gets what it lacks from the log. Where nobody can be, files are used again sooner.
+        let is_enough = std::mem::take(&mut self.saving.is_pressed) || !self.has_others();
+        let needed_from = if is_enough { applied } else { self.saving.older };
+        self.cluster.compact(self.group, Index(needed_from));
+    }
+}

@@ -1,0 +1,252 @@
+//! The state of a replica on disk, and the same state without what only a leader knows.
+//!
+//! If there are streams, it begins with how far these are: [`crate::stream_states`].
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 8 | magic `WMQREPL1` |
+//! | 4 | count of runs of nodes, little-endian |
+//! | 16 each | run, last batch of it that is in the state |
+//! | 4 | CRC32C of all before |
+//! | .. | the queues, as the snapshot of a durable shard ([`durable::snapshot`]) |
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use cluster::MemberId;
+use durable::{Lost, Store, account, plain, shard_group, snapshot};
+use queue::{QueueId, Settings, Shard};
+use replication::StartError;
+use rustc_hash::FxHashMap;
+use storage::{FileSystem, StorageError};
+
+use crate::stream_appends;
+use crate::stream_states::{StreamStates, put_in_front, states_of, streams_of, take_off};
+
+const MAGIC: &[u8; 8] = b"WMQREPL1";
+const HEADER_BYTES: usize = MAGIC.len() + 4;
+const RUN_BYTES: usize = 16;
+const CRC_BYTES: usize = 4;
+
+/// Of each run of a node the last batch that took effect.
+pub type Runs = FxHashMap<u64, u64>;
+
+/// A replica as its disk has it.
+#[derive(Debug, Default)]
+pub struct Restored {
+    /// The queues.
+    pub shard: Shard,
+    /// The last batch of each run that the log has.
+    pub runs: Runs,
+    /// How far its streams are.
+    pub(crate) streams: StreamStates,
+    /// The last entry that counts in it.
+    pub applied: u64,
+    /// Messages that lay in accepted damage.
+    pub lost: Lost,
+}
+
+/// The file of a shard's state in a data directory.
+pub fn path(dir: &Path, durable_shard: u32) -> PathBuf {
+    dir.join(format!("replica-{durable_shard}.snapshot"))
+}
+
+/// A state that came from another node, until the log has taken it over.
+pub(crate) fn incoming_path(dir: &Path, durable_shard: u32) -> PathBuf {
+    dir.join(format!("incoming-{durable_shard}.snapshot"))
+}
+
+/// What came from another node is the state from now on.
+pub(crate) fn take_over(fs: &dyn FileSystem, dir: &Path, durable_shard: u32) -> io::Result<()> {
+    fs.rename(&incoming_path(dir, durable_shard), &path(dir, durable_shard))?;
+    fs.sync_dir(dir)
+}
+
+/// The state after the entry `applied`.
+pub fn encode(shard: &Shard, runs: &Runs, streams: &StreamStates, applied: u64) -> Vec<u8> {
+    let mut out = MAGIC.to_vec();
+    out.extend_from_slice(&u32::try_from(runs.len()).expect("a run takes seconds").to_le_bytes());
+    for (run, last) in runs {
+        out.extend_from_slice(&run.to_le_bytes());
+        out.extend_from_slice(&last.to_le_bytes());
+    }
+    out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
+    out.extend_from_slice(&snapshot::encode(shard, applied));
+    put_in_front(streams, out)
+}
+
+/// Reads the state; each queue is to behave as `settings` says.
+pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Restored> {
+    let (streams, bytes) = take_off(bytes)?;
+    let count = u32::from_le_bytes(bytes.get(MAGIC.len()..HEADER_BYTES)?.try_into().ok()?) as usize;
+    let end = HEADER_BYTES.checked_add(count.checked_mul(RUN_BYTES)?)?;
+    let (head, rest) = bytes.split_at_checked(end)?;
+    let (crc, queues) = rest.split_first_chunk::<CRC_BYTES>()?;
+    if !head.starts_with(MAGIC) || crc32c::crc32c(head) != u32::from_le_bytes(*crc) {
+        return None;
+    }
+    let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
+    let runs = head[HEADER_BYTES..].chunks_exact(RUN_BYTES).map(|run| (number(&run[..8]), number(&run[8..]))).collect();
+    let (applied, saved) = snapshot::decode(queues)?;
+    let mut shard = Shard::new();
+    for queue in saved {
+        let id = queue.id;
+        shard.restore(id, queue.into_machine(settings(id)));
+    }
+    Some(Restored { shard, runs, streams, applied, lost: Lost::default() })
+}
+
+/// The same shard without consumers, with all messages where they lie on disk, and with these settings.
+pub(crate) fn rebuild(shard: &Shard, settings: impl Fn(QueueId) -> Settings) -> Shard {
+    let bytes = snapshot::encode(shard, 0);
+    let (_, saved) = snapshot::decode(&bytes).expect("what was just written can be read");
+    let mut rebuilt = Shard::new();
+    for queue in saved {
+        let id = queue.id;
+        rebuilt.restore(id, queue.into_machine(settings(id)));
+    }
+    rebuilt
+}
+
+/// Reads all replicas of a node. Each on a thread of its own: while one waits for the disk, others compute.
+///
+/// # Errors
+/// As [`restore`], and data on more shards.
+pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<Vec<Restored>, StartError> {
+    if store.log().status(shard_group(durable_shards)).is_some() {
+        let text =
+            format!("the data directory has more than the {durable_shards} durable shards that the node is set to");
+        return Err(StartError::Links(text));
+    }
+    std::thread::scope(|scope| {
+        let restore = |durable_shard: u32| {
+            scope.spawn(move || {
+                let members = cluster::stored_members(store.log(), shard_group(durable_shard))?;
+                let is_only_one = members.is_some_and(|members| members.members() == [me]);
+                Ok(restore(store, durable_shard, is_only_one)?)
+            })
+        };
+        let shards: Vec<_> = (0..durable_shards).map(restore).collect();
+        let restored = shards.into_iter().map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        restored.collect()
+    })
+}
+
+/// Reads a replica from disk, and tells the log what of it is needed. `is_only_one`: no other node has it, so all that the log has of it counts.
+///
+/// # Errors
+/// A damaged snapshot, or messages that are gone: the replica has to come from the others, if there are any.
+fn restore(store: &Store, durable_shard: u32, is_only_one: bool) -> Result<Restored, StorageError> {
+    let group = shard_group(durable_shard);
+    let compacted = store.log().status(group).map_or(0, |status| status.compacted.0.0);
+    let mut restored = read_or_accept(store, &path(store.dir(), durable_shard), durable_shard)?;
+    if restored.applied < compacted {
+        // The node ended between the log's taking over of a state from another node and ours.
+        let incoming = read_or_accept(store, &incoming_path(store.dir(), durable_shard), durable_shard)?;
+        if incoming.applied == compacted {
+            let taken = take_over(&**store.fs(), store.dir(), durable_shard);
+            taken.map_err(|source| StorageError::Io {
+                action: "rename",
+                path: store.dir().into(),
+                source: Arc::new(source),
+            })?;
+            restored = incoming;
+        }
+    }
+    for (queue, state) in &restored.streams {
+        let brought = store.streams().restore(queue.0, state.clone());
+        brought.map_err(StorageError::io("read", store.dir()))?;
+    }
+    if store.accepts_damage() {
+        if restored.applied >= compacted || compacted <= cluster::FIRST_INDEX.0 {
+            stream_appends::forget_young(store, durable_shard, restored.applied)?;
+        }
+        restored = pass_over_damage(store, durable_shard, restored)?;
+    } else if is_only_one {
+        if restored.applied < compacted && compacted > cluster::FIRST_INDEX.0 {
+            let what = format!("the state of durable shard {durable_shard} up to entry {compacted}");
+            return Err(StorageError::damaged(path(store.dir(), durable_shard), 0, what));
+        }
+        stream_appends::forget_young(store, durable_shard, restored.applied)?;
+        let Restored { shard, runs, applied, streams, .. } = &mut restored;
+        let stored = std::mem::replace(applied, durable::replay_own(store, durable_shard, *applied, shard, runs)?);
+        stream_appends::replay(store, durable_shard, shard, stored, *applied)?;
+        let ended = streams.extract_if(.., |(queue, _)| shard.queue(*queue).is_none());
+        ended.for_each(|(queue, _)| store.streams().delete(queue.0));
+    }
+    account(store, group, &restored.shard);
+    Ok(restored)
+}
+
+/// A replica that is the only one goes on without what is lost. The state behind it is stored: what the log has up to there is never applied again.
+fn pass_over_damage(store: &Store, durable_shard: u32, restored: Restored) -> Result<Restored, StorageError> {
+    let Restored { mut shard, mut runs, streams, applied, .. } = restored;
+    let replayed = durable::replay_replica(store, durable_shard, applied, &mut shard, &mut runs)?;
+    let Some((last, lost)) = replayed else {
+        return Ok(Restored { shard, runs, streams, applied, lost: Lost::default() });
+    };
+    stream_appends::replay(store, durable_shard, &shard, applied, last)?;
+    let ids = streams_of(&shard);
+    store.streams().sync(ids.iter().map(|stream| stream.0))?;
+    let state = encode(&shard, &runs, &states_of(store.streams(), &ids), last);
+    snapshot::store_at(&**store.fs(), store.dir(), &path(store.dir(), durable_shard), &state)?;
+    let stored = decode(&state, |_| plain()).expect("what was just written can be read");
+    Ok(Restored { lost, ..stored })
+}
+
+/// Reads a state. One that is damaged counts as none, and is kept under another name, if that is accepted.
+fn read_or_accept(store: &Store, path: &Path, durable_shard: u32) -> Result<Restored, StorageError> {
+    match read(store, path, durable_shard) {
+        Err(StorageError::Damaged(damage)) if store.accepts_damage() => {
+            let aside = storage::fs::free_name(&**store.fs(), path, "damaged")?;
+            store.fs().rename(path, &aside).map_err(StorageError::io("rename", path))?;
+            tracing::error!(%damage, aside = %aside.display(), "started without the state of a durable shard");
+            Ok(Restored::default())
+        }
+        restored => restored,
+    }
+}
+
+/// The last entry that is in the stored state of a durable shard, and its queues. A damaged state has none.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn saved_queues(store: &Store, durable_shard: u32) -> Result<(u64, Vec<QueueId>), StorageError> {
+    match read(store, &path(store.dir(), durable_shard), durable_shard) {
+        Err(StorageError::Damaged(_)) => Ok((0, Vec::new())),
+        restored => restored.map(|it| (it.applied, it.shard.queues().map(|(queue, _)| queue).collect())),
+    }
+}
+
+fn read(store: &Store, path: &Path, durable_shard: u32) -> Result<Restored, StorageError> {
+    let bytes = match store.fs().read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Restored::default()),
+        Err(error) => return Err(StorageError::Io { action: "read", path: path.into(), source: Arc::new(error) }),
+    };
+    let what = format!("the replica of durable shard {durable_shard}");
+    decode(&bytes, |_| plain()).ok_or_else(|| StorageError::damaged(path, 0, what))
+}
+
+#[cfg(test)]
+mod tests {
+    use queue::Machine;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_comes_back_and_a_changed_byte_is_found() {
+        let mut shard = Shard::new();
+        shard.restore(QueueId(5), Machine::new(QueueId(5), plain()));
+        let runs: Runs = [(7, 8), (9, 10)].into_iter().collect();
+        let bytes = encode(&shard, &runs, &Vec::new(), 77);
+        let restored = decode(&bytes, |_| plain()).expect("it is whole");
+        assert_eq!((restored.applied, &restored.runs, restored.shard.len()), (77, &runs, 1));
+        for at in 0..bytes.len() {
+            let mut bad = bytes.clone();
+            bad[at] ^= 4;
+            assert!(decode(&bad, |_| plain()).is_none(), "byte {at}");
+        }
+    }
+}

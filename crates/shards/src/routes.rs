@@ -1,0 +1,127 @@
+//! Where messages go: routes as a connection keeps them, so that a run of publishes with the same exchange and key is routed once.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault};
+use std::sync::Arc;
+
+use amqp::{Properties, RawValue};
+use queue::{Overflow, QueueId, Targets};
+use rustc_hash::FxHasher;
+use topology::{ExchangeState, History, QueueRecord, Remembered, RouteSet};
+
+use crate::shards::Shards;
+
+/// Routes a connection keeps. A publisher rarely uses more exchange and key pairs in turn; RPC replies use one each.
+const CACHED_ROUTES: usize = 16;
+
+/// A message with this header set is not kept by exchanges that keep the last ones.
+const NO_STORE: &str = "x-recent-history-no-store";
+
+/// The queues of a message, by shard. Empty: it reaches none.
+#[derive(Debug, Default)]
+pub struct Route {
+    /// For each shard its queues.
+    pub shards: Vec<(u32, Targets)>,
+    /// One of the queues refuses messages when it is full.
+    pub may_refuse: bool,
+    /// How many queues these are.
+    pub copies: u64,
+    /// Exchanges on the way that keep the last messages.
+    histories: Vec<Arc<History>>,
+    /// The version of the topology that it was found in.
+    version: u64,
+}
+
+impl Route {
+    /// What was found for a message in this version of the topology.
+    pub fn found(routes: &RouteSet, version: u64) -> Self {
+        Self { histories: routes.histories().to_vec(), version, ..Self::to(routes.as_slice()) }
+    }
+
+    /// Has the message kept by the exchanges of `vhost` that do so, on all nodes. `message` is only called for if there are any.
+    pub fn remember(&self, shards: &Shards, vhost: &str, message: impl FnOnce() -> Remembered) {
+        if self.histories.is_empty() {
+            return;
+        }
+        let message = message();
+        let properties_start = usize::from(message.envelope_bytes);
+        let properties = &message.bytes[properties_start..properties_start + message.properties_bytes as usize];
+        let headers = Properties::from_raw_trusted(properties).headers();
+        if headers.and_then(|headers| headers.get(NO_STORE)) != Some(RawValue::Bool(true)) {
+            for history in &self.histories {
+                history.add(self.version, message.clone());
+                shards.cluster().tell_memories(vhost, || ExchangeState {
+                    messages: vec![message.message()],
+                    ..ExchangeState::of(&history.exchange)
+                });
+            }
+        }
+    }
+
+    /// Groups queues by the shard that owns them.
+    pub fn to(queues: &[Arc<QueueRecord>]) -> Self {
+        let may_refuse = queues.iter().any(|queue| queue.settings.overflow != Overflow::DropHead);
+        let copies = queues.len() as u64;
+        if let [queue] = queues {
+            return Self { shards: vec![(queue.shard, Targets::One(queue.id))], may_refuse, copies, ..Self::default() };
+        }
+        let mut shards: BTreeMap<u32, Vec<QueueId>> = BTreeMap::new();
+        for queue in queues {
+            shards.entry(queue.shard).or_default().push(queue.id);
+        }
+        let shards = shards
+            .into_iter()
+            .map(|(shard, queues)| match queues.as_slice() {
+                [queue] => (shard, Targets::One(*queue)),
+                _ => (shard, Targets::Many(queues.into())),
+            })
+            .collect();
+        Self { shards, may_refuse, copies, ..Self::default() }
+    }
+}
+
+/// What a cached route depends on: it holds while both are unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Versions {
+    /// That of the virtual host's topology.
+    pub topology: u64,
+    /// That of users and permissions.
+    pub access: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    envelope: Box<[u8]>,
+    versions: Versions,
+    route: Arc<Route>,
+}
+
+/// Routes by envelope.
+#[derive(Debug, Default)]
+pub struct RouteCache {
+    entries: Vec<Option<Entry>>,
+}
+
+impl RouteCache {
+    /// Where this envelope went, if nothing has changed since.
+    pub fn get(&self, envelope: &[u8], versions: Versions) -> Option<&Arc<Route>> {
+        if self.entries.is_empty() {
+            return None;
+        }
+        let entry = self.entries[place(envelope)].as_ref()?;
+        (entry.versions == versions && *entry.envelope == *envelope).then_some(&entry.route)
+    }
+
+    /// Remembers where an envelope goes.
+    pub fn put(&mut self, envelope: &[u8], versions: Versions, route: Arc<Route>) {
+        if self.entries.is_empty() {
+            self.entries.resize_with(CACHED_ROUTES, || None);
+        }
+        self.entries[place(envelope)] = Some(Entry { envelope: envelope.into(), versions, route });
+    }
+}
+
+fn place(envelope: &[u8]) -> usize {
+    let hash = BuildHasherDefault::<FxHasher>::default().hash_one(envelope);
+    usize::try_from(hash >> 32).expect("32 bits fit") % CACHED_ROUTES
+}

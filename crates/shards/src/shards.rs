@@ -1,0 +1,265 @@
+//! All shards of a node: how they are numbered and reached, and what their tasks share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use durable::Store;
+use inboxes::MetadataInput;
+use inboxes::{ShardInput, StreamUsers};
+use metadata::{Change, Directory};
+use parking_lot::Mutex;
+use queue::{Letter, Op, QueueId, Release};
+use replication::Cluster;
+use runtime::{Failure, Mailbox, MessageMemory};
+use storage::Admission as LogAdmission;
+use topology::QueueRecord;
+
+use crate::letters::{Due, Mail};
+use crate::local_shard::LocalShard;
+
+/// What shards need of the configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardSettings {
+    /// How many shards there are for queues in this node's memory.
+    pub local_shards: u32,
+    /// How many there are for durable queues.
+    pub durable_shards: u32,
+    /// Durable messages beyond so many bytes stay on disk only.
+    pub body_budget_bytes: u64,
+    /// The size of a file of the log.
+    pub log_file_bytes: u32,
+}
+
+/// The shards of a node.
+#[derive(Debug)]
+pub struct Shards {
+    settings: ShardSettings,
+    store: Arc<Store>,
+    directory: Arc<Directory>,
+    cluster: Arc<Cluster>,
+    failure: Failure,
+    /// Of the local shards, then of the durable ones, then of those in the memory of other nodes.
+    inboxes: Vec<Arc<Mailbox<ShardInput>>>,
+    /// The shards of queues in memory.
+    local_shards: Vec<Mutex<LocalShard>>,
+    /// Bounded by what each queue may have on its way.
+    letters: Arc<Mailbox<Mail>>,
+    stream_users: StreamUsers,
+    memory: Arc<MessageMemory>,
+    /// Bytes of durable messages that are in memory.
+    pub(crate) bodies: AtomicU64,
+    /// The log of another node has room for removals only.
+    is_log_of_others_full: AtomicBool,
+}
+
+impl Shards {
+    /// Shards behind these inboxes, whose tasks are still to be started.
+    pub fn new(
+        settings: ShardSettings,
+        store: Arc<Store>,
+        directory: Arc<Directory>,
+        cluster: Arc<Cluster>,
+        inboxes: Vec<Arc<Mailbox<ShardInput>>>,
+    ) -> Self {
+        Self {
+            local_shards: (0..settings.local_shards).map(|index| Mutex::new(LocalShard::new(index))).collect(),
+            settings,
+            store,
+            directory,
+            cluster,
+            inboxes,
+            failure: Failure::default(),
+            letters: Arc::default(),
+            stream_users: StreamUsers::default(),
+            memory: Arc::default(),
+            bodies: AtomicU64::new(0),
+            is_log_of_others_full: AtomicBool::new(false),
+        }
+    }
+
+    /// Their numbers and limits.
+    #[inline]
+    pub fn settings(&self) -> &ShardSettings {
+        &self.settings
+    }
+
+    /// The open data directory.
+    #[inline]
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Virtual hosts, users, permissions and parameters.
+    #[inline]
+    pub fn directory(&self) -> &Arc<Directory> {
+        &self.directory
+    }
+
+    /// This node among others.
+    #[inline]
+    pub fn cluster(&self) -> &Arc<Cluster> {
+        &self.cluster
+    }
+
+    /// Why the node cannot go on.
+    #[inline]
+    pub fn failure(&self) -> &Failure {
+        &self.failure
+    }
+
+    /// The connections that hear when a stream is deleted.
+    #[inline]
+    pub fn stream_users(&self) -> &StreamUsers {
+        &self.stream_users
+    }
+
+    /// Gives up what a shard needs no more on disk, and counts what it has in memory. Answers what is to be given up after the shard's next snapshot.
+    #[must_use]
+    pub(crate) fn report_usage(&self, shard: &mut queue::Shard, reader: &durable::Reader) -> Vec<Release> {
+        let change = shard.take_memory_change();
+        self.bodies.fetch_add(change.added, Ordering::Relaxed);
+        self.bodies.fetch_sub(change.removed, Ordering::Relaxed);
+        reader.release(shard.take_releases())
+    }
+
+    /// Writes what the durable shards still have for the log.
+    pub async fn flush(&self) {
+        let flushed: Vec<_> = (0..self.settings.durable_shards)
+            .map(|durable_shard| {
+                let (done, flushed) = tokio::sync::oneshot::channel();
+                self.shard(self.durable_shard(durable_shard)).send(ShardInput::Flush(done));
+                flushed
+            })
+            .collect();
+        for flushed in flushed {
+            // A shard that is gone has nothing left to write.
+            let _ = flushed.await;
+        }
+    }
+
+    /// Counts the bytes of message buffers.
+    pub fn memory(&self) -> &Arc<MessageMemory> {
+        &self.memory
+    }
+
+    /// Whether a durable message that comes now may stay in memory.
+    pub(crate) fn has_room_for_bodies(&self) -> bool {
+        self.bodies.load(Ordering::Relaxed) < self.settings.body_budget_bytes
+    }
+
+    /// How many shards there are, of all kinds.
+    pub fn shard_count(&self) -> u32 {
+        u32::try_from(self.inboxes.len()).expect("a handful of shards")
+    }
+
+    /// The inbox of a shard.
+    pub fn shard(&self, shard: u32) -> &Mailbox<ShardInput> {
+        &self.inboxes[shard as usize]
+    }
+
+    pub(crate) fn shard_inbox(&self, shard: usize) -> Arc<Mailbox<ShardInput>> {
+        Arc::clone(&self.inboxes[shard])
+    }
+
+    /// The line of dead letters.
+    pub fn letters(&self) -> Arc<Mailbox<Mail>> {
+        Arc::clone(&self.letters)
+    }
+
+    /// A message leaves a queue of this shard as a dead letter.
+    pub(crate) fn post(&self, shard: u32, letter: Letter) {
+        self.letters.send(Mail::Due(Due { shard, letter }));
+    }
+
+    /// A queue was purged: of its letters those go that nobody takes.
+    pub(crate) fn purge_letters(&self, queue: QueueId) {
+        self.letters.send(Mail::Purged(queue));
+    }
+
+    /// Messages of a queue failed too often and are gone: whoever looks for them shall find out why.
+    pub(crate) fn given_up(&self, queue: QueueId, messages: u64) {
+        let Some(vhost) = self.directory.vhost_of(queue) else { return };
+        let record = vhost.read().find_queue_by_id(queue).cloned();
+        let (vhost, queue) = (vhost.name(), record.as_ref().map_or("", |record| &*record.name));
+        tracing::warn!(
+            vhost,
+            queue,
+            messages,
+            "dropped what failed more often than the delivery limit: no dead-letter exchange"
+        );
+    }
+
+    /// Which of the shards in memory a new queue is on.
+    pub fn local_shard_of(&self, queue: QueueId) -> u32 {
+        (metadata::index_of(queue) % u64::from(self.local_shard_count())) as u32
+    }
+
+    /// The place of a durable shard among all shards.
+    pub fn durable_shard(&self, durable_shard: u32) -> u32 {
+        self.local_shard_count() + durable_shard
+    }
+
+    /// Whether a shard is the memory of another node.
+    pub fn is_elsewhere(&self, shard: u32) -> bool {
+        shard >= self.first_remote_shard()
+    }
+
+    /// Shards of queues in memory; they come first among all shards.
+    pub fn local_shard_count(&self) -> u32 {
+        u32::try_from(self.local_shards.len()).expect("a handful of shards")
+    }
+
+    /// The queues of one of them. Whoever has this lock may take that of a topology, not the other way round.
+    pub(crate) fn local_shard(&self, shard: u32) -> &Mutex<LocalShard> {
+        &self.local_shards[shard as usize]
+    }
+
+    /// Whether a shard, counted among all, is a durable one.
+    pub fn is_durable(&self, shard: u32) -> bool {
+        let local = self.local_shard_count();
+        shard >= local && shard < local + self.settings.durable_shards
+    }
+
+    /// Shards from this one on are what is in the memory of other nodes.
+    pub fn first_remote_shard(&self) -> u32 {
+        self.durable_shard(self.settings.durable_shards)
+    }
+
+    /// Whether the queues of a shard are decided about here: those that are on disk in a cluster have one leader.
+    pub fn has_queues_of(&self, shard: u32) -> bool {
+        let group = || durable::shard_group(shard - self.local_shard_count());
+        !self.is_durable(shard) || self.cluster.view(group()).is_some_and(|view| view.leading)
+    }
+
+    /// A shard's queue is gone: so are its name and bindings, as soon as that is in the log. Whoever has to know waits with
+    /// [`MetadataInput::Barrier`].
+    pub(crate) fn forget_queue(&self, queue: QueueId) {
+        if let Some(vhost) = self.directory.vhost_of(queue) {
+            let op = metadata::Op::DeleteQueue { id: queue };
+            let change = Change { vhost: vhost.name().into(), op };
+            self.cluster.metadata().send(MetadataInput::Change { change, asker: None });
+        }
+    }
+
+    /// A policy changed what counts for a queue: the one place from which its shard hears of it.
+    pub fn queue_settings_changed(&self, record: &QueueRecord) {
+        self.configure_stream(record);
+        let configure = Op::Configure { queue: record.id, settings: record.machine_settings() };
+        self.send_ops(record.shard, vec![configure]);
+    }
+
+    /// Ops that no connection waits for.
+    pub fn send_ops(&self, shard: u32, ops: Vec<Op>) {
+        self.shard(shard).send(ShardInput::Ops(ops));
+    }
+
+    /// Whether the log of a node, this or another, has room only for what makes it shorter.
+    pub(crate) fn is_log_full(&self) -> bool {
+        self.is_log_of_others_full.load(Ordering::Relaxed) || self.store.log().admission() == LogAdmission::CriticalOnly
+    }
+
+    /// Says whether the log of another node has room for removals only.
+    pub fn set_log_of_others_full(&self, is_full: bool) {
+        self.is_log_of_others_full.store(is_full, Ordering::Relaxed);
+    }
+}

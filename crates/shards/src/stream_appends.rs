@@ -1,0 +1,122 @@
+//! What an entry of a durable shard does to streams: on every replica alike, so that offsets are the same everywhere.
+//!
+//! All that an entry has for a stream becomes one chunk, or a few if it is much. Nothing is read back from the log: when the entry is applied its messages are in
+//! the stream's own files.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use cluster::PROPOSED_TAG;
+use durable::entry::{self, LogOp};
+use durable::{Store, for_each_entry, shard_group};
+use queue::{Message, QueueId, Shard};
+use storage::{Index, StorageError};
+use stream::{ChunkBuilder, Record, Stream, Streams};
+
+use crate::convert;
+
+/// The chunks that come of an entry.
+#[derive(Default)]
+pub(crate) struct StreamAppends {
+    chunks: Vec<(QueueId, Arc<Stream>, ChunkBuilder)>,
+    scratch: BytesMut,
+}
+
+impl StreamAppends {
+    /// Gives a message to a stream.
+    ///
+    /// # Errors
+    /// The disk takes no more.
+    pub(crate) fn add(&mut self, streams: &Streams, queue: QueueId, message: &Message, now_ms: u64) -> io::Result<()> {
+        let at = match self.chunks.iter().position(|(id, ..)| *id == queue) {
+            Some(at) => at,
+            None => {
+                self.chunks.push((queue, streams.of(queue.0), ChunkBuilder::default()));
+                self.chunks.len() - 1
+            }
+        };
+        let (_, stream, chunk) = &mut self.chunks[at];
+        let time = now_ms.cast_signed();
+        if message.is_record() {
+            let (data, said) = message.record();
+            return match Record::decode(data, said) {
+                Some(record) => stream.take(record, chunk, time),
+                None => {
+                    tracing::error!(?stream, "a record that a newer release has written is passed over");
+                    Ok(())
+                }
+            };
+        }
+        if !chunk.has_room_for(1, message.len()) {
+            stream.append(std::mem::take(chunk), time)?;
+        }
+        convert::put(message, chunk, &mut self.scratch);
+        Ok(())
+    }
+
+    /// The entry ends here: its messages can be read from now on.
+    ///
+    /// # Errors
+    /// As [`StreamAppends::add`].
+    pub(crate) fn finish(&mut self, now_ms: u64) -> io::Result<()> {
+        for (_, stream, chunk) in self.chunks.drain(..) {
+            stream.append(chunk, now_ms.cast_signed())?;
+        }
+        Ok(())
+    }
+}
+
+/// Streams that are younger than the stored state, `applied`, begin in the log behind it. What an earlier run wrote of them is forgotten.
+///
+/// # Errors
+/// The log cannot be read.
+pub(crate) fn forget_young(store: &Store, durable_shard: u32, applied: u64) -> Result<(), StorageError> {
+    let (log, group) = (store.log(), shard_group(durable_shard));
+    let Some(status) = log.status(group).filter(|_| store.streams().has_found()) else { return Ok(()) };
+    for_each_entry(log, group, status.compacted.0.max(Index(applied)), status.last, |stored| {
+        let Some(decoded) = entry::decode(&stored.payload).filter(|_| stored.tag == PROPOSED_TAG) else {
+            return Ok(());
+        };
+        for op in &decoded.ops {
+            if let LogOp::Enqueue { targets, .. } = op {
+                let streams = targets.as_slice().iter().filter(|queue| queue.is_stream());
+                streams.for_each(|queue| store.streams().forget_found(queue.0));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Gives streams what the log has for them behind the entry `applied`, up to `last`, without what is lost: for a replica that is the only one.
+///
+/// # Errors
+/// The log cannot be read, or the disk takes no more.
+pub(crate) fn replay(
+    store: &Store,
+    durable_shard: u32,
+    shard: &Shard,
+    applied: u64,
+    last: u64,
+) -> Result<(), StorageError> {
+    let (log, group, mut appends) = (store.log(), shard_group(durable_shard), StreamAppends::default());
+    let applied = log.status(group).map_or(Index(0), |status| status.compacted.0).max(Index(applied));
+    for_each_entry(log, group, applied, Index(last), |stored| {
+        let is_whole = stored.lost.is_none() && stored.tag == PROPOSED_TAG;
+        let Some(decoded) = entry::decode(&stored.payload).filter(|_| is_whole) else { return Ok(()) };
+        let mut append = || {
+            for op in &decoded.ops {
+                let LogOp::Enqueue { targets, message, .. } = op else { continue };
+                let streams =
+                    targets.as_slice().iter().filter(|queue| queue.is_stream() && shard.queue(**queue).is_some());
+                for queue in streams {
+                    let message =
+                        message.resolve(std::slice::from_ref(&stored.payload)).expect("checked when it was decoded");
+                    appends.add(store.streams(), *queue, &message, decoded.now_ms)?;
+                }
+            }
+            appends.finish(decoded.now_ms)
+        };
+        append().map_err(StorageError::io("write", store.dir()))
+    })
+}

@@ -1,0 +1,109 @@
+//! Streams, as the broker has them: which record means which log, and how its messages come from AMQP and go to it.
+//!
+//! A stream is a queue like others in the topology, and its shard's [`queue::Machine`] knows its consumers, so that listings, exclusive use and deletion are as with all
+//! queues. Its messages are no affair of that machine: replicas append them to files (`cluster/stream_appends.rs`), and consumers read these by themselves, each on
+//! its own node (`connection/stream_consumer.rs`). [`StreamClient`] publishes without AMQP.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
+use durable::Store;
+use metadata::Vhost;
+use queue::QueueId;
+use runtime::{background, clock};
+use stream::{Settings, Status, Stream};
+use topology::{QueueKind, QueueRecord, StreamSettings};
+
+use crate::shards::Shards;
+
+/// How often it is looked whether the oldest messages of streams are to go.
+const RETENTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How a stream is kept that has this record.
+fn settings_of(record: &QueueRecord) -> Settings {
+    let StreamSettings { max_age_ms, segment_bytes, filter_bytes } = record.settings.stream;
+    let default = Settings::default();
+    Settings {
+        segment_bytes: segment_bytes.unwrap_or(default.segment_bytes),
+        max_bytes: record.settings.rules.max_length_bytes,
+        max_age_ms,
+        filter_bytes: filter_bytes.unwrap_or(default.filter_bytes),
+    }
+}
+
+impl Shards {
+    /// The log of a stream on this node.
+    #[must_use]
+    pub fn stream(&self, record: &QueueRecord) -> Arc<Stream> {
+        debug_assert!(record.kind == QueueKind::Stream, "only streams have one");
+        self.store().streams().of(record.id.0)
+    }
+
+    /// Whether there may be a new queue with these arguments: a stream only where all nodes know what that is. Where there is one already, they did.
+    ///
+    /// # Errors
+    /// 406, with the name of a node that has to be upgraded first.
+    pub fn check_new_stream(&self, name: &str, arguments: &FieldTable) -> Result<(), Exception> {
+        let kind = arguments.inner().get("x-queue-type");
+        let is_stream =
+            matches!(kind, Some(AMQPValue::LongString(kind)) if kind.as_bytes() == QueueKind::Stream.name().as_bytes());
+        let Some(node) = is_stream.then(|| self.cluster().node_without_streams()).flatten() else { return Ok(()) };
+        let has_stream = |vhost: &Arc<Vhost>| vhost.read().queues().any(|record| record.kind == QueueKind::Stream);
+        if self.directory().vhosts().iter().any(has_stream) {
+            return Ok(());
+        }
+        let text =
+            format!("cannot declare stream '{name}': node {node} is of a release without streams, or was not seen yet");
+        Err(Exception::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE))
+    }
+
+    /// A queue is there, or is to be kept in another way. If it is a stream, that begins now.
+    pub fn configure_stream(&self, record: &QueueRecord) {
+        if record.kind == QueueKind::Stream {
+            self.stream(record).configure(settings_of(record));
+        }
+    }
+
+    /// The same of all that are there.
+    pub fn configure_streams(&self) {
+        for vhost in self.directory().vhosts() {
+            vhost.read().queues().for_each(|record| self.configure_stream(record));
+        }
+    }
+
+    /// The numbers of a stream.
+    pub fn stream_status(&self, queue: QueueId) -> Option<Status> {
+        self.store().streams().find(queue.0).map(|stream| stream.status())
+    }
+}
+
+/// Lets go of what streams need not keep any more. Runs for as long as the node does.
+pub async fn retain_streams(store: Arc<Store>) {
+    loop {
+        tokio::time::sleep(RETENTION_INTERVAL).await;
+        let is_bounded = |stream: &Arc<Stream>| {
+            let Settings { max_bytes, max_age_ms, .. } = stream.settings();
+            max_bytes.is_some() || max_age_ms.is_some()
+        };
+        let bounded: Vec<_> = store.streams().all().into_iter().filter(is_bounded).collect();
+        if bounded.is_empty() {
+            continue;
+        }
+        let (done, finished) = tokio::sync::oneshot::channel();
+        background::run(move || {
+            for stream in bounded {
+                match stream.retain(clock::now_ms()) {
+                    Ok(0) => {}
+                    Ok(segments) => tracing::debug!(?stream, segments, "the oldest messages of a stream are gone"),
+                    Err(error) => {
+                        tracing::warn!(?stream, %error, "it cannot be seen how old the messages of a stream are")
+                    }
+                }
+            }
+            let _ = done.send(());
+        });
+        // Gone with the runtime, if the node stops.
+        let _ = finished.await;
+    }
+}

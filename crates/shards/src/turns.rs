@@ -1,0 +1,101 @@
+//! Which batches the turns of a publisher wait for.
+
+use std::collections::VecDeque;
+
+/// A publish is named by its channel above, and its number in, so many bits.
+pub const PUBLISH_NUMBER_BITS: u32 = 48;
+
+/// The turns of a connection whose batches are not all done.
+#[derive(Debug, Default)]
+pub struct Turns {
+    next: u64,
+    /// Publishes of the turn that is being gathered which are refused already.
+    refused: Vec<u64>,
+    open: VecDeque<Turn>,
+}
+
+/// What a publisher handed over at once.
+#[derive(Debug)]
+pub struct Turn {
+    /// Its number.
+    pub id: u64,
+    batches: Vec<(u32, u64, usize)>,
+    /// Channels that wait for it, with the epoch that tells a reopened channel from the old one.
+    pub waiting: Vec<(u16, u32)>,
+    /// Publishes that a queue refused, as [`queue::Enqueue::publish`] names them.
+    refused: Vec<u64>,
+}
+
+impl Turn {
+    /// All publishes that a queue refused.
+    pub fn refused(&self) -> impl Iterator<Item = u64> + '_ {
+        self.refused.iter().copied()
+    }
+
+    /// The numbers of a channel's publishes that a queue refused.
+    pub fn refused_of(&self, channel: u16) -> impl Iterator<Item = u64> + '_ {
+        let of_channel = move |publish: &&u64| *publish >> PUBLISH_NUMBER_BITS == u64::from(channel);
+        self.refused.iter().filter(of_channel).map(|publish| publish & ((1 << PUBLISH_NUMBER_BITS) - 1))
+    }
+}
+
+impl Turns {
+    /// The number of the turn that is being gathered.
+    pub fn current(&self) -> u64 {
+        self.next
+    }
+
+    /// The turn ends: `batches` (shard, number, bytes) were handed over, `waiting` want to know when they are done.
+    pub fn end(&mut self, batches: Vec<(u32, u64, usize)>, waiting: Vec<(u16, u32)>) -> Option<Turn> {
+        let turn = Turn { id: self.next, batches, waiting, refused: std::mem::take(&mut self.refused) };
+        self.next += 1;
+        if turn.batches.is_empty() {
+            return Some(turn);
+        }
+        self.open.push_back(turn);
+        None
+    }
+
+    /// A publish of the turn that is being gathered is refused before any queue has it.
+    pub fn refuse(&mut self, publish: u64) {
+        self.refused.push(publish);
+    }
+
+    /// A queue refused a publish of a batch that is not done.
+    pub fn refused(&mut self, shard: u32, number: u64, publish: u64) {
+        let has_batch = |turn: &&mut Turn| turn.batches.iter().any(|&(s, n, _)| (s, n) == (shard, number));
+        if let Some(turn) = self.open.iter_mut().find(has_batch) {
+            turn.refused.push(publish);
+        }
+    }
+
+    /// A batch is done. Answers its bytes, and its turn if that is done with it.
+    pub fn batch_done(&mut self, shard: u32, number: u64) -> (usize, Option<Turn>) {
+        for at in 0..self.open.len() {
+            let turn = &mut self.open[at];
+            if let Some(batch) = turn.batches.iter().position(|&(s, n, _)| (s, n) == (shard, number)) {
+                let (_, _, bytes) = turn.batches.swap_remove(batch);
+                let done = if turn.batches.is_empty() { self.open.remove(at) } else { None };
+                return (bytes, done);
+            }
+        }
+        (0, None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_turn_is_done_with_its_last_batch() {
+        let mut turns = Turns::default();
+        assert!(turns.end(Vec::new(), vec![(1, 0)]).is_some(), "nothing to wait for");
+        let turn = turns.current();
+        assert!(turns.end(vec![(0, 1, 10), (1, 2, 20)], vec![(1, 0)]).is_none());
+        let (bytes, done) = turns.batch_done(1, 2);
+        assert!(bytes == 20 && done.is_none());
+        let (bytes, done) = turns.batch_done(0, 1);
+        assert!(bytes == 10 && done.is_some_and(|done| done.id == turn));
+    }
+}

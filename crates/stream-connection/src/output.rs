@@ -1,0 +1,150 @@
+//! What waits for the socket: frames, and parts of files that go from the disk's cache to the socket without a look at them.
+
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::task::{Context, Poll, ready};
+
+use amqp::Outbox;
+use bytes::{Bytes, BytesMut};
+use rustix::fs::sendfile;
+use stream::ChunkRef;
+use tokio::io::Interest;
+
+use crate::socket::Socket;
+
+/// Pieces of an outbox that go into one system call.
+const MAX_IO_SLICES: usize = 64;
+/// Data of chunks below this many bytes is copied: a system call for it alone would cost more.
+const COPY_BELOW: u32 = 32 * 1024;
+
+/// The data of a chunk.
+#[derive(Debug)]
+pub(crate) enum ChunkData {
+    Read(Bytes),
+    /// It goes to the socket without having been in the memory of the process.
+    InFile(ChunkRef),
+}
+
+impl ChunkData {
+    /// Of a chunk that goes to this socket. With TLS all has to be read.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub(crate) fn of(chunk: &ChunkRef, socket: &Socket) -> io::Result<Self> {
+        let is_large = chunk.header().data_bytes >= COPY_BELOW && chunk.data().is_none();
+        if is_large && matches!(socket, Socket::Plain(_)) && chunk.file().is_some() {
+            return Ok(Self::InFile(chunk.clone()));
+        }
+        chunk.read().map(Self::Read)
+    }
+}
+
+/// The data of a chunk, in its file.
+#[derive(Debug)]
+struct FilePart {
+    chunk: ChunkRef,
+    position: u64,
+    left: usize,
+}
+
+/// What waits, in the order in which it goes out.
+#[derive(Debug, Default)]
+pub(crate) struct Output {
+    /// Each outbox goes out before the file beside it, and both before the last outbox.
+    parts: VecDeque<(Outbox, FilePart)>,
+    last: Outbox,
+    /// Bytes of all parts.
+    part_bytes: usize,
+}
+
+impl Output {
+    /// Where frames are appended.
+    pub(crate) fn buffer(&mut self) -> &mut BytesMut {
+        self.last.buffer()
+    }
+
+    /// Appends the data of a chunk, whose header is there.
+    pub(crate) fn data(&mut self, data: ChunkData) {
+        match data {
+            ChunkData::Read(bytes) => self.last.bytes(bytes),
+            ChunkData::InFile(chunk) => {
+                let before = std::mem::take(&mut self.last);
+                let (position, left) = (chunk.position(), chunk.header().data_bytes as usize);
+                self.part_bytes += before.len() + left;
+                self.parts.push_back((before, FilePart { chunk, position, left }));
+            }
+        }
+    }
+
+    /// Bytes that wait.
+    pub(crate) fn len(&self) -> usize {
+        self.part_bytes + self.last.len()
+    }
+
+    /// Writes as much as the socket takes. Answers how many bytes went.
+    ///
+    /// # Errors
+    /// The socket's.
+    pub(crate) fn write(&mut self, context: &mut Context<'_>, socket: &mut Socket) -> io::Result<usize> {
+        let mut written = 0;
+        while self.len() > 0 {
+            match self.write_some(context, socket) {
+                Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
+                Poll::Ready(Ok(bytes)) => written += bytes,
+                Poll::Ready(Err(error)) => return Err(error),
+                Poll::Pending => break,
+            }
+        }
+        if let Poll::Ready(Err(error)) = socket.poll_flush(context) {
+            return Err(error);
+        }
+        if self.len() == 0 {
+            self.last.shrink();
+        }
+        Ok(written)
+    }
+
+    fn write_some(&mut self, context: &mut Context<'_>, socket: &mut Socket) -> Poll<io::Result<usize>> {
+        let Some((outbox, file)) = self.parts.front_mut() else {
+            return write_outbox(context, socket, &mut self.last);
+        };
+        let written = if outbox.is_empty() {
+            let written = ready!(write_file(context, socket, file))?;
+            if file.left == 0 {
+                self.parts.pop_front();
+            }
+            written
+        } else {
+            ready!(write_outbox(context, socket, outbox))?
+        };
+        self.part_bytes -= written;
+        Poll::Ready(Ok(written))
+    }
+}
+
+fn write_outbox(context: &mut Context<'_>, socket: &mut Socket, outbox: &mut Outbox) -> Poll<io::Result<usize>> {
+    let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
+    let count = outbox.io_slices(&mut slices);
+    let written = ready!(socket.poll_write(context, &slices[..count]))?;
+    outbox.advance(written);
+    Poll::Ready(Ok(written))
+}
+
+fn write_file(context: &mut Context<'_>, socket: &mut Socket, part: &mut FilePart) -> Poll<io::Result<usize>> {
+    let Socket::Plain(stream) = &*socket else { return Poll::Ready(Err(io::ErrorKind::Unsupported.into())) };
+    let file = part.chunk.file().ok_or(io::ErrorKind::Unsupported)?;
+    loop {
+        ready!(stream.poll_write_ready(context))?;
+        let send = || Ok(sendfile(stream, file, Some(&mut part.position), part.left)?);
+        match stream.try_io(Interest::WRITABLE, send) {
+            // The file is shorter than the chunk says: the client would wait for ever.
+            Ok(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+            Ok(written) => {
+                part.left -= written;
+                return Poll::Ready(Ok(written));
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Poll::Ready(Err(error)),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Publishing to streams without AMQP: what a connection of the stream protocol has in place of a session.
+//!
+//! To shards it is a connection like others, with a number and a mailbox of its own. What it appends goes through the same batches as messages for queues, and
+//! their end is the confirm: synced by a majority.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use inboxes::{ConnectionHandle, Event, ShardInput};
+use queue::{Batch, Enqueue, MessageRef, Op, QueueId, Targets};
+use rustc_hash::FxHashMap;
+use shards::Shards;
+use stream::{Record, RecordBuilder};
+use topology::{ConnectionId, QueueRecord};
+
+/// Something that was appended has come to an end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Done {
+    /// As [`StreamClient::append`] has named it.
+    pub(crate) ticket: u64,
+    /// It is on the disks of a majority, or was so before. Otherwise the stream is gone.
+    pub(crate) is_stored: bool,
+}
+
+/// What goes to one shard.
+#[derive(Debug, Default)]
+struct Staged {
+    ops: Vec<Op>,
+    buffers: Vec<bytes::Bytes>,
+    tickets: Vec<u64>,
+    offsets: Vec<StoredOffset>,
+    bytes: usize,
+}
+
+/// How far a consumer said that it has read.
+#[derive(Debug)]
+struct StoredOffset {
+    stream: QueueId,
+    reference: Box<str>,
+    offset: u64,
+}
+
+/// What was handed over.
+#[derive(Debug)]
+struct Sent {
+    tickets: Vec<u64>,
+    offsets: Vec<StoredOffset>,
+    refused: Vec<u64>,
+    bytes: usize,
+}
+
+/// A publisher.
+#[derive(Debug)]
+pub(crate) struct StreamClient {
+    shards: Arc<Shards>,
+    handle: Arc<ConnectionHandle>,
+    staged: BTreeMap<u32, Staged>,
+    /// By shard and batch.
+    sent: FxHashMap<(u32, u64), Sent>,
+    /// Shards that know this client.
+    registered: Vec<u32>,
+    next_batch: u64,
+    next_ticket: u64,
+    in_flight_bytes: usize,
+    events: Vec<Event>,
+}
+
+impl StreamClient {
+    /// With so many bytes on their way whoever sends them should not be read: that is how a flood is slowed to the pace of the disks.
+    pub(crate) const IN_FLIGHT_HIGH: usize = 1024 * 1024;
+
+    /// One that has published nothing.
+    #[must_use]
+    pub(crate) fn new(shards: &Arc<Shards>, connection: ConnectionId) -> Self {
+        Self {
+            handle: ConnectionHandle::new(connection),
+            shards: Arc::clone(shards),
+            staged: BTreeMap::new(),
+            sent: FxHashMap::default(),
+            registered: Vec::new(),
+            next_batch: 1,
+            next_ticket: 1,
+            in_flight_bytes: 0,
+            events: Vec::new(),
+        }
+    }
+
+    /// Stages a record for a stream, and names it. It goes with the next [`StreamClient::flush`].
+    pub(crate) fn append(&mut self, stream: &QueueRecord, record: RecordBuilder) -> u64 {
+        let (record, data_bytes) = record.finish();
+        let ticket = self.next_ticket;
+        self.next_ticket += 1;
+        self.stage(stream, record, data_bytes, ticket);
+        self.staged.entry(stream.shard).or_default().tickets.push(ticket);
+        ticket
+    }
+
+    /// Stages how far a consumer has read. Nobody hears whether that arrived; but it does, as long as there is the stream.
+    pub(crate) fn store_offset(&mut self, stream: &QueueRecord, reference: &str, offset: u64) {
+        self.stage(stream, Record::offset(reference, offset), 0, 0);
+        let offsets = &mut self.staged.entry(stream.shard).or_default().offsets;
+        offsets.push(StoredOffset { stream: stream.id, reference: reference.into(), offset });
+    }
+
+    /// What this client stored last for a consumer, if that is still on its way: whoever asks behind it has to find it.
+    #[must_use]
+    pub(crate) fn offset_on_its_way(&self, stream: &QueueRecord, reference: &str) -> Option<u64> {
+        let of_shard = self.sent.iter().filter(|((shard, _), _)| *shard == stream.shard);
+        let mut sent: Vec<_> = of_shard.map(|((_, number), sent)| (*number, &sent.offsets)).collect();
+        sent.sort_unstable_by_key(|(number, _)| *number);
+        let staged = self.staged.get(&stream.shard).map(|staged| &staged.offsets);
+        let mut all = sent.into_iter().map(|(_, offsets)| offsets).chain(staged).flatten();
+        let found = all.rfind(|stored| stored.stream == stream.id && *stored.reference == *reference);
+        found.map(|stored| stored.offset)
+    }
+
+    fn stage(&mut self, stream: &QueueRecord, record: Vec<u8>, data_bytes: usize, ticket: u64) {
+        let staged = self.staged.entry(stream.shard).or_default();
+        let message = MessageRef {
+            buffer: u32::try_from(staged.buffers.len()).expect("a turn has fewer records"),
+            start: 0,
+            len: u32::try_from(record.len()).expect("frames are smaller than 4 GiB"),
+            envelope_bytes: 0,
+            properties_bytes: u32::try_from(data_bytes).expect("less than the record"),
+        };
+        staged.bytes += record.len();
+        staged.buffers.push(self.shards.memory().hold(record));
+        staged.ops.push(Op::Enqueue(Enqueue { publish: ticket, ..Enqueue::plain(Targets::One(stream.id), message) }));
+    }
+
+    /// Hands over what was staged: at the end of a turn, so that what came together is one entry of the log.
+    pub(crate) fn flush(&mut self) {
+        for (shard, staged) in std::mem::take(&mut self.staged) {
+            if !self.registered.contains(&shard) {
+                self.registered.push(shard);
+                self.shards.shard(shard).send(ShardInput::Register(Arc::clone(&self.handle)));
+            }
+            let number = self.next_batch;
+            self.next_batch += 1;
+            let Staged { ops, buffers, tickets, offsets, bytes } = staged;
+            self.in_flight_bytes += bytes;
+            self.sent.insert((shard, number), Sent { tickets, offsets, refused: Vec::new(), bytes });
+            let connection = self.handle.id.0;
+            self.shards.hand_over(shard, Batch { connection, number, urgent: false, ops, buffers });
+        }
+    }
+
+    /// Adds what has come to an end; pending while nothing has.
+    pub(crate) fn poll_done(&mut self, context: &mut Context<'_>, done: &mut Vec<Done>) -> Poll<()> {
+        let before = done.len();
+        while done.len() == before {
+            let mut events = std::mem::take(&mut self.events);
+            let polled = self.handle.mailbox.poll_take(context, &mut events);
+            for event in events.drain(..) {
+                self.take(event, done);
+            }
+            self.events = events;
+            ready!(polled);
+        }
+        Poll::Ready(())
+    }
+
+    fn take(&mut self, event: Event, done: &mut Vec<Done>) {
+        match event {
+            Event::Rejected { shard, number, publish } => {
+                if let Some(sent) = self.sent.get_mut(&(shard, number)) {
+                    sent.refused.push(publish);
+                }
+            }
+            Event::BatchDone { shard, number } => {
+                let Some(Sent { tickets, refused, bytes, .. }) = self.sent.remove(&(shard, number)) else { return };
+                self.in_flight_bytes -= bytes;
+                done.extend(tickets.into_iter().map(|ticket| Done { ticket, is_stored: !refused.contains(&ticket) }));
+            }
+            _ => {}
+        }
+    }
+
+    /// Bytes that were handed over and are not stored yet.
+    #[must_use]
+    pub(crate) fn in_flight_bytes(&self) -> usize {
+        self.in_flight_bytes
+    }
+}
+
+impl Drop for StreamClient {
+    fn drop(&mut self) {
+        for shard in &self.registered {
+            self.shards.shard(*shard).send(ShardInput::Unregister(self.handle.id.0));
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! Subscriptions: each gets the chunks of a stream, one after the other, for as long as it has credit.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::task::Context;
+use std::time::{Duration, Instant};
+
+use inboxes::Notice;
+use metadata::Counted;
+use queue::QueueId;
+use stream::{ChunkRef, FilterSpec, OffsetSpec, ReadError, Reader};
+use stream_protocol::chunk::HEAD_BYTES;
+use stream_protocol::read::Pairs;
+use stream_protocol::{Code, answer, request};
+use topology::QueueRecord;
+
+use crate::groups::{GroupKey, Member};
+use crate::output::ChunkData;
+use crate::single_active::SingleActive;
+use crate::task::{Connection, OUTPUT_HIGH, Phase};
+
+/// How long a client may take to answer a consumer update. Others may wait for that.
+const UPDATE_PATIENCE: Duration = Duration::from_secs(60);
+/// After so long a stream is read again that could not be.
+const READ_RETRY: Duration = Duration::from_secs(1);
+/// Properties that are filter values begin with it.
+const FILTER: &str = "filter.";
+
+/// A subscription.
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    pub(crate) stream: Arc<QueueRecord>,
+    /// Where it begins, unless the client says something else when it becomes active.
+    pub(crate) offset: OffsetSpec,
+    filter: Option<FilterSpec>,
+    /// None while it waits for its turn among single active consumers.
+    pub(crate) reader: Option<Reader>,
+    pub(crate) credit: u32,
+    pub(crate) properties: Vec<(String, String)>,
+    group: Option<GroupKey>,
+    pub(crate) is_active: bool,
+    /// Messages that it got.
+    pub(crate) consumed: u64,
+    /// A chunk whose data could not be read.
+    unread: Option<ChunkRef>,
+    /// When that is tried again.
+    retry_at: Option<Instant>,
+}
+
+/// A consumer update that is not answered.
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    subscription: u8,
+    is_active: bool,
+    until: Instant,
+}
+
+/// The subscriptions of a connection, by their numbers.
+#[derive(Debug, Default)]
+pub(crate) struct Subscriptions {
+    pub(crate) all: BTreeMap<u8, Subscription>,
+    /// Who was looked at last.
+    last: u8,
+    /// By correlation.
+    asked: BTreeMap<u32, Asked>,
+    next_correlation: u32,
+}
+
+impl Subscriptions {
+    /// Whose turn it is.
+    fn next(&mut self) -> Option<u8> {
+        let behind = self.all.range((Bound::Excluded(self.last), Bound::Unbounded)).next();
+        let (number, _) = behind.or_else(|| self.all.first_key_value())?;
+        self.last = *number;
+        Some(*number)
+    }
+
+    /// When something is due.
+    pub(crate) fn next_tick(&self) -> Option<Instant> {
+        let retries = self.all.values().filter_map(|subscription| subscription.retry_at);
+        self.asked.values().map(|asked| asked.until).chain(retries).min()
+    }
+
+    /// Whether an answer takes too long.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.asked.values().any(|asked| now >= asked.until)
+    }
+}
+
+pub(crate) fn offset_spec(offset: request::OffsetSpec) -> OffsetSpec {
+    match offset {
+        request::OffsetSpec::First => OffsetSpec::First,
+        request::OffsetSpec::Last => OffsetSpec::Last,
+        request::OffsetSpec::Next => OffsetSpec::Next,
+        request::OffsetSpec::Offset(offset) => OffsetSpec::Offset(offset),
+        request::OffsetSpec::Timestamp(time_ms) => OffsetSpec::Timestamp(time_ms),
+    }
+}
+
+/// What a subscription wants of a stream; `None`: everything.
+pub(crate) fn filter_spec(properties: Pairs<'_>) -> Option<FilterSpec> {
+    let values = properties.filter(|(name, _)| name.starts_with(FILTER)).map(|(_, value)| value.as_bytes().to_vec());
+    let values: Vec<Vec<u8>> = values.collect();
+    let match_unfiltered = properties.get("match-unfiltered") == Some("true");
+    (!values.is_empty()).then_some(FilterSpec { values, match_unfiltered })
+}
+
+/// What a client asks for.
+pub(crate) struct Wanted<'a> {
+    pub(crate) number: u8,
+    pub(crate) offset: request::OffsetSpec,
+    pub(crate) credit: u16,
+    pub(crate) properties: Pairs<'a>,
+}
+
+impl Connection {
+    /// Begins a subscription to a stream that the user may read. Its number is free.
+    pub(crate) fn subscribe(&mut self, stream: &Arc<QueueRecord>, wanted: &Wanted<'_>) -> Code {
+        let Wanted { number, offset, credit, properties } = *wanted;
+        let is_single_active = properties.get("single-active-consumer") == Some("true");
+        let group = match (is_single_active, properties.get("name")) {
+            (false, _) => None,
+            (true, None | Some("")) => {
+                tracing::warn!(connection = %self.log_name(), "a single active consumer needs a name: refused");
+                return Code::PreconditionFailed;
+            }
+            (true, Some(name)) => {
+                let vhost = self.vhost().name().into();
+                Some(GroupKey { vhost, stream: stream.name.as_ref().into(), name: name.into() })
+            }
+        };
+        let mut subscription = Subscription {
+            stream: Arc::clone(stream),
+            offset: offset_spec(offset),
+            filter: filter_spec(properties),
+            reader: None,
+            credit: credit.into(),
+            properties: properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            is_active: group.is_none(),
+            group,
+            consumed: 0,
+            unread: None,
+            retry_at: None,
+        };
+        if subscription.group.is_none() {
+            match self.node.shards().stream(stream).reader(subscription.offset, subscription.filter.clone()) {
+                Ok(reader) => subscription.reader = Some(reader),
+                Err(error) => {
+                    tracing::error!(stream = &*stream.name, "a stream cannot be read: {error}");
+                    return Code::StreamNotAvailable;
+                }
+            }
+        }
+        self.subscriptions.all.insert(number, subscription);
+        self.begin_to_use(stream);
+        Code::Ok
+    }
+
+    /// A subscription is told that it has begun: a single active consumer gets in line.
+    pub(crate) fn subscribed(&mut self, number: u8) {
+        let Some(Subscription { group: Some(group), properties, .. }) = self.subscriptions.all.get(&number) else {
+            return;
+        };
+        let super_stream = properties.iter().find(|(name, _)| name == "super-stream").map(|(_, name)| name.as_str());
+        let partition = super_stream.and_then(|super_stream| self.partition_index(super_stream, &group.stream));
+        SingleActive::join(&self.streaming, group, partition, self.member(number), &self.notices);
+    }
+
+    fn member(&self, subscription: u8) -> Member {
+        Member { connection: self.handle.id.0, subscription }
+    }
+
+    /// Ends a subscription. Answers whether there was one.
+    pub(crate) fn unsubscribe(&mut self, number: u8) -> bool {
+        let Some(subscription) = self.subscriptions.all.remove(&number) else { return false };
+        self.subscriptions.asked.retain(|_, asked| asked.subscription != number);
+        if let Some(group) = &subscription.group {
+            self.streaming.single_active.leave(&self.node, group, self.member(number));
+        }
+        self.stop_using(&subscription.stream);
+        true
+    }
+
+    /// A subscription may have more chunks.
+    pub(crate) fn credit(&mut self, number: u8, credit: u16) {
+        let refused = match self.subscriptions.all.get_mut(&number) {
+            None => Code::SubscriptionIdDoesNotExist,
+            Some(subscription) => {
+                subscription.credit = subscription.credit.saturating_add(credit.into());
+                if subscription.reader.is_some() {
+                    return;
+                }
+                // It counts for when it is active.
+                Code::PreconditionFailed
+            }
+        };
+        self.count_error(refused);
+        answer::credit_refused(self.output.buffer(), number, refused);
+    }
+
+    // ---- chunks -----------------------------------------------------------------------------------------------------
+
+    /// Puts chunks into the output, for one subscription after the other, until all have what they may have or enough waits for the socket.
+    pub(crate) fn deliver(&mut self, context: &mut Context<'_>) -> bool {
+        let (mut any, mut idle) = (false, 0);
+        while idle < self.subscriptions.all.len() && self.output.len() < OUTPUT_HIGH && self.phase == Phase::Open {
+            let Some(number) = self.subscriptions.next() else { break };
+            if self.deliver_to(number, context) {
+                (any, idle) = (true, 0);
+            } else {
+                idle += 1;
+            }
+        }
+        any
+    }
+
+    /// Answers whether there may be more.
+    fn deliver_to(&mut self, number: u8, context: &mut Context<'_>) -> bool {
+        let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return false };
+        let Some(reader) = subscription.reader.as_mut().filter(|_| subscription.credit > 0) else { return false };
+        if subscription.retry_at.is_some_and(|at| self.now < at) {
+            return false;
+        }
+        subscription.retry_at = None;
+        let next = match subscription.unread.take() {
+            Some(chunk) => Ok(Some(chunk)),
+            None if reader.is_near_end() => reader.next_chunk(),
+            // It may wait for the disk, and other connections of this thread go on elsewhere.
+            None => tokio::task::block_in_place(|| reader.next_chunk()),
+        };
+        let read = match next {
+            Ok(Some(chunk)) => match ChunkData::of(&chunk, &self.socket) {
+                Ok(data) => Ok((*chunk.header(), data)),
+                Err(error) => {
+                    subscription.unread = Some(chunk);
+                    Err(ReadError::Io(error))
+                }
+            },
+            Ok(None) => return reader.poll_readable(context).is_ready(),
+            Err(error) => Err(error),
+        };
+        let (header, data) = match read {
+            Ok(read) => read,
+            // All that use the stream hear of that, and this one with them.
+            Err(ReadError::Deleted) => return false,
+            Err(error) => {
+                tracing::error!(stream = &*subscription.stream.name, "{error}: it is tried again");
+                subscription.retry_at = Some(self.now + READ_RETRY);
+                return false;
+            }
+        };
+        let committed = self.wants_committed.then(|| reader.committed_chunk().unwrap_or(header.first_offset));
+        let buffer = self.output.buffer();
+        answer::deliver(buffer, number, committed, HEAD_BYTES + header.data_bytes as usize);
+        buffer.extend_from_slice(&header.to_wire());
+        self.output.data(data);
+        subscription.credit -= 1;
+        subscription.consumed += u64::from(header.records);
+        self.tally.add(Counted::DeliverNoAck, header.records.into());
+        true
+    }
+
+    // ---- single active consumers, and streams that go ---------------------------------------------------------------
+
+    /// Takes what others have told this connection.
+    pub(crate) fn take_notices(&mut self) -> bool {
+        let mut notices = Vec::new();
+        self.notices.take(&mut notices);
+        let any = !notices.is_empty();
+        for notice in notices {
+            match notice {
+                Notice::SingleActive { subscription, is_active } => self.activate(subscription, is_active),
+                Notice::Gone(stream) => self.stream_is_gone(stream),
+            }
+        }
+        any
+    }
+
+    /// Tells a single active consumer that it is the active one now, or is not any more.
+    fn activate(&mut self, number: u8, is_active: bool) {
+        let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return };
+        subscription.is_active = is_active;
+        (subscription.reader, subscription.unread) = (None, None);
+        let correlation = self.subscriptions.next_correlation;
+        self.subscriptions.next_correlation = correlation.wrapping_add(1);
+        let asked = Asked { subscription: number, is_active, until: self.now + UPDATE_PATIENCE };
+        self.subscriptions.asked.insert(correlation, asked);
+        answer::consumer_update(self.output.buffer(), correlation, number, is_active);
+    }
+
+    /// The client answers: it says where the consumer begins, or that it has stepped down.
+    pub(crate) fn consumer_updated(&mut self, correlation: u32, offset: Option<request::OffsetSpec>) {
+        let Some(Asked { subscription: number, is_active, .. }) = self.subscriptions.asked.remove(&correlation) else {
+            tracing::warn!(connection = %self.log_name(), correlation, "an answer to no consumer update");
+            return;
+        };
+        let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return };
+        if !is_active {
+            if let Some(group) = subscription.group.clone() {
+                let member = self.member(number);
+                self.streaming.single_active.stepped_down(&self.node, &group, member);
+            }
+            return;
+        }
+        let offset = offset.map_or(subscription.offset, offset_spec);
+        match self.node.shards().stream(&subscription.stream).reader(offset, subscription.filter.clone()) {
+            Ok(reader) => subscription.reader = Some(reader),
+            Err(error) => {
+                tracing::error!(
+                    stream = &*subscription.stream.name,
+                    "a stream cannot be read: {error}: the connection ends"
+                );
+                self.end();
+            }
+        }
+    }
+
+    /// The connection ends.
+    pub(crate) fn leave_streams(&mut self) {
+        let numbers: Vec<u8> = self.subscriptions.all.keys().copied().collect();
+        numbers.into_iter().for_each(|number| _ = self.unsubscribe(number));
+        for publisher in std::mem::take(&mut self.publishers.all).into_values() {
+            self.stop_using(&publisher.stream);
+        }
+    }
+
+    /// Has the client told when the stream goes.
+    pub(crate) fn begin_to_use(&self, stream: &QueueRecord) {
+        self.node.shards().stream_users().add_user(stream.id, &self.notices);
+        if self.node.shards().stream_status(stream.id).is_none() {
+            // It went at this moment.
+            self.node.shards().stream_users().gone(stream.id);
+        }
+    }
+
+    /// A stream is gone for this connection: its publishers and subscriptions with it, and the client is told.
+    pub(crate) fn stream_is_gone(&mut self, stream: QueueId) {
+        let of_stream = |(number, subscription): (&u8, &Subscription)| {
+            (subscription.stream.id == stream).then(|| (*number, subscription.stream.name.to_string()))
+        };
+        let subscriptions: Vec<(u8, String)> = self.subscriptions.all.iter().filter_map(of_stream).collect();
+        let published = self.publishers.forget_stream(stream);
+        let Some(name) = subscriptions.first().map(|(_, name)| name.clone()).or(published) else { return };
+        subscriptions.iter().for_each(|(number, _)| _ = self.unsubscribe(*number));
+        self.count_error(Code::StreamNotAvailable);
+        answer::metadata_update(self.output.buffer(), &name, Code::StreamNotAvailable);
+    }
+
+    /// Forgets a stream for which there is no publisher and no subscription left.
+    pub(crate) fn stop_using(&self, stream: &QueueRecord) {
+        let publishers = self.publishers.all.values().map(|publisher| publisher.stream.id);
+        let mut used = self.subscriptions.all.values().map(|subscription| subscription.stream.id).chain(publishers);
+        if !used.any(|other| other == stream.id) {
+            self.node.shards().stream_users().remove_user(stream.id, &self.notices);
+        }
+    }
+}

@@ -1,0 +1,481 @@
+//! A connection of the stream protocol: the socket, and turns.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use inboxes::{ConnectionHandle, Event, Notice, of_closed_connection, of_connection};
+use metadata::{Happened, Tally, Vhost};
+use node::Node;
+use runtime::Mailbox;
+use stream_protocol::request::Request;
+use stream_protocol::{Code, Frame, FrameDecoder, Key, Malformed, TooLarge, answer};
+use tls::TlsSession;
+use tokio::time::Sleep;
+use topology::auth::User;
+
+use crate::input::Input;
+use crate::opening::Opening;
+use crate::output::Output;
+use crate::publishers::Publishers;
+use crate::socket::Socket;
+use crate::stream_client::StreamClient;
+use crate::streaming::Streaming;
+use crate::subscriptions::Subscriptions;
+
+/// Turns before other tasks of the thread get their chance, when there is always more to do.
+const TURNS_PER_POLL: usize = 16;
+/// With so many bytes on their way to the socket subscriptions get nothing more: it keeps a socket busy for longer than a turn takes.
+pub(crate) const OUTPUT_HIGH: usize = 1024 * 1024;
+/// With so many bytes that a client does not take it is not read either: only its own commands can have caused them.
+const OUTPUT_STOP_READING: usize = 8 * 1024 * 1024;
+/// How long a client may take to answer `close`, or to take what was written before the end.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(10);
+/// The timer is never set for sooner than this.
+const MIN_TICK: Duration = Duration::from_millis(10);
+
+/// Where a connection is in its life.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// It is not open yet.
+    Opening(Opening),
+    Open,
+    /// The server has sent `close`: all but the answer is ignored.
+    Closing {
+        until: Instant,
+    },
+    /// To be closed when all is written.
+    Gone {
+        until: Instant,
+    },
+}
+
+/// What a turn leaves to be done.
+enum Next {
+    /// A frame that may have to wait for somebody.
+    Call(Vec<u8>),
+    Over,
+}
+
+/// A connection.
+pub(crate) struct Connection {
+    pub(crate) node: Arc<Node>,
+    pub(crate) handle: Arc<ConnectionHandle>,
+    pub(crate) streaming: Arc<Streaming>,
+    pub(crate) socket: Socket,
+    pub(crate) peer: SocketAddr,
+    pub(crate) local: Option<SocketAddr>,
+    pub(crate) tls: Option<Arc<TlsSession>>,
+    pub(crate) phase: Phase,
+    /// The time of this turn.
+    pub(crate) now: Instant,
+    opened_at: Instant,
+    last_read: Instant,
+    last_write: Instant,
+    timer: Pin<Box<Sleep>>,
+    input: Input,
+    pub(crate) output: Output,
+    /// Largest frame that is taken now, in bytes; 0 is no limit.
+    pub(crate) decoder: FrameDecoder,
+    /// What was agreed on, for when it is open.
+    pub(crate) frame_max: u32,
+    /// Zero: no heartbeats.
+    pub(crate) heartbeat: Duration,
+    pub(crate) user: Option<Arc<User>>,
+    pub(crate) vhost: Option<Arc<Vhost>>,
+    /// The name of the mechanism by which the client logged in.
+    pub(crate) mechanism: Box<str>,
+    /// What the client says of itself.
+    pub(crate) properties: Vec<(String, String)>,
+    pub(crate) client: StreamClient,
+    pub(crate) publishers: Publishers,
+    pub(crate) subscriptions: Subscriptions,
+    /// Bounded by the subscriptions and streams that there are.
+    pub(crate) notices: Arc<Mailbox<Notice>>,
+    /// The client takes chunks in version 2, with how far the stream is.
+    pub(crate) wants_committed: bool,
+    /// An alarm is on and the client published: it is not read.
+    pub(crate) is_blocked: bool,
+    pub(crate) tally: Tally,
+    events: Vec<Event>,
+}
+
+impl Connection {
+    pub(crate) fn new(streaming: Arc<Streaming>, socket: Socket, peer: SocketAddr) -> Self {
+        let node = Arc::clone(&streaming.node);
+        let now = Instant::now();
+        let settings = &node.settings().stream;
+        Self {
+            handle: node.connections().register(),
+            streaming,
+            local: socket.local_addr(),
+            tls: socket.tls().map(Arc::new),
+            socket,
+            peer,
+            phase: Phase::Opening(Opening::default()),
+            now,
+            opened_at: now,
+            last_read: now,
+            last_write: now,
+            timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            input: Input::default(),
+            output: Output::default(),
+            decoder: FrameDecoder { frame_max: settings.initial_frame_max },
+            frame_max: settings.frame_max,
+            heartbeat: Duration::ZERO,
+            user: None,
+            vhost: None,
+            mechanism: Box::default(),
+            properties: Vec::new(),
+            client: StreamClient::new(node.shards(), node.connections().new_id()),
+            publishers: Publishers::default(),
+            subscriptions: Subscriptions::default(),
+            notices: Arc::default(),
+            wants_committed: false,
+            is_blocked: false,
+            tally: Tally::default(),
+            events: Vec::new(),
+            node,
+        }
+    }
+
+    /// Serves the client until it has gone.
+    pub(crate) async fn serve(mut self) {
+        loop {
+            match poll_fn(|context| self.turns(context)).await {
+                Next::Over => return,
+                Next::Call(frame) => {
+                    let called = match Frame::decode(&frame).and_then(|frame| Request::decode(&frame)) {
+                        Ok(Request::Call(correlation, call)) => self.call(correlation, call).await,
+                        Ok(Request::StoreOffset { reference, stream, offset }) => {
+                            self.store_offset(reference, stream, offset).await;
+                            Ok(())
+                        }
+                        _ => Ok(()),
+                    };
+                    if let Err(malformed) = called {
+                        self.refuse(malformed);
+                    }
+                }
+            }
+        }
+    }
+
+    /// The name of the connection as RabbitMQ's tools show it, for logs.
+    pub(crate) fn log_name(&self) -> String {
+        let given = self.properties.iter().find(|(name, _)| name == "connection_name");
+        given.map_or_else(|| self.peer.to_string(), |(_, name)| format!("{} ({name})", self.peer))
+    }
+
+    fn turns(&mut self, context: &mut Context<'_>) -> Poll<Next> {
+        for _ in 0..TURNS_PER_POLL {
+            self.now = Instant::now();
+            let mut progress = self.take_events();
+            progress |= self.take_confirms(context);
+            progress |= self.take_notices();
+            match self.read(context) {
+                Ok(read) => progress |= read,
+                Err(()) => return Poll::Ready(Next::Over),
+            }
+            let call = self.frames();
+            self.client.flush();
+            progress |= self.deliver(context);
+            match self.write(context) {
+                Ok(written) => progress |= written,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot write to a client");
+                    return Poll::Ready(Next::Over);
+                }
+            }
+            self.handle.tally.show(&self.tally);
+            if let Some(frame) = call {
+                return Poll::Ready(Next::Call(frame));
+            }
+            if let Phase::Gone { until } = self.phase
+                && (self.output.len() == 0 || self.now >= until)
+            {
+                self.socket.say_goodbye(context);
+                return Poll::Ready(Next::Over);
+            }
+            progress |= self.tick(context);
+            if !progress
+                && self.handle.mailbox.poll_ready(context).is_pending()
+                && self.notices.poll_ready(context).is_pending()
+            {
+                return Poll::Pending;
+            }
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    // ---- the socket -------------------------------------------------------------------------------------------------
+
+    /// Whether more frames can be taken now.
+    fn wants_input(&self) -> bool {
+        !self.is_blocked
+            && !matches!(self.phase, Phase::Gone { .. })
+            && self.client.in_flight_bytes() < StreamClient::IN_FLIGHT_HIGH
+            && self.output.len() < OUTPUT_STOP_READING
+    }
+
+    /// Reads once, if what was read before is used up. `Err`: the connection is over.
+    fn read(&mut self, context: &mut Context<'_>) -> Result<bool, ()> {
+        if !self.wants_input() {
+            return Ok(false);
+        }
+        // With a frame that is too large nothing more can be found out.
+        let needed = self.decoder.needed(self.input.bytes()).ok().flatten().unwrap_or(0);
+        if needed > 0 && self.input.bytes().len() >= needed {
+            return Ok(false);
+        }
+        let polled = self.input.poll_read(context, &mut self.socket, needed);
+        match polled {
+            Poll::Pending => {
+                self.input.shrink();
+                Ok(false)
+            }
+            Poll::Ready(Ok(bytes)) if bytes > 0 => {
+                self.last_read = self.now;
+                ConnectionHandle::count_bytes(&self.handle.received, bytes);
+                Ok(true)
+            }
+            Poll::Ready(end) => {
+                if let Err(error) = end {
+                    tracing::debug!(%error, "cannot read from a client");
+                } else if self.phase == Phase::Open {
+                    tracing::info!(connection = %self.log_name(), "client closed the stream connection without a close command");
+                }
+                Err(())
+            }
+        }
+    }
+
+    fn write(&mut self, context: &mut Context<'_>) -> std::io::Result<bool> {
+        let written = self.output.write(context, &mut self.socket)?;
+        if written > 0 {
+            ConnectionHandle::count_bytes(&self.handle.sent, written);
+            self.last_write = self.now;
+        }
+        self.handle.outstanding.store(self.output.len(), Ordering::Relaxed);
+        Ok(written > 0)
+    }
+
+    // ---- frames -----------------------------------------------------------------------------------------------------
+
+    /// Works off what was read. Answers a frame that may have to wait for somebody.
+    fn frames(&mut self) -> Option<Vec<u8>> {
+        while self.wants_input() {
+            let input = std::mem::take(&mut self.input);
+            let (used, call) = self.frame(input.bytes());
+            self.input = input;
+            self.input.advance(used);
+            if call.is_some() || used == 0 {
+                return call;
+            }
+        }
+        None
+    }
+
+    /// Works off the first frame. Answers how many bytes it has; none, if it is not all there.
+    fn frame(&mut self, bytes: &[u8]) -> (usize, Option<Vec<u8>>) {
+        let (frame, used) = match self.decoder.decode(bytes) {
+            Ok(Some(found)) => found,
+            Ok(None) => return (0, None),
+            Err(too_large) => {
+                self.refuse_large(too_large);
+                return (bytes.len(), None);
+            }
+        };
+        let request = Frame::decode(frame).and_then(|frame| Request::decode(&frame));
+        if matches!(self.phase, Phase::Closing { .. }) {
+            if request == Ok(Request::Closed) {
+                self.end();
+            }
+            return (used, None);
+        }
+        let is_open = self.phase == Phase::Open;
+        let handled = match request {
+            Ok(Request::Call(..)) => return (used, Some(frame.to_vec())),
+            Ok(Request::Heartbeat) => Ok(()),
+            Ok(Request::Tune { frame_max, heartbeat_secs }) if !is_open => {
+                self.tuned(frame_max, heartbeat_secs);
+                Ok(())
+            }
+            Ok(Request::Publish { publisher, entries }) if is_open => self.publish(publisher, entries),
+            Ok(Request::Credit { subscription, credit }) if is_open => {
+                self.credit(subscription, credit);
+                Ok(())
+            }
+            // It may have to ask whether the user may read.
+            Ok(Request::StoreOffset { .. }) if is_open => return (used, Some(frame.to_vec())),
+            Ok(Request::ConsumerUpdated { correlation, offset }) if is_open => {
+                self.consumer_updated(correlation, offset);
+                Ok(())
+            }
+            Ok(_) => Err(Malformed("this command is not due")),
+            Err(malformed) => Err(malformed),
+        };
+        if let Err(malformed) = handled {
+            self.refuse(malformed);
+        }
+        (used, None)
+    }
+
+    /// A frame that makes no sense ends the connection: with a word, if it is open.
+    pub(crate) fn refuse(&mut self, malformed: Malformed) {
+        tracing::warn!(connection = %self.log_name(), "a frame of the stream protocol is refused: {malformed}");
+        self.close(Code::UnknownFrame, "unknown frame");
+    }
+
+    fn refuse_large(&mut self, too_large: TooLarge) {
+        if !matches!(self.phase, Phase::Closing { .. }) {
+            tracing::warn!(connection = %self.log_name(), "refused: {too_large}");
+            self.close(Code::FrameTooLarge, "frame too large");
+        }
+    }
+
+    fn close(&mut self, code: Code, reason: &str) {
+        if self.phase != Phase::Open {
+            return self.end();
+        }
+        self.count_error(code);
+        answer::close(self.output.buffer(), code, reason);
+        self.phase = Phase::Closing { until: self.now + CLOSE_PATIENCE };
+    }
+
+    /// The connection is to be closed when all is written.
+    pub(crate) fn end(&mut self) {
+        self.phase = Phase::Gone { until: self.now + CLOSE_PATIENCE };
+    }
+
+    /// Writes an answer that has nothing but a code.
+    pub(crate) fn respond(&mut self, key: Key, correlation: u32, code: Code) {
+        self.count_error(code);
+        answer::response(self.output.buffer(), key, correlation, code);
+    }
+
+    // ---- events and time --------------------------------------------------------------------------------------------
+
+    fn take_events(&mut self) -> bool {
+        let mut events = std::mem::take(&mut self.events);
+        self.handle.mailbox.take(&mut events);
+        let any = !events.is_empty();
+        for event in events.drain(..) {
+            match event {
+                Event::Alarm if self.is_blocked && !self.node.alarms().block_publishers() => {
+                    (self.is_blocked, self.last_read) = (false, self.now);
+                }
+                // Clients connect again when the socket is closed, but not after a `close`.
+                Event::Shutdown => self.end(),
+                Event::Close(reason) => {
+                    tracing::info!(connection = %self.log_name(), %reason, "stream connection closed");
+                    self.end();
+                }
+                Event::Describe(answer) => {
+                    // Whoever asked may have lost patience.
+                    let _ = answer.send(self.describe());
+                }
+                _ => {}
+            }
+        }
+        self.events = events;
+        any
+    }
+
+    fn next_tick(&self) -> Option<Instant> {
+        match self.phase {
+            Phase::Opening(_) => Some(self.opened_at + self.node.settings().handshake_timeout),
+            Phase::Open => {
+                let heartbeat = (!self.heartbeat.is_zero()).then(|| self.now + self.heartbeat / 4);
+                let login_ends = self.login_ends_in().map(|left| self.now + left);
+                [heartbeat, login_ends, self.subscriptions.next_tick()].into_iter().flatten().min()
+            }
+            Phase::Closing { until } | Phase::Gone { until } => Some(until),
+        }
+    }
+
+    /// When the timer is to be set for.
+    fn next_look(&self) -> Option<tokio::time::Instant> {
+        Some(self.next_tick()?.max(self.now + MIN_TICK).into())
+    }
+
+    /// Looks whether it is time for something.
+    fn tick(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(next) = self.next_look() else { return false };
+        if next < self.timer.deadline() {
+            self.timer.as_mut().reset(next);
+        }
+        if self.timer.as_mut().poll(context).is_pending() {
+            return false;
+        }
+        match self.phase {
+            Phase::Opening(_) if self.now >= self.opened_at + self.node.settings().handshake_timeout => {
+                tracing::warn!(connection = %self.log_name(), "stream connection not opened in time: closed");
+                self.end();
+            }
+            Phase::Closing { until } if self.now >= until => self.end(),
+            Phase::Open => {
+                self.beat();
+                if self.subscriptions.is_overdue(self.now) {
+                    tracing::warn!(connection = %self.log_name(), "no answer to a consumer update: closed");
+                    self.end();
+                } else if self.login_ends_in().is_some_and(|left| left.is_zero()) {
+                    tracing::warn!(connection = %self.log_name(), "the login of a stream client has expired: closed");
+                    self.end();
+                }
+            }
+            _ => {}
+        }
+        if let Some(next) = self.next_look() {
+            self.timer.as_mut().reset(next);
+        }
+        true
+    }
+
+    /// Ends a connection that is silent for too long, and is not silent itself.
+    fn beat(&mut self) {
+        if self.heartbeat.is_zero() {
+            return;
+        }
+        // A client that is not read cannot be blamed for silence.
+        if self.now.duration_since(self.last_read) > self.heartbeat * 2 && self.wants_input() {
+            let timeout = self.heartbeat.as_secs();
+            tracing::warn!(connection = %self.log_name(), timeout, "missed heartbeats from stream client: closed");
+            self.phase = Phase::Gone { until: self.now };
+        } else if self.now.duration_since(self.last_write) >= self.heartbeat / 2 && self.output.len() == 0 {
+            answer::heartbeat(self.output.buffer());
+        }
+    }
+}
+
+/// However a connection ends: what it held goes back.
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.leave_streams();
+        if let (Some(vhost), Some(info)) = (&self.vhost, self.handle.info.get()) {
+            self.node.counters().churn.count(Happened::ConnectionClosed);
+            let node = &self.node.settings().node_name;
+            self.node.events().tell("connection.closed", || of_closed_connection(node, self.handle.id.0, info));
+            let bytes = [&self.handle.received, &self.handle.sent].map(|[bytes, _]| bytes.swap(0, Ordering::Relaxed));
+            vhost.keep_traffic(bytes, &std::mem::take(&mut self.tally));
+            self.handle.tally.show(&self.tally);
+        }
+        self.node.connections().unregister(self.handle.id);
+    }
+}
+
+impl Connection {
+    /// It is open: whoever listens to events hears of it.
+    pub(crate) fn announce_opened(&self) {
+        self.node.counters().churn.count(Happened::ConnectionCreated);
+        if let Some(info) = self.handle.info.get() {
+            let node = &self.node.settings().node_name;
+            self.node.events().tell("connection.created", || of_connection(node, self.handle.id.0, info));
+        }
+    }
+}
