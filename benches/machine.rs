@@ -41,11 +41,11 @@ impl Bench {
     }
 
     /// A queue with rules, to which messages come that have so many priorities in turn.
-    fn with(rules: QueueLimits, priorities: Option<u8>) -> Self {
+    fn with(limits: QueueLimits, priorities: Option<u8>) -> Self {
         let data = [HEAD, &[b'x'; BODY_BYTES]].concat().repeat(BATCH).into();
         let mut bench = Self { shard: Shard::new(), effects: Vec::new(), number: 0, data, priorities };
-        let rules = (rules != QueueLimits::default()).then(|| Box::new(rules));
-        let settings = Settings { rules, ..Settings::default() };
+        let limits = (limits != QueueLimits::default()).then(|| Box::new(limits));
+        let settings = Settings { limits, ..Settings::default() };
         bench.apply(vec![Op::Create { queue: QUEUE, settings }], Vec::new());
         bench
     }
@@ -152,21 +152,21 @@ fn quorum() -> QueueLimits {
 /// A queue that fills while nobody consumes, and one that is emptied: plain, with the rules of a quorum queue, and with messages of ten
 /// priorities.
 fn backlog(c: &mut Criterion) {
-    for (name, rules, priorities) in [
+    for (name, limits, priorities) in [
         ("backlog of a million", QueueLimits::default(), None),
         ("backlog of a million, quorum", quorum(), None),
         ("backlog of a million, ten priorities", quorum(), Some(10)),
     ] {
-        backlog_of(c, name, &rules, priorities);
+        backlog_of(c, name, &limits, priorities);
     }
 }
 
-fn backlog_of(c: &mut Criterion, name: &str, rules: &QueueLimits, priorities: Option<u8>) {
+fn backlog_of(c: &mut Criterion, name: &str, limits: &QueueLimits, priorities: Option<u8>) {
     let mut group = c.benchmark_group(name);
     group.throughput(Throughput::Elements(BACKLOG as u64));
     group.sample_size(10);
     let filled = || {
-        let mut bench = Bench::with(rules.clone(), priorities);
+        let mut bench = Bench::with(limits.clone(), priorities);
         for _ in 0..BACKLOG / BATCH {
             bench.publish();
             bench.effects.clear();

@@ -372,7 +372,7 @@ impl Admin {
         meant.is_some()
     }
 
-    /// Closes connections on all nodes: of a virtual host, of a user, or all. Answers how many were told.
+    /// Closes connections on all nodes: of a virtual host, of a user, or all. Returns how many were told.
     pub async fn close_connections(&mut self, vhost: Option<&str>, user: Option<&str>, reason: &str) -> u64 {
         let question = json!({"about": "close_connections", "vhost": vhost, "user": user, "reason": reason});
         let elsewhere: u64 = self.ask_others(question).await.iter().filter_map(Value::as_u64).sum();

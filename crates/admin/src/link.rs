@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use amqp::Exception;
-use inboxes::{Asker, ConnectionHandle, Event, MetadataInput, ShardInput};
+use inboxes::{ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput};
 use metadata::{Applied, Before, Change};
 use node::ANSWER_PATIENCE;
 use node::{Node, no_answer};
@@ -63,9 +63,9 @@ impl Link {
             let first = self.next_token;
             let mut before = Vec::new();
             for change in changes.by_ref().take(IN_FLIGHT) {
-                let asker = self.asker();
+                let reply_to = self.reply_to();
                 before.push(Before::of(self.node.directory(), &change));
-                self.node.cluster().metadata().send(MetadataInput::Change { change, asker: Some(asker) });
+                self.node.cluster().metadata().send(MetadataInput::Change { change, reply_to: Some(reply_to) });
             }
             for (answer, before) in self.answers(first).await.into_iter().zip(before) {
                 let result = match answer {
@@ -122,9 +122,9 @@ impl Link {
         Token(self.next_token - 1)
     }
 
-    fn asker(&mut self) -> Asker {
+    fn reply_to(&mut self) -> ReplyTo {
         let token = self.take_token();
-        Asker { handle: Arc::clone(&self.handle), token }
+        ReplyTo { handle: Arc::clone(&self.handle), token }
     }
 
     /// The answers to all questions since this token.

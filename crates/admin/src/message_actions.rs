@@ -106,7 +106,7 @@ impl Admin {
         self.shared.message_actions.all().iter().map(|action| action.to_json(&node)).collect()
     }
 
-    /// Has an action stop, on whatever node. What it is just moving arrives, or goes back. Answers whether there is one with this id.
+    /// Has an action stop, on whatever node. What it is just moving arrives, or goes back. Returns whether there is one with this id.
     pub async fn stop_message_action(&mut self, id: &str) -> bool {
         self.shared.message_actions.stop(id)
             || self.ask_others(json!({"about": "stop_message_action", "id": id})).await.contains(&true.into())

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::{GroupView, MemberId};
 use durable::{METADATA, shard_group};
-use metadata::{Change, Transient};
+use metadata::{Change, ClusterOp};
 use replication::ClusterNode;
 use serde_json::{Value, json};
 use shards::Place;
@@ -105,7 +105,7 @@ impl Admin {
 
     /// Takes a node out of the cluster.
     pub async fn forget(&mut self, member: MemberId) -> Result<(), AdminError> {
-        let op = Transient::RemoveNode { member: member.raw() }.into();
+        let op = ClusterOp::RemoveNode { member: member.raw() }.into();
         self.link.change(Change { vhost: "".into(), op }).await?;
         Ok(())
     }

@@ -34,7 +34,7 @@ impl Admin {
         own
     }
 
-    /// Stops a link and starts it again, on whatever node it runs. Answers whether there is one.
+    /// Stops a link and starts it again, on whatever node it runs. Returns whether there is one.
     pub async fn restart_federation_link(&mut self, id: &str) -> bool {
         self.restart_own_link(id)
             || self.ask_others(json!({"about": "restart_federation_link", "id": id})).await.contains(&Value::Bool(true))
@@ -55,7 +55,7 @@ impl Admin {
         own
     }
 
-    /// Stops a shovel and starts it again, on whatever node it runs. Answers whether there is one.
+    /// Stops a shovel and starts it again, on whatever node it runs. Returns whether there is one.
     pub async fn restart_shovel(&mut self, vhost: &str, name: &str) -> bool {
         if self.restart_own_shovel(vhost, name) {
             return true;

@@ -272,7 +272,7 @@ const SYMBOLS: [&str; 9] = [
 ];
 
 impl<'a> Performative<'a> {
-    /// Reads the body of a frame. Answers also its payload, which is only there behind a `transfer`.
+    /// Reads the body of a frame. Returns also its payload, which is only there behind a `transfer`.
     ///
     /// # Errors
     /// The connection cannot go on: what follows would be misunderstood.

@@ -197,13 +197,13 @@ pub struct SettingsError(pub(crate) String);
 
 /// What the node itself knows of users.
 pub trait Internal: Sync {
-    /// Checks a name and a password. Answers the user's tags.
+    /// Checks a name and a password. Returns the user's tags.
     ///
     /// # Errors
     /// Why not, for the log.
     fn authenticate(&self, user: &str, password: &[u8]) -> Result<Vec<String>, String>;
 
-    /// Looks a user up whom somebody else has checked. Answers its tags.
+    /// Looks a user up whom somebody else has checked. Returns its tags.
     ///
     /// # Errors
     /// It is not there.

@@ -37,8 +37,8 @@ impl Acceptor {
 
     /// Serves a client from now on. The socket does not delay small writes (`TCP_NODELAY`): its listener had that set.
     pub fn accept(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
-        let door = Arc::clone(self);
-        tokio::spawn(async move { door.serve(stream, peer).await });
+        let acceptor = Arc::clone(self);
+        tokio::spawn(async move { acceptor.serve(stream, peer).await });
     }
 
     /// Serves a client with TLS. Its handshake takes a worker a millisecond, which is too long for this thread. It has the time of a handshake for it

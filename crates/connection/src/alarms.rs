@@ -47,7 +47,7 @@ impl Session {
         }
         if let Some(blocked) = self.blocked.take() {
             self.last_read = self.now;
-            self.forgive_unsettled();
+            self.restart_consumer_timeouts();
             if blocked.told {
                 self.send(0, AMQPClass::Connection(AMQPMethod::Unblocked(Unblocked {})));
             }

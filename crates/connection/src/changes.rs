@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use amqp::methods::AMQPClass;
 use amqp::{Exception, MethodId, ReplyCode};
-use inboxes::{Asker, MetadataInput};
+use inboxes::{MetadataInput, ReplyTo};
 use metadata::{Applied, Change, Op};
 use queue::Token;
 use topology::Topology;
 
 use crate::channel::{Fault, Pending};
-use crate::recall::Bound;
+use crate::recent_history::Bound;
 use crate::session::Session;
 
 /// Arguments larger than this are refused for durable things. A method fits a frame, which is 128 KiB by default; where frames are
@@ -55,19 +55,19 @@ impl Session {
     /// Sends a change to the log. The channel waits until it has taken effect.
     pub(crate) fn log_change(&mut self, number: u16, op: Op, pending: Pending) {
         let change = Change { vhost: self.vhost().name().into(), op };
-        let asker = self.asker(number, pending);
-        self.node.cluster().metadata().send(MetadataInput::Change { change, asker: Some(asker) });
+        let reply_to = self.reply_to(number, pending);
+        self.node.cluster().metadata().send(MetadataInput::Change { change, reply_to: Some(reply_to) });
     }
 
     /// The channel waits until changes that were asked for before have taken effect.
     pub(crate) fn wait_for_metadata(&mut self, number: u16, pending: Pending) {
-        let asker = self.asker(number, pending);
-        self.node.cluster().metadata().send(MetadataInput::Barrier(asker));
+        let reply_to = self.reply_to(number, pending);
+        self.node.cluster().metadata().send(MetadataInput::Barrier(reply_to));
     }
 
-    fn asker(&mut self, number: u16, pending: Pending) -> Asker {
+    fn reply_to(&mut self, number: u16, pending: Pending) -> ReplyTo {
         let token = self.pend(number, pending);
-        Asker { handle: Arc::clone(&self.handle), token }
+        ReplyTo { handle: Arc::clone(&self.handle), token }
     }
 
     /// What became of a change. An answer to a channel that was closed meanwhile is passed over.
@@ -96,7 +96,7 @@ impl Session {
         match pending {
             Pending::Change { ok, binds } => {
                 if let (Applied::Changed, Some(bound)) = (applied, binds) {
-                    self.recall(&bound);
+                    self.send_recent_history(&bound);
                 }
                 self.send_ok(number, ok.map(|ok| *ok));
             }

@@ -13,7 +13,7 @@ use shards::Record;
 
 use crate::channel_tally::ChannelTally;
 use crate::confirms::Confirms;
-use crate::recall::Bound;
+use crate::recent_history::Bound;
 use crate::stream_consumer::StreamConsumer;
 use crate::transaction::Transaction;
 use crate::unacked::UnackedTable;

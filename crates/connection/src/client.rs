@@ -204,7 +204,7 @@ impl Client {
         self.exchange(exchange::AMQPMethod::Unbind(unbind)).await
     }
 
-    /// Publishes a message and waits for its confirm. Answers whether a queue got it. `properties` are flags and values, as on the wire.
+    /// Publishes a message and waits for its confirm. Returns whether a queue got it. `properties` are flags and values, as on the wire.
     ///
     /// # Errors
     /// As a client is told; a queue refused it.

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 
 use amqp::methods::AMQPClass;
 use amqp::{Exception, MethodId, ReplyCode, encode};
-use inboxes::Asker;
 use inboxes::MetadataInput;
+use inboxes::ReplyTo;
 use metadata::{Change, Happened, Vhost};
 use node::Node;
 use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Token};
@@ -122,8 +122,8 @@ impl Session {
         self.closing_names = self.has_exclusive_queues();
         self.release_everything();
         if self.closing_names {
-            let asker = Asker { handle: Arc::clone(&self.handle), token: CLOSING };
-            self.node.cluster().metadata().send(MetadataInput::Barrier(asker));
+            let reply_to = ReplyTo { handle: Arc::clone(&self.handle), token: CLOSING };
+            self.node.cluster().metadata().send(MetadataInput::Barrier(reply_to));
         }
         if settled_in.is_empty() {
             self.send_connection_close_ok();
@@ -285,5 +285,5 @@ impl Session {
 pub(crate) fn delete_own_queue(node: &Node, vhost: &Vhost, queue: &QueueRecord) {
     let op = metadata::Op::DeleteQueue { id: queue.id };
     let change = Change { vhost: vhost.name().into(), op };
-    node.cluster().metadata().send(MetadataInput::Change { change, asker: None });
+    node.cluster().metadata().send(MetadataInput::Change { change, reply_to: None });
 }

@@ -63,7 +63,7 @@ impl Confirms {
         waiting.map(|group| group.last - group.first + 1).sum::<u64>() + self.next - self.ungrouped
     }
 
-    /// Puts what was published since the last call into a group that waits for `turn`. Answers whether there was anything.
+    /// Puts what was published since the last call into a group that waits for `turn`. Returns whether there was anything.
     pub(crate) fn close_group(&mut self, turn: u64) -> bool {
         if self.ungrouped == self.next {
             return false;

@@ -111,7 +111,7 @@ impl Session {
             && let Some(node) = maker(&key)
         {
             let token = self.pend(number, Pending::Requester { address: name.into(), nowait: declare.nowait });
-            self.ask_for_requester(RequesterQuestion { node, key, asker: Arc::clone(&self.handle), token });
+            self.ask_for_requester(RequesterQuestion { node, key, reply_to: Arc::clone(&self.handle), token });
             return Ok(true);
         }
         self.replies_declared(number, name, declare.nowait, is_here)?;

@@ -3,7 +3,7 @@
 use amqp::methods::AMQPClass;
 use amqp::methods::exchange::{AMQPMethod, Bind, BindOk, Declare, DeclareOk, Delete, DeleteOk, Unbind, UnbindOk};
 use amqp::{AMQPValue, FieldTable, MethodId};
-use metadata::{Binding, Op, Transient};
+use metadata::{Binding, ClusterOp, Op};
 use queue::QueueId;
 use topology::auth::{Permission, Resource};
 use topology::strip_crlf;
@@ -11,7 +11,7 @@ use topology::{BindingPlace, DECLARED_BY, DestinationKind, ExchangeDeclare, Exch
 
 use crate::changes::{Request, Step};
 use crate::channel::{Fault, Pending};
-use crate::recall::Bound;
+use crate::recent_history::Bound;
 use crate::session::Session;
 
 impl Session {
@@ -69,7 +69,7 @@ impl Session {
             Ok(Step::Change(if asked.durable {
                 Op::DeclareExchange { name, kind, auto_delete, internal, arguments }
             } else {
-                Transient::DeclareExchange { name, kind, auto_delete, internal, arguments }.into()
+                ClusterOp::DeclareExchange { name, kind, auto_delete, internal, arguments }.into()
             }))
         };
         self.change_topology(number, request, look)

@@ -47,7 +47,7 @@ pub fn server_properties<'a>(settings: &'a Settings, cluster_name: &'a str) -> [
 }
 
 impl Session {
-    /// Answers the protocol header, once it is there. Answers how many bytes were used.
+    /// Answers the protocol header, once it is there. Returns how many bytes were used.
     pub(crate) fn protocol_header(&mut self, data: &[u8]) -> usize {
         let Some(first) = data.first_chunk::<8>() else {
             if !PROTOCOL_HEADER.starts_with(&data[..data.len().min(4)]) {

@@ -37,7 +37,7 @@ mod moving;
 mod permissions;
 mod publish;
 mod queue_methods;
-mod recall;
+mod recent_history;
 mod renewal;
 mod replies;
 mod rights;

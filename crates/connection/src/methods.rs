@@ -5,7 +5,7 @@ use std::sync::Arc;
 use amqp::methods::AMQPClass;
 use amqp::{Exception, Frame, FrameKind, Method, MethodId, ReplyCode};
 use inboxes::MetadataInput;
-use inboxes::{Asker, Freshness};
+use inboxes::{Freshness, ReplyTo};
 use metadata::Happened;
 
 use crate::channel::{Channel, ChannelState, Fault, Pending};
@@ -38,9 +38,9 @@ impl Session {
     /// Has the input wait until this node knows what was changed elsewhere.
     #[cold]
     pub(crate) fn catch_up(&mut self) {
-        self.knowledge = Freshness::Awaited;
-        let asker = Asker { handle: Arc::clone(&self.handle), token: CAUGHT_UP };
-        self.node.cluster().metadata().send(MetadataInput::CatchUp(asker));
+        self.freshness = Freshness::Awaited;
+        let reply_to = ReplyTo { handle: Arc::clone(&self.handle), token: CAUGHT_UP };
+        self.node.cluster().metadata().send(MetadataInput::CatchUp(reply_to));
     }
 
     /// Takes nothing more from the client until the answer that a channel waits for is there.

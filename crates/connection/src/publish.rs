@@ -396,7 +396,7 @@ impl Session {
         Ok(route)
     }
 
-    /// Routes a message in all its generality: sender-selected keys, headers, and the checks of its properties. Answers also what of it waits
+    /// Routes a message in all its generality: sender-selected keys, headers, and the checks of its properties. Returns also what of it waits
     /// in delayed exchanges, and where.
     fn route_record(&mut self, number: u16, record: &mut Record) -> Result<(Arc<Route>, Vec<HeldBack>), Fault> {
         let (envelope, rest) = record.bytes.split_at(usize::from(record.envelope_bytes));
@@ -441,7 +441,7 @@ impl Session {
         Ok((route, delayed))
     }
 
-    /// Asks the topology. Answers whether the route is good for this message only.
+    /// Asks the topology. Returns whether the route is good for this message only.
     fn route(
         &mut self,
         exchange: &str,

@@ -17,7 +17,7 @@ use crate::changes::{Request, check_size};
 use crate::channel::{Fault, Pending};
 use crate::direct_reply;
 use crate::exchange_methods::{bind_step, binding, exchange_argument, unbind_step};
-use crate::recall::Bound;
+use crate::recent_history::Bound;
 use crate::session::Session;
 
 impl Session {
@@ -273,7 +273,7 @@ fn declare_op(request: &QueueDeclare<'_>, node: &Node) -> metadata::Op {
         return metadata::Op::DeclareQueue(declare);
     }
     let owner = request.exclusive.then_some(request.connection);
-    metadata::Transient::DeclareQueue { declare, home: cluster.home(), owner }.into()
+    metadata::ClusterOp::DeclareQueue { declare, home: cluster.home(), owner }.into()
 }
 
 /// `queue.delete-ok`.

@@ -144,7 +144,7 @@ pub(crate) struct Session {
     /// What was said about the user, if another server knows what it may do.
     pub(crate) answers: Option<Box<Answers>>,
     /// What the client sent last depends on users, exchanges or queues, and this node may not know what others have changed.
-    pub(crate) knowledge: Freshness,
+    pub(crate) freshness: Freshness,
     /// An alarm is on and the client published: it is not read. `told`: it was sent `connection.blocked`.
     pub(crate) blocked: Option<Blocked>,
     /// Consumers whose queue is gone, to be told of after the answer to the delete that a channel waits for.
@@ -219,7 +219,7 @@ impl Session {
             publishes_in_flight: false,
             stalled: None,
             answers: None,
-            knowledge: Freshness::Open,
+            freshness: Freshness::Open,
             blocked: None,
             held_cancels: Vec::new(),
             unwritten_deliveries: 0,
@@ -243,7 +243,7 @@ impl Session {
     /// Whether more bytes can be taken now.
     pub(crate) fn wants_input(&self) -> bool {
         self.stalled.is_none()
-            && self.knowledge != Freshness::Awaited
+            && self.freshness != Freshness::Awaited
             && self.blocked.is_none()
             && self.in_flight_bytes < IN_FLIGHT_HIGH
             && (self.outbox.len() < OUTBOX_STOP_READING || self.looks_for_life)
@@ -293,7 +293,7 @@ impl Session {
     /// Takes bytes from the socket and answers how many it could use. The rest comes again, with more behind it.
     pub(crate) fn input(&mut self, data: &[u8]) -> usize {
         let mut used = 0;
-        let mut is_sure = std::mem::replace(&mut self.knowledge, Freshness::Open) == Freshness::Enough;
+        let mut is_sure = std::mem::replace(&mut self.freshness, Freshness::Open) == Freshness::Enough;
         if self.phase == Phase::Header {
             used = self.protocol_header(data);
         }
@@ -367,7 +367,7 @@ impl Session {
             Event::Rejected { shard, number, publish } => self.turns.refused(shard, number, publish),
             Event::Reply { token, reply } => self.reply(token, reply),
             Event::Metadata { token: CLOSING, .. } => self.names_are_free(),
-            Event::Metadata { token: CAUGHT_UP, .. } => self.knowledge = Freshness::Enough,
+            Event::Metadata { token: CAUGHT_UP, .. } => self.freshness = Freshness::Enough,
             Event::Metadata { token: ROOM, result } => self.room_is_known(result.map(|_| ())),
             Event::Metadata { token, result } => self.metadata(token, result),
             Event::Cancelled { consumer } => self.consumer_cancelled(consumer),

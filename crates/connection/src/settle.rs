@@ -210,7 +210,7 @@ impl Session {
                 key.forget();
             } else {
                 let state = key.arrived();
-                self.node.cluster().tell_memories(vhost.name(), || state);
+                self.node.cluster().send_exchange_state(vhost.name(), || state);
             }
         }
     }

@@ -147,7 +147,7 @@ impl TlsSocket {
         Poll::Ready(Ok(()))
     }
 
-    /// Puts into the buffer what is in these bytes. Answers whether the client has said that no more comes.
+    /// Puts into the buffer what is in these bytes. Returns whether the client has said that no more comes.
     fn decrypt(&mut self, mut encrypted: &[u8], buffer: &mut ReadBuf<'_>) -> io::Result<bool> {
         loop {
             loop {

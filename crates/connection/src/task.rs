@@ -222,7 +222,7 @@ impl ConnectionTask {
         }
     }
 
-    /// A turn without reading, on behalf of the task. Answers `false` if that has more to do.
+    /// A turn without reading, on behalf of the task. Returns `false` if that has more to do.
     fn serve(&mut self, events: &mut Vec<Event>) -> bool {
         self.is_in_turn = true;
         let wanted_input = self.session.wants_input();
@@ -342,7 +342,7 @@ impl ConnectionTask {
         }
     }
 
-    /// Writes until the outbox is empty or the socket full. Answers whether anything went.
+    /// Writes until the outbox is empty or the socket full. Returns whether anything went.
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         self.write_with(context)
     }

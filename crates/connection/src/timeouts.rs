@@ -62,7 +62,7 @@ impl Session {
     }
 
     /// The client was not read for a while, and could settle nothing: its time begins anew.
-    pub(crate) fn forgive_unsettled(&mut self) {
+    pub(crate) fn restart_consumer_timeouts(&mut self) {
         for channel in self.channels.values_mut() {
             channel.unacked.restart(self.now_ms);
         }

@@ -43,7 +43,7 @@ impl UnackedTable {
         self.entries.iter()
     }
 
-    /// Notes that what a consumer has went back to its queue. Answers what that was.
+    /// Notes that what a consumer has went back to its queue. Returns what that was.
     pub(crate) fn return_all(&mut self, consumer: u32) -> Vec<Unacked> {
         let held = self.entries.iter_mut().filter(|entry| entry.consumer == consumer && !entry.is_returned());
         held.map(|entry| {

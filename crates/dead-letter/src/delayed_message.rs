@@ -37,7 +37,7 @@ pub struct DelayedMessage<'a> {
 }
 
 impl<'a> DelayedMessage<'a> {
-    /// Packs a message for the queue in which it waits next. Answers which that is, by range.
+    /// Packs a message for the queue in which it waits next. Returns which that is, by range.
     pub(crate) fn pack(self, envelope: &[u8], now_ms: u64) -> (usize, Record) {
         let (range, stay_ms) = range_of(self.due_ms.saturating_sub(now_ms));
         (range, self.pack_for(envelope, stay_ms))

@@ -117,7 +117,9 @@ impl Outlet {
             return keys.into_iter().for_each(Kept::forget);
         }
         if let Some(vhost) = vhost {
-            keys.into_iter().map(Kept::arrived).for_each(|it| self.shards.cluster().tell_memories(vhost.name(), || it));
+            keys.into_iter()
+                .map(Kept::arrived)
+                .for_each(|it| self.shards.cluster().send_exchange_state(vhost.name(), || it));
         }
     }
 }

@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use amqp::{Properties, PropertiesBuilder};
 use inboxes::MetadataInput;
-use inboxes::{Asker, ConnectionHandle, Event, Freshness};
+use inboxes::{ConnectionHandle, Event, Freshness, ReplyTo};
 use metadata::Vhost;
 use queue::{Intervals, Letter, Op, QueueId, Reason, Token};
 use runtime::{Mailbox, clock};
 use rustc_hash::FxHashMap;
-use shards::{Due, Mail, Route, Shards, Turns, sender_selected, split_envelope, without_bcc};
+use shards::{DeadLetterInput, PendingDeadLetter, Route, Shards, Turns, sender_selected, split_envelope, without_bcc};
 use tokio::time::Instant;
 use topology::{ConnectionId, DeadLetterStrategy, Kept, QueueKind, QueueRecord};
 
@@ -41,7 +41,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 struct Sent {
     /// The type of the queue that a dead letter leaves.
     kind: Option<QueueKind>,
-    due: Due,
+    due: PendingDeadLetter,
     /// It comes back if it is refused.
     insists: bool,
     /// Its queue knows: it went on to another one of the same shard.
@@ -55,17 +55,17 @@ pub struct DeadLetterPublisher {
     shards: Arc<Shards>,
     counts: Arc<DeadLetterCounts>,
     handle: Arc<ConnectionHandle>,
-    inbox: Arc<Mailbox<Mail>>,
-    waiting: VecDeque<Due>,
+    inbox: Arc<Mailbox<DeadLetterInput>>,
+    waiting: VecDeque<PendingDeadLetter>,
     outlet: Outlet,
     turns: Turns,
     /// What was published in each turn. A letter's place in it, from 1, is its name in its batches.
     sent: FxHashMap<u64, Vec<Sent>>,
     in_flight_bytes: usize,
     /// Whether this node knows of the queues that others have declared: letters wait until then, or they might be dropped for want of one.
-    knowledge: Freshness,
+    freshness: Freshness,
     /// In the order of their times.
-    again: VecDeque<(Instant, Due)>,
+    again: VecDeque<(Instant, PendingDeadLetter)>,
 }
 
 impl DeadLetterPublisher {
@@ -82,7 +82,7 @@ impl DeadLetterPublisher {
             turns: Turns::default(),
             sent: FxHashMap::default(),
             in_flight_bytes: 0,
-            knowledge: Freshness::Open,
+            freshness: Freshness::Open,
             again: VecDeque::new(),
         }
     }
@@ -99,8 +99,8 @@ impl DeadLetterPublisher {
             }
             for mail in letters.drain(..) {
                 match mail {
-                    Mail::Due(due) => self.waiting.push_back(due),
-                    Mail::Purged(queue) => self.purge(queue),
+                    DeadLetterInput::Due(due) => self.waiting.push_back(due),
+                    DeadLetterInput::Purged(queue) => self.purge(queue),
                 }
             }
             for event in events.drain(..) {
@@ -132,19 +132,19 @@ impl DeadLetterPublisher {
                 }
             }
             // It asks nothing else, and consumes nothing.
-            Event::Metadata { .. } => self.knowledge = Freshness::Enough,
+            Event::Metadata { .. } => self.freshness = Freshness::Enough,
             _ => {}
         }
     }
 
     /// Whether this node knows of all exchanges and queues.
     fn knows_targets(&mut self) -> bool {
-        let is_sure = self.knowledge == Freshness::Enough || self.shards.cluster().is_up_to_date();
-        if self.knowledge != Freshness::Awaited && !is_sure {
-            let asker = Asker { handle: Arc::clone(&self.handle), token: Token(0) };
-            self.shards.cluster().metadata().send(MetadataInput::CatchUp(asker));
+        let is_sure = self.freshness == Freshness::Enough || self.shards.cluster().is_up_to_date();
+        if self.freshness != Freshness::Awaited && !is_sure {
+            let reply_to = ReplyTo { handle: Arc::clone(&self.handle), token: Token(0) };
+            self.shards.cluster().metadata().send(MetadataInput::CatchUp(reply_to));
         }
-        self.knowledge = if is_sure { Freshness::Open } else { Freshness::Awaited };
+        self.freshness = if is_sure { Freshness::Open } else { Freshness::Awaited };
         is_sure
     }
 
@@ -289,7 +289,12 @@ impl DeadLetterPublisher {
 }
 
 /// Takes letters and events as soon as there are some of either.
-async fn wait(inbox: &Mailbox<Mail>, handle: &ConnectionHandle, letters: &mut Vec<Mail>, events: &mut Vec<Event>) {
+async fn wait(
+    inbox: &Mailbox<DeadLetterInput>,
+    handle: &ConnectionHandle,
+    letters: &mut Vec<DeadLetterInput>,
+    events: &mut Vec<Event>,
+) {
     poll_fn(|context| {
         let letters = inbox.poll_take(context, letters);
         let events = handle.mailbox.poll_take(context, events);

@@ -26,7 +26,7 @@ pub use looking::read_to_look;
 pub use moving::{Files, Guard, Moved};
 pub use reader::Reader;
 pub use recovery::{Lost, Recovered, account, replay, replay_own, replay_replica};
-pub use salvage::{Orphan, orphans, plain, saved_queues};
+pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
 pub use stamps::{stamp_of, timestamp_of};
 pub use store::{
     HISTORY, METADATA, Store, erase, for_each_entry, has_grown, is_leaving, is_unused, mark_grown, mark_leaving,

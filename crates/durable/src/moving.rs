@@ -139,7 +139,7 @@ pub fn leave(shard: &Shard, reader: &Reader, files: Files, done: impl FnOnce(Opt
     });
 }
 
-/// The messages of a shard lie in new places from now on. Answers what it needs no more in the old ones.
+/// The messages of a shard lie in new places from now on. Returns what it needs no more in the old ones.
 pub fn arrive(shard: &mut Shard, reader: &Reader, moved: &Moved) -> Vec<Release> {
     let mut releases = Vec::new();
     let alive = move_queues(shard, moved, &mut releases);
@@ -253,7 +253,7 @@ pub(crate) fn chunk_of_run(run: &Run) -> Option<Chunk> {
     })
 }
 
-/// Moves queues to where their messages lie now. Answers how many are alive in each new segment.
+/// Moves queues to where their messages lie now. Returns how many are alive in each new segment.
 pub(crate) fn move_queues(shard: &mut Shard, moved: &Moved, releases: &mut Vec<Release>) -> FxHashMap<u64, u64> {
     let mut alive: FxHashMap<u64, u64> = FxHashMap::default();
     for (queue, runs) in &moved.queues {

@@ -108,7 +108,7 @@ impl Reader {
         self.group
     }
 
-    /// Gives up what is needed no more on disk. Answers what else is, as soon as the shard's state without it is stored: lost messages.
+    /// Gives up what is needed no more on disk. Returns what else is, as soon as the shard's state without it is stored: lost messages.
     #[must_use]
     pub fn release(&self, mut releases: Vec<Release>) -> Vec<Release> {
         releases.retain(|release| {

@@ -11,7 +11,7 @@ use storage::{
 use crate::annotations::annotations;
 use crate::entry::{self, LogOp};
 use crate::moving::chunk_of_run;
-use crate::salvage::{Losses, plain};
+use crate::salvage::{Losses, follower_settings};
 use crate::snapshot;
 use crate::store::{Store, for_each_entry, shard_group};
 
@@ -217,7 +217,7 @@ fn salvage(store: &Store, group: GroupId, queues: Option<Vec<(QueueId, Settings)
         }
     }
     let losses = if queues.is_some() { Losses::of_all_numbers() } else { Losses::of_replica(false) };
-    let queues = queues.unwrap_or_else(|| found.keys().map(|queue| (QueueId(queue.0), plain())).collect());
+    let queues = queues.unwrap_or_else(|| found.keys().map(|queue| (QueueId(queue.0), follower_settings())).collect());
     let mut shard = Shard::new();
     for (id, settings) in queues {
         let mut chunks = found.remove(&QueueKey(id.0)).unwrap_or_default();

@@ -16,7 +16,7 @@ use crate::snapshot;
 use crate::store::{Store, for_each_entry, shard_group};
 
 /// How a queue behaves where nothing is decided: on a node that does not lead it, and before its record is known.
-pub fn plain() -> Settings {
+pub fn follower_settings() -> Settings {
     Settings { durable: true, ..Settings::default() }
 }
 
@@ -46,7 +46,7 @@ impl Losses {
     /// A queue for which the log has a message. `None`: it is gone. Where the metadata does not say so before, one that is gone is there until it does.
     pub(crate) fn queue<'a>(&self, shard: &'a mut Shard, queue: QueueId) -> Option<&'a mut Machine> {
         if self.is_of_replica && shard.queue(queue).is_none() {
-            shard.restore(queue, Machine::new(queue, plain()));
+            shard.restore(queue, Machine::new(queue, follower_settings()));
         }
         shard.queue_mut(queue)
     }

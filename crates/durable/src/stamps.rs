@@ -48,8 +48,8 @@ mod tests {
     fn expiration_and_priority_are_found_and_most_messages_have_neither() {
         assert_eq!(ttl_and_priority(&[0, 0]), (Stamp::NO_TTL, None));
         assert_eq!(ttl_and_priority(&[]), (Stamp::NO_TTL, None));
-        let plain = PropertiesBuilder::new().set_content_type(b"text/plain").build();
-        assert_eq!(ttl_and_priority(&plain), (Stamp::NO_TTL, None));
+        let follower_settings = PropertiesBuilder::new().set_content_type(b"text/plain").build();
+        assert_eq!(ttl_and_priority(&follower_settings), (Stamp::NO_TTL, None));
         let both = PropertiesBuilder::new().set_content_type(b"x").set_priority(7).set_expiration(b"1500").build();
         assert_eq!(ttl_and_priority(&both), (1500, Some(7)));
         let longest = PropertiesBuilder::new().set_expiration(b"4294967295").build();

@@ -65,7 +65,7 @@ pub struct RequesterQuestion {
     /// The requester's key.
     pub key: ReplyKey,
     /// The connection that waits for the answer.
-    pub asker: Arc<ConnectionHandle>,
+    pub reply_to: Arc<ConnectionHandle>,
     /// What the answer is known by there.
     pub token: Token,
 }
@@ -90,7 +90,7 @@ impl DirectReplies {
         self.requesters.read().contains_key(&key)
     }
 
-    /// Notes that somebody waits for an answer of another node. Answers the number of the question.
+    /// Notes that somebody waits for an answer of another node. Returns the number of the question.
     pub fn ask(&self, question: RequesterQuestion) -> u64 {
         let mut questions = self.questions.lock();
         questions.next += 1;
@@ -102,7 +102,7 @@ impl DirectReplies {
     /// Another node has answered, or cannot.
     pub fn answered(&self, number: u64, is_there: bool) {
         let question = self.questions.lock().open.remove(&number);
-        if let Some(RequesterQuestion { asker, token, .. }) = question {
+        if let Some(RequesterQuestion { reply_to, token, .. }) = question {
             let there = Reply::Counts(Counts {
                 ready: 0,
                 unacked: 0,
@@ -111,7 +111,7 @@ impl DirectReplies {
                 active: None,
                 is_waited_for: false,
             });
-            asker.mailbox.send(Event::Reply { token, reply: if is_there { there } else { Reply::Gone } });
+            reply_to.mailbox.send(Event::Reply { token, reply: if is_there { there } else { Reply::Gone } });
         }
     }
 

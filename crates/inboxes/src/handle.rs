@@ -174,7 +174,7 @@ impl ConnectionHandle {
         }
     }
 
-    /// `bytes` of deliveries are in the socket. Answers whether consumers are to be resumed.
+    /// `bytes` of deliveries are in the socket. Returns whether consumers are to be resumed.
     pub fn written(&self, bytes: usize) -> bool {
         let before = self.outstanding.fetch_sub(bytes, Ordering::SeqCst);
         before - bytes < Self::OUTSTANDING_LOW && self.parked.swap(false, Ordering::SeqCst)

@@ -25,7 +25,7 @@ pub use direct_replies::{ADDRESS_PREFIX, DirectReplies, ReplyConsumer, ReplyKey,
 pub use handle::{ConnectionHandle, Event, ReadAhead, ServeNow};
 pub use limiter::{Limit, Limiter, Share};
 pub use link_credit::LinkCredit;
-pub use metadata_input::{Asker, Freshness, MetadataInput, Progress};
+pub use metadata_input::{Freshness, MetadataInput, Progress, ReplyTo};
 pub use shard_input::{ShardInput, wait_for_work, work_or_time};
 pub use stream_users::{Notice, StreamUsers};
 pub use wire::{ExchangeStateSync, MAX_NODES, NodeMessage, Request, encode_batch};

@@ -58,7 +58,7 @@ impl Limiter {
         self.limit.load(Ordering::SeqCst)
     }
 
-    /// Gives places back. Answers whether the channel's consumers are to be resumed.
+    /// Gives places back. Returns whether the channel's consumers are to be resumed.
     pub fn give_back(&self, count: u32) -> bool {
         let give = |used: u32| Some(used.saturating_sub(count));
         let _ = self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, give);

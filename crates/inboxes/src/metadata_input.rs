@@ -11,14 +11,14 @@ use crate::handle::{ConnectionHandle, Event};
 
 /// Who waits for an answer.
 #[derive(Clone, Debug)]
-pub struct Asker {
+pub struct ReplyTo {
     /// The connection.
     pub handle: Arc<ConnectionHandle>,
     /// What the answer is known by there.
     pub token: Token,
 }
 
-impl Asker {
+impl ReplyTo {
     /// Tells what became of the question.
     pub fn answer(self, result: Result<Applied, Exception>) {
         self.handle.mailbox.send(Event::Metadata { token: self.token, result });
@@ -29,10 +29,10 @@ impl Asker {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the text of a variant says what its fields are")]
 pub enum MetadataInput {
-    /// To be written and applied. `asker` is answered then.
-    Change { change: Change, asker: Option<Asker> },
+    /// To be written and applied. `reply_to` is answered then.
+    Change { change: Change, reply_to: Option<ReplyTo> },
     /// To be answered when what this node asked for before has taken effect.
-    Barrier(Asker),
+    Barrier(ReplyTo),
     /// What becomes of the group.
     Group(cluster::Event),
     /// Changes that another node asks for, with its numbers.
@@ -40,13 +40,13 @@ pub enum MetadataInput {
     /// There is a new link to a node.
     Link(cluster::MemberId),
     /// To be answered when this node surely knows what was changed until now.
-    CatchUp(Asker),
+    CatchUp(ReplyTo),
     /// What another node says of how far the metadata is.
     Progress(cluster::MemberId, Progress),
     /// What another node says about what exchanges remember.
     ExchangeStateSync(cluster::MemberId, crate::wire::ExchangeStateSync),
     /// A run of another node has ended.
-    HomeLost,
+    IncarnationEnded,
     /// A snapshot up to this entry is on disk, or cannot be.
     Stored(Index, Result<(), StorageError>),
 }

@@ -61,7 +61,7 @@ pub enum NodeMessage {
     /// How far the sender is in forming a cluster.
     Formation(Bytes),
     /// Which run of the sender this is, and whether it is short of something.
-    Greeting { run: u64, alarms: u8 },
+    NodeStatus { run: u64, alarms: u8 },
     /// A message for whoever takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
     /// How far the metadata is, between its leader and the others.
@@ -89,7 +89,7 @@ pub enum ExchangeStateSync {
     /// The sender wants to know all.
     Ask,
     /// An exchange in this virtual host remembers this.
-    Told { vhost: Box<str>, memories: ExchangeStates },
+    Told { vhost: Box<str>, state: ExchangeStates },
     /// That was all.
     Done,
 }
@@ -129,7 +129,7 @@ impl NodeMessage {
                 out.byte(4);
                 out.shared(announcement);
             }
-            Self::Greeting { run, alarms } => {
+            Self::NodeStatus { run, alarms } => {
                 out.byte(5);
                 out.number(*run);
                 out.byte(*alarms);
@@ -166,10 +166,10 @@ impl NodeMessage {
                 out.shared(piece);
             }
             Self::ExchangeStateSync(ExchangeStateSync::Ask) => out.byte(15),
-            Self::ExchangeStateSync(ExchangeStateSync::Told { vhost, memories }) => {
+            Self::ExchangeStateSync(ExchangeStateSync::Told { vhost, state }) => {
                 out.byte(16);
                 out.bytes(vhost.as_bytes());
-                put_memories(&mut out, memories);
+                put_memories(&mut out, state);
             }
             Self::ExchangeStateSync(ExchangeStateSync::Done) => out.byte(17),
             Self::IsRequester { number, key } => {
@@ -221,7 +221,7 @@ fn read_note(input: &mut Reader<'_>) -> Read<NodeMessage> {
         }
         3 => NodeMessage::Changes(input.all()),
         4 => NodeMessage::Formation(input.all()),
-        5 => NodeMessage::Greeting { run: input.number()?, alarms: input.byte()? },
+        5 => NodeMessage::NodeStatus { run: input.number()?, alarms: input.byte()? },
         6 => NodeMessage::DirectReply { key: input.reply_key()?, message: input.message()? },
         7 => NodeMessage::Progress(Progress::Applied(input.number()?)),
         8 => NodeMessage::Progress(Progress::Question { asked_at_us: input.number()?, applied: input.number()? }),
@@ -243,7 +243,7 @@ fn read_note(input: &mut Reader<'_>) -> Read<NodeMessage> {
         15 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask),
         16 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Told {
             vhost: input.utf8()?.into(),
-            memories: read_memories(input)?,
+            state: read_memories(input)?,
         }),
         17 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Done),
         18 => NodeMessage::IsRequester { number: input.number()?, key: input.reply_key()? },
@@ -252,8 +252,8 @@ fn read_note(input: &mut Reader<'_>) -> Read<NodeMessage> {
     })
 }
 
-fn put_memories(out: &mut Writer, memories: &ExchangeStates) {
-    let ExchangeStates { exchange, is_all, keys, messages } = memories;
+fn put_memories(out: &mut Writer, state: &ExchangeStates) {
+    let ExchangeStates { exchange, is_all, keys, messages } = state;
     out.bytes(exchange.as_bytes());
     out.flag(*is_all);
     out.number(keys.len() as u64);
@@ -265,16 +265,16 @@ fn put_memories(out: &mut Writer, memories: &ExchangeStates) {
 }
 
 fn read_memories(input: &mut Reader<'_>) -> Read<ExchangeStates> {
-    let mut memories = ExchangeStates::of(&input.utf8()?.into());
-    memories.is_all = input.flag()?;
+    let mut state = ExchangeStates::of(&input.utf8()?.into());
+    state.is_all = input.flag()?;
     let keys: usize = input.as_()?;
     for _ in 0..keys {
-        memories.keys.push((input.bytes()?.into(), input.number()?));
+        state.keys.push((input.bytes()?.into(), input.number()?));
     }
     while !input.rest.is_empty() {
-        memories.messages.push(input.message()?);
+        state.messages.push(input.message()?);
     }
-    Some(memories)
+    Some(state)
 }
 
 // ---- requests ---------------------------------------------------------------------------------------------------------

@@ -52,15 +52,15 @@ impl std::fmt::Display for Gone {
 /// # Errors
 /// Something that it refers to is not there, or a value that is not valid. Nothing changed then.
 pub fn apply(directory: &Directory, vhost: &str, op: &AdminOp) -> Result<(Applied, SideEffects), Exception> {
-    let mut consequences = SideEffects::default();
+    let mut side_effects = SideEffects::default();
     let changed = match op {
         AdminOp::PutVhost(info) => directory.put_vhost(vhost, Some(info.clone())),
         AdminOp::DeleteVhost => match directory.remove_vhost(vhost) {
             Some(found) => {
                 directory.change_access(|access| access.delete_vhost(vhost));
                 directory.change_parameters(|parameters| parameters.forget_vhost(vhost));
-                consequences.orphans = found.end();
-                consequences.gone = Some(Gone::Vhost(vhost.into()));
+                side_effects.orphans = found.end();
+                side_effects.gone = Some(Gone::Vhost(vhost.into()));
                 true
             }
             None => false,
@@ -75,7 +75,7 @@ pub fn apply(directory: &Directory, vhost: &str, op: &AdminOp) -> Result<(Applie
             if deleted {
                 directory.change_parameters(|parameters| parameters.clear("", USER_LIMITS, name));
                 directory.set_user_limits(name, UserLimits::default());
-                consequences.gone = Some(Gone::User(name.clone()));
+                side_effects.gone = Some(Gone::User(name.clone()));
             }
             deleted
         }
@@ -108,13 +108,13 @@ pub fn apply(directory: &Directory, vhost: &str, op: &AdminOp) -> Result<(Applie
             true
         }
         AdminOp::SetParameter { component, name, value } => {
-            set_parameter(directory, vhost, component, name, value, &mut consequences)?
+            set_parameter(directory, vhost, component, name, value, &mut side_effects)?
         }
         AdminOp::ClearParameter { component, name } => {
-            clear_parameter(directory, vhost, component, name, &mut consequences)
+            clear_parameter(directory, vhost, component, name, &mut side_effects)
         }
     };
-    Ok((if changed { Applied::Changed } else { Applied::Unchanged }, consequences))
+    Ok((if changed { Applied::Changed } else { Applied::Unchanged }, side_effects))
 }
 
 fn set_parameter(
@@ -123,14 +123,14 @@ fn set_parameter(
     component: &str,
     name: &str,
     value: &str,
-    consequences: &mut SideEffects,
+    side_effects: &mut SideEffects,
 ) -> Result<bool, Exception> {
     let value = serde_json::from_str(value).map_err(|error| invalid(error.to_string()))?;
     if !vhost.is_empty() {
         let found = find_vhost(directory, vhost)?;
         if let Some(author) = author(component) {
             let policy = Policy::from_value(name, &value, author).map_err(invalid)?;
-            consequences.settings = found.replay(|topology| topology.set_policy(author, policy));
+            side_effects.settings = found.replay(|topology| topology.set_policy(author, policy));
         } else if component == VHOST_LIMITS {
             found.set_limits(VhostLimits::from_value(&value).map_err(invalid)?);
         }
@@ -148,12 +148,12 @@ fn clear_parameter(
     vhost: &str,
     component: &str,
     name: &str,
-    consequences: &mut SideEffects,
+    side_effects: &mut SideEffects,
 ) -> bool {
     let found = directory.change_parameters(|parameters| parameters.clear(vhost, component, name));
     if found && let Some(vhost) = directory.vhost(vhost) {
         if let Some(author) = author(component) {
-            consequences.settings = vhost.replay(|topology| topology.clear_policy(author, name));
+            side_effects.settings = vhost.replay(|topology| topology.clear_policy(author, name));
         } else if component == VHOST_LIMITS {
             vhost.set_limits(VhostLimits::default());
         }

@@ -10,8 +10,8 @@ use amqp::{Exception, FieldTable, MethodId};
 use queue::QueueId;
 use topology::{ConnectionId, Declared, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, QueueRecord, Topology};
 
+use crate::cluster_op::{ClusterOp, OwnerNode};
 use crate::op::{Binding, DeclareQueue, Op};
-use crate::transient::{OwnerNode, Transient};
 
 /// Nobody: durable things belong to no connection.
 const NOBODY: ConnectionId = ConnectionId(0);
@@ -86,7 +86,7 @@ pub(crate) fn apply(
             topology.delete_queue(*id);
         }
         // A node that is alone does not write these.
-        Op::Transient(_) => {}
+        Op::Cluster(_) => {}
         Op::Admin(_) => unreachable!("changes of the directory are applied to it"),
     }
     Ok(if topology.version() == before { Applied::Unchanged } else { Applied::Changed })
@@ -149,7 +149,7 @@ fn declare_queue(
     Ok(())
 }
 
-/// Applies a change in a cluster, where all that is in a topology comes from the log. Answers the queues that went by it as well.
+/// Applies a change in a cluster, where all that is in a topology comes from the log. Returns the queues that went by it as well.
 ///
 /// A new queue gets the identity `durable_id` or `local_id`. `place_of` says on which shard of this node a home is.
 ///
@@ -197,11 +197,11 @@ pub fn apply_in_cluster(
             topology.create_delays(exchange, durable_id, first_durable + shard).iter().for_each(|it| created(it, None));
         }
         Op::DeleteQueue { id } => gone.extend(topology.delete_queue(*id)),
-        Op::Transient(change) => match &**change {
-            Transient::DeclareExchange { name, kind, auto_delete, internal, arguments } => {
+        Op::Cluster(change) => match &**change {
+            ClusterOp::DeclareExchange { name, kind, auto_delete, internal, arguments } => {
                 declare_in_cluster(topology, *kind, name, false, *auto_delete, *internal, arguments)?;
             }
-            Transient::DeclareQueue { declare, home, owner } => {
+            ClusterOp::DeclareQueue { declare, home, owner } => {
                 let request = QueueDeclare {
                     name: &declare.name,
                     server_named: true,

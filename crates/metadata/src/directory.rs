@@ -41,14 +41,14 @@ type ParameterKey = (Box<str>, Box<str>);
 pub struct Parameters(BTreeMap<Box<str>, BTreeMap<ParameterKey, Value>>);
 
 impl Parameters {
-    /// Sets one. Answers whether that changed anything.
+    /// Sets one. Returns whether that changed anything.
     pub(crate) fn set(&mut self, vhost: &str, component: &str, name: &str, value: Value) -> bool {
         let of_vhost = self.0.entry(vhost.into()).or_default();
         let before = of_vhost.insert((component.into(), name.into()), value.clone());
         before != Some(value)
     }
 
-    /// Removes one. Answers whether it was there.
+    /// Removes one. Returns whether it was there.
     pub(crate) fn clear(&mut self, vhost: &str, component: &str, name: &str) -> bool {
         let Some(of_vhost) = self.0.get_mut(vhost) else { return false };
         let found = of_vhost.remove(&(component.into(), name.into())).is_some();

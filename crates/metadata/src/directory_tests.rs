@@ -92,9 +92,9 @@ fn users_and_what_belongs_to_them_come_and_go() {
     apply(&directory, "", limits).expect("set");
     assert_eq!(directory.user_limits("u").max_channels, Some(3));
 
-    let (applied, consequences) =
+    let (applied, side_effects) =
         admin::apply(&directory, "", &AdminOp::DeleteUser { name: "u".into() }).expect("deleted");
-    assert_eq!((applied, consequences.gone), (Applied::Changed, Some(Gone::User("u".into()))));
+    assert_eq!((applied, side_effects.gone), (Applied::Changed, Some(Gone::User("u".into()))));
     assert_eq!(directory.user_limits("u").max_channels, None);
     apply(&directory, "", put_user("u")).expect("made");
     assert!(!may(Permission::Read), "a new user of the name starts without permissions");
@@ -125,8 +125,8 @@ fn a_deleted_vhost_takes_all_that_is_in_it() {
     apply(&directory, "v", policy("p", r#"{"max-length":1}"#)).expect("set");
     let vhost = directory.vhost("v").expect("it was made");
     vhost.replay(|topology| create_queue(topology, 5, 3, "q"));
-    let (_, consequences) = admin::apply(&directory, "v", &AdminOp::DeleteVhost).expect("deleted");
-    assert_eq!(consequences.orphans, [(3, QueueId(5))]);
+    let (_, side_effects) = admin::apply(&directory, "v", &AdminOp::DeleteVhost).expect("deleted");
+    assert_eq!(side_effects.orphans, [(3, QueueId(5))]);
     assert!(vhost.is_ended());
     apply(&directory, "v", AdminOp::PutVhost(VhostInfo::default())).expect("made");
     assert!(!directory.access().vhost_access("u", "v"));
@@ -144,11 +144,11 @@ fn policies_count_at_once_for_what_is_there() {
     });
     let max_length = |name: &str| {
         let topology = vhost.read();
-        topology.find_queue(name).expect("it is there").settings.rules.max_length
+        topology.find_queue(name).expect("it is there").settings.limits.max_length
     };
     let before = vhost.version();
-    let (_, consequences) = admin::apply(&directory, "/", &policy("p", r#"{"max-length":9}"#)).expect("set");
-    assert_eq!(consequences.settings.iter().map(|record| &*record.name).collect::<Vec<_>>(), ["q1"]);
+    let (_, side_effects) = admin::apply(&directory, "/", &policy("p", r#"{"max-length":9}"#)).expect("set");
+    assert_eq!(side_effects.settings.iter().map(|record| &*record.name).collect::<Vec<_>>(), ["q1"]);
     assert_eq!((max_length("q1"), max_length("x1")), (Some(9), None));
     assert!(vhost.version() > before, "who cached what the queue is looks again");
     let operator = AdminOp::SetParameter {

@@ -8,6 +8,7 @@
 pub mod admin;
 mod admin_op;
 mod apply;
+mod cluster_op;
 mod directory;
 mod directory_events;
 #[cfg(test)]
@@ -22,12 +23,12 @@ pub mod snapshot;
 mod tally;
 #[cfg(test)]
 mod tests;
-mod transient;
 mod vhost;
 mod vhost_defaults;
 
 pub use admin_op::{AdminOp, VhostInfo};
 pub use apply::{Applied, apply_in_cluster, delete_used_up};
+pub use cluster_op::{ClusterOp, NodeRecord, OwnerNode};
 pub use directory::{CLUSTER_NAME, Directory, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER};
 pub use directory_events::Before;
 pub use event_facts::{channel_pid, connection_pid};
@@ -36,6 +37,5 @@ pub use op::{Binding, Change, Changes, DeclareQueue, ENTRY_FORMAT, Input, Op, Op
 pub use queue_ids::{PLACE_BITS, index_of, is_durable, local_queue};
 pub use recovery::{LostEntries, RecoveryError, record_for, recover, recovered_queues, remove_alone};
 pub use tally::{ByExchangeAndQueue, CHURN, Churn, Counted, Happened, MESSAGE_SIZES, Shown, ShownSizes, Sizes, Tally};
-pub use transient::{NodeRecord, OwnerNode, Transient};
 pub use vhost::Vhost;
 pub use vhost_defaults::{DefaultUser, DefaultValue, VhostDefaults};

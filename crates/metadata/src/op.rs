@@ -43,7 +43,7 @@ use queue::QueueId;
 use topology::ExchangeKind;
 
 use crate::admin_op::{self, AdminOp};
-use crate::transient::{self, Transient};
+use crate::cluster_op::{self, ClusterOp};
 
 /// Version of the entries that are written.
 pub const ENTRY_FORMAT: u8 = 2;
@@ -163,7 +163,7 @@ pub enum Op {
         exchange: Box<str>,
     },
     /// A change of what lives in memory only, which clusters write.
-    Transient(Box<Transient>),
+    Cluster(Box<ClusterOp>),
     /// Anything else.
     Admin(Box<AdminOp>),
 }
@@ -212,8 +212,8 @@ impl Op {
                 true
             }
             Self::Admin(op) => op.is_removal(),
-            Self::Transient(change) => {
-                !matches!(**change, Transient::DeclareExchange { .. } | Transient::DeclareQueue { .. })
+            Self::Cluster(change) => {
+                !matches!(**change, ClusterOp::DeclareExchange { .. } | ClusterOp::DeclareQueue { .. })
             }
             Self::DeclareExchange { .. }
             | Self::BindQueue(_)
@@ -235,9 +235,9 @@ impl Op {
             | Self::BindExchange(binding)
             | Self::UnbindExchange(binding) => Some(&binding.arguments),
             Self::DeclareQueue(declare) => Some(&declare.arguments),
-            Self::Transient(change) => match &**change {
-                Transient::DeclareExchange { arguments, .. } => Some(arguments),
-                Transient::DeclareQueue { declare, .. } => Some(&declare.arguments),
+            Self::Cluster(change) => match &**change {
+                ClusterOp::DeclareExchange { arguments, .. } => Some(arguments),
+                ClusterOp::DeclareQueue { declare, .. } => Some(&declare.arguments),
                 _ => None,
             },
             Self::DeleteExchange { .. } | Self::DeleteQueue { .. } | Self::DeclareDelays { .. } | Self::Admin(_) => {
@@ -267,9 +267,9 @@ impl Op {
             Self::UnbindExchange(_) => MethodId::EXCHANGE_UNBIND,
             Self::DeclareQueue(_) => MethodId::QUEUE_DECLARE,
             Self::DeleteQueue { .. } => MethodId::QUEUE_DELETE,
-            Self::Transient(change) => match **change {
-                Transient::DeclareExchange { .. } => MethodId::EXCHANGE_DECLARE,
-                Transient::DeclareQueue { .. } => MethodId::QUEUE_DECLARE,
+            Self::Cluster(change) => match **change {
+                ClusterOp::DeclareExchange { .. } => MethodId::EXCHANGE_DECLARE,
+                ClusterOp::DeclareQueue { .. } => MethodId::QUEUE_DECLARE,
                 _ => MethodId::NONE,
             },
             Self::Admin(_) => MethodId::NONE,
@@ -307,7 +307,7 @@ impl Op {
             Self::DeclareQueue(_) => 7,
             Self::DeleteQueue { .. } => 8,
             Self::DeclareDelays { .. } => DECLARE_DELAYS,
-            Self::Transient(change) => change.kind(),
+            Self::Cluster(change) => change.kind(),
             Self::Admin(op) => op.kind(),
         }
     }
@@ -347,7 +347,7 @@ impl Op {
                 out.extend_from_slice(&shard.to_le_bytes());
                 put_name(exchange, out);
             }
-            Self::Transient(change) => change.encode(out),
+            Self::Cluster(change) => change.encode(out),
             Self::Admin(op) => op.encode(out),
         }
     }
@@ -420,7 +420,7 @@ fn decode_change(input: &mut Input<'_>) -> Result<Change, OpError> {
         7 => Op::DeclareQueue(input.queue()?),
         8 => Op::DeleteQueue { id: QueueId(input.u64()?) },
         DECLARE_DELAYS => Op::DeclareDelays { id: QueueId(input.u64()?), shard: input.u32()?, exchange: input.name()? },
-        transient::DECLARE_EXCHANGE..=transient::REMOVE_NODE => Transient::decode(kind, input)?.into(),
+        cluster_op::DECLARE_EXCHANGE..=cluster_op::REMOVE_NODE => ClusterOp::decode(kind, input)?.into(),
         admin_op::FIRST_KIND.. => AdminOp::decode(kind, input)?.into(),
         value => return Err(OpError::Unknown { what: "kind of change", value }),
     };

@@ -17,9 +17,9 @@ use topology::auth::Permission;
 use topology::{BindingView, DestinationKind, Topology};
 
 use crate::admin_op::{AdminOp, VhostInfo};
+use crate::cluster_op::{ClusterOp, OwnerNode};
 use crate::directory::Directory;
 use crate::op::{Binding, Change, Changes, DeclareQueue, ENTRY_FORMAT, Input, Op, OpError, check_format};
-use crate::transient::{OwnerNode, Transient};
 
 /// The name of the metadata's snapshots.
 pub(crate) const NAME: &str = "metadata";
@@ -110,7 +110,7 @@ impl Builder {
             let topology = vhost.read();
             let mut put = |op: Op| Change { vhost: topology.vhost().into(), op }.encode(&mut self.out);
             for exchange in topology.exchanges().filter(|exchange| !exchange.durable) {
-                let change = Transient::DeclareExchange {
+                let change = ClusterOp::DeclareExchange {
                     name: exchange.name.as_ref().into(),
                     kind: exchange.kind,
                     auto_delete: exchange.auto_delete,
@@ -128,7 +128,7 @@ impl Builder {
                     auto_delete: queue.auto_delete,
                     arguments: queue.arguments.clone(),
                 };
-                put(Transient::DeclareQueue { declare, home: *home, owner: queue.exclusive_owner }.into());
+                put(ClusterOp::DeclareQueue { declare, home: *home, owner: queue.exclusive_owner }.into());
             }
             // Those of durable things are there already: to make one again changes nothing.
             for binding in topology.bindings() {

@@ -171,7 +171,7 @@ impl Vhost {
         self.ended.load(Ordering::Acquire)
     }
 
-    /// It is deleted. Answers the queues that were in it, by shard.
+    /// It is deleted. Returns the queues that were in it, by shard.
     pub(crate) fn end(&self) -> Vec<(u32, QueueId)> {
         let topology = self.topology.write();
         self.ended.store(true, Ordering::Release);

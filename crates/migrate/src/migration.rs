@@ -285,7 +285,7 @@ impl Migration<'_> {
         Instant::now() >= self.settles_at
     }
 
-    /// Takes over what was declared at the old broker since the last look, and looks who is there. Answers whether there was anything new.
+    /// Takes over what was declared at the old broker since the last look, and looks who is there. Returns whether there was anything new.
     async fn look_again(&mut self) -> anyhow::Result<bool> {
         if let Some(lock) = &mut self.lock
             && lock.counts(&[LOCK]).await.is_err()
@@ -317,7 +317,7 @@ impl Migration<'_> {
     }
 
     /// When the last client has left, dynamic shovels begin at the new broker, and then leave the old one: in between both may bring a message, but none is lost. What the new one cannot
-    /// do the old one goes on with. Answers whether there were any.
+    /// do the old one goes on with. Returns whether there were any.
     async fn hand_over_shovels(&mut self) -> Result<bool, ApiError> {
         if !self.is_left() || self.shovels.iter().all(|(_, shovel)| self.is_refused(shovel)) {
             return Ok(false);

@@ -77,7 +77,7 @@ impl Alarms {
         }
     }
 
-    /// Publishers are blocked while there is little space left, or none that the log could use. Answers whether it is so here.
+    /// Publishers are blocked while there is little space left, or none that the log could use. Returns whether it is so here.
     fn check_disk(&self) -> bool {
         let limit = self.settings.disk_free_limit_bytes.bytes();
         let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).unwrap_or(u64::MAX);
@@ -93,7 +93,7 @@ impl Alarms {
         is_short
     }
 
-    /// Looks whether the log's disk answers. `others`: the alarms of other nodes. Answers whether it hangs here.
+    /// Looks whether the log's disk answers. `others`: the alarms of other nodes. Returns whether it hangs here.
     fn check_answers(&self, others: u8) -> bool {
         let hangs = self.shards.store().log().time_at_disk() > HANGS_AFTER;
         let is_on = hangs || others & DISK_HANGS != 0;

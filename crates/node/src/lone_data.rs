@@ -25,16 +25,17 @@ const LOCAL_SHARDS: u32 = 1;
 /// # Errors
 /// It is one of another cluster; the disk; or what would have kept a lone node from starting.
 pub(crate) fn prepare(settings: &Settings, wanted: &ClusterSettings, store: &Store) -> Result<(), StartError> {
-    let forming = StoredFormation::load(wanted, store.node_id(), store.snapshots().clone())?;
+    let formation = StoredFormation::load(wanted, store.node_id(), store.snapshots().clone())?;
     let has_entries = store.log().status(METADATA).is_some_and(|status| status.last > Index(0));
     // The consensus core says with its first entry who the members are.
-    let is_lone_data = forming.is_forming() && has_entries && cluster::stored_members(store.log(), METADATA)?.is_none();
-    let is_alone = is_lone_data || forming.is_alone(store.log())?;
-    if !is_alone && !forming.is_forming() && !wanted.has_links() {
+    let is_lone_data =
+        formation.is_forming() && has_entries && cluster::stored_members(store.log(), METADATA)?.is_none();
+    let is_alone = is_lone_data || formation.is_alone(store.log())?;
+    if !is_alone && !formation.is_forming() && !wanted.has_links() {
         let text = "this node belongs to one, and needs its secret: see cluster.secret_file";
         return Err(StartError::Links(text.to_owned()));
     }
-    if is_alone && let Some(member) = member_among_peers(wanted, forming.cluster_id())? {
+    if is_alone && let Some(member) = member_among_peers(wanted, formation.cluster_id())? {
         let text = format!(
             "the data directory is one of a node that was alone, and {member} is in a cluster already, which has data of its own. Start with an empty one, import \
              the definitions that `export_definitions` wrote, and move the messages with a client"

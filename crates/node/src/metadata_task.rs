@@ -29,10 +29,10 @@ use amqp::Exception;
 use bytes::Bytes;
 use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError, SnapshotId};
 use durable::METADATA;
-use inboxes::{Asker, Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress};
+use inboxes::{Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress, ReplyTo};
 use metadata::events::{Cause, NODE_USER};
 use metadata::{
-    AdminOp, Applied, CLUSTER_NAME, Change, NodeRecord, Op, OwnerNode, PLACE_BITS, Transient, admin, apply_in_cluster,
+    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, admin, apply_in_cluster,
     local_queue,
 };
 use queue::{Op as QueueOp, QueueId};
@@ -76,7 +76,7 @@ const MAX_EARLY: usize = 1024;
 struct Kept {
     number: u64,
     item: Bytes,
-    asker: Option<Asker>,
+    reply_to: Option<ReplyTo>,
 }
 
 /// The task.
@@ -199,9 +199,9 @@ impl ReplicatedMetadata {
 
     fn take(&mut self, input: MetadataInput) {
         match input {
-            MetadataInput::Change { change, asker } => self.keep(&change, asker),
+            MetadataInput::Change { change, reply_to } => self.keep(&change, reply_to),
             // Whoever waits for earlier changes waits for one of its own, behind them.
-            MetadataInput::Barrier(asker) => self.keep(&of_nobody(Transient::Nothing), Some(asker)),
+            MetadataInput::Barrier(reply_to) => self.keep(&of_nobody(ClusterOp::Nothing), Some(reply_to)),
             // It was elected, and will lead in a moment.
             MetadataInput::Forwarded(_) | MetadataInput::Progress(..) if !self.leads && self.leader.is_none() => {
                 if self.early.len() < MAX_EARLY {
@@ -210,7 +210,7 @@ impl ReplicatedMetadata {
             }
             MetadataInput::Forwarded(items) if self.leads => self.gathered.push(items),
             MetadataInput::Forwarded(_) => {}
-            MetadataInput::HomeLost => self.look_at = Instant::now(),
+            MetadataInput::IncarnationEnded => self.look_at = Instant::now(),
             MetadataInput::Link(member) => {
                 if self.leads {
                     let known = Progress::KnownToAll(self.known_to_all.0);
@@ -225,9 +225,9 @@ impl ReplicatedMetadata {
                 }
             }
             MetadataInput::ExchangeStateSync(from, recall) => {
-                self.cluster.recall_says(from, recall, self.shards.directory(), self.shards.memory())
+                self.cluster.receive_exchange_state(from, recall, self.shards.directory(), self.shards.memory())
             }
-            MetadataInput::CatchUp(asker) => self.lease.wait(self.cluster.now(), asker),
+            MetadataInput::CatchUp(reply_to) => self.lease.wait(self.cluster.now(), reply_to),
             MetadataInput::Progress(from, progress) => self.progress(from, progress),
             MetadataInput::Group(event) => self.group_event(event),
             MetadataInput::Stored(index, result) => self.stored(index, result),
@@ -236,10 +236,10 @@ impl ReplicatedMetadata {
 
     // ---- changes on their way -------------------------------------------------------------------------------------------
 
-    fn keep(&mut self, change: &Change, asker: Option<Asker>) {
-        let item = item(self.cluster.run_id(), self.next, change);
+    fn keep(&mut self, change: &Change, reply_to: Option<ReplyTo>) {
+        let item = item(self.cluster.incarnation(), self.next, change);
         self.gathered.push(item.clone());
-        self.kept.push_back(Kept { number: self.next, item, asker });
+        self.kept.push_back(Kept { number: self.next, item, reply_to });
         self.next += 1;
     }
 
@@ -295,7 +295,7 @@ impl ReplicatedMetadata {
                 );
                 admitted.push(match is_admitted {
                     true => bytes.slice(start..bytes.len() - rest),
-                    false => item(run, number, &of_nobody(Transient::Nothing)),
+                    false => item(run, number, &of_nobody(ClusterOp::Nothing)),
                 });
             }
         }
@@ -362,7 +362,7 @@ impl ReplicatedMetadata {
                     for (member, name) in self.cluster.founders() {
                         // They say themselves where they are reached.
                         let node = NodeRecord { name: name.into(), address: Box::default() };
-                        self.keep(&of_nobody(Transient::AddNode { member: member.raw(), node }), None);
+                        self.keep(&of_nobody(ClusterOp::AddNode { member: member.raw(), node }), None);
                     }
                 }
                 if self.cluster.has_links() && self.shards.directory().parameters().get("", "", CLUSTER_NAME).is_none()
@@ -418,14 +418,15 @@ impl ReplicatedMetadata {
                 continue;
             }
             *last = number;
-            let is_own = run == self.cluster.run_id();
-            let asker = self.kept.front().filter(|kept| is_own && kept.number == number);
-            let asker = asker.and_then(|kept| kept.asker.as_ref()).map(|asker| Arc::clone(&asker.handle));
-            let user = asker.as_ref().map_or(NODE_USER, |handle| handle.user());
+            let is_own = run == self.cluster.incarnation();
+            let reply_to = self.kept.front().filter(|kept| is_own && kept.number == number);
+            let reply_to =
+                reply_to.and_then(|kept| kept.reply_to.as_ref()).map(|reply_to| Arc::clone(&reply_to.handle));
+            let user = reply_to.as_ref().map_or(NODE_USER, |handle| handle.user());
             let cause = if is_own { Cause::User(user) } else { Cause::Elsewhere };
             let result = self.apply(&change, QueueId(index.0 << PLACE_BITS | place), cause);
             if is_own && let Some(kept) = self.kept.pop_front_if(|kept| kept.number == number) {
-                self.answers.add(index, kept.asker, result);
+                self.answers.add(index, kept.reply_to, result);
             }
         }
     }
@@ -433,14 +434,14 @@ impl ReplicatedMetadata {
     fn apply(&mut self, change: &Change, id: QueueId, cause: Cause<'_>) -> Result<Applied, Exception> {
         match &change.op {
             Op::Admin(op) => {
-                let (applied, consequences) = admin::apply(self.shards.directory(), &change.vhost, op)?;
-                self.apply_side_effects(consequences);
+                let (applied, side_effects) = admin::apply(self.shards.directory(), &change.vhost, op)?;
+                self.apply_side_effects(side_effects);
                 return Ok(applied);
             }
-            Op::Transient(change) => match **change {
-                Transient::Nothing => return Ok(Applied::Unchanged),
-                Transient::OwnerGone { run } => return Ok(self.forget_home(run, cause)),
-                Transient::AddNode { member, ref node } => {
+            Op::Cluster(change) => match **change {
+                ClusterOp::Nothing => return Ok(Applied::Unchanged),
+                ClusterOp::OwnerGone { run } => return Ok(self.forget_home(run, cause)),
+                ClusterOp::AddNode { member, ref node } => {
                     // Two changes that crossed: who was taken out stays out.
                     if !self.state.forgotten.contains(&member) {
                         self.state.nodes.insert(member, node.clone());
@@ -448,7 +449,7 @@ impl ReplicatedMetadata {
                     }
                     return Ok(Applied::Changed);
                 }
-                Transient::RemoveNode { member } => {
+                ClusterOp::RemoveNode { member } => {
                     let found = self.state.nodes.remove(&member).is_some();
                     self.state.forgotten.insert(member);
                     self.tell_nodes();
@@ -464,7 +465,7 @@ impl ReplicatedMetadata {
         };
         let Self { shards, cluster, state, .. } = self;
         let place_of = |home: &OwnerNode| match MemberId::from_raw(home.member) {
-            Some(_) if home.run == cluster.run_id() => shards.local_shard_of(id),
+            Some(_) if home.run == cluster.incarnation() => shards.local_shard_of(id),
             Some(member) => cluster.transient_shard_of(member),
             None => 0,
         };
@@ -475,7 +476,7 @@ impl ReplicatedMetadata {
             shards.configure_stream(record);
             // Under the lock: whoever finds the record later sends its ops behind this one. Whoever is a guest tells the host, too, which may be
             // behind.
-            if home.is_none_or(|home| home.run == cluster.run_id()) {
+            if home.is_none_or(|home| home.run == cluster.incarnation()) {
                 let create = QueueOp::Create { queue: record.id, settings: record.machine_settings() };
                 shards.send_ops(record.shard, vec![create]);
             }
@@ -492,7 +493,7 @@ impl ReplicatedMetadata {
     /// The record of a queue is gone: so is the queue, if it is not already.
     fn forget(&mut self, record: &QueueRecord) {
         let home = self.state.homes.remove(&record.id);
-        if home.is_none_or(|home| home.run == self.cluster.run_id()) {
+        if home.is_none_or(|home| home.run == self.cluster.incarnation()) {
             let delete = QueueOp::Delete { queue: record.id, if_unused: false, if_empty: false, token: None };
             self.shards.send_ops(record.shard, vec![delete]);
         }
@@ -513,7 +514,7 @@ impl ReplicatedMetadata {
             });
             record.iter().for_each(|record| self.forget(record));
         }
-        if let Some(member) = MemberId::from_raw(home.member).filter(|_| run != self.cluster.run_id()) {
+        if let Some(member) = MemberId::from_raw(home.member).filter(|_| run != self.cluster.incarnation()) {
             self.shards.shard(self.cluster.transient_shard_of(member)).send(inboxes::ShardInput::OwnerGone);
         }
         Applied::Changed

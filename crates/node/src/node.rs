@@ -9,7 +9,7 @@ use amqp::{Exception, MethodId, ReplyCode};
 use dead_letter::DeadLetterCounts;
 use durable::Store;
 use inboxes::MetadataInput;
-use inboxes::{Asker, ConnectionHandle, Connections, Event};
+use inboxes::{ConnectionHandle, Connections, Event, ReplyTo};
 use metadata::events::Events;
 use metadata::{CLUSTER_NAME, Churn, Directory, ShownSizes, Vhost};
 use parking_lot::Mutex;
@@ -212,7 +212,7 @@ impl Node {
     /// It takes longer than [`ANSWER_PATIENCE`].
     pub async fn wait_for_metadata(&self) -> Result<(), Exception> {
         let (handle, mut events) = (ConnectionHandle::new(self.connections.new_id()), Vec::new());
-        self.cluster.metadata().send(MetadataInput::Barrier(Asker { handle: Arc::clone(&handle), token: Token(1) }));
+        self.cluster.metadata().send(MetadataInput::Barrier(ReplyTo { handle: Arc::clone(&handle), token: Token(1) }));
         let answered = poll_fn(|context| handle.mailbox.poll_take(context, &mut events));
         let _ = tokio::time::timeout(ANSWER_PATIENCE, answered).await;
         match events.pop() {

@@ -228,7 +228,7 @@ impl Node {
             while self.wait_for_metadata().await.is_err() {}
         }
         lost.into_iter().for_each(|(queue, messages)| self.directory.report_lost(queue, messages));
-        cluster.recall().await;
+        cluster.fetch_exchange_states().await;
         self.shards.configure_streams();
         self.directory.set_knows_metadata();
         for durable_shard in 0..self.settings.durable_shards {

@@ -146,7 +146,7 @@ pub(crate) async fn attach_all(
     Ok((all, early))
 }
 
-/// Waits until so many consumers have said that they are attached. Answers those that have ended already.
+/// Waits until so many consumers have said that they are attached. Returns those that have ended already.
 ///
 /// # Errors
 /// What ended one before it was attached.

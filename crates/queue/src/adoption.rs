@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn the_single_active_consumer_is_the_one_that_holds_messages_in_whatever_order_they_are_taken_over() {
-        let settings = || Settings { serving: crate::ConsumerStrategy::OneByPriority, ..Settings::default() };
+        let settings = || Settings { consumer_strategy: crate::ConsumerStrategy::OneByPriority, ..Settings::default() };
         let next = || {
             let mut machine = Machine::new(QueueId(1), settings());
             for number in 0..3 {
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn who_came_first_is_active_in_whatever_order_consumers_are_taken_over() {
         let next = || {
-            let settings = Settings { serving: crate::ConsumerStrategy::OneByArrival, ..Settings::default() };
+            let settings = Settings { consumer_strategy: crate::ConsumerStrategy::OneByArrival, ..Settings::default() };
             let mut machine = Machine::new(QueueId(1), settings);
             machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), None);
             machine

@@ -96,7 +96,7 @@ impl Machine {
     /// A consumer adds annotations to messages that it is about to settle, and wants them to be held back until then, if they come back; 0: it does not say. Whether it still
     /// has them is not asked: after a change of leaders they may have gone back already.
     pub fn annotate(&mut self, sequences: &Intervals, added: &Annotations, until_ms: u64) {
-        if !self.settings.rules.as_deref().is_some_and(|rules| rules.tracks_returns) {
+        if !self.settings.limits.as_deref().is_some_and(|limits| limits.tracks_returns) {
             return;
         }
         let mut taken = Intervals::default();
@@ -161,8 +161,8 @@ mod tests {
     }
 
     fn queue(tracks_returns: bool) -> Machine {
-        let rules = QueueLimits { tracks_returns, ..QueueLimits::default() };
-        let mut machine = Machine::new(QueueId(1), Settings { rules: Some(Box::new(rules)), ..Settings::default() });
+        let limits = QueueLimits { tracks_returns, ..QueueLimits::default() };
+        let mut machine = Machine::new(QueueId(1), Settings { limits: Some(Box::new(limits)), ..Settings::default() });
         for _ in 0..2 {
             machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b"body"), Stamp::default(), None);
         }

@@ -105,7 +105,7 @@ impl Chunk {
     }
 
     /// Takes in a run of the same segment that follows, after a gap in which nothing is alive, unless both together are too large to be
-    /// brought back at once. Answers whether it did.
+    /// brought back at once. Returns whether it did.
     pub fn absorb(&mut self, next: &Self) -> bool {
         let (ChunkKind::Run { records }, ChunkKind::Run { records: more }) = (self.kind, next.kind) else {
             return false;
@@ -192,7 +192,7 @@ impl IntervalSet {
             .sum()
     }
 
-    /// Adds `first..=last`. Answers how many were not there before.
+    /// Adds `first..=last`. Returns how many were not there before.
     pub(crate) fn insert(&mut self, first: u64, last: u64) -> u64 {
         let added = last - first + 1 - self.count_within(first, last);
         let (mut from, mut to) = (first, last);
@@ -347,7 +347,7 @@ impl Cold {
         self.chunks.get(behind.checked_sub(1)?).filter(|chunk| number < chunk.end())
     }
 
-    /// The messages of a chunk that is not the first are in memory from now on. Answers which of its numbers were removed before.
+    /// The messages of a chunk that is not the first are in memory from now on. Returns which of its numbers were removed before.
     pub(crate) fn hold(&mut self, first: u64) -> Option<IntervalSet> {
         let index = self.chunks.binary_search_by_key(&first, |chunk| chunk.first).ok()?;
         let chunk = self.chunks[index];
@@ -383,7 +383,7 @@ impl Cold {
     }
 
     /// Drops the chunks of which nothing is left, and says what they no longer need. A chunk in the middle leaves a gap, so this
-    /// is only for the front. Answers the sequence up to which nothing is left.
+    /// is only for the front. Returns the sequence up to which nothing is left.
     pub(crate) fn drop_dead_front(&mut self, releases: &mut Vec<Release>) -> Option<u64> {
         let mut end = None;
         while let Some(&chunk) = self.chunks.front() {

@@ -65,7 +65,7 @@ pub(crate) struct Consumers {
     /// Highest priority first.
     lines: Vec<Line>,
     next_arrival: u64,
-    serving: ConsumerStrategy,
+    consumer_strategy: ConsumerStrategy,
     /// With a single active consumer: all, those with the best right to be active in front.
     candidates: Vec<ConsumerId>,
     /// The one that is active. It stays so, without new messages, while it has some and somebody with a better right waits.
@@ -75,8 +75,8 @@ pub(crate) struct Consumers {
 }
 
 impl Consumers {
-    pub(crate) fn new(serving: ConsumerStrategy) -> Self {
-        Self { serving, ..Self::default() }
+    pub(crate) fn new(consumer_strategy: ConsumerStrategy) -> Self {
+        Self { consumer_strategy, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -104,7 +104,7 @@ impl Consumers {
     pub(crate) fn in_order(&self) -> impl Iterator<Item = &Consumer> + '_ {
         let waiting = self.candidates.iter().copied().filter(|id| self.active != Some(*id));
         let single = self.active.into_iter().chain(waiting).map(|id| self.get(self.index[&id]));
-        let others = self.slots.iter().flatten().filter(|_| self.serving == ConsumerStrategy::All);
+        let others = self.slots.iter().flatten().filter(|_| self.consumer_strategy == ConsumerStrategy::All);
         single.chain(others)
     }
 
@@ -127,7 +127,7 @@ impl Consumers {
         }
     }
 
-    /// Adds one that has just come. Answers its place among all that ever did.
+    /// Adds one that has just come. Returns its place among all that ever did.
     pub(crate) fn add(&mut self, id: ConsumerId, spec: ConsumerSpec) -> u64 {
         let arrival = self.next_arrival;
         self.take_over(id, spec, arrival);
@@ -149,10 +149,10 @@ impl Consumers {
             }
         };
         self.index.insert(id, slot);
-        if self.serving == ConsumerStrategy::All {
+        if self.consumer_strategy == ConsumerStrategy::All {
             return self.line_up(slot);
         }
-        let by_priority = self.serving == ConsumerStrategy::OneByPriority;
+        let by_priority = self.consumer_strategy == ConsumerStrategy::OneByPriority;
         let right =
             |consumer: &Consumer| (if by_priority { -i64::from(consumer.spec.priority) } else { 0 }, consumer.arrival);
         let own = right(self.get(slot));
@@ -168,7 +168,7 @@ impl Consumers {
 
     /// Whether somebody is to be told that it is active now, or is no more. Only consumers of quorum queues are, as with RabbitMQ.
     pub(crate) fn has_news(&self) -> bool {
-        self.active != self.told && self.serving == ConsumerStrategy::OneByPriority
+        self.active != self.told && self.consumer_strategy == ConsumerStrategy::OneByPriority
     }
 
     /// Who is active no more, and who is now.
@@ -202,7 +202,7 @@ impl Consumers {
         }
     }
 
-    /// Takes a consumer away. Answers how many deliveries are out with it, if it was there.
+    /// Takes a consumer away. Returns how many deliveries are out with it, if it was there.
     pub(crate) fn remove(&mut self, id: ConsumerId) -> Option<u32> {
         let slot = self.index.remove(&id)?;
         self.leave_line(slot);
@@ -210,14 +210,14 @@ impl Consumers {
         // Clients choose priorities: lines in which nobody stands are made again when somebody does.
         self.lines.retain(|line| !line.waiting.is_empty());
         self.free.push(slot);
-        if self.serving != ConsumerStrategy::All {
+        if self.consumer_strategy != ConsumerStrategy::All {
             self.candidates.retain(|&other| other != id);
             self.active = self.active.filter(|&active| active != id);
             self.activate();
         }
         if self.index.is_empty() {
             // A queue without consumers keeps nothing of them.
-            *self = Self::new(self.serving);
+            *self = Self::new(self.consumer_strategy);
         }
         Some(consumer.unacked)
     }
@@ -282,7 +282,7 @@ impl Consumers {
         let Some(&slot) = self.index.get(&id) else { return };
         let consumer = self.slots[slot as usize].as_mut().expect("the index points at consumers");
         consumer.unacked = consumer.unacked.saturating_sub(count);
-        if self.serving != ConsumerStrategy::All && consumer.unacked == 0 {
+        if self.consumer_strategy != ConsumerStrategy::All && consumer.unacked == 0 {
             self.activate();
         }
         self.line_up(slot);
@@ -294,7 +294,9 @@ impl Consumers {
             return;
         }
         let id = consumer.id;
-        if self.serving != ConsumerStrategy::All && (self.active != Some(id) || self.candidates.first() != Some(&id)) {
+        if self.consumer_strategy != ConsumerStrategy::All
+            && (self.active != Some(id) || self.candidates.first() != Some(&id))
+        {
             return;
         }
         consumer.in_line = true;

@@ -25,12 +25,12 @@ pub(crate) type Keys = BTreeMap<Box<[u8]>, Sequence>;
 
 impl Machine {
     fn message_key(&self, message: &Message) -> Option<Box<[u8]>> {
-        self.settings.rule(|rules| rules.unique).and_then(|KeyOf(key_of)| key_of(message))
+        self.settings.rule(|limits| limits.unique).and_then(|KeyOf(key_of)| key_of(message))
     }
 
     /// A message has just come, or came back from disk. If an earlier one with its key is there, it goes again.
     pub(crate) fn refuse_duplicate(&mut self, sequence: Sequence) {
-        let Some(KeyOf(key_of)) = self.settings.rule(|rules| rules.unique) else { return };
+        let Some(KeyOf(key_of)) = self.settings.rule(|limits| limits.unique) else { return };
         let slot = self.live.get(sequence).expect("it has just come");
         let (Some(key), is_ready) = (key_of(&slot.message), slot.state == State::Ready) else { return };
         let state_of = |other: Sequence| self.live.get(other).map(|slot| slot.state);

@@ -94,7 +94,7 @@ pub struct Look {
 
 impl Machine {
     pub(crate) fn lifetimes(&self) -> Lifetimes {
-        Lifetimes { ttl_ms: self.settings.rule(|rules| rules.message_ttl_ms), begun: self.begun }
+        Lifetimes { ttl_ms: self.settings.rule(|limits| limits.message_ttl_ms), begun: self.begun }
     }
 
     /// Looks at messages from a sequence on, as far as one step goes.
@@ -119,7 +119,7 @@ impl Machine {
         look
     }
 
-    /// The part of the queue in which messages are on disk only, but for some. Answers where to go on.
+    /// The part of the queue in which messages are on disk only, but for some. Returns where to go on.
     fn look_at_cold(&self, from: u64, mut places: usize, seen: &mut Vec<Seen>) -> Option<Sequence> {
         let mut chunks = STEP_CHUNKS;
         for chunk in self.cold.chunks_from(from) {

@@ -114,7 +114,7 @@ impl Machine {
     /// An empty queue.
     #[must_use]
     pub fn new(id: QueueId, settings: Settings) -> Self {
-        let consumers = Consumers::new(settings.serving);
+        let consumers = Consumers::new(settings.consumer_strategy);
         let timers = settings.need_upkeep().then(Box::default);
         let reservation = Reservation::new(&settings);
         Self {
@@ -167,7 +167,7 @@ impl Machine {
 
     /// Whether a message that comes now would be delivered at once: then it need not go to disk only, whatever the budget says.
     #[must_use]
-    pub fn is_hungry(&self) -> bool {
+    pub fn has_waiting_consumer(&self) -> bool {
         self.ready == 0 && self.cold.is_empty() && self.consumers.next().is_some()
     }
 
@@ -206,7 +206,7 @@ impl Machine {
 
     /// All messages of this queue are in memory: it has to know them all.
     pub(crate) fn is_whole(&self) -> bool {
-        self.settings.rule(|rules| rules.unique).is_some()
+        self.settings.rule(|limits| limits.unique).is_some()
     }
 
     /// The number that the next message will get.
@@ -215,7 +215,7 @@ impl Machine {
         self.cold.end().map_or(self.live.next_sequence(), Sequence)
     }
 
-    /// Takes messages out, whatever their state, and says which bytes on disk are needed no more. Answers how many bytes of
+    /// Takes messages out, whatever their state, and says which bytes on disk are needed no more. Returns how many bytes of
     /// memory they had.
     pub fn remove(&mut self, sequences: &Intervals, releases: &mut Vec<Release>) -> u64 {
         let mut bytes = 0;
@@ -241,7 +241,7 @@ impl Machine {
 
     fn remove_one(&mut self, sequence: Sequence, releases: &mut Vec<Release>) -> u64 {
         let Some(slot) = self.live.remove(sequence) else { return 0 };
-        if self.settings.rules.is_some() {
+        if self.settings.limits.is_some() {
             self.forget_key(&slot.message, sequence);
         }
         let bytes = slot.message.len() as u64;
@@ -348,7 +348,7 @@ impl Machine {
         self.consumers.credit(consumer, u32::try_from(sequences.len()).unwrap_or(u32::MAX));
     }
 
-    /// A message that nobody seemed to have turns out to be with a consumer. Answers whether that was so.
+    /// A message that nobody seemed to have turns out to be with a consumer. Returns whether that was so.
     pub(crate) fn claim(&mut self, sequence: Sequence, consumer: ConsumerId) -> bool {
         let Some(slot) = self.live.get(sequence) else { return false };
         let (stamp, bytes) = (slot.stamp, slot.message.body_len() as u64);
@@ -372,13 +372,14 @@ impl Machine {
         self.take_out(sequence);
     }
 
-    /// Starts a consumer. Answers its place among all that ever came.
+    /// Starts a consumer. Returns its place among all that ever came.
     ///
     /// # Errors
     /// When it or another one wants to be alone, or an exclusive one meets a single active consumer queue.
     pub fn attach(&mut self, consumer: ConsumerId, spec: ConsumerSpec) -> Result<u64, AttachRefused> {
         if self.consumers.has_exclusive()
-            || (spec.exclusive && (self.consumers.len() > 0 || self.settings.serving != ConsumerStrategy::All))
+            || (spec.exclusive
+                && (self.consumers.len() > 0 || self.settings.consumer_strategy != ConsumerStrategy::All))
         {
             return Err(AttachRefused);
         }
@@ -396,7 +397,7 @@ impl Machine {
         }
     }
 
-    /// Ends a consumer, or gives back what a holder got. Answers whether a consumer went.
+    /// Ends a consumer, or gives back what a holder got. Returns whether a consumer went.
     pub fn detach(&mut self, consumer: ConsumerId, requeue: bool) -> bool {
         let held = self.consumers.remove(consumer);
         if requeue {
@@ -496,7 +497,7 @@ impl Machine {
         sequences
     }
 
-    /// Delivers while there are messages and consumers with room. Answers whether it stopped before that, because it is the turn of other queues.
+    /// Delivers while there are messages and consumers with room. Returns whether it stopped before that, because it is the turn of other queues.
     pub fn pump<A: Admission>(&mut self, admission: &mut A, effects: &mut Vec<Effect>) -> bool {
         let mut is_others_turn = false;
         while self.ready > 0 && !is_others_turn {

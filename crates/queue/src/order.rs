@@ -32,7 +32,7 @@ impl Machine {
                 RETURNED + 1 + u64::from(priorities.max - priority)
             }
             Order::Deadline => {
-                let ttl = self.settings.rule(|rules| rules.message_ttl_ms);
+                let ttl = self.settings.rule(|limits| limits.message_ttl_ms);
                 stamp.deadline(ttl).map_or(u64::MAX, |deadline| deadline.clamp(RETURNED + 1, u64::MAX - 1))
             }
         }
@@ -70,7 +70,7 @@ impl Machine {
             _ if self.is_whole() => true,
             Order::Arrival => false,
             Order::Priority(_) => chunk.marks.ranked,
-            Order::Deadline => chunk.marks.timed || self.settings.rule(|rules| rules.message_ttl_ms).is_some(),
+            Order::Deadline => chunk.marks.timed || self.settings.rule(|limits| limits.message_ttl_ms).is_some(),
         }
     }
 
@@ -129,7 +129,7 @@ impl Machine {
         self.timers.as_ref().map_or(self.cursor, |timers| timers.out_up_to.max(self.cursor))
     }
 
-    /// A ready message, wherever it stands, is ready no more; its state is still to be changed. Answers whether it stood in the line.
+    /// A ready message, wherever it stands, is ready no more; its state is still to be changed. Returns whether it stood in the line.
     pub(crate) fn leave_line(&mut self, sequence: Sequence) -> bool {
         let slot = self.live.get(sequence).expect("ready messages are live");
         debug_assert_eq!(slot.state, State::Ready, "only what is ready is taken");

@@ -71,7 +71,7 @@ impl Machine {
         self.cold.push(Chunk { first, skip, ..chunk });
     }
 
-    /// The entry at this place brings a message. Answers how many it brought before.
+    /// The entry at this place brings a message. Returns how many it brought before.
     pub fn count_in_entry(&mut self, file: u64, offset: u32) -> u32 {
         let (last_file, last_offset, count) = self.last_entry;
         let before = if (last_file, last_offset) == (file, offset) { count } else { 0 };
@@ -80,7 +80,7 @@ impl Machine {
     }
 
     /// Brings the first chunk back. `messages` are all that the entry has for this queue, in order; `None` stands for one that could
-    /// not be read and is lost. Answers how many bytes of memory they take.
+    /// not be read and is lost. Returns how many bytes of memory they take.
     pub fn page_in(&mut self, messages: Vec<Option<Paged>>, releases: &mut Vec<Release>) -> u64 {
         let Some(end) = self.cold.end() else { return 0 };
         let Some((chunk, removed)) = self.cold.pop_front() else { return 0 };
@@ -192,7 +192,7 @@ impl Machine {
     }
 
     /// What lies at places for which `from` says so lies elsewhere now: in `runs`, chunks of segments, sorted, none of which goes
-    /// over the end of a cold chunk. `alive` counts the messages found in each segment. Answers how many messages are lost, because
+    /// over the end of a cold chunk. `alive` counts the messages found in each segment. Returns how many messages are lost, because
     /// they are cold and in no run.
     pub fn relocate(
         &mut self,

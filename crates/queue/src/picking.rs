@@ -116,7 +116,7 @@ impl Machine {
     }
 
     /// Settles a message that is not out in memory with who says so. It means something for movers alone: theirs may be on disk only, or another node led
-    /// the queue when they picked it, and it seems to be ready here. Answers whether it is to be removed.
+    /// the queue when they picked it, and it seems to be ready here. Returns whether it is to be removed.
     pub(crate) fn settle_moved(&mut self, mover: ConsumerId, sequence: Sequence, outcome: Outcome) -> bool {
         if !mover.is_mover() {
             return false;

@@ -70,7 +70,7 @@ impl Returns {
         self.of.iter().map(|(&sequence, &returned)| (Sequence(sequence), returned))
     }
 
-    /// A message came back once more. Answers how often by now.
+    /// A message came back once more. Returns how often by now.
     pub(crate) fn count(&mut self, sequence: Sequence, failed: bool) -> Attempts {
         let turn = self.take_turn();
         let returned = self.of.entry(sequence.0).or_default();
@@ -189,7 +189,7 @@ impl Machine {
 
     /// A consumer says that it has failed with a message.
     pub(crate) fn note_failure(&mut self, sequence: Sequence) {
-        if !self.settings.rules.as_deref().is_some_and(|rules| rules.tracks_returns) {
+        if !self.settings.limits.as_deref().is_some_and(|limits| limits.tracks_returns) {
             let failures = self.returns.failures.entry(sequence.0).or_default();
             *failures = failures.saturating_add(1);
         }
@@ -197,10 +197,10 @@ impl Machine {
 
     /// A message that was out comes back, unless it has failed too often.
     pub(crate) fn give_back(&mut self, sequence: Sequence, failed: bool) {
-        let Some(rules) = self.settings.rules.as_deref().filter(|rules| rules.tracks_returns) else {
+        let Some(limits) = self.settings.limits.as_deref().filter(|limits| limits.tracks_returns) else {
             return self.make_ready(sequence);
         };
-        let (limit, retry) = (rules.delivery_limit, rules.retry);
+        let (limit, retry) = (limits.delivery_limit, limits.retry);
         let attempts = self.returns.count(sequence, failed);
         if limit.is_some_and(|limit| attempts.failed > limit) {
             if !self.settings.dead_letters() {

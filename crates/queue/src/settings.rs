@@ -8,12 +8,12 @@ pub struct Settings {
     /// The queue goes when its last consumer goes.
     pub auto_delete: bool,
     /// Which of its consumers get messages.
-    pub serving: ConsumerStrategy,
+    pub consumer_strategy: ConsumerStrategy,
     /// Messages leave only by [`Machine::remove`](crate::Machine::remove), after the removal is in the log; what is to be removed
     /// is in the journal.
     pub durable: bool,
     /// Whatever bounds time, length or attempts, or orders by priority. Most queues have none of it.
-    pub rules: Option<Box<QueueLimits>>,
+    pub limits: Option<Box<QueueLimits>>,
 }
 
 /// What only some queues have. `None`: not set.
@@ -128,38 +128,38 @@ pub enum Overflow {
 
 impl Settings {
     pub(crate) fn rule<T>(&self, get: impl FnOnce(&QueueLimits) -> Option<T>) -> Option<T> {
-        self.rules.as_deref().and_then(get)
+        self.limits.as_deref().and_then(get)
     }
 
     pub(crate) fn order(&self) -> Order {
-        self.rules.as_deref().map_or(Order::Arrival, |rules| rules.order)
+        self.limits.as_deref().map_or(Order::Arrival, |limits| limits.order)
     }
 
     pub(crate) fn dead_letters(&self) -> bool {
-        self.rules.as_deref().is_some_and(|rules| rules.dead_letters)
+        self.limits.as_deref().is_some_and(|limits| limits.dead_letters)
     }
 
     /// Whether new messages are refused when it is full.
     pub(crate) fn refuses_publishes(&self) -> bool {
-        let refuses = |rules: &QueueLimits| {
-            rules.overflow != Overflow::DropHead && (rules.max_length.is_some() || rules.max_length_bytes.is_some())
+        let refuses = |limits: &QueueLimits| {
+            limits.overflow != Overflow::DropHead && (limits.max_length.is_some() || limits.max_length_bytes.is_some())
         };
-        self.rules.as_deref().is_some_and(refuses)
+        self.limits.as_deref().is_some_and(refuses)
     }
 
     /// Whether a queue with these needs more than delivering: [`TimersAndLimits`](crate::timers_and_limits::TimersAndLimits). What is counted at a return
     /// needs none, and priorities do when the first message comes that names one.
     pub(crate) fn need_upkeep(&self) -> bool {
         let is_remembered_to_be_used = self.auto_delete && self.durable;
-        let needs = |rules: &QueueLimits| {
-            rules.message_ttl_ms.is_some()
-                || rules.expires_ms.is_some()
-                || rules.max_length.is_some()
-                || rules.max_length_bytes.is_some()
-                || rules.dead_letters
-                || rules.retry.is_some()
-                || rules.unique.is_some()
+        let needs = |limits: &QueueLimits| {
+            limits.message_ttl_ms.is_some()
+                || limits.expires_ms.is_some()
+                || limits.max_length.is_some()
+                || limits.max_length_bytes.is_some()
+                || limits.dead_letters
+                || limits.retry.is_some()
+                || limits.unique.is_some()
         };
-        is_remembered_to_be_used || self.rules.as_deref().is_some_and(needs)
+        is_remembered_to_be_used || self.limits.as_deref().is_some_and(needs)
     }
 }

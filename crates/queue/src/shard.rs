@@ -134,7 +134,7 @@ impl Entry {
         }
     }
 
-    /// Delivers what the queue can, bringing back from disk what it needs. Answers whether it goes on when others have had their turn.
+    /// Delivers what the queue can, bringing back from disk what it needs. Returns whether it goes on when others have had their turn.
     fn pump<A: Admission>(
         &mut self,
         queue: QueueId,
@@ -285,7 +285,7 @@ impl Shard {
         }
     }
 
-    /// Does all that one queue has to do. Answers `false` if the queue ended.
+    /// Does all that one queue has to do. Returns `false` if the queue ended.
     fn look_after<A: Admission>(&mut self, queue: QueueId, admission: &mut A, effects: &mut Vec<Effect>) -> bool {
         loop {
             match self.service(queue, admission, effects) {
@@ -333,7 +333,7 @@ impl Shard {
             entry.machine.post(effects);
             return Served::Done;
         }
-        while let Some(chunk) = entry.machine.shed() {
+        while let Some(chunk) = entry.machine.enforce_limits() {
             if !entry.page_in(queue, &chunk, admission, accounts) {
                 break;
             }

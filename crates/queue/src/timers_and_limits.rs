@@ -89,7 +89,7 @@ impl Machine {
     pub(crate) fn used(&mut self, now: u64) {
         let Some(timers) = &mut self.timers else { return };
         timers.used_at = now;
-        let expires_ms = self.settings.rule(|rules| rules.expires_ms);
+        let expires_ms = self.settings.rule(|limits| limits.expires_ms);
         let goes_with_consumers = self.settings.auto_delete;
         if !self.settings.durable || (expires_ms.is_none() && !goes_with_consumers) {
             return;
@@ -122,7 +122,7 @@ impl Machine {
 
     /// It was declared again, which may be a use.
     pub(crate) fn declared(&mut self, now: u64) {
-        if self.settings.rule(|rules| (!rules.expires_though_declared).then_some(())).is_some() {
+        if self.settings.rule(|limits| (!limits.expires_though_declared).then_some(())).is_some() {
             self.used(now);
         }
     }
@@ -161,7 +161,7 @@ impl Machine {
 
     /// Other settings count from now on.
     pub(crate) fn configure(&mut self, settings: crate::Settings, now: u64) {
-        let had_expiry = self.settings.rule(|rules| rules.expires_ms).is_some();
+        let had_expiry = self.settings.rule(|limits| limits.expires_ms).is_some();
         self.settings = settings;
         if self.settings.need_upkeep() {
             self.need_upkeep();
@@ -241,7 +241,7 @@ impl Machine {
     /// When the queue ends unless it is used before.
     fn abandoned_at(&self) -> Option<u64> {
         let timers = self.timers.as_ref().filter(|_| self.consumers.len() == 0)?;
-        let expires_ms = self.settings.rule(|rules| rules.expires_ms);
+        let expires_ms = self.settings.rule(|limits| limits.expires_ms);
         // Here the last consumer would have taken it along: it went when another node led.
         let is_left_over = self.settings.auto_delete && timers.used_until_ms == Journal::IN_USE;
         let patience_ms = is_left_over.then_some(CONSUMERS_RETURN_MS);
@@ -251,8 +251,8 @@ impl Machine {
     // ---- length -----------------------------------------------------------------------------------------------------
 
     fn is_beyond(&self, messages: u64, bytes: u64) -> bool {
-        let Some(rules) = self.settings.rules.as_deref() else { return false };
-        rules.max_length.is_some_and(|max| messages > max) || rules.max_length_bytes.is_some_and(|max| bytes > max)
+        let Some(limits) = self.settings.limits.as_deref() else { return false };
+        limits.max_length.is_some_and(|max| messages > max) || limits.max_length_bytes.is_some_and(|max| bytes > max)
     }
 
     /// Bytes in the bodies of ready messages; what is on disk only is an estimate.
@@ -272,13 +272,13 @@ impl Machine {
     }
 
     fn is_too_long(&self) -> bool {
-        self.settings.rule(|rules| (rules.overflow == Overflow::DropHead).then_some(())).is_some()
+        self.settings.rule(|limits| (limits.overflow == Overflow::DropHead).then_some(())).is_some()
             && self.is_beyond(self.ready + self.cold_ready(), self.ready_body_bytes())
     }
 
     /// Lets go of what has expired, and of the oldest ready messages while there are too many; behind these there may be expired ones. Answers
     /// which chunk is to be brought back before it can go on.
-    pub(crate) fn shed(&mut self) -> Option<Chunk> {
+    pub(crate) fn enforce_limits(&mut self) -> Option<Chunk> {
         loop {
             self.expire(true);
             // What has expired is not one too many.
@@ -312,7 +312,7 @@ impl Machine {
     /// A message that came while the queue was full. One of the log has its number all the same, and stays in memory until its removal is in the
     /// log, too: it may come to nothing.
     pub(crate) fn refuse(&mut self, message: Message, stamp: Stamp, place: Option<Place>) {
-        let overflow = self.settings.rule(|rules| Some(rules.overflow));
+        let overflow = self.settings.rule(|limits| Some(limits.overflow));
         let leaves = overflow == Some(Overflow::RejectPublishDlx) && self.settings.dead_letters();
         if !leaves && !self.settings.durable {
             return;
@@ -403,7 +403,7 @@ impl Machine {
         self.timers.as_ref().map_or(0, |timers| (timers.letters.waiting.len() + timers.letters.in_flight) as u64)
     }
 
-    /// Dead letters that nobody takes go with the next purge, instead of being tried again. Answers whether some are on their way.
+    /// Dead letters that nobody takes go with the next purge, instead of being tried again. Returns whether some are on their way.
     pub(crate) fn purge_letters(&mut self) -> bool {
         let Some(timers) = &mut self.timers else { return false };
         timers.letters.waiting.iter_mut().for_each(|waiting| waiting.is_purged = true);
@@ -422,7 +422,7 @@ impl Machine {
         }
     }
 
-    /// A letter is nobody's any more. Answers `false` if it was not here: its message has gone already. This queue need not know that it is one: whoever led it
+    /// A letter is nobody's any more. Returns `false` if it was not here: its message has gone already. This queue need not know that it is one: whoever led it
     /// before may not have had the time to say so.
     pub(crate) fn take_letter(&mut self, sequence: Sequence) -> bool {
         let Some(slot) = self.live.get(sequence) else { return false };
@@ -460,7 +460,7 @@ impl Machine {
             return None;
         }
         let front = self.cold.front().copied()?;
-        let timed = front.marks.timed || self.settings.rule(|rules| rules.message_ttl_ms).is_some();
+        let timed = front.marks.timed || self.settings.rule(|limits| limits.message_ttl_ms).is_some();
         // Behind what movers have there may be messages whose time is over.
         ((timed || self.is_all_picked(&front)) && self.runs_dry()).then_some(front)
     }

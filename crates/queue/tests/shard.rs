@@ -249,7 +249,7 @@ fn an_exclusive_consumer_is_alone() {
 
 #[test]
 fn a_single_active_consumer_is_followed_in_order_of_arrival() {
-    let mut story = Story::with(Settings { serving: ConsumerStrategy::OneByArrival, ..Settings::default() });
+    let mut story = Story::with(Settings { consumer_strategy: ConsumerStrategy::OneByArrival, ..Settings::default() });
     for local in 1..=3 {
         story.consume(local, prefetch(1));
     }
@@ -261,7 +261,7 @@ fn a_single_active_consumer_is_followed_in_order_of_arrival() {
 
 #[test]
 fn a_higher_priority_takes_over_when_the_active_consumer_has_settled_what_it_has() {
-    let mut story = Story::with(Settings { serving: ConsumerStrategy::OneByPriority, ..Settings::default() });
+    let mut story = Story::with(Settings { consumer_strategy: ConsumerStrategy::OneByPriority, ..Settings::default() });
     let ranked = |priority| ConsumerSpec { priority, prefetch: 2, ..ConsumerSpec::default() };
     story.consume(1, ranked(0));
     assert_eq!(story.publish(&["a", "b"]), ["1<a", "1<b"]);
@@ -361,8 +361,8 @@ fn a_consumer_cancelled_with_messages_out_can_still_settle_them() {
 
 // ---- what a queue does by itself ----------------------------------------------------------------------------------------
 
-fn with_rules(durable: bool, rules: QueueLimits) -> Settings {
-    Settings { durable, rules: Some(Box::new(rules)), ..Settings::default() }
+fn with_rules(durable: bool, limits: QueueLimits) -> Settings {
+    Settings { durable, limits: Some(Box::new(limits)), ..Settings::default() }
 }
 
 impl Story {
@@ -423,8 +423,8 @@ impl Story {
 
 #[test]
 fn not_more_letters_than_the_limit_are_on_their_way_and_what_waits_is_not_delivered() {
-    let rules = QueueLimits { message_ttl_ms: Some(10), dead_letters: true, ..QueueLimits::default() };
-    let mut story = Story::with(with_rules(false, rules));
+    let limits = QueueLimits { message_ttl_ms: Some(10), dead_letters: true, ..QueueLimits::default() };
+    let mut story = Story::with(with_rules(false, limits));
     let bodies: Vec<String> = (0..LETTERS_IN_FLIGHT + 5).map(|number| number.to_string()).collect();
     story.publish(&bodies.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(story.at(10).len(), LETTERS_IN_FLIGHT);
@@ -440,8 +440,8 @@ fn not_more_letters_than_the_limit_are_on_their_way_and_what_waits_is_not_delive
 
 #[test]
 fn what_is_on_disk_only_expires_when_it_is_at_the_head_and_is_removed() {
-    let rules = QueueLimits { message_ttl_ms: Some(10), ..QueueLimits::default() };
-    let mut story = Story::with(with_rules(true, rules));
+    let limits = QueueLimits { message_ttl_ms: Some(10), ..QueueLimits::default() };
+    let mut story = Story::with(with_rules(true, limits));
     story.logged(0, &["a", "b"], false);
     story.logged(5, &["c"], false);
     assert_eq!(story.ready_and_unacked(), (3, 0));
@@ -456,8 +456,8 @@ fn what_is_on_disk_only_expires_when_it_is_at_the_head_and_is_removed() {
 /// Messages were taken for lost, and their files deleted, when a node had no file descriptor left for a second.
 #[test]
 fn what_cannot_be_read_for_a_while_waits_and_is_delivered_as_soon_as_it_can() {
-    for rules in [QueueLimits::default(), QueueLimits { max_length: Some(100), ..QueueLimits::default() }] {
-        let mut story = Story::with(with_rules(true, rules));
+    for limits in [QueueLimits::default(), QueueLimits { max_length: Some(100), ..QueueLimits::default() }] {
+        let mut story = Story::with(with_rules(true, limits));
         story.shard.set_now(1000);
         story.logged(1000, &["a", "b"], false);
         story.gate.is_unreadable = true;
@@ -495,8 +495,8 @@ fn who_asks_for_a_message_that_cannot_be_read_for_a_while_waits_for_it() {
 
 #[test]
 fn what_has_expired_behind_one_that_was_too_many_goes_with_it() {
-    let rules = QueueLimits { message_ttl_ms: Some(10), max_length: Some(1), ..QueueLimits::default() };
-    let mut story = Story::with(with_rules(true, rules));
+    let limits = QueueLimits { message_ttl_ms: Some(10), max_length: Some(1), ..QueueLimits::default() };
+    let mut story = Story::with(with_rules(true, limits));
     story.at(10);
     story.logged(5, &["a"], true);
     story.logged(0, &["b"], true);
@@ -506,9 +506,9 @@ fn what_has_expired_behind_one_that_was_too_many_goes_with_it() {
 
 #[test]
 fn a_message_of_the_log_that_is_refused_keeps_its_number_and_is_removed() {
-    let rules = QueueLimits { max_length: Some(2), overflow: Overflow::RejectPublish, ..QueueLimits::default() };
+    let limits = QueueLimits { max_length: Some(2), overflow: Overflow::RejectPublish, ..QueueLimits::default() };
     for hot in [true, false] {
-        let mut story = Story::with(with_rules(true, rules.clone()));
+        let mut story = Story::with(with_rules(true, limits.clone()));
         let (_, refused) = story.logged(0, &["a", "b", "c", "d"], hot);
         assert_eq!(refused, [false, false, true, true]);
         assert_eq!((story.ready_and_unacked(), story.removed()), ((2, 0), vec![2, 3]), "hot: {hot}");
@@ -525,14 +525,14 @@ fn a_message_of_the_log_that_is_refused_keeps_its_number_and_is_removed() {
 
 #[test]
 fn a_refused_message_that_is_dead_lettered_is_removed_when_it_has_arrived() {
-    let rules = QueueLimits {
+    let limits = QueueLimits {
         max_length: Some(1),
         overflow: Overflow::RejectPublishDlx,
         dead_letters: true,
         ..QueueLimits::default()
     };
     for hot in [true, false] {
-        let mut story = Story::with(with_rules(true, rules.clone()));
+        let mut story = Story::with(with_rules(true, limits.clone()));
         let (effects, refused) = story.logged(0, &["a", "b"], hot);
         assert_eq!((show(&effects), refused), (vec!["MaxLen>b".to_owned()], vec![false, true]));
         assert_eq!((story.ready_and_unacked(), story.removed()), ((1, 0), vec![]));

@@ -49,7 +49,7 @@ const AWAKE_AFTER: Duration = Duration::from_secs(1);
 /// Entries that could not be read for another node are read again after this.
 const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// So often all others are told that this node is there, whatever else is to be said.
-const GREETING_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// So many messages for queues, and removals, are little: more come under load, and then the log's thread has to write.
 pub const MAX_INLINE_STEPS: usize = 16;
@@ -179,18 +179,18 @@ pub struct Cluster {
     /// Those of them that have been away for so long that others have their votes.
     lost: RwLock<BTreeSet<u64>>,
     /// There may be other nodes to connect to.
-    pub(crate) new_neighbours: Notify,
+    pub(crate) new_peers: Notify,
     /// Who said that this node was taken out of the cluster.
     dismissed_by: watch::Sender<Option<String>>,
     /// The core's next deadline may be earlier than it was.
     hurry: Notify,
     next_session: AtomicU64,
     next_queue: AtomicU32,
-    pub(crate) forming: StoredFormation,
+    pub(crate) formation: StoredFormation,
     /// What this node is short of, for the others.
     alarms: AtomicU8,
     /// As many as nodes have said all that their exchanges remember.
-    pub(crate) recalled: Semaphore,
+    pub(crate) exchange_states_received: Semaphore,
     /// Until when this node may rely on its metadata, in microseconds of [`Self::now`].
     up_to_date_until: AtomicU64,
     /// The same, while it leads it.
@@ -199,10 +199,10 @@ pub struct Cluster {
     was_relied_on: AtomicBool,
     /// What other nodes were asked and have not answered.
     pub(crate) asked: Asked,
-    /// PauseDetector after which news from other nodes is old.
-    stops: PauseDetector,
+    /// Pauses after which news from other nodes is old.
+    pauses: PauseDetector,
     /// Those after which others may lead what this node led.
-    long_stops: PauseDetector,
+    long_pauses: PauseDetector,
     /// Groups without a leader, and since when.
     leaderless: Mutex<FxHashMap<GroupId, Duration>>,
     elections: Latencies,
@@ -222,7 +222,7 @@ impl Cluster {
         run: u64,
         max_message_bytes: u64,
         log: Log,
-        forming: StoredFormation,
+        formation: StoredFormation,
         inboxes: Inboxes,
     ) -> Arc<Self> {
         // A follower whose link stays open elects nobody within the election timeout after it heard of its leader, which may have been some
@@ -247,20 +247,20 @@ impl Cluster {
             peers: RwLock::default(),
             nodes: RwLock::default(),
             lost: RwLock::default(),
-            new_neighbours: Notify::new(),
+            new_peers: Notify::new(),
             dismissed_by: watch::Sender::default(),
             hurry: Notify::new(),
             next_session: AtomicU64::new(1),
             next_queue: AtomicU32::new(0),
-            forming,
+            formation,
             alarms: AtomicU8::new(0),
-            recalled: Semaphore::new(0),
+            exchange_states_received: Semaphore::new(0),
             up_to_date_until: AtomicU64::new(0),
             metadata_lease: RwLock::default(),
             was_relied_on: AtomicBool::new(false),
             asked: Asked::default(),
-            stops: PauseDetector::of(STOPPED),
-            long_stops: PauseDetector::of(until_replaced),
+            pauses: PauseDetector::of(STOPPED),
+            long_pauses: PauseDetector::of(until_replaced),
             leaderless: Mutex::default(),
             elections: Latencies::default(),
         })
@@ -282,7 +282,7 @@ impl Cluster {
     }
 
     /// Names the time from this start of the node to its end.
-    pub fn run_id(&self) -> u64 {
+    pub fn incarnation(&self) -> u64 {
         self.run
     }
 
@@ -298,7 +298,7 @@ impl Cluster {
 
     /// When this node last went on after it was stopped: what it was told before is out of date.
     pub fn resumed_at(&self) -> Duration {
-        self.stops.last(self.now())
+        self.pauses.last(self.now())
     }
 
     /// Whether this node has just gone on after a pause so long that others may lead what it led. `known` is the last such time that the caller
@@ -308,7 +308,7 @@ impl Cluster {
             return false;
         }
         let now = self.now();
-        let resumed_at = self.long_stops.last(now);
+        let resumed_at = self.long_pauses.last(now);
         // What was left from before is soon taken.
         std::mem::replace(known, resumed_at) != resumed_at && now < resumed_at + AWAKE_AFTER
     }
@@ -356,7 +356,7 @@ impl Cluster {
 
     /// The same. The task of the group `quiet` is not woken: the caller sees to what comes of it.
     fn with_quiet<R>(&self, quiet: Option<GroupId>, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
-        let _vital = AbortOnPanic::new();
+        let _abort_on_panic = AbortOnPanic::new();
         let mut node = self.node.lock();
         let node = node.as_mut()?;
         let now = self.now();
@@ -413,7 +413,7 @@ impl Cluster {
 
     /// The cluster's id; zeros before there is one.
     pub fn id(&self) -> [u8; 16] {
-        self.forming.cluster_id()
+        self.formation.cluster_id()
     }
 
     /// For how long groups had no leader.
@@ -444,18 +444,18 @@ impl Cluster {
 
     /// Keeps the core's time. Runs for as long as the node does.
     pub async fn tick(self: Arc<Self>) {
-        let mut greeted_at = Duration::ZERO;
+        let mut status_sent_at = Duration::ZERO;
         loop {
-            self.stops.runs(self.now());
-            self.long_stops.runs(self.now());
-            if self.now() >= greeted_at + GREETING_INTERVAL {
-                greeted_at = self.now();
-                self.tell_all(&self.greeting());
+            self.pauses.runs(self.now());
+            self.long_pauses.runs(self.now());
+            if self.now() >= status_sent_at + STATUS_INTERVAL {
+                status_sent_at = self.now();
+                self.tell_all(&self.status());
                 self.update_lost_voters();
             }
             let deadline = self.node.lock().as_ref().map(Node::deadline);
             match deadline {
-                None => _ = tokio::time::timeout(GREETING_INTERVAL, self.hurry.notified()).await,
+                None => _ = tokio::time::timeout(STATUS_INTERVAL, self.hurry.notified()).await,
                 Some(deadline) => {
                     let wait = deadline.saturating_sub(self.now());
                     tokio::select! {

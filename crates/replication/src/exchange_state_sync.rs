@@ -21,51 +21,51 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 impl Cluster {
     /// Tells other nodes, if there are any, what an exchange remembers from now on.
-    pub fn tell_memories(&self, vhost: &str, memories: impl FnOnce() -> ExchangeStates) {
+    pub fn send_exchange_state(&self, vhost: &str, state: impl FnOnce() -> ExchangeStates) {
         if !self.connected().is_empty() {
             self.tell_all(&NodeMessage::ExchangeStateSync(ExchangeStateSync::Told {
                 vhost: vhost.into(),
-                memories: memories(),
+                state: state(),
             }));
         }
     }
 
     /// Asks the other nodes what their exchanges remember, and waits for the answers.
-    pub async fn recall(&self) {
+    pub async fn fetch_exchange_states(&self) {
         let others = self.connected();
         others
             .iter()
             .for_each(|&member| self.tell(member, NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask).encode()));
         let answers = u32::try_from(others.len()).expect("a handful of nodes");
-        if timeout(PATIENCE, self.recalled.acquire_many(answers)).await.is_err() {
+        if timeout(PATIENCE, self.exchange_states_received.acquire_many(answers)).await.is_err() {
             tracing::warn!("not all nodes have said which messages their exchanges remember");
         }
     }
 
     /// Another node says something about what exchanges remember. To be called when this node knows the exchanges.
-    pub fn recall_says(
+    pub fn receive_exchange_state(
         &self,
         from: MemberId,
-        recall: ExchangeStateSync,
+        message: ExchangeStateSync,
         directory: &Directory,
         memory: &Arc<MessageMemory>,
     ) {
-        match recall {
+        match message {
             ExchangeStateSync::Ask => {
                 for vhost in directory.vhosts() {
-                    for memories in vhost.read().exchange_states() {
-                        let told = ExchangeStateSync::Told { vhost: vhost.name().into(), memories };
+                    for state in vhost.read().exchange_states() {
+                        let told = ExchangeStateSync::Told { vhost: vhost.name().into(), state };
                         self.tell(from, NodeMessage::ExchangeStateSync(told).encode());
                     }
                 }
                 self.tell(from, NodeMessage::ExchangeStateSync(ExchangeStateSync::Done).encode());
             }
-            ExchangeStateSync::Told { vhost, memories } => {
+            ExchangeStateSync::Told { vhost, state } => {
                 if let Some(vhost) = directory.vhost(&vhost) {
-                    vhost.read().learn(&memories, |bytes| memory.hold(bytes));
+                    vhost.read().learn(&state, |bytes| memory.hold(bytes));
                 }
             }
-            ExchangeStateSync::Done => self.recalled.add_permits(1),
+            ExchangeStateSync::Done => self.exchange_states_received.add_permits(1),
         }
     }
 }

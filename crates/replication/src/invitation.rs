@@ -18,7 +18,7 @@ const MAX_STRANGERS: usize = 16;
 /// Whoever is refused is refused again: no hurry.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits for another node that knows the secret. Answers its name. It is hung up on: it comes again, when this node is a cluster.
+/// Waits for another node that knows the secret. Returns its name. It is hung up on: it comes again, when this node is a cluster.
 ///
 /// # Errors
 /// The secret or the certificates cannot be used, or the address not be listened on.

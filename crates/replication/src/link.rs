@@ -114,7 +114,7 @@ impl Link {
         }
     }
 
-    /// Writes what waits, on this thread. Answers `false` if something is left for the task.
+    /// Writes what waits, on this thread. Returns `false` if something is left for the task.
     fn write_now(&self) -> bool {
         let Some(mut socket) = self.socket.try_lock() else { return false };
         if socket.is_awaited || self.closed.load(Ordering::Acquire) {
@@ -238,7 +238,7 @@ impl Cluster {
                 }
             }
             // Now and then without news, too: a seeker may have gone just when its node came back into the cluster.
-            let _ = timeout(SILENCE, self.new_neighbours.notified()).await;
+            let _ = timeout(SILENCE, self.new_peers.notified()).await;
         }
     }
 
@@ -282,7 +282,7 @@ impl Cluster {
         peer: SocketAddr,
         permit: tokio::sync::OwnedSemaphorePermit,
     ) {
-        let local = Local { node: self.id, cluster: self.forming.cluster_id(), name: self.settings.name.clone() };
+        let local = Local { node: self.id, cluster: self.formation.cluster_id(), name: self.settings.name.clone() };
         match timeout(HANDSHAKE_PATIENCE, credentials.open(socket, role, local)).await {
             Ok(Ok((reader, writer, established))) => {
                 drop(permit);
@@ -306,7 +306,7 @@ impl Cluster {
     ) {
         let (reader, writer) = tokio::io::split(stream);
         let (mut reader, mut writer): (Reader, Writer) = (Box::new(reader), Box::new(writer));
-        let local = Local { node: self.id, cluster: self.forming.cluster_id(), name: self.settings.name.clone() };
+        let local = Local { node: self.id, cluster: self.formation.cluster_id(), name: self.settings.name.clone() };
         let shaken = timeout(HANDSHAKE_PATIENCE, handshake(&mut reader, &mut writer, role, local, secret)).await;
         if let Ok(Ok(established)) = shaken {
             self.run_link(reader, writer, role, established).await;
@@ -350,7 +350,7 @@ impl Cluster {
         self.end_link(member, &link, closed_by_peer);
     }
 
-    /// There is a link to a node. Answers `false` if there is a better one.
+    /// There is a link to a node. Returns `false` if there is a better one.
     fn begin_link(&self, member: MemberId, link: &Arc<Link>, established: &Established) -> bool {
         let _in_order = self.link_changes.lock();
         {

@@ -50,16 +50,16 @@ mod tests {
     #[test]
     fn a_node_that_was_stopped_knows_since_when_it_runs_again() {
         let ms = Duration::from_millis;
-        let stops = PauseDetector::of(ms(200));
+        let pauses = PauseDetector::of(ms(200));
         for now in (50..=1000).step_by(50) {
-            stops.runs(ms(now));
-            assert_eq!(stops.last(ms(now + 49)), ms(0));
+            pauses.runs(ms(now));
+            assert_eq!(pauses.last(ms(now + 49)), ms(0));
         }
-        assert_eq!(stops.last(ms(1500)), ms(1500), "whoever asks first finds it out");
-        assert_eq!(stops.last(ms(1510)), ms(1500));
-        stops.runs(ms(1520));
-        assert_eq!(stops.last(ms(1530)), ms(1500));
-        stops.runs(ms(2530));
-        assert_eq!(stops.last(ms(2540)), ms(2530));
+        assert_eq!(pauses.last(ms(1500)), ms(1500), "whoever asks first finds it out");
+        assert_eq!(pauses.last(ms(1510)), ms(1500));
+        pauses.runs(ms(1520));
+        assert_eq!(pauses.last(ms(1530)), ms(1500));
+        pauses.runs(ms(2530));
+        assert_eq!(pauses.last(ms(2540)), ms(2530));
     }
 }

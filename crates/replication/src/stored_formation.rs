@@ -103,7 +103,7 @@ impl StoredFormation {
             None => wanted.peers.iter().map(|(name, _)| name.clone()).collect(),
         };
         let is_patient = wanted.founder.is_some() && wanted.peers.len() > 1;
-        let formation = |agreement| forming(&own, &list, is_patient, agreement);
+        let formation = |agreement| formation(&own, &list, is_patient, agreement);
         let damaged = || StorageError::damaged("snapshots/cluster", 0, "which cluster this node belongs to");
         let state = match snapshots.load(NAME)? {
             None => formation(None),
@@ -252,14 +252,14 @@ impl StoredFormation {
             Action::StartOver(_) => {
                 // It agreed to a cluster that cannot be any more, and has done nothing in it.
                 self.snapshots.remove(NAME)?;
-                *self.state.lock() = forming(&self.own, &self.list, self.is_patient, None);
+                *self.state.lock() = formation(&self.own, &self.list, self.is_patient, None);
             }
         }
         Ok(())
     }
 }
 
-fn forming(own: &Founder, list: &[String], is_patient: bool, agreement: Option<Agreement>) -> State {
+fn formation(own: &Founder, list: &[String], is_patient: bool, agreement: Option<Agreement>) -> State {
     let formation = Formation::new(own.clone(), list.to_vec(), agreement);
     State::Forming(if is_patient { formation.patient() } else { formation })
 }

@@ -83,7 +83,7 @@ struct Entrance {
 
 /// What lets clients in who have reached an entrance.
 #[derive(Clone)]
-struct Door {
+struct Handlers {
     acceptor: Arc<Acceptor>,
     streaming: Arc<Streaming>,
     /// Where their connections are served.
@@ -196,13 +196,13 @@ pub(crate) async fn run(
             (Language::Stream, None) => tracing::info!(address = %one.address, "stream protocol"),
             (Language::Stream, Some(_)) => tracing::info!(address = %one.address, "stream protocol with TLS"),
         }
-        let door = Door {
+        let handlers = Handlers {
             acceptor: Arc::clone(&acceptor),
             streaming: Arc::clone(broker.streaming()),
             workers: Handle::current(),
             language: one.language.clone(),
         };
-        let accept = accept(Arc::clone(&broker), door, one, app.is_open.subscribe());
+        let accept = accept(Arc::clone(&broker), handlers, one, app.is_open.subscribe());
         acceptors.spawn_on(accept, entrance);
     }
     let mut http_api = JoinSet::new();
@@ -280,7 +280,7 @@ fn start_without_streams(address: ListenAddress, error: &io::Error) {
 
 async fn accept(
     broker: Arc<Broker>,
-    door: Door,
+    handlers: Handlers,
     Entrance { listener, address, tls, proxies, rate, .. }: Entrance,
     mut is_open: watch::Receiver<bool>,
 ) {
@@ -345,12 +345,14 @@ async fn accept(
                     },
                 };
                 match proxies {
-                    None if !matches!(door.language, Language::WebSocket(_)) => door.let_in(socket, peer, tls),
+                    None if !matches!(handlers.language, Language::WebSocket(_)) => handlers.accept(socket, peer, tls),
                     None => {
-                        let door = door.clone();
-                        announced.spawn(async move { door.let_in_over_http(socket, peer, tls).await });
+                        let handlers = handlers.clone();
+                        announced.spawn(async move { handlers.accept_over_http(socket, peer, tls).await });
                     }
-                    Some(patience) => _ = announced.spawn(let_in_announced(door.clone(), socket, peer, tls, patience)),
+                    Some(patience) => {
+                        _ = announced.spawn(accept_announced(handlers.clone(), socket, peer, tls, patience))
+                    }
                 }
             }
             Err(error) => {
@@ -361,8 +363,8 @@ async fn accept(
     }
 }
 
-impl Door {
-    fn let_in(&self, socket: TcpStream, peer: SocketAddr, tls: Option<Arc<ServerConfig>>) {
+impl Handlers {
+    fn accept(&self, socket: TcpStream, peer: SocketAddr, tls: Option<Arc<ServerConfig>>) {
         match (&self.language, tls) {
             (Language::Stream, tls) => self.streaming.accept(&self.workers, socket, peer, tls),
             (_, None) => self.acceptor.accept(socket, peer),
@@ -371,23 +373,23 @@ impl Door {
     }
 
     /// Returns when the client has its WebSocket, or never will.
-    async fn let_in_over_http(&self, socket: TcpStream, peer: SocketAddr, tls: Option<Arc<ServerConfig>>) {
-        let Language::WebSocket(web) = &self.language else { return self.let_in(socket, peer, tls) };
+    async fn accept_over_http(&self, socket: TcpStream, peer: SocketAddr, tls: Option<Arc<ServerConfig>>) {
+        let Language::WebSocket(web) = &self.language else { return self.accept(socket, peer, tls) };
         let (acceptor, web) = (Arc::clone(&self.acceptor), Arc::clone(web));
-        let _ = self.workers.spawn(web_amqp::let_in(acceptor, socket, peer, tls, web)).await;
+        let _ = self.workers.spawn(web_amqp::accept(acceptor, socket, peer, tls, web)).await;
     }
 }
 
 /// Lets a client in under the address that its proxy says, within `patience`.
-async fn let_in_announced(
-    door: Door,
+async fn accept_announced(
+    handlers: Handlers,
     mut socket: TcpStream,
     proxy: SocketAddr,
     tls: Option<Arc<ServerConfig>>,
     patience: Duration,
 ) {
     match timeout(patience, proxy_protocol::read_source(&mut socket)).await {
-        Ok(Ok(client)) => door.let_in_over_http(socket, client.unwrap_or(proxy), tls).await,
+        Ok(Ok(client)) => handlers.accept_over_http(socket, client.unwrap_or(proxy), tls).await,
         // Whoever only looks whether somebody listens.
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
         Ok(Err(error)) => {

@@ -18,7 +18,7 @@ const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 const TCP4: u8 = 0x11;
 const TCP6: u8 = 0x21;
 
-/// Reads a header. Answers the client's address, or `None` where the proxy speaks for itself, as it does to see whether the node is alive.
+/// Reads a header. Returns the client's address, or `None` where the proxy speaks for itself, as it does to see whether the node is alive.
 ///
 /// # Errors
 /// There is no header, or the connection fails. `UnexpectedEof`: it ended first.

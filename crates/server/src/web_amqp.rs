@@ -44,7 +44,7 @@ pub(crate) fn addresses(config: &Config) -> anyhow::Result<Vec<(ListenAddress, O
 }
 
 /// Lets a client in when it has its WebSocket. Has to run where its connection will.
-pub(crate) async fn let_in(
+pub(crate) async fn accept(
     acceptor: Arc<Acceptor>,
     socket: TcpStream,
     peer: SocketAddr,

@@ -136,7 +136,7 @@ impl ForwardedClients {
     }
 }
 
-/// Takes what a forwarder asks, as far as that does not depend on what kind of shard this is. Answers a batch that is to be carried out.
+/// Takes what a forwarder asks, as far as that does not depend on what kind of shard this is. Returns a batch that is to be carried out.
 pub(crate) fn take(
     from: MemberId,
     session: u64,

@@ -199,7 +199,7 @@ impl Forwarder {
         tracing::debug!(shard = self.address, ?leader, session = self.session, kept = self.kept.len(), "leader");
         self.forget_returns();
         let Some(leader) = leader else { return };
-        let hello = Request::Hello { run: self.cluster.run_id(), holdings: self.holdings() };
+        let hello = Request::Hello { run: self.cluster.incarnation(), holdings: self.holdings() };
         self.say(leader, hello);
         let mut ended = BTreeSet::new();
         for kept in std::mem::take(&mut self.kept) {

@@ -36,18 +36,18 @@ pub fn start_replica(shards: &Arc<Shards>, durable_shard: u32, restored: Restore
 /// The task of a replica. Runs for as long as the node does.
 async fn run(shared: Arc<SharedReplica>) {
     let replica = &shared.0;
-    let (inbox, mut pace) = (replica.lock().begin(), YieldPolicy::default());
+    let (inbox, mut yield_policy) = (replica.lock().begin(), YieldPolicy::default());
     loop {
         let timer = replica.lock().task_sleeps();
         work_or_time(&inbox, timer).await;
         let taken = replica.lock().take_turn();
-        pace.pause(&inbox, taken).await;
+        yield_policy.pause(&inbox, taken).await;
     }
 }
 
 impl InlineTurn for SharedReplica {
     fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle) {
-        let _vital = AbortOnPanic::new();
+        let _abort_on_panic = AbortOnPanic::new();
         let Some(mut replica) = self.0.try_lock() else { return inbox.wake() };
         let mut inputs = Vec::new();
         inbox.take_over(&mut inputs);

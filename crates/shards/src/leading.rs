@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cluster::{MemberId, Proposed};
-use durable::plain;
+use durable::follower_settings;
 use inboxes::{Request, ShardInput};
 use queue::{Batch, Effect, Journal, Machine, Op, QueueId, Settings};
 use replication::{MAX_INLINE_STEPS, Payload};
@@ -181,7 +181,9 @@ impl Replica {
         let known_up_to = self.shards.directory().metadata_applied();
         let records: FxHashMap<QueueId, Settings> =
             self.shards.directory().queues_of_shard(self.index).into_iter().collect();
-        self.replace_shard(rebuild(&self.shard, |queue| records.get(&queue).cloned().unwrap_or_else(plain)));
+        self.replace_shard(rebuild(&self.shard, |queue| {
+            records.get(&queue).cloned().unwrap_or_else(follower_settings)
+        }));
         self.shard.keep_ended();
         let mut leading = Leading::new(self.cluster.connected().into_iter().collect(), 0);
         let gone: Vec<QueueId> = self
@@ -210,7 +212,7 @@ impl Replica {
             }
         }
         self.leading = Some(leading);
-        for input in std::mem::take(&mut self.early) {
+        for input in std::mem::take(&mut self.deferred) {
             self.take_forwarded(input);
         }
     }
@@ -231,7 +233,7 @@ impl Replica {
         let in_memory: usize =
             self.shard.queues().flat_map(|(_, machine)| machine.messages()).map(|(_, m, ..)| m.len()).sum();
         self.shards.bodies.fetch_sub(in_memory as u64, std::sync::atomic::Ordering::Relaxed);
-        self.replace_shard(rebuild(&self.shard, |_| plain()));
+        self.replace_shard(rebuild(&self.shard, |_| follower_settings()));
     }
 
     // ---- turns --------------------------------------------------------------------------------------------------------
@@ -246,7 +248,7 @@ impl Replica {
         if self.may_serve() {
             self.complete();
             self.take_up_held();
-            for input in std::mem::take(&mut self.early) {
+            for input in std::mem::take(&mut self.deferred) {
                 self.take_forwarded(input);
             }
             self.serve_own();
@@ -273,7 +275,7 @@ impl Replica {
         let copied = kept.iter().filter(|kept| !is_entry_by_itself(&kept.batch));
         let bytes: usize = copied.map(|kept| bytes_of(&kept.batch)).sum();
         leading.entry.messages.reserve(bytes.min(ENTRY_BYTES));
-        let run = self.cluster.run_id();
+        let run = self.cluster.incarnation();
         for PendingBatch { number, batch } in kept {
             if let Some(leading) = &mut self.leading {
                 leading.next_own = number + 1;
@@ -288,9 +290,9 @@ impl Replica {
         let ShardInput::Forwarded { from, session, request } = input else { return };
         let is_hello = matches!(request, Request::Hello { .. });
         // What came before goes before.
-        let is_next = may_serve && self.early.is_empty();
+        let is_next = may_serve && self.deferred.is_empty();
         let Some(leading) = self.leading.as_mut().filter(|_| is_hello || is_next) else {
-            return self.early.push(ShardInput::Forwarded { from, session, request });
+            return self.deferred.push(ShardInput::Forwarded { from, session, request });
         };
         if is_hello {
             leading.awaited.remove(&from);
@@ -311,7 +313,7 @@ impl Replica {
     pub(crate) fn forwarder_link_changed(&mut self, member: MemberId, is_up: bool) {
         if is_up {
             self.peers.forwarders.await_hello(member);
-            self.early.retain(|input| !matches!(input, ShardInput::Forwarded { from, .. } if *from == member));
+            self.deferred.retain(|input| !matches!(input, ShardInput::Forwarded { from, .. } if *from == member));
         } else if let Some(leading) = &mut self.leading {
             leading.awaited.remove(&member);
         }
@@ -357,7 +359,7 @@ impl Replica {
             // They are in the log already.
             has_messages = false;
             if !is_repeated {
-                self.doubt(from, run, &batch);
+                self.nack_possibly_rejected(from, run, &batch);
             }
         }
         let batch = if has_messages { self.without_what_has_no_place(from, run, batch) } else { batch };
@@ -426,7 +428,7 @@ impl Replica {
         Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() })
     }
 
-    /// The ops of a batch that are neither messages nor settlements, from one on. Answers which of them has to wait for the log: it asks for a message
+    /// The ops of a batch that are neither messages nor settlements, from one on. Returns which of them has to wait for the log: it asks for a message
     /// that may not be handed out yet.
     fn carry_out(&mut self, from: Option<MemberId>, number: u64, batch: &Batch, first: usize) -> Option<usize> {
         let connection = batch.connection;

@@ -4,7 +4,7 @@ use queue::{Letter, QueueId};
 
 /// A letter, and the shard that its queue is on.
 #[derive(Debug)]
-pub struct Due {
+pub struct PendingDeadLetter {
     /// The shard, counted among all.
     pub shard: u32,
     /// The letter.
@@ -13,9 +13,9 @@ pub struct Due {
 
 /// What the task is told.
 #[derive(Debug)]
-pub enum Mail {
+pub enum DeadLetterInput {
     /// A message leaves a queue.
-    Due(Due),
+    Due(PendingDeadLetter),
     /// A queue was purged: of its letters none is tried again.
     Purged(QueueId),
 }

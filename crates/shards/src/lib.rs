@@ -40,7 +40,7 @@ mod turns;
 
 pub use inline::start_replica;
 pub use keeper::LogKeeper;
-pub use letters::{Due, Mail};
+pub use letters::{DeadLetterInput, PendingDeadLetter};
 pub use local_shard::run_local_shard;
 pub use places::Place;
 pub use remote_transient_queues::RemoteTransientQueues;

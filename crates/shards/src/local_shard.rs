@@ -41,12 +41,12 @@ pub(crate) struct LocalShard {
 /// The task of a shard in memory. Runs for as long as the node does.
 pub async fn run_local_shard(shards: Arc<Shards>, index: u32) {
     let inbox = shards.shard_inbox(index as usize);
-    let mut pace = YieldPolicy::default();
+    let mut yield_policy = YieldPolicy::default();
     loop {
         let timer = shards.local_shard(index).lock().task_sleeps();
         work_or_time(&inbox, timer).await;
         let taken = shards.local_shard(index).lock().take_turn(&shards, &inbox);
-        pace.pause(&inbox, taken).await;
+        yield_policy.pause(&inbox, taken).await;
     }
 }
 
@@ -114,7 +114,7 @@ impl LocalShard {
 
     /// A turn for one batch, on behalf of the task.
     fn serve(&mut self, shards: &Shards, inbox: &Mailbox<ShardInput>, batch: Batch) {
-        let _vital = AbortOnPanic::new();
+        let _abort_on_panic = AbortOnPanic::new();
         self.shard.set_now(clock::now_ms());
         self.shard.apply(batch, &mut self.peers, &mut self.effects);
         self.shard.deliver(&mut self.peers, &mut self.effects);

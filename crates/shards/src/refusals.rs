@@ -35,10 +35,10 @@ impl Replica {
 
     /// An earlier leader has put these messages into the log, and nobody knows whether it refused some of them. Where it may have, the publisher
     /// is told so: better twice than lost.
-    pub(crate) fn doubt(&mut self, from: Option<MemberId>, run: u64, batch: &Batch) {
+    pub(crate) fn nack_possibly_rejected(&mut self, from: Option<MemberId>, run: u64, batch: &Batch) {
         let may_refuse = |queue: &QueueId| {
-            let rules = self.shard.queue(*queue).and_then(|machine| machine.settings().rules.as_deref());
-            rules.is_some_and(|rules| rules.overflow != Overflow::DropHead)
+            let limits = self.shard.queue(*queue).and_then(|machine| machine.settings().limits.as_deref());
+            limits.is_some_and(|limits| limits.overflow != Overflow::DropHead)
         };
         let doubtful: Vec<u64> = batch
             .ops

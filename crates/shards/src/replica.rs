@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 
 use cluster::{Committed, Event as GroupEvent, LeaseTerm, MemberId};
 use durable::entry::{self, LogOp};
-use durable::{Files, Guard, Moved, Reader, annotations, moving, plain, shard_group, snapshot, stamp_of, timestamp_of};
+use durable::{
+    Files, Guard, Moved, Reader, annotations, follower_settings, moving, shard_group, snapshot, stamp_of, timestamp_of,
+};
 use inboxes::ShardInput;
 use queue::{Batch, CommittedMessage, Effect, Machine, Message, Place, QueueId, Release, Shard, Targets};
 use replication::Cluster;
@@ -78,7 +80,7 @@ pub(crate) struct Replica {
     /// Until when the group's lead is sure.
     pub(crate) lease: LeaseTerm,
     /// What forwarders said while this node did not lead, or not yet.
-    pub(crate) early: Vec<ShardInput>,
+    pub(crate) deferred: Vec<ShardInput>,
     saving: Saving,
     pub(crate) transfers: Transfers,
     stream_appends: StreamAppends,
@@ -117,13 +119,13 @@ impl Replica {
             knows_a_leader: false,
             was_elected: false,
             lease: LeaseTerm::default(),
-            early: Vec::new(),
+            deferred: Vec::new(),
             saving: Saving { newest: applied, older: applied, ..Saving::default() },
             task_sleeps_until: None,
         }
     }
 
-    /// Comes before the first turn. Answers where the inputs come.
+    /// Comes before the first turn. Returns where the inputs come.
     pub(crate) fn begin(&mut self) -> Arc<Mailbox<ShardInput>> {
         self.forget_incoming();
         Arc::clone(&self.inbox)
@@ -308,8 +310,8 @@ impl Replica {
                 let leader = leader.filter(|&leader| leader != self.cluster.me());
                 if leader.is_some() {
                     self.knows_a_leader = true;
-                    // ForwardedClients who took this node for the leader have heard better by now.
-                    self.early.clear();
+                    // Forwarders that took this node for the leader have heard better by now.
+                    self.deferred.clear();
                 }
                 self.connect(leader);
             }
@@ -400,7 +402,7 @@ impl Replica {
                 LogOp::Returned { .. } | LogOp::Annotated { .. } | LogOp::Leaving { .. } | LogOp::Used { .. } => {}
                 LogOp::Create { queue } => {
                     if self.shard.queue(queue).is_none() {
-                        self.shard.restore(queue, Machine::new(queue, plain()));
+                        self.shard.restore(queue, Machine::new(queue, follower_settings()));
                     }
                 }
                 LogOp::Drop { queue } => {
@@ -420,7 +422,7 @@ impl Replica {
         }
     }
 
-    /// Gives a message to those of its targets that are streams. Answers the others, and whether a stream is gone.
+    /// Gives a message to those of its targets that are streams. Returns the others, and whether a stream is gone.
     fn append_to_streams(&mut self, targets: Targets, message: &Message, now_ms: u64) -> (Targets, bool) {
         if !targets.as_slice().iter().any(|queue| queue.is_stream()) {
             return (targets, false);
@@ -457,7 +459,7 @@ impl Replica {
         }
     }
 
-    /// The queues are put together anew. Answers what they were.
+    /// The queues are put together anew. Returns what they were.
     pub(crate) fn replace_shard(&mut self, shard: Shard) -> Shard {
         self.is_listed = false;
         std::mem::replace(&mut self.shard, shard)

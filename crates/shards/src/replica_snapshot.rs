@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cluster::MemberId;
-use durable::{Lost, Store, account, plain, shard_group, snapshot};
+use durable::{Lost, Store, account, follower_settings, shard_group, snapshot};
 use queue::{QueueId, Settings, Shard};
 use replication::StartError;
 use rustc_hash::FxHashMap;
@@ -191,7 +191,7 @@ fn pass_over_damage(store: &Store, durable_shard: u32, restored: Restored) -> Re
     store.streams().sync(ids.iter().map(|stream| stream.0))?;
     let state = encode(&shard, &runs, &states_of(store.streams(), &ids), last);
     snapshot::store_at(&**store.fs(), store.dir(), &path(store.dir(), durable_shard), &state)?;
-    let stored = decode(&state, |_| plain()).expect("what was just written can be read");
+    let stored = decode(&state, |_| follower_settings()).expect("what was just written can be read");
     Ok(Restored { lost, ..stored })
 }
 
@@ -226,7 +226,7 @@ fn read(store: &Store, path: &Path, durable_shard: u32) -> Result<Restored, Stor
         Err(error) => return Err(StorageError::Io { action: "read", path: path.into(), source: Arc::new(error) }),
     };
     let what = format!("the replica of durable shard {durable_shard}");
-    decode(&bytes, |_| plain()).ok_or_else(|| StorageError::damaged(path, 0, what))
+    decode(&bytes, |_| follower_settings()).ok_or_else(|| StorageError::damaged(path, 0, what))
 }
 
 #[cfg(test)]
@@ -238,15 +238,15 @@ mod tests {
     #[test]
     fn a_replica_comes_back_and_a_changed_byte_is_found() {
         let mut shard = Shard::new();
-        shard.restore(QueueId(5), Machine::new(QueueId(5), plain()));
+        shard.restore(QueueId(5), Machine::new(QueueId(5), follower_settings()));
         let runs: Runs = [(7, 8), (9, 10)].into_iter().collect();
         let bytes = encode(&shard, &runs, &Vec::new(), 77);
-        let restored = decode(&bytes, |_| plain()).expect("it is whole");
+        let restored = decode(&bytes, |_| follower_settings()).expect("it is whole");
         assert_eq!((restored.applied, &restored.runs, restored.shard.len()), (77, &runs, 1));
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[at] ^= 4;
-            assert!(decode(&bad, |_| plain()).is_none(), "byte {at}");
+            assert!(decode(&bad, |_| follower_settings()).is_none(), "byte {at}");
         }
     }
 }

@@ -50,7 +50,7 @@ impl Route {
         if headers.and_then(|headers| headers.get(NO_STORE)) != Some(RawValue::Bool(true)) {
             for history in &self.histories {
                 history.add(self.version, message.clone());
-                shards.cluster().tell_memories(vhost, || ExchangeState {
+                shards.cluster().send_exchange_state(vhost, || ExchangeState {
                     messages: vec![message.message()],
                     ..ExchangeState::of(&history.exchange)
                 });

@@ -9,7 +9,7 @@ pub fn split_envelope(envelope: &[u8]) -> (&str, &str) {
     (text(exchange), text(&rest[1..]))
 }
 
-/// Adds the routing keys of a `CC` or `BCC` header. Answers whether there is such a header.
+/// Adds the routing keys of a `CC` or `BCC` header. Returns whether there is such a header.
 pub fn sender_selected<'a>(headers: RawTable<'a>, name: &str, keys: &mut Vec<&'a str>) -> Result<bool, Exception> {
     match headers.get(name) {
         None => Ok(false),

@@ -134,7 +134,7 @@ impl ShardConnections {
         }
     }
 
-    /// A socket on another node has taken so many bytes. Answers what resumes the consumers that waited for that.
+    /// A socket on another node has taken so many bytes. Returns what resumes the consumers that waited for that.
     pub(crate) fn taken(&mut self, connection: u64, bytes: u64) -> Vec<Op> {
         let Some(peer) = self.connections.get_mut(&connection) else { return Vec::new() };
         // More than was counted is never taken, whatever somebody says.
@@ -169,7 +169,7 @@ impl ShardConnections {
                 Effect::Rejected { connection, number, publish } => {
                     self.send(connection, Event::Rejected { shard, number, publish });
                 }
-                Effect::DeadLetter(letter) => shards.post(shard, *letter),
+                Effect::DeadLetter(letter) => shards.emit_dead_letter(shard, *letter),
                 Effect::PurgeLetters { queue } => shards.purge_letters(queue),
                 Effect::Reply { connection, token, reply } => self.send(connection, Event::Reply { token, reply }),
                 Effect::CancelConsumer { consumer } => {

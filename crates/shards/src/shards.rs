@@ -14,7 +14,7 @@ use runtime::{Failure, Mailbox, MessageMemory};
 use storage::Admission as LogAdmission;
 use topology::QueueRecord;
 
-use crate::letters::{Due, Mail};
+use crate::letters::{DeadLetterInput, PendingDeadLetter};
 use crate::local_shard::LocalShard;
 
 /// What shards need of the configuration.
@@ -43,7 +43,7 @@ pub struct Shards {
     /// The shards of queues in memory.
     local_shards: Vec<Mutex<LocalShard>>,
     /// Bounded by what each queue may have on its way.
-    letters: Arc<Mailbox<Mail>>,
+    letters: Arc<Mailbox<DeadLetterInput>>,
     stream_users: StreamUsers,
     memory: Arc<MessageMemory>,
     /// Bytes of durable messages that are in memory.
@@ -113,7 +113,7 @@ impl Shards {
         &self.stream_users
     }
 
-    /// Gives up what a shard needs no more on disk, and counts what it has in memory. Answers what is to be given up after the shard's next snapshot.
+    /// Gives up what a shard needs no more on disk, and counts what it has in memory. Returns what is to be given up after the shard's next snapshot.
     #[must_use]
     pub(crate) fn report_usage(&self, shard: &mut queue::Shard, reader: &durable::Reader) -> Vec<Release> {
         let change = shard.take_memory_change();
@@ -162,18 +162,18 @@ impl Shards {
     }
 
     /// The line of dead letters.
-    pub fn letters(&self) -> Arc<Mailbox<Mail>> {
+    pub fn letters(&self) -> Arc<Mailbox<DeadLetterInput>> {
         Arc::clone(&self.letters)
     }
 
     /// A message leaves a queue of this shard as a dead letter.
-    pub(crate) fn post(&self, shard: u32, letter: Letter) {
-        self.letters.send(Mail::Due(Due { shard, letter }));
+    pub(crate) fn emit_dead_letter(&self, shard: u32, letter: Letter) {
+        self.letters.send(DeadLetterInput::Due(PendingDeadLetter { shard, letter }));
     }
 
     /// A queue was purged: of its letters those go that nobody takes.
     pub(crate) fn purge_letters(&self, queue: QueueId) {
-        self.letters.send(Mail::Purged(queue));
+        self.letters.send(DeadLetterInput::Purged(queue));
     }
 
     /// Messages of a queue failed too often and are gone: whoever looks for them shall find out why.
@@ -237,7 +237,7 @@ impl Shards {
         if let Some(vhost) = self.directory.vhost_of(queue) {
             let op = metadata::Op::DeleteQueue { id: queue };
             let change = Change { vhost: vhost.name().into(), op };
-            self.cluster.metadata().send(MetadataInput::Change { change, asker: None });
+            self.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
     }
 

@@ -26,7 +26,7 @@ fn settings_of(record: &QueueRecord) -> Settings {
     let default = Settings::default();
     Settings {
         segment_bytes: segment_bytes.unwrap_or(default.segment_bytes),
-        max_bytes: record.settings.rules.max_length_bytes,
+        max_bytes: record.settings.limits.max_length_bytes,
         max_age_ms,
         filter_bytes: filter_bytes.unwrap_or(default.filter_bytes),
     }

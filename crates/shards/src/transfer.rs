@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::{Buf, Bytes, BytesMut};
 use cluster::{MemberId, SnapshotId};
 use durable::entry::Ops;
-use durable::{Reader, plain};
+use durable::{Reader, follower_settings};
 use queue::{Chunk, ChunkKind, Marks, MessageRef, QueueId, Stamp};
 use runtime::background;
 use rustc_hash::FxHashMap;
@@ -143,7 +143,8 @@ fn write(
     progress: &Progress,
     more: &dyn Fn(),
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let Restored { shard, .. } = replica_snapshot::decode(state, |_| plain()).ok_or("the state cannot be read back")?;
+    let Restored { shard, .. } =
+        replica_snapshot::decode(state, |_| follower_settings()).ok_or("the state cannot be read back")?;
     let mut written = 0;
     let mut put = |part: &[&[u8]]| -> io::Result<()> {
         let length: usize = part.iter().map(|bytes| bytes.len()).sum();
@@ -336,7 +337,7 @@ impl Incoming {
         if last && is_cut { Err(Unreadable) } else { Ok(()) }
     }
 
-    /// An entry is on disk there. Answers how many bytes of it are needed: none, if it came with another state.
+    /// An entry is on disk there. Returns how many bytes of it are needed: none, if it came with another state.
     pub(crate) fn placed(&mut self, index: Index, location: Location) -> u64 {
         let mut bytes = 0;
         let Some((_, runs)) = self.waiting.pop_front_if(|(waiting, _)| *waiting == index) else { return 0 };
@@ -360,7 +361,8 @@ impl Incoming {
 
     /// The replica, with its messages where they lie here.
     pub(crate) fn finish(self) -> Result<(Restored, IncomingStreams), Unreadable> {
-        let mut restored = replica_snapshot::decode(&self.state.ok_or(Unreadable)?, |_| plain()).ok_or(Unreadable)?;
+        let mut restored =
+            replica_snapshot::decode(&self.state.ok_or(Unreadable)?, |_| follower_settings()).ok_or(Unreadable)?;
         let queues: Vec<QueueId> = restored.shard.queues().map(|(queue, _)| queue).collect();
         for queue in queues {
             let runs = self.chunks.get(&queue).map_or(&[][..], Vec::as_slice);

@@ -69,7 +69,7 @@ impl Turns {
         }
     }
 
-    /// A batch is done. Answers its bytes, and its turn if that is done with it.
+    /// A batch is done. Returns its bytes, and its turn if that is done with it.
     pub fn batch_done(&mut self, shard: u32, number: u64) -> (usize, Option<Turn>) {
         for at in 0..self.open.len() {
             let turn = &mut self.open[at];

@@ -131,7 +131,7 @@ async fn prepare_source(client: &mut Client, from: &Source) -> Result<(String, u
     Ok((ok.queue.to_string(), 0))
 }
 
-/// Sees to it that a queue is there: one that is stays as it is. Answers how many messages are ready in it.
+/// Sees to it that a queue is there: one that is stays as it is. Returns how many messages are ready in it.
 pub(crate) async fn declare(
     client: &mut Client,
     name: &str,

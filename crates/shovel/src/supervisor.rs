@@ -187,7 +187,7 @@ impl Shovels {
         })
     }
 
-    /// Stops a shovel and starts it again. Answers whether it is here.
+    /// Stops a shovel and starts it again. Returns whether it is here.
     pub fn restart(&self, vhost: &str, name: &str) -> bool {
         self.restart_one(|key| key.link.is_empty() && key.vhost.as_deref() == Some(vhost) && key.name == name)
     }

@@ -60,7 +60,7 @@ impl Window {
         self.open
     }
 
-    /// The destination has confirmed a message, or all up to it; or refused it. Answers how many.
+    /// The destination has confirmed a message, or all up to it; or refused it. Returns how many.
     ///
     /// # Errors
     /// It never got them.
@@ -90,7 +90,7 @@ impl Window {
         Ok(before - self.open)
     }
 
-    /// Forgets the messages before the first one that is open. Answers the last of them that the source does not know of.
+    /// Forgets the messages before the first one that is open. Returns the last of them that the source does not know of.
     pub(crate) fn forget(&mut self) -> Option<u64> {
         let mut last = None;
         while let Some(state) = self.line.front().copied().filter(|&state| state != State::Open) {

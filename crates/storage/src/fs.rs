@@ -187,7 +187,7 @@ const ZEROS_BYTES: usize = 1 << 20;
 const DIRECT_ALIGNMENT: usize = 4096;
 
 impl DiskFile {
-    /// Writes past the page cache, which would only copy. Answers false where the file system cannot.
+    /// Writes past the page cache, which would only copy. Returns false where the file system cannot.
     fn write_direct(&self, bytes: &[u8], at: u64) -> io::Result<bool> {
         let flags = rustix::fs::fcntl_getfl(&self.0)?;
         if rustix::fs::fcntl_setfl(&self.0, flags | OFlags::DIRECT).is_err() {

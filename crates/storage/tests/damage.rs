@@ -408,7 +408,7 @@ fn lost_entries(store: &Store, model: &Model, end: Index) -> Vec<u64> {
     lost
 }
 
-/// Accepts the damage of a data directory, and looks at it then, after more was written, and at the next start, which accepts nothing. Answers which
+/// Accepts the damage of a data directory, and looks at it then, after more was written, and at the next start, which accepts nothing. Returns which
 /// entries are lost, and the files of the log.
 fn accept(files: &Files, model: &Model, what: &str) -> (Vec<u64>, Vec<String>) {
     let (fs, dir) = (SimFs::new(1), Path::new("data"));

@@ -32,7 +32,7 @@ impl Input {
         debug_assert!(self.start <= self.end, "no more than there are");
     }
 
-    /// Reads once. `needed`: so many bytes the frame at the front has, if that is known. Answers how many came; none is the end.
+    /// Reads once. `needed`: so many bytes the frame at the front has, if that is known. Returns how many came; none is the end.
     pub(crate) fn poll_read(
         &mut self,
         context: &mut Context<'_>,

@@ -8,7 +8,7 @@ use amqp::{AMQPValue, Exception, FieldTable};
 use auth_backends::{Attempt, Question};
 use connection::{Login, login_facts, server_properties};
 use inboxes::MetadataInput;
-use inboxes::{Asker, ConnectionInfo, Event};
+use inboxes::{ConnectionInfo, Event, ReplyTo};
 use metadata::Happened;
 use node::logins::{self, Authority};
 use queue::Token;
@@ -206,8 +206,8 @@ impl Connection {
     /// Waits until this node knows what was changed elsewhere.
     pub(crate) async fn be_up_to_date(&self) {
         if !self.node.cluster().is_up_to_date() {
-            let asker = Asker { handle: Arc::clone(&self.handle), token: CAUGHT_UP };
-            self.node.cluster().metadata().send(MetadataInput::CatchUp(asker));
+            let reply_to = ReplyTo { handle: Arc::clone(&self.handle), token: CAUGHT_UP };
+            self.node.cluster().metadata().send(MetadataInput::CatchUp(reply_to));
             // It is never refused.
             let _ = self.answer_from_metadata(CAUGHT_UP).await;
         }

@@ -81,7 +81,7 @@ impl Output {
         self.part_bytes + self.last.len()
     }
 
-    /// Writes as much as the socket takes. Answers how many bytes went.
+    /// Writes as much as the socket takes. Returns how many bytes went.
     ///
     /// # Errors
     /// The socket's.

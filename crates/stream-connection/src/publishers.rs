@@ -62,7 +62,7 @@ impl Publishers {
             && self.all.values().any(|other| *other.stream.name == *stream && *other.reference == *reference)
     }
 
-    /// Forgets those of a stream. Answers its name, if there were any.
+    /// Forgets those of a stream. Returns its name, if there were any.
     pub(crate) fn forget_stream(&mut self, stream: QueueId) -> Option<String> {
         let mut name = None;
         self.all.retain(|_, publisher| {

@@ -171,7 +171,7 @@ impl Connection {
         Member { connection: self.handle.id.0, subscription }
     }
 
-    /// Ends a subscription. Answers whether there was one.
+    /// Ends a subscription. Returns whether there was one.
     pub(crate) fn unsubscribe(&mut self, number: u8) -> bool {
         let Some(subscription) = self.subscriptions.all.remove(&number) else { return false };
         self.subscriptions.asked.retain(|_, asked| asked.subscription != number);

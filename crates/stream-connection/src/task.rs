@@ -267,7 +267,7 @@ impl Connection {
 
     // ---- frames -----------------------------------------------------------------------------------------------------
 
-    /// Works off what was read. Answers a frame that may have to wait for somebody.
+    /// Works off what was read. Returns a frame that may have to wait for somebody.
     fn frames(&mut self) -> Option<Vec<u8>> {
         while self.wants_input() {
             let input = std::mem::take(&mut self.input);
@@ -281,7 +281,7 @@ impl Connection {
         None
     }
 
-    /// Works off the first frame. Answers how many bytes it has; none, if it is not all there.
+    /// Works off the first frame. Returns how many bytes it has; none, if it is not all there.
     fn frame(&mut self, bytes: &[u8]) -> (usize, Option<Vec<u8>>) {
         let (frame, used) = match self.decoder.decode(bytes) {
             Ok(Some(found)) => found,

@@ -7,7 +7,7 @@ use crate::segment::{self, FIRST_CHUNK, Segment};
 use crate::stream::Stream;
 
 impl Stream {
-    /// Lets go of the oldest segments, as its settings want it. Answers how many went. Reads the disk, and removes files.
+    /// Lets go of the oldest segments, as its settings want it. Returns how many went. Reads the disk, and removes files.
     ///
     /// # Errors
     /// The disk cannot be read at present.

@@ -278,7 +278,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Makes last what was appended, as far as the files go; their names are the caller's to sync. Answers whether there was anything.
+    /// Makes last what was appended, as far as the files go; their names are the caller's to sync. Returns whether there was anything.
     ///
     /// # Errors
     /// The disk. What it has is unknown then.

@@ -35,7 +35,7 @@ pub(super) struct QueueArgument {
     check: Check,
     /// What values the key of policies may have, and how they count beside the argument. `None`: there is no such key.
     pub(super) policy: Option<PolicyKey>,
-    /// Puts the value that counts where it belongs: into `rules` for what the queue itself does.
+    /// Puts the value that counts where it belongs: into `limits` for what the queue itself does.
     pub(super) set: fn(&mut QueueSettings, Given<'_>),
 }
 
@@ -60,14 +60,14 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
         places: [1, 4, NO],
         check: check::expires,
         policy: Some(operators(Rule::Time(1, "queue expiry"), Merge::Lower)),
-        set: |to, value| to.rules.expires_ms = value.count(),
+        set: |to, value| to.limits.expires_ms = value.count(),
     },
     QueueArgument {
         name: "x-message-ttl",
         places: [2, 14, NO],
         check: check::message_ttl,
         policy: Some(operators(Rule::Time(0, "message TTL"), Merge::Lower)),
-        set: |to, value| to.rules.message_ttl_ms = value.count().and_then(|ms| u32::try_from(ms).ok()),
+        set: |to, value| to.limits.message_ttl_ms = value.count().and_then(|ms| u32::try_from(ms).ok()),
     },
     QueueArgument {
         name: DEAD_LETTER_EXCHANGE,
@@ -95,14 +95,14 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
         places: [5, 5, NO],
         check: check::count,
         policy: Some(operators(Rule::AtLeast(0, "maximum length"), Merge::Lower)),
-        set: |to, value| to.rules.max_length = value.count(),
+        set: |to, value| to.limits.max_length = value.count(),
     },
     QueueArgument {
         name: "x-max-length-bytes",
         places: [6, 6, 1],
         check: check::count,
         policy: Some(operators(Rule::AtLeast(0, "maximum length in bytes"), Merge::Lower)),
-        set: |to, value| to.rules.max_length_bytes = value.count(),
+        set: |to, value| to.limits.max_length_bytes = value.count(),
     },
     QueueArgument {
         name: "x-max-in-memory-length",
@@ -125,7 +125,7 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
         policy: None,
         set: |to, value| {
             let max = value.count().and_then(|max| u8::try_from(max).ok()).filter(|&max| max > 0);
-            to.rules.order = max.map_or(Order::Arrival, |max| Order::Priority(Priorities { max, normal: 0 }));
+            to.limits.order = max.map_or(Order::Arrival, |max| Order::Priority(Priorities { max, normal: 0 }));
         },
     },
     QueueArgument {
@@ -267,7 +267,7 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
         places: [NO, NO, NO],
         check: check::any,
         policy: None,
-        set: |to, value| to.rules.unique = value.is_true().then_some(KeyOf(duplicates::key_of_message)),
+        set: |to, value| to.limits.unique = value.is_true().then_some(KeyOf(duplicates::key_of_message)),
     },
 ];
 

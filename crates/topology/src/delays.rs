@@ -82,7 +82,7 @@ pub(super) fn delayed_type(arguments: &FieldTable) -> Option<ExchangeKind> {
 fn settings(range: u8) -> QueueSettings {
     let order = if range == 0 { Order::Deadline } else { Order::Arrival };
     QueueSettings {
-        rules: QueueLimits { dead_letters: true, order, ..QueueLimits::default() },
+        limits: QueueLimits { dead_letters: true, order, ..QueueLimits::default() },
         ..QueueSettings::default()
     }
 }

@@ -128,17 +128,17 @@ impl QueueRecord {
     pub fn machine_settings(&self) -> Settings {
         // What bounds a stream is not the queue's affair.
         let none = QueueLimits::default();
-        let rules = if self.kind == QueueKind::Stream { &none } else { &self.settings.rules };
+        let limits = if self.kind == QueueKind::Stream { &none } else { &self.settings.limits };
         Settings {
             auto_delete: self.auto_delete,
-            serving: self.serving(),
+            consumer_strategy: self.consumer_strategy(),
             durable: self.durable,
-            rules: (*rules != QueueLimits::default()).then(|| Box::new(rules.clone())),
+            limits: (*limits != QueueLimits::default()).then(|| Box::new(limits.clone())),
         }
     }
 
     /// With a single active consumer priorities decide in quorum queues only, as with RabbitMQ.
-    fn serving(&self) -> ConsumerStrategy {
+    fn consumer_strategy(&self) -> ConsumerStrategy {
         match (self.settings.single_active_consumer, self.kind) {
             (false, _) => ConsumerStrategy::All,
             (true, QueueKind::Quorum) => ConsumerStrategy::OneByPriority,

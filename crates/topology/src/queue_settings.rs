@@ -50,7 +50,7 @@ pub struct StreamSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueSettings {
     /// What the queue itself does.
-    pub rules: QueueLimits,
+    pub limits: QueueLimits,
     /// What happens when it is full. Without a bound it is in no rule, but a policy may set one while messages are on their way.
     pub overflow: Overflow,
     /// Only one consumer at a time gets messages.
@@ -105,17 +105,17 @@ impl QueueSettings {
     fn complete(&mut self, kind: QueueKind) {
         let is_quorum = kind == QueueKind::Quorum;
         let retry = self.retry();
-        let rules = &mut self.rules;
-        if rules.max_length.is_some() || rules.max_length_bytes.is_some() {
-            rules.overflow = self.overflow;
+        let limits = &mut self.limits;
+        if limits.max_length.is_some() || limits.max_length_bytes.is_some() {
+            limits.overflow = self.overflow;
         }
-        rules.dead_letters = self.dead_letter_exchange.is_some();
-        rules.tracks_returns = is_quorum || retry.is_some();
-        rules.retry = retry;
+        limits.dead_letters = self.dead_letter_exchange.is_some();
+        limits.tracks_returns = is_quorum || retry.is_some();
+        limits.retry = retry;
         if is_quorum {
-            rules.expires_though_declared = rules.expires_ms.is_some();
-            rules.order = Order::Priority(QUORUM_PRIORITIES);
-            rules.delivery_limit = u32::try_from(self.delivery_limit.unwrap_or(DEFAULT_DELIVERY_LIMIT)).ok();
+            limits.expires_though_declared = limits.expires_ms.is_some();
+            limits.order = Order::Priority(QUORUM_PRIORITIES);
+            limits.delivery_limit = u32::try_from(self.delivery_limit.unwrap_or(DEFAULT_DELIVERY_LIMIT)).ok();
         }
     }
 

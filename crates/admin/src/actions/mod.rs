@@ -245,7 +245,7 @@ impl MessageActions {
         self.0.lock().iter().cloned().collect()
     }
 
-    /// Has an action stop. Answers whether it is one of this node.
+    /// Has an action stop. Returns whether it is one of this node.
     pub(crate) fn stop(&self, id: &str) -> bool {
         let found = self.0.lock().iter().find(|action| action.id == id).cloned();
         if let Some(action) = &found {

@@ -185,7 +185,7 @@ impl Mover {
         }
     }
 
-    /// Hands over what is staged. Answers the turn that is done with it.
+    /// Hands over what is staged. Returns the turn that is done with it.
     fn flush(&mut self, is_urgent: bool) -> u64 {
         let turn = self.turns.current();
         let mut batches = Vec::new();
@@ -198,7 +198,7 @@ impl Mover {
         turn
     }
 
-    /// Waits for the end of a turn. Answers which of its publishes were refused.
+    /// Waits for the end of a turn. Returns which of its publishes were refused.
     async fn finished(&mut self, turn: u64) -> Result<Vec<u64>, String> {
         loop {
             if let Some(refused) = self.done.remove(&turn) {

@@ -1,7 +1,7 @@
 //! Definitions that become what a node has.
 
 use amqp::FieldTable;
-use metadata::{AdminOp, Binding, Change, DeclareQueue, Op, Transient, USER_LIMITS, VHOST_LIMITS, VhostInfo};
+use metadata::{AdminOp, Binding, Change, ClusterOp, DeclareQueue, Op, USER_LIMITS, VHOST_LIMITS, VhostInfo};
 use queue::QueueId;
 use serde_json::{Map, Value};
 use shovel::{SHOVEL, unsupported_shovel};
@@ -295,7 +295,7 @@ impl Admin {
         };
         let op = match request.durable {
             true => Op::DeclareQueue(declare),
-            false => Transient::DeclareQueue { declare, home: cluster.home(), owner: None }.into(),
+            false => ClusterOp::DeclareQueue { declare, home: cluster.home(), owner: None }.into(),
         };
         Ok(vec![Step::Change(Change { vhost: vhost_name.into(), op })])
     }
@@ -329,7 +329,7 @@ impl Admin {
         let op = match declare.durable {
             true => Op::DeclareExchange { name, kind, auto_delete, internal, arguments: arguments.clone() },
             false => {
-                Transient::DeclareExchange { name, kind, auto_delete, internal, arguments: arguments.clone() }.into()
+                ClusterOp::DeclareExchange { name, kind, auto_delete, internal, arguments: arguments.clone() }.into()
             }
         };
         Ok(vec![Step::Change(Change { vhost: vhost_name.into(), op })])

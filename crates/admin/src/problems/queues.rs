@@ -139,16 +139,16 @@ impl About<'_> {
 
     /// It holds as many messages as it may.
     fn full(&self) -> Option<Problem> {
-        let (rules, Figures { counts, ready_bytes, .. }) = (&self.record.settings.rules, self.figures);
-        let is_long = rules.max_length.is_some_and(|max| max > 0 && counts.ready >= max);
+        let (limits, Figures { counts, ready_bytes, .. }) = (&self.record.settings.limits, self.figures);
+        let is_long = limits.max_length.is_some_and(|max| max > 0 && counts.ready >= max);
         // Another message of the usual size would be too much.
         let usual = ready_bytes.checked_div(counts.ready).unwrap_or(0);
-        let is_large = rules.max_length_bytes.is_some_and(|max| counts.ready > 0 && ready_bytes + usual > max);
+        let is_large = limits.max_length_bytes.is_some_and(|max| counts.ready > 0 && ready_bytes + usual > max);
         if !is_long && !is_large {
             return None;
         }
         let name = &self.record.name;
-        let limit = match (is_long, rules.max_length, rules.max_length_bytes) {
+        let limit = match (is_long, limits.max_length, limits.max_length_bytes) {
             (true, Some(max), _) => format!("It may have {max} messages, and has {}", counts.ready),
             (_, _, max) => {
                 format!("It may have {} of messages, and has {}", size(max.unwrap_or(0)), size(*ready_bytes))

@@ -23,7 +23,7 @@ enum Header<'a> {
     Deaths(ArrayWriter),
 }
 
-/// Appends properties and body of a message as 0-9-1 has them, with what is kept beside them. Answers the length of the properties, in bytes.
+/// Appends properties and body of a message as 0-9-1 has them, with what is kept beside them. Returns the length of the properties, in bytes.
 ///
 /// # Panics
 /// If the message is larger than 4 GiB, which no limit allows.

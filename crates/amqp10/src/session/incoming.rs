@@ -104,7 +104,7 @@ impl Session {
         );
     }
 
-    /// Takes a `transfer`. Answers the message when it is all there.
+    /// Takes a `transfer`. Returns the message when it is all there.
     ///
     /// # Errors
     /// The client sends what it may not: the link or the session ends.

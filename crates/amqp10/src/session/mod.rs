@@ -175,7 +175,7 @@ impl Session {
         self.ended.insert(handle);
     }
 
-    /// Forgets a link. Answers whether it was there, and what was counted of its messages that waited here.
+    /// Forgets a link. Returns whether it was there, and what was counted of its messages that waited here.
     pub fn forget(&mut self, handle: u32) -> Option<usize> {
         self.ended.remove(&handle);
         if self.incoming.remove(&handle).is_some() {

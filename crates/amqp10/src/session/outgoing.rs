@@ -126,7 +126,7 @@ impl Session {
         Ok(())
     }
 
-    /// Sends what the client's window allows. Answers what that counted for.
+    /// Sends what the client's window allows. Returns what that counted for.
     pub fn pump(&mut self, out: &mut Outbox) -> usize {
         let mut cost = 0;
         while let Some(waiting) = self.waiting.pop_front() {
@@ -173,7 +173,7 @@ impl Session {
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
     }
 
-    /// Forgets what waits of a link. Answers what it counted for.
+    /// Forgets what waits of a link. Returns what it counted for.
     pub(super) fn drop_waiting(&mut self, handle: u32) -> usize {
         let mut cost = 0;
         self.waiting.retain(|waiting| match waiting {

@@ -73,7 +73,7 @@ impl Default for IssuerSettings {
 }
 
 impl IssuerSettings {
-    /// Asks an issuer about itself. Answers where that was, and what it says.
+    /// Asks an issuer about itself. Returns where that was, and what it says.
     pub(super) async fn discover(&self, client: &Client) -> Result<(String, Value), String> {
         let issuer = self.issuer.as_deref().unwrap_or_default().trim_end_matches('/');
         let mut address = format!("{issuer}/{}", self.discovery_path.trim_start_matches('/'));

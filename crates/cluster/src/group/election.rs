@@ -276,7 +276,7 @@ impl Group {
     // ---- handing over -------------------------------------------------------------------------------------------------
 
     /// The voter that knows most, among those that may lead.
-    pub(crate) fn heir(&self, may_lead: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+    pub(crate) fn transferee(&self, may_lead: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         let progress = |member: MemberId| self.raft.raft.prs().get(member.raw());
         let others = self.configuration().voters.iter().copied().filter(|voter| *voter != self.me && may_lead(*voter));
         others

@@ -59,8 +59,8 @@ impl Group {
         };
         if changes.iter().any(is_own) {
             // Whoever ceases to vote cannot lead; the heir will see to that.
-            if let Some(heir) = self.heir(|member| voters.contains(&member)) {
-                self.transfer(heir);
+            if let Some(transferee) = self.transferee(|member| voters.contains(&member)) {
+                self.transfer(transferee);
                 return;
             }
             // There is none before the others vote.

@@ -385,8 +385,8 @@ impl Group {
         tracing::error!(group = %self.id, %fault, "the group stops on this node");
         if self.raft.raft.state == StateRole::Leader && matches!(fault, Fault::Disk(_)) {
             // To ask another to take over needs no disk.
-            if let Some(heir) = self.heir(|_| true).filter(|_| self.leading) {
-                self.raft.transfer_leader(heir.raw());
+            if let Some(transferee) = self.transferee(|_| true).filter(|_| self.leading) {
+                self.raft.transfer_leader(transferee.raw());
             }
             let ask = std::mem::take(&mut self.raft.raft.msgs);
             out.messages.extend(ask.into_iter().filter(|message| message.get_msg_type() == MessageType::MsgTimeoutNow));

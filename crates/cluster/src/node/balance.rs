@@ -46,7 +46,7 @@ impl Node {
     pub fn is_drained(&self) -> bool {
         let can_vote = |member| member == self.me || self.peers.is_good(member);
         !self.groups.values().any(|group| match group.leader() {
-            Some(_) => group.is_leader() && self.heir(group).is_some(),
+            Some(_) => group.is_leader() && self.transferee(group).is_some(),
             None => group.configuration().quorum(can_vote),
         })
     }
@@ -118,8 +118,8 @@ impl Node {
         }
     }
 
-    fn heir(&self, group: &Group) -> Option<MemberId> {
-        group.heir(|member| self.peers.is_good(member))
+    fn transferee(&self, group: &Group) -> Option<MemberId> {
+        group.transferee(|member| self.peers.is_good(member))
     }
 
     pub(super) fn balance(&mut self, now: Duration) {
@@ -135,9 +135,9 @@ impl Node {
                     && self.peers.is_heard(member, since)
                     && self.peers.reach(member) > self.reach
             };
-            let further = || group.heir(reaches_more);
+            let further = || group.transferee(reaches_more);
             let to = match unfit {
-                true => self.heir(group),
+                true => self.transferee(group),
                 false => further().filter(|_| is_outreached).or_else(|| self.better_leader(*id, group, now)),
             };
             moves.extend(to.map(|to| (*id, to)));

@@ -514,7 +514,7 @@ impl Session {
         }
     }
 
-    /// Forgets a link, and what the server does for it. Answers whether it was there.
+    /// Forgets a link, and what the server does for it. Returns whether it was there.
     fn forget_link(&mut self, number: u16, handle: u32) -> bool {
         let conversation = self.conversation(number);
         let Some(cost) = conversation.talk.forget(handle) else { return false };

@@ -72,7 +72,7 @@ impl Session {
         self.amqp10().is_refused = true;
     }
 
-    /// The header behind the login. Answers how many bytes were used; 0: it is not all there.
+    /// The header behind the login. Returns how many bytes were used; 0: it is not all there.
     pub(super) fn second_header(&mut self, data: &[u8]) -> usize {
         let Some(header) = data.first_chunk::<8>() else { return 0 };
         if *header == AMQP_HEADER {

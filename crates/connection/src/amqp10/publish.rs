@@ -360,7 +360,7 @@ impl Session {
     }
 }
 
-/// Drops what a message says beyond its form in 0-9-1: nodes of earlier releases would hand it to clients. Answers how long the properties behind `start` are then.
+/// Drops what a message says beyond its form in 0-9-1: nodes of earlier releases would hand it to clients. Returns how long the properties behind `start` are then.
 fn drop_sections(bytes: &mut Vec<u8>, start: usize, properties_bytes: u32) -> u32 {
     let properties = start..start + properties_bytes as usize;
     match Properties::from_raw_trusted(&bytes[properties.clone()]).without_sections() {
@@ -415,7 +415,7 @@ fn refusal(route: Option<&Route>, vhost: Option<&metadata::Vhost>) -> Error {
     let queues = route.iter().flat_map(|route| &route.shards).flat_map(|(_, targets)| targets.as_slice());
     let topology = vhost.map(|vhost| vhost.read());
     let full = queues.filter_map(|&id| topology.as_ref()?.find_queue_by_id(id).cloned());
-    let Some(queue) = full.into_iter().find(|queue| queue.settings.rules.overflow != Overflow::DropHead) else {
+    let Some(queue) = full.into_iter().find(|queue| queue.settings.limits.overflow != Overflow::DropHead) else {
         return Error::new(Condition::PreconditionFailed, "a queue is unavailable");
     };
     let text = format!("queue '{}' exceeded maximum length", queue.name);

@@ -163,14 +163,14 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
 }
 
 pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
-    let Settings { auto_delete, serving, durable, rules } = settings;
-    out.byte(match serving {
+    let Settings { auto_delete, consumer_strategy, durable, limits } = settings;
+    out.byte(match consumer_strategy {
         ConsumerStrategy::All => 0,
         ConsumerStrategy::OneByArrival => 1,
         ConsumerStrategy::OneByPriority => 2,
     });
-    [*auto_delete, *durable, rules.is_some()].into_iter().for_each(|flag| out.flag(flag));
-    let Some(rules) = rules.as_deref() else { return };
+    [*auto_delete, *durable, limits.is_some()].into_iter().for_each(|flag| out.flag(flag));
+    let Some(limits) = limits.as_deref() else { return };
     let QueueLimits {
         message_ttl_ms,
         expires_ms,
@@ -184,7 +184,7 @@ pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
         delivery_limit,
         retry,
         unique,
-    } = rules;
+    } = limits;
     out.option(message_ttl_ms.map(u64::from));
     out.option(*expires_ms);
     out.flag(*expires_though_declared);
@@ -217,15 +217,15 @@ pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
 }
 
 pub(super) fn read_settings(input: &mut Reader<'_>) -> Read<Settings> {
-    let serving = match input.byte()? {
+    let consumer_strategy = match input.byte()? {
         0 => ConsumerStrategy::All,
         1 => ConsumerStrategy::OneByArrival,
         2 => ConsumerStrategy::OneByPriority,
         _ => return None,
     };
     let (auto_delete, durable) = (input.flag()?, input.flag()?);
-    let rules = if input.flag()? { Some(Box::new(read_rules(input)?)) } else { None };
-    Some(Settings { auto_delete, serving, durable, rules })
+    let limits = if input.flag()? { Some(Box::new(read_rules(input)?)) } else { None };
+    Some(Settings { auto_delete, consumer_strategy, durable, limits })
 }
 
 pub(super) fn read_rules(input: &mut Reader<'_>) -> Read<QueueLimits> {

@@ -22,12 +22,12 @@ fn a_batch_arrives_with_its_messages() {
         properties_bytes: 2,
     };
     let consumer = ConsumerId { connection: 3, local: 4 };
-    let rules = QueueLimits {
+    let limits = QueueLimits {
         message_ttl_ms: Some(0),
         order: Order::Priority(Priorities { max: 9, normal: 4 }),
         ..QueueLimits::default()
     };
-    let settings = Settings { durable: true, rules: Some(Box::new(rules)), ..Settings::default() };
+    let settings = Settings { durable: true, limits: Some(Box::new(limits)), ..Settings::default() };
     let ops = vec![
         Op::Create { queue: QueueId(1 << 40), settings },
         Op::Enqueue(Enqueue::plain(Targets::One(QueueId(5)), place(0, messages[0].len()))),
@@ -63,7 +63,7 @@ fn a_batch_arrives_with_its_messages() {
 
 #[test]
 fn what_exchanges_remember_arrives() {
-    let memories = ExchangeStates {
+    let state = ExchangeStates {
         is_all: true,
         keys: vec![(b"sone"[..].into(), 5), (b"v"[..].into(), u64::MAX)],
         messages: vec![
@@ -72,12 +72,11 @@ fn what_exchanges_remember_arrives() {
         ],
         ..ExchangeStates::of(&"x".into())
     };
-    let told =
-        NodeMessage::ExchangeStateSync(ExchangeStateSync::Told { vhost: "/".into(), memories: memories.clone() });
-    let NodeMessage::ExchangeStateSync(ExchangeStateSync::Told { vhost, memories: found }) = sent(&told) else {
+    let told = NodeMessage::ExchangeStateSync(ExchangeStateSync::Told { vhost: "/".into(), state: state.clone() });
+    let NodeMessage::ExchangeStateSync(ExchangeStateSync::Told { vhost, state: found }) = sent(&told) else {
         panic!("another note")
     };
-    assert_eq!((&*vhost, found), ("/", memories));
+    assert_eq!((&*vhost, found), ("/", state));
     assert!(matches!(
         sent(&NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask)),
         NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask)

@@ -12,7 +12,7 @@ const KEPT: &str = include_str!("version_1.txt");
 
 fn requests() -> Vec<Request> {
     let (queue, consumer, token) = (QueueId(1 << 40), ConsumerId { connection: 300, local: 4 }, Token(7));
-    let rules = QueueLimits {
+    let limits = QueueLimits {
         message_ttl_ms: Some(1000),
         expires_ms: Some(2000),
         expires_though_declared: true,
@@ -28,9 +28,9 @@ fn requests() -> Vec<Request> {
     };
     let settings = Settings {
         auto_delete: true,
-        serving: ConsumerStrategy::OneByPriority,
+        consumer_strategy: ConsumerStrategy::OneByPriority,
         durable: true,
-        rules: Some(Box::new(rules)),
+        limits: Some(Box::new(limits)),
     };
     let sequences: Intervals = [1, 2, 9].map(Sequence).into_iter().collect();
     let message = b"\0\x01k\0\0body".to_vec();
@@ -109,7 +109,7 @@ fn messages() -> Vec<NodeMessage> {
         NodeMessage::ToForwarder { shard: 2, session: 3, events: events() },
         NodeMessage::Changes(b"changes"[..].into()),
         NodeMessage::Formation(b"formation"[..].into()),
-        NodeMessage::Greeting { run: 300, alarms: 5 },
+        NodeMessage::NodeStatus { run: 300, alarms: 5 },
         NodeMessage::DirectReply { key: [9; 22], message: Message::from_parts(b"\0\x01k", b"\0\0", b"body") },
         NodeMessage::Progress(Progress::Applied(7)),
         NodeMessage::Progress(Progress::Question { asked_at_us: 8, applied: 9 }),
@@ -120,7 +120,7 @@ fn messages() -> Vec<NodeMessage> {
         NodeMessage::Question { number: 1, question: b"{}"[..].into() },
         NodeMessage::Answer { number: 1, is_last: true, piece: b"{}"[..].into() },
         NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask),
-        NodeMessage::ExchangeStateSync(ExchangeStateSync::Told { vhost: "/".into(), memories: states }),
+        NodeMessage::ExchangeStateSync(ExchangeStateSync::Told { vhost: "/".into(), state: states }),
         NodeMessage::ExchangeStateSync(ExchangeStateSync::Done),
         NodeMessage::IsRequester { number: 1, key: [9; 22] },
         NodeMessage::RequesterIs { number: 1, is_there: true },

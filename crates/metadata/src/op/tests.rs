@@ -70,14 +70,14 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
             shard,
             exchange
         }),
-        any::<u64>().prop_map(|run| Transient::OwnerGone { run }.into()),
+        any::<u64>().prop_map(|run| ClusterOp::OwnerGone { run }.into()),
         (any::<u64>(), name(), name()).prop_map(|(member, name, address)| {
-            Transient::AddNode { member, node: transient::NodeRecord { name, address } }.into()
+            ClusterOp::AddNode { member, node: cluster_op::NodeRecord { name, address } }.into()
         }),
         (name(), any::<u64>(), 1u64.., table()).prop_map(|(name, run, connection, arguments)| {
             let declare = DeclareQueue { id: QueueId(run), shard: 0, name, auto_delete: true, arguments };
-            let home = transient::OwnerNode { run, member: connection };
-            Transient::DeclareQueue { declare, home, owner: Some(topology::ConnectionId(connection)) }.into()
+            let home = cluster_op::OwnerNode { run, member: connection };
+            ClusterOp::DeclareQueue { declare, home, owner: Some(topology::ConnectionId(connection)) }.into()
         }),
         admin_op::tests::admin_op().prop_map(Op::from),
     ]

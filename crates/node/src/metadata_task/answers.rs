@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 
 use amqp::Exception;
-use inboxes::Asker;
+use inboxes::ReplyTo;
 use metadata::Applied;
 use storage::Index;
 
 struct Waiting {
     index: Index,
-    asker: Asker,
+    reply_to: ReplyTo,
     result: Result<Applied, Exception>,
 }
 
@@ -24,12 +24,12 @@ pub(super) struct Answers {
 impl Answers {
     /// An answer to give when the entry is known to all. One that says that nothing had to be changed waits too: what was there already may be
     /// news to others.
-    pub(super) fn add(&mut self, index: Index, asker: Option<Asker>, result: Result<Applied, Exception>) {
-        let Some(asker) = asker else { return };
+    pub(super) fn add(&mut self, index: Index, reply_to: Option<ReplyTo>, result: Result<Applied, Exception>) {
+        let Some(reply_to) = reply_to else { return };
         if index <= self.known {
-            asker.answer(result);
+            reply_to.answer(result);
         } else {
-            self.waiting.push_back(Waiting { index, asker, result });
+            self.waiting.push_back(Waiting { index, reply_to, result });
         }
     }
 
@@ -37,7 +37,7 @@ impl Answers {
     pub(super) fn give(&mut self, known: Index) {
         self.known = self.known.max(known);
         while let Some(due) = self.waiting.pop_front_if(|first| first.index <= self.known) {
-            due.asker.answer(due.result);
+            due.reply_to.answer(due.result);
         }
     }
 }
@@ -55,8 +55,8 @@ mod tests {
     fn what_is_known_to_all_before_it_is_applied_here_is_answered_at_once() {
         let mut answers = Answers::default();
         let add = |answers: &mut Answers, index, applied| {
-            let asker = Asker { handle: ConnectionHandle::new(ConnectionId(1)), token: Token(1) };
-            answers.add(Index(index), Some(asker), Ok(applied));
+            let reply_to = ReplyTo { handle: ConnectionHandle::new(ConnectionId(1)), token: Token(1) };
+            answers.add(Index(index), Some(reply_to), Ok(applied));
             answers.waiting.len()
         };
         answers.give(Index(7));

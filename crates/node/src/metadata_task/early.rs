@@ -5,7 +5,7 @@
 
 use cluster::Proposed;
 use durable::METADATA;
-use metadata::{Change, Op, Transient, is_durable};
+use metadata::{Change, ClusterOp, Op, is_durable};
 use replication::Payload;
 
 use super::ReplicatedMetadata;
@@ -29,10 +29,10 @@ impl ReplicatedMetadata {
 
     fn is_void_after_restart(&self, change: &Change) -> bool {
         match &change.op {
-            Op::Transient(change) => {
+            Op::Cluster(change) => {
                 matches!(
                     **change,
-                    Transient::Nothing | Transient::DeclareExchange { .. } | Transient::DeclareQueue { .. }
+                    ClusterOp::Nothing | ClusterOp::DeclareExchange { .. } | ClusterOp::DeclareQueue { .. }
                 )
             }
             Op::DeleteQueue { id } => !is_durable(*id),

@@ -6,7 +6,7 @@
 //! | 8, 8, .. | of each change the run of the node that asked, its number in that run, and the change as everywhere |
 
 use bytes::{Bytes, BytesMut};
-use metadata::{Change, Changes, OpError, Transient};
+use metadata::{Change, Changes, ClusterOp, OpError};
 use replication::Payload;
 
 /// The first byte of an entry; no release writes so many formats of other entries.
@@ -59,6 +59,6 @@ impl Iterator for Items<'_> {
 }
 
 /// A change that belongs to no virtual host.
-pub(super) fn of_nobody(change: Transient) -> Change {
+pub(super) fn of_nobody(change: ClusterOp) -> Change {
     Change { vhost: "".into(), op: change.into() }
 }

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use cluster::MemberId;
-use inboxes::Asker;
+use inboxes::ReplyTo;
 use rustc_hash::FxHashMap;
 use storage::Index;
 
@@ -100,7 +100,7 @@ impl Holders {
 pub(super) struct Lease {
     until: Duration,
     /// Who waits for it, and since when.
-    waiting: Vec<(Duration, Asker)>,
+    waiting: Vec<(Duration, ReplyTo)>,
     /// The question that is on its way.
     asked_at: Option<Duration>,
     /// A question that was answered: good when this much is applied here.
@@ -111,8 +111,8 @@ pub(super) struct Lease {
 
 impl Lease {
     /// Somebody cannot go on without.
-    pub(super) fn wait(&mut self, now: Duration, asker: Asker) {
-        self.waiting.push((now, asker));
+    pub(super) fn wait(&mut self, now: Duration, reply_to: ReplyTo) {
+        self.waiting.push((now, reply_to));
     }
 
     /// Whether somebody waits.
@@ -140,8 +140,8 @@ impl Lease {
     }
 
     /// Who can go on: those who came before a lease ended.
-    pub(super) fn served(&mut self, until: Duration) -> Vec<Asker> {
-        self.waiting.extract_if(.., |(since, _)| *since < until).map(|(_, asker)| asker).collect()
+    pub(super) fn served(&mut self, until: Duration) -> Vec<ReplyTo> {
+        self.waiting.extract_if(.., |(since, _)| *since < until).map(|(_, reply_to)| reply_to).collect()
     }
 
     /// When [`Self::must_ask`] is to be called at the latest.
@@ -187,8 +187,8 @@ mod tests {
         MemberId::from_raw(raw).expect("not zero")
     }
 
-    fn asker() -> Asker {
-        Asker { handle: ConnectionHandle::new(ConnectionId(1)), token: Token(1) }
+    fn reply_to() -> ReplyTo {
+        ReplyTo { handle: ConnectionHandle::new(ConnectionId(1)), token: Token(1) }
     }
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
     fn a_lease_counts_from_the_question_and_begins_when_the_node_has_caught_up() {
         let mut lease = Lease::default();
         assert!(!lease.must_ask(ms(10), LEASE, || true), "nobody wants anything");
-        lease.wait(ms(10), asker());
+        lease.wait(ms(10), reply_to());
         assert!(lease.must_ask(ms(10), LEASE, || false));
         assert!(!lease.must_ask(ms(20), LEASE, || false), "the answer is on its way");
         lease.answered(ms(10), Index(7));
@@ -229,9 +229,9 @@ mod tests {
     #[test]
     fn who_came_after_a_lease_had_ended_waits_for_the_next() {
         let mut lease = Lease::default();
-        lease.wait(ms(10), asker());
+        lease.wait(ms(10), reply_to());
         assert!(lease.must_ask(ms(10), LEASE, || false));
-        lease.wait(ms(900), asker());
+        lease.wait(ms(900), reply_to());
         lease.answered(ms(10), Index(0));
         let until = lease.renewed(Index(0), LEASE).expect("it has all");
         assert_eq!(lease.served(until).len(), 1);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster::MAX_MEMBERS;
 use durable::METADATA;
-use metadata::{Change, NodeRecord, Op, OwnerNode, Transient};
+use metadata::{Change, ClusterOp, NodeRecord, Op, OwnerNode};
 use storage::Admission;
 
 use super::items::of_nobody;
@@ -37,7 +37,7 @@ impl ReplicatedMetadata {
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
         for (run, member) in homes {
             if self.cluster.is_over(OwnerNode { run, member }) {
-                self.keep(&of_nobody(Transient::OwnerGone { run }), None);
+                self.keep(&of_nobody(ClusterOp::OwnerGone { run }), None);
             }
         }
         let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
@@ -67,10 +67,10 @@ impl ReplicatedMetadata {
                     }
                     continue;
                 }
-                changes.extend(before.map(|(&member, _)| Transient::RemoveNode { member }));
+                changes.extend(before.map(|(&member, _)| ClusterOp::RemoveNode { member }));
                 tracing::info!(node = &*node.name, replaces = before.is_some(), "a node is let in");
             }
-            changes.push(Transient::AddNode { member, node });
+            changes.push(ClusterOp::AddNode { member, node });
         }
         changes.into_iter().for_each(|change| self.keep(&of_nobody(change), None));
     }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use metadata::{Directory, Op, Transient};
+use metadata::{ClusterOp, Directory, Op};
 
 use crate::settings::Limits;
 
@@ -18,8 +18,8 @@ pub(super) struct DeclaredQueues(BTreeSet<(Box<str>, Box<str>)>);
 fn declared(op: &Op) -> Option<&str> {
     match op {
         Op::DeclareQueue(declare) => Some(&declare.name),
-        Op::Transient(change) => match &**change {
-            Transient::DeclareQueue { declare, .. } => Some(&declare.name),
+        Op::Cluster(change) => match &**change {
+            ClusterOp::DeclareQueue { declare, .. } => Some(&declare.name),
             _ => None,
         },
         _ => None,

@@ -88,8 +88,8 @@ impl ReplicatedMetadata {
 
     /// Lets those go on who waited for a lease.
     pub(super) fn serve(&mut self, until: Duration) {
-        for asker in self.lease.served(until) {
-            asker.answer(Ok(Applied::Unchanged));
+        for reply_to in self.lease.served(until) {
+            reply_to.answer(Ok(Applied::Unchanged));
         }
     }
 }

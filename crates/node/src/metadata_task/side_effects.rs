@@ -8,8 +8,8 @@ use super::ReplicatedMetadata;
 
 impl ReplicatedMetadata {
     /// Does what is to be done because of a change of the directory.
-    pub(super) fn apply_side_effects(&self, consequences: SideEffects) {
-        let SideEffects { orphans, gone, settings } = consequences;
+    pub(super) fn apply_side_effects(&self, side_effects: SideEffects) {
+        let SideEffects { orphans, gone, settings } = side_effects;
         for (shard, queue) in orphans {
             self.shards.send_ops(shard, vec![Op::Delete { queue, if_unused: false, if_empty: false, token: None }]);
         }

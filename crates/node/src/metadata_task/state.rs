@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use cluster::MemberId;
 use durable::METADATA;
-use metadata::{Directory, Input as Fields, NodeRecord, Op, OwnerNode, Transient, admin, apply_in_cluster, snapshot};
+use metadata::{ClusterOp, Directory, Input as Fields, NodeRecord, Op, OwnerNode, admin, apply_in_cluster, snapshot};
 use queue::QueueId;
 use replication::Cluster;
 use rustc_hash::FxHashMap;
@@ -125,8 +125,8 @@ pub(super) fn decode(shards: &Shards, cluster: &Cluster, contents: &[u8]) -> Opt
         let id = match &change.op {
             Op::DeclareQueue(declare) => declare.id,
             Op::DeclareDelays { id, .. } => *id,
-            Op::Transient(change) => match &**change {
-                Transient::DeclareQueue { declare, .. } => declare.id,
+            Op::Cluster(change) => match &**change {
+                ClusterOp::DeclareQueue { declare, .. } => declare.id,
                 _ => QueueId(0),
             },
             _ => QueueId(0),

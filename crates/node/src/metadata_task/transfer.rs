@@ -6,7 +6,7 @@ use amqp::Exception;
 use bytes::Bytes;
 use cluster::Event as GroupEvent;
 use durable::METADATA;
-use metadata::{Applied, Transient};
+use metadata::{Applied, ClusterOp};
 use storage::Index;
 
 use super::items::Items;
@@ -76,15 +76,15 @@ impl ReplicatedMetadata {
 
     /// Changes of this node that the state of another contains already will not come by any more, and nobody knows what became of them.
     pub(super) fn answer_from_afar(&mut self, index: Index) {
-        let last = self.state.runs.get(&self.cluster.run_id()).copied().unwrap_or(0);
+        let last = self.state.runs.get(&self.cluster.incarnation()).copied().unwrap_or(0);
         while let Some(kept) = self.kept.pop_front_if(|kept| kept.number <= last) {
             let was_a_question =
-                matches!(Items(&kept.item).next(), Some(Ok((.., change))) if change.op == Transient::Nothing.into());
+                matches!(Items(&kept.item).next(), Some(Ok((.., change))) if change.op == ClusterOp::Nothing.into());
             let lost = || {
                 let text = "this node was away for too long to know what became of the request";
                 Exception::new(amqp::ReplyCode::InternalError, text, amqp::MethodId::NONE)
             };
-            self.answers.add(index, kept.asker, if was_a_question { Ok(Applied::Unchanged) } else { Err(lost()) });
+            self.answers.add(index, kept.reply_to, if was_a_question { Ok(Applied::Unchanged) } else { Err(lost()) });
         }
     }
 }

@@ -330,7 +330,7 @@ impl Client {
         Token(self.last_token)
     }
 
-    /// Becomes a consumer of a queue. Answers its number.
+    /// Becomes a consumer of a queue. Returns its number.
     pub(super) fn consume(&mut self, place: Place, prefetch: u32) -> u32 {
         self.last_local += 1;
         let local = self.last_local;

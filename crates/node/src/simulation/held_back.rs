@@ -52,7 +52,7 @@ impl HeldBack {
             let process = story.world.process(0).expect("all are there");
             let change = Change { vhost: "/".into(), op };
             process.within(|process| {
-                process.broker.cluster().metadata().send(MetadataInput::Change { change, asker: None })
+                process.broker.cluster().metadata().send(MetadataInput::Change { change, reply_to: None })
             });
         }
         story.pass(500);

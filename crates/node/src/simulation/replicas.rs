@@ -30,8 +30,8 @@ pub(super) fn of(host: &Host) -> Replicas {
     let mut replicas = Replicas::default();
     for shard in 0..SHARDS {
         let bytes = host.fs.contents(&replica_snapshot::path(Path::new("data"), shard));
-        let restored =
-            bytes.map(|bytes| replica_snapshot::decode(&bytes, |_| durable::plain()).expect("a whole state"));
+        let restored = bytes
+            .map(|bytes| replica_snapshot::decode(&bytes, |_| durable::follower_settings()).expect("a whole state"));
         let restored = restored.unwrap_or_default();
         replicas.applied.push(restored.applied);
         replicas.runs.push(restored.runs.into_iter().collect());

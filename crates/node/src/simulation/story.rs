@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use amqp::{AMQPValue, FieldTable};
 use durable::shard_group;
-use inboxes::{Asker, MetadataInput};
+use inboxes::{MetadataInput, ReplyTo};
 use metadata::{Change, DeclareQueue, Op};
 use queue::QueueId;
 use storage::GroupId;
@@ -177,7 +177,7 @@ impl Story {
     }
 
     /// A client of a host declares a queue.
-    pub(super) fn ask_for_queue(&mut self, host: usize, number: usize, auto_delete: bool, asker: Option<Asker>) {
+    pub(super) fn ask_for_queue(&mut self, host: usize, number: usize, auto_delete: bool, reply_to: Option<ReplyTo>) {
         let mut arguments = FieldTable::default();
         if number == SMALL_QUEUE && !auto_delete {
             arguments.insert("x-max-length".into(), AMQPValue::LongInt(SMALL_QUEUE_LENGTH));
@@ -187,7 +187,7 @@ impl Story {
         let declare = DeclareQueue { id: QueueId(0), shard, name: name(number).into(), auto_delete, arguments };
         let change = Change { vhost: "/".into(), op: Op::DeclareQueue(declare) };
         let process = self.world.process(host).expect("all are there");
-        process.within(|process| process.broker.cluster().metadata().send(MetadataInput::Change { change, asker }));
+        process.within(|process| process.broker.cluster().metadata().send(MetadataInput::Change { change, reply_to }));
     }
 
     /// A new queue, known everywhere.

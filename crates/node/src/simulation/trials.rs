@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use durable::{METADATA, shard_group};
-use inboxes::{Asker, ConnectionHandle};
+use inboxes::{ConnectionHandle, ReplyTo};
 use queue::{Outcome, Token};
 use storage::GroupId;
 use topology::ConnectionId;
@@ -320,8 +320,8 @@ fn a_leader_whose_links_are_reset_at_the_other_ends_relies_on_its_metadata_no_mo
         let until = story.world.now + 3000;
         story.world.deafen(leader, until);
         let handle = ConnectionHandle::new(ConnectionId(u64::MAX));
-        let asker = Asker { handle: Arc::clone(&handle), token: Token(1) };
-        story.ask_for_queue((leader + 1) % 3, 1, false, Some(asker));
+        let reply_to = ReplyTo { handle: Arc::clone(&handle), token: Token(1) };
+        story.ask_for_queue((leader + 1) % 3, 1, false, Some(reply_to));
         let mut answers = Vec::new();
         story.until(2000, "no answer to a declare", |_| {
             let _ = handle.mailbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut answers);

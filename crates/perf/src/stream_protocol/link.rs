@@ -81,7 +81,7 @@ impl Link {
         Ok(u64::try_from(first).ok().zip(u64::try_from(last).ok()).map(|(first, last)| Extent { first, last }))
     }
 
-    /// Sends a command that has to be carried out. Answers what else is said.
+    /// Sends a command that has to be carried out. Returns what else is said.
     pub(super) async fn must(&mut self, call: Call<'_>) -> Result<Vec<u8>, Error> {
         let name = call.key().name();
         match self.ask(call).await? {

@@ -70,7 +70,7 @@ impl Subscription {
         Ok(None)
     }
 
-    /// Calls `take` with the messages of a chunk that were asked for. Answers how many offsets were left out in front of it.
+    /// Calls `take` with the messages of a chunk that were asked for. Returns how many offsets were left out in front of it.
     ///
     /// # Errors
     /// It cannot be read, or begins before the end of the last one.

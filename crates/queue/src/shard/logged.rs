@@ -111,7 +111,7 @@ impl Shard {
                 false => entry.machine.is_full_for(body_bytes),
             };
             let machine = &mut entry.machine;
-            let may_stay = !machine.is_cold() && (hot || machine.is_hungry());
+            let may_stay = !machine.is_cold() && (hot || machine.has_waiting_consumer());
             if refused || may_stay || machine.stands_out(&stamp) {
                 accounts.memory.added += message.len() as u64;
                 if refused {
@@ -255,7 +255,7 @@ impl Shard {
         }
     }
 
-    /// Messages of a queue go on to other queues of the shard, with the next entry of its log. Answers whether they are still there: they may have gone
+    /// Messages of a queue go on to other queues of the shard, with the next entry of its log. Returns whether they are still there: they may have gone
     /// on before.
     pub fn move_on<A: Admission>(&mut self, queue: QueueId, sequences: &Intervals, admission: &mut A) -> bool {
         self.bring_back(queue, sequences, admission);

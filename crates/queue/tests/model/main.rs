@@ -117,7 +117,7 @@ enum Step {
     },
 }
 
-fn rules() -> impl Strategy<Value = QueueLimits> {
+fn limits() -> impl Strategy<Value = QueueLimits> {
     let bound = |values: &[u64]| prop::option::weighted(0.3, prop::sample::select(values.to_vec()));
     let overflow = prop::sample::select(vec![Overflow::DropHead, Overflow::RejectPublish, Overflow::RejectPublishDlx]);
     let limits = (bound(&[0, 5, 20]), bound(&[4, 30]), bound(&[0, 1, 3]), bound(&[0, 4, 11]));
@@ -156,15 +156,20 @@ fn returns() -> impl Strategy<Value = QueueLimits> {
 }
 
 fn settings() -> impl Strategy<Value = Settings> {
-    let serving = prop::sample::select(vec![
+    let consumer_strategy = prop::sample::select(vec![
         ConsumerStrategy::All,
         ConsumerStrategy::All,
         ConsumerStrategy::All,
         ConsumerStrategy::OneByArrival,
         ConsumerStrategy::OneByPriority,
     ]);
-    (prop::bool::weighted(0.3), serving, prop::option::weighted(0.7, rules())).prop_map(
-        |(auto_delete, serving, rules)| Settings { auto_delete, serving, durable: false, rules: rules.map(Box::new) },
+    (prop::bool::weighted(0.3), consumer_strategy, prop::option::weighted(0.7, limits())).prop_map(
+        |(auto_delete, consumer_strategy, limits)| Settings {
+            auto_delete,
+            consumer_strategy,
+            durable: false,
+            limits: limits.map(Box::new),
+        },
     )
 }
 

@@ -123,8 +123,8 @@ impl Naive {
         }
     }
 
-    fn rules(&self) -> QueueLimits {
-        self.settings.rules.as_deref().cloned().unwrap_or_default()
+    fn limits(&self) -> QueueLimits {
+        self.settings.limits.as_deref().cloned().unwrap_or_default()
     }
 
     /// Ready messages in the order in which they go: first those that came back to a queue that tracks that, then those of the highest priority.
@@ -143,7 +143,7 @@ impl Naive {
     /// Messages of a lower one go first.
     fn group(&self, at: usize) -> u64 {
         let entry = &self.messages[at];
-        match self.rules().order {
+        match self.limits().order {
             _ if entry.back_since.is_some() => 0,
             Order::Arrival => 1,
             Order::Priority(Priorities { max, normal }) => {
@@ -154,7 +154,7 @@ impl Naive {
     }
 
     fn deadline(&self, at: usize) -> Option<u64> {
-        self.messages[at].stamp.deadline(self.rules().message_ttl_ms)
+        self.messages[at].stamp.deadline(self.limits().message_ttl_ms)
     }
 
     /// The first of the line, and of each group in it.
@@ -187,7 +187,7 @@ impl Naive {
     }
 
     fn dispose(&mut self, at: usize, reason: Reason) {
-        if self.rules().dead_letters {
+        if self.limits().dead_letters {
             self.messages[at].state = State::Leaving;
             self.letters.push((self.messages[at].sequence, reason));
         } else {
@@ -206,19 +206,19 @@ impl Naive {
     }
 
     fn is_beyond(&self, more: u64, bytes: u64) -> bool {
-        let rules = self.rules();
+        let limits = self.limits();
         let body = |at: &usize| self.messages[*at].message.body_len() as u64;
         let bytes = bytes + self.line().iter().map(body).sum::<u64>();
-        rules.max_length.is_some_and(|max| self.ready() + more > max)
-            || rules.max_length_bytes.is_some_and(|max| bytes > max)
+        limits.max_length.is_some_and(|max| self.ready() + more > max)
+            || limits.max_length_bytes.is_some_and(|max| bytes > max)
     }
 
     fn is_full_for(&self, message: &Message) -> bool {
-        self.rules().overflow != Overflow::DropHead && self.is_beyond(1, message.body_len() as u64)
+        self.limits().overflow != Overflow::DropHead && self.is_beyond(1, message.body_len() as u64)
     }
 
     fn is_abandoned(&self, now: u64) -> bool {
-        self.consumers.is_empty() && self.rules().expires_ms.is_some_and(|ms| self.used_at + ms <= now)
+        self.consumers.is_empty() && self.limits().expires_ms.is_some_and(|ms| self.used_at + ms <= now)
     }
 
     /// All that the queue does by itself.
@@ -227,7 +227,7 @@ impl Naive {
         self.expire(now, false);
         self.pump(now, gate);
         self.expire(now, true);
-        while self.rules().overflow == Overflow::DropHead && self.is_beyond(0, 0) {
+        while self.limits().overflow == Overflow::DropHead && self.is_beyond(0, 0) {
             let head = self.line()[0];
             let reason = if self.is_stale(head, now, true) { Reason::Expired } else { Reason::MaxLen };
             self.dispose(head, reason);
@@ -247,7 +247,7 @@ impl Naive {
     /// When it does something by itself, if nobody asks it for anything.
     fn timer(&self) -> Option<u64> {
         let heads = self.heads();
-        let unused = self.rules().expires_ms.filter(|_| self.consumers.is_empty()).map(|ms| self.used_at + ms);
+        let unused = self.limits().expires_ms.filter(|_| self.consumers.is_empty()).map(|ms| self.used_at + ms);
         let delayed = self.messages.iter().filter_map(|entry| match entry.state {
             State::Delayed(until) => Some(until),
             _ => None,
@@ -288,7 +288,7 @@ impl Naive {
 
     /// Who can take a message joins the end of the waiting, if it does not stand there; who cannot leaves.
     fn line_up(&mut self) {
-        let best = match self.settings.serving {
+        let best = match self.settings.consumer_strategy {
             ConsumerStrategy::OneByPriority => {
                 self.consumers.iter().rev().max_by_key(|consumer| consumer.spec.priority)
             }
@@ -303,8 +303,8 @@ impl Naive {
         self.active = self.active.filter(stays).or(best);
         for at in 0..self.consumers.len() {
             let Waiter { id, spec, parked, .. } = self.consumers[at];
-            let active =
-                self.settings.serving == ConsumerStrategy::All || (self.active == Some(id) && best == Some(id));
+            let active = self.settings.consumer_strategy == ConsumerStrategy::All
+                || (self.active == Some(id) && best == Some(id));
             let room = spec.no_ack || spec.prefetch == 0 || self.out_with(id) < spec.prefetch;
             let since = &mut self.consumers[at].since;
             if !active || parked || !room {
@@ -357,7 +357,7 @@ impl Naive {
 
     /// In the order of `sequences`.
     fn requeue(&mut self, holder: ConsumerId, sequences: &[Sequence], failed: bool, now: u64) {
-        let rules = self.rules();
+        let limits = self.limits();
         for sequence in sequences {
             let out = |entry: &Entry| entry.state == State::Out(holder) && entry.sequence == *sequence;
             let Some(at) = self.messages.iter().position(out) else { continue };
@@ -370,17 +370,17 @@ impl Naive {
             let entry = &mut self.messages[at];
             entry.redelivered = true;
             entry.state = State::Ready;
-            if !rules.tracks_returns {
+            if !limits.tracks_returns {
                 continue;
             }
             entry.back_since = Some(back_since);
             entry.attempts.acquired += 1;
             entry.attempts.failed += u32::from(failed);
             let failures = entry.attempts.failed;
-            if rules.delivery_limit.is_some_and(|limit| failures > limit) {
-                self.given_up += u64::from(!rules.dead_letters);
+            if limits.delivery_limit.is_some_and(|limit| failures > limit) {
+                self.given_up += u64::from(!limits.dead_letters);
                 self.dispose(at, Reason::DeliveryLimit);
-            } else if let Some(retry) = rules.retry {
+            } else if let Some(retry) = limits.retry {
                 let applies = match retry.returns {
                     RetryOf::All => true,
                     RetryOf::Failed => failed,
@@ -457,7 +457,7 @@ impl Model {
     pub(crate) fn declared(&mut self, id: QueueId) {
         let now = self.now;
         let Some(queue) = self.command(id) else { return };
-        if !queue.rules().expires_though_declared {
+        if !queue.limits().expires_though_declared {
             queue.used_at = now;
         }
         let Counts { ready, unacked, consumers, .. } = queue.counts();
@@ -493,8 +493,8 @@ impl Model {
                 full = queue.is_full_for(message);
             }
             refused |= full;
-            let rules = queue.rules();
-            if full && !(rules.overflow == Overflow::RejectPublishDlx && rules.dead_letters) {
+            let limits = queue.limits();
+            if full && !(limits.overflow == Overflow::RejectPublishDlx && limits.dead_letters) {
                 continue;
             }
             let sequence = Sequence(queue.next);
@@ -517,7 +517,7 @@ impl Model {
         match outcome {
             Outcome::Requeue => queue.requeue(holder, sequences, false, now),
             Outcome::Fail => {
-                if !queue.rules().tracks_returns && !holder.is_mover() {
+                if !queue.limits().tracks_returns && !holder.is_mover() {
                     let failed =
                         |entry: &&mut Entry| entry.state == State::Out(holder) && sequences.contains(&entry.sequence);
                     queue.messages.iter_mut().filter(failed).for_each(|entry| entry.attempts.failed += 1);
@@ -612,7 +612,7 @@ impl Model {
         let Some(queue) = self.command(id) else { return };
         queue.used_at = now;
         let alone = queue.consumers.iter().any(|other| other.spec.exclusive);
-        let cannot_be = !queue.consumers.is_empty() || queue.settings.serving != ConsumerStrategy::All;
+        let cannot_be = !queue.consumers.is_empty() || queue.settings.consumer_strategy != ConsumerStrategy::All;
         if alone || (spec.exclusive && cannot_be) {
             queue.seen.push(Seen::InUse);
             return;

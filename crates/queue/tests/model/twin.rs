@@ -284,7 +284,7 @@ impl Side {
         None
     }
 
-    /// The journal goes to the log, and removals take effect. Answers whether more may be handed out than before.
+    /// The journal goes to the log, and removals take effect. Returns whether more may be handed out than before.
     fn log(&mut self) -> bool {
         let mut has_reserved = false;
         let mut journals = Vec::new();
@@ -434,14 +434,14 @@ fn consumer(local: u32) -> ConsumerId {
 /// Settings under which both are alike in every detail.
 fn common(settings: Settings) -> Settings {
     // How many bytes of bodies are on disk only is an estimate, and unused queues go.
-    let mut rules =
-        settings.rules.map(|rules| Box::new(QueueLimits { max_length_bytes: None, expires_ms: None, ..*rules }));
-    if let Some(rules) = rules.as_deref_mut().filter(|rules| rules.order != Order::Arrival) {
+    let mut limits =
+        settings.limits.map(|limits| Box::new(QueueLimits { max_length_bytes: None, expires_ms: None, ..*limits }));
+    if let Some(limits) = limits.as_deref_mut().filter(|limits| limits.order != Order::Arrival) {
         // Of messages that come together a full queue in memory delivers the first, to make room. The durable one waits for its log, and by then an urgent
         // one has come.
-        rules.overflow = Overflow::DropHead;
+        limits.overflow = Overflow::DropHead;
     }
-    Settings { auto_delete: false, rules, ..settings }
+    Settings { auto_delete: false, limits, ..settings }
 }
 
 struct Pair {
@@ -453,7 +453,7 @@ struct Pair {
 
 impl Pair {
     fn new(settings: &Settings) -> Self {
-        let holds_back = settings.rules.as_ref().is_some_and(|rules| rules.retry.is_some());
+        let holds_back = settings.limits.as_ref().is_some_and(|limits| limits.retry.is_some());
         Self { sides: [false, true].map(|durable| Side::new(settings, durable)), now: 0, next: 0, holds_back }
     }
 

@@ -12,13 +12,13 @@ use super::{Cluster, ClusterNode};
 impl Cluster {
     /// The nodes that founded the cluster, if this is one of them.
     pub fn founders(&self) -> Vec<(MemberId, String)> {
-        self.forming.founders()
+        self.formation.founders()
     }
 
     /// Who belongs to the cluster.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
         self.nodes.write().clone_from(nodes);
-        self.new_neighbours.notify_one();
+        self.new_peers.notify_one();
         self.set_members();
     }
 
@@ -79,8 +79,8 @@ impl Cluster {
     pub fn others(&self) -> Vec<String> {
         let mut names: Vec<String> = self.nodes.read().values().map(|node| node.name.to_string()).collect();
         if names.is_empty() {
-            names.extend(self.forming.founders().into_iter().map(|(_, name)| name));
-            names.extend(self.forming.contacts().into_iter().map(|(name, _)| name.into()));
+            names.extend(self.formation.founders().into_iter().map(|(_, name)| name));
+            names.extend(self.formation.contacts().into_iter().map(|(name, _)| name.into()));
         }
         names.retain(|name| *name != self.settings.name);
         names.sort();

@@ -53,7 +53,7 @@ impl Cluster {
     pub fn neighbours(&self) -> BTreeMap<Box<str>, Box<str>> {
         let nodes = self.nodes.read();
         let mut neighbours: BTreeMap<Box<str>, Box<str>> = if nodes.is_empty() {
-            self.forming.contacts().into_iter().collect()
+            self.formation.contacts().into_iter().collect()
         } else {
             nodes.values().map(|node| (node.name.clone(), node.address.clone())).collect()
         };
@@ -146,7 +146,7 @@ impl Cluster {
     /// What this node is short of: the others block publishers, too.
     pub fn set_alarms(&self, alarms: u8) {
         if self.alarms.swap(alarms, Ordering::AcqRel) != alarms {
-            self.tell_all(&self.greeting());
+            self.tell_all(&self.status());
         }
     }
 
@@ -160,8 +160,8 @@ impl Cluster {
         self.peers.read().iter().filter(|peer| peer.is_up).fold(0, |all, peer| all | peer.alarms)
     }
 
-    pub(super) fn greeting(&self) -> NodeMessage {
-        NodeMessage::Greeting {
+    pub(super) fn status(&self) -> NodeMessage {
+        NodeMessage::NodeStatus {
             run: self.run,
             alarms: self.alarms.load(Ordering::Acquire) | KNOWS_STREAMS | KNOWS_ANNOTATIONS,
         }
@@ -182,9 +182,9 @@ impl Cluster {
         self.peers.read().iter().any(|peer| peer.member == member && peer.alarms & KNOWS_ANNOTATIONS != 0)
     }
 
-    fn node_without(&self, knowledge: u8) -> Option<Box<str>> {
+    fn node_without(&self, freshness: u8) -> Option<Box<str>> {
         let (nodes, peers) = (self.nodes.read(), self.peers.read());
-        let knows = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.alarms & knowledge != 0);
+        let knows = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.alarms & freshness != 0);
         nodes
             .iter()
             .find(|(member, _)| **member != self.me.raw() && !knows(**member))
@@ -205,9 +205,9 @@ impl Cluster {
             name.clone_into(&mut peer.name);
         });
         tracing::info!(node = name, %member, "linked");
-        self.tell(member, self.greeting().encode());
+        self.tell(member, self.status().encode());
         self.tell(member, self.introduction().encode());
-        self.tell(member, NodeMessage::Formation(self.forming.announcement().into()).encode());
+        self.tell(member, NodeMessage::Formation(self.formation.announcement().into()).encode());
         // What was asked on the link before may be lost.
         for (_, question) in self.inboxes.direct_replies.questions_to(member) {
             self.tell(member, question.encode());
@@ -226,7 +226,7 @@ impl Cluster {
         });
         tracing::warn!(node = name, %member, closed_by_peer, "the link to a node is gone");
         self.with(|node, now| node.link_down(member, closed_by_peer, now));
-        self.forming.lost(id);
+        self.formation.lost(id);
         for (number, _) in self.inboxes.direct_replies.questions_to(member) {
             self.inboxes.direct_replies.answered(number, false);
         }
@@ -247,7 +247,7 @@ impl Cluster {
         for peer in self.peers.write().iter_mut().filter(|peer| is_dead(peer)) {
             peer.dead_at = None;
             self.everybody(|| ShardInput::ForwarderLost(peer.member));
-            self.inboxes.metadata.send(MetadataInput::HomeLost);
+            self.inboxes.metadata.send(MetadataInput::IncarnationEnded);
         }
     }
 
@@ -291,25 +291,25 @@ impl Cluster {
             }
             NodeMessage::Changes(changes) => self.inboxes.metadata.send(MetadataInput::Forwarded(changes)),
             NodeMessage::Formation(announcement) => {
-                let has_joined = self.forming.is_of_this_cluster(&announcement);
+                let has_joined = self.formation.is_of_this_cluster(&announcement);
                 let id = self.with_peer(from, |peer, _| {
                     peer.has_joined = has_joined;
                     peer.id
                 });
-                return self.forming.heard(id, &announcement);
+                return self.formation.heard(id, &announcement);
             }
-            NodeMessage::Greeting { run, alarms } => {
+            NodeMessage::NodeStatus { run, alarms } => {
                 let before = self.with_peer(from, |peer, _| {
                     peer.alarms = alarms;
                     std::mem::replace(&mut peer.run, run)
                 });
                 if before != 0 && before != run {
                     // It was restarted: what was in its memory is gone.
-                    self.inboxes.metadata.send(MetadataInput::HomeLost);
+                    self.inboxes.metadata.send(MetadataInput::IncarnationEnded);
                 }
             }
-            NodeMessage::ExchangeStateSync(recall) => {
-                self.inboxes.metadata.send(MetadataInput::ExchangeStateSync(from, recall))
+            NodeMessage::ExchangeStateSync(message) => {
+                self.inboxes.metadata.send(MetadataInput::ExchangeStateSync(from, message))
             }
             NodeMessage::Progress(progress) => self.inboxes.metadata.send(MetadataInput::Progress(from, progress)),
             NodeMessage::Nodes(nodes) => {

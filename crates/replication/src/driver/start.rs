@@ -19,7 +19,7 @@ impl Cluster {
     /// # Errors
     /// The disk, or a log that does not fit what this node has promised.
     pub async fn join(self: &Arc<Self>, mut starts: Vec<GroupStart>) -> Result<(), ClusterError> {
-        let members = self.forming.wait(self).await?;
+        let members = self.formation.wait(self).await?;
         for start in &mut starts {
             start.bootstrap = Some(members.clone());
         }

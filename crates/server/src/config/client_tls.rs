@@ -4,7 +4,7 @@ use auth_backends::TlsSettings;
 
 use super::value::boolean;
 
-/// Sets one option. `None`: there is no such key. Answers what the operator should know.
+/// Sets one option. `None`: there is no such key. Returns what the operator should know.
 ///
 /// # Errors
 /// A bad value; a protection that this version does not have.

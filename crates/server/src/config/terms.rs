@@ -45,7 +45,7 @@ pub(super) fn parse_file(content: &str) -> Result<Term, SyntaxError> {
     if reader.rest.is_empty() { Ok(term) } else { reader.expected("nothing after the '.'") }
 }
 
-/// Reads the term that a text begins with. Answers what comes after it.
+/// Reads the term that a text begins with. Returns what comes after it.
 pub(super) fn parse_first(text: &str) -> Result<(Term, &str), SyntaxError> {
     let mut reader = Reader::new(text);
     let term = reader.term()?;

@@ -37,7 +37,7 @@ impl Call<'_> {
     }
 }
 
-/// Writes a page. Answers how many messages that were.
+/// Writes a page. Returns how many messages that were.
 fn write(messages: &Value) -> io::Result<u64> {
     let mut out = io::BufWriter::new(io::stdout().lock());
     let mut written = 0;

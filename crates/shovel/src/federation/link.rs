@@ -183,7 +183,7 @@ fn queue_name(host: &dyn Host, link: &Link, upstream: &Upstream, upstream_vhost:
     format!("federation: {name} -> {}{part}", host.cluster_name())
 }
 
-/// Declares all that a link needs at the upstream. Answers how to consume.
+/// Declares all that a link needs at the upstream. Returns how to consume.
 async fn prepare_exchange(
     host: &dyn Host,
     source: &mut Client,

@@ -158,7 +158,7 @@ impl Lanes {
         self.task.is_finished()
     }
 
-    /// Ends all lanes in order, and both connections. Answers how each lane was in the end, and why they had ended before or that confirms did not come in time.
+    /// Ends all lanes in order, and both connections. Returns how each lane was in the end, and why they had ended before or that confirms did not come in time.
     pub async fn end(mut self) -> (BTreeMap<String, LaneStatus>, Result<(), Error>) {
         self.tell(Order::End).await;
         let outcome = match timeout(END_PATIENCE * 2, &mut self.task).await {

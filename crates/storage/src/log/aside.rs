@@ -18,7 +18,7 @@ use crate::{
     types::{FileNumber, FrameNumber},
 };
 
-/// Visits the entries of all frames that can be found. Answers how many frames there are.
+/// Visits the entries of all frames that can be found. Returns how many frames there are.
 pub(crate) fn read(file: &dyn File, path: &Path, each: &mut dyn FnMut(Found)) -> Result<u64, StorageError> {
     let size = file.size().map_err(StorageError::io("read", path))?;
     let head = read_up_to(file, 0, HEADER_BYTES as usize).map_err(StorageError::io("read", path))?;

@@ -51,7 +51,7 @@ impl Log {
         self.shared.pool.trim_unused()
     }
 
-    /// Gives up a reserve file, so that something can be written by which the log gets shorter (a snapshot). Answers whether there was one. It
+    /// Gives up a reserve file, so that something can be written by which the log gets shorter (a snapshot). Returns whether there was one. It
     /// is made again as soon as there is space, and only then another is given up.
     pub fn give_up_reserve(&self) -> Result<bool, StorageError> {
         self.shared.pool.give_up_reserve()

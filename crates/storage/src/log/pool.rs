@@ -159,7 +159,7 @@ impl Pool {
         if waiting.reserve.len() > kept { waiting.reserve.pop() } else { None }
     }
 
-    /// Removes a file of the reserve, so that others can use its space. Answers false if that was done, and the reserve is not complete again.
+    /// Removes a file of the reserve, so that others can use its space. Returns false if that was done, and the reserve is not complete again.
     pub(crate) fn give_up_reserve(&self) -> Result<bool, StorageError> {
         let given_up = {
             let mut waiting = self.waiting.lock();

@@ -228,7 +228,7 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Reads files that follow one another, oldest first. Answers which had to be set aside.
+    /// Reads files that follow one another, oldest first. Returns which had to be set aside.
     fn read_files(&mut self, headers: &Headers, numbers: &[FileNumber]) -> Result<Vec<FileNumber>, StorageError> {
         let mut aside = Vec::new();
         for (at, &number) in numbers.iter().enumerate() {

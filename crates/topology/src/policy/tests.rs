@@ -96,10 +96,10 @@ fn lower_number_and_first_text_count() {
         }),
         json!({"max-length": 3, "max-length-bytes": 200, "delivery-limit": 4}),
     );
-    assert_eq!((settings.rules.max_length, settings.rules.max_length_bytes), (Some(3), Some(100)));
-    assert_eq!((settings.rules.message_ttl_ms, settings.rules.delivery_limit), (Some(5), Some(4)));
+    assert_eq!((settings.limits.max_length, settings.limits.max_length_bytes), (Some(3), Some(100)));
+    assert_eq!((settings.limits.message_ttl_ms, settings.limits.delivery_limit), (Some(5), Some(4)));
     assert_eq!(settings.dead_letter_exchange.as_deref(), Some("own"));
-    assert_eq!(settings.rules.overflow, Overflow::RejectPublish);
+    assert_eq!(settings.limits.overflow, Overflow::RejectPublish);
 }
 
 #[test]
@@ -110,12 +110,12 @@ fn operators_bound_how_soon_a_message_is_tried_again() {
         json!({"delayed-retry-type": "failed", "delayed-retry-min": 10, "delayed-retry-max": 1000}),
         json!({"delayed-retry-min": 50}),
     );
-    assert_eq!(settings.rules.retry, Some(Retry { returns: RetryOf::Failed, min_ms: 50, max_ms: 900 }));
+    assert_eq!(settings.limits.retry, Some(Retry { returns: RetryOf::Failed, min_ms: 50, max_ms: 900 }));
     let disabled = json!({"delayed-retry-type": "disabled"});
     let settings = merged(
         [("x-delayed-retry-type", word("all")), ("x-delayed-retry-min", AMQPValue::LongInt(900))],
         disabled,
         json!({"max-length": 3}),
     );
-    assert_eq!(settings.rules.retry, None, "the policy's word comes first");
+    assert_eq!(settings.limits.retry, None, "the policy's word comes first");
 }

@@ -241,14 +241,17 @@ fn numbers_out_of_range_are_refused() {
     bad_argument([("x-max-priority", int(256))], "x-max-priority", ": {max_value_exceeded,256}");
     bad_argument([("x-queue-version", int(3))], "x-queue-version", ": \"unsupported queue version '3'\"");
 
-    assert_eq!(good_argument("x-message-ttl", int(0)).rules.message_ttl_ms, Some(0));
-    assert_eq!(good_argument("x-message-ttl", AMQPValue::LongUInt(u32::MAX)).rules.message_ttl_ms, Some(4_294_967_295));
-    assert_eq!(good_argument("x-max-length", huge()).rules.max_length, Some(1 << 40));
-    assert_eq!(good_argument("x-max-length-bytes", int(0)).rules.max_length_bytes, Some(0));
-    assert_eq!(good_argument("x-max-priority", int(0)).rules.order, Order::Arrival);
+    assert_eq!(good_argument("x-message-ttl", int(0)).limits.message_ttl_ms, Some(0));
+    assert_eq!(
+        good_argument("x-message-ttl", AMQPValue::LongUInt(u32::MAX)).limits.message_ttl_ms,
+        Some(4_294_967_295)
+    );
+    assert_eq!(good_argument("x-max-length", huge()).limits.max_length, Some(1 << 40));
+    assert_eq!(good_argument("x-max-length-bytes", int(0)).limits.max_length_bytes, Some(0));
+    assert_eq!(good_argument("x-max-priority", int(0)).limits.order, Order::Arrival);
     let highest = Order::Priority(Priorities { max: 255, normal: 0 });
-    assert_eq!(good_argument("x-max-priority", int(255)).rules.order, highest);
-    assert_eq!(good_argument("x-expires", AMQPValue::ShortInt(1)).rules.expires_ms, Some(1));
+    assert_eq!(good_argument("x-max-priority", int(255)).limits.order, highest);
+    assert_eq!(good_argument("x-expires", AMQPValue::ShortInt(1)).limits.expires_ms, Some(1));
 }
 
 #[test]
@@ -265,7 +268,7 @@ fn words_out_of_range_are_refused() {
 
     let full = good_argument("x-overflow", text("reject-publish-dlx"));
     assert_eq!(
-        (full.overflow, full.rules),
+        (full.overflow, full.limits),
         (Overflow::RejectPublishDlx, QueueLimits::default()),
         "nothing is too much"
     );
@@ -343,7 +346,7 @@ fn quorum_queue_takes_its_arguments() {
     let d = QueueDeclare { durable: true, arguments: &arguments, ..queue("probe.qq") };
     let record = v.declare(d).expect("taken");
     assert_eq!(record.kind, QueueKind::Quorum);
-    assert_eq!(record.settings.rules.delivery_limit, None);
+    assert_eq!(record.settings.limits.delivery_limit, None);
     assert_eq!(record.settings.dead_letter_strategy, Some(DeadLetterStrategy::AtLeastOnce));
     assert!(v.declare(d).is_ok());
 
@@ -386,7 +389,7 @@ fn a_stream_has_settings_of_its_own_and_says_what_is_wrong_with_them() {
     let arguments = table([stream(), ("x-max-age", text("7D")), ("x-max-length-bytes", int(1))]);
     let d = QueueDeclare { durable: true, arguments: &arguments, ..queue("s") };
     let record = Vhost::new().topology.create_queue(QueueId(9), 4, &d);
-    assert!(record.id.is_stream() && record.machine_settings().rules.is_none());
+    assert!(record.id.is_stream() && record.machine_settings().limits.is_none());
     assert_eq!(record.settings.stream.max_age_ms, Some(7 * 86_400_000));
     let mut v = Vhost::new();
     v.declare(d).expect("it is a stream");

@@ -18,7 +18,7 @@ pub(crate) struct Bound {
 
 impl Session {
     /// Sends what the source of a new binding keeps to where the binding leads.
-    pub(crate) fn recall(&mut self, bound: &Bound) {
+    pub(crate) fn send_recent_history(&mut self, bound: &Bound) {
         let Bound { kind, binding: Binding { destination, source, routing_key, arguments } } = bound;
         let vhost = Arc::clone(self.vhost());
         let topology = vhost.read();

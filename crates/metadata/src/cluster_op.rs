@@ -46,7 +46,7 @@ pub struct NodeRecord {
 
 /// A change that only a cluster writes.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Transient {
+pub enum ClusterOp {
     /// Makes an exchange that does not survive a restart.
     DeclareExchange {
         /// Its name.
@@ -90,9 +90,9 @@ pub enum Transient {
     Nothing,
 }
 
-impl From<Transient> for Op {
-    fn from(change: Transient) -> Self {
-        Self::Transient(Box::new(change))
+impl From<ClusterOp> for Op {
+    fn from(change: ClusterOp) -> Self {
+        Self::Cluster(Box::new(change))
     }
 }
 
@@ -109,7 +109,7 @@ impl NodeRecord {
     }
 }
 
-impl Transient {
+impl ClusterOp {
     pub(crate) fn kind(&self) -> u8 {
         match self {
             Self::DeclareExchange { .. } => DECLARE_EXCHANGE,
