@@ -141,4 +141,4 @@ pub use group::fuzz_records;
 pub use group::{FIRST_INDEX, Fetch, GroupCounts, GroupStart, LeaseTerm, PROPOSED_TAG, stored_members};
 pub use input::Malformed;
 pub use member::{Configuration, ConfigurationChange, MAX_MEMBERS, MemberChange, MemberId};
-pub use node::{GroupView, Node, Outputs, voters_of};
+pub use node::{GroupView, LockedGroup, Node, Outputs, voters_of};

@@ -3,6 +3,7 @@
 mod members;
 mod others;
 mod start;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
@@ -10,15 +11,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::{GroupView, LeaseTerm, MAX_MEMBERS, MemberId, Node, Outputs, ProposeError, Proposed};
-use durable::{METADATA, shard_group};
+use cluster::{GroupView, LeaseTerm, MAX_MEMBERS, MemberId, Node, ProposeError, Proposed};
+use durable::shard_group;
 use inboxes::MetadataInput;
 use inboxes::{DirectReplies, ShardInput};
 use metadata::{NodeRecord, OwnerNode};
 use parking_lot::{Mutex, RwLock};
-use runtime::{AbortOnPanic, Mailbox, background};
+use runtime::Mailbox;
 use rustc_hash::FxHashMap;
-use storage::{Completion, GroupId, Index, Latencies, LatencyCounts, Log, StorageError, Ticket, Written};
+use storage::{Completion, GroupId, Index, Latencies, LatencyCounts, Log};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -46,8 +47,6 @@ const _: () = assert!(queue::CONSUMERS_RETURN_MS as u128 > SILENT_PATIENCE.as_mi
 const STOPPED: Duration = Duration::from_millis(200);
 /// All tasks that had something to do have run when a node is up again for so long.
 const AWAKE_AFTER: Duration = Duration::from_secs(1);
-/// Entries that could not be read for another node are read again after this.
-const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// So often all others are told that this node is there, whatever else is to be said.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -166,7 +165,8 @@ pub struct Cluster {
     runtime: Handle,
     log: Log,
     pub(crate) inboxes: Inboxes,
-    node: Mutex<Option<Node>>,
+    /// Shared by turns of single groups, which have a lock each.
+    node: RwLock<Option<Node>>,
     /// Those of the durable shards, in their order.
     replicas: RwLock<Vec<Weak<dyn InlineTurn>>>,
     pub(crate) links: RwLock<FxHashMap<MemberId, Arc<Link>>>,
@@ -240,7 +240,7 @@ impl Cluster {
             runtime: Handle::current(),
             log,
             inboxes,
-            node: Mutex::default(),
+            node: RwLock::default(),
             replicas: RwLock::default(),
             links: RwLock::default(),
             link_changes: Mutex::default(),
@@ -349,68 +349,6 @@ impl Cluster {
         self.next_session.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Calls the core, has it take its turn, and carries out what comes of it. `None`: this node does not take part yet.
-    fn with<R>(&self, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
-        self.with_quiet(None, call)
-    }
-
-    /// The same. The task of the group `quiet` is not woken: the caller sees to what comes of it.
-    fn with_quiet<R>(&self, quiet: Option<GroupId>, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
-        let _abort_on_panic = AbortOnPanic::new();
-        let mut node = self.node.lock();
-        let node = node.as_mut()?;
-        let now = self.now();
-        let result = call(node, now);
-        // Under the lock, so that everybody hears of things in their order.
-        self.carry_out(node.turn(now), quiet);
-        Some(result)
-    }
-
-    fn carry_out(&self, outputs: Outputs, quiet: Option<GroupId>) {
-        let Outputs { sends, events, fetches, .. } = outputs;
-        if !sends.is_empty() {
-            let links = self.links.read();
-            for (to, message) in sends {
-                if let Some(link) = links.get(&to) {
-                    link.send(message);
-                }
-            }
-        }
-        for (group, event) in events {
-            self.time_election(group, &event);
-            if group == METADATA {
-                self.inboxes.metadata.send(MetadataInput::Group(event));
-            } else {
-                let inbox = self.inboxes.of_group(group);
-                let send = if Some(group) == quiet { Mailbox::put } else { Mailbox::send };
-                send(inbox, ShardInput::Group(event));
-            }
-        }
-        for (group, fetch) in fetches {
-            let Some(cluster) = self.this.upgrade() else { continue };
-            background::run_in(&self.runtime, move || match cluster.log.entries(group, fetch.from, fetch.max_bytes) {
-                Err(error) if error.is_refusal() => cluster.fetch_later(group, fetch.from, &error),
-                entries => _ = cluster.with(|node, _| node.fetched(group, fetch.from, entries)),
-            });
-        }
-    }
-
-    /// Counts for how long a group has no leader.
-    fn time_election(&self, group: GroupId, event: &cluster::Event) {
-        match event {
-            cluster::Event::Following { leader: None, .. } => {
-                let since = self.now();
-                self.leaderless.lock().entry(group).or_insert(since);
-            }
-            cluster::Event::Following { .. } | cluster::Event::Leading { .. } => {
-                if let Some(since) = self.leaderless.lock().remove(&group) {
-                    self.elections.count(self.now().saturating_sub(since));
-                }
-            }
-            _ => {}
-        }
-    }
-
     /// The cluster's id; zeros before there is one.
     pub fn id(&self) -> [u8; 16] {
         self.formation.cluster_id()
@@ -421,25 +359,9 @@ impl Cluster {
         self.elections.read()
     }
 
-    /// The disk cannot be read at present. After a while the group hears that nothing came, and asks again if it still wants it.
-    fn fetch_later(self: Arc<Self>, group: GroupId, from: storage::Index, error: &storage::StorageError) {
-        tracing::debug!(%group, %error, "entries for another node cannot be read at present");
-        let runtime = self.runtime.clone();
-        runtime.spawn(async move {
-            tokio::time::sleep(FETCH_AGAIN_AFTER).await;
-            self.with(|node, _| node.fetched(group, from, Ok(Vec::new())));
-        });
-    }
-
     /// There is a replica of the next durable shard.
     pub fn add_replica(&self, replica: Weak<dyn InlineTurn>) {
         self.replicas.write().push(replica);
-    }
-
-    /// Who hears of what is written beside a group: its shard.
-    fn beside(&self, group: GroupId) -> Option<&Mailbox<ShardInput>> {
-        let group = GroupId(group.0.checked_sub(INCOMING_GROUP_OFFSET)?);
-        Some(self.inboxes.of_group(group))
     }
 
     /// Keeps the core's time. Runs for as long as the node does.
@@ -453,7 +375,7 @@ impl Cluster {
                 self.tell_all(&self.status());
                 self.update_lost_voters();
             }
-            let deadline = self.node.lock().as_ref().map(Node::deadline);
+            let deadline = self.node.read().as_ref().map(Node::deadline);
             match deadline {
                 None => _ = tokio::time::timeout(STATUS_INTERVAL, self.hurry.notified()).await,
                 Some(deadline) => {
@@ -479,12 +401,12 @@ impl Cluster {
         entries: &mut VecDeque<Payload>,
         mut each: impl FnMut(Proposed),
     ) -> Result<(), ProposeError> {
-        let proposed = self.with(|node, _| {
+        let proposed = self.with_group(group, Mailbox::send, |group, _| {
             while let Some(entry) = entries.front() {
                 let Payload { messages, ops } = entry.clone();
                 each(match messages.is_empty() {
-                    true => node.propose(group, ops)?,
-                    false => node.propose_with_tail(group, messages, ops)?,
+                    true => group.propose(ops, Bytes::new())?,
+                    false => group.propose(messages, ops)?,
                 });
                 entries.pop_front();
             }
@@ -497,7 +419,7 @@ impl Cluster {
     pub fn shard_for_new_queue(&self) -> u32 {
         let shards = self.inboxes.durable_shards;
         let any = self.next_queue.fetch_add(1, Ordering::Relaxed);
-        let led: Vec<u32> = match &*self.node.lock() {
+        let led: Vec<u32> = match &*self.node.read() {
             Some(node) => {
                 let leads = |shard: &u32| node.view(shard_group(*shard)).is_some_and(|view| view.leading);
                 (0..shards).filter(leads).collect()
@@ -514,7 +436,7 @@ impl Cluster {
 
     /// A group's entries up to this one are applied.
     pub fn applied(&self, group: GroupId, up_to: Index) {
-        self.with(|node, _| node.applied(group, up_to));
+        self.with_group(group, Mailbox::send, |group, _| group.applied(up_to));
     }
 
     /// The state up to this entry is on disk: the log may forget them.
@@ -524,12 +446,12 @@ impl Cluster {
 
     /// How a group stands here.
     pub fn view(&self, group: GroupId) -> Option<GroupView> {
-        self.node.lock().as_ref()?.view(group)
+        self.node.read().as_ref()?.view(group)
     }
 
     /// Whether this node leads a group, and nobody else can have been elected.
     pub fn leads_surely(&self, group: GroupId) -> bool {
-        self.node.lock().as_ref().is_some_and(|node| node.lease_until(group) > self.now())
+        self.node.read().as_ref().is_some_and(|node| node.lease_until(group) > self.now())
     }
 
     /// For what only the core's own methods can do.
@@ -553,36 +475,3 @@ impl Cluster {
 
 /// The largest message body in a cluster: what the default of a node that is alone is, too.
 pub const MAX_MESSAGE_BYTES: u64 = 128 << 20;
-
-/// The log's writer reports here, and the core goes on at once, on the writer's thread.
-impl Completion for Cluster {
-    fn written(&self, written: Written<'_>) {
-        if let Some(inbox) = self.beside(written.group) {
-            return inbox.send(ShardInput::Written(written.placed.to_vec()));
-        }
-        let replica = || self.replicas.read().get(written.group.0.checked_sub(1)? as usize)?.upgrade();
-        let is_little = written.is_calm && written.placed.len() <= MAX_INLINE_STEPS;
-        let replica = is_little.then(replica).flatten();
-        let quiet = replica.is_some().then_some(written.group);
-        self.with_quiet(quiet, |node, now| node.written(written.group, written.up_to, written.placed, now));
-        if let Some(replica) = replica {
-            replica.take_turn(self.inboxes.of_group(written.group), &self.runtime);
-        }
-    }
-
-    fn failed(&self, group: GroupId, ticket: Ticket, error: &StorageError) {
-        if let Some(inbox) = self.beside(group) {
-            return inbox.send(ShardInput::Failed(error.clone()));
-        }
-        self.with(|node, now| {
-            node.write_failed(group, ticket, error);
-            // Changes of the metadata are small, and some were applied already.
-            if error.is_full()
-                && group != METADATA
-                && let Err(error) = node.withdraw_refused(group, now)
-            {
-                tracing::error!(%group, %error, "a group waits for space on the disk");
-            }
-        });
-    }
-}

@@ -310,8 +310,12 @@ impl Group {
         self.note_promises(&mut message, now);
         let heartbeat =
             (kind == MessageType::MsgHeartbeat).then(|| (message.from, Stamp::promise_in(&message.context)));
+        // While later entries are on their way, followers hear of a commit with the next one, or when the last is committed.
+        let has_more = kind == MessageType::MsgAppendResponse && message.index < self.last();
+        self.raft.skip_bcast_commit(has_more);
         // Errors are about messages of former members, and the like: nothing to do.
         let _ = self.raft.step(message);
+        self.raft.skip_bcast_commit(false);
         if let Some((leader, promise)) = heartbeat
             && self.raft.raft.leader_id == leader
         {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use storage::GroupId;
 
 use super::Node;
@@ -45,8 +46,8 @@ impl Node {
     /// This node leads nothing that another could, nor is about to: while a group elects its leader, that may be this one.
     pub fn is_drained(&self) -> bool {
         let can_vote = |member| member == self.me || self.peers.is_good(member);
-        !self.groups.values().any(|group| match group.leader() {
-            Some(_) => group.is_leader() && self.transferee(group).is_some(),
+        !self.groups.values().map(Mutex::lock).any(|group| match group.leader() {
+            Some(_) => group.is_leader() && self.transferee(&group).is_some(),
             None => group.configuration().quorum(can_vote),
         })
     }
@@ -58,10 +59,17 @@ impl Node {
 
     pub(super) fn watch_disk(&mut self, now: Duration) {
         let limit = self.config.stall_after;
-        let stalls = self.groups.values().any(|group| group.is_blocked() || group.write_late_by(now) > limit);
+        let stalls =
+            self.groups.values().map(Mutex::lock).any(|group| group.is_blocked() || group.write_late_by(now) > limit);
         if stalls {
             if self.stalled_at.is_none() {
-                let late_by = self.groups.values().map(|group| group.write_late_by(now)).max().unwrap_or_default();
+                let late_by = self
+                    .groups
+                    .values()
+                    .map(Mutex::lock)
+                    .map(|group| group.write_late_by(now))
+                    .max()
+                    .unwrap_or_default();
                 tracing::warn!(
                     ?late_by,
                     "the disk does not keep up: what this node leads is handed over, if the disk of another does"
@@ -84,7 +92,7 @@ impl Node {
         let interval = self.config.election_timeout() / STATUSES;
         let since = self.heard_since(now);
         let mut members: Vec<MemberId> =
-            self.groups.values().flat_map(|group| group.configuration().members()).collect();
+            self.groups.values().map(Mutex::lock).flat_map(|group| group.configuration().members()).collect();
         members.sort_unstable();
         members.dedup();
         let heard = members.iter().filter(|member| **member == self.me || self.peers.is_heard(**member, since)).count();
@@ -128,7 +136,12 @@ impl Node {
         let is_outreached = self.outreached_since.is_some_and(|since| now.saturating_sub(since) >= patience);
         let since = self.heard_since(now);
         let mut moves: Vec<(GroupId, MemberId)> = Vec::new();
-        for (id, group) in self.groups.iter().filter(|(_, group)| group.is_leading() && !group.is_transferring()) {
+        for (id, group) in self
+            .groups
+            .iter()
+            .map(|(id, group)| (id, group.lock()))
+            .filter(|(_, group)| group.is_leading() && !group.is_transferring())
+        {
             // What one that is not heard has said of itself is old.
             let reaches_more = |member| {
                 self.peers.is_good(member)
@@ -137,8 +150,8 @@ impl Node {
             };
             let further = || group.transferee(reaches_more);
             let to = match unfit {
-                true => self.transferee(group),
-                false => further().filter(|_| is_outreached).or_else(|| self.better_leader(*id, group, now)),
+                true => self.transferee(&group),
+                false => further().filter(|_| is_outreached).or_else(|| self.better_leader(*id, &group, now)),
             };
             moves.extend(to.map(|to| (*id, to)));
         }
@@ -150,7 +163,7 @@ impl Node {
         }
         for (id, to) in moves {
             self.balanced_at = now;
-            if let Some(group) = self.groups.get_mut(&id) {
+            if let Some(group) = self.group_mut(id) {
                 group.transfer(to);
             }
         }

@@ -1,9 +1,11 @@
 //! All groups of a node: one clock, one frame per peer and turn, one disk whose stalls concern all.
 //!
 //! The driver (a thread of the broker, or the simulator) calls a method per thing that happens, then [`Node::turn`], and
-//! carries out what comes back. Nothing here blocks, reads a clock, or draws a random number.
+//! carries out what comes back. Nothing here blocks, reads a clock, or draws a random number. What concerns one group only can be done
+//! beside the work of other groups: [`Node::lock_group`].
 
 mod balance;
+mod locked_group;
 mod peers;
 mod snapshots;
 mod transfer;
@@ -11,6 +13,7 @@ mod transfer;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use storage::{GroupId, Index, Log, Placed, StorageError, StoredEntry, Term, Ticket};
 
@@ -26,6 +29,8 @@ use crate::{
 
 pub(crate) use balance::preferred_leader;
 pub use balance::voters_of;
+use locked_group::Deferred;
+pub use locked_group::LockedGroup;
 use peers::Peers;
 use transfer::Transfers;
 
@@ -87,7 +92,8 @@ pub struct Node {
     config: Arc<Config>,
     disk: Arc<Disk>,
     log: Log,
-    groups: BTreeMap<GroupId, Group>,
+    groups: BTreeMap<GroupId, Mutex<Group>>,
+    deferred: Deferred,
     peers: Peers,
     transfers: Transfers,
     outputs: Outputs,
@@ -131,6 +137,7 @@ impl Node {
             disk: Arc::default(),
             log,
             groups: BTreeMap::new(),
+            deferred: Deferred::default(),
             peers: Peers::default(),
             transfers: Transfers::default(),
             outputs: Outputs::default(),
@@ -152,7 +159,7 @@ impl Node {
     /// As [`Node::open`].
     pub fn open_group(&mut self, start: &GroupStart, now: Duration) -> Result<(), ClusterError> {
         let group = Group::open(self.me, &self.config, &self.disk, &self.log, start, now)?;
-        self.groups.insert(start.group, group);
+        self.groups.insert(start.group, Mutex::new(group));
         Ok(())
     }
 
@@ -163,7 +170,7 @@ impl Node {
 
     /// How a group stands.
     pub fn view(&self, group: GroupId) -> Option<GroupView> {
-        let group = self.groups.get(&group)?;
+        let group = self.groups.get(&group)?.lock();
         let others = group.configuration().members().into_iter().filter(|member| *member != self.me);
         let matched = others.filter_map(|member| Some((member, Index(group.matched(member)?))));
         Some(GroupView {
@@ -187,14 +194,14 @@ impl Node {
 
     /// Until when this node may deliver for a group; in the past if it may not.
     pub fn lease_until(&self, group: GroupId) -> Duration {
-        self.groups.get(&group).map_or(Duration::ZERO, Group::lease_until)
+        self.groups.get(&group).map_or(Duration::ZERO, |group| group.lock().lease_until())
     }
 
     // ---- time ---------------------------------------------------------------------------------------------------------
 
     /// When [`Node::tick`] is to be called next.
     pub fn deadline(&self) -> Duration {
-        let groups = self.groups.values().filter_map(Group::deadline);
+        let groups = self.groups.values().filter_map(|group| group.lock().deadline());
         groups.fold(self.next_tick, Duration::min)
     }
 
@@ -224,14 +231,18 @@ impl Node {
     fn each_group(&mut self, mut act: impl FnMut(&mut Group, &mut Output)) {
         let mut out = Output::default();
         for (id, group) in &mut self.groups {
-            act(group, &mut out);
+            act(group.get_mut(), &mut out);
             collect(*id, &mut out, &mut self.outputs, &mut self.peers, &mut Vec::new());
         }
     }
 
+    fn group_mut(&mut self, id: GroupId) -> Option<&mut Group> {
+        self.groups.get_mut(&id).map(Mutex::get_mut)
+    }
+
     fn with_group<T>(&mut self, id: GroupId, act: impl FnOnce(&mut Group, &mut Output) -> T) -> Option<T> {
         let mut out = Output::default();
-        let result = act(self.groups.get_mut(&id)?, &mut out);
+        let result = act(self.group_mut(id)?, &mut out);
         // Snapshots are only announced in a turn.
         collect(id, &mut out, &mut self.outputs, &mut self.peers, &mut Vec::new());
         Some(result)
@@ -242,7 +253,11 @@ impl Node {
     /// Works off what has come up. Writes have been given to the log when this returns.
     pub fn turn(&mut self, now: Duration) -> Outputs {
         let mut announced = Vec::new();
+        for (id, mut out) in self.deferred.take() {
+            collect(id, &mut out, &mut self.outputs, &mut self.peers, &mut announced);
+        }
         for (id, group) in &mut self.groups {
+            let group = group.get_mut();
             if group.is_dirty() {
                 let mut out = Output::default();
                 group.turn(now, &mut out);
@@ -285,8 +300,14 @@ impl Node {
     /// # Errors
     /// The message is none: the link should be closed.
     pub fn receive(&mut self, peer: MemberId, bytes: &Bytes, now: Duration) -> Result<(), Malformed> {
+        self.receive_decoded(peer, wire::decode(bytes, peer, self.me)?, now);
+        Ok(())
+    }
+
+    /// The same for a message that [`wire::decode`] has read.
+    pub fn receive_decoded(&mut self, peer: MemberId, message: PeerMessage, now: Duration) {
         self.peers.heard(peer, now);
-        match wire::decode(bytes, peer, self.me)? {
+        match message {
             PeerMessage::Raft(messages) => {
                 for (group, message) in messages {
                     self.with_group(group, |group, out| group.receive(message, now, out));
@@ -296,7 +317,6 @@ impl Node {
             PeerMessage::Status(status) => self.peers.set_status(peer, status, now),
             PeerMessage::User(bytes) => self.outputs.user.push((peer, bytes)),
         }
-        Ok(())
     }
 
     /// Sends something of the user's to a peer. False if there is no link; it may be lost all the same.
@@ -325,7 +345,7 @@ impl Node {
     /// # Errors
     /// The group cannot be opened again.
     pub fn withdraw_refused(&mut self, id: GroupId, now: Duration) -> Result<(), ClusterError> {
-        if let Some(group) = self.groups.get_mut(&id)
+        if let Some(group) = self.group_mut(id)
             && let Some(anew) = group.without_refused(now)?
         {
             *group = anew;
@@ -358,7 +378,7 @@ impl Node {
     /// # Errors
     /// Nothing was proposed.
     pub fn propose_with_tail(&mut self, group: GroupId, bytes: Bytes, tail: Bytes) -> Result<Proposed, ProposeError> {
-        self.groups.get_mut(&group).ok_or(ProposeError::NoGroup)?.propose(Payload { bytes, tail })
+        self.group_mut(group).ok_or(ProposeError::NoGroup)?.propose(Payload { bytes, tail })
     }
 
     /// The user has applied what was handed out, up to this index.
@@ -381,7 +401,7 @@ impl Node {
     /// # Errors
     /// Not the leader, or another change is under way.
     pub fn change_members(&mut self, group: GroupId, change: &ConfigurationChange) -> Result<Proposed, ProposeError> {
-        self.groups.get_mut(&group).ok_or(ProposeError::NoGroup)?.change_members(change)
+        self.group_mut(group).ok_or(ProposeError::NoGroup)?.change_members(change)
     }
 
     /// Hands the leadership of a group over. False if this node does not lead, or the other is not near enough.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use storage::GroupId;
 
@@ -18,7 +19,13 @@ struct Peer {
     /// It has a link and a good status since then.
     good_since: Duration,
     /// When it said something last.
-    heard_at: Duration,
+    heard_at: Mutex<Duration>,
+    batches: Batches,
+}
+
+/// What a peer gets in a turn.
+#[derive(Debug, Default)]
+struct Batches {
     control: Option<RaftBatch>,
     append: Option<RaftBatch>,
 }
@@ -30,7 +37,7 @@ pub(super) struct Peers(BTreeMap<MemberId, Peer>);
 impl Peers {
     pub(super) fn up(&mut self, peer: MemberId, now: Duration) {
         let peer = self.0.entry(peer).or_default();
-        *peer = Peer { up: true, good_since: now, heard_at: now, ..Peer::default() };
+        *peer = Peer { up: true, good_since: now, heard_at: Mutex::new(now), ..Peer::default() };
     }
 
     pub(super) fn down(&mut self, peer: MemberId) {
@@ -60,15 +67,15 @@ impl Peers {
     }
 
     /// It has said something.
-    pub(super) fn heard(&mut self, peer: MemberId, now: Duration) {
-        if let Some(peer) = self.0.get_mut(&peer) {
-            peer.heard_at = now;
+    pub(super) fn heard(&self, peer: MemberId, now: Duration) {
+        if let Some(peer) = self.0.get(&peer) {
+            *peer.heard_at.lock() = now;
         }
     }
 
     /// There is a link, and something comes out of it: everybody says how it is, again and again. An earlier release does so only when that changes.
     pub(super) fn is_heard(&self, peer: MemberId, since: Duration) -> bool {
-        self.0.get(&peer).is_some_and(|peer| peer.up && (peer.status.reach == 0 || peer.heard_at >= since))
+        self.0.get(&peer).is_some_and(|peer| peer.up && (peer.status.reach == 0 || *peer.heard_at.lock() >= since))
     }
 
     /// How many members it hears; 0 if it does not say.
@@ -94,8 +101,32 @@ impl Peers {
     pub(super) fn add(&mut self, group: GroupId, message: &Message, sends: &mut Vec<(MemberId, Outgoing)>) {
         let Some(to) = MemberId::from_raw(message.to) else { return };
         let Some(peer) = self.0.get_mut(&to).filter(|peer| peer.up) else { return };
+        peer.batches.add(to, group, message, sends);
+    }
+
+    /// Ends the turn: a message per peer and class.
+    pub(super) fn flush(&mut self, sends: &mut Vec<(MemberId, Outgoing)>) {
+        self.0.iter_mut().for_each(|(member, peer)| peer.batches.flush(*member, sends));
+    }
+
+    /// Both at once, for the turn of a single group.
+    pub(super) fn encode(&self, group: GroupId, messages: &[Message]) -> Vec<(MemberId, Outgoing)> {
+        let mut sends = Vec::new();
+        for (&to, _) in self.0.iter().filter(|(_, peer)| peer.up) {
+            let mut batches = Batches::default();
+            for message in messages.iter().filter(|message| message.to == to.raw()) {
+                batches.add(to, group, message, &mut sends);
+            }
+            batches.flush(to, &mut sends);
+        }
+        sends
+    }
+}
+
+impl Batches {
+    fn add(&mut self, to: MemberId, group: GroupId, message: &Message, sends: &mut Vec<(MemberId, Outgoing)>) {
         let class = RaftBatch::class_of(message);
-        let batch = if class == Class::Control { &mut peer.control } else { &mut peer.append };
+        let batch = if class == Class::Control { &mut self.control } else { &mut self.append };
         let bytes: usize = message.get_entries().iter().map(|entry| entry.data.len() + entry.context.len()).sum();
         if batch.as_ref().is_some_and(|batch| batch.is_full(bytes)) {
             sends.extend(batch.take().and_then(RaftBatch::finish).map(|outgoing| (to, outgoing)));
@@ -103,11 +134,8 @@ impl Peers {
         batch.get_or_insert_with(|| RaftBatch::new(class)).add(group, message);
     }
 
-    /// Ends the turn: a message per peer and class.
-    pub(super) fn flush(&mut self, sends: &mut Vec<(MemberId, Outgoing)>) {
-        for (member, peer) in &mut self.0 {
-            let batches = [peer.control.take(), peer.append.take()].into_iter().flatten();
-            sends.extend(batches.filter_map(RaftBatch::finish).map(|outgoing| (*member, outgoing)));
-        }
+    fn flush(&mut self, to: MemberId, sends: &mut Vec<(MemberId, Outgoing)>) {
+        let batches = [self.control.take(), self.append.take()].into_iter().flatten();
+        sends.extend(batches.filter_map(RaftBatch::finish).map(|outgoing| (to, outgoing)));
     }
 }

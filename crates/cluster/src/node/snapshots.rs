@@ -37,7 +37,7 @@ impl Node {
     /// It keeps the view until [`Event::SnapshotReleased`]. `None`: nobody needs it any more.
     pub fn offer_snapshot(&mut self, group: GroupId, index: Index, now: Duration) -> Option<SnapshotId> {
         self.transfers.wanted.remove(&group);
-        let snapshot = self.groups.get_mut(&group)?.offer(index)?;
+        let snapshot = self.group_mut(group)?.offer(index)?;
         self.transfers.offers.insert(group, Offer { snapshot, used_at: now });
         Some(snapshot)
     }
@@ -107,7 +107,7 @@ impl Node {
         }
         let (term, contents) = (receiving.term, receiving.contents.clone());
         receiving.installing = true;
-        let taken = self.groups.get_mut(&group).is_some_and(|group| group.install(snapshot, term, contents));
+        let taken = self.group_mut(group).is_some_and(|group| group.install(snapshot, term, contents));
         if !taken {
             self.drop_receiving(group);
             self.say_done(group, snapshot);
@@ -238,7 +238,7 @@ impl Node {
         if !configuration.contains(self.me) {
             return self.say_refuse(group, snapshot);
         }
-        if !member.wants(snapshot) {
+        if !member.lock().wants(snapshot) {
             return self.say_done(group, snapshot);
         }
         match self.transfers.receiving.get_mut(&group) {

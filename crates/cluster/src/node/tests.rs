@@ -288,3 +288,30 @@ fn a_leader_that_is_elected_again_is_a_new_one() {
     }
     assert_eq!(heard, [(3, leader), (5, leader)]);
 }
+
+#[test]
+fn a_group_commits_while_another_is_locked() {
+    let Lied { mut node, mut writer, reports, now, .. } = Lied::new(1);
+    let (own, bootstrap) = (GroupId(1), Some(Configuration::of_voters([node.me()])));
+    node.open_group(&GroupStart { group: own, applied: Index(0), bootstrap, accept_damage: false }, now).unwrap();
+    let mut write = || {
+        writer.turn();
+        std::mem::take(&mut *reports.0.lock().unwrap())
+    };
+    for _ in 0..4 {
+        node.tick(now);
+        node.turn(now);
+        write().into_iter().for_each(|(group, up_to, placed)| node.written(group, up_to, &placed, now));
+    }
+    let _busy = node.lock_group(GROUP).unwrap();
+    let mut group = node.lock_group(own).unwrap();
+    group.propose(Bytes::from_static(b"entry"), Bytes::new()).unwrap();
+    group.turn(now, |outputs| assert!(outputs.events.is_empty(), "it is not on disk yet"));
+    let (mut group, mut events) = (node.lock_group(own).unwrap(), Vec::new());
+    write().into_iter().for_each(|(_, up_to, placed)| group.written(up_to, &placed, now));
+    group.turn(now, |outputs| events = outputs.events);
+    assert!(
+        matches!(&events[..], [(_, Event::Committed { entries, .. })] if entries[0].payload == "entry"),
+        "{events:?}"
+    );
+}

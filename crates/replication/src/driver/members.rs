@@ -65,7 +65,7 @@ impl Cluster {
 
     /// The names of those whose disks do not keep up.
     pub fn slow_disks(&self) -> Vec<String> {
-        let stalled = self.node.lock().as_ref().map(Node::stalled).unwrap_or_default();
+        let stalled = self.node.read().as_ref().map(Node::stalled).unwrap_or_default();
         let peers = self.peers();
         let name = |member: MemberId| match peers.iter().find(|peer| peer.member == member) {
             Some(peer) => peer.name.clone(),
@@ -113,7 +113,7 @@ impl Cluster {
                 member,
                 name: node.name.to_string(),
                 is_running: member == self.me || up.contains(&member),
-                is_draining: self.node.lock().as_ref().is_some_and(|node| node.is_draining(member)),
+                is_draining: self.node.read().as_ref().is_some_and(|node| node.is_draining(member)),
                 leads: groups.iter().skip(1).filter(|(view, _)| view.leader == Some(member)).count(),
                 is_complete: groups.iter().all(|(view, voters)| has_its_part(view, voters, member)),
             })

@@ -10,6 +10,7 @@ use cluster::wire::{Class, PeerMessage, encode_user};
 use inboxes::MetadataInput;
 use inboxes::{MAX_NODES, NodeMessage, ShardInput, names};
 use metadata::{NodeRecord, OwnerNode};
+use runtime::Mailbox;
 use storage::GroupId;
 
 use super::{CLOSED_PATIENCE, Cluster, MAX_ADDRESS_BYTES, MAX_OTHER_NODES, PeerState, SILENT_PATIENCE};
@@ -267,15 +268,17 @@ impl Cluster {
 
     /// Something that a peer sent. `false`: it is nothing, and the link is to be closed.
     pub(crate) fn receive(self: &Arc<Self>, from: MemberId, class: Class, bytes: &Bytes) -> bool {
+        let Ok(message) = cluster::wire::decode(bytes, from, self.me) else { return false };
         if class != Class::User {
-            return self.with(|node, now| node.receive(from, bytes, now)).is_none_or(|received| received.is_ok());
+            match message.sole_group() {
+                Some(group) => self.with_group(group, Mailbox::send, |group, now| group.receive(from, message, now)),
+                None => self.with(|node, now| node.receive_decoded(from, message, now)),
+            };
+            return true;
         }
         // The core has nothing to say to these.
-        let note = match cluster::wire::decode(bytes, from, self.me) {
-            Ok(PeerMessage::User(bytes)) => NodeMessage::decode(&bytes),
-            _ => return false,
-        };
-        let Ok(note) = note else { return false };
+        let PeerMessage::User(bytes) = message else { return false };
+        let Ok(note) = NodeMessage::decode(&bytes) else { return false };
         let inbox =
             |shard: u32| self.inboxes.shards.get(shard as usize).filter(|_| shard <= self.inboxes.durable_shards);
         match note {

@@ -33,7 +33,7 @@ impl Cluster {
         config.tick = if self.has_links() { election_timeout / config.election_ticks } else { TICK_ALONE };
         {
             // Locked before anything is written: the log's writer reports at once, and has to find the node.
-            let mut place = self.node.lock();
+            let mut place = self.node.write();
             let mut node = Node::open(self.me, config, self.log.clone(), starts, self.now())?;
             for peer in self.peers.read().iter().filter(|peer| peer.is_up) {
                 node.link_up(peer.member, self.now());
