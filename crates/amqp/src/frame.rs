@@ -126,7 +126,8 @@ impl FrameDecoder {
     }
 
     /// Largest payload that is let through, in bytes.
-    fn max_payload(&self) -> u32 {
+    #[inline]
+    pub(crate) fn max_payload(&self) -> u32 {
         self.frame_max - FRAME_OVERHEAD_BYTES as u32 + FRAME_MAX_TOLERANCE
     }
 

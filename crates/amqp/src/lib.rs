@@ -54,6 +54,7 @@ mod raw_table;
 mod reply;
 pub mod table;
 mod table_writer;
+mod whole_publish;
 
 pub use amq_protocol::protocol as methods;
 pub use amq_protocol::types::{AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString};
@@ -69,3 +70,4 @@ pub use properties_builder::PropertiesBuilder;
 pub use raw_table::{RawArray, RawEntries, RawItems, RawTable, RawValue};
 pub use reply::{Exception, MethodId, ReplyCode};
 pub use table_writer::{ArrayWriter, TableWriter};
+pub use whole_publish::WholePublish;

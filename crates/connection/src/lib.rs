@@ -36,6 +36,7 @@ mod methods;
 mod moving;
 mod permissions;
 mod publish;
+mod publish_run;
 mod queue_methods;
 mod recent_history;
 mod renewal;

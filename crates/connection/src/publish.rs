@@ -24,10 +24,10 @@ use crate::trace::Traced;
 use crate::transaction::HeldPublish;
 
 /// Property flags (AMQP 0-9-1 section 4.2.6.1) of what must be looked at before a message is routed.
-const HEADERS: u16 = 1 << 13;
-const EXPIRATION: u16 = 1 << 8;
-const USER_ID: u16 = 1 << 4;
-const REPLY_TO: u16 = 1 << 9;
+pub(crate) const HEADERS: u16 = 1 << 13;
+pub(crate) const EXPIRATION: u16 = 1 << 8;
+pub(crate) const USER_ID: u16 = 1 << 4;
+pub(crate) const REPLY_TO: u16 = 1 << 9;
 /// A body that has arrived to this part (one in four) gets all its room: never more than four times what the client really sent.
 const ROOM_FOR_ALL_AT: u64 = 4;
 /// Largest `expiration`, in milliseconds: what fits 32 bits, as with RabbitMQ.
@@ -360,20 +360,23 @@ impl Session {
         let channel = self.channels.get_mut(&number).expect("content is handled on channels that are there");
         channel.tally.of_publish(Counted::Route, copies);
         if let Some(confirms) = &mut channel.confirms {
-            self.tally.count(Counted::PublishToConfirm);
             confirms.published(channel.tally.exchange());
-            if self.confirming.last() != Some(&number) && !self.confirming.contains(&number) {
-                self.confirming.push(number);
-            }
+            self.confirm_with_turn(number, 1);
+        }
+    }
+
+    /// So many publishes of a channel wait for the batches of this turn.
+    pub(crate) fn confirm_with_turn(&mut self, number: u16, publishes: u64) {
+        self.tally.add(Counted::PublishToConfirm, publishes);
+        if self.confirming.last() != Some(&number) && !self.confirming.contains(&number) {
+            self.confirming.push(number);
         }
     }
 
     /// The publish that is being handled, for a shard that refuses it: its channel and number. 0: no queue may refuse it, or the channel is
     /// without confirms.
     pub(crate) fn publish_name(&self, route: &Route, number: u16) -> u64 {
-        // What goes only to the memory of another node is lost with that.
-        let may_be_lost = || matches!(route.shards.as_slice(), [(shard, _)] if self.node.shards().is_elsewhere(*shard));
-        if !route.may_refuse && !may_be_lost() {
+        if !route.may_fail(self.node.shards()) {
             return 0;
         }
         let confirms = self.channels.get(&number).and_then(|channel| channel.confirms.as_ref());
@@ -382,7 +385,7 @@ impl Session {
 
     // ---- routing ----------------------------------------------------------------------------------------------------
 
-    fn versions(&self) -> Versions {
+    pub(crate) fn versions(&self) -> Versions {
         Versions { topology: self.vhost().version(), access: self.node.directory().access_version() }
     }
 
@@ -480,7 +483,7 @@ impl Session {
     }
 }
 
-fn name_of(channel: u16, confirms: &Confirms) -> u64 {
+pub(crate) fn name_of(channel: u16, confirms: &Confirms) -> u64 {
     u64::from(channel) << PUBLISH_NUMBER_BITS | confirms.next_number()
 }
 

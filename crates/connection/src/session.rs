@@ -314,6 +314,9 @@ impl Session {
                 }
                 return data.len();
             }
+            if is_sure {
+                used += self.publish_run(&data[used..]);
+            }
             match self.decoder.decode(&data[used..]) {
                 Ok(None) => break,
                 Ok(Some((frame, bytes))) => {

@@ -115,6 +115,11 @@ impl Ops {
         Self { bytes }
     }
 
+    /// Makes room for so many more bytes of ops.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
+    }
+
     /// Adds [`LogOp::Enqueue`].
     pub fn enqueue(&mut self, targets: &[QueueId], message: &MessageRef, marks: Marks) {
         let kind = ENQUEUES.iter().find(|(_, of_kind)| *of_kind == marks).map(|(kind, _)| *kind);

@@ -153,6 +153,7 @@ impl ConnectionHandle {
 
     /// Counts `bytes` as on their way to the client, unless too much is already. The check after raising the flag closes the gap in
     /// which the connection may have drained meanwhile and seen no flag.
+    #[inline]
     pub fn reserve(&self, bytes: usize) -> bool {
         let cost = bytes + Self::DELIVERY_OVERHEAD;
         if self.outstanding.load(Ordering::Relaxed) >= Self::OUTSTANDING_HIGH {

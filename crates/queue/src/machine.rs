@@ -246,7 +246,11 @@ impl Machine {
         }
         let bytes = slot.message.len() as u64;
         if let Some(place) = slot.place {
-            releases.push(Release { file: place.file, bytes, messages: 1, lost: false });
+            // Neighbours mostly lie in the same file, and each release takes a lock of the log.
+            match releases.last_mut().filter(|last| last.file == place.file && !last.lost) {
+                Some(last) => (last.bytes, last.messages) = (last.bytes + bytes, last.messages + 1),
+                None => releases.push(Release { file: place.file, bytes, messages: 1, lost: false }),
+            }
         }
         match slot.state {
             State::Out(consumer) => {

@@ -40,6 +40,7 @@ impl EntryBuilder {
 
     pub(crate) fn add(&mut self, run: u64, number: u64, batch: &Batch) {
         self.is_pressing = true;
+        self.ops().reserve((batch.ops.len() + 1) * OP_BYTES);
         self.ops().batch(run, number);
         let is_copied = !is_entry_by_itself(batch);
         if is_copied {

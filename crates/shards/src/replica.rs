@@ -356,15 +356,16 @@ impl Replica {
                     self.runs.insert(run, number);
                     (batch, place_in_batch) = ((run, number), 0);
                 }
-                LogOp::Enqueue { targets, message, marks } => {
+                LogOp::Enqueue { mut targets, message, marks } => {
                     let chunk = entry::chunk_of(*location, &message, decoded.now_ms, marks);
                     let place = Place { file: chunk.file, offset: location.offset + message.start };
                     let message = message.resolve(std::slice::from_ref(payload)).expect("checked when it was decoded");
                     // Most say nothing of it: what nobody looks at need not come out of memory.
                     let says_more = marks.timed || marks.ranked;
                     let stamp = stamp_of(if says_more { message.properties() } else { &[] }, decoded.now_ms);
-                    let (targets, is_gone) = self.append_to_streams(targets, &message, decoded.now_ms);
-                    if is_gone {
+                    if targets.as_slice().iter().any(|queue| queue.is_stream())
+                        && !self.append_to_streams(&mut targets, &message, decoded.now_ms)
+                    {
                         self.refused(batch, place_in_batch);
                     }
                     let (targets, bytes) = (targets.as_slice(), message.len() as u64);
@@ -422,11 +423,8 @@ impl Replica {
         }
     }
 
-    /// Gives a message to those of its targets that are streams. Returns the others, and whether a stream is gone.
-    fn append_to_streams(&mut self, targets: Targets, message: &Message, now_ms: u64) -> (Targets, bool) {
-        if !targets.as_slice().iter().any(|queue| queue.is_stream()) {
-            return (targets, false);
-        }
+    /// Gives a message to those of its targets that are streams, and leaves the others. Returns `false` if a stream is gone.
+    fn append_to_streams(&mut self, targets: &mut Targets, message: &Message, now_ms: u64) -> bool {
         let (streams, others): (Vec<QueueId>, Vec<QueueId>) =
             targets.as_slice().iter().partition(|queue| queue.is_stream());
         let mut is_gone = false;
@@ -440,7 +438,8 @@ impl Replica {
                 self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
             }
         }
-        (Targets::Many(others.into()), is_gone)
+        *targets = Targets::Many(others.into());
+        !is_gone
     }
 
     fn finish_appends(&mut self, now_ms: u64) {

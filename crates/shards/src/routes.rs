@@ -58,6 +58,18 @@ impl Route {
         }
     }
 
+    /// Whether it leads to queues, and no exchange on the way keeps messages.
+    #[inline]
+    pub fn is_plain(&self) -> bool {
+        !self.shards.is_empty() && self.histories.is_empty()
+    }
+
+    /// Whether a publisher may have to be told that a message was not taken. What goes only to the memory of another node is lost with that.
+    #[inline]
+    pub fn may_fail(&self, shards: &Shards) -> bool {
+        self.may_refuse || matches!(self.shards.as_slice(), [(shard, _)] if shards.is_elsewhere(*shard))
+    }
+
     /// Groups queues by the shard that owns them.
     pub fn to(queues: &[Arc<QueueRecord>]) -> Self {
         let may_refuse = queues.iter().any(|queue| queue.settings.overflow != Overflow::DropHead);

@@ -46,6 +46,7 @@ struct Away {
 }
 
 impl Admission for ShardConnections {
+    #[inline]
     fn admit(&mut self, consumer: ConsumerId, bytes: usize) -> bool {
         let Some(peer) = self.connections.get(&consumer.connection) else { return false };
         let share = if peer.shares.is_empty() { None } else { peer.shares.get(&consumer.local) };
@@ -193,6 +194,7 @@ impl ShardConnections {
     }
 
     /// Says something to a connection, at the end of the turn.
+    #[inline]
     pub(crate) fn send(&mut self, connection: u64, event: Event) {
         let Some(peer) = self.connections.get_mut(&connection) else { return };
         if let Some(away) = &peer.away {

@@ -11,6 +11,7 @@ use inboxes::ShardInput;
 use queue::{Batch, ConsumerId, Enqueue, Intervals, MessageRef, Op, Outcome, QueueId, Sequence, Targets};
 use runtime::{MessageMemory, pool};
 
+use crate::routes::Route;
 use crate::shards::Shards;
 
 /// A turn's buffer with less than this in it is not handed over but copied.
@@ -89,6 +90,7 @@ impl Staging {
     }
 
     /// The turn's buffer, to append messages to.
+    #[inline]
     pub fn data(&mut self) -> &mut Vec<u8> {
         if self.data.capacity() == 0 {
             self.data = pool::take_stage();
@@ -135,6 +137,7 @@ impl Staging {
     }
 
     /// Stages a message that lies at the end of the turn's buffer. `publish` names it if a queue refuses it; 0: nobody wants to know.
+    #[inline]
     pub fn enqueue(
         &mut self,
         shard: u32,
@@ -156,6 +159,27 @@ impl Staging {
         };
         let enqueue = Enqueue { targets, message, ttl_ms, priority, publish };
         self.op(shard, Op::Enqueue(enqueue));
+    }
+
+    /// Copies a small message to the end of the turn's buffer, and stages it for all targets of a route.
+    #[inline]
+    pub fn enqueue_parts(&mut self, route: &Route, envelope: &[u8], properties: &[u8], body: &[u8], publish: u64) {
+        debug_assert!(self.open.is_none(), "one message at a time grows at the end of the buffer");
+        let data = self.data();
+        let start = data.len();
+        for part in [envelope, properties, body] {
+            data.extend_from_slice(part);
+        }
+        let envelope_bytes = u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes");
+        let properties_bytes = u32::try_from(properties.len()).expect("a frame is smaller than 4 GiB");
+        for (shard, targets) in &route.shards {
+            self.enqueue(*shard, targets.clone(), start, envelope_bytes, properties_bytes, publish);
+        }
+    }
+
+    /// Whether a message that is not complete lies at the end of the turn's buffer.
+    pub fn has_open_record(&self) -> bool {
+        self.open.is_some()
     }
 
     /// Stages a message that lies in a buffer of its own.
@@ -184,6 +208,7 @@ impl Staging {
     }
 
     /// Stages the settling of one delivery. A run of them for the same consumer is one op.
+    #[inline]
     pub fn settle(&mut self, shard: u32, queue: QueueId, consumer: ConsumerId, outcome: Outcome, sequence: Sequence) {
         let ops = &mut self.stages[shard as usize].ops;
         if let Some(Op::Settle { queue: q, consumer: c, outcome: o, sequences }) = ops.last_mut()
@@ -196,6 +221,7 @@ impl Staging {
     }
 
     /// Stages any op.
+    #[inline]
     pub fn op(&mut self, shard: u32, op: Op) {
         self.staged = true;
         let stage = &mut self.stages[shard as usize];
@@ -328,6 +354,10 @@ struct DurableEntry {
 fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes]) -> Vec<DurableEntry> {
     let messages = ops.iter().any(|op| matches!(op, Op::Enqueue(_)));
     let data = match turn {
+        // A few small messages are copied, so that the buffer stays with its thread.
+        Turn::Whole(data) if messages && data.len() < HAND_OVER_BYTES => {
+            return vec![DurableEntry { ops, payload: data.clone() }];
+        }
         Turn::Whole(data) if messages => {
             // The messages lie already as they are to be logged.
             return vec![DurableEntry { ops, payload: std::mem::take(data) }];

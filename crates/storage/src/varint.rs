@@ -4,6 +4,7 @@
 const MAX_BYTES: usize = 10;
 
 /// Appends a number.
+#[inline]
 pub fn put(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push((value & 0x7F) as u8 | 0x80);
@@ -13,7 +14,21 @@ pub fn put(out: &mut Vec<u8>, mut value: u64) {
 }
 
 /// Takes a number off the front. `None`: there is none.
+#[inline]
 pub fn take(input: &mut &[u8]) -> Option<u64> {
+    let (value, rest) = match **input {
+        [a @ ..0x80, ref rest @ ..] => (u64::from(a), rest),
+        [a, b @ ..0x80, ref rest @ ..] => (u64::from(a & 0x7F) | u64::from(b) << 7, rest),
+        [a, b, c @ ..0x80, ref rest @ ..] => {
+            (u64::from(a & 0x7F) | u64::from(b & 0x7F) << 7 | u64::from(c) << 14, rest)
+        }
+        _ => return take_long(input),
+    };
+    *input = rest;
+    Some(value)
+}
+
+fn take_long(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for at in 0..MAX_BYTES {
         let byte = *input.get(at)?;
@@ -31,6 +46,7 @@ pub fn take(input: &mut &[u8]) -> Option<u64> {
 }
 
 /// The same, for a number that must fit a smaller type.
+#[inline]
 pub fn take_as<T: TryFrom<u64>>(input: &mut &[u8]) -> Option<T> {
     T::try_from(take(input)?).ok()
 }
@@ -41,7 +57,7 @@ mod tests {
 
     #[test]
     fn numbers_come_back_and_bad_ones_do_not() {
-        for value in [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX] {
+        for value in [0, 1, 127, 128, 300, 16_383, 16_384, (1 << 21) - 1, 1 << 21, u64::from(u32::MAX), u64::MAX] {
             let mut out = Vec::new();
             put(&mut out, value);
             out.push(77);
