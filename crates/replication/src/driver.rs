@@ -19,7 +19,7 @@ use metadata::{NodeRecord, OwnerNode};
 use parking_lot::{Mutex, RwLock};
 use runtime::Mailbox;
 use rustc_hash::FxHashMap;
-use storage::{Completion, GroupId, Index, Latencies, LatencyCounts, Log};
+use storage::{GroupId, Index, Latencies, LatencyCounts, Log};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::Instant;

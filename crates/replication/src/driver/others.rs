@@ -194,6 +194,9 @@ impl Cluster {
 
     /// The name of a node that is here and of an earlier release. It knows neither what is kept of messages of AMQP 1.0 nor that messages are moved ([`queue::Op::Pick`]).
     pub fn earlier_node(&self) -> Option<Box<str>> {
+        if !self.has_links() {
+            return None;
+        }
         // Without a run it has said nothing of itself yet.
         let is_earlier = |peer: &&PeerState| peer.is_up && peer.run != 0 && peer.alarms & KNOWS_STREAMS == 0;
         self.peers.read().iter().find(is_earlier).map(|peer| peer.name.as_str().into())
