@@ -57,12 +57,14 @@ pub fn value(out: &mut BytesMut, value: Value<'_>) {
     }
 }
 
+#[inline]
 fn fixed(out: &mut BytesMut, code: u8, data: &[u8]) {
     out.put_u8(code);
     out.put_slice(data);
 }
 
 /// `code` is that of the short form.
+#[inline]
 fn variable(out: &mut BytesMut, code: u8, data: &[u8]) {
     match u8::try_from(data.len()) {
         Ok(length) => out.put_slice(&[code, length]),
@@ -101,8 +103,9 @@ pub struct Writer<'o> {
 
 impl Writer<'_> {
     /// Appends an item.
+    #[inline]
     pub fn put(&mut self, item: Value<'_>) -> &mut Self {
-        if item == Value::Null {
+        if matches!(item, Value::Null) {
             self.nulls += 1;
             return self;
         }
@@ -115,6 +118,7 @@ impl Writer<'_> {
     }
 
     /// Appends the one item that `write` encodes.
+    #[inline]
     pub fn write(&mut self, write: impl FnOnce(&mut BytesMut)) -> &mut Self {
         self.write_nulls();
         write(self.out);
@@ -123,12 +127,14 @@ impl Writer<'_> {
     }
 
     /// Appends a key and its value.
+    #[inline]
     pub fn entry(&mut self, key: Value<'_>, item: Value<'_>) -> &mut Self {
         self.write(|out| value(out, key)).write(|out| value(out, item))
     }
 
+    #[inline]
     fn write_nulls(&mut self) {
-        self.out.put_bytes(0x40, self.nulls as usize);
+        (0..self.nulls).for_each(|_| self.out.put_u8(0x40));
         self.count += std::mem::take(&mut self.nulls);
     }
 }
@@ -159,6 +165,7 @@ pub fn composite(out: &mut BytesMut, descriptor: u64, write: impl FnOnce(&mut Wr
 }
 
 /// Appends the beginning of a described value, which is to follow.
+#[inline]
 pub fn descriptor_of(out: &mut BytesMut, descriptor: u64) {
     out.put_u8(0);
     value(out, Value::Ulong(descriptor));

@@ -55,6 +55,7 @@ impl FrameDecoder {
     ///
     /// # Errors
     /// [`Condition::FramingError`]: nobody knows where the next frame would begin.
+    #[inline]
     pub fn decode<'a>(&self, data: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, Error> {
         let Some(&[s0, s1, s2, s3, offset, kind, c0, c1]) = data.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(None);

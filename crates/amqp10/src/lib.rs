@@ -19,7 +19,7 @@
 //! read in place, one level at a time, and what is kept is refused when it is deeper than [`value::MAX_DEPTH`]. The targets `amqp10_*` in `fuzz/` look for what
 //! this overlooks.
 //!
-//! The crate knows no socket and no clock, no users, queues or exchanges; `broker` does. The specification is "OASIS Advanced Message Queuing Protocol (AMQP)
+//! The crate knows no socket and no clock, no users, queues or exchanges; `connection` does. The specification is "OASIS Advanced Message Queuing Protocol (AMQP)
 //! Version 1.0"; sections that are named here are of its part 1 (types), 2 (transport), 3 (messaging) or 5 (security).
 
 #![forbid(unsafe_code)]
@@ -35,6 +35,7 @@ pub mod opening;
 pub mod performative;
 pub mod session;
 pub mod terminus;
+pub mod transfer;
 pub mod value;
 
 pub use error::{Condition, Error, Fault};

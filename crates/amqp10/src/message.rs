@@ -141,10 +141,16 @@ struct Section<'a> {
 }
 
 /// The next section. `None`: there is none.
+#[inline(always)]
 fn next<'a>(whole: &'a [u8], reader: &mut Reader<'a>) -> Result<Option<Section<'a>>, NoMessage> {
     let rest = reader.rest();
     let at = whole.len() - rest.len();
     let no_section = || NoMessage(format!("{{not_a_message_section,{{position,{at}}}}}"));
+    // As nearly all clients name a section.
+    if let [0, 0x53, code @ 0x70..=0x78, value @ ..] = rest {
+        *reader = Reader::new(value);
+        return Ok(Some(Section { code: (*code).into(), at, value: reader.value()? }));
+    }
     match rest.first() {
         None => return Ok(None),
         Some(0) => {}
@@ -161,6 +167,7 @@ impl<'a> Message<'a> {
     ///
     /// # Errors
     /// When it is none.
+    #[inline(always)]
     pub fn decode(bytes: &'a [u8]) -> Result<Self, NoMessage> {
         let message = Self::take_apart(bytes)?;
         if message.body.is_empty() { Err(NoMessage("missing_amqp_message_body".to_owned())) } else { Ok(message) }
@@ -181,6 +188,7 @@ impl<'a> Message<'a> {
         Ok(message)
     }
 
+    #[inline(always)]
     fn take_apart(bytes: &'a [u8]) -> Result<Self, NoMessage> {
         let mut message = Self {
             header: Header::default(),
@@ -293,7 +301,7 @@ impl Header {
         let mut next = || fields.next().unwrap_or(Value::Null);
         let (durable, priority, ttl) = (next(), next(), next());
         Self {
-            durable: durable == Value::Bool(true),
+            durable: matches!(durable, Value::Bool(true)),
             priority: if let Value::Ubyte(priority) = priority { Some(priority) } else { None },
             ttl_ms: if let Value::Uint(ttl) = ttl { Some(ttl) } else { None },
         }

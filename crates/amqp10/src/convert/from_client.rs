@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use amqp::{ArrayWriter, PropertiesBuilder, RawValue, TableWriter};
 
-use super::kept::is_plain;
+use super::kept::plain_data;
 use super::{AMQP10_TYPE, DEATHS, Kept, OPT_DEATHS, death, urn};
 use crate::address;
 use crate::message::Message;
@@ -29,11 +29,15 @@ enum Header<'a> {
 /// If the message is larger than 4 GiB, which no limit allows.
 pub fn from_client(message: &Message<'_>, out: &mut Vec<u8>) -> u32 {
     let start = out.len();
-    if says_little(message) {
-        out.extend_from_slice(if message.header.durable { &DURABLE[..] } else { &[0, 0] });
-    } else {
-        out.extend_from_slice(&properties(message));
+    if says_little(message)
+        && let Some(data) = plain_data(message)
+    {
+        let properties = if message.header.durable { &DURABLE[..] } else { &[0, 0] };
+        out.extend_from_slice(properties);
+        out.extend_from_slice(data);
+        return properties.len() as u32;
     }
+    out.extend_from_slice(&properties(message));
     let properties_bytes = out.len() - start;
     match message.data() {
         Some(data) => data.for_each(|(_, data)| out.extend_from_slice(data)),
@@ -46,7 +50,7 @@ pub fn from_client(message: &Message<'_>, out: &mut Vec<u8>) -> u32 {
 fn says_little(message: &Message<'_>) -> bool {
     let items = [message.annotations, message.property_fields, message.application_properties];
     let header = &message.header;
-    items.iter().all(Items::is_empty) && header.priority.is_none() && header.ttl_ms.is_none() && is_plain(message)
+    items.iter().all(Items::is_empty) && header.priority.is_none() && header.ttl_ms.is_none()
 }
 
 fn properties(message: &Message<'_>) -> Vec<u8> {

@@ -25,7 +25,7 @@ impl<'a> Kept<'a> {
     /// What is to be kept of a message. `None`: it comes back from its form in 0-9-1 without that.
     #[must_use]
     pub fn of(message: &Message<'_>) -> Option<Vec<u8>> {
-        if message.annotations.is_empty() && is_plain(message) {
+        if message.annotations.is_empty() && plain_data(message).is_some() {
             return None;
         }
         let mut kept = Vec::with_capacity(64 + message.bare.len() - message.body.len());
@@ -110,24 +110,21 @@ impl<'a> Kept<'a> {
     }
 }
 
-/// Whether a message is one piece of data, encoded as it is here, and nothing else.
-pub(super) fn is_plain(message: &Message<'_>) -> bool {
-    let Some(mut data) = message.data().filter(|_| message.bare.len() == message.body.len()) else { return false };
-    let Some((front, bytes)) = data.next() else { return false };
-    data.rest().is_empty() && *front == *data_front(bytes.len())
+/// The data of a message that is one piece of it, encoded as it is here, and nothing else.
+#[inline]
+pub(super) fn plain_data<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
+    let data = message.bare.get(if message.bare.get(3) == Some(&0xA0) { 5 } else { 8 }..)?;
+    let (front, front_bytes) = data_front(data.len());
+    message.bare.starts_with(&front[..front_bytes]).then_some(data)
 }
 
-/// What stands in front of data of so many bytes.
-pub(super) fn data_front(bytes: usize) -> Vec<u8> {
-    let mut front = vec![0, 0x53, u8::try_from(section::DATA).expect("a small number")];
-    match u8::try_from(bytes) {
-        Ok(bytes) => front.extend([0xA0, bytes]),
-        Err(_) => {
-            front.push(0xB0);
-            front.extend(u32::try_from(bytes).expect("messages are smaller than 4 GiB").to_be_bytes());
-        }
+/// What stands in front of data of so many bytes: the first so many of these.
+pub(super) fn data_front(bytes: usize) -> ([u8; 8], usize) {
+    const DATA: u8 = section::DATA as u8;
+    match u32::try_from(bytes).expect("messages are smaller than 4 GiB").to_be_bytes() {
+        [0, 0, 0, bytes] => ([0, 0x53, DATA, 0xA0, bytes, 0, 0, 0], 5),
+        [a, b, c, d] => ([0, 0x53, DATA, 0xB0, a, b, c, d], 8),
     }
-    front
 }
 
 fn put(out: &mut Vec<u8>, bytes: &[u8]) {

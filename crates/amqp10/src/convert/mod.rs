@@ -22,11 +22,13 @@
 mod annotate;
 mod death;
 mod from_client;
+mod heads;
 mod kept;
 mod to_client;
 
 pub use annotate::{added_annotations, annotated, merged_annotations};
 pub use from_client::{from_client, put_value};
+pub use heads::LastHead;
 pub use kept::Kept;
 pub use to_client::{Outgoing, Payload, from_table_value, to_client};
 

@@ -131,7 +131,8 @@ pub(super) fn bare_of_091(out: &mut BytesMut, properties: Properties<'_>, body: 
         application_properties(out, headers);
     }
     if properties.message_type() != Some(AMQP10_TYPE.as_bytes()) || !is_encoded(body) {
-        out.put_slice(&data_front(body.len()));
+        let (front, front_bytes) = data_front(body.len());
+        out.put_slice(&front[..front_bytes]);
     }
 }
 

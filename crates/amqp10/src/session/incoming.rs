@@ -108,6 +108,7 @@ impl Session {
     ///
     /// # Errors
     /// The client sends what it may not: the link or the session ends.
+    #[inline]
     pub fn transfer<'a>(&mut self, transfer: &Transfer<'a>, payload: &'a [u8]) -> Result<Option<Arrived<'a>>, Fault> {
         self.count_transfer()?;
         let handle = transfer.handle;
@@ -126,6 +127,7 @@ impl Session {
     }
 
     /// One transfer less that the client may send.
+    #[inline]
     fn count_transfer(&mut self) -> Result<(), Fault> {
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         if let Some(left) = self.incoming_window.checked_sub(1) {
@@ -140,6 +142,7 @@ impl Session {
     }
 
     /// A message was handled; `is_unconfirmed`: the client will be told of its outcome later. Gives the client new credit when half of it is used up.
+    #[inline]
     pub fn handled(&mut self, handle: u32, is_unconfirmed: bool, out: &mut BytesMut) {
         if let Some(link) = self.incoming.get_mut(&handle) {
             link.delivery_count = link.delivery_count.wrapping_add(1);
@@ -160,6 +163,7 @@ impl Session {
         }
     }
 
+    #[inline]
     fn grant(&mut self, handle: u32, out: &mut BytesMut) {
         let Some(link) = self.incoming.get_mut(&handle) else { return };
         if link.credit > link.max_credit / 2 || link.unconfirmed >= link.max_credit {
@@ -177,9 +181,11 @@ impl Session {
     }
 
     /// Opens the session's window again when half of it is used up. Comes behind what is said of a transfer.
+    #[inline]
     pub fn replenish(&mut self, out: &mut BytesMut) {
         if !self.is_closed && self.incoming_window <= INCOMING_WINDOW / 2 {
-            self.incoming_window = INCOMING_WINDOW;
+            // It grows with the credit of busy links, which it would hold back otherwise.
+            self.incoming_window = self.incoming.values().map(|link| link.max_credit).fold(INCOMING_WINDOW, u32::max);
             self.tell(out, None);
         }
     }
@@ -227,6 +233,7 @@ impl Incoming {
         }
     }
 
+    #[inline]
     fn take<'a>(&mut self, transfer: &Transfer<'a>, payload: &'a [u8]) -> Result<Option<Arrived<'a>>, Fault> {
         let handle = transfer.handle;
         let refuse = |condition, text: String| Fault::Link(handle, Error::new(condition, text));

@@ -5,14 +5,9 @@ use bytes::BytesMut;
 
 use super::{End, LinkFigures, LinkRequest, LinkState, Session};
 use crate::convert::Payload;
-use crate::encode;
 use crate::error::{Condition, Error, Fault};
-use crate::frame::{self, FrameKind};
-use crate::performative::{LinkFlow, code};
-use crate::value::Value;
-
-/// The type code of `true`.
-const TRUE: u8 = 0x41;
+use crate::performative::LinkFlow;
+use crate::transfer::{self, HEAD_BYTES, Head};
 
 /// A link on which the server sends.
 #[derive(Debug)]
@@ -119,11 +114,22 @@ impl Session {
             let text = format!("message size ({size} bytes) > maximum message size ({max} bytes)");
             return Err(Fault::Session(Error::new(Condition::MessageSizeExceeded, text)));
         }
-        link.delivery_count = link.delivery_count.wrapping_add(1);
-        let tag = (!link.settled).then_some(link.next_tag);
-        link.next_tag = link.next_tag.wrapping_add(1);
+        let tag = link.count_delivery();
         self.waiting.push_back(Waiting::Message { parcel, tag });
         Ok(())
+    }
+
+    /// Sends a message in one frame, as a copy of these parts. `false`: it cannot go at once, and is for [`Session::send`].
+    #[inline]
+    pub fn send_now(&mut self, handle: u32, delivery_id: u32, parts: [&[u8]; 2], out: &mut BytesMut) -> bool {
+        let size = parts[0].len() + parts[1].len();
+        let is_free = self.waiting.is_empty() && self.remote_window > 0 && HEAD_BYTES + size <= self.max_frame_size;
+        let takes = |link: &&mut Outgoing| is_free && link.max_message_size.is_none_or(|max| size as u64 <= max);
+        let Some(link) = self.outgoing.get_mut(&handle).filter(takes) else { return false };
+        let head = Head { channel: self.channel, handle, delivery_id, tag: link.count_delivery() };
+        self.begin_transfer(head, size, false, out);
+        parts.iter().for_each(|part| out.extend_from_slice(part));
+        true
     }
 
     /// Sends what the client's window allows. Returns what that counted for.
@@ -152,23 +158,15 @@ impl Session {
 
     /// One frame of a message.
     fn transfer_out(&mut self, parcel: &mut Parcel, tag: Option<u32>, out: &mut Outbox) {
-        let buffer = out.buffer();
-        let start = frame::begin(buffer, FrameKind::Amqp, self.channel);
-        encode::composite(buffer, code::TRANSFER, |transfer| {
-            transfer.put(Value::Uint(parcel.handle)).put(Value::Uint(parcel.delivery_id));
-            let tag_bytes = tag.map(u32::to_be_bytes);
-            transfer.put(Value::Binary(tag_bytes.as_ref().map_or(&[], |tag| &tag[..]))).put(Value::Uint(0));
-            transfer.put(Value::Bool(tag.is_none())).put(Value::Bool(false));
-        });
-        let head_bytes = buffer.len() - start;
-        let room = self.max_frame_size.saturating_sub(head_bytes).max(1);
-        let payload_bytes = parcel.payload.len().min(room);
-        if payload_bytes < parcel.payload.len() {
-            // The last field says whether more follows.
-            *buffer.last_mut().expect("a transfer was written") = TRUE;
-        }
-        frame::end(buffer, start, payload_bytes);
+        let payload_bytes = parcel.payload.len().min(self.max_frame_size.saturating_sub(HEAD_BYTES).max(1));
+        let head = Head { channel: self.channel, handle: parcel.handle, delivery_id: parcel.delivery_id, tag };
+        self.begin_transfer(head, payload_bytes, payload_bytes < parcel.payload.len(), out.buffer());
         parcel.payload.take(payload_bytes, |piece| out.bytes(piece));
+    }
+
+    #[inline]
+    fn begin_transfer(&mut self, head: Head, payload_bytes: usize, more: bool, out: &mut BytesMut) {
+        transfer::head(out, head, payload_bytes, more);
         self.remote_window -= 1;
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
     }
@@ -189,6 +187,13 @@ impl Session {
 }
 
 impl Outgoing {
+    /// Counts a message. Returns its tag, unless it is sent settled.
+    fn count_delivery(&mut self) -> Option<u32> {
+        let tag = self.next_tag;
+        (self.delivery_count, self.next_tag) = (self.delivery_count.wrapping_add(1), tag.wrapping_add(1));
+        (!self.settled).then_some(tag)
+    }
+
     pub(super) fn figures(&self) -> LinkFigures {
         LinkFigures {
             settled: Some(self.settled),

@@ -61,6 +61,14 @@ impl Session {
         let Some(amqp10) = &mut self.amqp10 else { return false };
         let Some(conversation) = amqp10.conversations.get_mut(&number) else { return true };
         let Ok(handle) = consumer_tag.parse() else { return true };
+        let (is_first, body) = (!redelivered && attempts == Attempts::default(), message.body_bytes());
+        if is_first
+            && body.len() < amqp::COPY_BELOW
+            && let Some(head) = amqp10.last_head.of(message.envelope(), message.properties(), body.len())
+            && conversation.talk.send_now(handle, id_of(delivery_tag), [head, body], self.outbox.buffer())
+        {
+            return true;
+        }
         let (exchange, routing_key) = split_envelope(message.envelope());
         let outgoing = Outgoing {
             exchange,
@@ -72,6 +80,9 @@ impl Session {
             failed: attempts.failed,
         };
         let payload = to_client(&outgoing, &mut amqp10.scratch);
+        if is_first {
+            amqp10.last_head.keep(message.envelope(), outgoing.properties, &payload);
+        }
         let sent = conversation.talk.send(Parcel { handle, delivery_id: id_of(delivery_tag), payload, cost });
         // It counts until it is in the socket, and it may have to wait for the client's window before.
         self.unwritten_deliveries -= cost;

@@ -27,8 +27,9 @@ use std::time::{Duration, Instant};
 
 use amqp::methods::{AMQPClass, channel, connection};
 use amqp::{Exception, ReplyCode};
+use amqp10::convert::LastHead;
 use amqp10::frame::{Frame, FrameDecoder};
-use amqp10::performative::Performative;
+use amqp10::performative::{Performative, Transfer};
 use amqp10::session::Session as Talk;
 use amqp10::{Condition, Error, Fault as Said};
 use auth_backends::Question;
@@ -70,6 +71,7 @@ pub(crate) struct Amqp10 {
     answers: VecDeque<(u16, Result<AMQPClass, Fault>)>,
     /// Where small things are encoded.
     scratch: BytesMut,
+    last_head: LastHead,
 }
 
 /// A session and what its links are for.
@@ -300,6 +302,13 @@ impl Session {
                     self.phase = Phase::Gone;
                 }
                 Ok(())
+            }
+            Phase::Running
+                if frame.channel < self.channel_max
+                    && self.amqp10.as_ref().is_some_and(|amqp10| amqp10.conversations.contains_key(&number))
+                    && let Some((transfer, payload)) = Transfer::decode_usual(frame.body) =>
+            {
+                self.transfer(number, &transfer, payload)
             }
             phase => Performative::decode(frame.body).map_err(Fault10::from).and_then(|(performative, payload)| {
                 match performative {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use amqp::methods::connection::Open as OpenMethod;
 use amqp::{FieldTable, RawTable, TableWriter};
+use amqp10::convert::LastHead;
 use amqp10::convert::put_value;
 use amqp10::frame::{AMQP_HEADER, FrameDecoder, FrameKind, SASL_HEADER};
 use amqp10::opening::{Limits, LoginOutcome, agree, login, login_outcome, offer_mechanisms, opened};
@@ -37,6 +38,7 @@ impl Session {
             conversations: FxHashMap::default(),
             answers: std::collections::VecDeque::new(),
             scratch: BytesMut::new(),
+            last_head: LastHead::default(),
         };
         self.amqp10 = Some(Box::new(amqp10));
         self.outbox.buffer().extend_from_slice(&SASL_HEADER);

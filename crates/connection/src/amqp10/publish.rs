@@ -158,9 +158,9 @@ impl Session {
         let message =
             Message::decode(&arrived.message).map_err(|error| end_link(Condition::DecodeError, error.to_string()))?;
         let has_earlier_node = self.node.cluster().earlier_node().is_some();
-        if !has_earlier_node && let Some(envelope) = self.plain_envelope(number, arrived, &message) {
+        if !has_earlier_node && let Some(open) = self.begin_plain(number, arrived, &message) {
             let published =
-                self.publish_converted(number, arrived, |session| session.publish_plain(number, &envelope, &message));
+                self.publish_converted(number, arrived, |session| session.publish_plain(number, open, &message));
             return published.map_err(|exception| refused_for(handle, exception, Refused::Link));
         }
         let (exchange, key, is_anonymous) = self.target_of(number, handle, &message)?;
@@ -196,35 +196,45 @@ impl Session {
             let envelope = &record.bytes[..usize::from(envelope_bytes)];
             rights(self.ask_about_message(number, envelope, properties))?;
         }
-        self.count_published(number, &record.bytes[..usize::from(envelope_bytes)], record.bytes.len() - head);
+        self.open(number).tally.publishes(&record.bytes);
+        self.count_published(number, record.bytes.len() - head);
         let published = self.publish_converted(number, arrived, |session| session.publish_record(number, record));
         published.map_err(|exception| refused_for(handle, exception, refuse_address))
     }
 
-    /// Exchange and routing key of a message like most: small, on a link that says where it goes, and without anything that has to be looked at.
-    fn plain_envelope(&mut self, number: u16, arrived: &Arrived<'_>, message: &Message<'_>) -> Option<Envelope> {
+    /// Writes exchange and routing key into the turn's buffer, of a message like most: small, on a link that says where it goes, and without anything that has to be looked at.
+    fn begin_plain(&mut self, number: u16, arrived: &Arrived<'_>, message: &Message<'_>) -> Option<OpenRecord> {
         let is_plain = arrived.message.len() < OWN_BUFFER_BYTES
             && message.annotations.is_empty()
             && message.properties.user_id.is_none()
             && self.user().authority().is_none();
-        let Some(Link::Sender(sender)) = self.conversation(number).links.get(&arrived.handle) else { return None };
+        let conversation = self.amqp10.as_ref().filter(|_| is_plain)?.conversations.get(&number)?;
+        let Link::Sender(sender) = conversation.links.get(&arrived.handle)? else { return None };
         let key = match &sender.key {
             Key::Fixed(key) => key.as_str(),
             Key::Subject | Key::Queue => message.properties.subject.unwrap_or_default(),
         };
-        if is_plain { Envelope::new(sender.exchange.as_deref()?, key) } else { None }
+        let exchange = sender.exchange.as_deref()?;
+        let lengths = [u8::try_from(exchange.len()).ok()?, u8::try_from(key.len()).ok()?];
+        let data = self.staging.data();
+        let start = data.len();
+        for (length, text) in lengths.into_iter().zip([exchange, key]) {
+            data.push(length);
+            data.extend_from_slice(text.as_bytes());
+        }
+        let envelope_bytes = u16::from(lengths[0]) + u16::from(lengths[1]) + 2;
+        Some(OpenRecord { channel: number, start, envelope_bytes, properties_bytes: 0 })
     }
 
     /// Publishes such a message from where the messages of the turn lie.
-    fn publish_plain(&mut self, number: u16, envelope: &Envelope, message: &Message<'_>) -> Result<(), Fault> {
-        self.staging.begin(number, envelope.bytes());
-        let properties_bytes = from_client(message, self.staging.data());
-        let open = self.staging.take_open(number).expect("it was begun above");
-        let open = OpenRecord { properties_bytes, ..open };
-        let head = open.start + envelope.bytes().len() + properties_bytes as usize;
-        let body_bytes = self.staging.turn_data().len() - head;
-        self.count_published(number, envelope.bytes(), body_bytes);
-        self.publish_from_turn(number, open)
+    fn publish_plain(&mut self, number: u16, open: OpenRecord, message: &Message<'_>) -> Result<(), Fault> {
+        let data = self.staging.data();
+        self.channels.get_mut(&number).expect("a session is an open channel").tally.publishes(&data[open.start..]);
+        let properties_start = data.len();
+        let properties_bytes = from_client(message, data);
+        let body_bytes = data.len() - properties_start - properties_bytes as usize;
+        self.count_published(number, body_bytes);
+        self.publish_from_turn(number, OpenRecord { properties_bytes, ..open })
     }
 
     /// Exchange and routing key of a message, and whether it says so itself.
@@ -262,12 +272,10 @@ impl Session {
         Ok((exchange, key, true))
     }
 
-    fn count_published(&mut self, number: u16, envelope: &[u8], body_bytes: usize) {
+    fn count_published(&mut self, number: u16, body_bytes: usize) {
         self.tally.count(Counted::Publish);
         self.sizes.count(body_bytes as u64);
-        let channel = self.open(number);
-        channel.tally.publishes(envelope);
-        channel.tally.of_publish(Counted::Publish, 1);
+        self.open(number).tally.of_publish(Counted::Publish, 1);
     }
 
     /// Publishes as `basic.publish` with `mandatory` does, and keeps what is needed to tell the client of the outcome.
@@ -370,31 +378,6 @@ fn drop_sections(bytes: &mut Vec<u8>, start: usize, properties_bytes: u32) -> u3
             bytes.splice(properties, plain);
             plain_bytes
         }
-    }
-}
-
-/// Exchange and routing key, as a message has them in front.
-struct Envelope {
-    bytes: [u8; 2 * (SHORT + 1)],
-    length: usize,
-}
-
-impl Envelope {
-    /// `None`: one of them is too long.
-    fn new(exchange: &str, key: &str) -> Option<Self> {
-        let mut envelope = Self { bytes: [0; 2 * (SHORT + 1)], length: 0 };
-        for text in [exchange, key] {
-            let length = u8::try_from(text.len()).ok()?;
-            envelope.bytes[envelope.length] = length;
-            let start = envelope.length + 1;
-            envelope.length = start + text.len();
-            envelope.bytes[start..envelope.length].copy_from_slice(text.as_bytes());
-        }
-        Some(envelope)
-    }
-
-    fn bytes(&self) -> &[u8] {
-        &self.bytes[..self.length]
     }
 }
 
