@@ -7,7 +7,7 @@
 //! and puts chunks for subscriptions into the [`output::Output`], from where they go to the socket without being copied. Commands that have to wait for
 //! somebody (the metadata, a server that knows permissions) are awaited, and the connection does nothing else meanwhile, as with RabbitMQ.
 //!
-//! What holds a client up: a publisher is not read while more than 1 MiB of what it sent is not confirmed, or an alarm is on; a subscription gets as many chunks as
+//! What holds a client up: a publisher is not read while more than 4 MiB of what it sent is not confirmed, or an alarm is on; a subscription gets as many chunks as
 //! it has credit for, while less than [`connection::OUTPUT_HIGH`] waits for the socket.
 
 mod accept;

@@ -7,8 +7,10 @@ use std::task::{Context, Poll, ready};
 use amqp::Outbox;
 use bytes::{Bytes, BytesMut};
 use rustix::fs::sendfile;
+use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use stream::ChunkRef;
 use tokio::io::Interest;
+use tokio::net::TcpStream;
 
 use crate::socket::Socket;
 
@@ -115,7 +117,7 @@ impl Output {
             }
             written
         } else {
-            ready!(write_outbox(context, socket, outbox))?
+            ready!(write_before_file(context, socket, outbox))?
         };
         self.part_bytes -= written;
         Poll::Ready(Ok(written))
@@ -130,21 +132,39 @@ fn write_outbox(context: &mut Context<'_>, socket: &mut Socket, outbox: &mut Out
     Poll::Ready(Ok(written))
 }
 
+/// The header of a chunk waits in the kernel for its data: a packet of its own would wake the client for nothing.
+fn write_before_file(context: &mut Context<'_>, socket: &mut Socket, outbox: &mut Outbox) -> Poll<io::Result<usize>> {
+    let Socket::Plain(stream) = &*socket else { return write_outbox(context, socket, outbox) };
+    let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
+    let count = outbox.io_slices(&mut slices);
+    let flags = SendFlags::MORE | SendFlags::NOSIGNAL;
+    let send = || sendmsg(stream, &slices[..count], &mut SendAncillaryBuffer::default(), flags);
+    let written = ready!(when_writable(context, stream, send))?;
+    outbox.advance(written);
+    Poll::Ready(Ok(written))
+}
+
+/// Makes a system call that writes, as soon as the socket takes something.
+fn when_writable(
+    context: &mut Context<'_>,
+    stream: &TcpStream,
+    mut send: impl FnMut() -> rustix::io::Result<usize>,
+) -> Poll<io::Result<usize>> {
+    loop {
+        ready!(stream.poll_write_ready(context))?;
+        match stream.try_io(Interest::WRITABLE, || Ok(send()?)) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            written => return Poll::Ready(written),
+        }
+    }
+}
+
 fn write_file(context: &mut Context<'_>, socket: &mut Socket, part: &mut FilePart) -> Poll<io::Result<usize>> {
     let Socket::Plain(stream) = &*socket else { return Poll::Ready(Err(io::ErrorKind::Unsupported.into())) };
     let file = part.chunk.file().ok_or(io::ErrorKind::Unsupported)?;
-    loop {
-        ready!(stream.poll_write_ready(context))?;
-        let send = || Ok(sendfile(stream, file, Some(&mut part.position), part.left)?);
-        match stream.try_io(Interest::WRITABLE, send) {
-            // The file is shorter than the chunk says: the client would wait for ever.
-            Ok(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-            Ok(written) => {
-                part.left -= written;
-                return Poll::Ready(Ok(written));
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Poll::Ready(Err(error)),
-        }
-    }
+    let written =
+        ready!(when_writable(context, stream, || sendfile(stream, file, Some(&mut part.position), part.left)))?;
+    part.left -= written;
+    // With nothing the file is shorter than the chunk says: the client would wait for ever.
+    Poll::Ready(if written == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(written) })
 }

@@ -88,6 +88,7 @@ impl Connection {
             |publisher: &Publisher| RecordBuilder::new(Some(&*publisher.reference).filter(|name| !name.is_empty()));
         let max_uncompressed = self.node.settings().stream.max_uncompressed_batch_bytes;
         let (mut record, mut ids, mut refused) = (begin(publisher), Vec::new(), Vec::new());
+        record.reserve(entries.bytes());
         let mut messages = 0;
         for entry in entries {
             let entry = entry?;

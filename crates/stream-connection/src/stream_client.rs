@@ -68,7 +68,7 @@ pub(crate) struct StreamClient {
 
 impl StreamClient {
     /// With so many bytes on their way whoever sends them should not be read: that is how a flood is slowed to the pace of the disks.
-    pub(crate) const IN_FLIGHT_HIGH: usize = 1024 * 1024;
+    pub(crate) const IN_FLIGHT_HIGH: usize = 4 * 1024 * 1024;
 
     /// One that has published nothing.
     #[must_use]

@@ -114,6 +114,12 @@ pub struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
+    /// How many bytes those take that are left, with their ids.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.reader.rest().len()
+    }
+
     pub(crate) fn new(version: u16, bytes: &'a [u8]) -> Self {
         Self { has_filter_values: version > 1, reader: Reader::new(bytes) }
     }

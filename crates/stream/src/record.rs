@@ -47,6 +47,11 @@ impl RecordBuilder {
         self.entries >= MAX_ENTRIES || self.data.len() >= FULL_BYTES
     }
 
+    /// Makes room for about so many bytes of messages, so that they are not moved as it grows.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.data.reserve(bytes.min(FULL_BYTES));
+    }
+
     /// Whether nothing is in it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
