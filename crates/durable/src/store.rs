@@ -166,6 +166,11 @@ impl Store {
         &self.streams
     }
 
+    /// Whether there is room only for what makes the log shorter: the log has no next file, or streams cannot be written.
+    pub fn is_full(&self) -> bool {
+        self.log().admission() == storage::Admission::CriticalOnly || self.streams().has_unwritten()
+    }
+
     /// The file system: a real or a simulated one.
     pub fn fs(&self) -> &Arc<dyn FileSystem> {
         &self.fs

@@ -7,7 +7,6 @@ use std::time::Duration;
 use inboxes::{Connections, Event};
 use serde_json::json;
 use shards::Shards;
-use storage::Admission as LogAdmission;
 
 use crate::settings::Settings;
 
@@ -81,14 +80,8 @@ impl Alarms {
     fn check_disk(&self) -> bool {
         let limit = self.settings.disk_free_limit_bytes.bytes();
         let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).unwrap_or(u64::MAX);
-        let refused = match self.shards.store().log().admission() {
-            LogAdmission::Open => false,
-            LogAdmission::CriticalOnly => true,
-            // This node ends, which nobody need wait for. Why is for those to say who hear of their groups.
-            LogAdmission::Stopped => false,
-        };
         let others = self.shards.cluster().alarms_of_others();
-        let is_short = free < limit || refused;
+        let is_short = free < limit || self.shards.store().is_full();
         self.set_alarm(&self.disk_alarm, is_short || others & DISK_SHORT != 0, "disk", limit);
         is_short
     }
@@ -147,7 +140,7 @@ pub(crate) async fn watch(alarms: Arc<Alarms>) {
             }
         }
         let short = (u8::from(is_short) * MEMORY_SHORT) | (u8::from(disk_is_short) * DISK_SHORT);
-        let log_is_full = alarms.shards.store().log().admission() == LogAdmission::CriticalOnly;
+        let log_is_full = alarms.shards.store().is_full();
         alarms.shards.set_log_of_others_full(others & LOG_FULL != 0);
         alarms
             .shards

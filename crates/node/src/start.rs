@@ -12,7 +12,7 @@ use replication::{
     Cluster, ClusterSettings, Credentials, Inboxes, MAX_OTHER_NODES, Question, StartError, StoredFormation,
 };
 use runtime::{Mailbox, abort_on_panic};
-use shards::{LogKeeper, RemoteTransientQueues, ShardSettings, Shards, retain_streams, run_local_shard, start_replica};
+use shards::{LogKeeper, RemoteTransientQueues, ShardSettings, Shards, keep_streams, run_local_shard, start_replica};
 use storage::{DiskFs, FileSystem, LogOptions, SlowSync, StorageError, Verify};
 use tokio::sync::mpsc;
 
@@ -201,7 +201,7 @@ impl Node {
                 .run(),
         );
         abort_on_panic::spawn(LogKeeper::new(Arc::clone(shards)).run());
-        abort_on_panic::spawn(retain_streams(Arc::clone(&self.store)));
+        abort_on_panic::spawn(keep_streams(Arc::clone(shards)));
         abort_on_panic::spawn(Arc::clone(cluster).tick());
         Ok(())
     }
@@ -231,9 +231,7 @@ impl Node {
         cluster.fetch_exchange_states().await;
         self.shards.configure_streams();
         self.directory.set_knows_metadata();
-        for durable_shard in 0..self.settings.durable_shards {
-            self.shards.shard(self.shards.durable_shard(durable_shard)).send(ShardInput::Retry);
-        }
+        self.shards.wake_replicas();
         Ok(())
     }
 }

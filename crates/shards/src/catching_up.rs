@@ -100,12 +100,13 @@ impl Replica {
         if !self.transfers.is_wanted {
             return;
         }
+        let (streams, ids) = (self.shards.store().streams(), streams_of(&self.shard));
+        let Some(states) = states_of(streams, &ids) else { return };
         self.transfers.is_wanted = false;
         let (group, applied) = (self.group, Index(self.applied));
         let offered = self.cluster.call(|node, now| node.offer_snapshot(group, applied, now)).flatten();
         let Some(snapshot) = offered else { return };
-        let (streams, ids) = (self.shards.store().streams(), streams_of(&self.shard));
-        let (states, copies) = (states_of(streams, &ids), OutgoingStreams::of(streams, &ids));
+        let copies = OutgoingStreams::of(streams, &ids);
         let state = replica_snapshot::encode(&self.shard, &self.runs, &states, self.applied);
         let inbox = self.shards.shard_inbox(self.index as usize);
         let more = move || inbox.send(ShardInput::Retry);

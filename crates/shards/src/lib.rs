@@ -48,5 +48,5 @@ pub use routes::{Route, RouteCache, Versions};
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};
 pub use shards::{ShardSettings, Shards};
 pub use staging::{OWN_BUFFER_BYTES, OpenRecord, Record, Sent, Staging};
-pub use streams::retain_streams;
+pub use streams::keep_streams;
 pub use turns::{PUBLISH_NUMBER_BITS, Turn, Turns};

@@ -495,12 +495,12 @@ impl Replica {
         if self.saving.is_under_way || self.applied == 0 || self.transfers.has_arrived() {
             return;
         }
+        let streams = streams_of(&self.shard);
+        let Some(states) = states_of(self.shards.store().streams(), &streams) else { return };
         self.saving.is_under_way = true;
         (self.saving.is_due, self.saving.bytes) = (false, 0);
         self.saving.storing.append(&mut self.saving.moved);
         let applied = self.applied;
-        let streams = streams_of(&self.shard);
-        let states = states_of(self.shards.store().streams(), &streams);
         let bytes = replica_snapshot::encode(&self.shard, &self.runs, &states, applied);
         let (shards, inbox, durable_shard) = (Arc::clone(&self.shards), Arc::clone(&self.inbox), self.durable_shard);
         background::run(move || {

@@ -189,7 +189,8 @@ fn pass_over_damage(store: &Store, durable_shard: u32, restored: Restored) -> Re
     stream_appends::replay(store, durable_shard, &shard, applied, last)?;
     let ids = streams_of(&shard);
     store.streams().sync(ids.iter().map(|stream| stream.0))?;
-    let state = encode(&shard, &runs, &states_of(store.streams(), &ids), last);
+    let states = states_of(store.streams(), &ids).ok_or_else(|| StorageError::Full { dir: store.dir().to_owned() })?;
+    let state = encode(&shard, &runs, &states, last);
     snapshot::store_at(&**store.fs(), store.dir(), &path(store.dir(), durable_shard), &state)?;
     let stored = decode(&state, |_| follower_settings()).expect("what was just written can be read");
     Ok(Restored { lost, ..stored })

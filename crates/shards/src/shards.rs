@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use queue::{Letter, Op, QueueId, Release};
 use replication::Cluster;
 use runtime::{Failure, Mailbox, MessageMemory};
-use storage::Admission as LogAdmission;
 use topology::QueueRecord;
 
 use crate::letters::{DeadLetterInput, PendingDeadLetter};
@@ -253,9 +252,16 @@ impl Shards {
         self.shard(shard).send(ShardInput::Ops(ops));
     }
 
+    /// Has all replicas look again at what had to wait.
+    pub fn wake_replicas(&self) {
+        for durable_shard in 0..self.settings.durable_shards {
+            self.shard(self.durable_shard(durable_shard)).send(ShardInput::Retry);
+        }
+    }
+
     /// Whether the log of a node, this or another, has room only for what makes it shorter.
     pub(crate) fn is_log_full(&self) -> bool {
-        self.is_log_of_others_full.load(Ordering::Relaxed) || self.store.log().admission() == LogAdmission::CriticalOnly
+        self.is_log_of_others_full.load(Ordering::Relaxed) || self.store.is_full()
     }
 
     /// Says whether the log of another node has room for removals only.

@@ -24,9 +24,13 @@ pub(crate) fn streams_of(shard: &Shard) -> Vec<QueueId> {
     shard.logged_queues().map(|(queue, _)| queue).filter(|queue| queue.is_stream()).collect()
 }
 
-/// How far these streams are.
-pub(crate) fn states_of(streams: &Streams, ids: &[QueueId]) -> StreamStates {
-    ids.iter().map(|queue| (*queue, streams.find(queue.0).map(|stream| stream.state()).unwrap_or_default())).collect()
+/// How far these streams are. `None`: chunks of one wait for the disk, so its files are behind the log.
+pub(crate) fn states_of(streams: &Streams, ids: &[QueueId]) -> Option<StreamStates> {
+    let state = |queue: &QueueId| match streams.find(queue.0) {
+        Some(stream) => (!stream.has_unwritten()).then(|| (*queue, stream.state())),
+        None => Some((*queue, State::default())),
+    };
+    ids.iter().map(state).collect()
 }
 
 /// Puts the states in front of that of the shard.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
-use durable::Store;
 use metadata::Vhost;
 use queue::QueueId;
 use runtime::{background, clock};
@@ -78,8 +77,9 @@ impl Shards {
     }
 }
 
-/// Lets go of what streams need not keep any more. Runs for as long as the node does.
-pub async fn retain_streams(store: Arc<Store>) {
+/// Lets go of what streams need not keep any more, and writes what waited for the disk. Runs for as long as the node does.
+pub async fn keep_streams(shards: Arc<Shards>) {
+    let store = shards.store();
     loop {
         tokio::time::sleep(RETENTION_INTERVAL).await;
         let is_bounded = |stream: &Arc<Stream>| {
@@ -87,10 +87,11 @@ pub async fn retain_streams(store: Arc<Store>) {
             max_bytes.is_some() || max_age_ms.is_some()
         };
         let bounded: Vec<_> = store.streams().all().into_iter().filter(is_bounded).collect();
-        if bounded.is_empty() {
+        if bounded.is_empty() && !store.streams().has_unwritten() {
             continue;
         }
         let (done, finished) = tokio::sync::oneshot::channel();
+        let shards = Arc::clone(&shards);
         background::run(move || {
             for stream in bounded {
                 match stream.retain(clock::now_ms()) {
@@ -101,9 +102,23 @@ pub async fn retain_streams(store: Arc<Store>) {
                     }
                 }
             }
+            write_unwritten(&shards);
             let _ = done.send(());
         });
         // Gone with the runtime, if the node stops.
         let _ = finished.await;
+    }
+}
+
+fn write_unwritten(shards: &Shards) {
+    let streams = shards.store().streams();
+    if !streams.has_unwritten() {
+        return;
+    }
+    if let Err(error) = streams.all().iter().try_for_each(|stream| stream.write_unwritten()) {
+        shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
+    } else if !streams.has_unwritten() {
+        tracing::info!("streams take messages again");
+        shards.wake_replicas();
     }
 }

@@ -249,7 +249,7 @@ pub struct ChunkBuilder {
     parts: Vec<Part>,
     entries: usize,
     records: u32,
-    data_bytes: usize,
+    pub(crate) data_bytes: usize,
     /// What messages say of themselves for filters; the empty one stands for those that say nothing.
     values: BTreeSet<Box<[u8]>>,
 }

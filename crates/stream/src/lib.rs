@@ -34,6 +34,7 @@ mod stream;
 mod streams;
 mod tracking;
 mod transfer;
+mod unwritten;
 
 pub use chunk::{Batch, ChunkBuilder, Entries, Entry, HEADER_BYTES, Header, MAX_ENTRIES};
 pub use error::ReadError;

@@ -36,6 +36,7 @@ impl Stream {
             }
         }
         let mut writer = self.writer.lock();
+        self.forget_unwritten(&mut writer);
         (writer.active, writer.places, writer.indexed_at) = (None, places, indexed_at);
         *self.tracking.lock() = tracking;
         let waiting = {

@@ -72,6 +72,7 @@ impl Stream {
             first.is_some()
         };
         if is_first {
+            self.writer.lock().close(segment.name);
             self.files.remove(segment.name);
         }
         is_first

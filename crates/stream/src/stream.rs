@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use crate::index::{EVERY_BYTES, Place};
 use crate::record::Record;
 use crate::segment::{FIRST_CHUNK, MAGIC, Segment};
 use crate::tracking::{State, Tracking};
+use crate::unwritten::Unwritten;
 
 /// How a stream is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +60,8 @@ pub struct Status {
 pub struct Stream {
     pub(crate) id: u64,
     pub(crate) files: Files,
+    /// What waits for the disk, of all streams of the node.
+    pub(crate) unwritten_bytes: Arc<AtomicUsize>,
     /// Whoever appends has this, and then for a moment `view`.
     pub(crate) writer: Mutex<Writer>,
     pub(crate) view: Mutex<View>,
@@ -78,10 +82,13 @@ pub(crate) struct Writer {
     pub(crate) places: u64,
     pub(crate) indexed_at: u64,
     /// Written since the last sync.
-    unsynced: Vec<Arc<dyn File>>,
+    unsynced: Vec<(Name, Arc<dyn File>)>,
+    /// What the disk did not take yet, the oldest first.
+    pub(crate) unwritten: VecDeque<Unwritten>,
 }
 
 pub(crate) struct Active {
+    name: Name,
     segment: Arc<dyn File>,
     index: Arc<dyn File>,
     is_unsynced: bool,
@@ -102,7 +109,7 @@ pub(crate) struct View {
     pub(crate) is_deleted: bool,
     pub(crate) waiting: Vec<Waker>,
     /// Those who only want to know when it is deleted.
-    mourners: Vec<Waker>,
+    awaiting_deletion: Vec<Waker>,
     /// How often those who waited were woken.
     pub(crate) wakes: u64,
 }
@@ -127,8 +134,15 @@ impl View {
 }
 
 impl Stream {
-    pub(crate) fn new(id: u64, files: Files) -> Self {
-        Self { id, files, writer: Mutex::default(), view: Mutex::default(), tracking: Mutex::default() }
+    pub(crate) fn new(id: u64, files: Files, unwritten_bytes: Arc<AtomicUsize>) -> Self {
+        Self {
+            id,
+            files,
+            unwritten_bytes,
+            writer: Mutex::default(),
+            view: Mutex::default(),
+            tracking: Mutex::default(),
+        }
     }
 
     /// Says how it is to be kept from now on.
@@ -158,7 +172,7 @@ impl Stream {
         }
     }
 
-    /// What has to be known to go on from here.
+    /// What has to be known to go on from here. Not while it [`has_unwritten`](Self::has_unwritten) chunks.
     #[must_use]
     pub fn state(&self) -> State {
         let (next_offset, generation) = {
@@ -192,8 +206,8 @@ impl Stream {
         if view.is_deleted {
             return Poll::Ready(());
         }
-        if !view.mourners.iter().any(|waker| waker.will_wake(context.waker())) {
-            view.mourners.push(context.waker().clone());
+        if !view.awaiting_deletion.iter().any(|waker| waker.will_wake(context.waker())) {
+            view.awaiting_deletion.push(context.waker().clone());
         }
         Poll::Pending
     }
@@ -201,11 +215,14 @@ impl Stream {
     /// Readers hear that there is nothing more to come.
     pub(crate) fn delete(&self) {
         let (segments, waiting) = {
-            let _writer = self.writer.lock();
+            let mut writer = self.writer.lock();
+            self.forget_unwritten(&mut writer);
+            // Open files would keep their space.
+            *writer = Writer::default();
             let mut view = self.view.lock();
             view.is_deleted = true;
-            let mourners = std::mem::take(&mut view.mourners);
-            (std::mem::take(&mut view.segments), [view.take_waiting(), mourners].concat())
+            let awaiting_deletion = std::mem::take(&mut view.awaiting_deletion);
+            (std::mem::take(&mut view.segments), [view.take_waiting(), awaiting_deletion].concat())
         };
         waiting.into_iter().for_each(Waker::wake);
         segments.iter().for_each(|segment| self.files.remove(segment.name));
@@ -230,22 +247,15 @@ impl Stream {
         Ok(())
     }
 
-    /// Appends a chunk: readers have it when this returns. An empty one is nothing.
-    ///
-    /// # Errors
-    /// The disk takes no more. Nothing was appended, and the same may be tried again.
-    pub fn append(&self, chunk: ChunkBuilder, timestamp_ms: i64) -> io::Result<()> {
-        if chunk.is_empty() {
-            return Ok(());
-        }
-        let mut writer = self.writer.lock();
-        let (next_offset, generation, settings, last) = {
+    /// Writes a chunk behind the last one: readers have it when this returns. After an error nothing was appended, and the same may be tried again.
+    pub(crate) fn write(&self, writer: &mut Writer, unwritten: &Unwritten) -> io::Result<()> {
+        let Unwritten { ref chunk, timestamp_ms, settings } = *unwritten;
+        let (next_offset, generation, last) = {
             let view = self.view.lock();
             if view.is_deleted {
                 return Ok(());
             }
-            let last = view.segments.back().map(|segment| (segment.name, segment.bytes));
-            (view.next_offset, view.generation, view.settings, last)
+            (view.next_offset, view.generation, view.segments.back().map(|segment| (segment.name, segment.bytes)))
         };
         let going_on = last.filter(|(_, bytes)| *bytes < settings.segment_bytes);
         let (name, position) = match going_on {
@@ -284,12 +294,17 @@ impl Stream {
     /// The disk. What it has is unknown then.
     pub(crate) fn sync(&self) -> io::Result<bool> {
         let unsynced = self.writer.lock().take_unsynced();
-        unsynced.iter().try_for_each(|file| file.sync())?;
+        unsynced.iter().try_for_each(|(_, file)| file.sync())?;
         Ok(!unsynced.is_empty())
     }
 }
 
 impl Writer {
+    /// Closes the files of a segment that goes: while they are open they keep their space.
+    pub(crate) fn close(&mut self, name: Name) {
+        self.unsynced.retain(|(of, _)| *of != name);
+    }
+
     /// Goes on with a segment that is there.
     fn open(&mut self, files: &Files, name: Name) -> io::Result<()> {
         if self.active.is_none() {
@@ -298,7 +313,7 @@ impl Writer {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => files.create(&files.index(name))?,
                 opened => opened?,
             };
-            self.active = Some(Active { segment, index, is_unsynced: false });
+            self.active = Some(Active { name, segment, index, is_unsynced: false });
         }
         Ok(())
     }
@@ -308,7 +323,7 @@ impl Writer {
         let segment = files.create(&files.segment(name))?;
         segment.write_at(&[IoSlice::new(&MAGIC)], 0)?;
         let index = files.create(&files.index(name))?;
-        self.active = Some(Active { segment, index, is_unsynced: false });
+        self.active = Some(Active { name, segment, index, is_unsynced: false });
         (self.places, self.indexed_at) = (0, 0);
         Ok(())
     }
@@ -317,7 +332,7 @@ impl Writer {
     fn write(&mut self, chunk: &[IoSlice<'_>], place: Place) -> io::Result<()> {
         let active = self.active.as_mut().expect("a segment was opened for it");
         if !std::mem::replace(&mut active.is_unsynced, true) {
-            self.unsynced.extend([Arc::clone(&active.segment), Arc::clone(&active.index)]);
+            self.unsynced.extend([&active.segment, &active.index].map(|file| (active.name, Arc::clone(file))));
         }
         active.segment.write_at(chunk, place.position)?;
         if self.places == 0 || place.position >= self.indexed_at + EVERY_BYTES {
@@ -328,7 +343,7 @@ impl Writer {
     }
 
     /// The files that were written since the last call. One that was not is closed.
-    fn take_unsynced(&mut self) -> Vec<Arc<dyn File>> {
+    fn take_unsynced(&mut self) -> Vec<(Name, Arc<dyn File>)> {
         self.active.take_if(|active| !active.is_unsynced);
         if let Some(active) = &mut self.active {
             active.is_unsynced = false;

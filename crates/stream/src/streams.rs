@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
@@ -24,6 +25,7 @@ pub struct Streams {
     streams: RwLock<FxHashMap<u64, Arc<Stream>>>,
     /// What an earlier run left, until somebody says how far it is.
     found: Mutex<FxHashMap<u64, Found>>,
+    unwritten_bytes: Arc<AtomicUsize>,
 }
 
 impl std::fmt::Debug for Streams {
@@ -53,7 +55,13 @@ impl Streams {
             }
         }
         let found = found.into_iter().map(|(stream, segments)| (stream, segments.into_iter().collect())).collect();
-        Ok(Self { fs, dir: dir.into(), streams: RwLock::default(), found: Mutex::new(found) })
+        Ok(Self {
+            fs,
+            dir: dir.into(),
+            streams: RwLock::default(),
+            found: Mutex::new(found),
+            unwritten_bytes: Arc::default(),
+        })
     }
 
     /// A stream. One that nobody knows is an empty one from now on.
@@ -62,8 +70,8 @@ impl Streams {
         if let Some(found) = self.find(stream) {
             return found;
         }
-        let files = self.files(stream);
-        Arc::clone(self.streams.write().entry(stream).or_insert_with(|| Arc::new(Stream::new(stream, files))))
+        let new = || Arc::new(Stream::new(stream, self.files(stream), Arc::clone(&self.unwritten_bytes)));
+        Arc::clone(self.streams.write().entry(stream).or_insert_with(new))
     }
 
     pub(crate) fn files(&self, stream: u64) -> Files {
@@ -80,6 +88,12 @@ impl Streams {
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Stream>> {
         self.streams.read().values().cloned().collect()
+    }
+
+    /// Whether chunks of any stream wait for the disk: no more messages are to be taken then.
+    #[must_use]
+    pub fn has_unwritten(&self) -> bool {
+        self.unwritten_bytes.load(Ordering::Relaxed) > 0
     }
 
     /// Brings a stream to the state that was stored, after a start. What it has behind that is cut off: it comes again.

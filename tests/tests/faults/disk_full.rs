@@ -6,9 +6,10 @@ use std::thread;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, connection, tx};
+use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
-use warrenmq_tests::methods::{consume, publish, qos, queue_declare};
+use warrenmq_tests::methods::{consume, publish, qos, queue_declare, table, text};
 use warrenmq_tests::wire::{Next, Payload};
 use warrenmq_tests::{Node, Setup, Wire, With};
 
@@ -66,8 +67,12 @@ struct Publisher {
 
 impl Publisher {
     fn new(node: &Node, queue: &str) -> Publisher {
+        Publisher::with_arguments(node, queue, FieldTable::default())
+    }
+
+    fn with_arguments(node: &Node, queue: &str, arguments: FieldTable) -> Publisher {
         let mut c = Wire::open(node);
-        c.call(queue_declare(queue).with(|m| m.durable = true));
+        c.call(queue_declare(queue).with(|m| (m.durable, m.arguments) = (true, arguments)));
         c.call(confirm::Select::default());
         Publisher { c, queue: queue.to_owned(), next: 1, open: BTreeSet::new(), blocked: false }
     }
@@ -304,5 +309,45 @@ fn publishers_of_all_nodes_are_held_up_until_no_disk_of_a_cluster_is_full() {
         publisher.finish();
         let there = numbers_in(cluster.node(2), queue);
         assert_eq!(there, (11..publisher.next).collect::<Vec<_>>(), "{queue}");
+    }
+}
+
+/// The log had room in its file, the stream's own file had none, and the node ended.
+#[test]
+fn a_stream_waits_for_a_disk_that_is_full_to_the_last_byte_and_keeps_every_offset() {
+    for is_killed in [false, true] {
+        let Some(disk) = SmallDisk::mount(DISK_MIB) else { return };
+        let mut node = Node::start_as(setup(&disk, "disk_free_limit.absolute = 0\n"));
+        let mut publisher = Publisher::with_arguments(&node, "s", table([("x-queue-type", text("stream"))]));
+        publisher.publish_until_blocked(10);
+        publisher.finish();
+        disk.fill(0);
+        publisher.publish_until_blocked(1000);
+        publisher.stays_blocked();
+        assert!(node.log().contains("a stream cannot grow at present"), "{}", node.log());
+        read_stream(&node, 10);
+        if is_killed {
+            node.kill();
+            disk.empty();
+            node.restart();
+        } else {
+            disk.empty();
+            publisher.finish();
+        }
+        let confirmed = publisher.confirmed().len() as u64;
+        assert!(confirmed > 10, "some were in the log only");
+        read_stream(&node, confirmed);
+    }
+}
+
+/// Reads so many messages from the beginning of the stream `s`: each is at the offset of its number.
+fn read_stream(node: &Node, count: u64) {
+    let mut c = Wire::open(node);
+    c.call(qos(2000));
+    c.call(consume("s", "t").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+    for offset in 0..count {
+        let message = c.delivery();
+        let said = message.properties.headers().as_ref().and_then(|headers| headers.inner().get("x-stream-offset"));
+        assert_eq!((said, number_in(&message.body)), (Some(&AMQPValue::LongLongInt(offset.cast_signed())), offset + 1));
     }
 }

@@ -184,3 +184,17 @@ fn a_client_of_1_0_gets_what_its_filter_wants_and_hears_of_one_that_makes_no_sen
     c.give_credit();
     assert!(c.next(0x14).ends_with(b"one") && c.next(0x14).ends_with(b"three"));
 }
+
+#[test]
+fn a_stream_that_cannot_open_its_file_goes_on_when_it_can() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    c.call(stream("s", []));
+    c.call(confirm::Select::default());
+    node.without_descriptors(|| {
+        c.publish("", "s", "first");
+        c.all_confirmed(1..=1);
+    });
+    let message = read(&node, "s", 10, [("x-stream-offset", text("first"))]).delivery();
+    assert_eq!((offset(&message), message.text()), (0, "first"));
+}

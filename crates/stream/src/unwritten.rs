@@ -1,0 +1,84 @@
+//! Chunks for which there is no space, or no file descriptor, at present.
+//!
+//! They are committed and in the node's log, so they cannot be refused. They wait in memory, in order, while the node takes no more messages; readers
+//! get them when they are written.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use rustix::io::Errno;
+
+use crate::chunk::ChunkBuilder;
+use crate::stream::{Settings, Stream, Writer};
+
+/// Most bytes that wait, of all streams. What publishers have on its way, or a start reads again from the log, is less; beyond it the shortage is an error.
+const MAX_UNWRITTEN_BYTES: usize = 1 << 30;
+
+/// A chunk with all that decides where and how it is written, so that a second attempt writes over what the first left.
+pub(crate) struct Unwritten {
+    pub(crate) chunk: ChunkBuilder,
+    pub(crate) timestamp_ms: i64,
+    pub(crate) settings: Settings,
+}
+
+/// Whether an error passes, and says nothing of what the disk has.
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+impl Stream {
+    /// Appends a chunk: readers have it when this returns, unless it has to wait for the disk. An empty one is nothing.
+    ///
+    /// # Errors
+    /// The disk has failed, or too much waits for it.
+    pub fn append(&self, chunk: ChunkBuilder, timestamp_ms: i64) -> io::Result<()> {
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        let mut writer = self.writer.lock();
+        let (bytes, unwritten) = (chunk.data_bytes, Unwritten { chunk, timestamp_ms, settings: self.settings() });
+        let written =
+            if writer.unwritten.is_empty() { self.write(&mut writer, &unwritten).map(|()| true) } else { Ok(false) };
+        if let Ok(true) = written {
+            return Ok(());
+        }
+        // Also after a failure: nothing that follows may take its offsets, and no state may say that it is there.
+        writer.unwritten.push_back(unwritten);
+        let before = self.unwritten_bytes.fetch_add(bytes, Ordering::Relaxed);
+        match written {
+            Err(error) if !is_shortage(&error) => return Err(error),
+            Err(error) => tracing::warn!(stream = self.id, %error, "a stream cannot grow at present: messages wait"),
+            Ok(_) => {}
+        }
+        if before > MAX_UNWRITTEN_BYTES { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    /// Whether chunks wait for the disk.
+    #[must_use]
+    pub fn has_unwritten(&self) -> bool {
+        !self.writer.lock().unwritten.is_empty()
+    }
+
+    /// Writes what waits, as far as the disk takes it now.
+    ///
+    /// # Errors
+    /// The disk has failed.
+    pub fn write_unwritten(&self) -> io::Result<()> {
+        let mut writer = self.writer.lock();
+        while let Some(first) = writer.unwritten.pop_front() {
+            if let Err(error) = self.write(&mut writer, &first) {
+                writer.unwritten.push_front(first);
+                return if is_shortage(&error) { Ok(()) } else { Err(error) };
+            }
+            self.unwritten_bytes.fetch_sub(first.chunk.data_bytes, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// The stream is deleted, or replaced by another node's copy.
+    pub(crate) fn forget_unwritten(&self, writer: &mut Writer) {
+        let bytes = writer.unwritten.drain(..).map(|unwritten| unwritten.chunk.data_bytes).sum();
+        self.unwritten_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
