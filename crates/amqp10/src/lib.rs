@@ -25,6 +25,8 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
+pub mod amend;
+pub mod client;
 pub mod convert;
 pub mod encode;
 mod error;

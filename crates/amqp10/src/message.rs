@@ -134,15 +134,15 @@ impl Default for Properties<'_> {
 }
 
 /// A section and where it begins.
-struct Section<'a> {
-    code: u64,
-    at: usize,
-    value: Value<'a>,
+pub(crate) struct Section<'a> {
+    pub(crate) code: u64,
+    pub(crate) at: usize,
+    pub(crate) value: Value<'a>,
 }
 
 /// The next section. `None`: there is none.
 #[inline(always)]
-fn next<'a>(whole: &'a [u8], reader: &mut Reader<'a>) -> Result<Option<Section<'a>>, NoMessage> {
+pub(crate) fn next<'a>(whole: &'a [u8], reader: &mut Reader<'a>) -> Result<Option<Section<'a>>, NoMessage> {
     let rest = reader.rest();
     let at = whole.len() - rest.len();
     let no_section = || NoMessage(format!("{{not_a_message_section,{{position,{at}}}}}"));

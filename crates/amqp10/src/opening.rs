@@ -13,9 +13,9 @@ use crate::value::{Reader, Value};
 /// The descriptor of `sasl-mechanisms`.
 const MECHANISMS: u64 = 0x40;
 /// The descriptor of `sasl-init`.
-const INIT: u64 = 0x41;
+pub(crate) const INIT: u64 = 0x41;
 /// The descriptor of `sasl-outcome`.
-const OUTCOME: u64 = 0x44;
+pub(crate) const OUTCOME: u64 = 0x44;
 /// The shortest idle time that a client may ask for, as with RabbitMQ.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
 

@@ -26,13 +26,23 @@ pub(crate) const CHANNEL: u16 = 1;
 /// Free room before each read, in bytes: a read takes more than a hundred small messages at once.
 const READ_BYTES: usize = 256 * 1024;
 /// Largest frame that is agreed to, in bytes: one is in memory whole.
-const MAX_FRAME_BYTES: u32 = 16 << 20;
+pub(crate) const MAX_FRAME_BYTES: u32 = 16 << 20;
 /// Largest frame before that is agreed: some brokers say a lot about themselves.
 const FIRST_FRAME_BYTES: u32 = 128 * 1024;
 /// How long a broker may take for the answer to a method: a queue may have to find a leader first.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
 /// How long the orderly end of a connection may take.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How both sides know that the other is alive.
+#[derive(Clone, Copy)]
+pub(crate) struct Heartbeats {
+    /// One is sent after so long without anything else.
+    pub(crate) every: Duration,
+    /// A broker that says nothing for longer is gone.
+    pub(crate) silence: Duration,
+    pub(crate) encode: fn(&mut BytesMut),
+}
 
 /// An open connection with an open channel.
 pub(crate) struct Client {
@@ -54,8 +64,7 @@ pub(crate) struct Client {
     pub(crate) vhost: String,
     /// The name of the broker's cluster, if it says it.
     pub(crate) cluster_name: Option<String>,
-    /// As agreed; zero: none.
-    heartbeat: Duration,
+    pub(crate) heartbeats: Option<Heartbeats>,
     last_read: Instant,
     last_write: Instant,
     timer: Pin<Box<Sleep>>,
@@ -73,15 +82,7 @@ impl Client {
     /// # Errors
     /// None does: the reason of each.
     pub(crate) async fn open_any(network: &dyn Network, uris: &[Uri], name: &str) -> Result<Self, Error> {
-        let mut reasons = Vec::new();
-        for uri in uris {
-            match Self::open(network, uri, name).await {
-                Ok(client) => return Ok(client),
-                Err(error) if uris.len() == 1 => return Err(error),
-                Err(error) => reasons.push(format!("{uri}: {error}")),
-            }
-        }
-        Err(Error::Unreachable(reasons.join("; ")))
+        first_that_opens(uris, |uri| Self::open(network, uri, name)).await
     }
 
     /// Connects, logs in, opens the virtual host and a channel.
@@ -109,7 +110,7 @@ impl Client {
         timeout(uri.patience, opening).await.map_err(|_| Error::Timeout(uri.patience))?
     }
 
-    fn new(stream: Box<dyn Stream>, uri: &Uri, frame_max: u32) -> Self {
+    pub(crate) fn new(stream: Box<dyn Stream>, uri: &Uri, frame_max: u32) -> Self {
         let now = Instant::now();
         Self {
             stream,
@@ -122,7 +123,7 @@ impl Client {
             uri: uri.to_string(),
             vhost: uri.vhost.clone(),
             cluster_name: None,
-            heartbeat: Duration::ZERO,
+            heartbeats: None,
             last_read: now,
             last_write: now,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -157,7 +158,12 @@ impl Client {
         self.decoder.set_frame_max(self.frame_max);
         self.channel_max = if tune.channel_max == 0 { u16::MAX } else { tune.channel_max };
         let heartbeat = uri.heartbeat_s;
-        self.heartbeat = Duration::from_secs(heartbeat.into());
+        let interval = Duration::from_secs(heartbeat.into());
+        self.heartbeats = (heartbeat > 0).then(|| Heartbeats {
+            every: interval / 4,
+            silence: interval * 2,
+            encode: encode::heartbeat,
+        });
         let tune_ok = connection::TuneOk { channel_max: tune.channel_max, frame_max: self.frame_max, heartbeat };
         self.send(0, &connection_method(connection::AMQPMethod::TuneOk(tune_ok)));
         let open = connection::Open { virtual_host: uri.vhost.as_str().into() };
@@ -228,15 +234,23 @@ impl Client {
                     return Ok((channel, method));
                 }
             }
-            poll_fn(|context| {
-                // What is to go goes while the answer is waited for.
-                if let Poll::Ready(Err(error)) = self.poll_write(context) {
-                    return Poll::Ready(Err(error));
-                }
-                self.poll_read(context)
-            })
-            .await?;
+            self.read_more().await?;
         }
+    }
+
+    /// Waits for more input.
+    ///
+    /// # Errors
+    /// The end of the connection.
+    pub(crate) async fn read_more(&mut self) -> Result<(), Error> {
+        poll_fn(|context| {
+            // What is to go goes while the answer is waited for.
+            if let Poll::Ready(Err(error)) = self.poll_write(context) {
+                return Poll::Ready(Err(error));
+            }
+            self.poll_read(context)
+        })
+        .await
     }
 
     /// Reads once.
@@ -277,25 +291,23 @@ impl Client {
     /// # Errors
     /// [`Error::Silence`]
     pub(crate) fn poll_tick(&mut self, context: &mut Context<'_>, is_read: bool) -> Result<(), Error> {
-        if self.heartbeat.is_zero() {
-            return Ok(());
-        }
+        let Some(Heartbeats { every, silence, encode }) = self.heartbeats else { return Ok(()) };
         while self.timer.as_mut().poll(context).is_ready() {
             let now = Instant::now();
             if !is_read {
                 self.last_read = now;
             }
-            if now.duration_since(self.last_read) > self.heartbeat * 2 {
+            if now.duration_since(self.last_read) > silence {
                 return Err(Error::Silence);
             }
             if self.output.is_empty() {
                 // Idle: the memory of the last flood is given back.
                 self.output = BytesMut::new();
-                if now.duration_since(self.last_write) >= self.heartbeat / 4 {
-                    encode::heartbeat(&mut self.output);
+                if now.duration_since(self.last_write) >= every {
+                    encode(&mut self.output);
                 }
             }
-            self.timer.as_mut().reset(now + self.heartbeat / 4);
+            self.timer.as_mut().reset(now + every);
         }
         Ok(())
     }
@@ -319,8 +331,27 @@ impl Client {
     }
 }
 
+/// What comes of the first URI that can be opened.
+///
+/// # Errors
+/// None can: the reason of each.
+pub(crate) async fn first_that_opens<'a, T, F: Future<Output = Result<T, Error>>>(
+    uris: &'a [Uri],
+    open: impl Fn(&'a Uri) -> F,
+) -> Result<T, Error> {
+    let mut reasons = Vec::new();
+    for uri in uris {
+        match open(uri).await {
+            Ok(opened) => return Ok(opened),
+            Err(error) if uris.len() == 1 => return Err(error),
+            Err(error) => reasons.push(format!("{uri}: {error}")),
+        }
+    }
+    Err(Error::Unreachable(reasons.join("; ")))
+}
+
 /// A socket to another broker, with TLS if the URI wants it.
-async fn reach(network: &dyn Network, remote: &Remote) -> Result<Box<dyn Stream>, Error> {
+pub(crate) async fn reach(network: &dyn Network, remote: &Remote) -> Result<Box<dyn Stream>, Error> {
     let stream = TcpStream::connect((remote.host.as_str(), remote.port)).await?;
     stream.set_nodelay(true)?;
     let Some(tls) = &remote.tls else { return Ok(Box::new(stream)) };

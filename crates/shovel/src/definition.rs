@@ -7,6 +7,7 @@ use amqp::methods::AMQPClass;
 use serde_json::Value;
 use topology::values::{table, wire_properties};
 
+use crate::bridge::{Amending, wrong_amendments};
 use crate::check::{Key, Kind, check, key, needed};
 use crate::uri::{Uri, without_secrets};
 
@@ -19,7 +20,7 @@ const PREFETCH: u16 = 1000;
 pub(crate) const RECONNECT_DELAY_S: f64 = 5.0;
 
 /// Protocols at the ends. `local` is what RabbitMQ 4.2 calls an end that is the node itself, which an `amqp091` end without a host is, too.
-const PROTOCOLS: &[&str] = &["amqp091", "local"];
+const PROTOCOLS: &[&str] = &["amqp091", "amqp10", "local"];
 
 const KEYS: &[Key] = &[
     key("reconnect-delay", Kind::Number),
@@ -49,6 +50,12 @@ const KEYS: &[Key] = &[
     key("publish-properties", Kind::Properties),
     key("dest-publish-properties", Kind::Properties),
     key("dest-predeclared", Kind::Flag),
+    key("src-address", Kind::Text),
+    key("dest-address", Kind::Text),
+    key("dest-properties", Kind::Table),
+    key("dest-application-properties", Kind::Table),
+    key("dest-message-annotations", Kind::Table),
+    key("dest-delivery-annotations", Kind::Table),
 ];
 
 /// A shovel of the node's configuration.
@@ -110,6 +117,8 @@ pub(crate) enum DeleteAfter {
 pub(crate) struct Source {
     /// Brokers, one of which is enough.
     pub(crate) uris: Vec<Uri>,
+    /// The address of the link, if they speak AMQP 1.0. Queues and exchanges mean nothing then.
+    pub(crate) address: Option<String>,
     /// The queue. Without one it is a queue of the shovel's own, bound to the exchange.
     pub(crate) queue: Option<String>,
     /// The exchange and the key of the binding.
@@ -133,6 +142,8 @@ pub(crate) struct Source {
 pub(crate) struct Destination {
     /// Brokers, one of which is enough.
     pub(crate) uris: Vec<Uri>,
+    /// The address of the link, if they speak AMQP 1.0. Queues and exchanges mean nothing then.
+    pub(crate) address: Option<String>,
     /// The queue.
     pub(crate) queue: Option<String>,
     /// The exchange; without one, and without a queue, that to which the message was published.
@@ -149,6 +160,8 @@ pub(crate) struct Destination {
     pub(crate) adds_timestamp: bool,
     /// Properties that take the place of the message's: flags and values, as on the wire.
     pub(crate) properties: Vec<u8>,
+    /// The same for AMQP 1.0.
+    pub(crate) amending: Amending,
     /// Methods that declare what is needed.
     pub(crate) declarations: Vec<AMQPClass>,
 }
@@ -177,6 +190,7 @@ pub fn check_shovel(name: &str, value: &Value) -> Result<(), String> {
     let mut wrong = Vec::new();
     let has = |key: &str| fields.contains_key(key);
     match (has("src-exchange"), has("src-queue")) {
+        _ if is_amqp10(value, "src") => {}
         (false, false) => wrong.push("Must specify 'src-exchange' or 'src-queue'".to_owned()),
         (true, true) => wrong.push("Cannot specify 'src-exchange' and 'src-queue'".to_owned()),
         _ => {}
@@ -188,19 +202,24 @@ pub fn check_shovel(name: &str, value: &Value) -> Result<(), String> {
     if has("dest-exchange") && has("dest-queue") {
         wrong.push("Cannot specify 'dest-exchange' and 'dest-queue'".to_owned());
     }
-    if let Some(reason) = unsupported_shovel(value) {
-        return Err(reason);
+    for end in ["src", "dest"] {
+        match (is_amqp10(value, end), has(&format!("{end}-address"))) {
+            (true, false) => wrong.push(format!("Key \"{end}-address\" not found in {name}")),
+            (false, true) => wrong.push(format!("'{end}-address' needs '{end}-protocol' amqp10")),
+            _ => {}
+        }
     }
+    if is_amqp10(value, "src") && after.is_some_and(|after| after == "queue-length") {
+        wrong.push("AMQP 1.0 does not tell a queue's length: 'src-delete-after' is a number or \"never\"".to_owned());
+    }
+    wrong.extend(wrong_amendments(value));
     wrong.extend(check(name, KEYS, fields));
     if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n")) }
 }
 
-/// Why a shovel that RabbitMQ could run cannot be run here, if so.
-#[must_use]
-pub fn unsupported_shovel(value: &Value) -> Option<String> {
-    let end =
-        ["src-protocol", "dest-protocol"].into_iter().find(|end| value.get(end).is_some_and(|it| it == "amqp10"))?;
-    Some(format!("{end} amqp10 is not supported: amqp091 is, which all versions of RabbitMQ speak"))
+/// Whether the end with this prefix speaks AMQP 1.0.
+fn is_amqp10(value: &Value, end: &str) -> bool {
+    value[format!("{end}-protocol")] == "amqp10"
 }
 
 /// Where a shovel or an upstream of this virtual host leads to the node itself: virtual hosts, and users that are named without a password. Whoever defines it must have the right to
@@ -277,10 +296,12 @@ impl Definition {
         let uris = |key: &str| {
             texts(value.get(key)).iter().map(|uri| Uri::parse(uri, "/")).collect::<Result<Vec<Uri>, String>>()
         };
+        let adds_timestamp = flag(&["dest-add-timestamp-header", "add-timestamp-header"]);
         let prefetch = get(&["src-prefetch-count", "prefetch-count"]).and_then(Value::as_u64);
         Ok(Self {
             source: Source {
                 uris: uris("src-uri")?,
+                address: text("src-address"),
                 queue: text("src-queue"),
                 exchange: text("src-exchange").map(|name| (name, text("src-exchange-key").unwrap_or_default())),
                 queue_arguments: table(&object(&["src-queue-args"])),
@@ -296,13 +317,15 @@ impl Definition {
             },
             destination: Destination {
                 uris: uris("dest-uri")?,
+                address: text("dest-address"),
+                amending: Amending::of(value, adds_timestamp),
                 queue: text("dest-queue"),
                 exchange: text("dest-exchange"),
                 routing_key: text("dest-exchange-key"),
                 queue_arguments: table(&object(&["dest-queue-args"])),
                 is_predeclared: flag(&["dest-predeclared"]),
                 adds_forward_headers: flag(&["dest-add-forward-headers", "add-forward-headers"]),
-                adds_timestamp: flag(&["dest-add-timestamp-header", "add-timestamp-header"]),
+                adds_timestamp,
                 properties: wire_properties(&object(&["dest-publish-properties", "publish-properties"]))?,
                 declarations: Vec::new(),
             },
@@ -361,7 +384,7 @@ mod tests {
             with(json!({"src-queue": "q", "src-delete-after": 5, "ack-mode": "no-ack"})),
             "Cannot specify 'no-ack' and numerical 'delete-after'"
         );
-        assert!(with(json!({"src-queue": "q", "dest-protocol": "amqp10"})).contains("amqp091 is"));
+        assert!(with(json!({"src-queue": "q", "dest-protocol": "amqp10"})).contains("\"dest-address\" not found"));
     }
 
     #[test]

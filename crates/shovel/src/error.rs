@@ -43,3 +43,16 @@ impl From<amqp::Exception> for Error {
         Self::Protocol(exception.to_string())
     }
 }
+
+impl From<amqp10::Error> for Error {
+    fn from(error: amqp10::Error) -> Self {
+        Self::Protocol(error.to_string())
+    }
+}
+
+impl From<amqp10::Fault> for Error {
+    fn from(fault: amqp10::Fault) -> Self {
+        let (amqp10::Fault::Connection(error) | amqp10::Fault::Session(error) | amqp10::Fault::Link(_, error)) = fault;
+        error.into()
+    }
+}

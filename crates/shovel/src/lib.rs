@@ -4,6 +4,8 @@
 //! between them, which publishes each delivery and acknowledges it when the destination has confirmed it. An end can be the node itself: then the same
 //! frames go through memory.
 //!
+//! An end that speaks AMQP 1.0 is behind a bridge (`bridge/`), which looks like a broker of 0-9-1.
+//!
 //! A link of federation (`federation/`) is the same with another idea of what becomes of a message, and of when there is something to do.
 //!
 //! Whole brokers move over [`Lanes`], which take many queues over one connection at each end; [`Inspector`] counts what they have.
@@ -11,6 +13,7 @@
 //! What the node has to do with all that is the trait [`Host`]. This crate knows no broker, no cluster and no HTTP: which shovels run where, and who may define them, is decided
 //! outside.
 
+mod bridge;
 mod check;
 mod client;
 mod definition;
@@ -28,7 +31,7 @@ mod uri;
 mod window;
 
 pub use client::client_properties;
-pub use definition::{SHOVEL, StaticShovel, check_shovel, local_ends, unsupported_shovel, without_passwords};
+pub use definition::{SHOVEL, StaticShovel, check_shovel, local_ends, without_passwords};
 pub use error::Error;
 pub use federation::{UPSTREAM, UPSTREAM_SET, check_upstream, upstreams};
 pub use host::{Assigned, Binding, Host, Job, Link, LinkKind, LocalStream, Network, Stream};

@@ -49,7 +49,7 @@ pub(crate) struct Rewriting {
     envelope: Vec<u8>,
 }
 
-fn short_string(text: &str) -> Vec<u8> {
+pub(crate) fn short_string(text: &str) -> Vec<u8> {
     let bytes = &text.as_bytes()[..text.len().min(usize::from(u8::MAX))];
     let mut out = vec![u8::try_from(bytes.len()).expect("cut")];
     out.extend_from_slice(bytes);

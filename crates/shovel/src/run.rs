@@ -6,6 +6,7 @@ use amqp::FieldTable;
 use amqp::methods::{AMQPClass, basic, confirm, queue};
 use tokio::sync::watch;
 
+use crate::bridge::Bridges;
 use crate::client::{CHANNEL, Client, unexpected};
 use crate::definition::{AckMode, Definition, DeleteAfter, Destination, Source};
 use crate::error::Error;
@@ -40,11 +41,26 @@ pub(crate) async fn run(
     status: &Status,
     stop: &mut watch::Receiver<bool>,
 ) -> Result<Outcome, Error> {
-    let connection_name = format!("Shovel {}", key.name);
-    let mut source = Client::open_any(&**host, &shovel.source.uris, &connection_name).await?;
-    let mut destination = Client::open_any(&**host, &shovel.destination.uris, &connection_name).await?;
-    prepare_destination(&mut destination, &shovel.destination, shovel.ack_mode).await?;
-    let (queue, messages) = prepare_source(&mut source, &shovel.source).await?;
+    let (name, mut bridges) = (format!("Shovel {}", key.name), Bridges::default());
+    let (from, to) = (&shovel.source, &shovel.destination);
+    let way = |source: &str, destination: &str| way(&**host, key, shovel, source, destination);
+    let mut source = match &from.address {
+        Some(address) => bridges.source(&**host, &name, shovel, address).await?,
+        None => Client::open_any(&**host, &from.uris, &name).await?,
+    };
+    let (destination, rewriting) = if let Some(address) = &to.address {
+        let from = &source.uri;
+        let amending =
+            |uri: &str| to.amending.clone().with_way(if to.adds_forward_headers { way(from, uri) } else { Vec::new() });
+        (bridges.destination(&**host, &name, shovel, address, amending).await?, Rewriting::default())
+    } else {
+        let mut destination = Client::open_any(&**host, &to.uris, &name).await?;
+        prepare_destination(&mut destination, to, shovel.ack_mode).await?;
+        let rewriting = Rewriting::new(to, way(&source.uri, &destination.uri));
+        (destination, rewriting)
+    };
+    let (queue, messages) =
+        if from.address.is_some() { Default::default() } else { prepare_source(&mut source, from).await? };
     let limit = match shovel.source.delete_after {
         DeleteAfter::Never => None,
         DeleteAfter::QueueLength => Some(messages),
@@ -53,14 +69,13 @@ pub(crate) async fn run(
     if limit == Some(0) {
         return Ok(Outcome::Finished);
     }
-    // What comes behind the last message has to go back to the queue, which takes acknowledgements.
-    let ack_mode =
-        if limit.is_some() && shovel.ack_mode == AckMode::NoAck { AckMode::OnPublish } else { shovel.ack_mode };
-    if ack_mode != AckMode::NoAck {
+    // What comes behind the last message has to go back to the queue, which takes acknowledgements. So does the credit of a link.
+    let needs_acks = limit.is_some() || from.address.is_some();
+    let ack_mode = if needs_acks && shovel.ack_mode == AckMode::NoAck { AckMode::OnPublish } else { shovel.ack_mode };
+    if ack_mode != AckMode::NoAck && from.address.is_none() {
         let qos = basic::Qos { prefetch_count: shovel.source.prefetch, global: false };
         source.call(CHANNEL, &AMQPClass::Basic(basic::AMQPMethod::Qos(qos))).await?;
     }
-    let way = way(&**host, key, shovel, &source.uri, &destination.uri);
     status.set(State::Running { source: source.uri.clone(), destination: destination.uri.clone() });
     tracing::info!(
         shovel = key.name,
@@ -75,13 +90,16 @@ pub(crate) async fn run(
         no_local: false,
         no_ack: ack_mode == AckMode::NoAck,
         exclusive: false,
-        nowait: false,
+        nowait: from.address.is_some(),
         arguments: shovel.source.consumer_arguments.clone(),
     };
-    source.call(CHANNEL, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await?;
+    source.send(CHANNEL, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume)));
+    if from.address.is_none() {
+        source.answer(CHANNEL).await?;
+    }
     let plan = Plan {
         ack_mode,
-        rewriting: Box::new(Rewriting::new(&shovel.destination, way)),
+        rewriting: Box::new(rewriting),
         is_mandatory: shovel.destination.queue.is_some() && ack_mode == AckMode::OnConfirm,
         limit,
         consumer_tag: CONSUMER_TAG.to_owned(),
@@ -187,6 +205,8 @@ fn way(
         ("shovel-vhost", key.vhost.clone()),
         ("src-uri", Some(source.to_owned())),
         ("dest-uri", Some(destination.to_owned())),
+        ("src-address", from.address.clone()),
+        ("dest-address", to.address.clone()),
         ("src-queue", from.queue.clone()),
         ("src-exchange", exchange),
         ("src-exchange-key", exchange_key),

@@ -300,7 +300,17 @@ async fn after_patience(stop: &mut watch::Receiver<bool>) {
 
 /// What is known of source and destination from the definition.
 fn ends(value: &Value) -> Map<String, Value> {
-    let keys = ["src-queue", "src-exchange", "src-exchange-key", "dest-queue", "dest-exchange", "dest-exchange-key"];
+    let keys = [
+        "src-queue",
+        "src-exchange",
+        "src-exchange-key",
+        "dest-queue",
+        "dest-exchange",
+        "dest-exchange-key",
+        "src-address",
+        "dest-address",
+    ];
     let known = keys.into_iter().filter_map(|key| Some((key.replace('-', "_"), value.get(key)?.clone())));
-    known.collect()
+    let of_amqp10 = ["src-protocol", "dest-protocol"].into_iter().filter(|key| value[key] == "amqp10");
+    known.chain(of_amqp10.map(|key| (key.replace('-', "_"), value[key].clone()))).collect()
 }

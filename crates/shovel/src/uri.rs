@@ -67,6 +67,12 @@ pub struct Uri {
     pub frame_max: u32,
     /// How long connecting and logging in may take.
     pub patience: Duration,
+    /// Of AMQP 1.0: how to log in, if not as user and password suggest.
+    pub sasl: Option<String>,
+    /// Of AMQP 1.0: the host that is asked for.
+    pub hostname: Option<String>,
+    /// Of AMQP 1.0: in place of the heartbeat, in milliseconds; 0: none.
+    pub idle_time_out_ms: Option<u32>,
     /// The URI without secrets.
     shown: String,
 }
@@ -183,6 +189,9 @@ impl Uri {
             heartbeat_s: HEARTBEAT_S,
             frame_max: 0,
             patience: PATIENCE,
+            sasl: None,
+            hostname: None,
+            idle_time_out_ms: None,
             shown: parts.shown(),
         };
         let mut tls = TlsOptions::default();
@@ -221,6 +230,9 @@ impl Uri {
                 "external" => Mechanism::External,
                 _ => return Err(format!("{{unknown_mechanism,\"{value}\"}}")),
             }),
+            "sasl" => self.sasl = Some(value.to_owned()),
+            "hostname" => self.hostname = Some(value.to_owned()),
+            "idle_time_out" => self.idle_time_out_ms = value.parse().ok(),
             "cacertfile" => tls.authorities = Some(value.into()),
             "certfile" => tls.certificate = Some(value.into()),
             "keyfile" => tls.key = Some(value.into()),

@@ -238,3 +238,80 @@ fn a_queue_that_is_deleted_under_a_shovel_is_made_again() {
         });
     }
 }
+
+/// A shovel from the queue `a` of one node to `b` of another, with AMQP 1.0 at the ends that are named.
+fn over_amqp10(from: &Node, to: &Node, ends: &[&str], mut value: Value) -> Value {
+    for (end, node, queue) in [("src", from, "a"), ("dest", to, "b")] {
+        value[format!("{end}-uri")] = node.url().into();
+        if ends.contains(&end) {
+            value[format!("{end}-protocol")] = "amqp10".into();
+            value[format!("{end}-address")] = format!("/queues/{queue}").into();
+        } else {
+            value[format!("{end}-queue")] = queue.into();
+        }
+    }
+    value
+}
+
+#[test]
+fn ends_of_amqp_1_0_move_so_many_messages_in_order_and_leave_the_rest() {
+    let node = Node::start();
+    durable(&node, "b");
+    let mut c = durable(&node, "a");
+    // Empty, in one frame, and in many; more than a link's first credit.
+    let sent: Vec<String> =
+        [String::new(), "x".repeat(3 << 20)].into_iter().chain((0..500).map(|n| n.to_string())).collect();
+    for (ends, ack_mode) in [(&["src"][..], "on-confirm"), (&["dest"], "on-publish"), (&["src", "dest"], "on-confirm")]
+    {
+        let properties =
+            BasicProperties::default().with_message_id("id".into()).with_headers(table([("colour", text("red"))]));
+        for body in sent.iter().map(String::as_str).chain(["stays"]) {
+            c.publish_with(publish("", "a"), properties.clone(), body);
+        }
+        shovel(
+            &node,
+            "s",
+            &over_amqp10(&node, &node, ends, json!({"src-delete-after": sent.len(), "ack-mode": ack_mode})),
+        );
+        eventually("it is gone", || !node.ctl_ok(&["list_parameters"]).contains("shovel"));
+        eventually("all are there", || ready(&node, "b") == sent.len() && ready(&node, "a") == 1);
+        for body in &sent {
+            let message = c.get("b").expect("a message");
+            assert!(message.text() == body, "{ends:?}: {body:.10}");
+            assert_eq!(message.properties.message_id(), properties.message_id());
+            assert_eq!(
+                message.properties.headers().as_ref().and_then(|all| all.inner().get("colour")),
+                Some(&text("red"))
+            );
+        }
+        assert_eq!(c.take_text("a").as_deref(), Some("stays"));
+    }
+}
+
+#[test]
+fn a_destination_of_amqp_1_0_that_is_missing_full_or_killed_loses_nothing() {
+    let (from, mut to) = (Node::start(), Node::start());
+    let mut c = durable(&from, "a");
+    (1..=MANY).for_each(|number| _ = c.publish("", "a", number.to_string()));
+    let define = |to: &Node| {
+        let more = json!({"reconnect-delay": 0.1, "src-prefetch-count": 20, "dest-add-forward-headers": true,
+                          "dest-properties": {"content_type": "text/plain"}, "dest-application-properties": {"site": "north"}});
+        shovel(&from, "s", &over_amqp10(&from, to, &["src", "dest"], more));
+    };
+    define(&to);
+    eventually("it says why it does not run", || from.ctl_ok(&["shovel_status"]).contains("amqp:not-found"));
+    to.ctl_ok(&["set_policy", "short", "b", r#"{"max-length": 100, "overflow": "reject-publish"}"#]);
+    durable(&to, "b");
+    eventually("the destination is full", || ready(&to, "b") == 100);
+    to.ctl_ok(&["clear_policy", "short"]);
+    eventually("more arrive", || ready(&to, "b") > 100);
+    to.restart();
+    define(&to);
+    eventually("the source is empty", || from.ctl_ok(&["list_queues", "messages", "-s"]).trim() == "0");
+    let mut c = Wire::open(&to);
+    let first = c.get("b").expect("a message");
+    let said = format!("{:?}", first.properties);
+    assert!(["text/plain", "site", "x-opt-shovel-name"].iter().all(|part| said.contains(part)), "{said}");
+    let all: BTreeSet<String> = bodies(&to, "b").into_iter().chain([first.text().to_owned()]).collect();
+    assert_eq!(all.len() as u64, MANY);
+}

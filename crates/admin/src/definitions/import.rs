@@ -4,7 +4,7 @@ use amqp::FieldTable;
 use metadata::{AdminOp, Binding, Change, ClusterOp, DeclareQueue, Op, USER_LIMITS, VHOST_LIMITS, VhostInfo};
 use queue::QueueId;
 use serde_json::{Map, Value};
-use shovel::{SHOVEL, unsupported_shovel};
+use shovel::{SHOVEL, check_shovel};
 use topology::auth::{HashAlgorithm, Password, Tag};
 use topology::policy::{OPERATOR_POLICY, POLICY};
 use topology::strip_crlf;
@@ -228,8 +228,10 @@ impl Admin {
     fn import_parameter(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
         let (vhost, component, name) = (text(item, "vhost")?, text(item, "component")?, text(item, "name")?);
         let mut value = item.get("value").cloned().unwrap_or_default();
+        // Releases that had no such ends passed over all of these shovels: documents that they took are still taken.
         if component == SHOVEL
-            && let Some(reason) = unsupported_shovel(&value)
+            && ["src-protocol", "dest-protocol"].iter().any(|end| value[end] == "amqp10")
+            && let Err(reason) = check_shovel(name, &value)
         {
             return Ok(vec![Step::Skip(reason)]);
         }

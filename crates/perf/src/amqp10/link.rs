@@ -1,7 +1,7 @@
 //! From the first eight bytes to a session.
 
-use amqp10::encode::composite;
-use amqp10::frame::{AMQP_HEADER, FrameDecoder, FrameKind, SASL_HEADER, frame, performative};
+use amqp10::client;
+use amqp10::frame::{AMQP_HEADER, FrameDecoder, FrameKind, SASL_HEADER, performative};
 use amqp10::performative::code;
 use amqp10::value::{Reader, Value};
 use bytes::Buf as _;
@@ -10,10 +10,6 @@ use super::reason;
 use crate::error::Error;
 use crate::link::{Link, LinkOptions};
 use crate::uri::Uri;
-
-/// Performatives of a login (section 5.3.3).
-const SASL_INIT: u64 = 0x41;
-const SASL_OUTCOME: Value<'static> = Value::Ulong(0x44);
 
 impl Link {
     /// Connects, logs in, opens the virtual host and begins a session.
@@ -25,11 +21,7 @@ impl Link {
         link.is_amqp10 = true;
         link.greet(SASL_HEADER).await?;
         let response = format!("\0{}\0{}", uri.user, uri.password);
-        frame(&mut link.output, FrameKind::Sasl, 0, |out| {
-            composite(out, SASL_INIT, |init| {
-                init.put(Value::Symbol("PLAIN")).put(Value::Binary(response.as_bytes()));
-            });
-        });
+        client::log_in(&mut link.output, "PLAIN", response.as_bytes());
         link.flush().await?;
         while !link.take_frame(FrameKind::Sasl, is_let_in).await?? {}
         link.greet(AMQP_HEADER).await?;
@@ -38,9 +30,7 @@ impl Link {
             open.put(Value::String("warrenmq perf")).put(Value::String(&vhost));
             open.put_some((options.frame_max > 0).then_some(options.frame_max)).put(Value::Ushort(0));
         });
-        performative(&mut link.output, 0, code::BEGIN, |begin| {
-            begin.put(Value::Null).put(Value::Uint(0)).put(Value::Uint(u32::MAX / 2)).put(Value::Uint(u32::MAX / 2));
-        });
+        client::begin(&mut link.output);
         link.flush().await?;
         link.frame_max = link.take_frame(FrameKind::Amqp, largest_frame).await??;
         link.take_frame(FrameKind::Amqp, |body| expect(body, code::BEGIN)).await??;
@@ -90,13 +80,9 @@ impl Link {
 
 /// Whether this says that the login was good. Before that the mechanisms are told.
 fn is_let_in(body: &[u8]) -> Result<bool, Error> {
-    let Ok(Value::Described(said)) = Reader::new(body).value() else { return Ok(false) };
-    match said.value() {
-        Ok(Value::List(fields)) if said.descriptor() == SASL_OUTCOME => match fields.iter().next() {
-            Some(Ok(Value::Ubyte(0))) => Ok(true),
-            _ => Err(Error::Ended("the login was refused".to_owned())),
-        },
-        _ => Ok(false),
+    match client::is_let_in(body) {
+        Some(false) => Err(Error::Ended("the login was refused".to_owned())),
+        outcome => Ok(outcome.is_some()),
     }
 }
 

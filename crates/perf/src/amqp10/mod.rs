@@ -10,17 +10,11 @@ pub(crate) use receiver::{Came, Receiver};
 pub(crate) use sender::{Outcomes, Sender};
 
 use amqp10::Fault;
+use amqp10::client::reason;
 use amqp10::frame::{FrameDecoder, FrameKind};
-use amqp10::message::term;
 use amqp10::performative::Performative;
-use amqp10::value::{Reader, Value};
 
 use crate::error::Error;
-
-/// The number of a connection's only link.
-const HANDLE: u32 = 0;
-/// The descriptor of an error (section 2.8.14).
-const ERROR: Value<'static> = Value::Ulong(0x1d);
 
 /// Takes the next performative and its payload from the front of the input.
 ///
@@ -43,25 +37,4 @@ fn next<'a>(input: &'a [u8], consumed: &mut usize) -> Result<Option<(Performativ
         return Ok(Some((performative, payload)));
     }
     Ok(None)
-}
-
-/// Why the broker has ended something: the condition, and what it says of it.
-fn reason(body: &[u8]) -> Option<String> {
-    let Ok(Value::Described(ended)) = Reader::new(body).value() else { return None };
-    let Ok(Value::List(fields)) = ended.value() else { return None };
-    let error = fields.iter().flatten().find_map(|field| match field {
-        Value::Described(error) if error.descriptor() == ERROR => error.value().ok(),
-        _ => None,
-    });
-    let Some(Value::List(error)) = error else { return None };
-    let words: Vec<String> = error
-        .iter()
-        .flatten()
-        .take(2)
-        .map(|word| match word {
-            Value::Symbol(text) | Value::String(text) => text.to_owned(),
-            other => term(other),
-        })
-        .collect();
-    Some(words.join(": "))
 }

@@ -1,14 +1,13 @@
 //! A link on which a consumer receives: credit, messages in one piece or several, and acknowledgements.
 
-use amqp10::frame::performative;
+use amqp10::address;
+use amqp10::client::{self, Role};
 use amqp10::message::Message;
-use amqp10::performative::{Outcome, Performative, SENDER_SETTLED, SENDER_UNSETTLED, code};
-use amqp10::terminus::{SOURCE, TARGET};
+use amqp10::performative::{Outcome, Performative};
 use amqp10::value::{Reader, Value};
-use amqp10::{address, encode};
 use bytes::BytesMut;
 
-use super::{HANDLE, next};
+use super::next;
 use crate::content::Complete;
 use crate::error::Error;
 use crate::message::Stamp;
@@ -62,21 +61,12 @@ impl Receiver {
 
     /// Asks for the link, and for messages.
     pub(crate) fn attach(&self, out: &mut BytesMut) {
-        performative(out, 0, code::ATTACH, |attach| {
-            attach.put(Value::String("perf")).put(Value::Uint(HANDLE)).put(Value::Bool(true));
-            attach.put(Value::Ubyte(if self.is_settled { SENDER_SETTLED } else { SENDER_UNSETTLED })).put(Value::Null);
-            attach.write(|out| encode::composite(out, SOURCE, |source| _ = source.put(Value::String(&self.queue))));
-            attach.write(|out| encode::composite(out, TARGET, |_| ()));
-        });
+        client::attach(out, "perf", Role::Receiver(&self.queue), self.is_settled);
         self.flow(out);
     }
 
     fn flow(&self, out: &mut BytesMut) {
-        performative(out, 0, code::FLOW, |flow| {
-            flow.put(Value::Uint(self.transfers)).put(Value::Uint(u32::MAX / 2));
-            flow.put(Value::Uint(0)).put(Value::Uint(u32::MAX / 2));
-            flow.put(Value::Uint(HANDLE)).put(Value::Uint(self.received)).put(Value::Uint(self.credit));
-        });
+        client::give_credit(out, self.transfers, self.received, self.credit);
     }
 
     /// Asks for more when half of the credit is used up; `held`: messages that count against it until they are acknowledged.
@@ -89,10 +79,7 @@ impl Receiver {
 
     /// Accepts the messages with these numbers.
     pub(crate) fn accept(first: u32, last: u32, out: &mut BytesMut) {
-        performative(out, 0, code::DISPOSITION, |disposition| {
-            disposition.put(Value::Bool(true)).put(Value::Uint(first)).put(Value::Uint(last)).put(Value::Bool(true));
-            disposition.write(|out| encode::composite(out, Outcome::ACCEPTED, |_| ()));
-        });
+        client::settle(out, first, last, Outcome::ACCEPTED);
     }
 
     /// What came next.

@@ -2,15 +2,15 @@
 
 use std::ops::RangeInclusive;
 
-use amqp10::frame::{FRAME_HEADER_BYTES, performative};
+use amqp10::client::{self, Role};
+use amqp10::frame::FRAME_HEADER_BYTES;
 use amqp10::message::section;
-use amqp10::performative::{Disposition, Outcome, Performative, SENDER_SETTLED, SENDER_UNSETTLED, code};
-use amqp10::terminus::{SOURCE, TARGET};
+use amqp10::performative::{Disposition, Outcome, Performative};
 use amqp10::value::Value;
 use amqp10::{address, encode};
 use bytes::{BufMut as _, BytesMut};
 
-use super::{HANDLE, next};
+use super::next;
 use crate::error::Error;
 use crate::message::{Filling, Stamp};
 
@@ -82,18 +82,12 @@ impl Sender {
         if std::mem::replace(&mut self.is_attached, true) {
             return;
         }
-        performative(out, 0, code::ATTACH, |attach| {
-            attach.put(Value::String("perf")).put(Value::Uint(HANDLE)).put(Value::Bool(false));
-            attach.put(Value::Ubyte(if self.is_settled { SENDER_SETTLED } else { SENDER_UNSETTLED })).put(Value::Null);
-            attach.write(|out| encode::composite(out, SOURCE, |_| ()));
-            attach.write(|out| encode::composite(out, TARGET, |target| _ = target.put(Value::String(&self.address))));
-            attach.put(Value::Null).put(Value::Null).put(Value::Uint(0));
-        });
+        client::attach(out, "perf", Role::Sender(&self.address), self.is_settled);
     }
 
     /// How many messages the broker takes now. Of long ones it may be one too many for its window, which leaves room for that.
     pub(crate) fn room(&self) -> u64 {
-        let left = |until: u32, used: u32| u64::from(until.wrapping_sub(used).cast_signed().max(0).cast_unsigned());
+        let left = |until: u32, used: u32| u64::from(client::left(until, used));
         left(self.credit_until, self.sent).min(left(self.window_until, self.transfers) / self.transfers_of_one())
     }
 

@@ -79,13 +79,21 @@ fn setting(
             let Term::List(methods) = term else { return Err("declarations: expected a list".to_owned()) };
             shovel.declarations[end] = methods.iter().map(declaration).collect::<Result<_, _>>()?;
         }
+        (0, "source_address") | (1, "target_address") => put(value, &prefixed("address"), text(key, term)?.into()),
         (0, "queue") => put(value, "src-queue", text(key, term)?.into()),
         (0, "prefetch_count") => put(value, "src-prefetch-count", plain(term)),
         (0, "delete_after") => put(value, "src-delete-after", plain(term)),
         (0, "consumer_args") => put(value, "src-consumer-args", Value::Object(topology_values(&table(term)?))),
-        (1, "publish_properties") => {
+        (
+            1,
+            "publish_properties"
+            | "properties"
+            | "application_properties"
+            | "message_annotations"
+            | "delivery_annotations",
+        ) => {
             let properties = named(term)?.into_iter().map(|(name, term)| (name, plain(term)));
-            put(value, "dest-publish-properties", Value::Object(properties.collect()));
+            put(value, &prefixed(&key.replace('_', "-")), Value::Object(properties.collect()));
         }
         (1, "publish_fields") => {
             for (field, term) in named(term)? {
@@ -332,7 +340,7 @@ mod tests {
             ("{colour, red}", "colour is no setting"),
             ("{source, [{declarations, ['basic.publish']}]}", "basic.publish declares nothing"),
             ("{source, [{declarations, [{'queue.declare', [{size, 5}]}]}]}", "queue.declare has no field size"),
-            ("{source, [{protocol, amqp10}]}", "src-protocol amqp10 is not supported"),
+            ("{source, [{protocol, amqp10}]}", "Key \"src-address\" not found"),
         ] {
             let (line, text) = shovels(&format!("[\n{{s, [{ends}, {more}]}}]")).expect_err(more);
             assert!(line == Some(2) && text.starts_with("shovel s: ") && text.contains(reason), "{text}");

@@ -20,6 +20,10 @@ const MORE = [
   { name: 'dest-exchange', type: 'text', help: 'In place of the queue' },
   { name: 'dest-exchange-key', type: 'text', help: 'The new routing key' },
   { name: 'dest-add-forward-headers', type: 'boolean', help: 'Messages say where they were' },
+  { name: 'src-protocol', type: 'text', help: 'amqp091 or amqp10' },
+  { name: 'src-address', type: 'text', help: 'With amqp10, in place of the queue' },
+  { name: 'dest-protocol', type: 'text', help: 'amqp091 or amqp10' },
+  { name: 'dest-address', type: 'text', help: 'With amqp10, in place of the queue' },
   { name: 'ack-mode', type: 'text', help: 'on-confirm, on-publish or no-ack' },
   { name: 'reconnect-delay', type: 'number', help: 'Seconds until it tries again' },
 ];
@@ -113,7 +117,8 @@ async function load(screen) {
 function endOf(shovel, side) {
   const said = shovel.definition?.value ?? {};
   const uri = shovel[`${side}_uri`] ?? shownUris(said[`${side}-uri`]);
-  return end(shovel.vhost, uri, shovel[`${side}_queue`] ?? said[`${side}-queue`], shovel[`${side}_exchange`] ?? said[`${side}-exchange`]);
+  const field = (/** @type {string} */ name) => shovel[`${side}_${name}`] ?? said[`${side}-${name}`];
+  return end(shovel.vhost, uri, field('queue'), field('exchange') ?? field('address'));
 }
 
 /** @type {import('../screen.js').Page} */
