@@ -155,7 +155,7 @@ impl Admin {
                     "user": info.user,
                     "node": self.node.settings().node_name,
                     "peer_port": info.peer.port(),
-                    "peer_host": info.peer.ip().to_canonical().to_string(),
+                    "peer_host": info.peer.ip().to_string(),
                 });
                 row.insert("connection_details".to_owned(), details);
                 rows.push(row);

@@ -1,6 +1,6 @@
 //! The task of a connection: it owns the socket.
 //!
-//! One turn: take what the mailbox holds, read once, hand the gathered ops to the shards, write what is in the outbox. The task
+//! One turn: take what the mailbox holds, read, hand the gathered ops to the shards, write what is in the outbox. The task
 //! sleeps when the socket has nothing, the mailbox is empty and the outbox is written or the socket full.
 //!
 //! Who has news for a connection and nothing else to do can take it to the socket by itself ([`ServeNow`]): to wake the task would take longer
@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use inboxes::{ConnectionHandle, Event, ServeNow};
+use inboxes::{ConnectionHandle, Event, ServeNow, unmapped};
 use node::Node;
 use parking_lot::{Mutex, MutexGuard};
 use runtime::pool;
@@ -28,6 +28,8 @@ use crate::socket::{AtOnce, Socket, Transmit};
 
 /// Turns before other tasks of the thread get their chance, when there is always more to do.
 const TURNS_PER_POLL: usize = 16;
+/// Reads of a client that sends more than one takes. Two make entries of the log half as many, which gains 4 %; four gain no more.
+const READS_PER_TURN: usize = 2;
 /// Pieces of the outbox that go into one system call.
 const MAX_IO_SLICES: usize = 64;
 /// A partial frame of at most this size is kept in a buffer of its own between reads; with more, the read buffer is kept.
@@ -44,8 +46,8 @@ const MIN_TICK: Duration = Duration::from_millis(10);
 /// Begins to serve a client. The socket belongs to the runtime of the caller.
 pub(crate) fn begin(node: &Arc<Node>, mut stream: Socket, peer: SocketAddr) -> Arc<SharedTask> {
     let handle = node.connections().register();
-    let mut session = Session::new(Arc::clone(node), Arc::clone(&handle), peer, Instant::now());
-    session.local = stream.local_addr();
+    let mut session = Session::new(Arc::clone(node), Arc::clone(&handle), unmapped(peer), Instant::now());
+    session.local = stream.local_addr().map(unmapped);
     if let Socket::Pipe(pipe) = &mut stream {
         session.tls = pipe.tls.take().map(Arc::new);
     }
@@ -175,10 +177,17 @@ impl ConnectionTask {
             self.session.set_now(Instant::now());
             let mut progress = self.take_events();
             progress |= self.take_rest();
-            match self.read(context) {
-                Poll::Ready(Ok(())) => progress = true,
-                Poll::Ready(Err(())) => return Poll::Ready(()),
-                Poll::Pending => {}
+            for _ in 0..READS_PER_TURN {
+                match self.read(context) {
+                    Poll::Ready(Ok(is_full)) => {
+                        progress = true;
+                        if !is_full {
+                            break;
+                        }
+                    }
+                    Poll::Ready(Err(())) => return Poll::Ready(()),
+                    Poll::Pending => break,
+                }
             }
             self.session.flush();
             match self.write(context) {
@@ -272,8 +281,8 @@ impl ConnectionTask {
         used > 0
     }
 
-    /// Reads once. `Err`: the connection is over.
-    fn read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ()>> {
+    /// Reads once. Returns whether that filled the buffer. `Err`: the connection is over.
+    fn read(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, ()>> {
         if !self.session.wants_input() || self.session.is_gone() {
             return Poll::Pending;
         }
@@ -295,19 +304,23 @@ impl ConnectionTask {
             Poll::Ready(Ok(())) => {
                 let bytes = buffer.filled().len();
                 if bytes == 0 {
-                    self.session.end_of_input();
+                    self.end_of_input();
                     return Poll::Ready(Err(()));
                 }
                 self.input_bytes += bytes;
+                let is_full = self.input_bytes == self.input.len();
+                if is_full {
+                    self.session.staging.expect(READS_PER_TURN * pool::READ_BYTES);
+                }
                 self.session.heard();
                 ConnectionHandle::count_bytes(&self.handle.received, bytes);
                 let used = self.session.input(&self.input[..self.input_bytes]);
                 self.keep_rest(used);
-                Poll::Ready(Ok(()))
+                Poll::Ready(Ok(is_full))
             }
             Poll::Ready(Err(error)) => {
                 tracing::debug!(%error, "cannot read from a client");
-                self.session.end_of_input();
+                self.end_of_input();
                 Poll::Ready(Err(()))
             }
             Poll::Pending => {
@@ -315,6 +328,12 @@ impl ConnectionTask {
                 Poll::Pending
             }
         }
+    }
+
+    /// The client has hung up. What an earlier read of this turn brought counts.
+    fn end_of_input(&mut self) {
+        self.session.flush();
+        self.session.end_of_input();
     }
 
     /// Makes `input` large enough for a read behind what it holds: a whole frame at least.

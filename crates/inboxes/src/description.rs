@@ -8,6 +8,12 @@ use metadata::{ByExchangeAndQueue, Tally};
 use queue::QueueId;
 use tls::TlsSession;
 
+/// An end of a socket as people know it: a listener on `[::]` sees clients of IPv4 as `[::ffff:a.b.c.d]`.
+pub fn unmapped(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
 /// What is known of an open connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {

@@ -20,12 +20,12 @@ mod wire;
 
 pub use connection_facts::{address, of_closed_connection, of_connection};
 pub use connections::Connections;
-pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description};
+pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description, unmapped};
 pub use direct_replies::{ADDRESS_PREFIX, DirectReplies, ReplyConsumer, ReplyKey, Requester, RequesterQuestion};
 pub use handle::{ConnectionHandle, Event, ReadAhead, ServeNow};
 pub use limiter::{Limit, Limiter, Share};
 pub use link_credit::LinkCredit;
 pub use metadata_input::{Freshness, MetadataInput, Progress, ReplyTo};
-pub use shard_input::{ShardInput, wait_for_work, work_or_time};
+pub use shard_input::{ShardInput, work_or_time};
 pub use stream_users::{Notice, StreamUsers};
 pub use wire::{ExchangeStateSync, MAX_NODES, NodeMessage, Request, encode_batch};

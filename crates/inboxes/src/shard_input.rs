@@ -61,21 +61,15 @@ pub enum ShardInput {
     Flush(tokio::sync::oneshot::Sender<()>),
 }
 
-/// Takes what waits in a shard's inbox as soon as there is something; or takes nothing when it is time to look at the queues.
-pub async fn wait_for_work(inbox: &Mailbox<ShardInput>, inputs: &mut Vec<ShardInput>, timer: Option<u64>) {
-    work_or_time(inbox, timer).await;
-    inbox.take(inputs);
-}
-
 /// Waits until there is something in a shard's inbox, or it is time to look at the queues.
-pub async fn work_or_time(inbox: &Mailbox<ShardInput>, timer: Option<u64>) {
+pub async fn work_or_time(inbox: &Mailbox<ShardInput>, timer: &mut clock::Timer, deadline_ms: Option<u64>) {
     let mut ready = std::pin::pin!(poll_fn(|context| inbox.poll_ready(context)));
-    match timer {
+    match deadline_ms {
         None => ready.await,
         Some(deadline) => tokio::select! {
             biased;
             () = &mut ready => {}
-            () = clock::sleep_until(deadline) => {}
+            () = timer.sleep_until(deadline) => {}
         },
     }
 }

@@ -4,9 +4,12 @@
 //! When the system's clock is set back, time goes on from where it was. Messages that were given a time by a clock that was ahead are looked
 //! after where queues begin (`queue::Machine`).
 
+use std::pin::Pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use tokio::time::Sleep;
 
 use crate::simulated;
 
@@ -41,15 +44,25 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Waits until then. The clock counts whole milliseconds, so it may be waited for one more.
-pub async fn sleep_until(deadline_ms: u64) {
-    loop {
-        let now = now_ms();
-        if deadline_ms <= now {
-            return;
+/// The timer of a task. It stays with the runtime between two waits: to move it to a later time costs nothing, where a new one is a system call.
+#[derive(Debug)]
+pub struct Timer(Pin<Box<Sleep>>);
+
+impl Default for Timer {
+    fn default() -> Self {
+        Self(Box::pin(tokio::time::sleep(LOOK_INTERVAL)))
+    }
+}
+
+impl Timer {
+    /// Waits until then. The clock counts whole milliseconds, so it may be waited for one more.
+    pub async fn sleep_until(&mut self, deadline_ms: u64) {
+        while let left @ 1.. = deadline_ms.saturating_sub(now_ms()) {
+            let left = Duration::from_millis(left);
+            let wait = if simulated::is_on() { left } else { left.min(LOOK_INTERVAL) };
+            self.0.as_mut().reset(tokio::time::Instant::now() + wait);
+            self.0.as_mut().await;
         }
-        let left = Duration::from_millis(deadline_ms - now);
-        tokio::time::sleep(if simulated::is_on() { left } else { left.min(LOOK_INTERVAL) }).await;
     }
 }
 

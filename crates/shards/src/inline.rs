@@ -37,9 +37,10 @@ pub fn start_replica(shards: &Arc<Shards>, durable_shard: u32, restored: Restore
 async fn run(shared: Arc<SharedReplica>) {
     let replica = &shared.0;
     let (inbox, mut yield_policy) = (replica.lock().begin(), YieldPolicy::default());
+    let mut timer = clock::Timer::default();
     loop {
-        let timer = replica.lock().task_sleeps();
-        work_or_time(&inbox, timer).await;
+        let deadline_ms = replica.lock().task_sleeps();
+        work_or_time(&inbox, &mut timer, deadline_ms).await;
         let taken = replica.lock().take_turn();
         yield_policy.pause(&inbox, taken).await;
     }

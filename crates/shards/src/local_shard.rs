@@ -42,9 +42,10 @@ pub(crate) struct LocalShard {
 pub async fn run_local_shard(shards: Arc<Shards>, index: u32) {
     let inbox = shards.shard_inbox(index as usize);
     let mut yield_policy = YieldPolicy::default();
+    let mut timer = clock::Timer::default();
     loop {
-        let timer = shards.local_shard(index).lock().task_sleeps();
-        work_or_time(&inbox, timer).await;
+        let deadline_ms = shards.local_shard(index).lock().task_sleeps();
+        work_or_time(&inbox, &mut timer, deadline_ms).await;
         let taken = shards.local_shard(index).lock().take_turn(&shards, &inbox);
         yield_policy.pause(&inbox, taken).await;
     }

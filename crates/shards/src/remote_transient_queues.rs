@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster::MemberId;
-use inboxes::{ShardInput, wait_for_work};
+use inboxes::ShardInput;
 use queue::Batch;
 use replication::Cluster;
 use runtime::Mailbox;
@@ -49,7 +49,7 @@ impl RemoteTransientQueues {
     pub async fn run(mut self) {
         let mut inputs = Vec::new();
         loop {
-            wait_for_work(&self.inbox, &mut inputs, None).await;
+            std::future::poll_fn(|context| self.inbox.poll_take(context, &mut inputs)).await;
             for input in inputs.drain(..) {
                 self.take(input);
             }

@@ -70,6 +70,8 @@ pub(crate) struct Replica {
     unsent: u64,
     pub(crate) runs: Runs,
     pub(crate) applied: u64,
+    /// The same, while the group has not been told.
+    unreported: Option<Index>,
     /// When the node started, in milliseconds since 1970.
     pub(crate) up_since_ms: u64,
     pub(crate) leading: Option<Leading>,
@@ -111,6 +113,7 @@ impl Replica {
             shard,
             is_listed: false,
             effects: Vec::new(),
+            unreported: None,
             unsent: 1,
             runs,
             applied,
@@ -168,6 +171,10 @@ impl Replica {
         }
         self.report_usage();
         self.dispatch();
+        // Behind confirms and deliveries, which need not wait for it.
+        if let Some(up_to) = self.unreported.take() {
+            self.cluster.applied(self.group, up_to);
+        }
         for done in flushed {
             // Whoever asked may have stopped waiting.
             let _ = done.send(());
@@ -297,7 +304,7 @@ impl Replica {
                     self.committed(entry);
                 }
                 self.applied = up_to.0;
-                self.cluster.applied(self.group, up_to);
+                self.unreported = Some(up_to);
             }
             GroupEvent::Leading { term, lease } => {
                 tracing::info!(shard = self.durable_shard, %term, "this node leads a durable shard");

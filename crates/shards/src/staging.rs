@@ -98,6 +98,13 @@ impl Staging {
         &mut self.data
     }
 
+    /// The turn may bring so many bytes: a buffer that has nothing yet gets room for them.
+    pub fn expect(&mut self, bytes: usize) {
+        if self.data.capacity() == 0 {
+            self.data = Vec::with_capacity(bytes);
+        }
+    }
+
     /// The turn's buffer, to look at.
     pub fn turn_data(&self) -> &[u8] {
         &self.data

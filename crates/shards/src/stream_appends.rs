@@ -99,6 +99,9 @@ pub(crate) fn replay(
     applied: u64,
     last: u64,
 ) -> Result<(), StorageError> {
+    if !shard.queues().any(|(queue, _)| queue.is_stream()) {
+        return Ok(());
+    }
     let (log, group, mut appends) = (store.log(), shard_group(durable_shard), StreamAppends::default());
     let applied = log.status(group).map_or(Index(0), |status| status.compacted.0).max(Index(applied));
     for_each_entry(log, group, applied, Index(last), |stored| {

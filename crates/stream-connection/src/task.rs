@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use inboxes::{ConnectionHandle, Event, Notice, of_closed_connection, of_connection};
+use inboxes::{ConnectionHandle, Event, Notice, of_closed_connection, of_connection, unmapped};
 use metadata::{Happened, Tally, Vhost};
 use node::Node;
 use runtime::Mailbox;
@@ -112,10 +112,10 @@ impl Connection {
         Self {
             handle: node.connections().register(),
             streaming,
-            local: socket.local_addr(),
+            local: socket.local_addr().map(unmapped),
             tls: socket.tls().map(Arc::new),
             socket,
-            peer,
+            peer: unmapped(peer),
             phase: Phase::Opening(Opening::default()),
             now,
             opened_at: now,

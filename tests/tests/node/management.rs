@@ -246,3 +246,18 @@ fn the_api_is_where_the_configuration_says() {
     // A node with any free port for AMQP has no API unless it is asked for.
     assert!(!Node::start().log().contains("management HTTP API address="));
 }
+
+/// On the default listener, `[::]`, it was `[::ffff:127.0.0.1]:PORT`, and tools did not find it by the name that they make.
+#[test]
+fn a_client_of_ipv4_has_that_address_in_its_name_on_a_listener_of_ipv6() {
+    let Ok(port) = TcpListener::bind("[::ffff:127.0.0.1]:0").map(|free| free.local_addr().expect("bound").port())
+    else {
+        return eprintln!("SKIPPED: no IPv6");
+    };
+    let arguments = vec!["--listen".into(), format!("[::ffff:127.0.0.1]:{port}").into()];
+    let node = Node::start_as(Setup { arguments, ..Setup::default() });
+    let shovel = json!({"src-uri": format!("amqp://127.0.0.1:{port}"), "src-queue": "a", "dest-uri": "amqp://"});
+    node.ctl_ok(&["set_parameter", "shovel", "client", &shovel.to_string()]);
+    let is_named = |name: &str| name.starts_with("127.0.0.1:") && name.ends_with(&format!(" -> 127.0.0.1:{port}"));
+    eventually("it is listed", || node.ctl_ok(&["list_connections", "name", "-s"]).lines().any(is_named));
+}
