@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use queue::{Chunk, ChunkKind, MessageRef, Paged, Place, QueueId, Release};
+use queue::{Chunk, ChunkKind, Message, MessageRef, Paged, Place, QueueId, Release};
 use storage::{FileId, FileKind, GroupId, HEAD_BYTES, Location, Log, QueueKey, Segments, StorageError};
 
 use crate::entry::{self, LogOp};
@@ -14,8 +14,9 @@ use crate::stamps::stamp_of;
 
 /// A segment can be rewritten while it is looked for, and the new one, too; not many times within one look.
 const MAX_REWRITES: u32 = 16;
-/// Messages are copied out of what was read when they are less than one part in so many of it, so that few do not keep much.
-const SMALL_PART: usize = 4;
+/// Messages below this size, in bytes, are copied out of what was read. That has up to a frame of the log, a megabyte, with the messages of other queues:
+/// a slice would keep it all in memory.
+const COPY_BELOW_BYTES: usize = 512 * 1024;
 
 /// Where other nodes have everything, one whose disk could not be read for so long leaves the work to them. Shortages of descriptors or memory, and
 /// network disks that come back, are over by then.
@@ -142,7 +143,9 @@ impl Reader {
             self.read_entry(queue, chunk)
         };
         match read {
-            Ok(messages) => {
+            Ok(mut messages) => {
+                let all = messages.iter_mut().flatten().map(|paged| &mut paged.message);
+                Message::detach_together(all.filter(|message| message.len() < COPY_BELOW_BYTES).collect());
                 self.outage.is_over(self.group);
                 Some(messages)
             }
@@ -169,13 +172,12 @@ impl Reader {
             self.has_lost.store(true, Ordering::Relaxed);
             return lost();
         };
-        let wanted: usize = messages.iter().map(|message| message.len as usize).sum();
-        let few = wanted < bytes.len() / SMALL_PART;
+
         let page = |reference: &MessageRef| {
             let message = reference.resolve(std::slice::from_ref(&bytes))?;
             let place = Place { file: chunk.file, offset: chunk.offset + reference.start };
             let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
-            Some(Paged { message: if few { message.detached() } else { message }, place, stamp })
+            Some(Paged { message, place, stamp })
         };
         Ok(messages.iter().map(page).collect())
     }

@@ -5,9 +5,10 @@
 //! Messages that are removed while they are here (found out in a recovery) are noted as intervals. When the file that a chunk
 //! lies in is given up, its messages are found elsewhere and new chunks take its place ([`Cold::relocate`]).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use crate::Stamp;
+use crate::interval_set::IntervalSet;
 use crate::picking::Picks;
 
 /// What a [`Chunk`] points at.
@@ -141,86 +142,6 @@ pub struct Release {
     pub lost: bool,
 }
 
-/// Sequence numbers, as intervals.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct IntervalSet {
-    /// First to last, inclusive; no two touch.
-    runs: BTreeMap<u64, u64>,
-}
-
-impl IntervalSet {
-    #[cfg(test)]
-    fn runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.runs.iter().map(|(&first, &last)| (first, last))
-    }
-
-    pub(crate) fn contains(&self, number: u64) -> bool {
-        self.runs.range(..=number).next_back().is_some_and(|(_, &last)| number <= last)
-    }
-
-    /// The numbers of `first..=last` that are not in the set, as intervals.
-    pub(crate) fn gaps_within(&self, first: u64, last: u64) -> Vec<(u64, u64)> {
-        let mut gaps = Vec::new();
-        let mut next = first;
-        let before = self.runs.range(..first).next_back();
-        for (&from, &to) in before.into_iter().chain(self.runs.range(first..=last)) {
-            if from > next {
-                gaps.push((next, from - 1));
-            }
-            next = next.max(to.saturating_add(1));
-        }
-        if next <= last {
-            gaps.push((next, last));
-        }
-        gaps
-    }
-
-    /// Those of the numbers `first..=last` that are in the set.
-    pub(crate) fn within(&self, first: u64, last: u64) -> Self {
-        let before = self.runs.range(..first).next_back().filter(|&(_, &to)| to >= first);
-        let runs = before.into_iter().chain(self.runs.range(first..=last));
-        Self { runs: runs.map(|(&from, &to)| (from.max(first), to.min(last))).collect() }
-    }
-
-    /// How many numbers of `first..=last` are in the set.
-    pub(crate) fn count_within(&self, first: u64, last: u64) -> u64 {
-        let before = self.runs.range(..first).next_back();
-        before
-            .into_iter()
-            .chain(self.runs.range(first..=last))
-            .map(|(&from, &to)| (to.min(last) + 1).saturating_sub(from.max(first)))
-            .sum()
-    }
-
-    /// Adds `first..=last`. Returns how many were not there before.
-    pub(crate) fn insert(&mut self, first: u64, last: u64) -> u64 {
-        let added = last - first + 1 - self.count_within(first, last);
-        let (mut from, mut to) = (first, last);
-        if let Some((&before, &end)) = self.runs.range(..first).next_back()
-            && end + 1 >= first
-        {
-            from = before;
-            to = to.max(end);
-        }
-        while let Some((&next, &end)) = self.runs.range(from..=to.saturating_add(1)).next() {
-            to = to.max(end);
-            self.runs.remove(&next);
-        }
-        self.runs.insert(from, to);
-        added
-    }
-
-    /// Forgets all numbers below `end`.
-    pub(crate) fn forget_below(&mut self, end: u64) {
-        let keep = self.runs.split_off(&end);
-        let crossing = self.runs.values().next_back().copied().filter(|&last| last >= end);
-        self.runs = keep;
-        if let Some(last) = crossing {
-            self.runs.insert(end, last);
-        }
-    }
-}
-
 /// The cold part of a queue.
 ///
 /// Invariants: chunks follow each other; numbers between two of them, behind the last one and below `end`, those of a run without a
@@ -236,6 +157,8 @@ pub(crate) struct Cold {
     /// Numbers of the chunks, and bytes of their bodies: removed ones included.
     numbers: u64,
     body_bytes: u64,
+    /// Removed numbers within chunks, after the last look for dead ones; fewer as the front goes.
+    swept: u64,
     /// Of those that are alive some may be with movers.
     pub(crate) picks: Picks,
 }
@@ -361,7 +284,7 @@ impl Cold {
     /// Runs of the chunks' numbers that are removed: of those in between nobody asks, and those that are held in memory are not.
     pub(crate) fn removed_runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let chunks = self.chunks.iter().filter(|chunk| !chunk.is_held());
-        chunks.flat_map(|chunk| self.removed.within(chunk.first, chunk.end() - 1).runs)
+        chunks.flat_map(|chunk| self.removed.within(chunk.first, chunk.end() - 1).into_runs())
     }
 
     /// Uses up all numbers below `next`: what is behind the last chunk is gone. Means nothing while there is no chunk.
@@ -382,8 +305,8 @@ impl Cold {
         }
     }
 
-    /// Drops the chunks of which nothing is left, and says what they no longer need. A chunk in the middle leaves a gap, so this
-    /// is only for the front. Returns the sequence up to which nothing is left.
+    /// Drops the first chunks of which nothing is left, and says what they no longer need.
+    /// Returns the sequence up to which nothing is left.
     pub(crate) fn drop_dead_front(&mut self, releases: &mut Vec<Release>) -> Option<u64> {
         let mut end = None;
         while let Some(&chunk) = self.chunks.front() {
@@ -403,6 +326,28 @@ impl Cold {
             self.shrink();
         }
         end
+    }
+
+    /// The same behind a first chunk that is alive, as on a follower while a consumer holds an old message. All chunks are looked at, so that waits
+    /// until half as many messages were removed.
+    pub(crate) fn drop_dead_behind(&mut self, releases: &mut Vec<Release>) {
+        let dead = self.numbers.saturating_sub(self.live);
+        self.swept = self.swept.min(dead);
+        if (dead - self.swept) * 2 < self.chunks.len() as u64 {
+            return;
+        }
+        let mut chunks = std::mem::take(&mut self.chunks);
+        chunks.retain(|chunk| {
+            let stays =
+                chunk.is_held() || self.removed.count_within(chunk.first, chunk.end() - 1) < u64::from(chunk.count);
+            if !stays {
+                releases.push(chunk.release());
+                self.count_out(chunk);
+            }
+            stays
+        });
+        (self.chunks, self.swept) = (chunks, self.numbers.saturating_sub(self.live));
+        self.shrink();
     }
 
     /// Puts other chunks in the place of those for which `found` has an answer: where what is alive of their messages lies now, in order.
@@ -497,18 +442,16 @@ mod tests {
         }
     }
 
+    /// Followers kept the disk of a whole backlog for one message in front of it.
     #[test]
-    fn intervals_merge_and_count() {
-        let mut set = IntervalSet::default();
-        assert_eq!(set.insert(5, 7), 3);
-        assert_eq!(set.insert(10, 12), 3);
-        assert_eq!(set.insert(8, 9), 2);
-        assert_eq!(set.runs().collect::<Vec<_>>(), [(5, 12)]);
-        assert_eq!(set.insert(1, 20), 12);
-        assert!(set.contains(1) && set.contains(20) && !set.contains(21) && !set.contains(0));
-        assert_eq!(set.count_within(15, 30), 6);
-        set.forget_below(10);
-        assert_eq!(set.runs().collect::<Vec<_>>(), [(10, 20)]);
+    fn dead_chunks_behind_a_live_one_are_given_up() {
+        let (mut cold, mut releases) = (Cold::default(), Vec::new());
+        (0..10).for_each(|place| cold.push(chunk(u64::from(place) * 4, 4, place * 100)));
+        cold.remove(1, 20);
+        cold.remove(22, 39);
+        cold.drop_dead_behind(&mut releases);
+        assert!(cold.chunks().map(|chunk| chunk.first).eq([0, 20]));
+        assert_eq!((releases.len(), cold.live(), cold.end()), (8, 2, Some(40)));
     }
 
     #[test]
@@ -532,17 +475,6 @@ mod tests {
     }
     fn run(first: u64, count: u32, records: u32, file: u64) -> Chunk {
         Chunk { kind: ChunkKind::Run { records }, first, count, bytes: records * 10, file, ..Chunk::default() }
-    }
-
-    #[test]
-    fn gaps_are_what_is_not_in_the_set() {
-        let mut set = IntervalSet::default();
-        set.insert(3, 4);
-        set.insert(8, 8);
-        assert_eq!(set.gaps_within(0, 9), [(0, 2), (5, 7), (9, 9)]);
-        assert_eq!(set.gaps_within(4, 8), [(5, 7)]);
-        assert_eq!(set.gaps_within(3, 4), []);
-        assert_eq!(set.gaps_within(20, 21), [(20, 21)]);
     }
 
     #[test]

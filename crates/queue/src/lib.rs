@@ -21,6 +21,7 @@ mod annotations;
 mod cold;
 mod consumers;
 mod duplicates;
+mod interval_set;
 mod intervals;
 mod line;
 mod live;

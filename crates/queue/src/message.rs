@@ -104,6 +104,14 @@ impl Message {
         Self { data: Bytes::copy_from_slice(&self.data), ..*self }
     }
 
+    /// Moves messages into one buffer that has nothing else.
+    pub fn detach_together(messages: Vec<&mut Self>) {
+        let mut buffer = Bytes::from(messages.iter().map(|message| &message.data[..]).collect::<Vec<_>>().concat());
+        for message in messages {
+            message.data = buffer.split_to(message.data.len());
+        }
+    }
+
     /// Whether it is a record for a stream: [`MessageRef::is_record`].
     #[must_use]
     pub fn is_record(&self) -> bool {

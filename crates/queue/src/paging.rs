@@ -5,7 +5,8 @@
 
 use rustc_hash::FxHashMap;
 
-use crate::cold::{Chunk, IntervalSet, Release};
+use crate::cold::{Chunk, Release};
+use crate::interval_set::IntervalSet;
 use crate::live::{Place, Slot, State};
 use crate::machine::Paged;
 use crate::picking::Pick;
@@ -168,6 +169,7 @@ impl Machine {
         if let Some(end) = self.cold.drop_dead_front(releases) {
             self.live.advance_to(Sequence(end));
         }
+        self.cold.drop_dead_behind(releases);
     }
 
     /// The cold part: for snapshots and moves.

@@ -4,7 +4,7 @@ use amq_protocol::protocol::{BasicProperties, confirm};
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{publish, queue_declare};
+use warrenmq_tests::methods::{consume, publish, queue_declare};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 const QUEUES: usize = 10_000;
@@ -104,4 +104,28 @@ fn a_node_of_a_cluster_may_get_another_name_and_address() {
     // It has a vote as before.
     cluster.kill(0);
     assert_eq!(Wire::open(cluster.node(2)).take_text("q").as_deref(), Some("kept"));
+}
+
+/// Each kept the whole frame of the log that it was read with, and so the backlog of all other queues.
+#[test]
+fn messages_that_are_read_back_take_no_more_memory_than_their_own() {
+    const MESSAGES: u64 = 2000;
+    let at_once = vec![("_RJEM_MALLOC_CONF".into(), "dirty_decay_ms:0".into())];
+    let mut node = Node::start_as(Setup { environment: at_once, ..Setup::default() });
+    let mut c = Wire::open(&node);
+    for queue in ["small", "large"] {
+        c.call(queue_declare(queue).with(|m| m.durable = true));
+    }
+    c.call(confirm::Select::default());
+    let large = "x".repeat(100_000);
+    for _ in 0..MESSAGES {
+        c.publish("", "large", &large).publish("", "small", &large[..500]);
+    }
+    c.all_confirmed(1..=2 * MESSAGES);
+    node.restart();
+    let (mut c, before) = (Wire::open(&node), node.resident_bytes());
+    c.call(consume("small", "holds"));
+    (0..MESSAGES).for_each(|_| assert_eq!(c.delivery().body.len(), 500));
+    let grown = node.resident_bytes().saturating_sub(before);
+    assert!(grown < 100 << 20, "{grown} bytes for a megabyte of messages");
 }

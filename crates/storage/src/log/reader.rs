@@ -134,6 +134,9 @@ impl Log {
                     }
                     let location = Location { file: FileId::log(place.file), offset, length: entry.length };
                     let payload = chunk.slice(offset, entry.length).unwrap_or_default();
+                    // A slice would keep the entries of all other groups in memory.
+                    let payload =
+                        if payload.len() < chunk.bytes.len() / 2 { Bytes::copy_from_slice(&payload) } else { payload };
                     let EntryRecord { index, term, tag, .. } = entry;
                     found.push(match chunk.spoilt_at(offset.into(), location.end()) {
                         None => StoredEntry { index, term, tag, payload, location, lost: None },

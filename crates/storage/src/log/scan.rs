@@ -148,7 +148,10 @@ impl<'a> Scan<'a> {
         while at < self.limit {
             // Windows overlap by a header, so that none is missed at their seam.
             let length = (WINDOW_BYTES as u64).min(self.limit - at) as usize;
-            let bytes = self.bytes(at, length)?.to_vec();
+            let bytes = self.bytes(at, length)?;
+            // Most of a new file is zeros, which one comparison tells.
+            let is_blank = bytes.first() == Some(&0) && bytes[1..] == bytes[..bytes.len() - 1];
+            let bytes = if is_blank { Vec::new() } else { bytes.to_vec() };
             for (from, header) in frames_in(&bytes, self.header) {
                 let place = at + from as u64;
                 traces.session = traces.session.max(header.session);
