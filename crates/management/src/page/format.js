@@ -4,7 +4,8 @@ const languages = [...navigator.languages];
 const whole = new Intl.NumberFormat(languages, { maximumFractionDigits: 0 });
 const oneDigit = new Intl.NumberFormat(languages, { maximumFractionDigits: 1 });
 const twoDigits = new Intl.NumberFormat(languages, { maximumSignificantDigits: 2 });
-const names = new Intl.Collator(languages, { numeric: true });
+/** Made for the first list that is sorted here. @type {Intl.Collator | undefined} */
+let names;
 
 /** Made when the first time is written: each takes a moment. @param {Intl.DateTimeFormatOptions} options @returns {(ms: number) => string} */
 function times(options) {
@@ -70,7 +71,7 @@ export function duration(seconds) {
 export const ago = (ms) => (isNumber(ms) ? `${duration((Date.now() - ms) / 1000)} ago` : NOTHING);
 
 /** The order of names for people. @param {string} one @param {string} other */
-export const byName = (one, other) => names.compare(one, other);
+export const byName = (one, other) => (names ??= new Intl.Collator(languages, { numeric: true })).compare(one, other);
 
 /** A value of JSON, on one line. @param {any} value */
 export const plain = (value) => (typeof value === 'string' ? value : JSON.stringify(value));

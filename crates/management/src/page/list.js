@@ -21,7 +21,7 @@ import { table } from './table.js';
  */
 
 /** How long typing has to rest, in milliseconds. */
-const REST = 150;
+const REST = 100;
 
 /** @param {Listing} listing @returns {import('./screen.js').Page} */
 export function listPage({ title, label, parts, fields, columns, key, actions, bulk }) {

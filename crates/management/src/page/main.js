@@ -105,6 +105,7 @@ async function go() {
   const place = JSON.stringify([parts, around.vhost]);
   if (screen && place === shown) return screen.show(query);
   shown = place;
+  const hadScreen = screen !== null;
   screen?.end();
   screen = null;
   drawFrame();
@@ -128,8 +129,11 @@ async function go() {
     const first = screen.begin();
     const greet = () => document.activeElement === document.body && element.querySelector('h1')?.focus({ preventScroll: true });
     /** @type {HTMLElement | null} */ (document.activeElement)?.blur();
-    greet();
-    scrollTo(0, 0);
+    // Both have the browser lay out the page, which the first view need not wait for.
+    if (hadScreen) {
+      greet();
+      scrollTo(0, 0);
+    }
     await first;
     // The heading may be another one now.
     greet();

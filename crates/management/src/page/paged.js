@@ -5,7 +5,7 @@ import { Failure, get } from './api.js';
 /** Rows of a page. */
 const SIZE = 100;
 /** How long scrolling has to rest before its rows are asked for, in milliseconds. */
-const REST = 60;
+const REST = 30;
 /** Pages that are remembered. */
 const KEPT = 40;
 
@@ -43,10 +43,15 @@ export class Paged {
     this.seen = [Math.floor(first / SIZE), Math.floor(Math.max(first, last - 1) / SIZE)];
     if (this.total === 0 || !this.missing().length) return;
     clearTimeout(this.waiting);
-    this.waiting = window.setTimeout(
-      () => Promise.allSettled(this.missing().map((page) => this.load(page))).then(() => this.onchange()),
-      REST,
-    );
+    this.waiting = window.setTimeout(() => this.fill(), REST);
+  }
+
+  /** Loads what is missing. What is seen does not wait for its neighbours: they are wanted when it has been drawn. */
+  async fill() {
+    const missing = this.missing();
+    const seen = missing.filter((page) => this.places().includes(page));
+    await Promise.allSettled((seen.length ? seen : missing).map((page) => this.load(page)));
+    this.onchange();
   }
 
   places() {

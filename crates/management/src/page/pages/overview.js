@@ -73,7 +73,7 @@ async function load({ isAdministrator, isMonitor, vhostPart, signal }) {
 
 /** @param {{overview: any, nodes: any[], vhost: any}} data @param {Screen} screen */
 function view({ overview, nodes, vhost }, screen) {
-  const { object_totals: totals = {}, churn_rates: churn = {} } = overview;
+  const totals = overview.object_totals ?? {};
   const lengths = vhost ?? overview.queue_totals ?? {};
   const stats = vhost?.message_stats ?? overview.message_stats;
   return [
@@ -99,6 +99,23 @@ function view({ overview, nodes, vhost }, screen) {
         'Nodes',
         table({ label: 'Nodes', columns: NODES, rows: nodes, key: (/** @type {any} */ node) => node.name, empty: 'No nodes' }),
       ),
+    details(overview, stats, screen),
+  ];
+}
+
+/**
+ * What is below the first screenful. It is drawn behind the first view, when the module of definitions has come.
+ * @param {any} overview @param {any} stats @param {Screen} screen
+ */
+function details(overview, stats, screen) {
+  const { state } = screen;
+  state.coming ??= import('../definitions.js').then(({ definitionsPanel }) => {
+    state.definitions = definitionsPanel;
+    screen.draw();
+  });
+  if (!state.definitions) return null;
+  const churn = overview.churn_rates ?? {};
+  return [
     screen.isMonitor &&
       panel(
         'Listeners',
@@ -117,7 +134,7 @@ function view({ overview, nodes, vhost }, screen) {
         CHURN.map((name) => [name.replace('_', 's '), [count(churn[name]), h('small', null, ` ${rate(churn[`${name}_details`]?.rate)}`)]]),
       ),
     ),
-    screen.isAdministrator && definitions(screen),
+    screen.isAdministrator && state.definitions(screen),
     panel(
       'Version',
       facts([
@@ -128,17 +145,6 @@ function view({ overview, nodes, vhost }, screen) {
       ]),
     ),
   ];
-}
-
-/** Its module comes behind the first view, which has no need of it. @param {Screen} screen */
-function definitions(screen) {
-  const { state } = screen;
-  if (state.definitions) return state.definitions(screen);
-  state.coming ??= import('../definitions.js').then(({ definitionsPanel }) => {
-    state.definitions = definitionsPanel;
-    screen.draw();
-  });
-  return null;
 }
 
 /** @type {import('../screen.js').Page} */
