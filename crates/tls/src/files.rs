@@ -101,7 +101,7 @@ mod tests {
 
     /// Samples that OpenSSL has written. The keys protect nothing; the password of those that are encrypted is `secret`.
     fn sample(name: &str) -> std::path::PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tls/samples").join(name)
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("src/samples").join(name)
     }
 
     fn key(name: &str, password: Option<&str>) -> Result<Vec<u8>, String> {

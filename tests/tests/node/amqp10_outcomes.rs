@@ -98,3 +98,24 @@ fn consumers_hear_which_of_them_is_the_active_one() {
     assert!(news.starts_with(b"\0\x53\x13") && says(&news, active), "it hears of it before the message");
     assert!(second.next(0x14).ends_with(b"one"));
 }
+
+#[test]
+fn a_delivery_that_failed_waits_for_its_retry_and_a_released_one_does_not() {
+    let node = Node::start();
+    let mut old = Wire::open(&node);
+    let arguments = table([
+        ("x-queue-type", text("quorum")),
+        ("x-delayed-retry-type", text("failed")),
+        ("x-delayed-retry-min", 600_000.into()),
+    ]);
+    old.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    old.publish("", "q", "fails").publish("", "q", "released");
+    let mut c = Client::begin(&node);
+    c.attach_receiver("/queues/q");
+    assert!(c.next(0x14).ends_with(b"fails") && c.next(0x14).ends_with(b"released"));
+    settle(&mut c, 0, &list(0x27, &[YES]));
+    settle(&mut c, 1, &list(0x26, &[]));
+    assert!(c.next(0x14).ends_with(b"released"));
+    old.publish("", "q", "later");
+    assert!(c.next(0x14).ends_with(b"later"));
+}

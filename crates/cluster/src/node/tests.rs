@@ -291,14 +291,15 @@ fn a_leader_that_is_elected_again_is_a_new_one() {
 
 #[test]
 fn a_group_commits_while_another_is_locked() {
-    let Lied { mut node, mut writer, reports, now, .. } = Lied::new(1);
+    let Lied { mut node, mut writer, reports, mut now, .. } = Lied::new(1);
     let (own, bootstrap) = (GroupId(1), Some(Configuration::of_voters([node.me()])));
     node.open_group(&GroupStart { group: own, applied: Index(0), bootstrap, accept_damage: false }, now).unwrap();
     let mut write = || {
         writer.turn();
         std::mem::take(&mut *reports.0.lock().unwrap())
     };
-    for _ in 0..4 {
+    for _ in 0..40 {
+        now += Duration::from_millis(100);
         node.tick(now);
         node.turn(now);
         write().into_iter().for_each(|(group, up_to, placed)| node.written(group, up_to, &placed, now));
