@@ -17,6 +17,7 @@ mod listeners;
 mod logging;
 mod management_api;
 mod node;
+mod node_settings;
 mod open_files;
 mod peer_discovery;
 mod phase;

@@ -13,6 +13,7 @@ use broker::{Broker, JoinError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
+use crate::node_settings;
 use crate::config::{Config, ListenAddress, node_address};
 use crate::ctl::{Control, Listener, Names};
 use crate::listeners;
@@ -100,7 +101,8 @@ pub(crate) async fn run(
     let (state, phase) = (Mutex::new(State::Stopped(Left::default())), watch::Sender::default());
     let listeners = OnceLock::new();
     // What makes no sense in the settings is told by the start.
-    let names = node::settings(&config).map_or_else(|_| Names::one(&config.node_name), |settings| Names::of(&settings));
+    let names = node_settings::settings(&config)
+        .map_or_else(|_| Names::one(&config.node_name), |settings| Names::of(&settings));
     let supervisor = Arc::new(Supervisor { config, names, files, shutdown: shutdown.clone(), phase, listeners, state });
     let life = async {
         supervisor.end_reset().await;
@@ -215,7 +217,7 @@ impl Supervisor {
             return std::future::pending().await;
         }
         config.cluster.use_own_secret();
-        let own = node::settings(&config)?.cluster.context("it has a secret")?;
+        let own = node_settings::settings(&config)?.cluster.context("it has a secret")?;
         let mut phases = self.phase.subscribe();
         loop {
             let is_serving = |phase: &Phase| phase.app().is_some();
@@ -382,7 +384,7 @@ impl Supervisor {
         let State::Stopped(left) = &*state else { return Err(Refused::Running) };
         let mut config = self.config.clone();
         config.cluster.use_own_secret();
-        let settings = node::settings(&config).map_err(|error| Refused::Because(format!("{error:#}")))?;
+        let settings = node_settings::settings(&config).map_err(|error| Refused::Because(format!("{error:#}")))?;
         let Some(own) = &settings.cluster else {
             let text = "this node has no secret to share with others: set cluster.secret_file, the same on all nodes, and start it again";
             return Err(Refused::Because(text.to_owned()));

@@ -1,0 +1,151 @@
+//! From the configuration, as operators write it, to the [`Settings`] of the broker.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use auth_backends::Backends;
+use broker::{ClusterSettings, LinkTls, Settings};
+
+use crate::config::{ClusterTls, Config};
+
+/// The memory that the node counts as its own, in bytes.
+pub(crate) fn total_memory_bytes(config: &Config) -> u64 {
+    config.total_memory_bytes.or_else(broker::memory::total_bytes).unwrap_or(u64::MAX)
+}
+
+/// The broker's part of the configuration.
+///
+/// # Errors
+/// What it says of other nodes makes no sense.
+pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
+    let first = &config.first_start;
+    let total_memory_bytes = total_memory_bytes(config);
+    Ok(Settings {
+        cluster: cluster(config)?,
+        node_name: config.node_name.clone(),
+        cluster_name: config.cluster_name.clone(),
+        product: config.product_name.clone(),
+        product_version: config.product_version.clone(),
+        channel_max: config.channel_max,
+        frame_max: config.frame_max_bytes,
+        heartbeat_secs: config.heartbeat_s,
+        handshake_timeout: config.handshake_timeout,
+        consumer_timeout: config.consumer_timeout,
+        consumers_per_channel: config.consumers_per_channel,
+        limits: config.limits,
+        login_name: config.login_name,
+        default_queue_type: config.default_queue_type,
+        shovels: config.shovels.clone(),
+        counts_by_exchange_and_queue: config.management.rates_mode != "none",
+        initial_frame_max: config.initial_frame_max_bytes,
+        max_message_bytes: config.max_message_bytes,
+        stream: config.stream.settings.clone(),
+        permits_amqp_address_v1: config.permits_amqp_address_v1,
+        memory_high_watermark_bytes: config.memory_watermark.limit_bytes(total_memory_bytes).into(),
+        log_file_bytes: config.log_file_bytes,
+        log_budget_bytes: config.log_budget_bytes,
+        sync_delay: config.sync_delay,
+        body_budget_bytes: config.body_budget.limit_bytes(total_memory_bytes),
+        disk_free_limit_bytes: config.disk_free_limit.bytes(total_memory_bytes).into(),
+        begins_empty: config.load_definitions.is_some(),
+        vhosts: first.more_vhosts.clone(),
+        default_vhost: first.vhost.clone(),
+        default_user: first.user.clone(),
+        default_password: first.password.clone(),
+        default_user_tags: first.tags.clone(),
+        default_permissions: [first.configure.clone(), first.write.clone(), first.read.clone()],
+        vhost_defaults: config.vhost_defaults.clone(),
+        loopback_users: config.loopback_users.clone(),
+        logins: config.logins.clone(),
+        auth_backends: auth_backends(config)?,
+        data_dir: config.data_dir.clone(),
+        accept_damage: config.accept_damage,
+        ..Settings::default()
+    })
+}
+
+/// Who is asked about users, if the node does not know all itself.
+///
+/// # Errors
+/// A file that the configuration names cannot be used.
+fn auth_backends(config: &Config) -> anyhow::Result<Option<Arc<Backends>>> {
+    let settings = &config.auth_backends;
+    if settings.are_internal() {
+        return Ok(None);
+    }
+    let backends = Backends::new(settings.clone()).context("nobody could log in with this configuration")?;
+    Ok(Some(Arc::new(backends)))
+}
+
+/// What the configuration says of other nodes. A node with a secret and without peers is a cluster of one, which others can join.
+fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
+    let cluster = &config.cluster;
+    let secret_file = match &cluster.secret_file {
+        Some(file) => file.clone(),
+        None if cluster.peers.is_empty() => return Ok(None),
+        None => anyhow::bail!(
+            "a cluster needs a secret that all its nodes share: make one (head -c 32 /dev/urandom | base64 > FILE), copy it to all \
+             nodes, and name it in cluster.secret_file"
+        ),
+    };
+    // With RabbitMQ's keys nodes are named in full, with our own argument as they like.
+    let (short, host) = config.node_name.split_once('@').unwrap_or((&config.node_name, "localhost"));
+    let names = [config.node_name.as_str(), short];
+    let own = cluster.peers.iter().find(|(name, _)| names.contains(&name.as_str()));
+    let listen = cluster.listen;
+    let (name, address) = match own {
+        Some(own) => own.clone(),
+        None if !cluster.peers.is_empty() => {
+            let nodes: Vec<&str> = cluster.peers.iter().map(|(name, _)| name.as_str()).collect();
+            anyhow::bail!(
+                "this node, {}, is not among the cluster's nodes, {}: name it in cluster_formation.classic_config.nodes, or call it as \
+                 it is there (RABBITMQ_NODENAME or --node-name)",
+                config.node_name,
+                nodes.join(", ")
+            )
+        }
+        None if listen.ip().is_unspecified() => (config.node_name.clone(), format!("{host}:{}", listen.port())),
+        None => (config.node_name.clone(), listen.to_string()),
+    };
+    let ClusterTls { authority, certificate, key } = cluster.tls.clone();
+    let tls = match (authority, certificate, key) {
+        (Some(authority), Some(certificate), Some(key)) => Some(LinkTls { authority, certificate, key }),
+        (None, None, None) => None,
+        _ => anyhow::bail!("TLS between nodes needs cluster.ssl_options.cacertfile, .certfile and .keyfile"),
+    };
+    anyhow::ensure!(address.len() <= broker::MAX_ADDRESS_BYTES, "{address} is too long for the address of a node");
+    Ok(Some(ClusterSettings {
+        name,
+        listen: Some(listen),
+        address,
+        peers: cluster.peers.clone(),
+        founder: cluster.founder.clone(),
+        secret_file,
+        tls,
+        replicas: cluster.replicas,
+        lost_after_ms: cluster.lost_after_ms,
+        election_timeout_ms: cluster.election_timeout_ms,
+    }))
+}
+
+/// What is in force, whichever of files, environment and command line it came from.
+pub(crate) fn log_settings(config: &Config) {
+    tracing::info!(node = config.node_name, cluster = config.cluster_name, "starting");
+    tracing::debug!(
+        first_start = ?config.first_start,
+        password = if config.first_start.password.is_empty() { "none" } else { "set" },
+        loopback_users = ?config.loopback_users,
+        heartbeat_s = config.heartbeat_s,
+        frame_max_bytes = config.frame_max_bytes,
+        initial_frame_max_bytes = config.initial_frame_max_bytes,
+        channel_max = config.channel_max,
+        handshake_timeout = ?config.handshake_timeout,
+        max_message_bytes = config.max_message_bytes,
+        memory_watermark = ?config.memory_watermark,
+        total_memory_bytes = ?config.total_memory_bytes,
+        disk_free_limit = ?config.disk_free_limit,
+        product = config.product_name,
+        version = config.product_version,
+        "settings"
+    );
+}
