@@ -402,7 +402,7 @@ pub fn binary() -> PathBuf {
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ is in the workspace");
         workspace.join("target")
     });
-    let candidates = ["checked", "release", "debug"].map(|profile| target.join(profile).join("warrenmq"));
+    let candidates = ["release", "debug"].map(|profile| target.join(profile).join("warrenmq"));
     // The one that was built last is the one that is meant.
     match candidates.iter().max_by_key(|path| modified(path)).filter(|path| path.is_file()) {
         Some(path) => {
@@ -414,7 +414,7 @@ pub fn binary() -> PathBuf {
             path.clone()
         }
         None => panic!(
-            "no broker to test: build it with `cargo build --profile checked -p warrenmq`, or name one in WARRENMQ_BIN \
+            "no broker to test: build it with `cargo build`, or name one in WARRENMQ_BIN \
              (looked for {candidates:?})"
         ),
     }

@@ -58,7 +58,7 @@ fn clients_get_what_they_were_promised() {
                         }
                         Err(_) => {
                             failed.fetch_add(1, Ordering::Relaxed);
-                            eprintln!("replay with WARRENMQ_SIM_SEED={seed} cargo test -p warrenmq-broker simulation");
+                            eprintln!("replay with WARRENMQ_SIM_SEED={seed} cargo test -p warrenmq-node simulation");
                         }
                     }
                 }
