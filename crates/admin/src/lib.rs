@@ -1,6 +1,6 @@
 //! What an operator can ask of a node and change: the one place behind `warrenmq ctl`, definitions and every other interface for administration.
 //!
-//! An [`Admin`] is a client of the node without a socket. Changes go the way of all changes, through the metadata's log ([`crate::metadata`]), and
+//! An [`Admin`] is a client of the node without a socket. Changes go the way of all changes, through the metadata's log, and
 //! are on disk when a method returns; counts of queues are asked of their shards, and what is open on connections of the connections, in
 //! portions, so that a listing of any length takes bounded room in mailboxes. Listings are JSON objects with the names of RabbitMQ's tools.
 //! Who may ask is the caller's to decide.

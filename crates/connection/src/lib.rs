@@ -1,17 +1,17 @@
 //! Client connections: from bytes on a socket to ops for the shards, and back.
 //!
-//! [`Session`] is the rules: it is given bytes, events and the time, and fills an outbox and batches of ops. It knows no socket.
+//! `Session` is the rules: it is given bytes, events and the time, and fills an outbox and batches of ops. It knows no socket.
 //! The task around it (`task.rs`) owns the socket, reads when the session can take more, and writes the outbox. It begins at the [`Acceptor`].
 //!
-//! The way of a publish: [`Session::input`] decodes frames; `publish.rs` copies envelope, properties and body into the turn's buffer
-//! ([`staging::Staging`]), routes, and stages an op per shard; at the end of the turn the batches go to the shards.
-//! A shard's answer comes as an [`Event`]: deliveries are encoded at once (`consume.rs`), the end of a batch becomes
+//! The way of a publish: `Session::input` decodes frames; `publish.rs` copies envelope, properties and body into the turn's buffer
+//! (`shards::Staging`), routes, and stages an op per shard; at the end of the turn the batches go to the shards.
+//! A shard's answer comes as an `Event`: deliveries are encoded at once (`consume.rs`), the end of a batch becomes
 //! publisher confirms (`confirms.rs`).
 //!
 //! Clients of AMQP 1.0 use the same session through `amqp10/`, which says in their words what handlers answer. Those of the stream protocol have a connection of their own
-//! kind, `stream_protocol/`.
+//! kind, in the crate `stream-connection`.
 //!
-//! Nothing here waits. A method whose answer comes from a shard leaves a [`channel::Pending`] behind, and the channel takes nothing
+//! Nothing here waits. A method whose answer comes from a shard leaves a `channel::Pending` behind, and the channel takes nothing
 //! more from the socket until the answer is there; publishes and acks are never answered and so never wait.
 
 mod acceptor;

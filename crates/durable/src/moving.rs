@@ -1,8 +1,8 @@
 //! Moving messages of a shard out of files that are to go: survivors of the oldest log files into segments, and those of mostly dead
 //! segments into new ones.
 //!
-//! The shard lists what it has in these files ([`list`]); a thread copies it ([`copy`]) while the shard works on;
-//! then the shard moves its queues to the new places, as far as they still have the messages ([`move_queues`]).
+//! The shard lists what it has in these files (`list`); a thread copies it (`copy`) while the shard works on;
+//! then the shard moves its queues to the new places, as far as they still have the messages (`move_queues`).
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -154,7 +154,7 @@ fn declare_queue(
 /// A new queue gets the identity `durable_id` or `local_id`. `place_of` says on which shard of this node a home is.
 ///
 /// # Errors
-/// As [`apply`].
+/// As `apply`.
 pub fn apply_in_cluster(
     topology: &mut Topology,
     op: &Op,

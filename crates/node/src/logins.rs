@@ -1,6 +1,6 @@
 //! Logins, whoever knows the users: the node itself, or backends that are asked (`auth_backends`). Clients and the HTTP API come this way.
 //!
-//! A user whose permissions others know has an [`Authority`] with it, which its connections ask (`connection/permissions.rs`).
+//! A user whose permissions others know has an [`Authority`] with it, which its connections ask (`crates/connection/src/permissions.rs`).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

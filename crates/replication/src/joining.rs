@@ -107,7 +107,7 @@ pub(crate) fn stranger(own: &ClusterSettings) -> Result<Local, StartError> {
     Ok(Local { node: storage::identity::uuid(random), cluster: [0; 16], name: own.name.clone() })
 }
 
-/// Which of the other nodes of a list is in another cluster than `cluster` already, as far as they answer. Waits for each for [`PEER_PATIENCE`] at most.
+/// Which of the other nodes of a list is in another cluster than `cluster` already, as far as they answer. Waits for each for `PEER_PATIENCE` at most.
 ///
 /// # Errors
 /// The secret or the certificates cannot be used.

@@ -1,6 +1,6 @@
 //! The state of a replica on disk, and the same state without what only a leader knows.
 //!
-//! If there are streams, it begins with how far these are: [`crate::stream_states`].
+//! If there are streams, it begins with how far these are: `crate::stream_states`.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -112,7 +112,7 @@ pub(crate) fn rebuild(shard: &Shard, settings: impl Fn(QueueId) -> Settings) -> 
 /// Reads all replicas of a node. Each on a thread of its own: while one waits for the disk, others compute.
 ///
 /// # Errors
-/// As [`restore`], and data on more shards.
+/// As `restore`, and data on more shards.
 pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<Vec<Restored>, StartError> {
     if store.log().status(shard_group(durable_shards)).is_some() {
         let text =

@@ -1,8 +1,8 @@
 //! Streams, as the broker has them: which record means which log, and how its messages come from AMQP and go to it.
 //!
 //! A stream is a queue like others in the topology, and its shard's [`queue::Machine`] knows its consumers, so that listings, exclusive use and deletion are as with all
-//! queues. Its messages are no affair of that machine: replicas append them to files (`cluster/stream_appends.rs`), and consumers read these by themselves, each on
-//! its own node (`connection/stream_consumer.rs`). [`StreamClient`] publishes without AMQP.
+//! queues. Its messages are no affair of that machine: replicas append them to files (`crates/shards/src/stream_appends.rs`), and consumers read these by themselves, each on
+//! its own node (`crates/connection/src/stream_consumer.rs`). [`StreamClient`] publishes without AMQP.
 
 use std::sync::Arc;
 use std::time::Duration;
