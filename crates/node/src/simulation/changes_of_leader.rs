@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use durable::moving::{Files, Guard};
+use inboxes::ShardInput;
 use queue::Outcome;
 use runtime::simulated;
+use storage::FileNumber;
 
+use super::replicas;
 use super::story::Story;
 use super::trials::group_of;
 
@@ -70,4 +74,34 @@ fn a_state_that_is_being_stored_does_not_take_the_place_of_a_later_one_from_anot
     story.pass(2 * STORED_MS);
     story.world.crash(away, false);
     story.heal(place);
+}
+
+/// A leader copies live messages out of old files of its log, without one that it has settled. It loses its place before the settlement is
+/// committed, so the message is alive again. If the copies counted, this replica would have lost it.
+#[test]
+fn copies_that_lack_an_uncommitted_settlement_do_not_count_after_the_lead_is_lost() {
+    const CUT_OFF_MS: u64 = 4000;
+    let (mut story, place) = Story::with_one_queue(14);
+    let [leader, ..] = story.roles(place);
+    let client = story.client(leader);
+    story.tell(client, |client, publish| (0..3).for_each(|_| publish(client, place)));
+    story.pass(50);
+    story.tell(client, |client, _| client.get(place));
+    story.pass(50);
+    let until = story.world.now + CUT_OFF_MS;
+    story.world.blocked_until[leader].fill(until);
+    story.settle(client, Outcome::Ack);
+    story.pass(COMMIT_MS);
+    simulated::fix_work_duration(Some(Duration::from_millis(CUT_OFF_MS - 2 * STORED_MS)));
+    let files = Files::Log(FileNumber(0)..=FileNumber(1000));
+    let process = story.world.process(leader).expect("it lives");
+    process
+        .within(|it| it.broker.shards().shard(place.shard).send(ShardInput::Leave { files, guard: Guard::default() }));
+    story.pass(2);
+    simulated::fix_work_duration(None);
+    story.pass(CUT_OFF_MS - 2 * STORED_MS);
+    story.world.shorten_log(leader);
+    story.pass(STORED_MS);
+    assert_ne!(story.roles(place)[0], leader);
+    assert_eq!(replicas::of(&story.world.hosts[leader]).queues[&place.id].messages.len(), 3);
 }
