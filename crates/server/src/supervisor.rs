@@ -13,11 +13,11 @@ use broker::{Broker, JoinError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
-use crate::node_settings;
 use crate::config::{Config, ListenAddress, node_address};
 use crate::ctl::{Control, Listener, Names};
 use crate::listeners;
 use crate::node;
+use crate::node_settings;
 use crate::phase::Phase;
 use crate::shutdown::Shutdown;
 

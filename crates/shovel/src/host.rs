@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use amqp::FieldTable;
 use serde_json::Value;
+use tls_client::TlsOptions;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::ClientConfig;
 
 use crate::definition::StaticShovel;
 use crate::error::Error;
-use crate::uri::{TlsOptions, Uri};
+use crate::uri::Uri;
 
 /// The bytes of a connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -38,4 +38,5 @@ pub use host::{Assigned, Binding, Host, Job, Link, LinkKind, LocalStream, Networ
 pub use inspector::{Counts, Inspector};
 pub use lanes::{Copying, LaneState, LaneStatus, Lanes, Manner, copied_up_to};
 pub use supervisor::Shovels;
-pub use uri::{Mechanism, Remote, TlsOptions, Uri, without_secrets};
+pub use tls_client::TlsOptions;
+pub use uri::{Mechanism, Remote, Uri, without_secrets};

@@ -6,8 +6,9 @@
 //! amqp:///vhost                                         this node, without a socket
 //! ```
 
-use std::path::PathBuf;
 use std::time::Duration;
+
+use tls_client::TlsOptions;
 
 /// How a client says who it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,23 +19,6 @@ pub enum Mechanism {
     AmqPlain,
     /// The certificate of the client says it.
     External,
-}
-
-/// What a URI says of TLS.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TlsOptions {
-    /// Certificates of authorities. Without them those of the system count.
-    pub authorities: Option<PathBuf>,
-    /// The client's certificate.
-    pub certificate: Option<PathBuf>,
-    /// Its key.
-    pub key: Option<PathBuf>,
-    /// The password of the key.
-    pub key_password: Option<String>,
-    /// Whoever answers is trusted.
-    pub trusts_anybody: bool,
-    /// The name that the server's certificate must have, if it is not that of the host.
-    pub server_name: Option<String>,
 }
 
 /// A broker that is reached over the network.

@@ -1,6 +1,7 @@
 //! What all clients with TLS have in common: the algorithms, and trust in whoever answers, where an operator wants that. Whom else to trust, and as whom to come, is
 //! for each of them to say.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio_rustls::rustls::client::WantsClientCert;
@@ -8,6 +9,23 @@ use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVe
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme, WantsVerifier};
+
+/// What a URI says of TLS.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsOptions {
+    /// Certificates of authorities. Without them those of the system count.
+    pub authorities: Option<PathBuf>,
+    /// The client's certificate.
+    pub certificate: Option<PathBuf>,
+    /// Its key.
+    pub key: Option<PathBuf>,
+    /// The password of the key.
+    pub key_password: Option<String>,
+    /// Whoever answers is trusted.
+    pub trusts_anybody: bool,
+    /// The name that the server's certificate must have, if it is not that of the host.
+    pub server_name: Option<String>,
+}
 
 /// Algorithms for TLS.
 #[expect(deprecated, reason = "the only other one needs cmake; key exchange after quantum computers comes with it")]

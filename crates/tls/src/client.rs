@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shovel::TlsOptions;
+use tls_client::TlsOptions;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::files;

@@ -224,11 +224,11 @@ pub(super) fn read_settings(input: &mut Reader<'_>) -> Read<Settings> {
         _ => return None,
     };
     let (auto_delete, durable) = (input.flag()?, input.flag()?);
-    let limits = if input.flag()? { Some(Box::new(read_rules(input)?)) } else { None };
+    let limits = if input.flag()? { Some(Box::new(read_limits(input)?)) } else { None };
     Some(Settings { auto_delete, consumer_strategy, durable, limits })
 }
 
-pub(super) fn read_rules(input: &mut Reader<'_>) -> Read<QueueLimits> {
+pub(super) fn read_limits(input: &mut Reader<'_>) -> Read<QueueLimits> {
     Some(QueueLimits {
         message_ttl_ms: input.option()?,
         expires_ms: input.option()?,
