@@ -81,6 +81,7 @@ fn is_imported(node: &Node) {
     assert_eq!(node.ctl_ok(&["list_user_permissions", "older", "-s"]), "v\t^a\t\t\n");
     let vhosts = node.ctl_ok(&["list_vhosts", "name", "description", "tags", "default_queue_type", "-s"]);
     assert!(vhosts.contains("v\timported\t[a]\tquorum\n"), "{vhosts}");
+    assert_eq!(node.ctl_ok(&["list_vhost_limits"]), "\n");
     assert_eq!(node.ctl_ok(&["list_vhost_limits", "-p", "v"]), "{\"max-queues\":20}\n");
     assert_eq!(node.ctl_ok(&["list_user_limits", "--user", "new"]), "{\"max-channels\":7}\n");
     let queues = node.ctl_ok(&["list_queues", "-p", "v", "name", "type", "policy", "operator_policy", "-s"]);

@@ -295,7 +295,7 @@ fn a_destination_of_amqp_1_0_that_is_missing_full_or_killed_loses_nothing() {
     (1..=MANY).for_each(|number| _ = c.publish("", "a", number.to_string()));
     let define = |to: &Node| {
         let more = json!({"reconnect-delay": 0.1, "src-prefetch-count": 20, "dest-add-forward-headers": true,
-                          "dest-properties": {"content_type": "text/plain"}, "dest-application-properties": {"site": "north"}});
+                          "dest-properties": {"content_type": "text/plain", "unknown": 1}, "dest-application-properties": {"site": "north"}});
         shovel(&from, "s", &over_amqp10(&from, to, &["src", "dest"], more));
     };
     define(&to);
@@ -314,4 +314,27 @@ fn a_destination_of_amqp_1_0_that_is_missing_full_or_killed_loses_nothing() {
     assert!(["text/plain", "site", "x-opt-shovel-name"].iter().all(|part| said.contains(part)), "{said}");
     let all: BTreeSet<String> = bodies(&to, "b").into_iter().chain([first.text().to_owned()]).collect();
     assert_eq!(all.len() as u64, MANY);
+}
+
+#[test]
+fn a_shovel_among_definitions_finds_their_queues_as_they_are_defined() {
+    let node = Node::start_with("message_log.sync_delay = 20\n");
+    let queue =
+        |name, kind| json!({"name": name, "durable": true, "auto_delete": false, "arguments": {"x-queue-type": kind}});
+    let value = json!({"src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to",
+                       "src-consumer-args": {"x-stream-offset": "first"}});
+    let definitions = json!({
+        "parameters": [{"component": "shovel", "name": "s", "value": value}],
+        "policies": [{"name": "p", "pattern": "^other", "definition": {"max-length": 1}}],
+        "queues": [queue("from", "stream"), queue("to", "quorum")],
+    });
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("definitions.json");
+    std::fs::write(&file, definitions.to_string()).expect("written");
+    node.ctl_ok(&["import_definitions", file.to_str().expect("text")]);
+    let listed = node.ctl_ok(&["list_queues", "-s", "name", "type"]);
+    assert_eq!(listed.lines().collect::<BTreeSet<_>>(), ["from\tstream", "to\tquorum"].into());
+    let mut c = Wire::open(&node);
+    c.publish("", "from", "m");
+    eventually("it is moved", || ready(&node, "to") == 1);
 }

@@ -35,6 +35,10 @@ enum Step {
     Skip(String),
 }
 
+fn starts_a_link(parameter: &Value) -> bool {
+    parameter["component"].as_str().is_some_and(|component| component == SHOVEL || component.starts_with("federation-"))
+}
+
 impl Admin {
     /// Imports a document.
     ///
@@ -47,8 +51,13 @@ impl Admin {
         // Some editors put a byte order mark in front.
         let text = document.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(document);
         let document: Value = serde_json::from_slice(text).map_err(not_definitions)?;
-        let Value::Object(document) = document else { return Err(not_definitions("it is no JSON object")) };
+        let Value::Object(mut document) = document else { return Err(not_definitions("it is no JSON object")) };
         let mut report = ImportReport::default();
+        // Shovels and federation links start at once, and declare what they miss: they come when the document's own queues are there.
+        let links: Vec<Value> = match document.get_mut("parameters") {
+            Some(Value::Array(parameters)) => parameters.extract_if(.., |item| starts_a_link(item)).collect(),
+            _ => Vec::new(),
+        };
         type Section = (&'static str, fn(&Admin, &Item) -> Result<Vec<Step>, AdminError>);
         let sections: [Section; 11] = [
             ("users", Admin::import_user),
@@ -69,6 +78,9 @@ impl Admin {
                 Some(Value::Array(items)) => self.import_section(name, items, import, &mut report).await,
                 Some(_) => return Err(not_definitions(format_args!("'{name}' is no list"))),
             }
+        }
+        if !links.is_empty() {
+            self.import_section("parameters", &links, Admin::import_parameter, &mut report).await;
         }
         Ok(report)
     }

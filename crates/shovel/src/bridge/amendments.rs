@@ -66,8 +66,13 @@ impl Amending {
 /// What a definition wants to set that messages cannot have, a line each.
 pub(crate) fn wrong_amendments(definition: &Json) -> impl Iterator<Item = String> {
     SECTIONS.into_iter().flat_map(|(key, read)| {
-        let wrong =
-            definition[key].as_object().into_iter().flatten().filter(move |(name, json)| read(name, json).is_none());
+        // As by RabbitMQ, names that are no properties are passed over.
+        let counts = move |name: &str| key != "dest-properties" || PROPERTY_NAMES.contains(&name);
+        let wrong = definition[key]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(move |(name, json)| counts(name) && read(name, json).is_none());
         wrong.map(move |(name, json)| format!("{key} cannot have {name} = {json}"))
     })
 }
