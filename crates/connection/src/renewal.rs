@@ -17,10 +17,10 @@ use crate::session::{Phase, Session};
 impl Session {
     /// A password was right when the user logged in, and any other one is taken, as by RabbitMQ. Tokens are checked, because they expire.
     pub(crate) fn update_secret(&mut self, secret: &[u8]) {
-        if Authority::of(self.user()).is_none_or(|authority| authority.identity.expires_at().is_none()) {
-            return self.secret_updated();
-        }
         self.stalled = Some(0);
+        if Authority::of(self.user()).is_none_or(|authority| authority.identity.expires_at().is_none()) {
+            return self.handle.mailbox.send(Event::Renewed(Ok(None)));
+        }
         let (user, handle, secret) = (Arc::clone(self.user()), Arc::clone(&self.handle), secret.to_vec());
         logins::in_background(async move {
             let renewed = logins::renew(&user, &secret).await;
@@ -42,7 +42,7 @@ impl Session {
                     self.answers = None;
                     self.look_at_consumers();
                 }
-                self.secret_updated();
+                self.send(0, AMQPClass::Connection(AMQPMethod::UpdateSecretOk(UpdateSecretOk {})));
             }
             Err(refused) => {
                 tracing::warn!(connection = %self.log_name(), "new secret refused: {refused}");
@@ -51,10 +51,6 @@ impl Session {
                 self.connection_exception(Exception::connection(code, text, MethodId::CONNECTION_UPDATE_SECRET));
             }
         }
-    }
-
-    fn secret_updated(&mut self) {
-        self.send(0, AMQPClass::Connection(AMQPMethod::UpdateSecretOk(UpdateSecretOk {})));
     }
 
     /// The user may not read from the queue of a consumer any more. What it has is its to settle.

@@ -92,3 +92,18 @@ fn new_token_keeps_a_connection_and_without_one_it_ends() {
     let closed = renew(&mut other, bert);
     assert!(closed.starts_with(b"\0\x53\x18") && contains(&closed, "amqp:unauthorized-access"), "another user's");
 }
+
+#[test]
+fn a_new_secret_ends_sessions_whose_links_are_not_permitted_any_more() {
+    let node = Node::start();
+    Wire::open(&node).call(queue_declare("q"));
+    let (mut sender, mut receiver) = (Client::begin(&node), Client::begin(&node));
+    sender.attach_sender("/queues/q");
+    sender.next(0x13);
+    receiver.attach_receiver("/queues/q");
+    node.ctl_ok(&["set_permissions", "guest", "other", "other", "other"]);
+    for client in [&mut sender, &mut receiver] {
+        assert!(contains(&client.request("PUT", "/auth/tokens", b"\xa0\x05guest"), "204"));
+        assert!(contains(&client.next(0x17), "amqp:unauthorized-access"));
+    }
+}

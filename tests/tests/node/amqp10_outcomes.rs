@@ -75,7 +75,10 @@ fn a_dead_letter_is_routed_by_what_its_last_consumer_said() {
     assert_eq!(old.ready("apple"), 0);
     let mut c = Client::begin(&node);
     c.attach_receiver("/queues/banana");
-    assert!(contains(&c.next(0x14), "x-fruit"));
+    let letter = c.next(0x14);
+    assert!(contains(&letter, "x-fruit"));
+    // The end of the header, in front of the annotations: not its first acquirer, one failed delivery.
+    assert!(contains(&letter, "\x42\x52\x01\0\x53\x72"), "{}", letter.escape_ascii());
 }
 
 #[test]

@@ -9,6 +9,7 @@ use warrenmq_tests::methods::{
     ack, cancel, consume, get, nack, publish, qos, queue_declare, queue_delete, reject, table, text,
 };
 use warrenmq_tests::wire::Payload;
+use warrenmq_tests::wire10::{Client, NULL, contains};
 use warrenmq_tests::{Node, Wire, With};
 
 /// A connection with a queue `q` that holds the messages "1" to `count`.
@@ -484,6 +485,13 @@ fn direct_reply_to_answers_without_a_queue() {
     server.publish("", &reply_to, "answer");
     let answer = client.delivery();
     assert_eq!((answer.text(), answer.method.routing_key.as_str()), ("answer", reply_to.as_str()));
+
+    // A responder of AMQP 1.0 asks whether the requester still waits.
+    let path = format!("/queues/{}", reply_to.replace('/', "%2F").replace('+', "%2B").replace('=', "%3D"));
+    let waits = || contains(&Client::begin(&node).request("GET", &path, NULL), "consumer_count");
+    assert!(waits());
+    client.close_channel();
+    assert!(!waits());
 }
 
 #[test]

@@ -88,7 +88,7 @@ pub fn to_client(message: &Outgoing<'_>, scratch: &mut BytesMut) -> Payload {
         Some(RawValue::Array(deaths)) if !properties.is_history_of_client() => Some(deaths),
         _ => None,
     };
-    header(scratch, message, deaths.is_some());
+    header(scratch, message, deaths);
     annotations(scratch, message, headers, kept, deaths);
     let body = message.body;
     let Some(kept) = kept else {
@@ -148,15 +148,25 @@ fn is_encoded(body: &[u8]) -> bool {
     Message::decode(body).is_ok_and(|message| message.bare.len() == body.len() && message.body.len() == body.len())
 }
 
-fn header(out: &mut BytesMut, message: &Outgoing<'_>, is_dead: bool) {
+fn header(out: &mut BytesMut, message: &Outgoing<'_>, deaths: Option<RawArray<'_>>) {
     let properties = message.properties;
     let ttl_ms = properties.expiration().and_then(|ttl| str::from_utf8(ttl).ok()?.parse::<u32>().ok());
     encode::composite(out, section::HEADER, |header| {
         header.put(Value::Bool(properties.delivery_mode() == Some(2)));
         header.put_some(properties.priority()).put_some(ttl_ms);
-        let is_first = !message.redelivered && message.failed == 0 && !is_dead;
-        header.put(Value::Bool(is_first)).put(Value::Uint(message.failed));
+        let is_first = !message.redelivered && message.failed == 0 && deaths.is_none();
+        header.put(Value::Bool(is_first)).put(Value::Uint(message.failed.saturating_add(deaths.map_or(0, rejections))));
     });
+}
+
+/// How often consumers of earlier queues have rejected a dead letter: these are failed deliveries, too (AMQP 1.0, section 3.4.3).
+fn rejections(deaths: RawArray<'_>) -> u32 {
+    let count = |death| {
+        let RawValue::Table(death) = death else { return None };
+        let count = u32::try_from(death.get("count")?.as_i64()?).ok()?;
+        (death.get("reason")?.as_str()? == "rejected").then_some(count)
+    };
+    deaths.iter().filter_map(count).fold(0, u32::saturating_add)
 }
 
 fn annotations(

@@ -221,6 +221,18 @@ mod tests {
     }
 
     #[test]
+    fn a_fault_in_sql_is_named_with_its_place() {
+        for (text, fault) in [
+            ("n = 'größe' TRUE", "at character 13, there is TRUE where the end is due"),
+            ("  n = ?", "at character 7, \"?\" is not understood"),
+            ("3 IS NULL", "at character 3, IS NULL is for names"),
+        ] {
+            let error = sql(text).expect_err(text).to_string();
+            assert!(error.contains(fault), "{error}");
+        }
+    }
+
+    #[test]
     fn properties_are_compared_each_with_its_own() {
         let of = |name: &'static str, descriptor: &'static str, value: Value<'static>| {
             let key = if descriptor == PROPERTIES.0 { Value::Symbol(name) } else { Value::String(name) };

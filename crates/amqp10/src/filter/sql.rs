@@ -7,6 +7,8 @@
 //! one: (or) | literal | name | section.name | [name] | UTC()
 //! ```
 
+use std::ops::Range;
+
 use super::expression::{Comparison, Expression, Operator, Pattern};
 use super::operand::{Field, Literal};
 
@@ -67,7 +69,7 @@ pub(super) fn parse(text: &str) -> Result<Expression, String> {
     if text.chars().count() > MAX_LENGTH {
         return Err(format!("it is longer than {MAX_LENGTH} characters"));
     }
-    let mut parser = Parser { tokens: tokens(text)?, next: 0, depth: 0 };
+    let mut parser = Parser { text, tokens: tokens(text)?, next: 0, depth: 0 };
     let expression = parser.or()?;
     match parser.peek() {
         None => Ok(expression),
@@ -75,13 +77,20 @@ pub(super) fn parse(text: &str) -> Result<Expression, String> {
     }
 }
 
-fn tokens(text: &str) -> Result<Vec<Token>, String> {
+/// Says where a fault is: `at` bytes into the text.
+fn placed(text: &str, at: usize, fault: &str) -> String {
+    format!("at character {}, {fault}", text[..at].chars().count() + 1)
+}
+
+/// The words of a text, each with its bytes there.
+fn tokens(text: &str) -> Result<Vec<(Token, Range<usize>)>, String> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         if tokens.len() == MAX_TOKENS {
             return Err(format!("it has more than {MAX_TOKENS} words"));
         }
+        let at = text.len() - rest.len();
         let (token, bytes) = match first {
             '\'' | '"' => quoted(rest, first, first).map(|(text, bytes)| (Token::Text(text), bytes)),
             '[' => quoted(rest, '[', ']').map(|(name, bytes)| (Token::Name(Name::Property(name.into())), bytes)),
@@ -89,8 +98,10 @@ fn tokens(text: &str) -> Result<Vec<Token>, String> {
             'a'..='z' | 'A'..='Z' => word(rest),
             _ => SIGNS.iter().find(|sign| rest.starts_with(**sign)).map(|sign| (Token::Sign(sign), sign.len())),
         }
-        .ok_or_else(|| format!("nobody knows what {:?} means", rest.chars().take(20).collect::<String>()))?;
-        tokens.push(token);
+        .ok_or_else(|| {
+            placed(text, at, &format!("{:?} is not understood", rest.chars().take(20).collect::<String>()))
+        })?;
+        tokens.push((token, at..at + bytes));
         rest = rest[bytes..].trim_start();
     }
     Ok(tokens)
@@ -162,17 +173,18 @@ fn word(rest: &str) -> Option<(Token, usize)> {
     Some((token, end))
 }
 
-struct Parser {
-    tokens: Vec<Token>,
+struct Parser<'a> {
+    text: &'a str,
+    tokens: Vec<(Token, Range<usize>)>,
     next: usize,
     depth: usize,
 }
 
 type Parsed = Result<Expression, String>;
 
-impl Parser {
+impl Parser<'_> {
     fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.next)
+        self.tokens.get(self.next).map(|(token, _)| token)
     }
 
     /// Takes one of these signs, if it is next.
@@ -188,11 +200,8 @@ impl Parser {
     }
 
     fn unexpected(&self, wanted: &str) -> String {
-        match self.peek() {
-            None => format!("it ends where {wanted} is due"),
-            Some(Token::Sign(sign)) => format!("there is {sign} where {wanted} is due"),
-            Some(token) => format!("there is {token:?} where {wanted} is due"),
-        }
+        let Some((_, bytes)) = self.tokens.get(self.next) else { return format!("it ends where {wanted} is due") };
+        placed(self.text, bytes.start, &format!("there is {} where {wanted} is due", &self.text[bytes.clone()]))
     }
 
     fn text(&mut self) -> Result<String, String> {
@@ -251,7 +260,7 @@ impl Parser {
         }
         if self.take(&["IS"]).is_some() {
             if !matches!(first, Expression::Priority | Expression::Field(_) | Expression::Property(_)) {
-                return Err("IS NULL is for names".to_owned());
+                return Err(placed(self.text, self.tokens[self.next - 1].1.start, "IS NULL is for names"));
             }
             let is_negated = self.take(&["NOT"]).is_some();
             self.expect("NULL")?;

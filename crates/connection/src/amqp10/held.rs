@@ -6,14 +6,16 @@
 use std::borrow::Cow;
 use std::time::{Instant, SystemTime};
 
+use amqp::MethodId;
 use amqp10::session::Arrived;
 use amqp10::{Condition, Error, Fault as Said};
 use auth_backends::Question;
 use node::logins::Authority;
-use topology::auth::{self, Resource};
+use topology::auth::{self, Permission, Resource};
 
 use super::attach::Attaching;
-use super::{Fault10, error_of};
+use super::{Fault10, Link, error_of};
+use crate::channel::Fault;
 use crate::session::{Phase, Session};
 
 /// Something that goes on with an answer.
@@ -89,11 +91,39 @@ impl Session {
         }
     }
 
+    /// After a new token: ends the sessions with a link that the user could not attach any more. What only another server knows is asked with
+    /// the next message of a sender, and for receivers in `renewal.rs`.
+    pub(super) fn end_sessions_with_forbidden_links(&mut self) {
+        let Some(amqp10) = &self.amqp10 else { return };
+        let refusal = |link: &Link| {
+            let checked = match link {
+                Link::Sender(sender) => self.authorize(
+                    Resource::Exchange(sender.exchange.as_ref()?),
+                    Permission::Write,
+                    MethodId::BASIC_PUBLISH,
+                ),
+                Link::Receiver { local, .. } => {
+                    let queue = self.vhost().read().find_queue_by_id(self.queue_of(*local)?.0).cloned()?;
+                    self.authorize(Resource::Queue(&queue.name), Permission::Read, MethodId::BASIC_CONSUME)
+                }
+                _ => return None,
+            };
+            if let Err(Fault::Exception(refusal)) = checked { Some(refusal) } else { None }
+        };
+        let sessions = amqp10.conversations.iter();
+        let forbidden: Vec<_> = sessions
+            .filter_map(|(number, session)| Some((*number, session.links.values().find_map(refusal)?)))
+            .collect();
+        for (number, refusal) in forbidden {
+            self.amqp10_fault(number, Fault10::Refused(refusal));
+        }
+    }
+
     /// The user of a new token may not read from a queue any more: ends the session that receives from it. `false`: the client speaks AMQP 0-9-1.
     pub(crate) fn end_forbidden_session(&mut self, number: u16, queue: &str) -> bool {
         if self.amqp10.as_ref().is_some_and(|amqp10| amqp10.conversations.contains_key(&number)) {
             let (user, vhost) = (self.user().name(), self.vhost().name());
-            let refused = auth::refused(user, vhost, Resource::Queue(queue), amqp::MethodId::BASIC_CONSUME);
+            let refused = auth::refused(user, vhost, Resource::Queue(queue), MethodId::BASIC_CONSUME);
             self.amqp10_fault(number, Fault10::from(Said::Session(error_of(&refused))));
         }
         self.amqp10.is_some()

@@ -485,6 +485,7 @@ impl Session {
                 }
                 Ok(AMQPClass::Connection(connection::AMQPMethod::UpdateSecretOk(_))) => {
                     self.token_taken();
+                    self.end_sessions_with_forbidden_links();
                     Ok(())
                 }
                 Ok(AMQPClass::Connection(connection::AMQPMethod::CloseOk(_))) => {

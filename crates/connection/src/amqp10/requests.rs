@@ -13,6 +13,7 @@ use topology::{DestinationKind, ExchangeKind, QueueRecord};
 
 use super::management::Response;
 use super::{Fault10, rights};
+use crate::direct_reply;
 use crate::session::Session;
 
 /// What the answer to a method becomes.
@@ -20,6 +21,8 @@ use crate::session::Session;
 pub(super) enum Then {
     /// The queue, with its numbers. `is_new`: it was not there before.
     Queue { name: String, is_new: bool, durable: Option<bool> },
+    /// The requester behind an address of direct replies still waits.
+    Requester,
     /// How many messages went.
     Count,
     /// Nothing more to say.
@@ -34,7 +37,7 @@ impl Then {
         let status = match (exception.code, self) {
             (ReplyCode::PreconditionFailed, Self::Queue { .. }) => "409",
             (ReplyCode::PreconditionFailed, Self::Done) if exception.method == MethodId::EXCHANGE_DECLARE => "409",
-            (ReplyCode::NotFound, Self::Queue { .. } | Self::Count) => "404",
+            (ReplyCode::NotFound, Self::Queue { .. } | Self::Requester | Self::Count) => "404",
             _ => "400",
         };
         Response::text(status, &exception.text)
@@ -133,15 +136,18 @@ impl Session {
     }
 
     fn get_queue(&mut self, name: String) -> Understood {
+        let declare = queue::Declare { queue: name.as_str().into(), passive: true, ..queue::Declare::default() };
+        let declare = AMQPClass::Queue(queue::AMQPMethod::Declare(declare));
+        if name.starts_with(direct_reply::PSEUDO_QUEUE) {
+            return Ok((declare, Then::Requester));
+        }
         rights(self.authorize_question(Resource::Queue(&name), MethodId::QUEUE_DECLARE))?;
         let Some(found) = self.find(&name) else {
             return Err(no("404", format!("{} not found", self.vhost().read().queue_text(&name))));
         };
         // Its client has declared it as durable, unless it said otherwise, and is told so again.
         let durable = found.exclusive_owner.map(|_| true);
-        let declare = queue::Declare { queue: name.as_str().into(), passive: true, ..queue::Declare::default() };
-        let then = Then::Queue { name, is_new: false, durable };
-        Ok((AMQPClass::Queue(queue::AMQPMethod::Declare(declare)), then))
+        Ok((declare, Then::Queue { name, is_new: false, durable }))
     }
 
     fn put_queue(&mut self, name: String, body: Items<'_>) -> Understood {
@@ -293,6 +299,21 @@ impl Session {
                 let counts = (ok.message_count, ok.consumer_count);
                 encode::map(&mut body, |map| self.write_queue(map, &record, counts, durable.unwrap_or(record.durable)));
                 Response { status, body }
+            }
+            (Then::Requester, AMQPClass::Queue(queue::AMQPMethod::DeclareOk(ok))) => {
+                let (mut body, key) = (BytesMut::new(), Value::String);
+                encode::map(&mut body, |map| {
+                    map.entry(key("name"), Value::String(ok.queue.as_str()))
+                        .entry(key("vhost"), Value::String(self.vhost().name()));
+                    map.entry(key("type"), Value::String("rabbit_volatile_queue"))
+                        .entry(key("durable"), Value::Bool(false));
+                    map.entry(key("auto_delete"), Value::Bool(true)).entry(key("exclusive"), Value::Bool(true));
+                    map.entry(key("message_count"), Value::Ulong(ok.message_count.into()));
+                    map.entry(key("consumer_count"), Value::Uint(ok.consumer_count));
+                    map.write(|out| encode::value(out, key("arguments")));
+                    map.write(|out| encode::map(out, |_| ()));
+                });
+                Response { status: "200", body }
             }
             (_, AMQPClass::Queue(queue::AMQPMethod::PurgeOk(ok))) => count(ok.message_count),
             (_, AMQPClass::Queue(queue::AMQPMethod::DeleteOk(ok))) => count(ok.message_count),
