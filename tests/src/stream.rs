@@ -45,6 +45,19 @@ impl StreamClient {
         reply.code.unwrap_or_else(|number| panic!("{call:?}: an unknown code, {number}"))
     }
 
+    /// The number with which a question is answered.
+    #[track_caller]
+    pub fn number(&mut self, call: &Call<'_>) -> u64 {
+        self.0.must(call).unwrap_or_else(|error| panic!("{call:?}: {error}")).fields().u64().expect("a number")
+    }
+
+    /// Stores an offset, and waits until the node has read that.
+    #[track_caller]
+    pub fn store_offset(&mut self, reference: &str, stream: &str, offset: u64) {
+        self.0.send(&Request::StoreOffset { reference, stream, offset }).expect("sent");
+        assert_eq!(self.code(&Call::StreamStats { stream }), Code::Ok);
+    }
+
     /// Makes a stream, which must succeed.
     #[track_caller]
     pub fn create(&mut self, stream: &str) {

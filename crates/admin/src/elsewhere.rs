@@ -168,6 +168,10 @@ impl Admin {
                 self.restart_own_shovel(text("vhost").unwrap_or_default(), text("name").unwrap_or_default()).into()
             }
             Some("stream_endpoint") => self.shared.streaming.answer_about_stream_endpoint(),
+            Some("restart_stream") => self
+                .restart_own_stream(text("vhost").unwrap_or_default(), text("stream").unwrap_or_default())
+                .is_ok()
+                .into(),
             Some("stream_copy") => {
                 json!(self.answer_stream_copy(text("vhost").unwrap_or_default(), text("stream").unwrap_or_default()))
             }

@@ -1,6 +1,6 @@
 //! RabbitMQ's feature flags and deprecated features, which tools look at before an upgrade.
 //!
-//! With RabbitMQ a flag that is on says that all nodes of a cluster know something, and 4.3 requires all of its own. Here nodes agree on what they say to each other
+//! With RabbitMQ a flag that is on says that all nodes of a cluster know something. Here nodes agree on what they say to each other
 //! when they connect, so nothing waits for a flag: all are on, and there is nothing to enable.
 
 use serde_json::Value;
@@ -50,6 +50,15 @@ const FLAGS: [(&str, &str); 33] = [
     ("virtual_host_metadata", "Virtual hosts have descriptions and tags"),
 ];
 
+/// Those of them that 4.3 does not require yet.
+const STABLE: &[&str] = &[
+    "rabbitmq_4.3.0",
+    "tie_binding_to_dest_with_keep_while_cond",
+    "topic_binding_projection_v4",
+    "topic_binding_projection_v5",
+    "track_qq_members_uids",
+];
+
 /// Features that RabbitMQ drops, when, and whether clients of this node may use them.
 const DEPRECATED: [(&str, &str, bool, &str); 8] = [
     ("amqp_address_v1", "denied_by_default", false, "The older form of addresses in AMQP 1.0"),
@@ -71,11 +80,12 @@ const DEPRECATED: [(&str, &str, bool, &str); 8] = [
 #[must_use]
 pub fn feature_flags() -> Vec<Row> {
     let flag = |(name, about): (&str, &str)| {
+        let (stability, require_level) = if STABLE.contains(&name) { ("stable", "none") } else { ("required", "hard") };
         row([
             ("name", name.into()),
             ("state", "enabled".into()),
-            ("stability", "required".into()),
-            ("require_level", "hard".into()),
+            ("stability", stability.into()),
+            ("require_level", require_level.into()),
             ("experiment_level", "supported".into()),
             ("provided_by", "rabbit".into()),
             ("callbacks", Value::Array(Vec::new())),

@@ -1,10 +1,12 @@
 //! Publishers and consumers of the stream protocol: listings, and where the nodes take such clients.
 
+use std::sync::Arc;
+
 use durable::shard_group;
 use metadata::{Change, Op};
 use runtime::background;
 use serde_json::{Value, json};
-use stream_connection::partitions_of;
+use stream_connection::{partitions_of, store_offset};
 use tokio::sync::oneshot;
 use topology::{QueueKind, QueueRecord};
 
@@ -55,10 +57,7 @@ impl Admin {
     /// # Errors
     /// There is no such stream.
     pub fn stream_tracking(&self, vhost: &str, name: &str) -> Result<Value, AdminError> {
-        let record = self.find_queue(vhost, name)?;
-        if record.kind != QueueKind::Stream {
-            return Err(no_queue(vhost, name));
-        }
+        let record = self.find_stream(vhost, name)?;
         let tracking = self.node.shards().stream(&record).state().tracking;
         let text = |(reference, number): (&[u8], u64)| (String::from_utf8_lossy(reference).into_owned(), number.into());
         let (offsets, writers): (Row, Row) =
@@ -66,15 +65,49 @@ impl Admin {
         Ok(json!({"offsets": offsets, "writers": writers}))
     }
 
+    fn find_stream(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, AdminError> {
+        let record = self.find_queue(vhost, name)?;
+        if record.kind == QueueKind::Stream { Ok(record) } else { Err(no_queue(vhost, name)) }
+    }
+
+    /// Sets the offset that a consumer has stored to 0.
+    ///
+    /// # Errors
+    /// There is no such stream or offset, or no majority of the nodes.
+    pub async fn reset_offset(&self, vhost: &str, name: &str, reference: &str) -> Result<(), AdminError> {
+        let record = self.find_stream(vhost, name)?;
+        if self.node.shards().stream(&record).stored_offset(reference).is_none() {
+            return Err(AdminError::Unavailable(
+                "There is no stored offset for this reference, no need to reset".to_owned(),
+            ));
+        }
+        let is_stored = store_offset(&self.node, &record, reference, 0).await;
+        is_stored.then_some(()).ok_or_else(|| {
+            AdminError::Unavailable("the offset is reset when the stream can be written again".to_owned())
+        })
+    }
+
+    /// Ends all publishers and subscriptions of the stream protocol on a stream; their clients make them again. Answers the node that writes it.
+    ///
+    /// # Errors
+    /// There is no such stream, or it has no leader.
+    pub async fn restart_stream(&mut self, vhost: &str, name: &str) -> Result<String, AdminError> {
+        let record = self.restart_own_stream(vhost, name)?;
+        self.ask_others(json!({"about": "restart_stream", "vhost": vhost, "stream": name})).await;
+        let (leader, _) = self.node.shards().places_of(&record);
+        leader.ok_or_else(|| AdminError::Unavailable(format!("stream {name} has no leader at present")))
+    }
+
+    pub(crate) fn restart_own_stream(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, AdminError> {
+        self.find_stream(vhost, name).inspect(|record| self.node.shards().stream_users().gone(record.id))
+    }
+
     /// When the first message of a stream was published, as far as this node has it, in milliseconds since 1970. 0: it has none.
     ///
     /// # Errors
     /// There is no such stream, or the disk cannot be read.
     pub async fn first_timestamp_ms(&self, vhost: &str, name: &str) -> Result<i64, AdminError> {
-        let record = self.find_queue(vhost, name)?;
-        if record.kind != QueueKind::Stream {
-            return Err(no_queue(vhost, name));
-        }
+        let record = self.find_stream(vhost, name)?;
         let stream = self.node.shards().stream(&record);
         let (answer, answered) = oneshot::channel();
         background::run(move || _ = answer.send(stream.first_timestamp_ms()));
@@ -90,10 +123,7 @@ impl Admin {
     /// # Errors
     /// There is no such stream.
     pub async fn stream_copies(&mut self, vhost: &str, name: &str) -> Result<Vec<Row>, AdminError> {
-        let record = self.find_queue(vhost, name)?;
-        if record.kind != QueueKind::Stream {
-            return Err(no_queue(vhost, name));
-        }
+        let record = self.find_stream(vhost, name)?;
         let mut rows = vec![self.own_stream_copy(&record)];
         let question = json!({"about": "stream_copy", "vhost": vhost, "stream": name});
         rows.extend(self.rows_of_others(question).await);

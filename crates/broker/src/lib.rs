@@ -9,6 +9,7 @@ pub use cluster::MAX_MEMBERS;
 pub use connection::{Acceptor, Pipe};
 pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused, mark_grown, read_aside};
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
+pub use node::AlarmResource;
 pub use node::{Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold};
 pub use replication::{ClusterSettings, JoinError, LinkTls, MAX_ADDRESS_BYTES, StartError, asked_to_join};
 pub use runtime::abort_on_panic::before_abort;

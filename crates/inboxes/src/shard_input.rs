@@ -59,6 +59,9 @@ pub enum ShardInput {
     Retry,
     /// To a durable shard: tell when all that came before is in the log's hands.
     Flush(tokio::sync::oneshot::Sender<()>),
+    /// To a durable shard: a batch with a message, and who is told when this node has applied it. A follower hears that a batch is done
+    /// before that.
+    ReadBarrier(Box<Batch>, tokio::sync::oneshot::Sender<()>),
 }
 
 /// Waits until there is something in a shard's inbox, or it is time to look at the queues.

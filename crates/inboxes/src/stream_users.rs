@@ -13,7 +13,7 @@ use rustc_hash::FxHashMap;
 pub enum Notice {
     /// A single active consumer becomes active, or is to step down.
     SingleActive { subscription: u8, is_active: bool },
-    /// A stream that it uses is deleted.
+    /// A stream that it uses is deleted, or restarted.
     Gone(QueueId),
 }
 
@@ -24,7 +24,7 @@ pub struct StreamUsers {
 }
 
 impl StreamUsers {
-    /// A stream is deleted: those who use it hear of it.
+    /// A stream is deleted, or restarted: those who use it hear of it.
     pub fn gone(&self, stream: QueueId) {
         let users = self.users.lock().remove(&stream).unwrap_or_default();
         users.into_iter().for_each(|user| user.send(Notice::Gone(stream)));

@@ -1,7 +1,7 @@
 //! Alarms: what this node or another one runs short of, and who has to know.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use inboxes::{Connections, Event};
@@ -28,6 +28,15 @@ const LOG_FULL: u8 = 8;
 /// A disk hangs when a write with its sync takes longer than this. One that is only busy needs a second or two.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 
+/// What a node can be short of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AlarmResource {
+    /// Memory below the high watermark.
+    Memory,
+    /// Free space on the disk.
+    Disk,
+}
+
 /// The alarms of this node and the others.
 #[derive(Debug)]
 pub struct Alarms {
@@ -38,13 +47,26 @@ pub struct Alarms {
     disk_alarm: AtomicBool,
     /// Does not block publishers.
     hanging_disk_alarm: AtomicBool,
+    /// [`MEMORY_SHORT`] and [`DISK_SHORT`], as far as an operator has raised them.
+    forced: AtomicU8,
+    /// A check has ended.
+    checked: tokio::sync::Notify,
 }
 
 impl Alarms {
     /// None is on.
     pub(crate) fn new(settings: Arc<Settings>, shards: Arc<Shards>, connections: Arc<Connections>) -> Self {
         let [memory_alarm, disk_alarm, hanging_disk_alarm] = [false; 3].map(AtomicBool::new);
-        Self { settings, shards, connections, memory_alarm, disk_alarm, hanging_disk_alarm }
+        Self {
+            settings,
+            shards,
+            connections,
+            memory_alarm,
+            disk_alarm,
+            hanging_disk_alarm,
+            forced: AtomicU8::new(0),
+            checked: tokio::sync::Notify::new(),
+        }
     }
 
     /// Whether memory, and disk space, are short, and whether a disk does not answer.
@@ -66,6 +88,31 @@ impl Alarms {
         self.memory_alarm.load(Ordering::Relaxed) || self.disk_alarm.load(Ordering::Relaxed)
     }
 
+    /// Whether the disk alarm is on: the only one that blocks publishers of the stream protocol.
+    #[inline]
+    pub fn is_disk_short(&self) -> bool {
+        self.disk_alarm.load(Ordering::Relaxed)
+    }
+
+    /// Raises an alarm of this node whatever there is of the resource, or takes that back; for tests of what clients do then. Returns when it counts.
+    pub async fn force(&self, resource: AlarmResource, is_on: bool) {
+        let alarm = match resource {
+            AlarmResource::Memory => MEMORY_SHORT,
+            AlarmResource::Disk => DISK_SHORT,
+        };
+        match is_on {
+            true => self.forced.fetch_or(alarm, Ordering::SeqCst),
+            false => self.forced.fetch_and(!alarm, Ordering::SeqCst),
+        };
+        // A check that is under way may have missed it.
+        self.checked.notified().await;
+        self.checked.notified().await;
+    }
+
+    fn is_forced(&self, alarm: u8) -> bool {
+        self.forced.load(Ordering::SeqCst) & alarm != 0
+    }
+
     /// Why publishers are blocked, in RabbitMQ's words; `None` when they are not.
     pub fn reason(&self) -> Option<&'static str> {
         match (self.memory_alarm.load(Ordering::Relaxed), self.disk_alarm.load(Ordering::Relaxed)) {
@@ -81,7 +128,7 @@ impl Alarms {
         let limit = self.settings.disk_free_limit_bytes.bytes();
         let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).unwrap_or(u64::MAX);
         let others = self.shards.cluster().alarms_of_others();
-        let is_short = free < limit || self.shards.store().is_full();
+        let is_short = free < limit || self.shards.store().is_full() || self.is_forced(DISK_SHORT);
         self.set_alarm(&self.disk_alarm, is_short || others & DISK_SHORT != 0, "disk", limit);
         is_short
     }
@@ -115,16 +162,17 @@ impl Alarms {
 
 /// Raises and clears the alarms.
 pub(crate) async fn watch(alarms: Arc<Alarms>) {
-    let mut is_short = false;
+    let mut is_above = false;
     let mut known = [false; 2];
     loop {
         let limit = alarms.settings.memory_high_watermark_bytes.bytes();
         let used = runtime::memory::resident_bytes().unwrap_or(0).max(alarms.shards.memory().bytes());
         if used > limit {
-            is_short = true;
+            is_above = true;
         } else if used < limit / 100 * MEMORY_ALARM_END_PERCENT {
-            is_short = false;
+            is_above = false;
         }
+        let is_short = is_above || alarms.is_forced(MEMORY_SHORT);
         let others = alarms.shards.cluster().alarms_of_others();
         alarms.set_alarm(&alarms.memory_alarm, is_short || others & MEMORY_SHORT != 0, "memory", limit);
         let disk_is_short = alarms.check_disk();
@@ -146,6 +194,7 @@ pub(crate) async fn watch(alarms: Arc<Alarms>) {
             .shards
             .cluster()
             .set_alarms(short | (u8::from(disk_hangs) * DISK_HANGS) | (u8::from(log_is_full) * LOG_FULL));
+        alarms.checked.notify_waiters();
         let is_near = used > limit / 100 * MEMORY_NEAR_PERCENT;
         tokio::time::sleep(if is_near { CHECK_INTERVAL_NEAR } else { CHECK_INTERVAL }).await;
     }

@@ -118,6 +118,11 @@ impl Forwarder {
         Some(&self.kept[at].batch)
     }
 
+    /// The number that the next batch gets.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.next
+    }
+
     /// Takes a batch in.
     pub(crate) fn keep(&mut self, batch: Batch) {
         for op in &batch.ops {

@@ -153,6 +153,7 @@ impl LocalShard {
                 | ShardInput::Moved { .. }
                 | ShardInput::Retry
                 | ShardInput::Group(_)
+                | ShardInput::ReadBarrier(..)
                 | ShardInput::Flush(_) => unreachable!("only durable shards have a log"),
                 ShardInput::Forwarded { from, session, request } => {
                     if matches!(request, Request::Hello { .. }) {

@@ -86,6 +86,8 @@ pub(crate) struct Replica {
     saving: Saving,
     pub(crate) transfers: Transfers,
     stream_appends: StreamAppends,
+    /// Who waits until a batch of this node is applied here, by its number: one for each connection at most.
+    read_barriers: Vec<(u64, oneshot::Sender<()>)>,
     /// When the task will look at the queues, if nothing is in the inbox before.
     pub(crate) task_sleeps_until: Option<u64>,
 }
@@ -103,6 +105,7 @@ impl Replica {
             peers: ShardConnections::new(Some(reader.clone())),
             transfers: Transfers::new(&log, group),
             stream_appends: StreamAppends::default(),
+            read_barriers: Vec::new(),
             shards,
             cluster,
             index,
@@ -179,6 +182,11 @@ impl Replica {
             // Whoever asked may have stopped waiting.
             let _ = done.send(());
         }
+        if !self.read_barriers.is_empty() {
+            let applied = self.runs.get(&self.cluster.incarnation()).copied().unwrap_or(0);
+            let passed = self.read_barriers.extract_if(.., |(number, done)| *number <= applied || done.is_closed());
+            passed.for_each(|(_, done)| _ = done.send(()));
+        }
         self.offer();
         if !self.peers.is_inline && (self.saving.is_due || self.saving.bytes > SAVE_AFTER_BYTES) {
             self.save();
@@ -190,6 +198,10 @@ impl Replica {
             ShardInput::Batch(mut batch) => {
                 return_unseen(&mut self.forwarder, &mut batch, &mut self.peers);
                 self.forwarder.keep(batch);
+            }
+            ShardInput::ReadBarrier(batch, done) => {
+                self.read_barriers.push((self.forwarder.next_number(), done));
+                self.forwarder.keep(*batch);
             }
             ShardInput::Ops(ops) => {
                 self.forwarder.keep(Batch { connection: 0, number: 0, urgent: false, ops, buffers: Vec::new() });
@@ -450,8 +462,12 @@ impl Replica {
     }
 
     fn finish_appends(&mut self, now_ms: u64) {
-        if let Err(error) = self.stream_appends.finish(now_ms) {
-            self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
+        match self.stream_appends.finish(now_ms) {
+            Ok(false) => {}
+            Ok(true) => self.shards.retention_is_due.notify_one(),
+            Err(error) => {
+                self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"))
+            }
         }
     }
 

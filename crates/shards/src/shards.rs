@@ -44,6 +44,8 @@ pub struct Shards {
     /// Bounded by what each queue may have on its way.
     letters: Arc<Mailbox<DeadLetterInput>>,
     stream_users: StreamUsers,
+    /// A stream has begun a segment.
+    pub(crate) retention_is_due: tokio::sync::Notify,
     memory: Arc<MessageMemory>,
     /// Bytes of durable messages that are in memory.
     pub(crate) bodies: AtomicU64,
@@ -70,6 +72,7 @@ impl Shards {
             failure: Failure::default(),
             letters: Arc::default(),
             stream_users: StreamUsers::default(),
+            retention_is_due: tokio::sync::Notify::new(),
             memory: Arc::default(),
             bodies: AtomicU64::new(0),
             is_log_of_others_full: AtomicBool::new(false),

@@ -55,15 +55,17 @@ impl StreamAppends {
         Ok(())
     }
 
-    /// The entry ends here: its messages can be read from now on.
+    /// The entry ends here: its messages can be read from now on. Answers whether a stream has begun a segment.
     ///
     /// # Errors
     /// As [`StreamAppends::add`].
-    pub(crate) fn finish(&mut self, now_ms: u64) -> io::Result<()> {
+    pub(crate) fn finish(&mut self, now_ms: u64) -> io::Result<bool> {
+        let mut has_new_segment = false;
         for (_, stream, chunk) in self.chunks.drain(..) {
             stream.append(chunk, now_ms.cast_signed())?;
+            has_new_segment |= stream.take_new_segment();
         }
-        Ok(())
+        Ok(has_new_segment)
     }
 }
 
@@ -118,7 +120,7 @@ pub(crate) fn replay(
                     appends.add(store.streams(), *queue, &message, decoded.now_ms)?;
                 }
             }
-            appends.finish(decoded.now_ms)
+            appends.finish(decoded.now_ms).map(drop)
         };
         append().map_err(StorageError::io("write", store.dir()))
     })

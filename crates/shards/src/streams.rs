@@ -16,7 +16,7 @@ use topology::{QueueKind, QueueRecord, StreamSettings};
 
 use crate::shards::Shards;
 
-/// How often it is looked whether the oldest messages of streams are to go.
+/// How often it is looked whether the oldest messages of streams are to go, if no segment becomes full before.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a stream is kept that has this record.
@@ -81,7 +81,7 @@ impl Shards {
 pub async fn keep_streams(shards: Arc<Shards>) {
     let store = shards.store();
     loop {
-        tokio::time::sleep(RETENTION_INTERVAL).await;
+        _ = tokio::time::timeout(RETENTION_INTERVAL, shards.retention_is_due.notified()).await;
         let is_bounded = |stream: &Arc<Stream>| {
             let Settings { max_bytes, max_age_ms, .. } = stream.settings();
             max_bytes.is_some() || max_age_ms.is_some()

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use amqp::{AMQPValue, FieldTable};
 use connection::{Client, NewQueue, Refusal, authorize};
 use metadata::Vhost;
+use queue::QueueId;
 use stream::MAX_REFERENCE_BYTES;
 use stream_protocol::read::{Pairs, Strings};
 use stream_protocol::request::{Call, OffsetSpec, Versions};
@@ -149,6 +150,8 @@ impl Connection {
             Call::ExchangeCommandVersions(versions) => return self.exchange_versions(correlation, &versions),
             Call::StreamStats { stream } => return self.stream_stats(correlation, stream).await,
             Call::QueryPublisherSequence { reference, stream } => match self.readable(stream).await {
+                // With a sequence that is out of date, new messages would get old ids, and be dropped as doubles.
+                Ok(stream) if !self.catch_up(&stream).await => number(Code::StreamNotAvailable, 0),
                 Ok(stream) => {
                     number(Code::Ok, self.node.shards().stream(&stream).publisher_sequence(reference).unwrap_or(0))
                 }
@@ -157,6 +160,10 @@ impl Connection {
             Call::QueryOffset { reference, stream } => match self.readable(stream).await {
                 Ok(stream) => {
                     let on_its_way = self.client.offset_on_its_way(&stream, reference);
+                    if on_its_way.is_none() {
+                        // An older offset is better than none: messages come again, and none is missed.
+                        self.catch_up(&stream).await;
+                    }
                     match on_its_way.or_else(|| self.node.shards().stream(&stream).stored_offset(reference)) {
                         Some(offset) => number(Code::Ok, offset),
                         None => number(Code::NoOffset, 0),
@@ -177,6 +184,11 @@ impl Connection {
         };
         self.count_error(code);
         answer::response_with(self.output.buffer(), key, correlation, code, |writer| writer.u64(number));
+    }
+
+    /// Waits for what others have stored in a stream, on whichever node. While the disk is short nothing is published, and nothing is written for a question.
+    async fn catch_up(&mut self, stream: &QueueRecord) -> bool {
+        self.node.alarms().is_disk_short() || self.client.catch_up(stream).await
     }
 
     fn respond_with_names(&mut self, key: Key, correlation: u32, names: Result<Vec<String>, Code>) {
@@ -238,9 +250,17 @@ impl Connection {
 
     // ---- publishers and subscriptions -------------------------------------------------------------------------------
 
+    /// A stream's deletion is answered before its users have the notice: one who knows of it may use its numbers again.
+    fn forget_if_deleted(&mut self, stream: Option<QueueId>) {
+        if let Some(deleted) = stream.filter(|stream| self.vhost().read().find_queue_by_id(*stream).is_none()) {
+            self.stream_is_gone(deleted);
+        }
+    }
+
     async fn declare_publisher(&mut self, number: u8, reference: &str, stream: &str) -> Code {
-        if self.node.alarms().block_publishers() {
-            tracing::info!(connection = %self.log_name(), stream, "no new publishers while an alarm is on");
+        self.forget_if_deleted(self.publishers.all.get(&number).map(|publisher| publisher.stream.id));
+        if self.node.alarms().is_disk_short() {
+            tracing::info!(connection = %self.log_name(), stream, "no new publishers while the disk alarm is on");
             return Code::PreconditionFailed;
         }
         let found = match self.allowed(stream, Permission::Write).await {
@@ -269,6 +289,7 @@ impl Connection {
         if wanted.properties.get("name").is_some_and(|name| name.len() > MAX_REFERENCE_BYTES) {
             return Code::PreconditionFailed;
         }
+        self.forget_if_deleted(self.subscriptions.all.get(&wanted.number).map(|subscription| subscription.stream.id));
         if self.subscriptions.all.contains_key(&wanted.number) {
             return Code::SubscriptionIdExists;
         }

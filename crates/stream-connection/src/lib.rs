@@ -7,7 +7,7 @@
 //! and puts chunks for subscriptions into the `Output`, from where they go to the socket without being copied. Commands that have to wait for
 //! somebody (the metadata, a server that knows permissions) are awaited, and the connection does nothing else meanwhile, as with RabbitMQ.
 //!
-//! What holds a client up: a publisher is not read while more than 4 MiB of what it sent is not confirmed, or an alarm is on; a subscription gets as many chunks as
+//! What holds a client up: a publisher is not read while more than 4 MiB of what it sent is not confirmed, or the disk alarm is on; a subscription gets as many chunks as
 //! it has credit for, while less than `OUTPUT_HIGH` waits for the socket.
 
 mod accept;
@@ -27,6 +27,6 @@ mod subscriptions;
 mod super_streams;
 mod task;
 
+pub use stream_client::store_offset;
 pub use streaming::Streaming;
-
 pub use super_streams::partitions_of;

@@ -24,7 +24,7 @@ use crate::task::{Connection, Phase};
 const ROOM: Token = Token(u64::MAX);
 /// The token by which the metadata says that this node knows what was changed until now.
 const CAUGHT_UP: Token = Token(u64::MAX - 1);
-/// How long a refused login waits for its answer: whoever tries passwords has to wait, too.
+/// How long a refused login waits for its answer: whoever tries passwords, or names of virtual hosts, has to wait, too.
 const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
 /// What has been said before the connection is open.
@@ -229,6 +229,7 @@ impl Connection {
         let user = Arc::clone(self.user());
         if let Err(why) = self.enter(&user, name).await {
             tracing::warn!(connection = %self.log_name(), user = user.name(), vhost = name, "stream connection refused: {why}");
+            tokio::time::sleep(REFUSAL_DELAY).await;
             self.respond(Key::Open, correlation, Code::VhostAccessFailure);
             self.now = Instant::now();
             return self.end();

@@ -15,6 +15,10 @@ use topology::QueueRecord;
 use crate::stream_client::Done;
 use crate::task::Connection;
 
+/// Entries of a publisher's first chunk at most; the limit doubles whenever a frame exceeds it. RabbitMQ's chunks begin as small, and consumers
+/// count on that: their credit is in chunks, and `last` is one.
+const FIRST_CHUNK_ENTRIES: usize = 32;
+
 /// A publisher.
 #[derive(Debug)]
 pub(crate) struct Publisher {
@@ -23,6 +27,8 @@ pub(crate) struct Publisher {
     pub(crate) reference: Box<str>,
     /// Tells it from an older one with the same number.
     epoch: u64,
+    /// See [`FIRST_CHUNK_ENTRIES`].
+    chunk_entries: usize,
     pub(crate) published: u64,
     pub(crate) confirmed: u64,
     pub(crate) refused: u64,
@@ -51,8 +57,15 @@ impl Publishers {
     pub(crate) fn begin(&mut self, number: u8, stream: Arc<QueueRecord>, reference: &str) {
         let epoch = self.next_epoch;
         self.next_epoch += 1;
-        let publisher =
-            Publisher { stream, reference: reference.into(), epoch, published: 0, confirmed: 0, refused: 0 };
+        let publisher = Publisher {
+            stream,
+            reference: reference.into(),
+            epoch,
+            chunk_entries: FIRST_CHUNK_ENTRIES,
+            published: 0,
+            confirmed: 0,
+            refused: 0,
+        };
         self.all.insert(number, publisher);
     }
 
@@ -115,10 +128,15 @@ impl Connection {
                 ids.push(entry.id);
                 messages += u64::from(entry.entry.messages());
             }
-            if record.is_full() {
+            let ends_chunk = ids.len() == publisher.chunk_entries;
+            if ends_chunk || record.is_full() {
                 let ticket = self.client.append(&publisher.stream, std::mem::replace(&mut record, begin(publisher)));
                 let ids = std::mem::take(&mut ids);
                 self.publishers.awaited.insert(ticket, Awaited { publisher: number, epoch: publisher.epoch, ids });
+            }
+            if ends_chunk {
+                self.client.end_chunk(&publisher.stream);
+                publisher.chunk_entries *= 2;
             }
         }
         if !record.is_empty() {
@@ -126,7 +144,7 @@ impl Connection {
             self.publishers.awaited.insert(ticket, Awaited { publisher: number, epoch: publisher.epoch, ids });
         }
         self.tally.add(Counted::Publish, messages);
-        if self.node.alarms().block_publishers() && !self.is_blocked {
+        if self.node.alarms().is_disk_short() && !self.is_blocked {
             // As with other protocols, the first publish during an alarm is the last.
             self.is_blocked = true;
             let reason = self.node.alarms().reason().unwrap_or_default();

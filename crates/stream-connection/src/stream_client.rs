@@ -6,13 +6,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use inboxes::{ConnectionHandle, Event, ShardInput};
 use queue::{Batch, Enqueue, MessageRef, Op, QueueId, Targets};
 use rustc_hash::FxHashMap;
 use shards::Shards;
 use stream::{Record, RecordBuilder};
+use tokio::sync::oneshot;
 use topology::{ConnectionId, QueueRecord};
+
+/// How long a question waits until this node's copy of a stream is up to date: longer than an election, shorter than clients wait for an answer (10 s).
+const CATCH_UP_PATIENCE: Duration = Duration::from_secs(4);
+
+/// Stores a consumer's offset for an operator. `false`: that is not known to be safe yet.
+pub async fn store_offset(node: &node::Node, stream: &QueueRecord, reference: &str, offset: u64) -> bool {
+    let mut client = StreamClient::new(node.shards(), node.connections().new_id());
+    client.store_offset(stream, reference, offset);
+    client.catch_up(stream).await
+}
 
 /// Something that was appended has come to an end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +81,8 @@ pub(crate) struct StreamClient {
 impl StreamClient {
     /// With so many bytes on their way whoever sends them should not be read: that is how a flood is slowed to the pace of the disks.
     pub(crate) const IN_FLIGHT_HIGH: usize = 4 * 1024 * 1024;
+    /// The same during an alarm: a thousand publishers hold 64 MiB, and a frame each.
+    pub(crate) const IN_FLIGHT_LOW: usize = 64 * 1024;
 
     /// One that has published nothing.
     #[must_use]
@@ -94,6 +108,20 @@ impl StreamClient {
         self.stage(stream, record, data_bytes, ticket);
         self.staged.entry(stream.shard).or_default().tickets.push(ticket);
         ticket
+    }
+
+    /// What is staged for a stream from now on goes into another chunk.
+    pub(crate) fn end_chunk(&mut self, stream: &QueueRecord) {
+        self.stage(stream, Record::boundary(), 0, 0);
+    }
+
+    /// Waits until this node's copy of a stream has all that its leader has taken from anybody until now. `false`: that takes too long.
+    pub(crate) async fn catch_up(&mut self, stream: &QueueRecord) -> bool {
+        self.end_chunk(stream);
+        let staged = self.staged.remove(&stream.shard).expect("the boundary is staged");
+        let (batch, (done, applied)) = (self.batch_of(stream.shard, staged), oneshot::channel());
+        self.shards.shard(stream.shard).send(ShardInput::ReadBarrier(Box::new(batch), done));
+        matches!(tokio::time::timeout(CATCH_UP_PATIENCE, applied).await, Ok(Ok(())))
     }
 
     /// Stages how far a consumer has read. Nobody hears whether that arrived; but it does, as long as there is the stream.
@@ -132,18 +160,23 @@ impl StreamClient {
     /// Hands over what was staged: at the end of a turn, so that what came together is one entry of the log.
     pub(crate) fn flush(&mut self) {
         for (shard, staged) in std::mem::take(&mut self.staged) {
-            if !self.registered.contains(&shard) {
-                self.registered.push(shard);
-                self.shards.shard(shard).send(ShardInput::Register(Arc::clone(&self.handle)));
-            }
-            let number = self.next_batch;
-            self.next_batch += 1;
-            let Staged { ops, buffers, tickets, offsets, bytes } = staged;
-            self.in_flight_bytes += bytes;
-            self.sent.insert((shard, number), Sent { tickets, offsets, refused: Vec::new(), bytes });
-            let connection = self.handle.id.0;
-            self.shards.hand_over(shard, Batch { connection, number, urgent: false, ops, buffers });
+            let batch = self.batch_of(shard, staged);
+            self.shards.hand_over(shard, batch);
         }
+    }
+
+    /// The next batch for a shard, which counts as sent.
+    fn batch_of(&mut self, shard: u32, staged: Staged) -> Batch {
+        if !self.registered.contains(&shard) {
+            self.registered.push(shard);
+            self.shards.shard(shard).send(ShardInput::Register(Arc::clone(&self.handle)));
+        }
+        let number = self.next_batch;
+        self.next_batch += 1;
+        let Staged { ops, buffers, tickets, offsets, bytes } = staged;
+        self.in_flight_bytes += bytes;
+        self.sent.insert((shard, number), Sent { tickets, offsets, refused: Vec::new(), bytes });
+        Batch { connection: self.handle.id.0, number, urgent: false, ops, buffers }
     }
 
     /// Adds what has come to an end; pending while nothing has.

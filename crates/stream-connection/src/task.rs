@@ -217,9 +217,15 @@ impl Connection {
 
     /// Whether more frames can be taken now.
     fn wants_input(&self) -> bool {
+        // Streams keep nothing in memory, so its alarm does not block them; less may be on the way then.
+        let in_flight_high = if self.node.alarms().block_publishers() {
+            StreamClient::IN_FLIGHT_LOW
+        } else {
+            StreamClient::IN_FLIGHT_HIGH
+        };
         !self.is_blocked
             && !matches!(self.phase, Phase::Gone { .. })
-            && self.client.in_flight_bytes() < StreamClient::IN_FLIGHT_HIGH
+            && self.client.in_flight_bytes() < in_flight_high
             && self.output.len() < OUTPUT_STOP_READING
     }
 
@@ -367,7 +373,7 @@ impl Connection {
         let any = !events.is_empty();
         for event in events.drain(..) {
             match event {
-                Event::Alarm if self.is_blocked && !self.node.alarms().block_publishers() => {
+                Event::Alarm if self.is_blocked && !self.node.alarms().is_disk_short() => {
                     (self.is_blocked, self.last_read) = (false, self.now);
                 }
                 // Clients connect again when the socket is closed, but not after a `close`.

@@ -5,7 +5,8 @@
 //! said = 1, entries, messages, publisher, runs of publishing ids, values for filters, 1 if a message has none        (an append)
 //!      │ 2, reference, offset                                                                                          (an offset to be kept)
 //! ```
-//! Numbers are varints; texts have their length in front; lists their count. Without a publisher there are no ids.
+//! Numbers are varints; texts have their length in front; lists their count. Without a publisher there are no ids. An append without
+//! entries is a boundary: the chunk ends there.
 
 use std::collections::BTreeSet;
 
@@ -152,6 +153,12 @@ impl Record {
         said
     }
 
+    /// A record that ends a chunk, and adds nothing to its stream. It has no data.
+    #[must_use]
+    pub fn boundary() -> Vec<u8> {
+        RecordBuilder::default().finish().0
+    }
+
     /// Reads a record: its data, and what is said of it. `None`: the bytes are none.
     #[must_use]
     pub fn decode(data: Bytes, said: &[u8]) -> Option<Self> {
@@ -198,15 +205,18 @@ fn take_list<T>(input: &mut &[u8], mut take: impl FnMut(&mut &[u8]) -> Option<T>
 }
 
 impl Append {
-    /// Whether all of it goes into this chunk.
+    /// Whether all of it goes into this chunk. A boundary goes into none.
     #[must_use]
     pub fn fits(&self, chunk: &ChunkBuilder) -> bool {
-        chunk.has_room_for(self.entries, self.data.len())
+        self.entries > 0 && chunk.has_room_for(self.entries, self.data.len())
     }
 
     /// Adds the messages to a chunk, but for those that their publisher had published before.
     pub fn add_to(self, chunk: &mut ChunkBuilder, tracking: &mut Tracking) {
         let Self { entries, records, publisher, ids, values, data } = self;
+        if entries == 0 {
+            return;
+        }
         if publisher.is_empty() || publisher.len() > MAX_REFERENCE_BYTES {
             values.iter().for_each(|value| chunk.filter_value(value));
             return chunk.entries(data, entries, records);

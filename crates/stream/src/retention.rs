@@ -22,6 +22,11 @@ impl Stream {
         Ok(gone)
     }
 
+    /// Whether a segment became full since the last call: that is when the oldest may have to go.
+    pub fn take_new_segment(&self) -> bool {
+        std::mem::take(&mut self.view.lock().has_new_segment)
+    }
+
     fn oldest_beyond_size(&self) -> io::Result<Option<Segment>> {
         let view = self.view.lock();
         let Some(max_bytes) = view.settings.max_bytes.filter(|_| view.may_shrink()) else { return Ok(None) };

@@ -107,6 +107,8 @@ pub(crate) struct View {
     pub(crate) last_chunk: Option<u64>,
     pub(crate) settings: Settings,
     pub(crate) is_deleted: bool,
+    /// A segment was begun behind another, and nobody has asked since.
+    pub(crate) has_new_segment: bool,
     pub(crate) waiting: Vec<Waker>,
     /// Those who only want to know when it is deleted.
     awaiting_deletion: Vec<Waker>,
@@ -277,6 +279,7 @@ impl Stream {
         let waiting = {
             let mut view = self.view.lock();
             if going_on.is_none() {
+                view.has_new_segment |= !view.segments.is_empty();
                 view.segments.push_back(Segment::new(name, position));
             }
             let segment = view.segments.back_mut().expect("one is written");

@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 use amq_protocol::protocol::{AMQPClass, basic, confirm, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use rustix::process::Signal;
+use stream_protocol::answer::Answer;
+use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, text};
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::wire::Next;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
@@ -91,4 +94,33 @@ fn nothing_confirmed_is_lost_or_doubled_when_the_leader_is_killed() {
     cluster.start_missing();
     eventually("the third is whole", || length(cluster.node(2), "s") == 4000);
     assert_eq!(copy(cluster.node(2), "s", 4000), copies[0]);
+}
+
+#[test]
+fn a_follower_answers_with_what_the_leader_has_taken() {
+    let cluster = Cluster::start_with(&format!("{WITH_STREAMS}message_log.sync_delay = 20\n"));
+    let [mut at_leader, mut at_follower] = [0, 2].map(|node| StreamClient::open(cluster.node(node)));
+    at_leader.create("s");
+    at_leader.publisher(1, "p", "s");
+    for number in 1..=5 {
+        at_leader.publish(1, &[(number, "m")]);
+        assert_eq!(at_follower.number(&Call::QueryPublisherSequence { reference: "p", stream: "s" }), number);
+        at_leader.store_offset("app", "s", number);
+        assert_eq!(at_follower.number(&Call::QueryOffset { reference: "app", stream: "s" }), number);
+    }
+}
+
+#[test]
+fn a_restart_of_a_stream_reaches_clients_of_all_nodes_and_keeps_its_messages() {
+    let cluster = Cluster::start_with(WITH_STREAMS);
+    let mut client = StreamClient::open(cluster.node(2));
+    client.create("s");
+    client.publisher(1, "", "s");
+    client.publish(1, &[(1, "m")]);
+    let writer = cluster.node(0).ctl_ok(&["restart_stream", "s", "-q"]);
+    client.0.wait_for(|answer| matches!(answer, Answer::MetadataUpdate { stream: "s" }).then_some(())).expect("told");
+    client.subscribe(1, "s", OffsetSpec::First, 1, &[]);
+    assert_eq!(client.messages(1), [(0, "m".to_owned())]);
+    cluster.node(0).ctl_ok(&["add_replica", "s", writer.trim()]);
+    assert!(cluster.node(0).ctl_ok(&["coordinator_status"]).contains(writer.trim()));
 }

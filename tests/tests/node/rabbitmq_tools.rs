@@ -148,6 +148,8 @@ fn expressions_that_scripts_ask_have_answers() {
     for (expression, value) in [
         ("rabbit_nodes:reached_target_cluster_size().", "true\n"),
         ("1 + 1.", "2\n"),
+        ("nodes().", "[]\n"),
+        ("rabbit_deprecated_features:is_permitted(amqp_address_v1).", "true\n"),
         ("rabbit_vhost:list_names().", "[<<\"/\">>]\n"),
         ("length(rabbit_nodes:list_running()) + rabbit_amqqueue:count().", "1\n"),
         ("application:get_env(rabbit, frame_max).", "{ok,131072}\n"),
@@ -156,6 +158,18 @@ fn expressions_that_scripts_ask_have_answers() {
     }
     assert_eq!(node.ctl_fails(&["eval", "1 +"]).0, 64);
     assert_eq!(node.ctl_fails(&["eval", "os:cmd(\"true\")."]).0, 69);
+}
+
+#[test]
+fn an_expression_ends_a_connection_if_all_of_it_is_understood() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    let pid = node.ctl_ok(&["list_connections", "-s", "pid"]);
+    let kill = format!("exit(rabbit_misc:string_to_pid({:?}), kill)", pid.trim());
+    assert_eq!(node.ctl_fails(&["eval", &format!("{kill}, unknown().")]).0, 69);
+    c.call(queue_declare("still-open"));
+    assert_eq!(node.ctl_ok(&["eval", &format!("{kill}.")]), "true\n");
+    assert_eq!(c.connection_close().reply_code, 320);
 }
 
 #[test]

@@ -108,6 +108,59 @@ fn an_offset_is_kept_under_a_name() {
 }
 
 #[test]
+fn an_offset_that_is_not_synced_yet_is_found_by_another_connection() {
+    let node = Node::start_with(&format!("{WITH_STREAMS}message_log.sync_delay = 50\n"));
+    let (mut first, mut next) = (StreamClient::open(&node), StreamClient::open(&node));
+    first.create("s");
+    first.store_offset("app", "s", 42);
+    assert_eq!(next.number(&Call::QueryOffset { reference: "app", stream: "s" }), 42);
+}
+
+#[test]
+fn operators_list_and_reset_offsets() {
+    let node = node();
+    let mut client = StreamClient::open(&node);
+    client.create("s");
+    client.store_offset("app", "s", 7);
+    client.publisher(1, "importer", "s");
+    client.publish(1, &[(5, "m")]);
+    let tracked = |which| node.ctl_ok(&["list_stream_tracking", "s", which, "-s", "--formatter", "table"]);
+    assert_eq!(tracked("--all"), "writer\timporter\t5\noffset\tapp\t7\n");
+    node.ctl_ok(&["reset_offset", "--stream", "s", "--reference", "app"]);
+    assert_eq!(tracked("--offset"), "offset\tapp\t0\n");
+    assert_eq!(node.ctl_fails(&["reset_offset", "--stream", "s", "--reference", "other"]).0, 69);
+}
+
+#[test]
+fn the_first_chunks_of_a_publisher_are_small() {
+    let node = node();
+    let mut client = StreamClient::open(&node);
+    client.create("s");
+    client.publisher(1, "p", "s");
+    for first in [0, 100] {
+        client.publish(1, &(first..first + 100).map(|id| (id, "m")).collect::<Vec<_>>());
+    }
+    client.subscribe(1, "s", OffsetSpec::First, 10, &[]);
+    assert_eq!([(); 4].map(|()| client.chunk().len()), [32, 64, 4, 100]);
+}
+
+#[test]
+fn publishers_are_refused_by_the_disk_alarm_and_not_by_that_of_memory() {
+    let node = node();
+    let mut client = StreamClient::open(&node);
+    client.create("s");
+    node.ctl_ok(&["eval", "rabbit_alarm:set_alarm({{resource_limit, memory, node()}, []})."]);
+    client.publisher(1, "", "s");
+    (0..3).for_each(|id| client.publish(1, &[(id, &"m".repeat(100_000))]));
+    node.ctl_ok(&["eval", "rabbit_alarm:set_alarm({{resource_limit, disk, node()}, []})."]);
+    assert_eq!(node.ctl_ok(&["eval", "length(rabbit:alarms())."]), "2\n");
+    let declare = Call::DeclarePublisher { publisher: 2, reference: "", stream: "s" };
+    assert_eq!(client.code(&declare), Code::PreconditionFailed);
+    node.ctl_ok(&["eval", "rabbit_alarm:clear_alarm({resource_limit, disk, node()})."]);
+    assert_eq!(client.code(&declare), Code::Ok);
+}
+
+#[test]
 fn of_single_active_consumers_the_next_one_goes_on_where_it_likes() {
     let node = node();
     let (mut first, mut second) = (StreamClient::open(&node), StreamClient::open(&node));
@@ -180,6 +233,19 @@ fn clients_are_told_when_their_stream_goes() {
     publisher.0.publish(1, [Message { id: 9, filter_value: None, body: b"late" }]).expect("sent");
     let refused = publisher.0.confirmed(1, 1).expect_err("there is no such publisher any more");
     assert!(refused.to_string().contains("PublisherDoesNotExist"), "{refused}");
+}
+
+#[test]
+fn the_numbers_of_a_deleted_stream_are_free_at_once() {
+    let node = Node::start_with(&format!("{WITH_STREAMS}message_log.sync_delay = 20\n"));
+    let (mut operator, mut client) = (StreamClient::open(&node), StreamClient::open(&node));
+    let streams = ["a", "b", "c"];
+    streams.into_iter().for_each(|stream| operator.create(stream));
+    for stream in streams {
+        client.subscribe(1, stream, OffsetSpec::First, 1, &[]);
+        client.publisher(1, "", stream);
+        assert_eq!(operator.code(&Call::Delete { stream }), Code::Ok);
+    }
 }
 
 #[test]

@@ -154,6 +154,9 @@ pub(super) async fn answer(app: &App, request: &Request) -> Result<Answer, Refus
         | "shrink"
         | "add_member"
         | "delete_member"
+        | "add_replica"
+        | "delete_replica"
+        | "coordinator_status"
         | "suspend_listeners"
         | "resume_listeners"
         | "metadata_store_status" => maintenance(app, &mut admin, request).await,
@@ -176,7 +179,7 @@ pub(super) async fn answer(app: &App, request: &Request) -> Result<Answer, Refus
                 other => other,
             })
         }
-        name if matches!(name, "stream_status" | "export_stream")
+        name if matches!(name, "stream_status" | "export_stream" | "restart_stream" | "reset_offset")
             || name.contains("_stream_")
             || name.ends_with("super_stream") =>
         {
@@ -191,6 +194,7 @@ pub(super) async fn answer(app: &App, request: &Request) -> Result<Answer, Refus
         | "stop_message_action"
         | "problems"
         | "search" => message_answers::answer(&mut admin, request).await,
+        "eval" | "eval_file" => super::eval_answers::answer(&mut admin, app, request.argument(0)?).await,
         "import_definitions" => import(&mut admin, request).await,
         "export_definitions" => Ok(Answer::Value(admin.export_definitions())),
         _ => node_answers::answer(&admin, app, request).await,
@@ -459,7 +463,9 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
         }
         "suspend_listeners" => _ = app.is_open.send_replace(false),
         "resume_listeners" => _ = app.is_open.send_replace(true),
-        "metadata_store_status" => return Ok(listing(REPLICA_FIELDS, admin.metadata_replicas().await)),
+        "metadata_store_status" | "coordinator_status" => {
+            return Ok(listing(REPLICA_FIELDS, admin.metadata_replicas().await));
+        }
         // To a node that is alone the question does not apply.
         "endangered" if admin.nodes().len() < 2 => return Ok(Answer::Value(Value::Null)),
         "endangered" => return Ok(Answer::Value(admin.endangered().into())),
@@ -488,10 +494,10 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
             }
         }
         // All nodes of a cluster have all durable queues.
-        "add_member" if node_is_there(request.argument(1)?) => {}
+        "add_member" | "add_replica" if node_is_there(request.argument(1)?) => {}
         "grow" if node_is_there(request.argument(0)?) => {}
-        "add_member" | "grow" => {
-            let name = request.argument(usize::from(request.command == "add_member"))?;
+        "add_member" | "add_replica" | "grow" => {
+            let name = request.argument(usize::from(request.command != "grow"))?;
             if !admin.nodes().iter().any(|node| node["name"] == name) {
                 return Err(usage(format!("node {name} is not a member of the cluster")));
             }

@@ -100,6 +100,8 @@ const FLAGS: &[(&str, &str)] = &[
     ("--all", "all"),
     ("-a", "all"),
     ("--used", "used"),
+    ("--offset", "offset"),
+    ("--writer", "writer"),
     ("--force", "force"),
     ("--only-down", "only-down"),
     ("--wait", "wait"),

@@ -29,6 +29,7 @@ mod columns;
 mod commands;
 mod elsewhere;
 mod eval;
+mod eval_answers;
 mod exit;
 mod export;
 mod format;

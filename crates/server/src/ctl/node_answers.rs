@@ -1,4 +1,4 @@
-//! What a node answers about itself: how it is, what it was told to be, and the expressions of `eval`.
+//! What a node answers about itself: how it is, and what it was told to be.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -10,7 +10,6 @@ use broker::tls::seconds;
 use serde_json::{Value, json};
 
 use super::answers::{Answer, Refusal, Request, listing, unknown, usage};
-use super::eval::{EvalError, Term, evaluate};
 use super::plugins;
 use super::server::NodeFacts;
 use crate::config::Environment;
@@ -107,7 +106,6 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             false => json!(["There are no stuck processes"]),
         })),
         "log_tail" => tail(app, request).await,
-        "eval" | "eval_file" => eval(admin, app, request.argument(0)?),
         other => Err(unknown(other)),
     }
 }
@@ -129,7 +127,7 @@ fn ending_certificates(facts: &NodeFacts, request: &Request) -> Result<Answer, R
 }
 
 /// All that the node knows of itself.
-fn status(admin: &Admin, app: &App) -> Value {
+pub(super) fn status(admin: &Admin, app: &App) -> Value {
     let (mut status, facts) = (admin.status(), &app.facts);
     let node = status["node"].clone();
     let listeners = facts.listeners();
@@ -235,78 +233,4 @@ fn end_of(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(MAX_TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)
-}
-
-/// A setting as a term.
-fn setting(value: &Value) -> Term {
-    match value {
-        Value::Bool(is_on) => Term::atom(if *is_on { "true" } else { "false" }),
-        Value::Array(items) => Term::List(items.iter().map(setting).collect()),
-        Value::String(text) => Term::Binary(text.clone()),
-        other => other.as_i64().map_or_else(|| Term::Text(other.to_string()), Term::Integer),
-    }
-}
-
-/// Answers an Erlang expression, if it is one that scripts ask.
-fn eval(admin: &Admin, app: &App, expression: &str) -> Result<Answer, Refusal> {
-    let nodes = admin.nodes();
-    let name = |node: &Row| node["name"].as_str().unwrap_or_default().to_owned();
-    let all: Vec<String> = nodes.iter().map(name).collect();
-    let running: Vec<String> = nodes.iter().filter(|node| node["running"] == true).map(name).collect();
-    let own = &app.broker.settings().node_name;
-    let count = |number: usize| Term::Integer(i64::try_from(number).unwrap_or(i64::MAX));
-    let truth = |is_so: bool| Term::atom(if is_so { "true" } else { "false" });
-    let call = |function: &str, arguments: &[Term]| {
-        Some(match (function, arguments) {
-            ("node" | "erlang:node", []) => Term::atom(own),
-            ("rabbit_nodes:reached_target_cluster_size", []) => truth(running.len() >= all.len()),
-            ("rabbit_nodes:target_cluster_size_hint" | "rabbit_nodes:total_count", []) => count(all.len()),
-            ("rabbit_nodes:running_count", []) => count(running.len()),
-            ("rabbit_nodes:is_single_node_cluster", []) => truth(all.len() == 1),
-            ("rabbit_nodes:list_members" | "rabbit_nodes:all" | "rabbit_db_cluster:members", []) => {
-                Term::atoms(all.iter().map(String::as_str))
-            }
-            ("rabbit_nodes:list_running" | "rabbit_nodes:all_running" | "rabbit_nodes:list_reachable", []) => {
-                Term::atoms(running.iter().map(String::as_str))
-            }
-            ("rabbit_nodes:cluster_name", []) => Term::Binary(app.broker.node().cluster_name()),
-            ("rabbit:is_running" | "rabbit:is_serving" | "rabbit:is_booted", [] | [Term::Atom(_)]) => truth(true),
-            ("rabbit:is_booting", [] | [Term::Atom(_)]) => truth(false),
-            ("rabbit_misc:version" | "rabbit:product_version" | "rabbit:base_product_version", []) => {
-                Term::Text(broker::RABBITMQ_VERSION.to_owned())
-            }
-            ("rabbit_maintenance:is_being_drained_local_read", [Term::Atom(node)]) if node == own => {
-                truth(app.broker.node().is_closed_to_clients())
-            }
-            ("rabbit_alarm:get_alarms" | "rabbit:alarms", []) => {
-                let alarm =
-                    |name: &&str| Term::Tuple(vec![Term::atom("resource_limit"), Term::atom(name), Term::atom(own)]);
-                Term::List(admin.local_alarms().iter().map(alarm).collect())
-            }
-            ("rabbit_vhost:list_names" | "rabbit_vhost:list", []) => {
-                let name = |vhost: Row| Term::Binary(vhost["name"].as_str().unwrap_or_default().to_owned());
-                Term::List(admin.vhosts().into_iter().map(name).collect())
-            }
-            ("rabbit_feature_flags:is_enabled", [Term::Atom(name)]) => {
-                truth(feature_flags().iter().any(|flag| flag["name"] == name.as_str()))
-            }
-            ("rabbit_amqqueue:count", []) => {
-                count(status(admin, app)["totals"]["queue_count"].as_u64().unwrap_or(0) as usize)
-            }
-            ("length" | "erlang:length", [Term::List(items)]) => count(items.len()),
-            ("application:get_env", [Term::Atom(application), Term::Atom(name)]) if application == "rabbit" => {
-                match &app.facts.environment[name] {
-                    Value::Null => Term::atom("undefined"),
-                    value => Term::Tuple(vec![Term::atom("ok"), setting(value)]),
-                }
-            }
-            ("os:getpid", []) => Term::Text(std::process::id().to_string()),
-            _ => return None,
-        })
-    };
-    let term = evaluate(expression, &call).map_err(|error| match error {
-        EvalError::Syntax(text) => Refusal { kind: "usage", text },
-        EvalError::NoValue(text) => Refusal { kind: "unavailable", text: format!("Evaluation failed: {text}") },
-    })?;
-    Ok(Answer::Value(json!({"term": term.to_string(), "value": term.to_json()})))
 }

@@ -121,6 +121,8 @@ fn default_format(command: &str) -> &'static str {
     match command {
         "quorum_status"
         | "stream_status"
+        | "list_stream_tracking"
+        | "coordinator_status"
         | "rebalance"
         | "metadata_store_status"
         | "list_deprecated_features"
@@ -400,6 +402,7 @@ fn done(command: &str, line: &CommandLine) -> String {
         "add_user" => "Done. Don't forget to grant the user permissions to some virtual hosts! See 'rabbitmqctl help \
                        set_permissions' to learn more.\n"
             .to_owned(),
+        "reset_offset" => "Done\n".to_owned(),
         "authenticate_user" => "Success\n".to_owned(),
         "trace_on" => format!("Trace enabled for vhost {vhost}\n"),
         "trace_off" => format!("Trace disabled for vhost {vhost}\n"),

@@ -368,7 +368,8 @@ pub(super) fn words(command: &str, node: &Node, line: &CommandLine, value: &Valu
         },
         "delete_queue" => format!("Queue was successfully deleted with {} ready messages\n", cell(value)),
         "close_all_connections" | "close_all_user_connections" => format!("Closed {} connections\n", cell(value)),
-        "list_vhost_limits" if value.as_object().is_none_or(Map::is_empty) => String::new(),
+        // An empty line, as from RabbitMQ: Ansible reads the first one.
+        "list_vhost_limits" if value.as_object().is_none_or(Map::is_empty) => "\n".to_owned(),
         "list_user_limits" if !value.is_object() => String::new(),
         "list_vhost_limits" | "list_user_limits" => format!("{value}\n"),
         "eval" | "eval_file" => format!("{}\n", value["term"].as_str().unwrap_or_default()),

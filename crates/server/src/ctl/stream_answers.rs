@@ -23,6 +23,7 @@ const TIMES: [(char, u64); 3] = [('H', 3600), ('M', 60), ('S', 1)];
 /// What the client is told.
 pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
     let vhost = request.vhost();
+    let option = |name: &str| request.option(name).ok_or_else(|| usage(format!("--{name} is required")));
     let rows = match request.command.as_str() {
         "add_super_stream" => {
             admin.add_super_stream(vhost, &super_stream(request)?).await?;
@@ -39,22 +40,42 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
         "stream_status" => {
             return Ok(listing(STREAM_COPY_FIELDS, admin.stream_copies(vhost, request.argument(0)?).await?));
         }
+        "list_stream_tracking" => return Ok(tracking(&admin.stream_tracking(vhost, request.argument(0)?)?, request)),
+        "reset_offset" => {
+            admin.reset_offset(vhost, option("stream")?, option("reference")?).await?;
+            return Ok(Answer::Done);
+        }
+        "restart_stream" => return Ok(Answer::Value(admin.restart_stream(vhost, request.argument(0)?).await?.into())),
         "list_stream_connections" => connections(admin).await,
         "list_stream_publishers" => only(admin.stream_publishers().await, "vhost", vhost),
         "list_stream_consumers" => only(admin.stream_consumers().await, "vhost", vhost),
         "list_stream_consumer_groups" => groups(only(admin.stream_consumers().await, "vhost", vhost)),
         _ => {
-            let option = |name: &str| request.option(name).ok_or_else(|| usage(format!("--{name} is required")));
             let (stream, reference) = (option("stream")?, option("reference")?);
             let rows = members(only(admin.stream_consumers().await, "vhost", vhost), stream, reference);
             if rows.is_empty() {
                 return Err(Refusal { kind: "not_found", text: "The group does not exist".to_owned() });
+            }
+            if request.command == "activate_stream_consumer" {
+                return Ok(Answer::Done);
             }
             rows
         }
     };
     let Answer::Listing(columns, rows, _) = listing(&request.columns()?, rows) else { return Ok(Answer::Done) };
     Ok(Answer::Listing(columns, rows, admin.silent_nodes().to_vec()))
+}
+
+/// What a stream remembers, as far as it is asked for.
+fn tracking(tracked: &Value, request: &Request) -> Answer {
+    const KINDS: [(&str, &str); 2] = [("writer", "writers"), ("offset", "offsets")];
+    let wants_all = !KINDS.iter().any(|(kind, _)| request.has(kind));
+    let rows = KINDS.into_iter().filter(|(kind, _)| wants_all || request.has(kind)).flat_map(|(kind, key)| {
+        let row =
+            move |(name, value)| json!({"type": kind, "name": name, "tracking_value": value}).as_object().cloned();
+        tracked[key].as_object().into_iter().flatten().filter_map(row)
+    });
+    listing(&["type", "name", "tracking_value"], rows.collect())
 }
 
 async fn connections(admin: &mut Admin) -> Vec<Row> {

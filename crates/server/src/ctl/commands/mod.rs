@@ -76,16 +76,12 @@ const fn query(
 const ABSENT: &[(&str, &str)] = &[
     ("peek", "browse_messages shows messages of all queues and leaves them there"),
     ("transfer_leadership", "leaders move by themselves"),
-    ("add_replica", NO_STREAMS),
-    ("delete_replica", NO_STREAMS),
-    ("restart_stream", NO_STREAMS),
-    ("coordinator_status", NO_STREAMS),
     ("exec", "there is no Elixir"),
     ("remote_shell", "there is no Erlang shell"),
     ("observer", "there is no Erlang to observe"),
     ("runtime_thread_stats", "there are no Erlang schedulers"),
     ("message_size_stats", "sizes of messages are not counted in this version"),
-    ("consume_event_stream", "there are no events in this version"),
+    ("consume_event_stream", "bind a queue to the exchange amq.rabbitmq.event"),
     ("log_tail_stream", "follow the log file, or the service manager's log"),
     ("force_boot", "a node of a cluster starts when a majority of its nodes is there; see force_reset"),
     (
@@ -113,7 +109,6 @@ const ABSENT: &[(&str, &str)] = &[
 ];
 const NO_COOKIE: &str = "nodes share cluster.secret_file in place of a cookie";
 const NO_ATTEMPTS: &str = "logins are not counted in this version; the log names those that fail";
-const NO_STREAMS: &str = "every node has every stream; list_queues shows how long they are";
 
 /// The headings of the help for a tool, and the commands below them.
 pub(super) fn sections(tool: Tool) -> impl Iterator<Item = &'static Section> {
