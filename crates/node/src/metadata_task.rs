@@ -474,11 +474,8 @@ impl ReplicatedMetadata {
                 state.homes.insert(record.id, *home);
             }
             shards.configure_stream(record);
-            // Under the lock: whoever finds the record later sends its ops behind this one. Whoever is a guest tells the host, too, which may be
-            // behind.
             if home.is_none_or(|home| home.run == cluster.incarnation()) {
-                let create = QueueOp::Create { queue: record.id, settings: record.machine_settings() };
-                shards.send_ops(record.shard, vec![create]);
+                shards.queue_created(record);
             }
         };
         let first_durable = shards.durable_shard(0);

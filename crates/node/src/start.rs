@@ -229,9 +229,7 @@ impl Node {
         }
         lost.into_iter().for_each(|(queue, messages)| self.directory.report_lost(queue, messages));
         cluster.fetch_exchange_states().await;
-        self.shards.configure_streams();
-        self.directory.set_knows_metadata();
-        self.shards.wake_replicas();
+        self.shards.metadata_known();
         Ok(())
     }
 }

@@ -440,6 +440,7 @@ impl Replica {
                 // Nobody would ever settle what it got.
                 Op::Attach { .. } | Op::Get { .. } | Op::Pick { .. } if !is_there => {}
                 Op::Create { queue, settings } => self.create_queue(*queue, settings),
+                Op::Configure { queue, settings } => self.configure_queue(*queue, settings),
                 // One that was answered by an earlier leader is not asked again.
                 other if from.is_some() || self.forwarder.is_open(number, connection, other) => {
                     if self.shard.must_wait(other, &mut self.peers, &mut self.effects) {
@@ -461,12 +462,8 @@ impl Replica {
         match self.shard.queue(queue) {
             // Whoever says so has not heard of its end.
             None if self.shard.is_ended(queue) => {}
-            Some(machine) if machine.settings() == settings => {}
-            // It was made by an earlier leader, and this one has not heard of it before.
-            Some(_) => {
-                let (queue, settings) = (queue, settings.clone());
-                self.shard.execute(0, Op::Configure { queue, settings }, &mut self.peers, &mut self.effects);
-            }
+            // It may have been made by an earlier leader, before this one heard of it.
+            Some(_) => self.configure_queue(queue, settings),
             None => {
                 let create = Op::Create { queue, settings: settings.clone() };
                 self.shard.execute(0, create, &mut self.peers, &mut self.effects);
@@ -474,6 +471,15 @@ impl Replica {
                     leading.entry.create_queue(queue);
                 }
             }
+        }
+    }
+
+    /// What a node says of a queue's settings may be long past: it counts only while this node's metadata does not have the queue.
+    fn configure_queue(&mut self, queue: QueueId, said: &Settings) {
+        let Some(machine) = self.shard.queue(queue).filter(|machine| machine.settings() != said) else { return };
+        let settings = self.shards.queue_settings(queue).unwrap_or_else(|| said.clone());
+        if *machine.settings() != settings {
+            self.shard.execute(0, Op::Configure { queue, settings }, &mut self.peers, &mut self.effects);
         }
     }
 

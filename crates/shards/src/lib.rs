@@ -22,6 +22,7 @@ mod leading;
 mod letters;
 mod local_shard;
 mod places;
+mod queue_settings;
 mod refusals;
 mod remote_transient_queues;
 mod replica;

@@ -188,6 +188,8 @@ impl LocalShard {
                 forwarder.batch.ops.retain(|op| !matches!(op, Op::Enqueue(_)));
                 peers.forwarders.refuse_again(&forwarder);
             }
+            // Nodes of earlier releases pass on policies, past ones too.
+            forwarder.batch.ops.retain(|op| !matches!(op, Op::Configure { .. }));
             peers.forwarders.refuse_lost(&forwarder, |queue| shard.queue(queue).is_some());
             shard.apply(forwarder.batch, peers, effects);
         }

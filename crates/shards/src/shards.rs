@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use queue::{Letter, Op, QueueId, Release};
 use replication::Cluster;
 use runtime::{Failure, Mailbox, MessageMemory};
-use topology::QueueRecord;
+use rustc_hash::FxHashSet;
 
 use crate::letters::{DeadLetterInput, PendingDeadLetter};
 use crate::local_shard::LocalShard;
@@ -44,6 +44,8 @@ pub struct Shards {
     /// Bounded by what each queue may have on its way.
     letters: Arc<Mailbox<DeadLetterInput>>,
     stream_users: StreamUsers,
+    /// Durable queues that were declared or changed in the metadata's past; `None` once the node has reached the present.
+    pub(crate) withheld: Mutex<Option<FxHashSet<QueueId>>>,
     /// A stream has begun a segment.
     pub(crate) retention_is_due: tokio::sync::Notify,
     memory: Arc<MessageMemory>,
@@ -72,6 +74,7 @@ impl Shards {
             failure: Failure::default(),
             letters: Arc::default(),
             stream_users: StreamUsers::default(),
+            withheld: Mutex::new(Some(FxHashSet::default())),
             retention_is_due: tokio::sync::Notify::new(),
             memory: Arc::default(),
             bodies: AtomicU64::new(0),
@@ -241,13 +244,6 @@ impl Shards {
             let change = Change { vhost: vhost.name().into(), op };
             self.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
-    }
-
-    /// A policy changed what counts for a queue: the one place from which its shard hears of it.
-    pub fn queue_settings_changed(&self, record: &QueueRecord) {
-        self.configure_stream(record);
-        let configure = Op::Configure { queue: record.id, settings: record.machine_settings() };
-        self.send_ops(record.shard, vec![configure]);
     }
 
     /// Ops that no connection waits for.

@@ -4,15 +4,17 @@
 //! queues. Its messages are no affair of that machine: replicas append them to files (`crates/shards/src/stream_appends.rs`), and consumers read these by themselves, each on
 //! its own node (`crates/connection/src/stream_consumer.rs`). [`StreamClient`] publishes without AMQP.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
 use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
+use inboxes::{ConnectionHandle, MetadataInput, ReplyTo};
 use metadata::Vhost;
-use queue::QueueId;
+use queue::{QueueId, Token};
 use runtime::{background, clock};
 use stream::{Settings, Status, Stream};
-use topology::{QueueKind, QueueRecord, StreamSettings};
+use topology::{ConnectionId, QueueKind, QueueRecord, StreamSettings};
 
 use crate::shards::Shards;
 
@@ -64,13 +66,6 @@ impl Shards {
         }
     }
 
-    /// The same of all that are there.
-    pub fn configure_streams(&self) {
-        for vhost in self.directory().vhosts() {
-            vhost.read().queues().for_each(|record| self.configure_stream(record));
-        }
-    }
-
     /// The numbers of a stream.
     pub fn stream_status(&self, queue: QueueId) -> Option<Status> {
         self.store().streams().find(queue.0).map(|stream| stream.status())
@@ -80,6 +75,7 @@ impl Shards {
 /// Lets go of what streams need not keep any more, and writes what waited for the disk. Runs for as long as the node does.
 pub async fn keep_streams(shards: Arc<Shards>) {
     let store = shards.store();
+    let mut question = None;
     loop {
         _ = tokio::time::timeout(RETENTION_INTERVAL, shards.retention_is_due.notified()).await;
         let is_bounded = |stream: &Arc<Stream>| {
@@ -87,7 +83,8 @@ pub async fn keep_streams(shards: Arc<Shards>) {
             max_bytes.is_some() || max_age_ms.is_some()
         };
         let bounded: Vec<_> = store.streams().all().into_iter().filter(is_bounded).collect();
-        if bounded.is_empty() && !store.streams().has_unwritten() {
+        // A full disk does not wait for the metadata, which may need room to catch up.
+        if !store.streams().has_unwritten() && (bounded.is_empty() || !knows_policies(&shards, &mut question).await) {
             continue;
         }
         let (done, finished) = tokio::sync::oneshot::channel();
@@ -108,6 +105,25 @@ pub async fn keep_streams(shards: Arc<Shards>) {
         // Gone with the runtime, if the node stops.
         let _ = finished.await;
     }
+}
+
+/// Whether the bounds that this node knows are those of now, and not ones that were lifted while it was away. `question` keeps one that had no answer in time.
+async fn knows_policies(shards: &Shards, question: &mut Option<Arc<ConnectionHandle>>) -> bool {
+    if !shards.directory().knows_metadata() {
+        return false;
+    }
+    if question.is_none() && shards.cluster().is_up_to_date() {
+        return true;
+    }
+    let handle = question.get_or_insert_with(|| {
+        let handle = ConnectionHandle::new(ConnectionId(0));
+        let reply_to = ReplyTo { handle: Arc::clone(&handle), token: Token(0) };
+        shards.cluster().metadata().send(MetadataInput::CatchUp(reply_to));
+        handle
+    });
+    let answer = poll_fn(|context| handle.mailbox.poll_take(context, &mut Vec::new()));
+    let is_answered = tokio::time::timeout(RETENTION_INTERVAL, answer).await.is_ok();
+    question.take_if(|_| is_answered).is_some()
 }
 
 fn write_unwritten(shards: &Shards) {

@@ -200,6 +200,32 @@ fn lengths_order_and_what_clients_hold_outlive_the_leader() {
     c.has_ready("by policy", 1);
 }
 
+/// A node that catches up goes through every policy that there was meanwhile.
+#[test]
+fn a_limit_that_was_lifted_while_a_node_was_away_takes_no_message_when_it_is_back() {
+    const QUEUES: [&str; 2] = ["on disk", "in memory"];
+    let mut cluster = Cluster::start();
+    declare(&cluster, [("on disk", FieldTable::default())]);
+    let mut a = Publisher::open(&cluster, 0);
+    a.wire.call(queue_declare("in memory"));
+    let mut meanwhile = |cluster: &Cluster| {
+        cluster.node(0).ctl_ok(&["set_policy", "short", ".", r#"{"max-length":1}"#]);
+        cluster.node(0).ctl_ok(&["clear_policy", "short"]);
+        for queue in QUEUES {
+            ["1", "2", "3"].into_iter().for_each(|body| a.send(queue, persistent(), body));
+        }
+    };
+    // Its clients' questions follow what the node has told the queues.
+    let left = |cluster: &Cluster| QUEUES.map(|queue| take_all(&mut Wire::open(cluster.node(2)), queue));
+
+    cluster.node(2).freeze_while(|| meanwhile(&cluster));
+    assert_eq!(left(&cluster), [["1", "2", "3"]; 2], "frozen");
+    cluster.kill(2);
+    meanwhile(&cluster);
+    cluster.start_missing();
+    assert_eq!(left(&cluster), [["1", "2", "3"]; 2], "killed");
+}
+
 /// That time goes on from where it was is tested with a clock of the test's own, in `crates/queue/tests`: here a node may pause for seconds.
 #[test]
 fn what_was_to_happen_later_does_though_the_leader_is_killed() {

@@ -124,3 +124,21 @@ fn a_restart_of_a_stream_reaches_clients_of_all_nodes_and_keeps_its_messages() {
     cluster.node(0).ctl_ok(&["add_replica", "s", writer.trim()]);
     assert!(cluster.node(0).ctl_ok(&["coordinator_status"]).contains(writer.trim()));
 }
+
+#[test]
+fn each_copy_is_shortened_by_the_retention_of_now_and_by_none_that_was_lifted() {
+    let mut cluster = Cluster::start();
+    let bound = ["set_policy", "short", ".", r#"{"max-length-bytes":1}"#];
+    Wire::open(cluster.node(0)).call(stream("s"));
+    cluster.node(0).ctl_ok(&bound);
+    cluster.kill(2);
+    cluster.node(0).ctl_ok(&["clear_policy", "short"]);
+    let confirmed = publish_some(cluster.node(0), "s", &"x".repeat(1000), 500, || ());
+    cluster.start_missing();
+    assert!(copy(cluster.node(2), "s", 500).values().eq(&confirmed));
+
+    cluster.node(0).ctl_ok(&bound);
+    for node in cluster.nodes() {
+        eventually("the oldest messages go", || !copy(node, "s", 1).contains_key(&0));
+    }
+}

@@ -580,3 +580,21 @@ fn publish_until_killed(
     *next = first + sent;
     confirmed
 }
+
+/// A start goes through the policies that there were.
+#[test]
+fn a_limit_that_was_lifted_takes_no_message_at_the_next_start() {
+    let mut node = Node::start();
+    let mut c = Wire::open(&node);
+    c.call(queue_declare("q").with(|m| m.durable = true));
+    node.ctl_ok(&["set_policy", "short", ".", r#"{"max-length":1}"#]);
+    node.ctl_ok(&["clear_policy", "short"]);
+    c.call(confirm::Select::default());
+    for body in ["1", "2", "3"] {
+        c.publish_with(publish("", "q"), BasicProperties::default(), body);
+    }
+    c.all_confirmed(1..=3);
+    node.kill();
+    node.restart();
+    assert_eq!(Wire::open(&node).ready("q"), 3);
+}

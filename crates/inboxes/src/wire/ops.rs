@@ -162,6 +162,7 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
     })
 }
 
+/// The settings that the first release has, whose nodes need them. Later ones are not added: a leader has them from its own metadata.
 pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
     let Settings { auto_delete, consumer_strategy, durable, limits } = settings;
     out.byte(match consumer_strategy {
@@ -184,6 +185,7 @@ pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
         delivery_limit,
         retry,
         unique,
+        ..
     } = limits;
     out.option(message_ttl_ms.map(u64::from));
     out.option(*expires_ms);
@@ -228,6 +230,7 @@ pub(super) fn read_settings(input: &mut Reader<'_>) -> Read<Settings> {
     Some(Settings { auto_delete, consumer_strategy, durable, limits })
 }
 
+#[allow(clippy::needless_update, reason = "a new limit is not sent, and leaves this file alone")]
 pub(super) fn read_limits(input: &mut Reader<'_>) -> Read<QueueLimits> {
     Some(QueueLimits {
         message_ttl_ms: input.option()?,
@@ -252,6 +255,7 @@ pub(super) fn read_limits(input: &mut Reader<'_>) -> Read<QueueLimits> {
         },
         unique: input.flag()?.then_some(KeyOf(key_of_message)),
         retry: if input.flag()? { Some(read_retry(input)?) } else { None },
+        ..QueueLimits::default()
     })
 }
 

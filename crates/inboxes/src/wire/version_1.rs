@@ -2,8 +2,8 @@
 //! a cluster is upgraded node by node.
 
 use queue::{
-    Attempts, ConsumerId, ConsumerStrategy, Counts, Delivery, Enqueue, GetReply, Intervals, KeyOf, MessageRef, Order,
-    Outcome, Overflow, Priorities, QueueLimits, Reply, Retry, RetryOf, Sequence, Settings, Targets, Token,
+    Attempts, ConsumerId, ConsumerStrategy, Counts, Delivery, Enqueue, GetReply, Intervals, MessageRef, Order, Outcome,
+    Overflow, Priorities, QueueLimits, Reply, Retry, RetryOf, Sequence, Settings, Targets, Token,
 };
 
 use super::*;
@@ -24,7 +24,7 @@ fn requests() -> Vec<Request> {
         tracks_returns: true,
         delivery_limit: Some(5),
         retry: Some(Retry { returns: RetryOf::Failed, min_ms: 6, max_ms: 7 }),
-        unique: Option::<KeyOf>::None,
+        ..QueueLimits::default()
     };
     let settings = Settings {
         auto_delete: true,

@@ -66,6 +66,7 @@ impl ReplicatedMetadata {
         self.state = decode(&shards, &self.cluster, contents).expect("a leader sends what it can read itself");
         self.state.applied = index;
         shards.directory().set_metadata_applied(index.0);
+        shards.metadata_replaced();
         (self.saved, self.older) = (index, index);
         self.answer_from_afar(index);
         if let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(contents)) {
