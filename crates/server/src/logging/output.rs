@@ -8,7 +8,7 @@ use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::{Instant, SystemTime as Clock};
+use std::time::{Duration, Instant, SystemTime as Clock};
 
 use parking_lot::{Condvar, Mutex};
 use serde_json::json;
@@ -22,6 +22,10 @@ use crate::config::{LogFormat, Rotation};
 const MAX_WAITING_BYTES: usize = 2 << 20;
 /// Of a buffer that was needed for a burst so much is kept.
 const KEPT_BYTES: usize = 64 << 10;
+/// In a flood, lines are gathered for so long: to wake the thread for each costs a tenth of what a short connection takes.
+const GATHER_FOR: Duration = Duration::from_millis(2);
+/// It is a flood after so many writes without such a pause. Other lines are written at once.
+const FLOOD_WRITES: u32 = 100;
 
 /// An output. Clones are the same one.
 #[derive(Clone, Debug)]
@@ -135,8 +139,9 @@ impl Shared {
     /// The thread. It lives as long as the process.
     fn write_to(&self, mut sink: Sink) {
         let mut bytes = Vec::new();
-        let mut lost = 0;
+        let (mut lost, mut writes_in_a_row) = (0, 0u32);
         loop {
+            let idle_since = Instant::now();
             bytes.clear();
             bytes.shrink_to(KEPT_BYTES);
             let (lines, dropped, wish) = {
@@ -152,6 +157,7 @@ impl Shared {
                 let Waiting { lines, dropped, wish, .. } = &mut *waiting;
                 (std::mem::take(lines), std::mem::take(dropped), wish.take())
             };
+            writes_in_a_row = if idle_since.elapsed() < GATHER_FOR { writes_in_a_row.saturating_add(1) } else { 0 };
             sink.make_room(wish, bytes.len());
             if sink.write(&bytes).is_err() {
                 lost += lines;
@@ -161,6 +167,9 @@ impl Shared {
                 && sink.note(&format!("{lost} log lines are missing here: they could not be written in time")).is_ok()
             {
                 lost = 0;
+            }
+            if writes_in_a_row > FLOOD_WRITES && bytes.len() < KEPT_BYTES {
+                thread::sleep(GATHER_FOR);
             }
         }
     }
