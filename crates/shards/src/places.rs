@@ -30,6 +30,12 @@ impl Shards {
         (place.leader, place.members)
     }
 
+    /// Whether a node that runs leads a queue.
+    pub fn has_leader(&self, queue: &QueueRecord) -> bool {
+        let place = self.places().into_iter().nth(queue.shard as usize).unwrap_or_default();
+        place.leader.is_some_and(|leader| place.online.contains(&leader))
+    }
+
     /// The place of each shard, in their order.
     pub fn places(&self) -> Vec<Place> {
         let count = self.shard_count() as usize;

@@ -18,6 +18,10 @@ use crate::task::Connection;
 const KNOWN_FOR: Duration = Duration::from_secs(5);
 /// A node knows its addresses at once: one that takes longer is not reached.
 const PATIENCE: Duration = Duration::from_millis(700);
+/// A question where a stream is waits so long for an election: some clients give up when they hear that it has no leader.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+/// Meanwhile the leader is looked for so often.
+const ELECTION_LOOK: Duration = Duration::from_millis(10);
 /// The usual port.
 const PORT: u16 = 5552;
 
@@ -113,6 +117,12 @@ impl Connection {
             for (node, addresses) in self.streaming.all_stream_addresses().await {
                 numbers.insert(node, u16::try_from(brokers.len()).unwrap_or(u16::MAX));
                 brokers.push(self.endpoint(addresses));
+            }
+        }
+        let until = Instant::now() + ELECTION_PATIENCE;
+        for stream in streams.iter().filter_map(|(_, stream)| stream.as_ref().ok()) {
+            while Instant::now() < until && !self.node.shards().has_leader(stream) {
+                tokio::time::sleep(ELECTION_LOOK).await;
             }
         }
         let places: Vec<Place<'_>> = streams

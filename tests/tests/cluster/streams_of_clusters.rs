@@ -142,3 +142,24 @@ fn each_copy_is_shortened_by_the_retention_of_now_and_by_none_that_was_lifted() 
         eventually("the oldest messages go", || !copy(node, "s", 1).contains_key(&0));
     }
 }
+
+#[test]
+fn a_client_that_asks_for_the_leader_during_an_election_is_told_its_result() {
+    let mut cluster = Cluster::start_with(WITH_STREAMS);
+    StreamClient::open(cluster.node(0)).create("s");
+    let mut client = StreamClient::open(cluster.node(1));
+    let mut code = || {
+        let streams = stream_protocol::Reader::new(b"\0\0\0\x01\0\x01s").strings().expect("one name");
+        let places = client.0.must(&Call::Metadata { streams }).expect("an answer");
+        let mut fields = places.fields();
+        for _node in 0..fields.u32().expect("a count") {
+            let _ = (fields.u16(), fields.string(), fields.u32());
+        }
+        assert_eq!((fields.u32(), fields.string()), (Ok(1), Ok("s")));
+        fields.u16()
+    };
+    cluster.kill(0);
+    for _ in 0..200 {
+        assert_eq!(code(), Ok(1), "OK");
+    }
+}
