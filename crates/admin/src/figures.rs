@@ -10,14 +10,13 @@ use inboxes::{ConnectionHandle, ShardInput};
 use metadata::{Counted, Happened, Tally};
 use node::Node;
 use queue::{Counts, Figures, QueueId, Tally as QueueTally};
-use rustc_hash::{FxHashMap, FxHashSet};
+use rustc_hash::FxHashMap;
 use serde_json::{Value, json};
 use tls::TlsAcceptor;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use topology::QueueRecord;
 
-use crate::queue_list::ids;
 use crate::{Admin, Row};
 
 /// How long shards may take to tell their numbers: less than another node waits for them.
@@ -220,7 +219,7 @@ impl Admin {
         if let Some(figures) = &self.surveyed {
             return Arc::clone(figures);
         }
-        let mut all: FxHashMap<QueueId, Figures> = self.own_queue_figures().await.into_iter().collect();
+        let mut all: FxHashMap<QueueId, Figures> = self.own_queue_figures(None).await.into_iter().collect();
         for answer in self.ask_others(json!({"about": "queue_figures"})).await {
             all.extend(answer.as_array().into_iter().flatten().filter_map(queue_from_json));
         }
@@ -229,14 +228,14 @@ impl Admin {
         all
     }
 
-    /// The numbers of these queues. Of few the others' are not kept.
+    /// The numbers of these queues. Few are asked for by themselves.
     pub(crate) async fn figures_of(&mut self, records: &[Arc<QueueRecord>]) -> Arc<FxHashMap<QueueId, Figures>> {
         if self.surveyed.is_some() || records.len() > FEW {
             return self.queue_figures().await;
         }
-        let wanted = ids(records);
-        let own = self.own_queue_figures().await.into_iter().filter(|(queue, _)| wanted.contains(queue));
-        let mut found: FxHashMap<QueueId, Figures> = own.collect();
+        let wanted: Arc<[QueueId]> = records.iter().map(|record| record.id).collect();
+        let own = self.own_queue_figures(Some(Arc::clone(&wanted))).await;
+        let mut found: FxHashMap<QueueId, Figures> = own.into_iter().collect();
         if found.len() < wanted.len() {
             let queues: Vec<u64> =
                 wanted.iter().filter(|queue| !found.contains_key(queue)).map(|queue| queue.0).collect();
@@ -250,10 +249,8 @@ impl Admin {
     /// What another node wants to know of the queues that are decided about here: of all, or of some.
     pub(crate) async fn tell_queue_figures(&self, question: &Value) -> Value {
         let wanted = question["queues"].as_array();
-        let wanted: Option<FxHashSet<u64>> = wanted.map(|queues| queues.iter().filter_map(Value::as_u64).collect());
-        let own = self.own_queue_figures().await;
-        let is_wanted = |queue: QueueId| wanted.as_ref().is_none_or(|wanted| wanted.contains(&queue.0));
-        own.iter().filter(|(queue, _)| is_wanted(*queue)).map(queue_to_json).collect()
+        let wanted = wanted.map(|queues| queues.iter().filter_map(Value::as_u64).map(QueueId).collect());
+        self.own_queue_figures(wanted).await.iter().map(queue_to_json).collect()
     }
 
     /// Forgets the attempts to log in to this node.
@@ -261,11 +258,11 @@ impl Admin {
         self.node.counters().churn.forget_logins();
     }
 
-    /// Those that are decided about here.
-    pub(crate) async fn own_queue_figures(&self) -> Vec<(QueueId, Figures)> {
+    /// Those that are decided about here: of these, or of all.
+    pub(crate) async fn own_queue_figures(&self, only: Option<Arc<[QueueId]>>) -> Vec<(QueueId, Figures)> {
         let ask = |shard| {
             let (answer, answered) = oneshot::channel();
-            self.node.shards().shard(shard).send(ShardInput::Survey(answer));
+            self.node.shards().shard(shard).send(ShardInput::Survey(only.clone(), answer));
             answered
         };
         let asked: Vec<_> = (0..self.node.shards().first_remote_shard()).map(ask).collect();

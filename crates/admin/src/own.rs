@@ -44,7 +44,7 @@ pub struct OwnReplica {
 impl Admin {
     /// The queues that are decided about on this node. Those whose numbers do not come in time are missing.
     pub async fn own_queues(&self) -> Vec<OwnQueue> {
-        let figures: FxHashMap<QueueId, Figures> = self.own_queue_figures().await.into_iter().collect();
+        let figures: FxHashMap<QueueId, Figures> = self.own_queue_figures(None).await.into_iter().collect();
         let mut queues = Vec::with_capacity(figures.len());
         let first_durable = self.node.shards().durable_shard(0);
         for vhost in self.node.directory().vhosts() {

@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 
-use rustc_hash::FxHashSet;
 use topology::QueueRecord;
 
 use crate::looks::QueueNumbers;
@@ -134,9 +133,4 @@ impl QueueList {
         part.sort_unstable_by(compare);
         part
     }
-}
-
-/// Their identities.
-pub(crate) fn ids(records: &[Arc<QueueRecord>]) -> FxHashSet<queue::QueueId> {
-    records.iter().map(|record| record.id).collect()
 }

@@ -124,22 +124,8 @@ impl Admin {
     /// # Errors
     /// The virtual host is not there; a shard does not answer.
     pub async fn queues(&mut self, vhost: &str, fields: &[&str]) -> Result<Vec<Row>, AdminError> {
-        self.queues_named(vhost, fields, |_| true).await
-    }
-
-    /// The same of those whose names are wanted.
-    ///
-    /// # Errors
-    /// As [`Admin::queues`].
-    pub async fn queues_named(
-        &mut self,
-        vhost: &str,
-        fields: &[&str],
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> Result<Vec<Row>, AdminError> {
         let vhost = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
-        let records: Vec<Arc<QueueRecord>> =
-            vhost.read().queues().filter(|record| is_wanted(&record.name)).cloned().collect();
+        let records: Vec<Arc<QueueRecord>> = vhost.read().queues().cloned().collect();
         if fields.iter().any(|field| SURVEYED.contains(field)) {
             return Ok(self.rows_of(&records, fields).await);
         }
@@ -153,6 +139,12 @@ impl Admin {
             Some(self.queue_row(record, Some(counts), fields, &places))
         });
         Ok(rows.collect())
+    }
+
+    /// One queue with these fields, if it is there.
+    pub async fn queue_named(&mut self, vhost: &str, name: &str, fields: &[&str]) -> Option<Row> {
+        let record = Arc::clone(self.node.vhost(vhost)?.read().find_queue(name)?);
+        self.rows_of(&[record], fields).await.pop()
     }
 
     /// Rows of queues, with what their shards say of them. Where nobody answers in time the numbers are missing.

@@ -51,8 +51,8 @@ pub enum ShardInput {
     ForwarderLost(MemberId),
     /// What lived in the memory of a node is gone.
     OwnerGone,
-    /// Tell the numbers of the queues that are decided about here.
-    Survey(tokio::sync::oneshot::Sender<Vec<(QueueId, Figures)>>),
+    /// Tell the numbers of the queues that are decided about here: of these, or of all.
+    Survey(Option<Arc<[QueueId]>>, tokio::sync::oneshot::Sender<Vec<(QueueId, Figures)>>),
     /// Tell what messages a queue has from a sequence on, if it is decided about here.
     Look(QueueId, Sequence, tokio::sync::oneshot::Sender<Option<Look>>),
     /// To a durable shard: see whether the log takes submissions again.

@@ -84,9 +84,16 @@ impl Machine {
 }
 
 impl Shard {
-    /// All queues in numbers, as [`Machine::figures`] has them.
+    /// These queues in numbers, or all, as [`Machine::figures`] has them.
     #[must_use]
-    pub fn figures(&self, timestamp_of: fn(&Message) -> Option<u64>) -> Vec<(QueueId, Figures)> {
-        self.queues().map(|(queue, machine)| (queue, machine.figures(timestamp_of))).collect()
+    pub fn figures(
+        &self,
+        only: Option<&[QueueId]>,
+        timestamp_of: fn(&Message) -> Option<u64>,
+    ) -> Vec<(QueueId, Figures)> {
+        match only {
+            Some(queues) => queues.iter().filter_map(|&id| Some((id, self.queue(id)?.figures(timestamp_of)))).collect(),
+            None => self.queues().map(|(queue, machine)| (queue, machine.figures(timestamp_of))).collect(),
+        }
     }
 }

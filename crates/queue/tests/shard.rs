@@ -708,7 +708,7 @@ fn a_queue_counts_what_happens_to_its_messages() {
     let get = |no_ack| Op::Get { queue: QUEUE, holder: consumer(9), no_ack, token: Token(0) };
     story.run(vec![get(true)]);
     story.consume(1, ConsumerSpec { prefetch: 1, ..ConsumerSpec::default() });
-    let figures = |story: &Story| story.shard.figures(|_| None)[0].1;
+    let figures = |story: &Story| story.shard.figures(None, |_| None)[0].1;
     let now = figures(&story);
     assert_eq!((now.ready_bytes, now.unacked_bytes), (3, 2));
     story.settle(1, Outcome::Requeue, &[1]);

@@ -163,7 +163,7 @@ impl LocalShard {
                     self.take_forwarded(from, session, request);
                 }
                 // Whoever asked may have lost patience.
-                ShardInput::Survey(answer) => _ = answer.send(self.shard.figures(timestamp_of)),
+                ShardInput::Survey(only, answer) => _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of)),
                 ShardInput::Look(queue, from, answer) => _ = answer.send(self.shard.look(queue, from)),
                 ShardInput::ForwarderLost(member) => {
                     forwarded_clients::dismiss(member, &mut self.shard, &mut self.peers, &mut self.effects);

@@ -230,9 +230,9 @@ impl Replica {
                 }
                 flushed.push(done);
             }
-            ShardInput::Survey(answer) => {
+            ShardInput::Survey(only, answer) => {
                 if self.leading.is_some() {
-                    let _ = answer.send(self.shard.figures(timestamp_of));
+                    let _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of));
                 }
             }
             // Who asks a node that does not lead, or not surely, hears nothing, and asks again.

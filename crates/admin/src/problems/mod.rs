@@ -142,7 +142,7 @@ impl Admin {
 
     /// What this node decides about.
     async fn own_problems(&mut self) -> Vec<Value> {
-        let figures = self.own_queue_figures().await;
+        let figures = self.own_queue_figures(None).await;
         let mut problems = self.problems_of_queues(&figures);
         problems.extend(self.problems_of_consumers().await);
         problems.extend(self.problems_of_node(&figures));

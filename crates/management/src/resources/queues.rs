@@ -153,9 +153,7 @@ fn wanted_fields(call: &Call) -> Vec<&'static str> {
 /// One queue, with more to say of it.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let (vhost, name) = (call.vhost()?, call.part("queue").to_owned());
-    let rows = call.admin.queues_named(&vhost, QUEUE_FIELDS, |other| other == name).await?;
-    let found = rows.into_iter().next();
-    let row = found.ok_or_else(Failure::not_found)?;
+    let row = call.admin.queue_named(&vhost, &name, QUEUE_FIELDS).await.ok_or_else(Failure::not_found)?;
     let owner = row["owner_pid"].clone();
     let mut queue = queue(call, &vhost, row)?;
     if call.is_without_stats() {
