@@ -309,7 +309,7 @@ impl Admin {
         let patience = if self.is_in_a_hurry { SHORT_PATIENCE } else { Duration::MAX };
         let counts = match timeout(patience, self.counts(&records)).await {
             Ok(counts) => counts?,
-            // Nobody leads them. Then nobody can say who is active.
+            // No node leads them. Then nobody can say who is active.
             Err(_) => return Ok(BTreeMap::new()),
         };
         let active = |counts: Option<Counts>| counts.and_then(|counts| counts.active);

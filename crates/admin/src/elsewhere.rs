@@ -18,7 +18,7 @@ use crate::{Admin, Row};
 
 /// How long a node may take to answer: longer than it gives its own connections.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// The same for what a node knows at once: whoever is that late is not reached.
+/// The same for what a node knows at once: a node that is that late is not reached.
 const SHORT_PATIENCE: Duration = Duration::from_millis(700);
 /// Questions of other nodes that are answered at a time; more wait. A listing can take as many bytes as an answer may have.
 const ANSWERED_AT_ONCE: usize = 4;
@@ -48,7 +48,7 @@ pub enum OrderError {
     /// Nothing was done.
     #[error("it is of a version that cannot be asked through another node, is not ready yet, or has too much to do")]
     NotTaken,
-    /// Nobody knows what was done.
+    /// No node knows what was done.
     #[error("it did not answer: the command may have been carried out, or not")]
     NoAnswer,
 }

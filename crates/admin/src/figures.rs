@@ -213,7 +213,7 @@ fn queue_from_json(value: &Value) -> Option<(QueueId, Figures)> {
 }
 
 impl Admin {
-    /// The numbers of all queues, by their identity, from whoever decides about them. Queues that nobody answers for in time are missing. They are
+    /// The numbers of all queues, by their identity, from the leader that decides about them. Queues that nobody answers for in time are missing. They are
     /// asked for once: whoever looks again later has another [`Admin`].
     pub(crate) async fn queue_figures(&mut self) -> Arc<FxHashMap<QueueId, Figures>> {
         if let Some(figures) = &self.surveyed {

@@ -126,7 +126,7 @@ pub struct Admin {
     link: Link,
     /// Other nodes that did not answer.
     silent: Vec<String>,
-    /// Whoever does not answer within a second is not waited for.
+    /// A node that does not answer within a second is not waited for.
     is_in_a_hurry: bool,
     /// The numbers of queues, once somebody wanted them.
     surveyed: Option<Arc<FxHashMap<QueueId, Figures>>>,
@@ -152,7 +152,7 @@ impl Admin {
         Self { is_in_a_hurry: true, ..Self::new(shared) }
     }
 
-    /// Whoever hears of changes hears that this user made them.
+    /// A subscriber that hears of changes hears that this user made them.
     #[must_use]
     pub fn in_the_name_of(self, user: &str) -> Self {
         self.link.act_for(user);

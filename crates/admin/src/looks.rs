@@ -1,4 +1,4 @@
-//! The numbers of queues and connections without a row for each: for whoever looks at all of them every few seconds.
+//! The numbers of queues and connections without a row for each: for the sampler, which looks at all of them every few seconds.
 
 use std::sync::atomic::Ordering;
 
@@ -70,7 +70,7 @@ pub(crate) fn stats(tally: &QueueTally, is_durable: bool) -> [u64; QUEUE_STATS.l
 }
 
 impl Admin {
-    /// The numbers of the queues in a virtual host, or in all, from whoever decides about them; `each` is told the virtual host of each. Queues for which nobody
+    /// The numbers of the queues in a virtual host, or in all, from the leader that decides about them; `each` is told the virtual host of each. Queues for which nobody
     /// answers are missing.
     pub async fn look_at_queues(&mut self, vhost: Option<&str>, mut each: impl FnMut(&str, &QueueNumbers<'_>)) {
         let all = self.queue_figures().await;

@@ -1,4 +1,4 @@
-//! Actions on messages ([`crate::actions`]) for whoever administers a node: who may begin one, and the list of all nodes.
+//! Actions on messages ([`crate::actions`]) for the administration of a node: who may begin one, and the list of all nodes.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ const DEFAULT: &str = "amq.default";
 enum Whose {
     #[default]
     Anybody,
-    /// Nobody: they can be delivered.
+    /// Ready: they can be delivered.
     Ready,
     /// Consumers, and channels that got them.
     Unacked,
@@ -49,7 +49,7 @@ impl MessageFilter {
     /// Reads the conditions. Numbers may come as texts. An empty text is no condition; the default exchange is `amq.default`.
     ///
     /// # Errors
-    /// A name that is none, or a value that makes no sense: whoever misspells a condition does not mean all messages.
+    /// A name that is none, or a value that makes no sense: a request that misspells a condition does not mean all messages.
     pub fn read(fields: &Map<String, Value>) -> Result<Self, String> {
         let mut filter = Self::default();
         for (name, value) in fields {

@@ -110,7 +110,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Puts the node into maintenance: other nodes take over what it leads, and its clients are sent away. Whoever accepts clients has stopped
+    /// Puts the node into maintenance: other nodes take over what it leads, and its clients are sent away. The listener has stopped
     /// that before.
     pub async fn drain(&self) {
         self.node.close_to_clients(true);

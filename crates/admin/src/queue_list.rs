@@ -68,7 +68,7 @@ impl Admin {
         QueueList { vhosts, queues, has_name_first, is_reversed, is_sorted: false, total }
     }
 
-    /// Asks for the numbers of all queues once, for whoever wants them piece by piece.
+    /// Asks for the numbers of all queues once, for a listing that wants them piece by piece.
     pub async fn survey(&mut self) {
         self.queue_figures().await;
     }
@@ -101,7 +101,7 @@ impl QueueList {
         self.queues.is_empty()
     }
 
-    /// Has all queues put in order at once, for whoever wants all of them.
+    /// Has all queues put in order at once, for a listing that wants all of them.
     pub fn sort(&mut self) {
         self.part(0..usize::MAX);
         self.is_sorted = true;

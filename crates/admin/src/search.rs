@@ -9,12 +9,12 @@ use topology::policy::Author;
 
 use crate::Admin;
 
-/// Most finds of a search: whoever wants more types another letter.
+/// Most finds of a search: a user who wants more types another letter.
 pub const MAX_FINDS: usize = 200;
 /// Longest text that is searched for, in bytes: names are not longer.
 const MAX_TEXT_BYTES: usize = 255;
 
-/// What whoever searches may see.
+/// What the searching user may see.
 #[derive(Clone, Debug, Default)]
 pub struct Visible {
     /// These virtual hosts, with what is in them.

@@ -48,7 +48,7 @@ conditions! {
     InvalidField = "amqp:invalid-field",
     /// Not there in this version.
     NotImplemented = "amqp:not-implemented",
-    /// Somebody else has it for himself.
+    /// Another connection has it for itself.
     ResourceLocked = "amqp:resource-locked",
     /// A precondition does not hold.
     PreconditionFailed = "amqp:precondition-failed",

@@ -228,7 +228,7 @@ impl<'a> Message<'a> {
                     message.bare = &bytes[bare_at.unwrap_or(at)..];
                     message.body = &bytes[at..];
                     message.body_kind = code;
-                    // What is behind the first section is looked at by whoever wants to have it; lengths must be right.
+                    // What is behind the first section is looked at by code that wants to have it; lengths must be right.
                     let mut rest = reader;
                     while next(bytes, &mut rest)?.is_some() {}
                     return Ok(message);

@@ -156,7 +156,7 @@ pub struct Transfer<'a> {
     pub delivery_id: Option<u32>,
     /// Its name on the link.
     pub delivery_tag: &'a [u8],
-    /// Nobody needs to settle it.
+    /// No receiver needs to settle it.
     pub settled: Option<bool>,
     /// Another part follows.
     pub more: bool,

@@ -10,11 +10,11 @@
 //! ```
 //!
 //! What is inside lists, maps and described values is read when somebody asks for it, so nothing here recurses or allocates. [`Value::check`]
-//! looks at all of it once, for whoever keeps a value and wants it to be whole.
+//! looks at all of it once, for code that keeps a value and wants it to be whole.
 
 use std::fmt;
 
-/// How deep values may be nested, the outermost included. Whoever follows them by recursion has a stack for this.
+/// How deep values may be nested, the outermost included. Code that follows them by recursion has a stack for this.
 pub const MAX_DEPTH: usize = 32;
 /// Items of an array that take no bytes, like `null`: more of them are a bomb, as a few bytes could announce four thousand million.
 const MAX_EMPTY_ITEMS: u32 = 4096;

@@ -3,7 +3,7 @@
 //!
 //! The broker hands an [`Attempt`] to [`Backends::log_in`], which asks one [`Link`] of the chain after the other, and gets a [`Login`]. Where the
 //! node's own permissions do not count for it, there is an [`Identity`] in it, and each [`Question`] about vhosts, queues, exchanges and topics goes to
-//! [`Backends::ask`]. Both wait for other servers, so whoever calls them is a task of its own. What the node knows itself is behind the trait
+//! [`Backends::ask`]. Both wait for other servers, so the caller is a task of its own. What the node knows itself is behind the trait
 //! [`Internal`]: this crate has no users, no AMQP and no connections.
 //!
 //! Rules, parameters and defaults are those of RabbitMQ's guides "Authentication, Authorisation, Access Control", "OAuth 2" and "LDAP", and of the README
@@ -149,7 +149,7 @@ impl fmt::Debug for Attempt {
     }
 }
 
-/// Somebody who is let in.
+/// A user who is let in.
 #[derive(Clone, Debug)]
 pub struct Login {
     /// The user's name: that of the attempt, or the one in a token.

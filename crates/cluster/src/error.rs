@@ -34,7 +34,7 @@ pub enum ClusterError {
         /// Which group.
         group: GroupId,
     },
-    /// Nobody told the members of a group that has none.
+    /// No call told the members of a group that has none.
     #[error("group {group} has no members yet")]
     NotBootstrapped {
         /// Which group.

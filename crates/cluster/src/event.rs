@@ -110,7 +110,7 @@ pub enum Event {
         /// What the receiver already holds, in the user's own words (see `accept_snapshot`); with the first piece only.
         have: Option<Bytes>,
     },
-    /// Nobody needs the view of this snapshot any more.
+    /// Nothing needs the view of this snapshot any more.
     SnapshotReleased {
         /// Which one.
         snapshot: SnapshotId,

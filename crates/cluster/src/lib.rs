@@ -111,7 +111,7 @@
 //!
 //! # Who takes part
 //!
-//! A member is a data directory: its id comes from the UUID in there ([`MemberId::of`]). Whoever lost its disk is somebody
+//! A member is a data directory: its id comes from the UUID in there ([`MemberId::of`]). A node that lost its disk is somebody
 //! else. [`Node::set_members`] says who should vote in a group; the group's leader makes it so, new members learning first. A
 //! member whose log lost what it had acknowledged is found out ([`ClusterError::LogShortened`], [`Fault::LostLog`]) and must not
 //! go on: it comes back empty, as a new member.

@@ -74,7 +74,7 @@ impl Configuration {
         Configuration { voters, ..Configuration::default() }
     }
 
-    /// Nobody is in it: a member that waits to be told.
+    /// No member is in it: a member that waits to be told.
     pub fn is_empty(&self) -> bool {
         self.voters.is_empty()
     }

@@ -1,4 +1,4 @@
-//! What a connection tells to whoever listens to events: that it is there, logins, channels and consumers.
+//! What a connection tells to each subscriber that listens to events: that it is there, logins, channels and consumers.
 
 use std::net::SocketAddr;
 
@@ -63,7 +63,7 @@ impl Session {
         self.node.events().tell(key, || facts(node, self.handle.id.0));
     }
 
-    /// Somebody logged in, or was refused.
+    /// A user logged in, or was refused.
     pub(crate) fn announce_login(&self, user: &str, refusal: Option<String>) {
         let key = if refusal.is_none() { "user.authentication.success" } else { "user.authentication.failure" };
         self.announce(key, |_, _| {

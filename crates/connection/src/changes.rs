@@ -103,7 +103,7 @@ impl Session {
             Pending::DeclareNew { name, declare } => match applied {
                 Applied::Changed if declare.nowait => {}
                 Applied::Changed => self.declare_ok(number, &name, 0, 0),
-                // Somebody else was quicker: the queue may have messages by now.
+                // Another connection was quicker: the queue may have messages by now.
                 Applied::Unchanged => self.queue_declare(number, *declare)?,
             },
             Pending::Retry(method) => self.cold_method(number, MethodId::NONE, *method, &[])?,

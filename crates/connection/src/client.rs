@@ -1,4 +1,4 @@
-//! What a user can do over AMQP, for whoever asks in the user's name without a connection: the methods are those of a client, and so are the checks.
+//! What a user can do over AMQP, for an HTTP request that asks in the user's name without a connection: the methods are those of a client, and so are the checks.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -92,7 +92,7 @@ impl Session {
             let turn = self.turns.current();
             let channel = self.open(number);
             channel.pending = Some(Pending::Close { turn });
-            // Whoever closes a channel hears no more of what it published there.
+            // A client that closes a channel hears no more of what it published there.
             channel.confirms = None;
         } else {
             self.forget_channel(number);

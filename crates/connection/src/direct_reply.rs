@@ -1,7 +1,7 @@
 //! Direct reply-to: answers that reach a requester without a queue.
 //!
 //! A requester consumes from [`PSEUDO_QUEUE`] and publishes requests with that name as `reply-to`. The name is replaced by an
-//! *address*, the name and a [`ReplyKey`] that stands for the requester's channel. Whoever publishes to the default exchange with
+//! *address*, the name and a [`ReplyKey`] that stands for the requester's channel. A client that publishes to the default exchange with
 //! the address as routing key has the message put straight into the mailbox of the requester's connection. No queue exists,
 //! nothing is stored, and a requester that does not read its answers loses them: replies are delivered at most once.
 //!

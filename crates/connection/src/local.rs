@@ -144,7 +144,7 @@ impl AsyncWrite for LocalConnection {
         this.input.extend_from_slice(&bytes[used..]);
         ConnectionHandle::count_bytes(&this.handle.received, bytes.len());
         this.turn(context);
-        // Whoever waits to read does not know what came of this, and a turn takes the waker together with the events.
+        // A task that waits to read does not know what came of this, and a turn takes the waker together with the events.
         if !this.session.outbox.is_empty() || this.handle.mailbox.poll_ready(context).is_ready() {
             context.waker().wake_by_ref();
         }

@@ -422,7 +422,7 @@ impl Session {
         let versions = self.versions();
         // A transaction keeps the queues that the route was found with.
         let is_held = self.channels.get(&number).is_some_and(|channel| channel.transaction.is_some());
-        // And whoever looks on is told their names.
+        // And the tracer is told their names.
         let cacheable = keys.len() == 1 && replies.is_empty() && !is_held && !self.is_traced();
         if cacheable && let Some(route) = self.routes.get(envelope, versions) {
             return Ok((Arc::clone(route), Vec::new()));

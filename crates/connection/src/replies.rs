@@ -147,7 +147,7 @@ impl Session {
     /// A shard has removed a queue. The client is told when the record is gone for good, too, and with it the exchanges that were used up.
     fn deleted(&mut self, number: u16, nowait: bool, queue: QueueId, messages: u64) {
         self.node.counters().churn.count(Happened::QueueDeleted);
-        // Whoever has the queue says so, too; but this node is to know it when it answers.
+        // The shard that has the queue says so, too; but this node is to know it when it answers.
         let ok = (!nowait).then(|| Box::new(delete_ok(messages)));
         self.log_change(number, Op::DeleteQueue { id: queue }, Pending::Change { ok, binds: None });
     }

@@ -156,7 +156,7 @@ pub(crate) struct Session {
     pub(crate) last_read: Instant,
     /// Nothing came for a while: the socket is read though much waits to be written to it.
     looks_for_life: bool,
-    /// Nobody is there any more who could take what waits in the outbox.
+    /// No client is there any more who could take what waits in the outbox.
     is_given_up: bool,
     last_write: Instant,
     /// What only clients of AMQP 1.0 have; `None`: this one speaks 0-9-1.
@@ -387,7 +387,7 @@ impl Session {
             Event::Forbidden { consumer } => self.consumer_forbidden(consumer),
             Event::Answer(answer) => self.permission_is_known(answer.0, answer.1),
             Event::Describe(answer) => {
-                // Whoever asked may have lost patience.
+                // The caller may have lost patience.
                 let _ = answer.send(self.describe());
             }
         }

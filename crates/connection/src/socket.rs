@@ -1,4 +1,4 @@
-//! The socket of a connection, with or without TLS, or a pipe to whoever has it. Which it is costs the plain one a branch and nothing more.
+//! The socket of a connection, with or without TLS, or a pipe to the relay that has it. Which it is costs the plain one a branch and nothing more.
 
 use std::io::{self, IoSlice, Read as _, Write};
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ pub(crate) enum Socket {
     Pipe(Box<Pipe>),
 }
 
-/// A client that comes in another way than over TCP alone, as over WebSocket: whoever has its socket passes on what it says.
+/// A client that comes in another way than over TCP alone, as over WebSocket: the relay that has its socket passes on what it says.
 #[derive(Debug)]
 pub struct Pipe {
     /// Its bytes.

@@ -1,6 +1,6 @@
 //! Messages that were on their way to the client when the node was stopped.
 //!
-//! Whoever leads a queue makes sure that it does before it hands messages out. Then these wait until the connection's task runs. If the node is stopped
+//! The node that leads a queue makes sure that it does before it hands messages out. Then these wait until the connection's task runs. If the node is stopped
 //! in between, for as long as others need to elect another leader, they may have been given to somebody else when it goes on. So they go back,
 //! and the queue's leader of then decides. What is encoded already goes to the client: nobody can call it back from a socket either.
 

@@ -92,7 +92,7 @@ pub fn held_back(routes: &RouteSet, envelope: &[u8], properties: Properties<'_>,
     routes.delays().iter().map(pack).collect()
 }
 
-/// The properties with which a message goes on that was held back: its delay is negative, so that nobody holds it back again, and whoever gets it
+/// The properties with which a message goes on that was held back: its delay is negative, so that nobody holds it back again, and the consumer that gets it
 /// can see what it was.
 fn with_delay_over(properties: Properties<'_>, delay_ms: u64) -> Vec<u8> {
     let mut writer = TableWriter::new();

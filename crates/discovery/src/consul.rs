@@ -227,7 +227,7 @@ impl Consul {
         let service = &entry["Service"];
         let text = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         let name = text(&service["Meta"][NAME]).or_else(|| {
-            // As older nodes registered, and whoever registers services for them.
+            // As older nodes registered, and any tool that registers services for them.
             let host = text(&service["Address"]).or_else(|| {
                 let machine = text(&entry["Node"]["Node"])?;
                 let in_full = format!("{machine}.node.{}", self.settings.domain_suffix);

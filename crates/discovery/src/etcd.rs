@@ -254,7 +254,7 @@ impl Etcd {
         match asked {
             Ok(_) => Ok(lease),
             Err(error) => {
-                // It answers when the lock is free. Whoever waits no longer leaves the line.
+                // It answers when the lock is free. A node that waits no longer leaves the line.
                 self.end(&lease).await?;
                 Err(if let Error::Unreachable { .. } = error {
                     Error::Locked { name, waited: patience }

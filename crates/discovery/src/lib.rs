@@ -56,7 +56,7 @@ pub struct Peer {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Nobody answers.
+    /// No server answers.
     #[error("{url} cannot be reached: {reason}")]
     Unreachable {
         /// What was asked.
@@ -106,7 +106,7 @@ enum Backend {
     Etcd(etcd::Etcd),
 }
 
-/// Nobody else decides anything while it is held. It ends by itself with its holder.
+/// No other node decides anything while it is held. It ends by itself with its holder.
 #[derive(Debug)]
 #[must_use = "other nodes wait until it is given back"]
 pub struct Lock(Option<String>);

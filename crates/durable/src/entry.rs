@@ -9,7 +9,7 @@
 //! The messages come first so that they can be gathered before it is known how many there are, and so that they lie in the file as
 //! they will be delivered. Numbers in the ops are varints. The log's frame has the checksum.
 //!
-//! Before the ops is the time at which the entry was made, by the clock of the node of whoever published: followers and replays take it
+//! Before the ops is the time at which the entry was made, by the clock of the node of the client that published: followers and replays take it
 //! from there. Entries of version 1 have none.
 
 use bytes::Bytes;

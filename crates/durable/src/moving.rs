@@ -35,7 +35,7 @@ impl Files {
     }
 }
 
-/// Alive as long as somebody moves messages: whoever started it knows when all are done.
+/// Alive as long as somebody moves messages: the task that started it knows when all are done.
 pub type Guard = Arc<()>;
 
 /// What a queue has in the files that are to go.

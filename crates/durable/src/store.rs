@@ -257,7 +257,7 @@ const FILES: [&str; 6] = ["shard-", "replica-", "incoming-", "identity", LEAVING
 const LEAVING: &str = "leaving";
 /// Is there when a node that was alone has become one of a cluster, whose secret is the one that the node made by itself.
 const GROWN: &str = "grown";
-/// Is there while a data directory is being emptied. Whoever finds it goes on with that.
+/// Is there while a data directory is being emptied. A start that finds it goes on with that.
 const ERASING: &str = "erasing";
 
 /// Whether a node began to leave its cluster, and has not ended that: it is to be taken out, and then emptied.

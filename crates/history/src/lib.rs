@@ -1,6 +1,6 @@
 //! What was counted of things, at the moments before: for rates and charts.
 //!
-//! Somebody looks at everything now and then ([`History::look`]) and notes the numbers of each thing. Of what has changed there are points at several resolutions
+//! The sampler looks at everything now and then ([`History::look`]) and notes the numbers of each thing. Of what has changed there are points at several resolutions
 //! ([`LEVELS`]): close together for the last minutes, and further apart for the days before. All points are in memory (`series`, `chunk`), within a budget, so that
 //! questions never wait for a disk. With an [`Archive`] they are written now and then, too, and are there again after a restart.
 //!
@@ -55,7 +55,7 @@ pub const MAX_NAME_BYTES: usize = 600;
 const MAX_THINGS: u64 = 400_000;
 /// A thing that was not there for so long, in milliseconds, is forgotten. Until then it may come back: a node that did not answer, or that is started again.
 const FORGOTTEN_AFTER_MS: u64 = 10 * MINUTE;
-/// Parts, each with its lock: whoever asks does not wait until everything was looked at.
+/// Parts, each with its lock: a caller does not wait until everything was looked at.
 const PARTS: usize = 64;
 /// How often it is looked whether there is room again for what was given up, in milliseconds.
 const RELIEF_MS: u64 = 10 * MINUTE;

@@ -21,7 +21,7 @@ pub(crate) struct Series {
     counters: u64,
     /// The numbers at the last look, with what was lost by restarts.
     last: Box<[u64]>,
-    /// What of each counter was lost by restarts of whoever counts: so much more was counted than is said. Empty: nothing.
+    /// What of each counter was lost by restarts of the source that counts: so much more was counted than is said. Empty: nothing.
     lost: Box<[u64]>,
     /// Sorted by level, then by time.
     chunks: Vec<Chunk>,

@@ -48,9 +48,9 @@ pub enum Event {
     PoliciesChanged,
     /// The node stops.
     Shutdown,
-    /// Somebody wants it closed, with `320 CONNECTION_FORCED` and this text.
+    /// An operator wants it closed, with `320 CONNECTION_FORCED` and this text.
     Close(Arc<str>),
-    /// Whoever knows the user of this name has let it in, or not.
+    /// The backend that knows the user of this name has let it in, or not.
     LoggedIn(Box<(String, Result<Arc<User>, LoginError>)>),
     /// It has looked at the user's new secret. `None`: the old one does not expire.
     Renewed(Result<Option<Arc<User>>, LoginError>),
@@ -58,7 +58,7 @@ pub enum Event {
     Forbidden { consumer: u32 },
     /// It says what the user may do.
     Answer(Box<(Question, Result<bool, Refusal>)>),
-    /// Somebody wants to know what is open on it.
+    /// A listing wants to know what is open on it.
     Describe(oneshot::Sender<Description>),
 }
 

@@ -65,7 +65,7 @@ pub enum Progress {
     KnownToAll(u64),
 }
 
-/// Whether this node knows enough for something that is to be done: kept by whoever does it.
+/// Whether this node knows enough for something that is to be done: kept by the task that does it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Freshness {
     /// To be found out when something depends on it.

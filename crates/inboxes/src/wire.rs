@@ -62,7 +62,7 @@ pub enum NodeMessage {
     Formation(Bytes),
     /// Which run of the sender this is, and whether it is short of something.
     NodeStatus { run: u64, alarms: u8 },
-    /// A message for whoever takes direct replies under this key.
+    /// A message for the consumer that takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
     /// How far the metadata is, between its leader and the others.
     Progress(Progress),

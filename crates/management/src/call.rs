@@ -82,7 +82,7 @@ impl Answer {
 }
 
 impl Call {
-    /// The same request again, for whoever goes on with it when it is answered.
+    /// The same request again, for the task that goes on with it when it is answered.
     pub(crate) fn again(&self) -> Self {
         Self {
             site: Arc::clone(&self.site),
@@ -117,7 +117,7 @@ impl Call {
     /// Who asks.
     ///
     /// # Errors
-    /// Nobody has logged in.
+    /// No user has logged in.
     pub(crate) fn user(&self) -> Result<&Arc<User>, Failure> {
         self.user.as_ref().ok_or_else(Failure::not_authorized)
     }
@@ -155,7 +155,7 @@ impl Call {
     /// The virtual hosts that the user knows of: monitors know all.
     ///
     /// # Errors
-    /// Nobody has logged in.
+    /// No user has logged in.
     pub(crate) fn visible_vhosts(&self) -> Result<Vec<String>, Failure> {
         let user = self.user()?;
         let mut names = self.admin.vhost_names();
@@ -166,7 +166,7 @@ impl Call {
     /// Leaves of a listing what the user may see: monitors see all, others their own. `field`: who has a row.
     ///
     /// # Errors
-    /// Nobody has logged in.
+    /// No user has logged in.
     pub(crate) fn retain_own(&self, rows: &mut Vec<Value>, owner: impl Fn(&Value) -> &Value) -> Result<(), Failure> {
         let user = self.user()?;
         if !is_monitor(user) {

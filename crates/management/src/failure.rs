@@ -43,7 +43,7 @@ impl Failure {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
     }
 
-    /// Nobody logs in with these credentials.
+    /// No user logs in with these credentials.
     pub(crate) fn not_authorized() -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
     }

@@ -1,4 +1,4 @@
-//! The list of all connections, kept for a moment: whoever scrolls through thousands of them asks for one page after the other, and each connection has to be asked what is
+//! The list of all connections, kept for a moment: a client that scrolls through thousands of them asks for one page after the other, and each connection has to be asked what is
 //! open on it.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ type Rows = (Arc<Vec<Value>>, Instant);
 pub(crate) struct Kept(Arc<Mutex<Option<Rows>>>);
 
 impl Kept {
-    /// The connections of all nodes. Whoever comes while they are asked waits for the same answer.
+    /// The connections of all nodes. A request that comes while they are asked waits for the same answer.
     pub(crate) async fn of(&self, admin: &mut Admin) -> Arc<Vec<Value>> {
         let mut kept = self.0.lock().await;
         if let Some((rows, until)) = &*kept

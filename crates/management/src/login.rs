@@ -11,14 +11,14 @@ use topology::auth::{Tag, User};
 
 use crate::failure::Failure;
 
-/// Who may use a path. Whoever may has one of the tags that let into the API.
+/// Who may use a path. A user who may has one of the tags that let into the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Everybody, also without a login.
+    /// Every client, also without a login.
     Public,
     /// Every user of the API.
     Anyone,
-    /// Whoever has access to the virtual host in the path, and administrators.
+    /// A user who has access to the virtual host in the path, and administrators.
     Vhost,
     /// Those who see the whole node.
     Monitor,
@@ -76,7 +76,7 @@ pub(crate) fn credentials(headers: &HeaderMap) -> Result<Credentials, Failure> {
 /// Logs a user in, by the same checks as AMQP clients.
 ///
 /// # Errors
-/// Nobody can log in like that, or not into the API.
+/// No user can log in like that, or not into the API.
 pub(crate) async fn log_in(admin: &Admin, name: &str, password: &str, peer: IpAddr) -> Result<Arc<User>, Failure> {
     let user = admin.log_in(name, password, peer).await.map_err(|error| {
         tracing::warn!(%peer, "HTTP access denied: {error}");

@@ -267,7 +267,7 @@ pub(crate) fn takes_json(call: &Call) -> bool {
     accepts(call.headers.get(header::ACCEPT), JSON)
 }
 
-/// What RabbitMQ's answers have, which must not be kept by whoever passes them on.
+/// What RabbitMQ's answers have, which must not be kept by a proxy that passes them on.
 fn add_headers(site: &Site, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let fixed = [
         (header::CACHE_CONTROL, "no-cache"),

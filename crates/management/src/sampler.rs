@@ -84,7 +84,7 @@ pub(crate) fn exchange_subject(vhost: &str, exchange: &str) -> String {
 async fn look(site: &Site, admin: &mut Admin, is_thorough: bool) {
     let number = |row: &Row, name: &str| row.get(name).and_then(Value::as_u64).unwrap_or(0);
     let text = |row: &Row, name: &str| row.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    // First whoever takes a while to answer: between the notes of one look there is no waiting.
+    // First the task that takes a while to answer: between the notes of one look there is no waiting.
     let (mut exchanges, mut connections, mut channels) = (BTreeMap::new(), Vec::new(), Vec::new());
     let nodes = if is_thorough {
         exchanges = admin.published().await;

@@ -1,4 +1,4 @@
-//! Lets clients in and serves them HTTP/1.1. Whoever is slow is let go, so that nobody keeps others out.
+//! Lets clients in and serves them HTTP/1.1. A client that is slow is let go, so that nobody keeps others out.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ pub async fn serve(
         let (samples, data_dir) = (Arc::clone(&site.samples), site.administration.node().settings().data_dir.clone());
         let opened = tokio::task::spawn_blocking(move || Keeper::open(samples, &data_dir));
         sampling.spawn(sampler::run(Arc::clone(&site)));
-        // Not a task of its own: whoever ends this future ends it, and it is written then.
+        // Not a task of its own: the code that ends this future ends it, and it is written then.
         keeping = Some(async move {
             if let Ok(keeper) = opened.await {
                 keeper.run().await;
@@ -85,7 +85,7 @@ pub async fn serve(
     });
 }
 
-/// Serves whoever connects, so many at a time, until the future is dropped.
+/// Serves each client that connects, so many at a time, until the future is dropped.
 pub(crate) async fn let_in_all(listeners: Vec<HttpListener>, router: &Router, max_connections: usize) {
     let places = Arc::new(Semaphore::new(max_connections));
     let mut entrances = JoinSet::new();

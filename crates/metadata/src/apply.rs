@@ -13,7 +13,7 @@ use topology::{ConnectionId, Declared, ExchangeDeclare, ExchangeKind, Presence, 
 use crate::cluster_op::{ClusterOp, OwnerNode};
 use crate::op::{Binding, DeclareQueue, Op};
 
-/// Nobody: durable things belong to no connection.
+/// No owner: durable things belong to no connection.
 const NOBODY: ConnectionId = ConnectionId(0);
 
 /// Whether a change that was not refused changed anything.

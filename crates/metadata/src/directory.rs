@@ -176,7 +176,7 @@ impl Directory {
         self.user_limits.write().clear();
     }
 
-    /// Whoever hears of what comes and goes.
+    /// Each subscriber that hears of what comes and goes.
     pub fn events(&self) -> &Arc<Events> {
         &self.events
     }
@@ -232,7 +232,7 @@ impl Directory {
         self.access_version.load(Ordering::Acquire)
     }
 
-    /// Changes users or permissions. Whoever sees the new version sees the change.
+    /// Changes users or permissions. A thread that sees the new version sees the change.
     pub(crate) fn change_access<R>(&self, change: impl FnOnce(&mut AccessControl) -> R) -> R {
         let mut access = self.access.write();
         let result = change(&mut access);

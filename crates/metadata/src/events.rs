@@ -1,6 +1,6 @@
 //! What happens on a node, told to the exchange `amq.rabbitmq.event`, and its log lines, told to `amq.rabbitmq.log`: RabbitMQ's event exchange and log exchange.
 //!
-//! Whoever makes something happen says so here ([`Events::tell`]) and goes on; a task of its own publishes it (`publisher`). While nobody is bound to an exchange
+//! The code that makes something happen says so here ([`Events::tell`]) and goes on; a task of its own publishes it (`publisher`). While nobody is bound to an exchange
 //! nothing is made for it. What waits to be published is bounded: beyond that it is dropped and counted, so that neither a slow disk behind a queue of events nor a
 //! flood of them holds up the node. What there is to say about each thing is in `facts` (exchanges, queues, bindings, connections) and `directory` (users,
 //! permissions, policies).

@@ -188,7 +188,7 @@ impl Vhost {
         self.topology.read()
     }
 
-    /// Applies a change that is in the log. Whoever sees the new version sees the change.
+    /// Applies a change that is in the log. A thread that sees the new version sees the change.
     pub fn apply<R>(&self, cause: Cause<'_>, change: impl FnOnce(&mut Topology) -> R) -> R {
         let mut topology = self.topology.write();
         topology.watch(matches!(cause, Cause::User(_)) && self.events.are_wanted());

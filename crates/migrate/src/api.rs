@@ -32,7 +32,7 @@ const PORTS: [u16; 2] = [15672, 15671];
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    /// Nobody can be asked, or does not answer.
+    /// No server can be asked, or does not answer.
     #[error("{0}")]
     Unreachable(String),
     /// The broker does not want to.

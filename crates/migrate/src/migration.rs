@@ -250,7 +250,7 @@ impl Migration<'_> {
                 busy_at = Instant::now();
             }
             if busy_at.elapsed() >= QUIET {
-                // Nobody must have come meanwhile, or brought anything.
+                // No client must have come meanwhile, or brought anything.
                 if self.look_again().await.is_ok_and(|is_news| !is_news) && self.is_left() {
                     return Ok(());
                 }
@@ -276,7 +276,7 @@ impl Migration<'_> {
         }
     }
 
-    /// Nobody uses the old broker any more, or nobody is waited for.
+    /// No client uses the old broker any more, or nobody is waited for.
     fn is_left(&self) -> bool {
         self.args.finish || (self.clients.is_empty() && self.is_settled())
     }

@@ -57,7 +57,7 @@ impl Progress {
         self.shown_at = Some(now);
         self.last_trouble.clone_from(&standing.trouble);
         let line = line(standing, self.rate(now));
-        // Nobody has to read it.
+        // No terminal has to read it.
         let _ = if self.is_terminal {
             write!(std::io::stderr(), "\r\x1b[K{line}")
         } else {

@@ -90,7 +90,7 @@ impl Sought {
 
     /// The next stream of which that is known now, or why it is not.
     pub(crate) fn next(&mut self) -> Option<(String, Result<u64, Error>)> {
-        // Whoever panics has said why.
+        // A thread that panics has said why.
         self.0.try_join_next()?.ok()
     }
 }

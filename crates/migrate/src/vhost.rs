@@ -150,7 +150,7 @@ impl Vhost {
         }
         let moves = |queue: &&Queue| queue.lane.is_some() && !queue.is_stream();
         let mut busy: u64 = self.queues.values().filter(moves).map(Queue::left).sum();
-        // Whoever waits at the new broker is served first.
+        // A consumer that waits at the new broker is served first.
         let is_waited_for = |queue: &Queue| queue.counts[1].is_some_and(|counts| counts.consumers > 0);
         let (first, then): (Vec<_>, Vec<_>) = self.queues.iter().partition(|(_, queue)| is_waited_for(queue));
         let names: Vec<(String, bool)> = first

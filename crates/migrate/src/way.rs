@@ -4,7 +4,7 @@
 //! consumers at   the old broker   the new one    messages go
 //!                nobody           anybody, or    to the new one, in their order
 //!                                 nobody
-//!                somebody         nobody         back, if some were published at the new one: whoever works finds all there
+//!                somebody         nobody         back, if some were published at the new one: a consumer that works finds all there
 //!                somebody         somebody       to the new one, as far as consumers of the old one have no room for them
 //! ```
 //! An application may so change over part by part. "Old" is where the migration comes from.

@@ -23,7 +23,7 @@ const MEMORY_SHORT: u8 = 1;
 const DISK_SHORT: u8 = 2;
 /// They know this only to say so: whose disk hangs holds up nobody's publishers but its own.
 const DISK_HANGS: u8 = 4;
-/// The log has no file to go on in: whoever leads its groups holds messages back, so that what makes the log shorter finds room.
+/// The log has no file to go on in: the node that leads its groups holds messages back, so that what makes the log shorter finds room.
 const LOG_FULL: u8 = 8;
 /// A disk hangs when a write with its sync takes longer than this. One that is only busy needs a second or two.
 const HANGS_AFTER: Duration = Duration::from_secs(5);

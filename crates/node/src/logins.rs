@@ -1,4 +1,4 @@
-//! Logins, whoever knows the users: the node itself, or backends that are asked (`auth_backends`). Clients and the HTTP API come this way.
+//! Logins, whichever backend knows the users: the node itself, or backends that are asked (`auth_backends`). Clients and the HTTP API come this way.
 //!
 //! A user whose permissions others know has an [`Authority`] with it, which its connections ask (`crates/connection/src/permissions.rs`).
 
@@ -52,7 +52,7 @@ pub fn log_in_here(directory: &Directory, attempt: &Attempt, peer: IpAddr) -> Re
     }
 }
 
-/// Logs a user in who comes from `peer`, whoever knows it.
+/// Logs a user in who comes from `peer`, whichever backend knows it.
 ///
 /// # Errors
 /// Why not; for the log, not for the peer.
@@ -119,7 +119,7 @@ pub async fn with_vhosts(user: Arc<User>, vhosts: Vec<String>, peer: IpAddr) -> 
     Arc::new(User::let_in(user.name(), user.tags().to_vec(), Some(Arc::new(authority))))
 }
 
-/// Has something done that waits for another server. Nobody is there to hear of it where there is no runtime.
+/// Has something done that waits for another server. No task is there to hear of it where there is no runtime.
 pub fn in_background(asking: impl Future<Output = ()> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(asking);

@@ -2,7 +2,7 @@
 //!
 //! Releases up to the one that made every node a cluster kept the data of a lone node in a form of its own. What such a node declared, and its queues, are read as it
 //! read them, and stored in the form in which a member of a cluster keeps them. Messages stay where they lie, in the log and in segments. The log's entries are not
-//! applied again: those of the metadata are of another kind, and whoever joins is sent a state instead of them (`GroupStart::applied` tells the consensus core that
+//! applied again: those of the metadata are of another kind, and a node that joins is sent a state instead of them (`GroupStart::applied` tells the consensus core that
 //! all of them are contained).
 //!
 //! The record that says which cluster the node belongs to is written last. Nothing old was changed until then, so a crash leaves data of a lone node, and the

@@ -1,8 +1,8 @@
 //! The metadata on one of several nodes: a group of the log that all nodes apply alike.
 //!
-//! Whoever wants a change gives it to this task, which numbers it and sends it to the leader; the leader puts what comes in a turn, from all
+//! A caller that wants a change gives it to this task, which numbers it and sends it to the leader; the leader puts what comes in a turn, from all
 //! nodes, into one entry. When the entry is committed every node applies it, and the node that asked finds its own change there and answers.
-//! So whoever has an answer finds the change on the node that gave it. Changes are kept until then, and sent again when there is another
+//! So a client that has an answer finds the change on the node that gave it. Changes are kept until then, and sent again when there is another
 //! leader; those of a run count in their order and once: one that comes again, or before its turn, is passed over.
 //!
 //! In a cluster all changes go this way, also those of what lives in memory, which all nodes have to know.
@@ -179,7 +179,7 @@ impl ReplicatedMetadata {
     /// Runs for as long as the node does.
     pub(crate) async fn run(mut self) {
         if !self.state.nodes.is_empty() {
-            // Whoever asks need not wait for an election.
+            // A caller need not wait for an election.
             self.tell_nodes();
         }
         let mut inputs = Vec::new();
@@ -200,7 +200,7 @@ impl ReplicatedMetadata {
     fn take(&mut self, input: MetadataInput) {
         match input {
             MetadataInput::Change { change, reply_to } => self.keep(&change, reply_to),
-            // Whoever waits for earlier changes waits for one of its own, behind them.
+            // A request that waits for earlier changes waits for one of its own, behind them.
             MetadataInput::Barrier(reply_to) => self.keep(&of_nobody(ClusterOp::Nothing), Some(reply_to)),
             // It was elected, and will lead in a moment.
             MetadataInput::Forwarded(_) | MetadataInput::Progress(..) if !self.leads && self.leader.is_none() => {

@@ -25,7 +25,7 @@ use crate::settings::Settings;
 /// How long a node that stops waits for others to take over what it leads.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(3);
 
-/// How long an answer is waited for. On a full disk changes wait for space; whoever asked is told that they do.
+/// How long an answer is waited for. On a full disk changes wait for space; the caller is told that they do.
 pub const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
 
 /// What a start found on disk, until the node takes part in its cluster.
@@ -155,7 +155,7 @@ impl Node {
         set.unwrap_or(&self.settings.cluster_name).to_owned()
     }
 
-    /// Tells a log line to whoever is bound to `amq.rabbitmq.log`. `level` is its routing key. Never waits.
+    /// Tells a log line to each queue that is bound to `amq.rabbitmq.log`. `level` is its routing key. Never waits.
     pub fn tell_log(&self, level: &str, content_type: &str, line: &[u8]) {
         if self.events().log_is_wanted() {
             self.events().tell_log(level, content_type, line.to_vec());
@@ -182,7 +182,7 @@ impl Node {
         }
     }
 
-    /// Whoever hears of what happens.
+    /// Each subscriber that hears of what happens.
     pub fn events(&self) -> &Arc<Events> {
         self.directory.events()
     }

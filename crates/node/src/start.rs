@@ -186,7 +186,7 @@ impl Node {
             start_replica(shards, durable_shard, restored);
         }
         *self.recovered.lock() = Recovered { groups, lost };
-        // Nobody else has what is lost.
+        // No node else has what is lost.
         self.store.log().remember_accepted()?;
         self.store.log().accounting_complete();
         abort_on_panic::spawn(metadata.run());

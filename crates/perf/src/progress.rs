@@ -102,7 +102,7 @@ impl Progress {
             let times = percentiles(confirms).map(|us| us.to_string()).join("/");
             line += &format!("  confirmed {confirmed:>9}/s after {times} µs");
         }
-        // Nobody may be listening, which is no reason to end the run.
+        // No terminal may be listening, which is no reason to end the run.
         let _ = writeln!(std::io::stderr(), "{line}");
     }
 

@@ -26,7 +26,7 @@ impl Stream {
         Self { socket, tls: None }
     }
 
-    /// With TLS, to whoever is there: a load tool trusts all certificates, as PerfTest does.
+    /// With TLS, to any server that is there: a load tool trusts all certificates, as PerfTest does.
     ///
     /// # Errors
     /// The name of the host cannot be one.

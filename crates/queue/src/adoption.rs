@@ -62,7 +62,7 @@ impl Machine {
         }
         let is_new = holding.spec.is_some() && !self.consumers.contains(id);
         if let Some(spec) = holding.spec.filter(|_| is_new) {
-            // Whoever was let in once is not asked again, exclusive or not.
+            // A consumer that was let in once is not asked again, exclusive or not.
             self.consumers.take_over(id, spec, holding.arrival);
         }
         let claimed: BTreeSet<Sequence> = holding.held.iter().collect();

@@ -1,4 +1,4 @@
-//! What consumers add to messages that they give back, for whoever gets them next: the annotations of the outcome `modified` of AMQP 1.0.
+//! What consumers add to messages that they give back, for the consumer that gets them next: the annotations of the outcome `modified` of AMQP 1.0.
 //!
 //! Only queues that track returns ([`QueueLimits::tracks_returns`](crate::QueueLimits::tracks_returns)) keep it, as RabbitMQ's quorum queues do. It is replicated: the
 //! leader decides what is kept, and says so in the log ([`Journal::annotated`](crate::Journal::annotated)). The message itself stays as it is; it gets its annotations when

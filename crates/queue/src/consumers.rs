@@ -55,7 +55,7 @@ struct Line {
 
 /// The consumers of one queue.
 ///
-/// Invariants: a consumer stands in the line of its priority exactly when `in_line` is set; whoever has room is in line
+/// Invariants: a consumer stands in the line of its priority exactly when `in_line` is set; a consumer that has room is in line
 /// (with a single active consumer: only the active one is, and only while nobody has a better right).
 #[derive(Debug, Default)]
 pub(crate) struct Consumers {

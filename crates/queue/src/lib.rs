@@ -64,7 +64,7 @@ pub use timers_and_limits::{CONSUMERS_RETURN_MS, LETTERS_IN_FLIGHT};
 pub struct QueueId(pub u64);
 
 impl QueueId {
-    /// Set in the identities of streams, so that whoever has a message for one knows without asking.
+    /// Set in the identities of streams, so that code that has a message for one knows without asking.
     const STREAM: u64 = 1 << 62;
 
     /// The same identity, as that of a stream. Its [`Machine`] has consumers and no messages: these are in files that consumers read by themselves.

@@ -20,15 +20,15 @@ const KEEP_CAPACITY: usize = 4096;
 /// Who has a live message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// Nobody: it can be delivered.
+    /// Ready: it can be delivered.
     Ready,
-    /// Nobody: it came back and is held back for a while.
+    /// Delayed: it came back and is held back for a while.
     Delayed,
     /// A consumer, or a channel that got it.
     Out(ConsumerId),
-    /// Nobody any more: it was settled and leaves when its removal takes effect.
+    /// Gone: it was settled and leaves when its removal takes effect.
     Settled,
-    /// Nobody: it is on its way to a dead-letter exchange, and is settled when it has arrived.
+    /// Leaving: it is on its way to a dead-letter exchange, and is settled when it has arrived.
     Leaving,
 }
 

@@ -1,7 +1,7 @@
 //! Looking at the messages of a queue without taking them: nothing is handed out, marked, reordered or brought back from disk.
 //!
 //! A look is a step of bounded length, so that the queue's shard goes on with its clients between two of them. What is on disk only is answered as
-//! places ([`Chunk`]): whoever looks reads them, beside the shard. Between two steps messages come and go. None is seen twice, because a
+//! places ([`Chunk`]): the caller reads them, beside the shard. Between two steps messages come and go. None is seen twice, because a
 //! message keeps its sequence for life.
 
 use crate::cold::Chunk;
@@ -16,13 +16,13 @@ const STEP_CHUNKS: usize = 64;
 /// Who has a message that is seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Nobody: it can be delivered.
+    /// Ready: it can be delivered.
     Ready,
-    /// Nobody: it came back and is held back for a while.
+    /// Delayed: it came back and is held back for a while.
     Delayed,
     /// A consumer, or a channel that got it.
     Out(ConsumerId),
-    /// Nobody: it is on its way as a dead letter.
+    /// Leaving: it is on its way as a dead letter.
     Leaving,
 }
 

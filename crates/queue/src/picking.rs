@@ -1,4 +1,4 @@
-//! Taking certain messages of a queue for whoever moves them elsewhere ([`Op::Pick`](crate::Op::Pick)).
+//! Taking certain messages of a queue for an action that moves them elsewhere ([`Op::Pick`](crate::Op::Pick)).
 //!
 //! A message that is picked is with its mover as one that was got is with a channel: consumers do not get it, and it leaves the queue when its mover
 //! has settled it. But no client has seen it. So it comes back as it was, to its old place, without a mark and without a failure that counts. What is
@@ -110,7 +110,7 @@ impl Machine {
         timers.out_up_to = timers.out_up_to.max(Sequence(sequence.0 + 1));
     }
 
-    /// A message comes back from whoever had it.
+    /// A message comes back from the consumer that had it.
     pub(crate) fn come_back(&mut self, holder: ConsumerId, sequence: Sequence, failed: bool) {
         if holder.is_mover() { self.settle_down(sequence) } else { self.give_back(sequence, failed) }
     }

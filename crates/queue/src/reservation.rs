@@ -21,7 +21,7 @@ pub struct Reserved {
     pub anew: bool,
     /// From now on everything below may be handed out.
     pub up_to: Sequence,
-    /// Somebody waits for it.
+    /// A consumer waits for it.
     pub is_urgent: bool,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Reservation {
     /// The log was asked for so much, and whether it was to hurry.
     asked: Sequence,
     is_urgent: bool,
-    /// Somebody could have a message, if the log said so.
+    /// A consumer could have a message, if the log said so.
     is_awaited: bool,
     /// How much is reserved beyond what consumers have room for.
     ahead: u64,
@@ -117,7 +117,7 @@ impl Machine {
         }
     }
 
-    /// Nobody gets anything any more: the log is to say what was handed out, and not what might have been.
+    /// No client gets anything any more: the log is to say what was handed out, and not what might have been.
     pub(crate) fn end_to_hand_out(&mut self) {
         let exact = self.out_up_to().max(self.reservation.marked).min(self.next_sequence());
         if self.settings.durable && self.reservation.asked > exact {
@@ -163,7 +163,7 @@ impl Machine {
         }
     }
 
-    /// Somebody wants this message, which may not be handed out yet.
+    /// A consumer wants this message, which may not be handed out yet.
     pub(crate) fn await_log(&mut self, sequence: Sequence) {
         self.reservation.is_awaited = true;
         if sequence < self.reservation.asked && self.reservation.is_urgent {

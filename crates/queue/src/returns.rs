@@ -46,7 +46,7 @@ pub struct Returned {
 pub(crate) struct Returns {
     of: BTreeMap<u64, Returned>,
     next_turn: u64,
-    /// Messages that leave a durable queue as dead letters, and why: whoever leads it next sends them on, and delivers them no more.
+    /// Messages that leave a durable queue as dead letters, and why: the node that leads it next sends them on, and delivers them no more.
     leaving: BTreeMap<u64, Reason>,
     /// How often consumers failed with messages of a queue that does not track returns.
     failures: BTreeMap<u64, u32>,
@@ -165,7 +165,7 @@ impl Machine {
     pub fn note_return(&mut self, returned: &Return) {
         let next = self.next_sequence();
         for sequence in returned.sequences.iter().filter(|&sequence| sequence < next) {
-            // Whoever follows a log does not see that messages are handed out.
+            // A replica that follows a log does not see that messages are handed out.
             let state = self.live.get(sequence).map(|slot| slot.state);
             match state {
                 Some(State::Ready) => drop(self.leave_line(sequence)),

@@ -1,6 +1,6 @@
 //! What a queue needs beyond delivering: messages expire at its head, too many go, dead letters leave, and an unused queue ends.
 //!
-//! All of it is decided by whoever owns the queue, and becomes removals in its log: followers need no clock. Time comes from the shard
+//! All of it is decided by the node that owns the queue, and becomes removals in its log: followers need no clock. Time comes from the shard
 //! with each turn. A queue that needs nothing of this has no [`TimersAndLimits`], and pays one look at an empty pointer per turn.
 //!
 //! A message that came since the last turn is *fresh*: a consumer that waits may get it although its time to live is zero.
@@ -24,7 +24,7 @@ pub const LETTERS_IN_FLIGHT: usize = 1000;
 /// keeps the queue for so much longer at most.
 const USE_ROUNDED_TO: u64 = 16;
 
-/// Whoever led a queue before may have letters of it on their way. The next one sends none for so long, in which it hears which have arrived: that takes
+/// The node that led a queue before may have letters of it on their way. The next one sends none for so long, in which it hears which have arrived: that takes
 /// milliseconds, or as long as an election if the leader of their target is gone, too.
 const LETTERS_ARRIVE_MS: u64 = 1000;
 
@@ -422,7 +422,7 @@ impl Machine {
         }
     }
 
-    /// A letter is nobody's any more. Returns `false` if it was not here: its message has gone already. This queue need not know that it is one: whoever led it
+    /// A letter is nobody's any more. Returns `false` if it was not here: its message has gone already. This queue need not know that it is one: the node that led it
     /// before may not have had the time to say so.
     pub(crate) fn take_letter(&mut self, sequence: Sequence) -> bool {
         let Some(slot) = self.live.get(sequence) else { return false };

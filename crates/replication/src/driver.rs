@@ -415,7 +415,7 @@ impl Cluster {
         proposed.unwrap_or(Err(ProposeError::NoGroup))
     }
 
-    /// The durable shard that a new queue is to be on: one that is led here, so that whoever declares it has a short way; else any.
+    /// The durable shard that a new queue is to be on: one that is led here, so that the client that declares it has a short way; else any.
     pub fn shard_for_new_queue(&self) -> u32 {
         let shards = self.inboxes.durable_shards;
         let any = self.next_queue.fetch_add(1, Ordering::Relaxed);

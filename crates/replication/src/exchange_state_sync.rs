@@ -1,6 +1,6 @@
 //! What exchanges remember ([`ExchangeStates`]), between nodes.
 //!
-//! Each node has all of it in its own memory, so that no publish waits for another node. What is new is told to all that there is a link to. Whoever
+//! Each node has all of it in its own memory, so that no publish waits for another node. What is new is told to all that there is a link to. A node that
 //! starts, or has a new link, asks for everything: what was said meanwhile is lost. So a key that came through one node is known to the others a
 //! moment after its message has arrived, and stays known as long as one of them runs.
 

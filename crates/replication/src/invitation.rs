@@ -1,4 +1,4 @@
-//! A node that is alone hears of others that want to be in a cluster with it: whoever connects to it and knows its secret does.
+//! A node that is alone hears of others that want to be in a cluster with it: a node that connects to it and knows its secret does.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::start_error::StartError;
 
 /// Those who have not proved yet that they know the secret: each holds a socket and half a kilobyte.
 const MAX_STRANGERS: usize = 16;
-/// Whoever is refused is refused again: no hurry.
+/// A node that is refused is refused again: no hurry.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Waits for another node that knows the secret. Returns its name. It is hung up on: it comes again, when this node is a cluster.

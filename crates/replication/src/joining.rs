@@ -34,7 +34,7 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// Nobody answers there, or no node.
+    /// No server answers there, or no node.
     #[error("{address}: {reason}")]
     Unreachable {
         /// Who was asked.

@@ -44,7 +44,7 @@ const SILENCE: Duration = Duration::from_secs(5);
 const WRITE_BYTES: usize = 256 * 1024;
 /// Pieces that go into one system call.
 const MAX_IO_SLICES: usize = 64;
-/// A message of at most this size is written by whoever has it, if nothing else waits. With more others would wait for the copy.
+/// A message of at most this size is written by the task that has it, if nothing else waits. With more others would wait for the copy.
 const SHORT_BYTES: usize = 4096;
 
 /// The sending side of a link.
@@ -54,7 +54,7 @@ pub(crate) struct Link {
     /// Locked before `outbox`.
     socket: Mutex<Sending>,
     ready: Notify,
-    /// Somebody wants it closed.
+    /// The node wants it closed.
     closed: AtomicBool,
     /// Who made the connection: of two for the same pair that of the larger id stays.
     maker: [u8; 16],
@@ -290,7 +290,7 @@ impl Cluster {
             }
             Ok(Err(error)) => {
                 tracing::warn!(%peer, %error, "no link");
-                // Whoever is refused is refused again: no hurry.
+                // A node that is refused is refused again: no hurry.
                 tokio::time::sleep(HANDSHAKE_PATIENCE / 5).await;
             }
             Err(_) => tracing::warn!(%peer, "no link: the handshake took too long"),
@@ -338,7 +338,7 @@ impl Cluster {
                 read = timeout(SILENCE, reader.read_buf(&mut space)) => match read {
                     Ok(Ok(0) | Err(_)) => break true,
                     Ok(Ok(_)) => {}
-                    // Whoever is there says so every second.
+                    // A node that is there says so every second.
                     Err(_) => break false,
                 },
                 _ = &mut writing => break !link.closed.load(Ordering::Acquire),

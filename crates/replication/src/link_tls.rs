@@ -1,7 +1,7 @@
 //! TLS on the links between nodes, if it is wanted. Both ends show a certificate of the cluster's authority.
 //!
 //! Names in certificates are not looked at: nodes move. Who has a certificate has to know the secret as well, and proves it for this very TLS session
-//! ([`Secret::bound_to`]), so whoever stands between two nodes can pass nothing on.
+//! ([`Secret::bound_to`]), so an attacker who stands between two nodes can pass nothing on.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Tls {
     ) -> std::io::Result<(TlsStream<TcpStream>, Secret)> {
         let Ends { connector, acceptor } = self.ends();
         let stream = match role {
-            // Nobody looks at the name.
+            // Nothing looks at the name.
             Role::Connector => {
                 let name = ServerName::try_from("node").expect("a name");
                 TlsStream::from(connector.connect(name, socket).await?)

@@ -1,7 +1,7 @@
 //! Whether this node was stopped for a while: its process, or the machine below it.
 //!
 //! Who was stopped does not notice it. In its sockets it finds what others said long ago, in the order in which they said it, so it hears from
-//! a former host before it hears that there is another, which may have given the same messages to others. So whoever relies on what comes in
+//! a former host before it hears that there is another, which may have given the same messages to others. So a task that relies on what comes in
 //! asks when the node last began to run again. The core's time is kept by a task that wakes up many times a second: if it did not for long, nobody ran.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +31,7 @@ impl PauseDetector {
     pub(crate) fn last(&self, now: Duration) -> Duration {
         let now = micros(now);
         if now.saturating_sub(self.seen_running_at.load(Ordering::Acquire)) >= micros(self.least) {
-            // In this order: whoever sees that the node runs also sees since when.
+            // In this order: a thread that sees that the node runs also sees since when.
             self.resumed_at.fetch_max(now, Ordering::AcqRel);
             self.seen_running_at.fetch_max(now, Ordering::AcqRel);
         }

@@ -90,7 +90,7 @@ impl Cluster {
         asked.join_all().await.into_iter().flatten().collect()
     }
 
-    /// Somebody asks.
+    /// Another node asks.
     pub(crate) fn hear_question(&self, question: Question) {
         if let Err(error) = self.inboxes.questions.try_send(question) {
             tracing::warn!(%error, "a question of another node is not answered");

@@ -18,7 +18,7 @@ static START: OnceLock<Instant> = OnceLock::new();
 /// What the system's clock was ahead of that at most, in milliseconds.
 static AHEAD_MS: AtomicU64 = AtomicU64::new(0);
 
-/// So often whoever waits for a time looks at the clock: a machine that slept does not wake those who count seconds.
+/// So often a task that waits for a time looks at the clock: a machine that slept does not wake those who count seconds.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What time it is.

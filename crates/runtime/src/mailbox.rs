@@ -38,7 +38,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Adds an item and wakes nobody: whoever does this sees to the item, or wakes the receiver.
+    /// Adds an item and wakes nobody: the task that does this sees to the item, or wakes the receiver.
     pub fn put(&self, item: T) {
         self.inner.lock().items.push(item);
     }

@@ -33,7 +33,7 @@ impl ConnectionRate {
         }
     }
 
-    /// When the next turn is, for whoever asks now.
+    /// When the next turn is, for a caller now.
     fn reserve(&self, now: Instant) -> Instant {
         let mut next = self.next.lock();
         *next = (*next).max(now) + self.interval;

@@ -58,7 +58,7 @@ struct Address {
 /// Takes the addresses that there are to be.
 ///
 /// # Errors
-/// Somebody else has one, though it was asked for, or there is no usable certificate for one with TLS.
+/// Another process has one, though it was asked for, or there is no usable certificate for one with TLS.
 pub(crate) fn bind(at: HttpAddress, with_tls: Option<&HttpsConfig>, purpose: Purpose) -> anyhow::Result<Taken> {
     let Purpose { name, key, .. } = purpose;
     let mut addresses = Vec::new();

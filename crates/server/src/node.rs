@@ -390,7 +390,7 @@ async fn accept_announced(
 ) {
     match timeout(patience, proxy_protocol::read_source(&mut socket)).await {
         Ok(Ok(client)) => handlers.accept_over_http(socket, client.unwrap_or(proxy), tls).await,
-        // Whoever only looks whether somebody listens.
+        // A client that only looks whether somebody listens.
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
         Ok(Err(error)) => {
             tracing::warn!(peer = %proxy, "a connection is closed: {error}. With proxy_protocol = true clients have to come through a proxy that sends one");

@@ -1,6 +1,6 @@
 //! A new node finds its cluster by a registry (`cluster_formation.peer_discovery_backend`), and stands there as long as it runs.
 //!
-//! Whoever comes first begins the cluster, and others join it. [`decide`] has the rules. A node begins only while it has the registry's lock, and says at once that it
+//! The node that comes first begins the cluster, and others join it. [`decide`] has the rules. A node begins only while it has the registry's lock, and says at once that it
 //! does: two that start at the same moment do not both begin one. A node with data knows its cluster, so it only registers.
 //!
 //! ```text
@@ -43,7 +43,7 @@ pub(crate) struct Place {
 /// What a node without a cluster does next.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
-    /// Nobody was there before: it is the cluster.
+    /// No node was there before: it is the cluster.
     Begin,
     /// One of these may be in a cluster. If none is, for this reason it is tried again.
     Ask(Vec<Peer>, String),

@@ -43,7 +43,7 @@ pub(crate) fn run(args: &SalvageArgs) -> anyhow::Result<()> {
         };
         broker::read_aside(file, &mut each).with_context(|| format!("cannot read {name}"))?;
         match written {
-            // Whoever reads has seen enough.
+            // The reader has seen enough.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             written => written?,
         }

@@ -31,7 +31,7 @@ pub(crate) enum Refused {
     Running,
     /// There is nothing to join: this is the node itself.
     Itself(String),
-    /// Nobody answers there.
+    /// No server answers there.
     Unreachable(String, String),
     /// For this reason.
     Because(String),

@@ -95,7 +95,7 @@ impl Replica {
 
     // ---- the sender ---------------------------------------------------------------------------------------------------
 
-    /// Freezes the state for whoever needs it.
+    /// Freezes the state for a follower that needs it.
     pub(crate) fn offer(&mut self) {
         if !self.transfers.is_wanted {
             return;

@@ -196,7 +196,7 @@ impl Forwarder {
 
     // ---- sessions -----------------------------------------------------------------------------------------------------
 
-    /// Somebody else has the queues from now on, or the link to the leader is new: everything is said again.
+    /// Another node has the queues from now on, or the link to the leader is new: everything is said again.
     pub(crate) fn connect(&mut self, leader: Option<MemberId>, peers: &ShardConnections) {
         self.leader = leader;
         (self.session, self.since) = (self.cluster.next_session(), self.cluster.now());

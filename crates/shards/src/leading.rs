@@ -130,7 +130,7 @@ impl Leading {
         self.line.len() <= MAX_INLINE_STEPS && self.line.iter().all(is_all_plain)
     }
 
-    /// Adds the messages of a batch to an entry. Answers to which.
+    /// Adds the messages of a batch to an entry. Returns to which.
     pub(crate) fn add_messages(
         &mut self,
         run: u64,
@@ -193,7 +193,7 @@ impl Replica {
             .filter(|queue| !records.contains_key(queue) && metadata::index_of(*queue) <= known_up_to)
             .collect();
         for queue in gone {
-            // Somebody deleted it, and the last leader had no time to say so.
+            // A client deleted it, and the last leader had no time to say so.
             tracing::debug!(?queue, "a queue without a record");
             self.shard.drop_logged(queue);
             leading.entry.drop_queue(queue);
@@ -437,7 +437,7 @@ impl Replica {
         for (index, op) in batch.ops.iter().enumerate().skip(first) {
             match op {
                 Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } => {}
-                // Nobody would ever settle what it got.
+                // No client would ever settle what it got.
                 Op::Attach { .. } | Op::Get { .. } | Op::Pick { .. } if !is_there => {}
                 Op::Create { queue, settings } => self.create_queue(*queue, settings),
                 Op::Configure { queue, settings } => self.configure_queue(*queue, settings),
@@ -460,7 +460,7 @@ impl Replica {
     /// Every node says of every queue that it is there, before its clients use it. The first one counts.
     fn create_queue(&mut self, queue: QueueId, settings: &Settings) {
         match self.shard.queue(queue) {
-            // Whoever says so has not heard of its end.
+            // A node that says so has not heard of its end.
             None if self.shard.is_ended(queue) => {}
             // It may have been made by an earlier leader, before this one heard of it.
             Some(_) => self.configure_queue(queue, settings),

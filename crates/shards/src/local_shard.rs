@@ -24,7 +24,7 @@ const DIRECT_OPS: usize = 16;
 
 /// The queues of a shard in memory, and what a turn needs.
 ///
-/// Whoever has the lock around it makes a turn. Mostly that is the shard's task. A connection that has little work for the queues while nobody is at
+/// The holder of the lock around it makes a turn. Mostly that is the shard's task. A connection that has little work for the queues while nobody is at
 /// them does it by itself ([`Shards::hand_over`]): to wake the task would cost several times as much.
 ///
 /// Invariant: inputs are taken out of the inbox and applied under one lock, so they take effect in the order in which they were sent.
@@ -162,7 +162,7 @@ impl LocalShard {
                     }
                     self.take_forwarded(from, session, request);
                 }
-                // Whoever asked may have lost patience.
+                // The caller may have lost patience.
                 ShardInput::Survey(only, answer) => _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of)),
                 ShardInput::Look(queue, from, answer) => _ = answer.send(self.shard.look(queue, from)),
                 ShardInput::ForwarderLost(member) => {

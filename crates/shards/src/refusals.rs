@@ -1,4 +1,4 @@
-//! Messages that a full queue refused, while this node leads: whoever published them is told.
+//! Messages that a full queue refused, while this node leads: the client that published them is told.
 
 use std::sync::Arc;
 

@@ -75,7 +75,7 @@ pub(crate) struct Replica {
     /// When the node started, in milliseconds since 1970.
     pub(crate) up_since_ms: u64,
     pub(crate) leading: Option<Leading>,
-    /// Somebody has led since this node started.
+    /// A node has led since this node started.
     pub(crate) knows_a_leader: bool,
     /// The group is led here, and this task has to know the metadata first.
     was_elected: bool,
@@ -179,7 +179,7 @@ impl Replica {
             self.cluster.applied(self.group, up_to);
         }
         for done in flushed {
-            // Whoever asked may have stopped waiting.
+            // The caller may have stopped waiting.
             let _ = done.send(());
         }
         if !self.read_barriers.is_empty() {

@@ -24,7 +24,7 @@ pub(crate) struct ShardConnections {
     pub(crate) forwarders: ForwardedClients,
     /// The last message that was admitted was for a consumer with a shared limit.
     is_shared: bool,
-    /// Whoever makes this turn has time to take to the sockets what comes of it.
+    /// The task that makes this turn has time to take to the sockets what comes of it.
     pub(crate) is_inline: bool,
 }
 

@@ -181,7 +181,7 @@ impl Shards {
         self.letters.send(DeadLetterInput::Purged(queue));
     }
 
-    /// Messages of a queue failed too often and are gone: whoever looks for them shall find out why.
+    /// Messages of a queue failed too often and are gone: an operator who looks for them shall find out why.
     pub(crate) fn given_up(&self, queue: QueueId, messages: u64) {
         let Some(vhost) = self.directory.vhost_of(queue) else { return };
         let record = vhost.read().find_queue_by_id(queue).cloned();
@@ -214,7 +214,7 @@ impl Shards {
         u32::try_from(self.local_shards.len()).expect("a handful of shards")
     }
 
-    /// The queues of one of them. Whoever has this lock may take that of a topology, not the other way round.
+    /// The queues of one of them. The holder of this lock may take that of a topology, not the other way round.
     pub(crate) fn local_shard(&self, shard: u32) -> &Mutex<LocalShard> {
         &self.local_shards[shard as usize]
     }
@@ -236,7 +236,7 @@ impl Shards {
         !self.is_durable(shard) || self.cluster.view(group()).is_some_and(|view| view.leading)
     }
 
-    /// A shard's queue is gone: so are its name and bindings, as soon as that is in the log. Whoever has to know waits with
+    /// A shard's queue is gone: so are its name and bindings, as soon as that is in the log. A caller that has to know waits with
     /// [`MetadataInput::Barrier`].
     pub(crate) fn forget_queue(&self, queue: QueueId) {
         if let Some(vhost) = self.directory.vhost_of(queue) {

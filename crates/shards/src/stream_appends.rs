@@ -55,7 +55,7 @@ impl StreamAppends {
         Ok(())
     }
 
-    /// The entry ends here: its messages can be read from now on. Answers whether a stream has begun a segment.
+    /// The entry ends here: its messages can be read from now on. Returns whether a stream has begun a segment.
     ///
     /// # Errors
     /// As [`StreamAppends::add`].

@@ -222,7 +222,7 @@ fn is_amqp10(value: &Value, end: &str) -> bool {
     value[format!("{end}-protocol")] == "amqp10"
 }
 
-/// Where a shovel or an upstream of this virtual host leads to the node itself: virtual hosts, and users that are named without a password. Whoever defines it must have the right to
+/// Where a shovel or an upstream of this virtual host leads to the node itself: virtual hosts, and users that are named without a password. The user who defines it must have the right to
 /// that.
 #[must_use]
 pub fn local_ends(vhost: &str, value: &Value) -> Vec<(String, Option<String>)> {

@@ -65,7 +65,7 @@ impl Inspector {
         Ok(all)
     }
 
-    /// Makes a queue that only this connection can have: whoever else tries is refused. Returns whether it was free.
+    /// Makes a queue that only this connection can have: another one that tries is refused. Returns whether it was free.
     ///
     /// # Errors
     /// The connection ended.

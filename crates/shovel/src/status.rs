@@ -1,4 +1,4 @@
-//! How a shovel is, for whoever asks.
+//! How a shovel is, for listings.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -37,7 +37,7 @@ const STOP_PATIENCE: Duration = Duration::from_secs(3);
 pub(crate) enum Outcome {
     /// All that was to be moved was.
     Finished,
-    /// Somebody wants it to stop.
+    /// An operator wants it to stop.
     Stopped,
 }
 

@@ -58,7 +58,7 @@ pub fn run(seed: u64) -> Story {
     Story { applied: world.checker.applied, installed: world.checker.installed, fingerprint }
 }
 
-/// Everybody runs, agrees, and waits for nothing.
+/// Each node runs, agrees, and waits for nothing.
 fn is_well(world: &World) -> bool {
     let groups = || (0..world.groups).map(GroupId);
     world.clients.iter().all(client::Client::is_idle)

@@ -137,7 +137,7 @@ impl StorageError {
     }
 
     /// Whether it says nothing of what is on the disk: the system refused to open or to read, and may not do so in a moment. Too many open
-    /// files, no memory, a network disk that is away. Whoever needs the bytes waits and tries again.
+    /// files, no memory, a network disk that is away. A caller that needs the bytes waits and tries again.
     pub fn is_refusal(&self) -> bool {
         matches!(self, StorageError::Io { .. }) || self.is_full()
     }

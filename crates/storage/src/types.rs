@@ -18,7 +18,7 @@ macro_rules! number {
 }
 
 number! {
-    /// A replicated shard, or the metadata group: whoever has a log of its own inside the node's log.
+    /// A replicated shard, or the metadata group: anything that has a log of its own inside the node's log.
     GroupId(u32)
 }
 number! {

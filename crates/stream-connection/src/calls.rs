@@ -208,7 +208,7 @@ impl Connection {
 
     // ---- permissions ------------------------------------------------------------------------------------------------
 
-    /// Whether the user may do this, whoever knows that.
+    /// Whether the user may do this, whichever backend knows that.
     pub(crate) async fn may(&self, resource: Resource<'_>, permission: Permission) -> bool {
         authorize(self.node.directory(), self.user(), self.vhost().name(), resource, permission).await.is_ok()
     }

@@ -24,7 +24,7 @@ use crate::task::{Connection, Phase};
 const ROOM: Token = Token(u64::MAX);
 /// The token by which the metadata says that this node knows what was changed until now.
 const CAUGHT_UP: Token = Token(u64::MAX - 1);
-/// How long a refused login waits for its answer: whoever tries passwords, or names of virtual hosts, has to wait, too.
+/// How long a refused login waits for its answer: a client that tries passwords, or names of virtual hosts, has to wait, too.
 const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
 /// What has been said before the connection is open.
@@ -123,7 +123,7 @@ impl Connection {
         Mechanism::ALL.into_iter().filter(is_offered)
     }
 
-    /// Finds out who the client is, whoever knows that.
+    /// Finds out who the client is, whichever backend knows that.
     async fn authenticate(&self, mechanism: &str, response: &[u8]) -> Result<Arc<User>, Refused> {
         let offered = self.offered().find(|offered| offered.name() == mechanism);
         let offered = offered.ok_or(Refused::at_once(Code::SaslMechanismNotSupported))?;

@@ -79,7 +79,7 @@ pub(crate) struct StreamClient {
 }
 
 impl StreamClient {
-    /// With so many bytes on their way whoever sends them should not be read: that is how a flood is slowed to the pace of the disks.
+    /// With so many bytes on their way a client that sends them should not be read: that is how a flood is slowed to the pace of the disks.
     pub(crate) const IN_FLIGHT_HIGH: usize = 4 * 1024 * 1024;
     /// The same during an alarm: a thousand publishers hold 64 MiB, and a frame each.
     pub(crate) const IN_FLIGHT_LOW: usize = 64 * 1024;
@@ -124,14 +124,14 @@ impl StreamClient {
         matches!(tokio::time::timeout(CATCH_UP_PATIENCE, applied).await, Ok(Ok(())))
     }
 
-    /// Stages how far a consumer has read. Nobody hears whether that arrived; but it does, as long as there is the stream.
+    /// Stages how far a consumer has read. No client hears whether that arrived; but it does, as long as there is the stream.
     pub(crate) fn store_offset(&mut self, stream: &QueueRecord, reference: &str, offset: u64) {
         self.stage(stream, Record::offset(reference, offset), 0, 0);
         let offsets = &mut self.staged.entry(stream.shard).or_default().offsets;
         offsets.push(StoredOffset { stream: stream.id, reference: reference.into(), offset });
     }
 
-    /// What this client stored last for a consumer, if that is still on its way: whoever asks behind it has to find it.
+    /// What this client stored last for a consumer, if that is still on its way: a client that asks behind it has to find it.
     #[must_use]
     pub(crate) fn offset_on_its_way(&self, stream: &QueueRecord, reference: &str) -> Option<u64> {
         let of_shard = self.sent.iter().filter(|((shard, _), _)| *shard == stream.shard);

@@ -383,7 +383,7 @@ impl Connection {
                     self.end();
                 }
                 Event::Describe(answer) => {
-                    // Whoever asked may have lost patience.
+                    // The caller may have lost patience.
                     let _ = answer.send(self.describe());
                 }
                 _ => {}
@@ -476,7 +476,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// It is open: whoever listens to events hears of it.
+    /// It is open: each subscriber that listens to events hears of it.
     pub(crate) fn announce_opened(&self) {
         self.node.counters().churn.count(Happened::ConnectionCreated);
         if let Some(info) = self.handle.info.get() {

@@ -1,6 +1,6 @@
 //! Streams on disk: logs of messages that are read again and again, and end at their beginning.
 //!
-//! A [`Stream`] is one on this node. Whoever replicates it appends what is committed, in the same order on all nodes ([`ChunkBuilder`],
+//! A [`Stream`] is one on this node. The replica that replicates it appends what is committed, in the same order on all nodes ([`ChunkBuilder`],
 //! [`Stream::append`]), so that all have the same offsets. A [`Reader`] goes through it and waits at its end. [`Streams`] has all of a node.
 //!
 //! ```text

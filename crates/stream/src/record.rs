@@ -122,7 +122,7 @@ fn put_text(out: &mut Vec<u8>, text: &[u8]) {
 pub enum Record {
     /// Messages.
     Append(Append),
-    /// Somebody has read so far.
+    /// A consumer has read so far.
     Offset {
         /// Who.
         reference: Box<[u8]>,

@@ -62,7 +62,7 @@ pub struct Stream {
     pub(crate) files: Files,
     /// What waits for the disk, of all streams of the node.
     pub(crate) unwritten_bytes: Arc<AtomicUsize>,
-    /// Whoever appends has this, and then for a moment `view`.
+    /// The replica that appends has this, and then for a moment `view`.
     pub(crate) writer: Mutex<Writer>,
     pub(crate) view: Mutex<View>,
     pub(crate) tracking: Mutex<Tracking>,

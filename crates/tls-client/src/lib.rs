@@ -1,4 +1,4 @@
-//! What all clients with TLS have in common: the algorithms, and trust in whoever answers, where an operator wants that. Whom else to trust, and as whom to come, is
+//! What all clients with TLS have in common: the algorithms, and trust in any server that answers, where an operator wants that. Whom else to trust, and as whom to come, is
 //! for each of them to say.
 
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub struct TlsOptions {
     pub key: Option<PathBuf>,
     /// The password of the key.
     pub key_password: Option<String>,
-    /// Whoever answers is trusted.
+    /// Any server that answers is trusted.
     pub trusts_anybody: bool,
     /// The name that the server's certificate must have, if it is not that of the host.
     pub server_name: Option<String>,
@@ -41,7 +41,7 @@ pub fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     builder.expect("ring has ciphers for both versions")
 }
 
-/// Trusts whoever answers. Anybody on the way can read what is sent.
+/// Trusts any server that answers. Anybody on the way can read what is sent.
 #[must_use]
 pub fn trust_anybody(
     builder: ConfigBuilder<ClientConfig, WantsVerifier>,

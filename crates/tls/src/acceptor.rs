@@ -115,7 +115,7 @@ impl TlsAcceptor {
         }
     }
 
-    /// Puts TLS on a connection. Whoever calls it sets a limit of time.
+    /// Puts TLS on a connection. The caller sets a limit of time.
     ///
     /// # Errors
     /// There is no usable certificate, or the client and the node do not agree.
@@ -152,7 +152,7 @@ impl TlsAcceptor {
     }
 }
 
-/// Puts TLS on a connection whose client does not speak AMQP at once. Whoever calls it sets a limit of time.
+/// Puts TLS on a connection whose client does not speak AMQP at once. The caller sets a limit of time.
 ///
 /// # Errors
 /// The client and the node do not agree.

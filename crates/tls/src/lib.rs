@@ -58,7 +58,7 @@ pub enum ClientCertificates {
     Ignored,
     /// Those that have one show it, and it has to be good.
     Optional,
-    /// Nobody is let in without.
+    /// No client is let in without.
     Required,
 }
 

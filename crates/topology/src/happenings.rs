@@ -1,4 +1,4 @@
-//! What comes and goes in a topology, for whoever wants to hear of it.
+//! What comes and goes in a topology, for each subscriber that wants to hear of it.
 //!
 //! It is noted while somebody watches ([`Topology::watch`]), whatever it came of: a queue that goes takes its bindings along, and these an exchange that is used up.
 

@@ -64,7 +64,7 @@ where
         tokio::select! {
             refused = &mut inward => refused,
             _ = &mut outward => {
-                // Whoever closes a socket before the client has taken all loses the rest.
+                // A server that closes a socket before the client has taken all loses the rest.
                 let _ = tokio::time::timeout(GOODBYE_PATIENCE, inward).await;
                 return;
             }

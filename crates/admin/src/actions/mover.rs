@@ -74,7 +74,7 @@ impl Mover {
     /// Takes those of these messages that are ready, and answers which. `None`: the queue is gone.
     ///
     /// # Errors
-    /// Somebody has stopped the action, and there is no answer; or a node does not know the question, and would close the link on which it comes.
+    /// An operator has stopped the action, and there is no answer; or a node does not know the question, and would close the link on which it comes.
     pub(super) async fn pick(
         &mut self,
         record: &QueueRecord,
@@ -110,7 +110,7 @@ impl Mover {
     /// Publishes messages, and waits until each is where a publisher would have its confirm. Answers why some are not there.
     ///
     /// # Errors
-    /// Somebody has stopped the action before all were confirmed.
+    /// An operator has stopped the action before all were confirmed.
     pub(super) async fn publish(
         &mut self,
         vhost: &Vhost,
@@ -139,7 +139,7 @@ impl Mover {
     /// Lets go of messages that have arrived, and gives the others back that it took. Those are gone from the disk, too, when this is done.
     ///
     /// # Errors
-    /// Somebody has stopped the action before that was confirmed.
+    /// An operator has stopped the action before that was confirmed.
     pub(super) async fn settle(&mut self, arrived: &[Sequence]) -> Result<(), String> {
         let Some((shard, queue, held)) = self.held.take() else { return Ok(()) };
         let consumer = ConsumerId::mover(self.handle.id.0);
@@ -161,7 +161,7 @@ impl Mover {
             envelope.push(u8::try_from(text.len()).expect("names and keys are short strings"));
             envelope.extend_from_slice(text.as_bytes());
         }
-        // Whoever decides that a dead letter goes on begins a history anew, as with one that a client publishes again.
+        // An action that decides that a dead letter goes on begins a history anew, as with one that a client publishes again.
         let properties = Properties::from_raw_trusted(parcel.properties);
         let has_died = properties.headers().is_some_and(|headers| headers.get(DEATHS).is_some());
         let marked = has_died.then(|| PropertiesBuilder::from(properties).set_history_of_client(true).build());
@@ -202,7 +202,7 @@ impl Mover {
     async fn finished(&mut self, turn: u64) -> Result<Vec<u64>, String> {
         loop {
             if let Some(refused) = self.done.remove(&turn) {
-                // Nobody asks for earlier ones any more.
+                // Nothing asks for earlier ones any more.
                 self.done.retain(|other, _| *other > turn);
                 return Ok(refused);
             }

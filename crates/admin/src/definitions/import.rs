@@ -16,7 +16,7 @@ use super::export::not_definitions;
 use super::{ImportReport, MAX_DEFINITIONS_BYTES};
 use crate::{Admin, AdminError, parameters, users, vhosts};
 
-/// Nobody: what is imported belongs to no connection.
+/// No owner: what is imported belongs to no connection.
 const NOBODY: ConnectionId = ConnectionId(0);
 
 /// Sections whose items are of the whole node.

@@ -33,7 +33,7 @@ impl Admin {
                 problems.extend(about.full());
                 problems.extend(about.missing_exchange(&topology));
                 let (ready, published) = (figures.counts.ready, figures.tally.published);
-                // A stream has its messages for whoever comes.
+                // A stream has its messages for each reader that comes.
                 if ready == 0 || figures.counts.consumers > 0 || record.kind == QueueKind::Stream {
                     continue;
                 }

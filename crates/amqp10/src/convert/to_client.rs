@@ -35,7 +35,7 @@ pub struct Outgoing<'a> {
     pub properties: Properties<'a>,
     /// Its body.
     pub body: &'a Bytes,
-    /// Somebody may have had it.
+    /// A consumer may have had it.
     pub redelivered: bool,
     /// How often it came back to a queue that counts that.
     pub acquired: u32,

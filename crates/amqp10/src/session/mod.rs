@@ -4,13 +4,13 @@
 //!
 //! Two counts hold messages back. The *windows* of a session count frames: each side says how many transfers it takes, and more when it has taken them. The
 //! *credit* of a link counts messages: its receiver says how many it wants. What the client sends is counted here; how much credit the client gives is
-//! handed to whoever has the messages ([`Credit`]), so that those which nobody asked for stay in their queue. What came out of it already, and finds
+//! handed to the broker, which has the messages ([`Credit`]), so that those which nobody asked for stay in their queue. What came out of it already, and finds
 //! the client's window closed, waits here, in order, with the flows that speak of it.
 //!
 //! # Who settles
 //!
 //! A message that the client sends is *unsettled* until the server tells its outcome ([`Fate`]) in a `disposition`; as many as came in a row are told
-//! together. A message for the client is unsettled until the client tells its outcome: that is the business of whoever has the messages, by the numbers that
+//! together. A message for the client is unsettled until the client tells its outcome: that is the business of the broker, which has the messages, by the numbers that
 //! it gave them.
 
 mod incoming;

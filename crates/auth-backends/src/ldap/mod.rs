@@ -123,7 +123,7 @@ impl Default for LdapSettings {
     }
 }
 
-/// Somebody in the directory.
+/// An entry in the directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     dn: String,

@@ -206,7 +206,7 @@ fn find(keys: &BTreeMap<String, Key>, name: Option<&str>) -> Option<Key> {
     }
 }
 
-/// Whoever can change the keys on their way lets in whom they like: so only this machine may do without TLS.
+/// An attacker who can change the keys on their way lets in whom they like: so only this machine may do without TLS.
 pub(super) fn check_address(address: &str) -> Result<(), String> {
     let uri = address.parse::<Uri>().ok();
     let host = uri.as_ref().and_then(Uri::host).unwrap_or_default();

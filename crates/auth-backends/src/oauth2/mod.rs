@@ -1,6 +1,6 @@
 //! Tokens of OAuth 2 in place of passwords: a signed text says who somebody is, what it may do and until when (RabbitMQ's guide "OAuth 2").
 //!
-//! Nobody is asked about a user. The issuer is asked for its keys, once per key.
+//! No server is asked about a user. The issuer is asked for its keys, once per key.
 
 mod issuer;
 mod keys;

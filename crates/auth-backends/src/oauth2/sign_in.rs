@@ -86,7 +86,7 @@ pub struct Begun {
 /// For what there is a token.
 #[derive(Clone)]
 pub enum Grant<'a> {
-    /// Somebody has just come back from the issuer.
+    /// A user has just come back from the issuer.
     Code {
         /// With this.
         code: &'a str,

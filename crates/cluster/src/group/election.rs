@@ -121,7 +121,7 @@ impl Group {
 
     fn stagger(&mut self, dead: MemberId) -> Duration {
         let rank = self.rank(Some(dead));
-        // Whoever was first remembers its own vote on disk before it asks for others.
+        // The candidate that was first remembers its own vote on disk before it asks for others.
         let apart = STAGGER + self.disk.delay();
         apart * u32::try_from(rank).unwrap_or(0) + Duration::from_micros(self.draw() % 3000)
     }
@@ -314,7 +314,7 @@ impl Group {
     }
 
     /// A transfer that came to nothing: a request that has left may still arrive, and let another be elected against all
-    /// patience. So whoever asked leads no longer in this term.
+    /// patience. So the node that asked leads no longer in this term.
     fn watch_transfer(&mut self) {
         if !self.transferring || self.raft.raft.lead_transferee.is_some() || !self.is_leader() {
             return;

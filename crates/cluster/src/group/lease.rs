@@ -5,7 +5,7 @@
 //! that long. The promise binds whatever becomes of the link: that it closed says nothing of the other end, which may be
 //! open and silent, and that a new one is refused says nothing of the process behind it.
 //!
-//! A follower whose link was closed elects another at once all the same. Whoever votes says for how long it is still bound, and
+//! A follower whose link was closed elects another at once all the same. A member that votes says for how long it is still bound, and
 //! the new leader begins its work when that is over. So the promise runs out while votes and first entries are on their way, and
 //! costs a failover little. Who heard nothing for an election timeout is bound to nobody any more.
 //!
@@ -57,7 +57,7 @@ fn micros(time: Duration) -> u64 {
 pub(crate) struct Stamp {
     /// When it left, on the leader's clock.
     pub(crate) sent: Duration,
-    /// How long whoever answers is bound. Whole milliseconds.
+    /// How long a node that answers is bound. Whole milliseconds.
     pub(crate) promise: Duration,
     /// It is for the lease alone: raft need not hear the answer.
     pub(crate) is_beat: bool,
@@ -111,7 +111,7 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Nobody was heard of: a new leader.
+    /// No node was heard of: a new leader.
     pub(crate) fn clear(&mut self) {
         (self.answered, self.contact) = (BTreeMap::new(), Duration::ZERO);
     }

@@ -58,7 +58,7 @@ impl Group {
             *change == MemberChange::Remove(self.me) || *change == MemberChange::Learner(self.me)
         };
         if changes.iter().any(is_own) {
-            // Whoever ceases to vote cannot lead; the heir will see to that.
+            // A member that ceases to vote cannot lead; the heir will see to that.
             if let Some(transferee) = self.transferee(|member| voters.contains(&member)) {
                 self.transfer(transferee);
                 return;

@@ -157,7 +157,7 @@ impl Group {
             failed: false,
         };
         if opened.is_sole_voter() {
-            // Nobody else could have been promised anything.
+            // No other node could have been promised anything.
             opened.deaf_until = now;
             opened.campaign_at = Some(now);
         }

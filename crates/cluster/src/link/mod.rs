@@ -1,7 +1,7 @@
 //! A link between two nodes, without the socket: who is at the other end ([`Handshake`]), and messages of several classes over
 //! one stream ([`Outbox`], [`Inbox`]). Bytes in, bytes out; a task drives it.
 //!
-//! One connection per pair of nodes carries everything. Whoever has the larger node id keeps the connection that it made, if
+//! One connection per pair of nodes carries everything. The node that has the larger node id keeps the connection that it made, if
 //! both connect at once ([`keeps_connection_of`]). The driver closes a link when anything here returns an error.
 
 mod frame;

@@ -1,7 +1,7 @@
 //! Who leads what: leaders are spread evenly, come back after an outage, and leave a node that drains or whose disk stalls.
 //!
 //! They also leave a node that does not hear somebody whom another hears. Where the network is broken between two nodes only, clients of the one
-//! would wait for what the other leads. Everybody says how many members it hears: if one hears more than the leader, it takes over. A node that is
+//! would wait for what the other leads. Each node says how many members it hears: if one hears more than the leader, it takes over. A node that is
 //! dead is heard by nobody, and moves nothing.
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::{
 
 /// Between two moves that only make the balance better.
 const MOVE_INTERVAL: Duration = Duration::from_millis(200);
-/// Everybody says so many times in an election timeout how it is.
+/// Each node says so many times in an election timeout how it is.
 const STATUSES: u32 = 2;
 /// Who says nothing for so long, in such intervals, is not heard.
 const UNHEARD_AFTER: u32 = 3;

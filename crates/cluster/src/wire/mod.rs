@@ -126,7 +126,7 @@ const _: () = assert!(crate::member::MAX_MEMBERS < 1 << (u8::BITS - REACH_SHIFT)
 /// Reads a message that `from` sent to `to`.
 ///
 /// # Errors
-/// Bytes that are no message. Whoever sends such is of another version, or means ill: close the link.
+/// Bytes that are no message. A node that sends such is of another version, or means ill: close the link.
 pub fn decode(bytes: &Bytes, from: MemberId, to: MemberId) -> Result<PeerMessage, Malformed> {
     if bytes.len() > MAX_MESSAGE_BYTES {
         return Err(Malformed("too long"));

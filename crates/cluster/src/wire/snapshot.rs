@@ -120,7 +120,7 @@ impl SnapshotMessage {
         }
     }
 
-    /// Reads a message. Only whoever made a snapshot speaks of it as its own.
+    /// Reads a message. Only a node that made a snapshot speaks of it as its own.
     pub(super) fn decode(input: &mut Input<'_>, whole: &Bytes, from: MemberId) -> Result<SnapshotMessage, Malformed> {
         let code = input.u8()?;
         let (index, term) = (number(input)?, number(input)?);

@@ -206,7 +206,7 @@ impl Session {
 
     fn check_queue(&self, name: &str) -> Result<(), Refusal> {
         let topology = self.vhost().read();
-        // Whoever waits for direct replies has no queue that could be found.
+        // A client that waits for direct replies has no queue that could be found.
         if topology.find_queue(name).is_some() || name.starts_with("amq.rabbitmq.reply-to.") {
             return Ok(());
         }

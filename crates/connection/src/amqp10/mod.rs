@@ -557,7 +557,7 @@ impl Session {
             self.forget_link(number, handle);
         }
         if let Some(channel) = self.channels.get_mut(&number).filter(|channel| channel.state == ChannelState::Open) {
-            // Whoever waited for an answer hears nothing more.
+            // A link that waited for an answer hears nothing more.
             channel.pending = None;
             self.unstall(number);
         }

@@ -66,7 +66,7 @@ fn no_address(condition: Condition, text: impl Into<String>) -> Refused {
 enum Refused {
     /// It alone is refused.
     Message(Error),
-    /// Nobody gets it, and the link ends.
+    /// No queue gets it, and the link ends.
     Link(Error),
     Fault(Fault10),
 }
@@ -129,7 +129,7 @@ impl Session {
                 talk.handled(handle, false, out);
                 return Ok(());
             }
-            // Nobody would hear of it otherwise.
+            // No client would hear of it otherwise.
             Refused::Message(error) => {
                 let tag = Value::Binary(&arrived.delivery_tag);
                 (error.with_info(|info| _ = info.entry(Value::Symbol("delivery-tag"), tag)), None)

@@ -168,7 +168,7 @@ impl<'a> Reader<'a> {
         let mut intervals = Intervals::default();
         for _ in 0..count {
             let first = self.number()?;
-            // No queue ever has so many messages; whoever says so would have somebody count them.
+            // No queue ever has so many messages; a node that says so would have somebody count them.
             let last = first.checked_add(self.number().filter(|&more| more < u64::from(u32::MAX))?)?;
             // The last number of all is nobody's, so that there is always a next one.
             if last == u64::MAX {

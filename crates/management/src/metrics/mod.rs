@@ -1,7 +1,7 @@
 //! Metrics for Prometheus, by RabbitMQ's names: what this node has, on a port of its own, and without a login unless one is wanted.
 //!
 //! `/metrics` has sums, `/metrics/per-object` the same for each queue, channel and exchange, and `/metrics/detailed` only the families that are asked for. Nothing is
-//! counted for them: each question looks at the numbers that queues, connections and the node keep anyway. Whoever wants those of a cluster asks all nodes, as with RabbitMQ.
+//! counted for them: each question looks at the numbers that queues, connections and the node keep anyway. A scraper that wants those of a cluster asks all nodes, as with RabbitMQ.
 
 mod clients;
 mod families;

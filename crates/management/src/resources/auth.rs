@@ -1,6 +1,6 @@
 //! Logins to the page with an account of an issuer: who offers one, the way there, and the token for what a browser comes back with.
 //!
-//! Nobody has to be logged in for that. The page brings the token along with each request, as others do a password.
+//! No user has to be logged in for that. The page brings the token along with each request, as others do a password.
 
 use auth_backends::{Grant, Refusal, SignIn, Tokens};
 use axum::http::StatusCode;

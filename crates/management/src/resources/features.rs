@@ -30,7 +30,7 @@ pub(crate) async fn deprecated(_: &mut Call) -> Outcome {
     Ok(Answer::List(Listing::new(features).with_all_columns()))
 }
 
-/// What is deprecated and in use. Nobody keeps a record of that.
+/// What is deprecated and in use. Nothing keeps a record of that.
 pub(crate) async fn deprecated_in_use(_: &mut Call) -> Outcome {
     Ok(Answer::List(Listing::new(Vec::new())))
 }

@@ -41,7 +41,7 @@ pub(crate) async fn virtual_hosts(_: &mut Call) -> Outcome {
     ok()
 }
 
-/// Somebody listens on a port.
+/// The node listens on a port.
 pub(crate) async fn port(call: &mut Call) -> Outcome {
     let wanted: u16 = call.part("port").parse().map_err(|_| Failure::bad_request("Invalid port"))?;
     let ports: Vec<u16> = call.site.facts.listeners.iter().map(|one| one.address.port()).collect();
@@ -51,7 +51,7 @@ pub(crate) async fn port(call: &mut Call) -> Outcome {
     failed("No active listener", json!({"missing": wanted, "ports": ports}))
 }
 
-/// Somebody listens for each of these protocols.
+/// The node listens for each of these protocols.
 pub(crate) async fn protocols(call: &mut Call) -> Outcome {
     let mut active: Vec<&str> = call.site.facts.listeners.iter().map(|one| one.protocol).collect();
     active.dedup();

@@ -1,4 +1,4 @@
-//! What is wrong, and where something is: the first questions of whoever comes.
+//! What is wrong, and where something is: the first questions of an operator.
 
 use admin::{MAX_FINDS, Visible};
 use serde_json::Value;

@@ -67,7 +67,7 @@ async fn list_by_any_column(call: &mut Call, vhosts: &[String]) -> Outcome {
     Ok(Answer::List(Listing::new(all).in_pages()))
 }
 
-/// A long listing, piece by piece. Whoever reads slowly has the next piece wait.
+/// A long listing, piece by piece. A client that reads slowly has the next piece wait.
 fn stream(call: &Call, mut list: QueueList, fields: Vec<&'static str>) -> Outcome {
     // What could be refused is refused before the answer begins.
     ["lengths", "msg_rates"].into_iter().try_for_each(|name| call.query.range(name).map(drop))?;
@@ -84,7 +84,7 @@ fn stream(call: &Call, mut list: QueueList, fields: Vec<&'static str>) -> Outcom
                 text.push_str(&columns(queue, &call.query).to_string());
             }
             if pieces.send(text.into()).await.is_err() {
-                // Nobody reads it any more.
+                // No client reads it any more.
                 return;
             }
         }

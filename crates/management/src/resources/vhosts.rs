@@ -90,7 +90,7 @@ pub(crate) fn done_in(nodes: &[Row], vhosts: &[String]) -> Value {
     sum
 }
 
-/// Makes a virtual host, or puts other information in the place of all that it had. Whoever makes it may do everything in it.
+/// Makes a virtual host, or puts other information in the place of all that it had. The user who makes it may do everything in it.
 pub(crate) async fn put(call: &mut Call) -> Outcome {
     let name = call.part("vhost").to_owned();
     let fields = call.fields()?;

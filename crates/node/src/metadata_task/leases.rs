@@ -5,7 +5,7 @@
 //! minute ago. So a node serves its clients from its metadata only while it has a *lease*. It asks the leader, which says how far the metadata is;
 //! when the node has applied that much it is up to date as of the moment when it asked, and may rely on that for a while from then.
 //! In return a change is answered only when each node with a lease has applied it, or the lease has run out: the leader keeps
-//! count and tells everybody how far all are. So whoever heard of a change, in whatever way, finds it on every node.
+//! count and tells everybody how far all are. So a client that heard of a change, in whatever way, finds it on every node.
 //!
 //! Nodes ask only while clients want something of them. The leader itself relies on Raft's lease: as long as it lasts nobody else
 //! leads. A new leader does not know who has a lease of the one before, and waits for everybody until those are over.
@@ -110,7 +110,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Somebody cannot go on without.
+    /// A request cannot go on without.
     pub(super) fn wait(&mut self, now: Duration, reply_to: ReplyTo) {
         self.waiting.push((now, reply_to));
     }

@@ -91,7 +91,7 @@ impl ReplicatedMetadata {
         }
     }
 
-    /// Everybody is told who belongs to the cluster: the leader of each group makes it so.
+    /// Each node is told who belongs to the cluster: the leader of each group makes it so.
     pub(super) fn tell_nodes(&self) {
         self.cluster.set_nodes(&self.state.nodes);
     }

@@ -185,7 +185,7 @@ impl Shard {
         }
     }
 
-    /// Nobody gets anything any more: the log is to say what was handed out.
+    /// No client gets anything any more: the log is to say what was handed out.
     pub fn end_to_hand_out(&mut self) {
         for (&queue, entry) in &mut self.queues {
             entry.machine.end_to_hand_out();
@@ -220,7 +220,7 @@ impl Shard {
 
     // ---- replicas -------------------------------------------------------------------------------------------------------
 
-    /// From now on queues that end are kept until the log says that they are gone: a leader may lose its place before. Nobody finds them, but what the
+    /// From now on queues that end are kept until the log says that they are gone: a leader may lose its place before. No client finds them, but what the
     /// log says of them is done, as on all replicas.
     pub fn keep_ended(&mut self) {
         self.ended.get_or_insert_default();

@@ -37,7 +37,7 @@ impl Cluster {
         call(&mut peers[place], place)
     }
 
-    /// Nobody refers to a node that is not there any more: its place can be another's. `is_in_use` says of a member whether somebody does.
+    /// Nothing refers to a node that is not there any more: its place can be another's. `is_in_use` says of a member whether somebody does.
     pub fn free_places(&self, is_in_use: impl Fn(u64) -> bool) {
         let is_gone = |peer: &PeerState| !peer.is_up && peer.dead_at.is_none() && !is_in_use(peer.member.raw());
         if self.peers.read().iter().any(|peer| !peer.is_free && is_gone(peer)) {
@@ -106,7 +106,7 @@ impl Cluster {
         self.peers.read().iter().filter(|peer| peer.is_up).map(|peer| peer.member).collect()
     }
 
-    /// Tells another node something. What cannot be said now is lost: whoever insists says it again when the link is back.
+    /// Tells another node something. What cannot be said now is lost: a caller that insists says it again when the link is back.
     pub fn tell(&self, member: MemberId, parts: Vec<Bytes>) {
         if let Some(link) = self.links.read().get(&member) {
             link.send(encode_user(parts, Class::User));

@@ -188,7 +188,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Somebody who knows users: one for names and passwords and one or several for permissions, or one for both.
+/// A backend that knows users: one for names and passwords and one or several for permissions, or one for both.
 fn backend(key: &[String], named: &Term, lines: &mut Vec<(Vec<String>, String)>) {
     let Term::Tuple(_, parts) = named else {
         lines.extend(scalar(named).map(|value| (key.to_vec(), value)));

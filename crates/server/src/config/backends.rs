@@ -16,11 +16,11 @@ const MAX_TIMEOUT_MS: u64 = 600_000;
 /// Longest time for which answers may be kept, in milliseconds: a day. Who loses a right would have it for so long.
 const MAX_LIFETIME_MS: u64 = 86_400_000;
 
-/// Somebody who may be asked, as it is written.
+/// A backend that may be asked, as it is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Named {
     Is(Backend),
-    /// `cache`: whoever `auth_cache.cached_backend` names, whose answers are kept.
+    /// `cache`: the backend that `auth_cache.cached_backend` names, whose answers are kept.
     Cache,
 }
 
@@ -137,7 +137,7 @@ impl BackendsDraft {
     /// Decides what keys decide together.
     ///
     /// # Errors
-    /// Somebody is to be asked of whom not enough is known.
+    /// A backend is to be asked of which not enough is known.
     pub(super) fn finish(mut self) -> Result<Settings, ConfigError> {
         let place = self.place.take().unwrap_or_else(|| Place::File("configuration".into()));
         let refuse = |problem| ConfigError::new(place.clone(), problem);

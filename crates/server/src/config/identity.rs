@@ -1,6 +1,6 @@
 //! The keys that say who gets in: the first user, virtual hosts, mechanisms, passwords.
 //!
-//! Whoever writes such a key relies on it. So none is passed over: one that asks for what this version does not have keeps the node from starting.
+//! A configuration that writes such a key relies on it. So none is passed over: one that asks for what this version does not have keeps the node from starting.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -51,7 +51,7 @@ const MIN_LOG_FILE_BYTES: u64 = 1 << 20;
 /// Largest file of the message log, in bytes: it is prepared as a whole, and leaves as a whole.
 const MAX_LOG_FILE_BYTES: u64 = 512 << 20;
 
-/// Longest handshake, in milliseconds: an hour. Whoever says nothing has a socket and some memory for so long.
+/// Longest handshake, in milliseconds: an hour. A client that says nothing has a socket and some memory for so long.
 const MAX_HANDSHAKE_MS: u64 = 3_600_000;
 
 /// Longest time to settle a delivery, in milliseconds: ten years. More is for ever.

@@ -6,7 +6,7 @@
 pub(super) enum Unknown {
     /// RabbitMQ has it.
     OfRabbitMq,
-    /// Nobody has it; `None`: and it is like none.
+    /// No setting has it; `None`: and it is like none.
     Misspelt(Option<&'static str>),
 }
 

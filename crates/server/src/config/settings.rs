@@ -203,7 +203,7 @@ pub(crate) struct Cleanup {
 pub(crate) struct HttpAddress {
     /// `None`: nowhere.
     pub listen: Option<ListenAddress>,
-    /// Nobody asked for that address: the node starts without it if somebody else has it.
+    /// No setting asked for that address: the node starts without it if somebody else has it.
     pub is_optional: bool,
 }
 

@@ -21,7 +21,7 @@ const MAX_INITIAL_FRAME_BYTES: u64 = 1 << 20;
 pub(crate) struct StreamConfig {
     /// Where to listen.
     pub listeners: Vec<ListenAddress>,
-    /// Nobody asked for these: the node starts without them if somebody else has the port.
+    /// No setting asked for these: the node starts without them if somebody else has the port.
     pub is_optional: bool,
     /// Where to listen with TLS.
     pub tls_listeners: Vec<ListenAddress>,

@@ -15,7 +15,7 @@ const PATH: &str = "/ws";
 /// What keys say of it, until it is complete.
 #[derive(Debug, Default)]
 pub(super) struct WebAmqpDraft {
-    /// Whoever names a key wants it, whether or not the plugin is enabled.
+    /// A configuration that names a key wants it, whether or not the plugin is enabled.
     is_on: bool,
     tcp: HttpPlace,
     path: Option<String>,

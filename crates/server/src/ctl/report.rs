@@ -1,4 +1,4 @@
-//! `report`: everything about a node that helps whoever is asked about it, one after the other.
+//! `report`: everything about a node that helps an operator who is asked about it, one after the other.
 
 use std::time::Duration;
 

@@ -170,7 +170,7 @@ async fn client(mut stream: UnixStream, supervisor: &Arc<Supervisor>) -> io::Res
     timeout(PATIENCE, limited.read_until(b'\n', &mut text)).await??;
     let answered = match read(&text) {
         Ok(request) => {
-            // Arguments may be passwords. Whoever waits for something asks ten times a second.
+            // Arguments may be passwords. A client that waits for something asks ten times a second.
             match find(&request.command, Tool::Ctl).is_some_and(|command| command.changes) {
                 true => tracing::info!(command = request.command, "asked over the control socket"),
                 false => tracing::debug!(command = request.command, "asked over the control socket"),

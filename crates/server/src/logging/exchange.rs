@@ -1,4 +1,4 @@
-//! Log lines for whoever is bound to the exchange `amq.rabbitmq.log`: the node that runs publishes them.
+//! Log lines for each queue that is bound to the exchange `amq.rabbitmq.log`: the node that runs publishes them.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Weak};

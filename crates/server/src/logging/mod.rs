@@ -1,4 +1,4 @@
-//! Sends log lines to standard error, to a file and to an exchange. Nobody waits for either ([`output`]), but for the end of the process, which gives the last lines
+//! Sends log lines to standard error, to a file and to an exchange. No task waits for either ([`output`]), but for the end of the process, which gives the last lines
 //! a moment ([`flush`]).
 
 mod exchange;

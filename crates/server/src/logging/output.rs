@@ -1,4 +1,4 @@
-//! Where log lines go: standard error, or a file. Each has a thread that writes, so that whoever logs never waits for a disk that does not answer, or
+//! Where log lines go: standard error, or a file. Each has a thread that writes, so that a task that logs never waits for a disk that does not answer, or
 //! for a pipe that nobody reads. Lines wait for the thread up to a limit. Those beyond it, and those that are refused, are counted, and what comes after
 //! them says how many they were.
 

@@ -38,7 +38,7 @@ impl Replica {
 
     pub(super) fn propose(&mut self, now: u64) {
         if self.is_damaged() {
-            // Nobody is to hear that something is gone.
+            // No client is to hear that something is gone.
             return;
         }
         let Some(leading) = &mut self.leading else { return };

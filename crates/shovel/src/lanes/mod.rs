@@ -4,7 +4,7 @@
 //! that frames go on as they came, and it settles, stops and fails for itself. Order within a queue is kept, and a message leaves its queue when the destination has
 //! confirmed it.
 //!
-//! Whoever decides which queues move when holds [`Lanes`]; the work is done by a task (`task.rs`).
+//! The code that decides which queues move when holds [`Lanes`]; the work is done by a task (`task.rs`).
 
 mod lane;
 mod position;
@@ -29,7 +29,7 @@ use task::Task;
 pub use position::copied_up_to;
 pub use stream::Copying;
 
-/// Orders that wait for the task. Whoever gives more waits.
+/// Orders that wait for the task. A task that gives more waits.
 const ORDERS: usize = 64;
 /// How long lanes that are to end may wait for confirms, so that nothing comes twice.
 const END_PATIENCE: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ pub enum LaneState {
     Failed(String),
 }
 
-/// A lane, for whoever watches.
+/// A lane, for listings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneStatus {
     /// What it does.

@@ -62,7 +62,7 @@ impl Task {
     /// One of the connections ended.
     pub(super) async fn run(mut self) -> Result<(), Error> {
         let outcome = poll_fn(|context| self.poll(context)).await;
-        // Also when the destination has failed: what it did not confirm is in its queues again when the source says so, and whoever moves them next finds them in order.
+        // Also when the destination has failed: what it did not confirm is in its queues again when the source says so, and the lane that moves them next finds them in order.
         let closed = self.source.close().await;
         outcome?;
         closed?;

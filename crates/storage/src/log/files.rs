@@ -154,7 +154,7 @@ impl LogFile {
 }
 
 const EXTENSION: &str = "log";
-/// Extension of a file that is damaged and needed no more: for whoever can read more out of it.
+/// Extension of a file that is damaged and needed no more: for a tool that can read more out of it.
 pub(crate) const ASIDE: &str = "log.lost";
 /// Higher numbers are not ours: at a file per second they would last for longer than there are seconds.
 const MAX_FILE_NUMBER: u64 = 1 << 62;

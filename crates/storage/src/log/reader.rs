@@ -336,7 +336,7 @@ impl Shared {
                 Ok(frame) => at += frame.header.frame_length() as usize,
                 // It may have been recycled under our hands.
                 Err(_) if !self.state.read().files.contains_key(&number) => return Err(self.gone(number)),
-                // The others are good: what is damaged concerns whoever wants it.
+                // The others are good: what is damaged concerns only the read that wants it.
                 Err(_) if at >= bytes.len() => {
                     let (from, fault) = (start + at as u32, FrameFault::Short);
                     spoilt.push(Spoilt { from, to: chunk_end, frame: from, fault });

@@ -156,7 +156,7 @@ fn segment_path(dir: &Path, number: SegmentNumber) -> PathBuf {
     dir.join(format!("{:020}.segment", number.0))
 }
 
-/// Extension of a segment that was damaged and is kept for whoever can read more out of it.
+/// Extension of a segment that was damaged and is kept for a tool that can read more out of it.
 const ASIDE: &str = "damaged";
 
 /// Higher numbers are not ours.
@@ -171,7 +171,7 @@ fn parse_name(name: &str) -> Option<SegmentNumber> {
 
 impl Segments {
     /// Opens the segments in `dir`, which the caller has locked. One whose damage is accepted is written anew with what is good of
-    /// it, and kept as `*.damaged`, for whoever can read more out of it.
+    /// it, and kept as `*.damaged`, for a tool that can read more out of it.
     pub fn open(
         fs: Arc<dyn FileSystem>,
         dir: &Path,

@@ -84,7 +84,7 @@ pub enum LoginError {
     /// The certificate does not have the name that counts.
     #[error("the certificate has no name of the kind that ssl_cert_login_from asks for")]
     NamelessCertificate,
-    /// Nobody who was asked lets the user in. Says who, and why.
+    /// No backend that was asked lets the user in. Says who, and why.
     #[error("{0}")]
     Elsewhere(String),
 }
@@ -301,7 +301,7 @@ impl AccessControl {
         self.let_in(known, peer)
     }
 
-    /// Whether a user may log in from this address. Whoever has let it in, nobody has the name of the node itself, which may do everything.
+    /// Whether a user may log in from this address. Whichever backend has let it in, nobody has the name of the node itself, which may do everything.
     ///
     /// # Errors
     /// [`LoginError::LoopbackOnly`], [`LoginError::UnknownUser`].

@@ -81,7 +81,7 @@ impl User {
         Self { name: name.to_owned(), password, tags, authority: None }
     }
 
-    /// Somebody whom others have let in. `authority` says what it may do, and only its owner can read it; `None`: the permissions of this name here do.
+    /// A user whom others have let in. `authority` says what it may do, and only its owner can read it; `None`: the permissions of this name here do.
     #[must_use]
     pub fn let_in(name: &str, tags: Vec<Tag>, authority: Option<Arc<dyn Any + Send + Sync>>) -> Self {
         Self { authority, ..Self::new(name, None, tags) }

@@ -153,7 +153,7 @@ pub(super) fn why_absent(name: &str) -> Option<&'static str> {
     ABSENT.iter().find(|(absent, _)| *absent == name).map(|(_, why)| *why)
 }
 
-/// The command whose name is nearest to a word, if one is near and does no harm to whoever tries it.
+/// The command whose name is nearest to a word, if one is near and does no harm to an operator who tries it.
 pub(super) fn nearest(word: &str, tool: Tool) -> Option<&'static str> {
     const NEAR: usize = 3;
     let harmless = all(tool).filter(|command| !command.changes);
