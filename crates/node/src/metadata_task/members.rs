@@ -19,9 +19,7 @@ impl ReplicatedMetadata {
             *member == self.cluster.me().raw() || peers.iter().any(|peer| peer.is_up && peer.member.raw() == *member)
         };
         let is_alone = self.state.nodes.len() == 1;
-        // With the next state the log forgets what is in the last one, which is at least so old.
-        let age = self.applied_at.min(self.saved_at).elapsed();
-        let is_known = is_alone || age >= KNOWN_AFTER && self.state.nodes.keys().all(is_there);
+        let is_known = is_alone || self.applied_at.elapsed() >= KNOWN_AFTER && self.state.nodes.keys().all(is_there);
         let is_due = is_known || self.saved_at.elapsed() >= KEEP_FOR || log.admission() != Admission::Open;
         let retained = log.most_retentive_groups();
         if is_due && retained.is_some_and(|(groups, file)| groups.contains(&METADATA) && file < log.end().0) {

@@ -335,20 +335,3 @@ fn a_leader_whose_links_are_reset_at_the_other_ends_relies_on_its_metadata_no_mo
         }
     }
 }
-
-/// Queues come and go all the time. The metadata's few entries must not keep the log's files, with all the consumed messages in them, until there is a pause.
-#[test]
-fn the_log_forgets_metadata_that_all_nodes_have_though_more_keeps_coming() {
-    let (mut story, place) = Story::with_one_queue(1);
-    let publisher = story.client(0);
-    story.drainer(0, place);
-    let before = story.world.process(0).and_then(|it| it.cluster.view(METADATA)).expect("it lives").committed;
-    for number in 1..=14 {
-        story.ask_for_queue(0, number, false, None);
-        story.tell(publisher, |client, publish| (0..300).for_each(|_| publish(client, place)));
-        story.pass(500);
-    }
-    for process in story.world.processes() {
-        assert!(process.cluster.view(METADATA).is_some_and(|view| view.compacted > before));
-    }
-}
