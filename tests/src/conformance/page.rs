@@ -65,8 +65,9 @@ The differences:
 - A message may have `max_message_size` bytes, 128 MiB unless that is set, and a link says so. RabbitMQ has 16 MiB.
 - An `attach` without a target is refused on its link. RabbitMQ ends the session with an internal error.
 - AMQP over WebSocket takes clients of 0-9-1, too, and those that name no subprotocol. RabbitMQ has it for 1.0, in its commercial edition.
-- A filter of a stream in SQL that makes no sense is refused on its link. RabbitMQ drops it, and the client gets all messages.
+- A filter of a stream in SQL that makes no sense is refused on its link, with the place of the fault. RabbitMQ drops it, and the client gets all messages.
 - Consumers may add 16 KiB of annotations to a message, and 16 MiB to all of a queue; what would be more is left out. So is all of it while a node of an earlier release may be in the cluster.
+- The `delivery-count` of a dead letter begins with the number of its rejections. RabbitMQ adds the failures after which it was requeued.
 - Queues that are not quorum queues forget how often a message failed at a restart, and when another node leads them.
 - Not there, and answered with `amqp:not-implemented`: transactions, resumed links, topics of JMS.
 - In a cluster the node of a client may hold messages of queues that another node leads beyond a link's credit, 512 KiB at most. Their queue has them as unacknowledged.
