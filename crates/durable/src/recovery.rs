@@ -138,7 +138,9 @@ pub fn replay_replica(
 
 fn find_messages(store: &Store, group: GroupId, shard: &mut Shard, losses: &mut Losses) -> Result<(), StorageError> {
     for queue in shard.queues().map(|(queue, _)| queue).collect::<Vec<_>>() {
-        shard.queue_mut(queue).expect("just listed").forget_dead_chunks();
+        let machine = shard.queue_mut(queue).expect("just listed");
+        machine.forget_dead_chunks();
+        losses.mark_redelivered(machine);
     }
     locate(store, group, shard, losses)
 }
@@ -206,7 +208,8 @@ fn restore(
 }
 
 /// Queues with all that is left of them: in segments, and in files of the log that are kept for their messages. Nothing says which of these were settled, so
-/// they come back. `None`: the queues of a replica, which are those that something is left of.
+/// they come back. One that is in both places comes twice: the log has no numbers by which it could be told from an equal message.
+/// `None`: the queues of a replica, which are those that something is left of.
 fn salvage(store: &Store, group: GroupId, queues: Option<Vec<(QueueId, Settings)>>) -> Result<Shard, StorageError> {
     let mut found: FxHashMap<QueueKey, Vec<Chunk>> = FxHashMap::default();
     for segment in store.segments().of_group(group) {

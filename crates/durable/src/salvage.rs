@@ -63,6 +63,13 @@ impl Losses {
         sequences.iter().take_while(|sequence| sequence.0 < end).collect()
     }
 
+    /// Ends a replay. Where numbers are not known, neither is which messages a consumer has had: all count as redelivered.
+    pub(crate) fn mark_redelivered(&self, machine: &mut Machine) {
+        if !self.knows_numbers() {
+            machine.note_handed_out(machine.next_sequence());
+        }
+    }
+
     /// Passes over an entry of which only this is left, unchecked.
     pub(crate) fn pass_over(&mut self, shard: &mut Shard, stored: &StoredEntry, left: &Bytes) {
         let Some(messages) = messages_of(left) else {

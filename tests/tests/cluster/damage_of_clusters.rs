@@ -1,6 +1,7 @@
 //! A node of a cluster has data that went bad on the medium. Others have all of it: nothing is lost, and nobody is told less than there is. Where there are no
 //! others, what the damage touched is lost, and nothing else.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -244,9 +245,16 @@ fn the_only_node_does_without_a_damaged_state_of_its_queues() {
     }
     let node = accepting_once(&cluster, a);
     let mut c = Wire::open(&node);
-    for number in 0..MESSAGES {
-        assert_eq!(c.take_text("q"), Some(text(number)));
+    // What was being copied out of the log is found in both places. Nothing says which messages a consumer has had.
+    let mut seen = HashSet::new();
+    while let Some(message) = c.get("q") {
+        assert!(message.method.redelivered, "message {} is not marked", seen.len());
+        if seen.insert(message.text().to_owned()) {
+            assert_eq!(message.text(), text(seen.len() - 1));
+        }
+        c.send(ack(message.method.delivery_tag));
     }
+    assert_eq!(seen.len(), MESSAGES);
 }
 
 #[test]
