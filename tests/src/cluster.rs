@@ -5,7 +5,9 @@ use crate::{Node, Setup, eventually};
 use std::ffi::OsString;
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use tempfile::TempDir;
 
@@ -26,13 +28,19 @@ pub struct Cluster {
     directory: TempDir,
 }
 
-/// A port where a node can listen, also after it was away: none of those that the system gives to clients meanwhile.
+/// A port where a node can listen, also after it was away: none of those that the system gives to clients meanwhile, and none that another test of this process got.
 #[track_caller]
 pub fn free_port() -> TcpListener {
-    let random = RandomState::new();
-    let ports = (0..1000u32).map(|number| 10_000 + random.hash_one(number) % 20_000);
+    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(RandomState::new().hash_one(()) >> 1));
+    let ports = (0..1000).map(|_| 10_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 20_000);
     let mut free = ports.filter_map(|port| TcpListener::bind(("127.0.0.1", port as u16)).ok());
     free.next().expect("a free port")
+}
+
+/// The address of a [`free_port`], for another process to listen at.
+#[track_caller]
+pub fn free_address() -> SocketAddr {
+    free_port().local_addr().expect("it is bound")
 }
 
 impl Cluster {

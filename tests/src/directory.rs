@@ -1,7 +1,7 @@
 //! A directory of users and groups: OpenLDAP's server with a few entries, on a free port of this machine.
 
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -76,7 +76,7 @@ impl Directory {
             return None;
         };
         let files = tempfile::tempdir().expect("a temporary directory");
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port").port();
+        let port = crate::cluster::free_address().port();
         let config = config(&slapd, files.path());
         fs::write(files.path().join("entries.ldif"), ENTRIES).expect("written");
         let load = Command::new(&slapd)

@@ -120,7 +120,8 @@ fn sigint_stops_as_well_and_server_may_be_left_out() {
 fn a_call_without_anything_runs_a_node_and_says_so() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("node.conf"), "").unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    // Below those that the system gives to other tests meanwhile.
+    let port = (30_000..32_000).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_warrenmq"));
     command.env_clear().env("RABBITMQ_CONFIG_FILE", directory.path().join("node.conf"));
     command.env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1").env("RABBITMQ_NODE_PORT", port.to_string());

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
-use warrenmq_tests::cluster::{Cluster, free_port};
+use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
@@ -48,7 +48,7 @@ fn are_running(status: &str, names: &[&str]) -> bool {
 #[test]
 fn others_join_a_node_that_was_alone_and_have_all_that_it_had() {
     let [mut a, b, c] = ["a@one", "b@two", "c@three"].map(|name| {
-        let address = free_port().local_addr().expect("it is bound").to_string();
+        let address = free_address().to_string();
         let arguments = ["--node-name", name, "--cluster-listen", &address].map(Into::into).into();
         let environment = vec![("RABBITMQ_ERLANG_COOKIE".into(), "XNSAFQUYWKZPLMDJRHTV".into())];
         (Node::start_as(Setup { arguments, environment, ..Setup::default() }), address)

@@ -1,10 +1,11 @@
 //! New nodes that find each other by a registry: the addresses of a name, Consul, etcd. The last two are the real programs, where they are installed.
 
 use std::io::Write as _;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use warrenmq_tests::cluster::free_address;
 use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::network::Network;
 use warrenmq_tests::node::Starting;
@@ -27,10 +28,6 @@ impl Drop for Registry {
     }
 }
 
-fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port").to_string()
-}
-
 fn port_of(address: &str) -> &str {
     address.rsplit(':').next().expect("a port")
 }
@@ -39,11 +36,11 @@ impl Registry {
     /// Starts a program with these words, in which `{address}` and `{port}` are where it is asked, `{other}` is another address and each `{free}` another port.
     /// `None`: it is not installed.
     fn start(program: &str, words: &str, directory: &Path) -> Option<Registry> {
-        let address = free_address();
+        let address = free_address().to_string();
         let words = words.replace("{address}", &address).replace("{port}", port_of(&address));
-        let mut words = words.replace("{other}", &free_address());
+        let mut words = words.replace("{other}", &free_address().to_string());
         while words.contains("{free}") {
-            words = words.replacen("{free}", port_of(&free_address()), 1);
+            words = words.replacen("{free}", &free_address().port().to_string(), 1);
         }
         let mut command = Command::new(program);
         command.args(words.split_whitespace()).current_dir(directory).stdin(Stdio::null());

@@ -4,7 +4,7 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
-use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::{Setup, Starting, Wire, eventually};
 
 /// The only one of three that runs, with one more address to listen on.
@@ -18,10 +18,7 @@ fn alone(cluster: &Cluster, listen: &str) -> Starting {
 fn a_node_without_a_majority_is_alive_but_not_ready() {
     let mut cluster = Cluster::start();
     (0..3).for_each(|number| cluster.kill(number));
-    let address = {
-        let held = TcpListener::bind("127.0.0.1:0").expect("a port");
-        held.local_addr().expect("it is bound").to_string()
-    };
+    let address = free_address().to_string();
     let node = alone(&cluster, &address);
     let reason = "a majority of its cluster: there is no link to b, c";
     eventually("it answers", || node.ctl(&["ping"]).1.contains(reason));

@@ -250,10 +250,10 @@ fn the_api_is_where_the_configuration_says() {
 /// On the default listener, `[::]`, it was `[::ffff:127.0.0.1]:PORT`, and tools did not find it by the name that they make.
 #[test]
 fn a_client_of_ipv4_has_that_address_in_its_name_on_a_listener_of_ipv6() {
-    let Ok(port) = TcpListener::bind("[::ffff:127.0.0.1]:0").map(|free| free.local_addr().expect("bound").port())
-    else {
+    if TcpListener::bind("[::ffff:127.0.0.1]:0").is_err() {
         return eprintln!("SKIPPED: no IPv6");
-    };
+    }
+    let port = warrenmq_tests::cluster::free_address().port();
     let arguments = vec!["--listen".into(), format!("[::ffff:127.0.0.1]:{port}").into()];
     let node = Node::start_as(Setup { arguments, ..Setup::default() });
     let shovel = json!({"src-uri": format!("amqp://127.0.0.1:{port}"), "src-queue": "a", "dest-uri": "amqp://"});
