@@ -26,14 +26,18 @@ impl Place {
 impl Shards {
     /// The node that leads a queue, and those that have it.
     pub fn places_of(&self, queue: &QueueRecord) -> (Option<String>, Vec<String>) {
-        let place = self.places().into_iter().nth(queue.shard as usize).unwrap_or_default();
+        let place = self.place_of(queue);
         (place.leader, place.members)
     }
 
     /// Whether a node that runs leads a queue.
     pub fn has_leader(&self, queue: &QueueRecord) -> bool {
-        let place = self.places().into_iter().nth(queue.shard as usize).unwrap_or_default();
+        let place = self.place_of(queue);
         place.leader.is_some_and(|leader| place.online.contains(&leader))
+    }
+
+    fn place_of(&self, queue: &QueueRecord) -> Place {
+        self.places().into_iter().nth(queue.shard as usize).unwrap_or_default()
     }
 
     /// The place of each shard, in their order.
