@@ -55,7 +55,7 @@ pub enum MetadataInput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the text of a variant says what its fields are")]
 pub enum Progress {
-    /// To the leader: the entries up to this one are applied.
+    /// To the leader at once, to the others now and then: the entries up to this one are applied.
     Applied(u64),
     /// To the leader: the same, and the node wants to rely on what it has.
     Question { asked_at_us: u64, applied: u64 },

@@ -9,6 +9,7 @@
 //! The form of an entry: `items`.
 
 mod answers;
+mod compaction;
 mod damage;
 mod early;
 mod items;
@@ -37,17 +38,18 @@ use metadata::{
 };
 use queue::{Op as QueueOp, QueueId};
 use replication::{Cluster, Payload};
-use runtime::{Mailbox, background};
+use runtime::Mailbox;
 use shards::Shards;
-use storage::{Index, StorageError};
+use storage::Index;
 use tokio::time::{Instant, timeout_at};
 use topology::QueueRecord;
 
 use self::answers::Answers;
+use self::compaction::Compaction;
 use self::items::{FORMAT, Items, item, of_nobody, payload};
 use self::leases::{Holders, Lease};
 use self::queue_limits::DeclaredQueues;
-use self::state::{Replicated, encode};
+use self::state::Replicated;
 use crate::first_changes::first_changes;
 use crate::settings::Settings;
 
@@ -57,18 +59,11 @@ pub(crate) use self::state::store_replicated;
 const ENTRY_BYTES: usize = 256 * 1024;
 /// Changes that are not applied after this are sent again: they may have been lost on the way to a leader that has not changed.
 const SEND_AGAIN: Duration = Duration::from_secs(1);
-/// The state is stored when so many bytes were applied since the last time.
-const SAVE_AFTER_BYTES: usize = 4 << 20;
 const NAME: &str = "replicated-metadata";
 /// A state that came from another node, until the log has taken it over.
 const INCOMING: &str = "incoming-metadata";
 /// So often it is looked who asks to be let in, and what the log keeps.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// The log keeps what is younger, though it could forget it: a node that was away for so long gets what it lacks from there. With the whole state
-/// in its place it would have to cut its clients off.
-const KEEP_FOR: Duration = Duration::from_secs(10);
-/// While all nodes are there, they have everything that is older than this: it keeps no files of the log.
-const KNOWN_AFTER: Duration = Duration::from_secs(2);
 /// So much of what others say is kept for when this node leads: a moment's worth. The rest is said again.
 const MAX_EARLY: usize = 1024;
 
@@ -98,14 +93,7 @@ pub(crate) struct ReplicatedMetadata {
     /// Made and not proposed.
     entries: VecDeque<Payload>,
     send_again_at: Option<Instant>,
-    unsaved_bytes: usize,
-    is_saving: bool,
-    saved_at: Instant,
-    /// When something was applied last.
-    applied_at: Instant,
-    /// The last entry in the newest stored state, and in the one before.
-    saved: Index,
-    older: Index,
+    compaction: Compaction,
     /// When it is looked next who is there, and what the log keeps.
     look_at: Instant,
     transfers: Transfers,
@@ -157,12 +145,7 @@ impl ReplicatedMetadata {
             gathered: Vec::new(),
             entries: VecDeque::new(),
             send_again_at: None,
-            unsaved_bytes: 0,
-            is_saving: false,
-            saved_at: Instant::now(),
-            applied_at: Instant::now(),
-            saved,
-            older: saved,
+            compaction: Compaction::new(saved),
             look_at: Instant::now(),
             transfers: Transfers::default(),
             answers: Answers::default(),
@@ -212,6 +195,7 @@ impl ReplicatedMetadata {
             MetadataInput::Forwarded(_) => {}
             MetadataInput::IncarnationEnded => self.look_at = Instant::now(),
             MetadataInput::Link(member) => {
+                self.compaction.tell_again();
                 if self.leads {
                     let known = Progress::KnownToAll(self.known_to_all.0);
                     self.cluster.tell(member, NodeMessage::Progress(known).encode());
@@ -255,6 +239,7 @@ impl ReplicatedMetadata {
         }
         if self.look_at <= now {
             self.look_at = now + LOOK_INTERVAL;
+            self.release_log_files();
             self.reconcile_members();
         }
         self.look_after_leases();
@@ -269,7 +254,7 @@ impl ReplicatedMetadata {
         } else if self.send_again_at.is_none() {
             self.send_again_at = Some(now + SEND_AGAIN);
         }
-        if self.unsaved_bytes > SAVE_AFTER_BYTES {
+        if self.compaction.has_grown() {
             self.save();
         }
     }
@@ -335,9 +320,8 @@ impl ReplicatedMetadata {
     fn group_event(&mut self, event: GroupEvent) {
         match event {
             GroupEvent::Committed { entries, up_to } => {
-                self.applied_at = Instant::now();
+                self.compaction.applied(entries.iter().map(|entry| entry.payload.len()).sum());
                 for entry in entries {
-                    self.unsaved_bytes += entry.payload.len();
                     self.apply_entry(entry.index, &entry.payload);
                 }
                 self.state.applied = up_to;
@@ -515,33 +499,5 @@ impl ReplicatedMetadata {
             self.shards.shard(self.cluster.transient_shard_of(member)).send(inboxes::ShardInput::OwnerGone);
         }
         Applied::Changed
-    }
-
-    // ---- the state on disk ----------------------------------------------------------------------------------------------
-
-    fn save(&mut self) {
-        if std::mem::replace(&mut self.is_saving, true) {
-            return;
-        }
-        (self.unsaved_bytes, self.saved_at) = (0, Instant::now());
-        let contents = encode(&self.shards, &self.state);
-        let (shards, inbox, index) = (Arc::clone(&self.shards), Arc::clone(&self.inbox), self.state.applied);
-        background::run(move || {
-            let store = shards.store();
-            let stored = store.write_to_shorten(|| store.snapshots().store(NAME, std::slice::from_ref(&contents)));
-            inbox.send(MetadataInput::Stored(index, stored.map(|_| ())));
-        });
-    }
-
-    fn stored(&mut self, index: Index, result: Result<(), StorageError>) {
-        self.is_saving = false;
-        match result {
-            Ok(()) => {
-                // The one before stays good for a node that was away, and should the newest be damaged.
-                self.older = std::mem::replace(&mut self.saved, index);
-                self.cluster.compact(METADATA, self.older);
-            }
-            Err(error) => tracing::error!(%error, "the metadata cannot be stored: the log keeps its entries"),
-        }
     }
 }

@@ -67,7 +67,7 @@ impl ReplicatedMetadata {
         self.adopt(&mut orphans, last);
         self.has_gaps = false;
         self.state.applied = last;
-        (self.saved, self.older) = (last, last);
+        self.compaction.replaced(last);
         store.snapshots().store(NAME, &[encode(&shards, &self.state)]).map(drop)
     }
 

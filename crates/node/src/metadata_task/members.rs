@@ -3,28 +3,15 @@
 use std::collections::BTreeMap;
 
 use cluster::MAX_MEMBERS;
-use durable::METADATA;
 use metadata::{Change, ClusterOp, NodeRecord, Op, OwnerNode};
-use storage::Admission;
 
+use super::ReplicatedMetadata;
 use super::items::of_nobody;
-use super::{KEEP_FOR, KNOWN_AFTER, ReplicatedMetadata};
 
 impl ReplicatedMetadata {
-    /// Lets nodes in that ask for it, and the log forget what it keeps for the metadata alone.
+    /// Lets nodes in that ask for it, and forgets those that are gone.
     pub(super) fn reconcile_members(&mut self) {
-        let log = self.shards.store().log();
         let peers = self.cluster.peers();
-        let is_there = |member: &u64| {
-            *member == self.cluster.me().raw() || peers.iter().any(|peer| peer.is_up && peer.member.raw() == *member)
-        };
-        let is_alone = self.state.nodes.len() == 1;
-        let is_known = is_alone || self.applied_at.elapsed() >= KNOWN_AFTER && self.state.nodes.keys().all(is_there);
-        let is_due = is_known || self.saved_at.elapsed() >= KEEP_FOR || log.admission() != Admission::Open;
-        let retained = log.most_retentive_groups();
-        if is_due && retained.is_some_and(|(groups, file)| groups.contains(&METADATA) && file < log.end().0) {
-            self.save();
-        }
         for peer in peers.iter().filter(|peer| peer.is_up && self.state.forgotten.contains(&peer.member.raw())) {
             self.cluster.dismiss(peer.member);
         }

@@ -30,7 +30,12 @@ impl ReplicatedMetadata {
 
     pub(super) fn progress(&mut self, from: MemberId, progress: Progress) {
         match progress {
-            Progress::Applied(index) if self.leads => self.holders.heard(from, Index(index)),
+            Progress::Applied(index) => {
+                self.compaction.heard(from, Index(index));
+                if self.leads {
+                    self.holders.heard(from, Index(index));
+                }
+            }
             Progress::Question { asked_at_us, applied } if self.leads => {
                 self.holders.asked(from, Duration::from_micros(asked_at_us), Index(applied));
             }

@@ -67,7 +67,7 @@ impl ReplicatedMetadata {
         self.state.applied = index;
         shards.directory().set_metadata_applied(index.0);
         shards.metadata_replaced();
-        (self.saved, self.older) = (index, index);
+        self.compaction.replaced(index);
         self.answer_from_afar(index);
         if let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(contents)) {
             tracing::error!(%error, "the metadata cannot be stored: it is found at the next start");

@@ -335,3 +335,29 @@ fn a_leader_whose_links_are_reset_at_the_other_ends_relies_on_its_metadata_no_mo
         }
     }
 }
+
+/// Queues come and go all the time. The metadata's few entries must not keep the log's files, with all the consumed messages in them, until there is a pause.
+#[test]
+fn the_log_forgets_metadata_that_all_nodes_have_and_keeps_what_one_lacks() {
+    let (mut story, place) = Story::with_one_queue(1);
+    let publisher = story.client(0);
+    story.drainer(0, place);
+    let view =
+        |story: &Story, host| story.world.process(host).and_then(|it| it.cluster.view(METADATA)).expect("it lives");
+    let work = |story: &mut Story, numbers| {
+        for number in numbers {
+            story.ask_for_queue(0, number, false, None);
+            story.tell(publisher, |client, publish| (0..300).for_each(|_| publish(client, place)));
+            story.pass(500);
+        }
+    };
+    let before = view(&story, 0).committed;
+    work(&mut story, 1..15);
+    assert!((0..3).all(|host| view(&story, host).compacted > before));
+
+    // Its links stay open.
+    story.world.hosts[2].paused_until = story.world.now + 10_000;
+    work(&mut story, 15..29);
+    let behind = view(&story, 2).last;
+    assert!((0..2).all(|host| view(&story, host).compacted <= behind && behind < view(&story, host).committed));
+}
