@@ -8,7 +8,7 @@ const INTRODUCTION: &str = "\
 
 This page is made from `tests/conformance/`: conversations with a broker that were had with RabbitMQ and are had with
 WarrenMQ in each test run, answer by answer. What a broker says of itself (platform, copyright, name) and names that it makes up are
-its own. Do not edit the page; `cargo run -p warrenmq-tests --bin conformance -- page` writes it.
+its own. Do not edit the page; `cargo run -p warrenmq-tests --example conformance -- page` writes it.
 ";
 
 const CLUSTERS: &str = "

@@ -72,6 +72,6 @@ fn the_page_about_compatibility_is_up_to_date() {
     let stale = current.lines().zip(written.lines()).find(|(current, written)| current != written);
     assert!(
         current == written,
-        "`cargo run -p warrenmq-tests --bin conformance -- page` writes it anew; first: {stale:?}"
+        "`cargo run -p warrenmq-tests --example conformance -- page` writes it anew; first: {stale:?}"
     );
 }

@@ -193,3 +193,27 @@ fn environment_is_read_and_the_command_line_wins() {
     let node = Node::start(command);
     assert!(node.ready.ends_with("from-environment\n") && node.address() != "127.0.0.1:1", "{}", node.ready);
 }
+
+/// `cargo install --git` wants the name of a package if it finds several with a binary in the folders that are not hidden.
+#[test]
+fn cargo_install_finds_one_package_with_a_binary() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (mut folders, mut found) = (vec![root.to_owned()], Vec::new());
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(&folder).unwrap().flatten().filter(|entry| entry.path().is_dir()) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !(name.starts_with('.')
+                || name == "node_modules"
+                || name == "target"
+                || entry.path().join("CACHEDIR.TAG").exists())
+            {
+                folders.push(entry.path());
+            }
+        }
+        let Ok(manifest) = fs::read_to_string(folder.join("Cargo.toml")) else { continue };
+        if manifest.contains("[[bin]]") || folder.join("src/main.rs").exists() || folder.join("src/bin").exists() {
+            found.push(folder);
+        }
+    }
+    assert_eq!(found, [root]);
+}

@@ -1,7 +1,7 @@
-//! The binary `warrenmq`: reads the command line, the environment and the configuration, runs the node and stops it on a signal
-//! ([`supervisor`]). What a broker is stands in the crate `broker`; [`node`] is where this one meets it.
+//! The program `warrenmq`: reads the command line, the environment and the configuration, runs the node and stops it on a signal
+//! (`supervisor`). What a broker is stands in the crate `broker`; `node` is where this one meets it.
 //!
-//! `warrenmq ctl`, and the binary under the names of RabbitMQ's tools, is the client for operators ([`ctl`]). Under the name `rabbitmq-server` it is a node, and under others
+//! `warrenmq ctl`, and the binary under the names of RabbitMQ's tools, is the client for operators (`ctl`). Under the name `rabbitmq-server` it is a node, and under others
 //! that begin so it says what it knows.
 //!
 //! Exit codes of a node: 0 after a stop that was asked for, 1 when the node cannot start, cannot go on in its cluster, or was told twice to stop, 2 for a command line that cannot be read.
@@ -41,11 +41,8 @@ use crate::cli::{Cli, ServerArgs, Task};
 use crate::config::{Config, Environment, Loaded};
 use crate::ctl::{Called, Tool};
 
-/// Gives memory back to the system after a backlog was drained, which the system's allocator does not.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
-fn main() -> ExitCode {
+/// Does what the name and the arguments of this process ask for.
+pub fn main() -> ExitCode {
     let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     // Its command line is rabbitmqctl's, which has options in places where clap wants none.
     let program = words.first().map_or("", String::as_str);
