@@ -14,7 +14,8 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 cc -O2 -Wall -c -o "$scratch/names.o" deploy/static-names.c
 # With --target the flags are not for build scripts and macros, which cannot be linked so.
-RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static" \
+# A static binary cannot look getrandom(2) up when it runs, and would need /dev/random without the --cfg.
+RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static --cfg getrandom_backend=\"linux_getrandom\"" \
   cargo rustc --release --locked --package warrenmq --bin warrenmq --target "$target" -- -C link-arg="$scratch/names.o"
 
 version=$(sed -n '/^\[workspace.package\]/,/^\[/ s/^version = "\(.*\)"$/\1/p' Cargo.toml)
