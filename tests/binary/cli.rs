@@ -146,6 +146,31 @@ fn address_in_use_exits_1_with_one_line() {
 }
 
 #[test]
+fn each_port_in_use_is_told_with_its_holder_and_its_key() {
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap();
+    let (address, port) = (address.to_string(), address.port().to_string());
+    for (key, value) in [
+        ("cluster.listen", &address),
+        ("stream.listeners.tcp.default", &address),
+        ("management.tcp.port", &port),
+        ("prometheus.tcp.port", &port),
+        ("web_amqp.tcp.port", &port),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let config = format!("cluster.listen = 127.0.0.1:0\n{key} = {value}\n");
+        let arguments = ["--listen", "127.0.0.1:0", "--node-name", "a", "--peers", "a=127.0.0.1:1"];
+        let mut command = warrenmq(directory.path(), &config, &arguments);
+        command.env("RABBITMQ_ERLANG_COOKIE", "SWQOKODSQALRPCLNMEQG");
+        let node = Node::start(command);
+        assert_eq!(node.ready, "", "{key}");
+        let (code, _, stderr) = node.wait();
+        let cure = format!("process {}. Stop it, or choose another one with {key}", std::process::id());
+        assert!(code == Some(1) && stderr.contains(&cure), "{key}: {stderr}");
+    }
+}
+
+#[test]
 fn data_directory_that_cannot_be_made_exits_1() {
     let directory = tempfile::tempdir().unwrap();
     let (output, stderr) = output(&mut warrenmq(directory.path(), "", &["--data-dir", "node.conf/data"]));

@@ -201,4 +201,13 @@ fn a_broker_that_is_not_there_or_refuses_is_an_error() {
     let output = command.args(["perf", "--uri", &uri]).output().expect("the binary runs");
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("403 ACCESS_REFUSED"), "{output:?}");
+
+    // The port of a client is taken, and takes no connections.
+    let client = std::net::TcpStream::connect(&node.address).expect("it listens");
+    let closed = client.local_addr().expect("it is bound");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_warrenmq"));
+    let output = command.args(["perf", "--uri", &closed.to_string()]).output().expect("the binary runs");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!((output.status.code(), said.matches("refused").count()), (Some(1), 1), "{said}");
+    assert!(said.contains(&format!("port {} of 127.0.0.1", closed.port())) && said.ends_with("--uri\n"), "{said}");
 }

@@ -34,7 +34,7 @@ fn listen(address: std::net::SocketAddr) -> Result<tokio::net::TcpListener, Star
     std::net::TcpListener::bind(address)
         .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
         .and_then(tokio::net::TcpListener::from_std)
-        .map_err(|error| StartError::Links(format!("cannot listen on {address}: {error}")))
+        .map_err(|source| StartError::Listen { address, source })
 }
 
 impl Node {

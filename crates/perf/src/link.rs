@@ -65,7 +65,13 @@ impl Link {
         let stream = loop {
             match TcpStream::connect((uri.host.as_str(), uri.port)).await {
                 Ok(stream) => break stream,
-                Err(error) if Instant::now() >= deadline => return Err(error.into()),
+                Err(error) if Instant::now() >= deadline => {
+                    let Uri { host, port, .. } = uri;
+                    let text = format!(
+                        "cannot connect to port {port} of {host}: {error}. Start a broker there, or name another with --uri"
+                    );
+                    return Err(std::io::Error::new(error.kind(), text).into());
+                }
                 Err(_) => tokio::time::sleep(RETRY_EVERY).await,
             }
         };

@@ -25,7 +25,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 pub async fn asked_to_join(settings: &ClusterSettings) -> Result<String, StartError> {
     let credentials = Credentials::load(settings)?;
     let Some(address) = settings.listen else { return std::future::pending().await };
-    let cannot_listen = |error| StartError::Links(format!("cannot listen on {address}: {error}"));
+    let cannot_listen = |source| StartError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(cannot_listen)?;
     let local = stranger(settings)?;
     let mut strangers = JoinSet::new();

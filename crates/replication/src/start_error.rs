@@ -27,6 +27,14 @@ pub enum StartError {
     /// The node cannot be in its cluster as it is set up.
     #[error("the cluster: {0}")]
     Links(String),
+    /// The address for other nodes cannot be had.
+    #[error("the cluster: cannot listen on {address}: {source}")]
+    Listen {
+        /// As it is configured.
+        address: std::net::SocketAddr,
+        /// What the system says.
+        source: std::io::Error,
+    },
     /// The system refused a thread.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),

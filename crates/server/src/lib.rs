@@ -107,7 +107,7 @@ fn run(cli: Cli) -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             // Not as a log line: these may not go to a place that the operator sees.
-            logging::say(&format!("warrenmq: {error:#}\n"));
+            logging::say(&format!("warrenmq: {}\n", start_errors::in_one_line(&error)));
             ExitCode::FAILURE
         }
     };

@@ -13,6 +13,7 @@ use crate::config::{Config, HttpAddress, HttpsConfig, ManagementConfig, Promethe
 use crate::ctl::Listener;
 use crate::listeners::{self, Bound};
 use crate::node::App;
+use crate::start_errors::cannot_listen_for;
 use crate::{open_files, tls};
 
 /// Something that is served over HTTP, and the key that moves it.
@@ -70,18 +71,14 @@ pub(crate) fn bind(at: HttpAddress, with_tls: Option<&HttpsConfig>, purpose: Pur
                     "started without {name}: cannot listen on {address}: {error}. {key} chooses another one"
                 );
             }
-            Err(error) => {
-                return Err(error)
-                    .with_context(|| format!("cannot listen on {address} for {name}; {key} chooses another one"));
-            }
+            Err(error) => return Err(cannot_listen_for(name, key, address, &error)),
         }
     }
     if let Some(config) = with_tls {
         let tls = tls::for_http(config, name)?;
-        let bound = listeners::bind(config.listen).with_context(|| {
-            let key = key.replace("tcp", "ssl");
-            format!("cannot listen on {} for {name} with TLS; {key} chooses another one", config.listen)
-        })?;
+        let (name, key) = (format!("{name} with TLS"), key.replace("tcp", "ssl"));
+        let bound =
+            listeners::bind(config.listen).map_err(|error| cannot_listen_for(&name, &key, config.listen, &error))?;
         addresses.push(Address { bound, is_optional: false, tls: Some(tls) });
     }
     Ok(Taken { purpose, addresses })

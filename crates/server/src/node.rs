@@ -26,7 +26,7 @@ use crate::listeners::Bound;
 use crate::node_settings::{log_settings, settings, total_memory_bytes};
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
-use crate::start_errors::cannot_listen;
+use crate::start_errors::{cannot_listen, cannot_listen_for, of_broker};
 use crate::{definitions, listeners, management_api, open_files, peer_discovery, proxy_protocol, tls, web_amqp};
 
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
@@ -109,13 +109,14 @@ pub(crate) async fn run(
     let mut bound = Vec::new();
     // Whether it can listen is known at once; it does when it can serve.
     for (address, tls) in config.listeners.iter().map(|address| (*address, None)).chain(with_tls) {
-        let socket = listeners::bind(address).map_err(|error| cannot_listen(address, &error))?;
+        let key = if tls.is_some() { "listeners.ssl.default" } else { "listeners.tcp.default or --listen" };
+        let socket = listeners::bind(address).map_err(|error| cannot_listen(key, address, &error))?;
         bound.push((socket, address, tls, Language::Amqp));
     }
     for (address, tls) in web_amqp::addresses(config)? {
-        let socket = listeners::bind(address).with_context(|| {
-            format!("cannot listen on {address} for AMQP over WebSocket; web_amqp.tcp.port chooses another one")
-        })?;
+        let key = if tls.is_some() { "web_amqp.ssl.port" } else { "web_amqp.tcp.port" };
+        let socket =
+            listeners::bind(address).map_err(|error| cannot_listen_for("AMQP over WebSocket", key, address, &error))?;
         bound.push((socket, address, tls, Language::WebSocket(web_amqp::settings(config))));
     }
     bound.extend(bind_for_streams(config, tls.as_ref())?);
@@ -128,7 +129,7 @@ pub(crate) async fn run(
         () = shutdown.requested() => return Ok(()),
     };
     let claimed = || _ = phase.send_replace(Phase::Reading);
-    let broker = Broker::start_telling(settings, claimed).context("the node cannot start")?;
+    let broker = Broker::start_telling(settings, claimed).map_err(of_broker).context("the node cannot start")?;
     phase.send_replace(Phase::Waiting(Arc::clone(&broker), Need::Majority));
     if let (Some(place), Some(wanted)) = (&mut place, &config.cluster.discovery) {
         place.clean_up(wanted, &broker);
@@ -160,7 +161,7 @@ pub(crate) async fn run(
                 start_without_streams(address, &error);
                 continue;
             }
-            listener => listener.with_context(|| format!("cannot listen on {address}"))?,
+            listener => listener.map_err(|error| cannot_listen("the key that names it", address, &error))?,
         };
         let proxies = config.proxy_protocol.then_some(config.handshake_timeout);
         let rate = rate.clone();
@@ -263,9 +264,7 @@ fn bind_for_streams(config: &Config, tls: Option<&Arc<TlsAcceptor>>) -> anyhow::
             Err(error) if stream.is_optional && tls.is_none() => start_without_streams(address, &error),
             Err(error) => {
                 let key = if tls.is_some() { "stream.listeners.ssl.default" } else { "stream.listeners.tcp.default" };
-                return Err(error).with_context(|| {
-                    format!("cannot listen on {address} for the stream protocol; {key} chooses another address")
-                });
+                return Err(cannot_listen_for("the stream protocol", key, address, &error));
             }
         }
     }

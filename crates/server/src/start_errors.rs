@@ -5,17 +5,23 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
+use broker::StartError;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use crate::config::ListenAddress;
 
-/// Makes the data directory and the folder of the log, if they are not there yet.
+/// Makes the data directory and the folder of the log, if they are not there yet: the former for this user alone.
 ///
 /// # Errors
 /// They cannot be made, or belong to somebody else.
 pub(crate) fn prepare(data_dir: &Path, log_file: Option<&Path>) -> anyhow::Result<()> {
+    let is_new = !data_dir.exists();
     prepare_directory(data_dir, "the data directory", "--data-dir")?;
+    if is_new {
+        // Messages and hashes of passwords are in it. A file system without modes keeps its own.
+        let _ = std::fs::set_permissions(data_dir, std::fs::Permissions::from_mode(0o700));
+    }
     match log_file.and_then(Path::parent) {
         Some(folder) => prepare_directory(folder, "the folder of the log", "log.file"),
         None => Ok(()),
@@ -43,9 +49,37 @@ fn prepare_directory(directory: &Path, what: &str, key: &str) -> anyhow::Result<
     ))
 }
 
-/// Why an address cannot be listened on.
-pub(crate) fn cannot_listen(address: ListenAddress, error: &io::Error) -> anyhow::Error {
-    let why = match error.kind() {
+/// An error with its causes, but for those that it has quoted already.
+pub(crate) fn in_one_line(error: &anyhow::Error) -> String {
+    let causes = error.chain().skip(1).map(ToString::to_string);
+    causes.fold(error.to_string(), |line, cause| if line.ends_with(&cause) { line } else { format!("{line}: {cause}") })
+}
+
+/// Why the broker does not start, with the process that has its port for other nodes, if that is why.
+pub(crate) fn of_broker(error: StartError) -> anyhow::Error {
+    match error {
+        StartError::Listen { address, source } => {
+            cannot_listen_for("other nodes", "cluster.listen or --cluster-listen", ListenAddress::Ip(address), &source)
+        }
+        other => other.into(),
+    }
+}
+
+/// Why an address for AMQP cannot be listened on. `key` chooses it.
+pub(crate) fn cannot_listen(key: &str, address: ListenAddress, error: &io::Error) -> anyhow::Error {
+    anyhow!("cannot listen on {address}: {}, or choose another one with {key}", cause_and_cure(address, error))
+}
+
+/// The same of an address with another purpose.
+pub(crate) fn cannot_listen_for(purpose: &str, key: &str, address: ListenAddress, error: &io::Error) -> anyhow::Error {
+    anyhow!(
+        "cannot listen on {address} for {purpose}: {}, or choose another one with {key}",
+        cause_and_cure(address, error)
+    )
+}
+
+fn cause_and_cure(address: ListenAddress, error: &io::Error) -> String {
+    match error.kind() {
         ErrorKind::AddrInUse => match holder(address.port()) {
             Some((pid, name)) => format!("{name} has the port, process {pid}. Stop it"),
             None => "another program has the port. Stop it (`ss -ltnp` says which)".to_owned(),
@@ -55,8 +89,7 @@ pub(crate) fn cannot_listen(address: ListenAddress, error: &io::Error) -> anyhow
             "this machine does not have the address. `ip address` shows those it has".to_owned()
         }
         _ => error.to_string(),
-    };
-    anyhow!("cannot listen on {address}: {why}, or choose another one with listeners.tcp.default or --listen")
+    }
 }
 
 /// The process that listens on a TCP port, and its name, as far as this user may see it.
@@ -88,9 +121,25 @@ mod tests {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = ListenAddress::Ip(taken.local_addr().expect("bound"));
         let error = crate::listeners::bind(address).expect_err("in use");
-        let text = format!("{:#}", cannot_listen(address, &error));
+        let text = format!("{:#}", cannot_listen("listeners.tcp.default", address, &error));
         assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
         assert!(text.contains("choose another one with listeners.tcp.default"), "{text}");
+    }
+
+    #[test]
+    fn a_cause_is_told_once() {
+        let error = anyhow!("no space").context("cannot write x: no space").context("no start");
+        assert_eq!(in_one_line(&error), "no start: cannot write x: no space");
+    }
+
+    #[test]
+    fn a_new_data_directory_is_private_and_one_that_is_there_stays_as_it_is() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let data = directory.path().join("data");
+        let mode = || prepare(&data, None).map(|()| std::fs::metadata(&data).expect("there").mode() & 0o777).ok();
+        assert_eq!(mode(), Some(0o700));
+        std::fs::set_permissions(&data, std::fs::Permissions::from_mode(0o750)).expect("its own");
+        assert_eq!(mode(), Some(0o750));
     }
 
     #[test]
