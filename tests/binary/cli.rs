@@ -171,6 +171,20 @@ fn each_port_in_use_is_told_with_its_holder_and_its_key() {
 }
 
 #[test]
+fn a_secret_that_is_missing_or_short_is_told_with_its_file_and_how_to_make_one() {
+    for file in ["missing", "short"] {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("short"), "abc").unwrap();
+        let config = format!("cluster.listen = 127.0.0.1:0\ncluster.secret_file = {file}\n");
+        let arguments = ["--listen", "127.0.0.1:0", "--node-name", "a", "--peers", "a=127.0.0.1:1"];
+        let node = Node::start(warrenmq(directory.path(), &config, &arguments));
+        assert_eq!(node.ready, "", "{file}");
+        let (code, _, stderr) = node.wait();
+        assert!(code == Some(1) && stderr.contains(&format!("{file}: ")) && stderr.contains("make one"), "{stderr}");
+    }
+}
+
+#[test]
 fn data_directory_that_cannot_be_made_exits_1() {
     let directory = tempfile::tempdir().unwrap();
     let (output, stderr) = output(&mut warrenmq(directory.path(), "", &["--data-dir", "node.conf/data"]));

@@ -422,8 +422,12 @@ impl Credentials {
     /// What is wrong with which file.
     pub fn load(settings: &ClusterSettings) -> Result<Self, StartError> {
         let file = settings.secret_file.display();
-        let secret =
-            std::fs::read(&settings.secret_file).map_err(|error| StartError::Links(format!("{file}: {error}")))?;
+        let secret = std::fs::read(&settings.secret_file).map_err(|error| {
+            StartError::Links(format!(
+                "{file}: {error}. It is to hold the secret that all nodes share: copy it from one of them, or make one \
+                 (head -c 32 /dev/urandom | base64), readable by the node's user"
+            ))
+        })?;
         if secret.trim_ascii().len() < MIN_SECRET_BYTES {
             return Err(StartError::Links(format!(
                 "{file}: a secret has at least {MIN_SECRET_BYTES} bytes: make one (head -c 32 /dev/urandom | base64) and copy it to all nodes"
