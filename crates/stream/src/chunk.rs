@@ -11,7 +11,7 @@
 //! | 24 | 8 | offset of the first message: the chunk's id |
 //! | 32 | 4 | CRC-32 of the data |
 //! | 36 | 4 | bytes of data |
-//! | 40 | 4 | bytes of trailer: 0 |
+//! | 40 | 4 | bytes of the trailer that RabbitMQ has for these publishers; no trailer is stored or sent |
 //! | 44 | 1 | bytes of filter |
 //! | 45 | 3 | on disk the lower bits of the CRC-32 of all before and of the filter; zeros on the wire |
 //!
@@ -42,6 +42,8 @@ const SEAL_AT: usize = 45;
 const IS_BATCH: u8 = 0x80;
 const BATCH_HEAD_BYTES: usize = 11;
 const LENGTH_BYTES: usize = 4;
+/// Bytes of a publisher's entry in RabbitMQ's trailer, without its reference: type, length of the reference and last publishing id.
+const TRAILER_ENTRY_BYTES: usize = 10;
 
 /// What the header of a chunk says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +60,8 @@ pub struct Header {
     pub crc32: u32,
     /// Length of the data.
     pub data_bytes: u32,
+    /// Length of the trailer, as RabbitMQ reports it to clients. The trailer itself does not exist.
+    pub trailer_bytes: u32,
     /// Length of the filter between header and data.
     pub filter_bytes: u8,
 }
@@ -76,6 +80,7 @@ impl Header {
         put(24, &self.first_offset.to_be_bytes());
         put(32, &self.crc32.to_be_bytes());
         put(36, &self.data_bytes.to_be_bytes());
+        put(40, &self.trailer_bytes.to_be_bytes());
         put(44, &[self.filter_bytes]);
         bytes
     }
@@ -98,6 +103,7 @@ impl Header {
             first_offset: u64::from_be_bytes(field(head, 24)),
             crc32: u32::from_be_bytes(field(head, 32)),
             data_bytes: u32::from_be_bytes(field(head, 36)),
+            trailer_bytes: u32::from_be_bytes(field(head, 40)),
             filter_bytes: head[44],
         };
         let filter = rest.get(..header.filter_bytes.into())?;
@@ -252,6 +258,8 @@ pub struct ChunkBuilder {
     pub(crate) data_bytes: usize,
     /// What messages say of themselves for filters; the empty one stands for those that say nothing.
     values: BTreeSet<Box<[u8]>>,
+    /// The references of the named publishers whose messages it has.
+    pub(crate) publishers: BTreeSet<Box<[u8]>>,
 }
 
 impl ChunkBuilder {
@@ -333,6 +341,7 @@ impl ChunkBuilder {
     pub(crate) fn header(&self, first_offset: u64, timestamp_ms: i64, filter: &[u8]) -> Header {
         let mut crc = crc32fast::Hasher::new();
         self.data().for_each(|part| crc.update(part));
+        let trailer_bytes: usize = self.publishers.iter().map(|reference| TRAILER_ENTRY_BYTES + reference.len()).sum();
         Header {
             entries: u16::try_from(self.entries).expect("a builder that is full is not added to"),
             records: self.records,
@@ -340,6 +349,7 @@ impl ChunkBuilder {
             first_offset,
             crc32: crc.finalize(),
             data_bytes: u32::try_from(self.data_bytes).expect("entries of a log are smaller than 4 GiB"),
+            trailer_bytes: u32::try_from(trailer_bytes).unwrap_or(u32::MAX),
             filter_bytes: u8::try_from(filter.len()).expect("filters have at most 255 bytes"),
         }
     }
@@ -363,6 +373,7 @@ mod tests {
             first_offset: 99,
             crc32: 5,
             data_bytes: 300,
+            trailer_bytes: 15,
             filter_bytes: 3,
         };
         let bytes = [&header.to_disk(b"abc")[..], b"abc", b"data"].concat();

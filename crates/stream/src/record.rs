@@ -232,6 +232,7 @@ impl Append {
             Self::add_some(chunk, &ids, &data, first_new);
         }
         tracking.set_publisher(&publisher, last);
+        chunk.publishers.insert(publisher);
     }
 
     /// Adds the entries whose ids rise above all that came before.
@@ -288,6 +289,12 @@ mod tests {
         assert_eq!(add(Some("other"), &[1]), 1);
         assert_eq!((add(None, &[1]), add(None, &[1])), (1, 1), "without a reference nothing is");
         assert_eq!(tracking.publisher(b"p"), Some(13));
+        let header = chunk.header(0, 0, &[]).to_wire();
+        assert_eq!(
+            header[40..44],
+            26_u32.to_be_bytes(),
+            "the trailer has 10 bytes and the reference for each publisher"
+        );
     }
 
     #[test]
