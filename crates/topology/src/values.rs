@@ -5,6 +5,9 @@ use serde_json::{Map, Number, Value};
 
 use crate::type_name;
 
+/// How RabbitMQ's HTTP API shows a field without a value. Definitions have `null`, which an import turns back into such a field.
+const VOID: &str = "undefined";
+
 /// A table as an object: what definitions have.
 #[must_use]
 pub fn object(table: &FieldTable) -> Value {
@@ -97,6 +100,7 @@ pub fn untyped(triples: &Value) -> Value {
 fn forget_types(kind: &str, value: &Value) -> Value {
     match (kind, value) {
         ("table", value) => untyped(value),
+        ("void", _) => VOID.into(),
         ("array", Value::Array(items)) => {
             let item = |pair: &Value| Some(forget_types(pair.get(0)?.as_str()?, pair.get(1)?));
             items.iter().filter_map(item).collect()
@@ -112,7 +116,7 @@ pub fn properties(properties: Properties<'_>) -> Map<String, Value> {
     let all = [
         ("content_type", text(properties.content_type())),
         ("content_encoding", text(properties.content_encoding())),
-        ("headers", properties.headers().map(|headers| object(&headers.to_table()))),
+        ("headers", properties.headers().map(|headers| untyped(&triples(&headers.to_table())))),
         ("delivery_mode", properties.delivery_mode().map(Value::from)),
         ("priority", properties.priority().map(Value::from)),
         ("correlation_id", text(properties.correlation_id())),
@@ -216,6 +220,13 @@ mod tests {
         let value = json!({"a": 1, "c": [true, "x", {"d": -2.5}], "e": {"f": []}});
         let Value::Object(fields) = &value else { unreachable!() };
         assert_eq!(untyped(&triples(&table(fields))), value);
+    }
+
+    #[test]
+    fn a_field_without_a_value_is_listed_as_undefined() {
+        let value = json!({"a": null, "b": [null], "c": {"d": null}});
+        let listed = untyped(&triples(&table(value.as_object().expect("an object"))));
+        assert_eq!(listed, json!({"a": "undefined", "b": ["undefined"], "c": {"d": "undefined"}}));
     }
 
     #[test]
