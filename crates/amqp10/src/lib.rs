@@ -35,6 +35,7 @@ pub mod frame;
 pub mod message;
 pub mod opening;
 pub mod performative;
+pub mod semantics;
 pub mod session;
 pub mod terminus;
 pub mod transfer;

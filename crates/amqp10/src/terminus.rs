@@ -15,7 +15,7 @@ const COORDINATOR: u64 = 0x30;
 /// A message goes to one receiver.
 pub const MOVE: &str = "move";
 /// A message goes to all receivers.
-const COPY: &str = "copy";
+pub(crate) const COPY: &str = "copy";
 /// The capability of a queue that lives as long as its link.
 pub const TEMPORARY_QUEUE: &str = "temporary-queue";
 /// The capability of an address for answers that no queue keeps.
@@ -49,6 +49,8 @@ pub struct Terminus<'a> {
     pub outcomes: Value<'a>,
     /// What the client can do, or wants.
     pub capabilities: Value<'a>,
+    /// Whether a source moves or copies its messages; `Null`: the server decides.
+    pub distribution_mode: Value<'a>,
     /// Which messages it wants, of a source.
     pub filter: Value<'a>,
     fields: Items<'a>,
@@ -65,6 +67,13 @@ pub struct Filter<'a> {
     pub value: Value<'a>,
     /// Both, as it was asked for.
     encoded: Value<'a>,
+}
+
+impl Filter<'_> {
+    /// Whether its descriptor is this symbol or this code.
+    pub(crate) fn is(&self, (symbol, code): (&str, u64)) -> bool {
+        self.kind == symbol || matches!(self.encoded, Value::Described(it) if it.descriptor() == Value::Ulong(code))
+    }
 }
 
 impl<'a> Terminus<'a> {
@@ -93,9 +102,16 @@ impl<'a> Terminus<'a> {
             dynamic: kind == Kind::Node && field(4) == Value::Bool(true),
             outcomes: of_source(9),
             capabilities: field(if is_source { 10 } else { 6 }),
+            distribution_mode: of_source(6),
             filter: of_source(7),
             fields,
         }
+    }
+
+    /// Whether it names this capability.
+    #[must_use]
+    pub fn has_capability(&self, capability: &str) -> bool {
+        self.capabilities.symbols().any(|one| one == capability)
     }
 
     /// The outcomes that it names and nobody knows.
@@ -107,7 +123,7 @@ impl<'a> Terminus<'a> {
     /// Whether it asks for a queue that lives as long as its link.
     #[must_use]
     pub fn wants_temporary_queue(&self) -> bool {
-        self.dynamic && self.address == Value::Null && self.capabilities.symbols().any(|one| one == TEMPORARY_QUEUE)
+        self.dynamic && self.address == Value::Null && self.has_capability(TEMPORARY_QUEUE)
     }
 
     /// Whether it asks for an address for answers that no queue keeps.
@@ -116,7 +132,7 @@ impl<'a> Terminus<'a> {
         let field = |place| self.fields.iter().nth(place).and_then(Result::ok).unwrap_or(Value::Null);
         self.dynamic
             && self.address == Value::Null
-            && self.capabilities.symbols().any(|one| one == VOLATILE_QUEUE)
+            && self.has_capability(VOLATILE_QUEUE)
             && self.durable == 0
             && field(2) == Value::Symbol(LINK_DETACH)
             && matches!(field(3), Value::Null | Value::Uint(0))

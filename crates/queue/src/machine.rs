@@ -316,12 +316,7 @@ impl Machine {
                     }
                 }
                 Outcome::Requeue => self.come_back(consumer, sequence, false),
-                Outcome::Fail => {
-                    if !consumer.is_mover() {
-                        self.note_failure(sequence);
-                    }
-                    self.come_back(consumer, sequence, true);
-                }
+                Outcome::Fail => self.come_back(consumer, sequence, true),
             }
         }
         self.unacked -= u64::from(count);
@@ -456,7 +451,7 @@ impl Machine {
             self.tally.got_nothing += 1;
             return None;
         };
-        let (attempts, annotated) = (self.returns.attempts(sequence), self.annotated(sequence));
+        let (attempts, annotated) = (self.attempts(sequence), self.annotated(sequence));
         let (message, redelivered) = self.hand_out(sequence, holder, no_ack);
         let message = annotated.unwrap_or(message);
         self.tally.handed_out(true, no_ack, redelivered);
@@ -528,7 +523,7 @@ impl Machine {
                 self.consumers.park(slot);
                 continue;
             }
-            let attempts = self.returns.attempts(sequence);
+            let attempts = self.attempts(sequence);
             let (message, redelivered) = self.hand_out(sequence, id, no_ack);
             let message = annotated.unwrap_or(message);
             self.tally.handed_out(false, no_ack, redelivered);

@@ -187,17 +187,23 @@ impl Machine {
         }
     }
 
-    /// A consumer says that it has failed with a message.
-    pub(crate) fn note_failure(&mut self, sequence: Sequence) {
-        if !self.settings.limits.as_deref().is_some_and(|limits| limits.tracks_returns) {
-            let failures = self.returns.failures.entry(sequence.0).or_default();
-            *failures = failures.saturating_add(1);
+    /// How often a message was returned. A delivery that may have happened before this node took the queue over counts as one failure.
+    #[inline]
+    pub(crate) fn attempts(&self, sequence: Sequence) -> Attempts {
+        let mut attempts = self.returns.attempts(sequence);
+        if sequence < self.reservation.marked && attempts.acquired == 0 {
+            attempts.failed = attempts.failed.saturating_add(1);
         }
+        attempts
     }
 
     /// A message that was out comes back, unless it has failed too often.
     pub(crate) fn give_back(&mut self, sequence: Sequence, failed: bool) {
         let Some(limits) = self.settings.limits.as_deref().filter(|limits| limits.tracks_returns) else {
+            if failed {
+                let failures = self.returns.failures.entry(sequence.0).or_default();
+                *failures = failures.saturating_add(1);
+            }
             return self.make_ready(sequence);
         };
         let (limit, retry) = (limits.delivery_limit, limits.retry);

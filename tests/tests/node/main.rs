@@ -4,6 +4,7 @@
 
 mod administration;
 mod amqp10;
+mod amqp10_jms;
 mod amqp10_logins;
 mod amqp10_outcomes;
 mod auth_http;

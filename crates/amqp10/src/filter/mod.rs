@@ -15,9 +15,9 @@ use crate::message::Message;
 use crate::value::{Described, Value};
 
 /// Names and codes of descriptors.
-const PROPERTIES: (&str, u64) = ("amqp:properties-filter", 0x173);
-const APPLICATION_PROPERTIES: (&str, u64) = ("amqp:application-properties-filter", 0x174);
-const SQL: (&str, u64) = ("amqp:sql-filter", 0x120);
+pub(crate) const PROPERTIES: (&str, u64) = ("amqp:properties-filter", 0x173);
+pub(crate) const APPLICATION_PROPERTIES: (&str, u64) = ("amqp:application-properties-filter", 0x174);
+pub(crate) const SQL: (&str, u64) = ("amqp:sql-filter", 0x120);
 /// The key of a filter in SQL.
 const SQL_NAME: &str = "sql-filter";
 

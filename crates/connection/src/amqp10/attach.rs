@@ -7,6 +7,7 @@ use amqp::{AMQPValue, Exception, FieldTable, MethodId};
 use amqp10::address::{self, Source, Target};
 use amqp10::filter::Filters;
 use amqp10::performative::Attach;
+use amqp10::semantics::{self, SourceNode};
 use amqp10::session::{End, LinkRequest};
 use amqp10::terminus::{self, Filter, Kind, Terminus};
 use amqp10::value::Value;
@@ -59,6 +60,12 @@ pub(super) enum Refusal {
     Link(Error),
     /// Something worse.
     Fault(Fault10),
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Self::Link(error)
+    }
 }
 
 impl From<Fault10> for Refusal {
@@ -165,6 +172,7 @@ impl Session {
         let mut steps = Vec::new();
         if let Some(queue) = queue {
             if queue.is_declared {
+                semantics::check_queue_target(&target)?;
                 steps.extend(self.declare_missing(&queue.name, durable));
             } else {
                 self.check_queue(&queue.name)?;
@@ -246,6 +254,7 @@ impl Session {
             if !source.wants_temporary_queue() {
                 return Err(refused(Condition::NotImplemented, "Dynamic source not supported"));
             }
+            semantics::check_source(&source, SourceNode::Subscription)?;
             let steps = vec![consume(link, ""), declare("", false, true)];
             return self.begin_attaching(number, link, steps, credit);
         }
@@ -255,12 +264,14 @@ impl Session {
             self.check_queue(&queue)?;
             self.check_read(&queue)?;
             self.check_owner(&queue)?;
+            self.check_semantics(&source, &queue)?;
             return self.begin_attaching(number, link, vec![consume(link, &queue)], credit);
         }
         self.check_version_1(address)?;
         let durable = source.durable > 0;
         let steps = match address::old_source(address).ok_or_else(|| bad_address(source.address))? {
             Source::Queue(queue) if queue.is_declared => {
+                self.check_semantics(&source, &queue.name)?;
                 let declare = self.declare_missing(&queue.name, durable);
                 std::iter::once(consume(link, &queue.name)).chain(declare).collect()
             }
@@ -268,9 +279,11 @@ impl Session {
                 self.check_queue(&queue.name)?;
                 self.check_read(&queue.name)?;
                 self.check_owner(&queue.name)?;
+                self.check_semantics(&source, &queue.name)?;
                 vec![consume(link, &queue.name)]
             }
             Source::Binding { exchange, key } => {
+                semantics::check_source(&source, SourceNode::Subscription)?;
                 let bind = queue_class::Bind {
                     exchange: exchange.as_str().into(),
                     routing_key: key.as_str().into(),
@@ -281,6 +294,12 @@ impl Session {
             }
         };
         self.begin_attaching(number, link, steps, credit)
+    }
+
+    /// Checks that a queue delivers messages in the way that the source asks for.
+    fn check_semantics(&self, source: &Terminus<'_>, queue: &str) -> Result<(), Error> {
+        let is_stream = self.vhost().read().find_queue(queue).is_some_and(|found| found.kind == QueueKind::Stream);
+        semantics::check_source(source, if is_stream { SourceNode::Stream } else { SourceNode::Queue })
     }
 
     fn check_read(&self, queue: &str) -> Result<(), Refusal> {

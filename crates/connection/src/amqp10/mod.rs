@@ -14,6 +14,7 @@ mod attach;
 mod credit;
 pub(crate) mod deliver;
 mod describe;
+mod detach;
 mod held;
 mod management;
 pub(crate) mod opening;
@@ -39,6 +40,7 @@ use rustc_hash::FxHashMap;
 
 use self::attach::Attaching;
 use self::credit::Drain;
+use self::detach::Detaching;
 use self::held::Held;
 use self::management::Request;
 use self::publish::{Published, Sender};
@@ -121,6 +123,7 @@ enum Asked {
     Link(Box<Attaching>),
     Request(Box<Request>),
     Drain(Drain),
+    Detach(Detaching),
 }
 
 /// The channel of a session: 0 is the connection in 0-9-1, and a session here.
@@ -374,13 +377,7 @@ impl Session {
             Performative::Transfer(transfer) => self.transfer(number, &transfer, payload),
             Performative::Flow(flow) => self.flow(number, &flow),
             Performative::Disposition(disposition) => self.disposition(number, &disposition),
-            Performative::Detach(detach) => {
-                if self.forget_link(number, detach.handle) {
-                    let (talk, out) = self.talk(number);
-                    talk.detached(detach.handle, detach.closed, out);
-                }
-                Ok(())
-            }
+            Performative::Detach(detach) => self.detach_link(number, detach.handle, detach.closed),
             Performative::End => {
                 self.end_links(number);
                 self.client_closes_channel(number);
@@ -520,6 +517,10 @@ impl Session {
         match self.conversation(number).asked.take() {
             Some(Asked::Link(attaching)) => self.go_on_attaching(number, attaching, answer),
             Some(Asked::Request(request)) => self.answer_request(number, *request, answer),
+            Some(Asked::Detach(detaching)) => {
+                self.consumer_detached(number, &detaching);
+                Ok(())
+            }
             Some(Asked::Drain(_)) | None => answer.map(|_| ()).map_err(Fault10::from),
         }
     }

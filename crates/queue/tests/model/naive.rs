@@ -370,12 +370,12 @@ impl Naive {
             let entry = &mut self.messages[at];
             entry.redelivered = true;
             entry.state = State::Ready;
+            entry.attempts.failed += u32::from(failed);
             if !limits.tracks_returns {
                 continue;
             }
             entry.back_since = Some(back_since);
             entry.attempts.acquired += 1;
-            entry.attempts.failed += u32::from(failed);
             let failures = entry.attempts.failed;
             if limits.delivery_limit.is_some_and(|limit| failures > limit) {
                 self.given_up += u64::from(!limits.dead_letters);
@@ -516,14 +516,7 @@ impl Model {
         let Some(queue) = self.queues.get_mut(&queue) else { return };
         match outcome {
             Outcome::Requeue => queue.requeue(holder, sequences, false, now),
-            Outcome::Fail => {
-                if !queue.limits().tracks_returns && !holder.is_mover() {
-                    let failed =
-                        |entry: &&mut Entry| entry.state == State::Out(holder) && sequences.contains(&entry.sequence);
-                    queue.messages.iter_mut().filter(failed).for_each(|entry| entry.attempts.failed += 1);
-                }
-                queue.requeue(holder, sequences, true, now);
-            }
+            Outcome::Fail => queue.requeue(holder, sequences, true, now),
             Outcome::Ack | Outcome::Discard => {
                 for sequence in sequences {
                     // What a mover settles leaves also if it seems to be with nobody.

@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertArrayEquals;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertNotNull;
 import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import jakarta.jms.BytesMessage;
@@ -16,7 +17,9 @@ import jakarta.jms.Queue;
 import jakarta.jms.Session;
 import jakarta.jms.TemporaryQueue;
 import jakarta.jms.TextMessage;
+import java.util.HashSet;
 import java.util.Map;
+import java.util.Set;
 import java.util.UUID;
 import org.apache.qpid.jms.JmsConnectionFactory;
 import org.junit.jupiter.api.AfterEach;
@@ -41,7 +44,6 @@ class JmsTest {
         factory.setHost(Amqp10Test.broker().getHost());
         factory.setPort(Amqp10Test.broker().getPort());
         old = factory.newConnection();
-        // A queue that counts deliveries: by that alone JMS knows that a message came before.
         old.createChannel().queueDeclare(name, true, false, false, Map.of("x-queue-type", "quorum"));
         link = new BreakableLink(Amqp10Test.broker().getHost(), Amqp10Test.broker().getPort());
         String options = "?failover.reconnectDelay=50&failover.useReconnectBackOff=false";
@@ -96,6 +98,38 @@ class JmsTest {
         assertNull(consumer.receiveNoWait());
         session.close();
         assertEquals(0, old.createChannel().messageCount(name));
+    }
+
+    @Test
+    void aConsumerPerMessageLosesNothing() throws Exception {
+        // More than the default delivery limit of a quorum queue, which is 20.
+        int count = 30;
+        Session session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
+        MessageProducer producer = session.createProducer(queue(session, name));
+        for (int number = 0; number < count; number++) {
+            producer.send(session.createTextMessage("m" + number));
+        }
+        Set<String> received = new HashSet<>();
+        for (int number = 0; number < count; number++) {
+            try (MessageConsumer consumer = session.createConsumer(queue(session, name))) {
+                TextMessage message = (TextMessage) consumer.receive(PATIENCE_MS);
+                assertEquals(1, message.getIntProperty("JMSXDeliveryCount"));
+                received.add(message.getText());
+            }
+        }
+        assertEquals(count, received.size());
+    }
+
+    @Test
+    void browsersSelectorsAndTopicsAreRefused() throws Exception {
+        Session session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
+        Queue queue = queue(session, name);
+        session.createProducer(queue).send(session.createTextMessage("one"));
+        assertThrows(JMSException.class, () -> session.createBrowser(queue).getEnumeration());
+        assertThrows(JMSException.class, () -> session.createConsumer(queue, "colour = 'blue'"));
+        assertThrows(JMSException.class, () -> session.createConsumer(session.createTopic(name)));
+        assertThrows(JMSException.class, () -> session.createProducer(session.createTopic(name)));
+        assertEquals(1, old.createChannel().messageCount(name));
     }
 
     @Test
