@@ -7,6 +7,7 @@ mod connection_facts;
 mod connections;
 mod description;
 mod direct_replies;
+mod feature_level;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handle;
@@ -22,6 +23,7 @@ pub use connection_facts::{address, of_closed_connection, of_connection};
 pub use connections::Connections;
 pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description, unmapped};
 pub use direct_replies::{ADDRESS_PREFIX, DirectReplies, ReplyConsumer, ReplyKey, Requester, RequesterQuestion};
+pub use feature_level::FeatureLevel;
 pub use handle::{ConnectionHandle, Event, ReadAhead, ServeNow};
 pub use limiter::{Limit, Limiter, Share};
 pub use link_credit::LinkCredit;

@@ -20,6 +20,7 @@ use topology::ExchangeState as ExchangeStates;
 use self::events::{put_event, read_event};
 use self::fields::{Reader, Writer};
 use self::ops::{put_op, read_op};
+use crate::feature_level::FeatureLevel;
 use crate::handle::Event;
 use crate::metadata_input::Progress;
 
@@ -28,6 +29,9 @@ const COPY_BELOW_BYTES: usize = 4096;
 
 /// Most nodes that one tells another about: those of a cluster, and those of a configuration.
 pub const MAX_NODES: usize = 2 * cluster::MAX_MEMBERS;
+
+/// Bits of the alarm byte that announce the levels below [`FeatureLevel::NEGOTIATED`]. Nodes of those levels read only these bits.
+const LEVEL_BITS: [(FeatureLevel, u8); 2] = [(FeatureLevel::STREAMS, 0x80), (FeatureLevel::ANNOTATIONS, 0x40)];
 
 /// What a forwarder asks of a host.
 #[derive(Debug)]
@@ -60,8 +64,8 @@ pub enum NodeMessage {
     Changes(Bytes),
     /// How far the sender is in forming a cluster.
     Formation(Bytes),
-    /// Which run of the sender this is, and whether it is short of something.
-    NodeStatus { run: u64, alarms: u8 },
+    /// The sender's run, resource alarms and feature level, and the levels that it knows of other nodes, by member id.
+    NodeStatus { run: u64, alarms: u8, level: FeatureLevel, others: Vec<(u64, FeatureLevel)> },
     /// A message for the consumer that takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
     /// How far the metadata is, between its leader and the others.
@@ -129,10 +133,20 @@ impl NodeMessage {
                 out.byte(4);
                 out.shared(announcement);
             }
-            Self::NodeStatus { run, alarms } => {
+            Self::NodeStatus { run, alarms, level, others } => {
                 out.byte(5);
                 out.number(*run);
-                out.byte(*alarms);
+                let bits = LEVEL_BITS.iter().filter(|(lowest, _)| level >= lowest);
+                out.byte(bits.fold(*alarms, |byte, (_, bit)| byte | bit));
+                // Older nodes ignore the bytes after the alarm byte.
+                if *level >= FeatureLevel::NEGOTIATED {
+                    out.byte(level.0);
+                    out.number(others.len() as u64);
+                    for (member, level) in others {
+                        out.number(*member);
+                        out.byte(level.0);
+                    }
+                }
             }
             Self::DirectReply { key, message } => {
                 out.byte(6);
@@ -221,7 +235,7 @@ fn read_note(input: &mut Reader<'_>) -> Read<NodeMessage> {
         }
         3 => NodeMessage::Changes(input.all()),
         4 => NodeMessage::Formation(input.all()),
-        5 => NodeMessage::NodeStatus { run: input.number()?, alarms: input.byte()? },
+        5 => read_status(input)?,
         6 => NodeMessage::DirectReply { key: input.reply_key()?, message: input.message()? },
         7 => NodeMessage::Progress(Progress::Applied(input.number()?)),
         8 => NodeMessage::Progress(Progress::Question { asked_at_us: input.number()?, applied: input.number()? }),
@@ -250,6 +264,24 @@ fn read_note(input: &mut Reader<'_>) -> Read<NodeMessage> {
         19 => NodeMessage::RequesterIs { number: input.number()?, is_there: input.flag()? },
         _ => return None,
     })
+}
+
+/// Ignores trailing bytes, so that a later release can add fields.
+fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
+    let (run, mut alarms) = (input.number()?, input.byte()?);
+    let (mut level, mut others) = (FeatureLevel::BASE, Vec::new());
+    for (announced, bit) in LEVEL_BITS {
+        if alarms & bit != 0 {
+            (level, alarms) = (announced, alarms & !bit);
+        }
+    }
+    if !input.rest.is_empty() {
+        level = FeatureLevel(input.byte()?);
+        for _ in 0..input.as_::<usize>().filter(|count| *count <= MAX_NODES)? {
+            others.push((input.number()?, FeatureLevel(input.byte()?)));
+        }
+    }
+    Some(NodeMessage::NodeStatus { run, alarms, level, others })
 }
 
 fn put_memories(out: &mut Writer, state: &ExchangeStates) {

@@ -1,5 +1,6 @@
 //! The one who drives the consensus core: takes what happens to it, has it work, and carries out what it wants.
 
+mod features;
 mod members;
 mod others;
 mod start;
@@ -24,6 +25,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
+use crate::feature_levels::StoredLevels;
 use crate::link::Link;
 use crate::pause_detector::PauseDetector;
 use crate::questions::{Asked, Question};
@@ -187,6 +189,10 @@ pub struct Cluster {
     next_session: AtomicU64,
     next_queue: AtomicU32,
     pub(crate) formation: StoredFormation,
+    /// The feature levels of the other nodes.
+    levels: Arc<StoredLevels>,
+    /// The lowest feature level in the cluster.
+    common_level: AtomicU8,
     /// What this node is short of, for the others.
     alarms: AtomicU8,
     /// As many as nodes have said all that their exchanges remember.
@@ -252,6 +258,8 @@ impl Cluster {
             hurry: Notify::new(),
             next_session: AtomicU64::new(1),
             next_queue: AtomicU32::new(0),
+            levels: Arc::new(StoredLevels::load(formation.snapshots.clone())),
+            common_level: AtomicU8::new(0),
             formation,
             alarms: AtomicU8::new(0),
             exchange_states_received: Semaphore::new(0),

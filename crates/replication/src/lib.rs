@@ -5,6 +5,7 @@
 
 mod driver;
 mod exchange_state_sync;
+mod feature_levels;
 mod invitation;
 mod joining;
 mod link;
@@ -19,6 +20,7 @@ pub use driver::{
     Cluster, ClusterNode, INCOMING_GROUP_OFFSET, Inboxes, InlineTurn, MAX_ADDRESS_BYTES, MAX_INLINE_STEPS,
     MAX_MESSAGE_BYTES, MAX_OTHER_NODES, Payload,
 };
+pub use inboxes::FeatureLevel;
 pub use invitation::asked_to_join;
 pub use joining::{JoinError, join_cluster, member_among_peers};
 pub use link::Credentials;

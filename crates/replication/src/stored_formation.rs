@@ -34,7 +34,7 @@ pub struct StoredFormation {
     list: Vec<String>,
     /// It looks for a cluster of others before it begins one alone.
     is_patient: bool,
-    snapshots: Snapshots,
+    pub(crate) snapshots: Snapshots,
     state: Mutex<State>,
     /// What others have agreed to: this node may be among the founders though it had no time to agree.
     agreements: Mutex<Vec<Agreement>>,

@@ -182,7 +182,9 @@ impl ShardConnections {
                 Effect::Activity { consumer: ConsumerId { connection, local }, is_active, ready } => {
                     let away = self.connections.get(&connection).and_then(|peer| peer.away.as_ref());
                     // Nodes of earlier releases do not know the news, which are for clients of AMQP 1.0.
-                    if away.is_none_or(|away| shards.cluster().knows_activity(away.node)) {
+                    if away.is_none_or(|away| {
+                        shards.cluster().peer_supports(away.node, inboxes::FeatureLevel::ANNOTATIONS)
+                    }) {
                         self.send(connection, Event::Activity { consumer: local, is_active, ready });
                     }
                 }

@@ -49,7 +49,10 @@ impl Shards {
         let kind = arguments.inner().get("x-queue-type");
         let is_stream =
             matches!(kind, Some(AMQPValue::LongString(kind)) if kind.as_bytes() == QueueKind::Stream.name().as_bytes());
-        let Some(node) = is_stream.then(|| self.cluster().node_without_streams()).flatten() else { return Ok(()) };
+        let Some(node) = is_stream.then(|| self.cluster().member_below(inboxes::FeatureLevel::STREAMS)).flatten()
+        else {
+            return Ok(());
+        };
         let has_stream = |vhost: &Arc<Vhost>| vhost.read().queues().any(|record| record.kind == QueueKind::Stream);
         if self.directory().vhosts().iter().any(has_stream) {
             return Ok(());

@@ -116,7 +116,11 @@ impl Session {
         };
         let said = Said10::decode(disposition.state).map_err(Said::from)?.ok_or_else(unknown)?;
         let added = match said {
-            Said10::Modified { annotations, .. } if self.node.cluster().all_know_annotations() => added(annotations),
+            Said10::Modified { annotations, .. }
+                if self.node.cluster().all_support(inboxes::FeatureLevel::ANNOTATIONS) =>
+            {
+                added(annotations)
+            }
             _ => None,
         };
         let outcome = match said {

@@ -137,6 +137,21 @@ fn how_far_the_metadata_is_arrives() {
 }
 
 #[test]
+fn the_feature_level_is_compatible_with_the_bits_of_older_nodes() {
+    let status = |level, others| NodeMessage::NodeStatus { run: 7, alarms: 1, level, others };
+    let encodings: [(_, &[u8]); 4] = [
+        (status(FeatureLevel::BASE, vec![]), &[5, 7, 0x01]),
+        (status(FeatureLevel::STREAMS, vec![]), &[5, 7, 0x81]),
+        (status(FeatureLevel::ANNOTATIONS, vec![]), &[5, 7, 0xc1]),
+        (status(FeatureLevel(9), vec![(4, FeatureLevel::STREAMS)]), &[5, 7, 0xc1, 9, 1, 4, 1]),
+    ];
+    for (status, bytes) in encodings {
+        assert_eq!(status.encode().concat(), bytes);
+        assert_eq!(format!("{:?}", sent(&status)), format!("{status:?}"));
+    }
+}
+
+#[test]
 fn a_run_up_to_the_last_number_of_all_is_refused() {
     let mut out = Writer::default();
     out.intervals(&Intervals::one(Sequence(u64::MAX)));

@@ -109,7 +109,7 @@ fn messages() -> Vec<NodeMessage> {
         NodeMessage::ToForwarder { shard: 2, session: 3, events: events() },
         NodeMessage::Changes(b"changes"[..].into()),
         NodeMessage::Formation(b"formation"[..].into()),
-        NodeMessage::NodeStatus { run: 300, alarms: 5 },
+        NodeMessage::NodeStatus { run: 300, alarms: 5, level: FeatureLevel::BASE, others: Vec::new() },
         NodeMessage::DirectReply { key: [9; 22], message: Message::from_parts(b"\0\x01k", b"\0\0", b"body") },
         NodeMessage::Progress(Progress::Applied(7)),
         NodeMessage::Progress(Progress::Question { asked_at_us: 8, applied: 9 }),

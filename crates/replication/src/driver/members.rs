@@ -18,6 +18,7 @@ impl Cluster {
     /// Who belongs to the cluster.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
         self.nodes.write().clone_from(nodes);
+        self.update_common_level();
         self.new_peers.notify_one();
         self.set_members();
     }

@@ -8,18 +8,13 @@ use bytes::Bytes;
 use cluster::MemberId;
 use cluster::wire::{Class, PeerMessage, encode_user};
 use inboxes::MetadataInput;
-use inboxes::{MAX_NODES, NodeMessage, ShardInput, names};
+use inboxes::{FeatureLevel, MAX_NODES, NodeMessage, ShardInput, names};
 use metadata::{NodeRecord, OwnerNode};
 use runtime::Mailbox;
 use storage::GroupId;
 
 use super::{CLOSED_PATIENCE, Cluster, MAX_ADDRESS_BYTES, MAX_OTHER_NODES, PeerState, SILENT_PATIENCE};
 use crate::questions::Question;
-
-/// Beside the alarms of a greeting: the sender is of a release that has streams. Earlier ones pass over it.
-const KNOWS_STREAMS: u8 = 0x80;
-/// The same: it reads logs and states in which consumers add annotations to messages.
-const KNOWS_ANNOTATIONS: u8 = 0x40;
 
 impl Cluster {
     /// What is known of a node, with its place among those that this one has met. It gets one if it has none.
@@ -164,42 +159,10 @@ impl Cluster {
     pub(super) fn status(&self) -> NodeMessage {
         NodeMessage::NodeStatus {
             run: self.run,
-            alarms: self.alarms.load(Ordering::Acquire) | KNOWS_STREAMS | KNOWS_ANNOTATIONS,
+            alarms: self.alarms.load(Ordering::Acquire),
+            level: FeatureLevel::CURRENT,
+            others: self.levels.known.read().list(),
         }
-    }
-
-    /// The name of a node that may be of a release without streams: what others keep of one would harm it. One that was not met since this node's start may be.
-    pub fn node_without_streams(&self) -> Option<Box<str>> {
-        self.node_without(KNOWS_STREAMS)
-    }
-
-    /// Whether all nodes read logs in which consumers add annotations to messages. One that was not met since this node's start may not.
-    pub fn all_know_annotations(&self) -> bool {
-        self.node_without(KNOWS_ANNOTATIONS).is_none()
-    }
-
-    /// Whether a node understands that a consumer is told whether it is the active one: it is of the release that reads annotations, or a later one.
-    pub fn knows_activity(&self, member: MemberId) -> bool {
-        self.peers.read().iter().any(|peer| peer.member == member && peer.alarms & KNOWS_ANNOTATIONS != 0)
-    }
-
-    fn node_without(&self, freshness: u8) -> Option<Box<str>> {
-        let (nodes, peers) = (self.nodes.read(), self.peers.read());
-        let knows = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.alarms & freshness != 0);
-        nodes
-            .iter()
-            .find(|(member, _)| **member != self.me.raw() && !knows(**member))
-            .map(|(_, node)| node.name.clone())
-    }
-
-    /// The name of a node that is here and of an earlier release. It knows neither what is kept of messages of AMQP 1.0 nor that messages are moved ([`queue::Op::Pick`]).
-    pub fn earlier_node(&self) -> Option<Box<str>> {
-        if !self.has_links() {
-            return None;
-        }
-        // Without a run it has said nothing of itself yet.
-        let is_earlier = |peer: &&PeerState| peer.is_up && peer.run != 0 && peer.alarms & KNOWS_STREAMS == 0;
-        self.peers.read().iter().find(is_earlier).map(|peer| peer.name.as_str().into())
     }
 
     /// There is a link to a node.
@@ -304,11 +267,12 @@ impl Cluster {
                 });
                 return self.formation.heard(id, &announcement);
             }
-            NodeMessage::NodeStatus { run, alarms } => {
+            NodeMessage::NodeStatus { run, alarms, level, others } => {
                 let before = self.with_peer(from, |peer, _| {
                     peer.alarms = alarms;
                     std::mem::replace(&mut peer.run, run)
                 });
+                self.levels_received(from, level, &others);
                 if before != 0 && before != run {
                     // It was restarted: what was in its memory is gone.
                     self.inboxes.metadata.send(MetadataInput::IncarnationEnded);

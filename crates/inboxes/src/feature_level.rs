@@ -1,0 +1,21 @@
+//! The feature level: which messages and log entries a node can decode.
+
+/// What a node can decode. Each level includes all lower levels.
+///
+/// A node closes the link on a message that it cannot decode, and stops at a log entry that it cannot decode. A new message, operation or
+/// format is therefore used only when its receivers have the level that introduced it. A release that adds any of them adds one level.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FeatureLevel(pub u8);
+
+impl FeatureLevel {
+    /// The first release with clustering. Also assumed for a node whose level is unknown.
+    pub const BASE: Self = Self(0);
+    /// Streams, AMQP 1.0 messages and [`queue::Op::Pick`].
+    pub const STREAMS: Self = Self(1);
+    /// Annotations that consumers add to messages, and activity notifications for single active consumers.
+    pub const ANNOTATIONS: Self = Self(2);
+    /// Feature levels are announced as numbers. Covers all messages and operations that the same release added.
+    pub const NEGOTIATED: Self = Self(3);
+    /// The level of this build.
+    pub const CURRENT: Self = Self::NEGOTIATED;
+}
