@@ -118,6 +118,13 @@ impl<'a> Properties<'a> {
         Self { raw }
     }
 
+    /// Whether the flags describe exactly the values that follow them. The contents of the headers table are not checked.
+    #[must_use]
+    pub fn is_well_formed(&self) -> bool {
+        EMPTY.len() + self.iter_raw().map(|(_, value)| value.len()).sum::<usize>() == self.raw.len()
+            && self.iter_raw().count() == (self.flags() & !UNUSED_FLAGS).count_ones() as usize
+    }
+
     /// Flags and values, as in a content header behind the body size.
     #[must_use]
     pub fn raw(&self) -> &'a [u8] {

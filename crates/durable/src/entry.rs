@@ -279,8 +279,13 @@ fn decode_after(messages_bytes: usize, payload: &Bytes) -> Option<Decoded> {
     let mut ops = Vec::with_capacity(input.len() / ENQUEUE_BYTES + 1);
     while let Some((&kind, rest)) = input.split_first() {
         input = rest;
-        let mut op = decode_op(kind, &mut input, start)?;
-        if let LogOp::Enqueue { marks, .. } = &mut op {
+        let mut op = decode_op(kind, &mut input)?;
+        if let LogOp::Enqueue { marks, message, .. } = &mut op {
+            if !lies_within(message, start) {
+                // Releases up to 41fb3ac could write this, and then failed to apply it. The message was never confirmed.
+                tracing::warn!("write-ahead log entry refers to a message outside the entry; skipped the message");
+                continue;
+            }
             // Earlier versions did not say.
             marks.ranked |= format < FORMAT_WITH_RANKS;
             marks.timed |= format == OLDEST_FORMAT;
@@ -290,9 +295,15 @@ fn decode_after(messages_bytes: usize, payload: &Bytes) -> Option<Decoded> {
     Some(Decoded { now_ms, ops })
 }
 
-fn decode_op(kind: u8, input: &mut &[u8], messages_bytes: usize) -> Option<LogOp> {
+/// Whether all parts of a message are within the first `messages_bytes` of its entry.
+fn lies_within(message: &MessageRef, messages_bytes: usize) -> bool {
+    let head_bytes = u64::from(message.envelope_bytes) + u64::from(message.properties_bytes);
+    head_bytes <= u64::from(message.len) && u64::from(message.start) + u64::from(message.len) <= messages_bytes as u64
+}
+
+fn decode_op(kind: u8, input: &mut &[u8]) -> Option<LogOp> {
     if let Some(&(_, marks)) = ENQUEUES.iter().find(|(enqueue, _)| *enqueue == kind) {
-        return decode_enqueue(marks, input, messages_bytes);
+        return decode_enqueue(marks, input);
     }
     match kind {
         REMOVE => {
@@ -331,7 +342,7 @@ fn decode_op(kind: u8, input: &mut &[u8], messages_bytes: usize) -> Option<LogOp
     }
 }
 
-fn decode_enqueue(marks: Marks, input: &mut &[u8], messages_bytes: usize) -> Option<LogOp> {
+fn decode_enqueue(marks: Marks, input: &mut &[u8]) -> Option<LogOp> {
     let count: usize = varint::take_as(input)?;
     // Each takes a byte at least: a count beyond that is a lie.
     if count == 0 || count > input.len() {
@@ -350,8 +361,7 @@ fn decode_enqueue(marks: Marks, input: &mut &[u8], messages_bytes: usize) -> Opt
         envelope_bytes: varint::take_as(input)?,
         properties_bytes: varint::take_as(input)?,
     };
-    let end = message.start.checked_add(message.len)?;
-    (end as usize <= messages_bytes).then_some(LogOp::Enqueue { targets, message, marks })
+    Some(LogOp::Enqueue { targets, message, marks })
 }
 
 fn decode_intervals(input: &mut &[u8]) -> Option<Intervals> {
@@ -457,12 +467,14 @@ mod tests {
     }
 
     #[test]
-    fn a_message_outside_its_entry_is_refused() {
+    fn a_message_outside_its_entry_is_skipped() {
         let mut payload = b"0123456789".to_vec();
         let mut ops = Ops::new(0);
         ops.enqueue(&[QueueId(7)], &message(5, 6), Marks::default());
+        ops.create(QueueId(8));
         ops.finish(&mut payload);
-        assert_eq!(decode(&Bytes::from(payload)), None);
+        let ops = vec![LogOp::Create { queue: QueueId(8) }];
+        assert_eq!(decode(&Bytes::from(payload)), Some(Decoded { now_ms: 0, ops }));
     }
 
     proptest! {

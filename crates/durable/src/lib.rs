@@ -15,6 +15,7 @@ mod looking;
 pub mod moving;
 mod reader;
 mod recovery;
+mod repair;
 mod salvage;
 pub mod snapshot;
 pub mod stamps;
@@ -26,6 +27,7 @@ pub use looking::read_to_look;
 pub use moving::{Files, Guard, Moved};
 pub use reader::Reader;
 pub use recovery::{Lost, Recovered, account, replay, replay_own, replay_replica};
+pub use repair::repaired;
 pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
 pub use stamps::{stamp_of, timestamp_of};
 pub use store::{

@@ -7,6 +7,7 @@ use queue::{Chunk, ChunkKind, Message, QueueId, Stamp};
 use storage::{GroupId, QueueKey, StorageError};
 
 use crate::reader::{location, messages_of, split};
+use crate::repair::repaired;
 use crate::stamps::stamp_of;
 use crate::store::Store;
 
@@ -28,7 +29,7 @@ pub fn read_to_look(
     let found = (chunk.first..).zip(references).filter_map(|(sequence, reference)| {
         let message = reference.resolve(std::slice::from_ref(&bytes))?;
         let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
-        Some((sequence, message, stamp))
+        Some((sequence, repaired(queue, &message).unwrap_or(message), stamp))
     });
     Ok(found.collect())
 }
@@ -49,7 +50,7 @@ fn read_run(
             let body: Bytes = record.body;
             if let Some(message) = reference.resolve(&[body]) {
                 let stamp = stamp_of(message.properties(), enqueued_at_ms);
-                found.push((record.sequence, message, stamp));
+                found.push((record.sequence, repaired(queue, &message).unwrap_or(message), stamp));
             }
         }
     }

@@ -10,6 +10,7 @@ use queue::{Chunk, ChunkKind, Message, MessageRef, Paged, Place, QueueId, Releas
 use storage::{FileId, FileKind, GroupId, HEAD_BYTES, Location, Log, QueueKey, Segments, StorageError};
 
 use crate::entry::{self, LogOp};
+use crate::repair::repaired;
 use crate::stamps::stamp_of;
 
 /// A segment can be rewritten while it is looked for, and the new one, too; not many times within one look.
@@ -144,6 +145,11 @@ impl Reader {
         };
         match read {
             Ok(mut messages) => {
+                for paged in messages.iter_mut().flatten() {
+                    if let Some(message) = repaired(queue, &paged.message) {
+                        paged.message = message;
+                    }
+                }
                 let all = messages.iter_mut().flatten().map(|paged| &mut paged.message);
                 Message::detach_together(all.filter(|message| message.len() < COPY_BELOW_BYTES).collect());
                 self.outage.is_over(self.group);

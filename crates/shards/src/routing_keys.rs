@@ -2,11 +2,14 @@
 
 use amqp::{Exception, MethodId, Properties, PropertiesBuilder, RawTable, RawValue, ReplyCode, TableWriter};
 
-/// Exchange and routing key of an envelope.
+/// Exchange and routing key of an envelope. Both are empty if the envelope is malformed.
 pub fn split_envelope(envelope: &[u8]) -> (&str, &str) {
-    let text = |bytes| std::str::from_utf8(bytes).expect("checked when the method was decoded");
-    let (exchange, rest) = envelope[1..].split_at(usize::from(envelope[0]));
-    (text(exchange), text(&rest[1..]))
+    let split = || {
+        let (&length, rest) = envelope.split_first()?;
+        let (exchange, rest) = rest.split_at_checked(length.into())?;
+        Some((std::str::from_utf8(exchange).ok()?, std::str::from_utf8(rest.get(1..)?).ok()?))
+    };
+    split().unwrap_or_default()
 }
 
 /// Adds the routing keys of a `CC` or `BCC` header. Returns whether there is such a header.

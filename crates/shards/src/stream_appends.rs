@@ -51,7 +51,8 @@ impl StreamAppends {
         if !chunk.has_room_for(1, message.len()) {
             stream.append(std::mem::take(chunk), time)?;
         }
-        convert::put(message, chunk, &mut self.scratch);
+        let repaired = durable::repaired(queue, message);
+        convert::put(repaired.as_ref().unwrap_or(message), chunk, &mut self.scratch);
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use std::process::Command;
 use amq_protocol::types::AMQPValue;
 use warrenmq_tests::bytes::Options;
 use warrenmq_tests::cluster::{Cluster, NAMES};
+use warrenmq_tests::methods::reject;
 use warrenmq_tests::{Node, Setup, Wire, eventually};
 
 /// The releases whose data is tried, oldest first.
@@ -89,6 +90,27 @@ fn what_consumers_had_added_to_messages_is_there() {
         let headers = c.get(queue).expect("a message").properties.headers().clone().expect("headers");
         assert_eq!(headers.inner().get("x-opt-why"), Some(&AMQPValue::LongString(why.into())));
     }
+}
+
+/// Interleaved frames made 41fb3ac store a message with malformed properties, one with a malformed envelope, and a log entry that
+/// refers to bytes outside itself. Each queue is named after its case, and dead-letters to `dead`.
+#[test]
+fn corrupt_messages_stop_neither_the_node_nor_their_queues() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("41fb3ac-interleaved", "alone", &data);
+    let node = Node::start_as(Setup::on(&data));
+    let mut c = Wire::open(&node);
+    let large = "x".repeat(9000);
+    for (queue, count, last) in [("properties", 4, "after"), ("envelope", 5, "after"), ("truncated", 2, &*large)] {
+        let messages: Vec<_> = std::iter::from_fn(|| c.get(queue)).collect();
+        assert_eq!(messages.len(), count, "{queue}");
+        assert_eq!((messages[0].text(), messages[count - 1].text()), ("before", last));
+        messages.iter().for_each(|message| _ = c.send(reject(message.method.delivery_tag, false)));
+    }
+    c.has_ready("dead", 11);
+    assert_eq!(std::iter::from_fn(|| c.get("dead")).count(), 11);
+    assert!(node.log().contains("stored message is corrupt"), "{}", node.log());
 }
 
 #[test]
