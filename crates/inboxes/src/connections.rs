@@ -31,6 +31,11 @@ impl Connections {
         ConnectionId(self.next.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// A number of this incarnation that [`Self::new_id`] does not reach, for batches that the node sends on its own behalf.
+    pub fn reserved_id(run: u64) -> u64 {
+        run << CONNECTION_BITS | ((1 << CONNECTION_BITS) - 1)
+    }
+
     /// Adds a connection.
     pub fn register(&self) -> Arc<ConnectionHandle> {
         let handle = ConnectionHandle::new(self.new_id());

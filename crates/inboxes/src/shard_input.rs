@@ -49,7 +49,7 @@ pub enum ShardInput {
     Link { member: MemberId, is_up: bool },
     /// A node has been away for so long that its clients are taken for gone.
     ForwarderLost(MemberId),
-    /// What lived in the memory of a node is gone.
+    /// The transient queues of a node were deleted from the metadata.
     OwnerGone,
     /// Tell the numbers of the queues that are decided about here: of these, or of all.
     Survey(Option<Arc<[QueueId]>>, tokio::sync::oneshot::Sender<Vec<(QueueId, Figures)>>),

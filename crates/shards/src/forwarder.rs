@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::MemberId;
-use inboxes::{ConnectionHandle, Event, NodeMessage, Request, Share, encode_batch};
+use inboxes::{ConnectionHandle, Connections, Event, NodeMessage, Request, Share, encode_batch};
 use queue::{
     Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Sequence,
     Token,
@@ -54,6 +54,18 @@ enum Asked {
     Other,
 }
 
+/// Checks that a session is still valid after this node was paused.
+///
+/// Events that waited in the socket during the pause may be obsolete: another leader may have given the same messages to other
+/// consumers. They are withheld until the leader completes an empty batch, which it does only in a current session and under its
+/// lease. A new session would not do, because it repeats requests whose effect must happen once, such as a get or a purge.
+struct Probe {
+    /// The number of the empty batch.
+    number: u64,
+    /// Bounded like the deliveries and replies in flight that it consists of.
+    withheld: Vec<(u64, Event)>,
+}
+
 /// The forwarder of a shard.
 pub(crate) struct Forwarder {
     cluster: Arc<Cluster>,
@@ -63,8 +75,9 @@ pub(crate) struct Forwarder {
     address: u32,
     leader: Option<MemberId>,
     session: u64,
-    /// When the session began.
+    /// When the session began, or was last probed.
     since: Duration,
+    probe: Option<Probe>,
     next: u64,
     /// No leader has seen batches from this number on.
     unseen: u64,
@@ -91,6 +104,7 @@ impl Forwarder {
             leader: None,
             session: 0,
             since: Duration::ZERO,
+            probe: None,
             next: 1,
             unseen: 1,
             kept: VecDeque::new(),
@@ -105,6 +119,11 @@ impl Forwarder {
 
     pub(crate) fn leader(&self) -> Option<MemberId> {
         self.leader
+    }
+
+    /// Whether any request is unanswered or any consumer attached.
+    pub(crate) fn is_in_use(&self) -> bool {
+        !self.kept.is_empty() || !self.held.is_empty()
     }
 
     /// The batches that are not done, from this number on.
@@ -197,7 +216,10 @@ impl Forwarder {
     // ---- sessions -----------------------------------------------------------------------------------------------------
 
     /// Another node has the queues from now on, or the link to the leader is new: everything is said again.
-    pub(crate) fn connect(&mut self, leader: Option<MemberId>, peers: &ShardConnections) {
+    pub(crate) fn connect(&mut self, leader: Option<MemberId>, peers: &mut ShardConnections) {
+        if let Some(probe) = self.probe.take() {
+            self.deliver_settled(probe.withheld, peers);
+        }
         self.leader = leader;
         (self.session, self.since) = (self.cluster.next_session(), self.cluster.now());
         self.taken.clear();
@@ -267,6 +289,7 @@ impl Forwarder {
         let holdings = self.holdings();
         self.held.clear();
         self.leader = None;
+        self.probe = None;
         self.session = self.cluster.next_session();
         holdings
     }
@@ -342,10 +365,20 @@ impl Forwarder {
 
     // ---- what the leader says ---------------------------------------------------------------------------------------------
 
-    /// This node was stopped since the session began. What comes in it may have been said before others were given the same messages: it does
-    /// not count, and there has to be another session.
-    pub(crate) fn is_outdated(&self) -> bool {
-        self.since < self.cluster.resumed_at()
+    /// Returns the events that may take effect now. See [`Probe`].
+    fn withhold_after_pause(&mut self, mut events: Vec<(u64, Event)>) -> Vec<(u64, Event)> {
+        if self.since < self.cluster.resumed_at() {
+            self.since = self.cluster.now();
+            let withheld = self.probe.take().map(|probe| probe.withheld).unwrap_or_default();
+            self.probe = Some(Probe { number: self.next, withheld });
+            self.keep(Batch { connection: Connections::reserved_id(self.cluster.incarnation()), ..Batch::default() });
+        }
+        let Some(probe) = &mut self.probe else { return events };
+        let is_answer =
+            |(_, event): &(u64, Event)| matches!(event, Event::BatchDone { number, .. } if *number == probe.number);
+        let is_answered = events.iter().any(is_answer);
+        probe.withheld.append(&mut events);
+        self.probe.take_if(|_| is_answered).map(|probe| probe.withheld).unwrap_or_default()
     }
 
     /// Passes on what the leader says to connections of this node.
@@ -364,7 +397,7 @@ impl Forwarder {
             return;
         }
         let mut delivered = BTreeSet::new();
-        for (connection, event) in events {
+        for (connection, event) in self.withhold_after_pause(events) {
             match event {
                 Event::BatchDone { number, .. } => {
                     if let Some(batch) = self.done(number) {
@@ -526,6 +559,7 @@ impl Forwarder {
                 peers.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
             }
         }
+        self.probe = None;
         self.leaving.clear();
         self.beyond.clear();
         self.taken.clear();

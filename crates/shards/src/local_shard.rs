@@ -156,8 +156,8 @@ impl LocalShard {
                 | ShardInput::ReadBarrier(..)
                 | ShardInput::Flush(_) => unreachable!("only durable shards have a log"),
                 ShardInput::Forwarded { from, session, request } => {
-                    if matches!(request, Request::Hello { .. }) {
-                        // What was decided before belongs to the session before.
+                    if matches!(request, Request::Hello { .. } | Request::Ended { .. }) {
+                        // Earlier effects belong to the session or connection that ends here.
                         self.dispatch(shards);
                     }
                     self.take_forwarded(from, session, request);

@@ -23,8 +23,6 @@ pub struct RemoteTransientQueues {
     /// Batches from this number on were not sent.
     unsent: u64,
     is_linked: bool,
-    /// What was in its memory is lost, and it is not back.
-    is_gone: bool,
 }
 
 impl RemoteTransientQueues {
@@ -41,7 +39,6 @@ impl RemoteTransientQueues {
             forwarder,
             unsent: 1,
             is_linked: false,
-            is_gone: false,
         }
     }
 
@@ -53,8 +50,8 @@ impl RemoteTransientQueues {
             for input in inputs.drain(..) {
                 self.take(input);
             }
-            if self.is_gone {
-                // A connection had sent this before it knew.
+            // While the owner node is connected it answers itself, also for queues of its earlier incarnations.
+            if !self.is_linked && self.forwarder.is_in_use() && !self.has_queues() {
                 self.forwarder.give_up(&mut self.peers);
             }
             self.unsent = self.forwarder.send_from(self.unsent);
@@ -62,6 +59,12 @@ impl RemoteTransientQueues {
             self.peers.flush(&self.shards, self.shard);
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Whether the metadata has any queue in the memory of this node.
+    fn has_queues(&self) -> bool {
+        let vhosts = self.shards.directory().vhosts();
+        vhosts.iter().any(|vhost| vhost.read().all_queues().any(|record| record.shard == self.shard))
     }
 
     fn take(&mut self, input: ShardInput) {
@@ -77,28 +80,20 @@ impl RemoteTransientQueues {
             ShardInput::Unregister(connection) => self.end(connection),
             ShardInput::Limit(consumer, share) => self.peers.limit(consumer, share),
             ShardInput::FromLeader { from, session, events } => {
-                if self.forwarder.is_outdated() {
-                    self.connect(self.forwarder.leader());
-                }
                 self.forwarder.hear(from, session, events, &mut self.peers);
             }
             ShardInput::Link { member, is_up } if self.cluster.transient_shard_of(member) == self.shard => {
                 self.is_linked = is_up;
                 if is_up {
-                    self.is_gone = false;
                     self.connect(Some(member));
                 }
-            }
-            ShardInput::OwnerGone => {
-                self.forwarder.give_up(&mut self.peers);
-                self.is_gone = !self.is_linked;
             }
             _ => {}
         }
     }
 
     fn connect(&mut self, home: Option<MemberId>) {
-        self.forwarder.connect(home, &self.peers);
+        self.forwarder.connect(home, &mut self.peers);
         self.unsent = self.forwarder.send_from(u64::MAX);
     }
 

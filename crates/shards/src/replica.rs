@@ -212,9 +212,6 @@ impl Replica {
             ShardInput::Group(event) => self.group_event(event),
             ShardInput::Forwarded { .. } => self.take_forwarded(input),
             ShardInput::FromLeader { from, session, events } => {
-                if self.leading.is_none() && self.forwarder.is_outdated() {
-                    self.connect(self.forwarder.leader());
-                }
                 self.forwarder.hear(from, session, events, &mut self.peers);
             }
             ShardInput::Link { member, is_up } => self.link_changed(member, is_up),
@@ -302,7 +299,7 @@ impl Replica {
     }
 
     fn connect(&mut self, leader: Option<MemberId>) {
-        self.forwarder.connect(leader, &self.peers);
+        self.forwarder.connect(leader, &mut self.peers);
         self.unsent = self.forwarder.send_from(u64::MAX);
     }
 
