@@ -1,55 +1,54 @@
-//! What an alarm does to a connection: a publisher is not read until it has ended.
+//! The effect of a resource alarm on a connection: a publisher is not read until the alarm clears.
 
 use amqp::methods::AMQPClass;
+use amqp::methods::connection::{self, AMQPMethod};
 
-use crate::session::{IN_FLIGHT_HIGH, Session};
+use crate::session::{Phase, Session};
 
-/// A publisher that is held back.
+/// A publisher that an alarm has blocked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blocked {
-    told: bool,
+    /// The client was sent `connection.blocked`.
+    is_notified: bool,
 }
 
 impl Session {
-    /// Called for each publish: while an alarm is on, the first one is the last.
-    #[inline]
-    pub(crate) fn check_alarm(&mut self) {
-        self.publishes_in_flight = true;
-        if self.node.alarms().block_publishers() && self.blocked.is_none() {
+    /// Stops reading from the client if an alarm is in effect. Returns whether the connection is blocked.
+    #[cold]
+    pub(crate) fn block(&mut self) -> bool {
+        let may_block = self.is_blockable && self.phase == Phase::Running && self.blocked.is_none();
+        if let Some(reason) = self.node.alarms().reason().filter(|_| may_block) {
+            let is_notified = self.client.connection_blocked && self.amqp10.is_none();
+            self.blocked = Some(Blocked { is_notified });
+            if is_notified {
+                self.send(0, AMQPClass::Connection(AMQPMethod::Blocked(connection::Blocked { reason: reason.into() })));
+            }
+            tracing::info!(connection = %self.log_name(), reason, "publisher blocked");
+        }
+        self.blocked.is_some()
+    }
+
+    /// Blocks a publisher that backpressure has stopped during an alarm. Its next publish is not read, so that cannot block it.
+    pub(crate) fn block_if_backlogged(&mut self) {
+        if self.node.alarms().block_publishers()
+            && (self.publishes_in_flight && self.is_backlogged() || self.fan_out.exceeds_alarm_allowance())
+        {
             self.block();
         }
     }
 
-    #[cold]
-    fn block(&mut self) {
-        use amqp::methods::connection::{AMQPMethod, Blocked as BlockedMethod};
-        let Some(reason) = self.node.alarms().reason() else { return };
-        let told = self.client.connection_blocked;
-        self.blocked = Some(Blocked { told });
-        if told {
-            let reason = reason.into();
-            self.send(0, AMQPClass::Connection(AMQPMethod::Blocked(BlockedMethod { reason })));
-        }
-        tracing::info!(connection = %self.log_name(), reason, "publisher blocked");
-    }
-
+    /// An alarm was set or cleared.
     pub(crate) fn alarm_changed(&mut self) {
-        use amqp::methods::connection::{AMQPMethod, Unblocked};
-        if self.alarm_for_sessions() {
-            return;
-        }
+        self.alarm_for_sessions();
         if self.node.alarms().block_publishers() {
-            // What it published waits, so it is not read, and there will be no next publish to tell it after.
-            if self.publishes_in_flight && self.in_flight_bytes >= IN_FLIGHT_HIGH && self.blocked.is_none() {
-                self.block();
-            }
-            return;
+            return self.block_if_backlogged();
         }
+        self.fan_out.reset_alarm_allowance();
         if let Some(blocked) = self.blocked.take() {
             self.last_read = self.now;
             self.restart_consumer_timeouts();
-            if blocked.told {
-                self.send(0, AMQPClass::Connection(AMQPMethod::Unblocked(Unblocked {})));
+            if blocked.is_notified {
+                self.send(0, AMQPClass::Connection(AMQPMethod::Unblocked(connection::Unblocked {})));
             }
         }
     }

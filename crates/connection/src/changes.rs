@@ -43,13 +43,23 @@ impl Session {
     ) -> Result<(), Fault> {
         let step = look(&self.vhost().read())?;
         match step {
-            Step::Nothing => self.send_ok(number, ok),
+            Step::Nothing => self.confirm_existing(number, ok),
             Step::Change(op) => {
                 check_size(&op)?;
                 self.log_change(number, op, Pending::Change { ok: ok.map(Box::new), binds });
             }
         }
         Ok(())
+    }
+
+    /// Answers a method that found its queue, exchange or binding already in place. Another client may have created it a moment ago,
+    /// so the answer waits until the client would find it on every node.
+    pub(crate) fn confirm_existing(&mut self, number: u16, ok: Option<AMQPClass>) {
+        if ok.is_none() || !self.node.cluster().is_propagating() {
+            return self.send_ok(number, ok);
+        }
+        let reply_to = self.reply_to(number, Pending::Change { ok: ok.map(Box::new), binds: None });
+        self.node.cluster().metadata().send(MetadataInput::AwaitPropagation(reply_to));
     }
 
     /// Sends a change to the log. The channel waits until it has taken effect.

@@ -50,8 +50,9 @@ pub(crate) enum Pending {
     },
     Delete {
         name: Box<str>,
-        nowait: bool,
         queue: QueueId,
+        /// Kept because the method is repeated if the queue is not found.
+        delete: Box<amqp::methods::queue::Delete>,
     },
     /// A declare of an address for direct replies that a requester of another node may have.
     Requester {
@@ -90,9 +91,11 @@ pub(crate) enum Pending {
     Commit {
         turn: u64,
     },
-    /// The client closes the channel: close-ok follows when what was acknowledged on it is on disk.
+    /// The channel is closing. The client learns of that when the channel's consumers are detached from their queues.
     Close {
         turn: u64,
+        /// Why the node closes the channel; `None` if the client does.
+        exception: Option<Box<amqp::Exception>>,
     },
 }
 
@@ -100,8 +103,19 @@ impl Pending {
     /// The turn whose batches are to be done first.
     pub(crate) fn turn(&self) -> Option<u64> {
         match self {
-            Self::Commit { turn } | Self::Close { turn } => Some(*turn),
+            Self::Commit { turn } | Self::Close { turn, .. } => Some(*turn),
             _ => None,
+        }
+    }
+
+    /// Whether `connection.close` has to wait for the answer, because closing first would lose a message, commit half of a
+    /// transaction or leave the name of an exclusive queue locked.
+    pub(crate) fn precedes_connection_close(&self) -> bool {
+        match self {
+            Self::Get { holder, .. } => holder.is_none(),
+            Self::DeclareNew { declare, .. } => declare.exclusive,
+            Self::Commit { .. } | Self::Close { .. } => true,
+            _ => false,
         }
     }
 }
@@ -109,7 +123,7 @@ impl Pending {
 /// A publish of which not all content is there.
 #[derive(Debug, Default)]
 pub(crate) struct Incoming {
-    /// What has arrived of it, where it is not at the end of the turn's buffer.
+    /// The bytes received so far.
     pub(crate) record: Record,
     pub(crate) mandatory: bool,
     /// Whole size of the body, in bytes, once the header is there.

@@ -13,7 +13,7 @@ use node::Node;
 use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Token};
 use topology::QueueRecord;
 
-use crate::channel::{ChannelState, Consumer, Fault, Pending};
+use crate::channel::{Channel, ChannelState, Consumer, Fault, Pending};
 use crate::methods::close_ok;
 use crate::session::{Phase, Session};
 use crate::unacked::Unacked;
@@ -57,13 +57,17 @@ impl Session {
     /// Ends a channel with `channel.close`.
     pub(crate) fn channel_exception(&mut self, number: u16, exception: &Exception) {
         tracing::warn!(connection = %self.log_name(), channel = number, %exception, "channel exception");
-        self.release_channel(number);
-        encode::channel_close(self.outbox.buffer(), number, exception);
-        if let Some(channel) = self.channels.get_mut(&number) {
-            let epoch = channel.epoch;
-            *channel = crate::channel::Channel::new(ChannelState::Closing, epoch);
-        }
+        let is_detaching = self.release_channel(number);
+        // A new epoch, so that a late answer to an earlier method is ignored.
+        let epoch = self.new_epoch();
+        let Some(channel) = self.channels.get_mut(&number) else { return self.finish_close(number, Some(exception)) };
+        *channel = Channel::new(ChannelState::Closing, epoch);
         self.unstall(number);
+        if is_detaching {
+            self.close_after_turn(number, Some(Box::new(exception.clone())));
+        } else {
+            self.finish_close(number, Some(exception));
+        }
     }
 
     /// Ends the connection with `connection.close`.
@@ -85,18 +89,35 @@ impl Session {
 
     /// The client sent `channel.close`.
     pub(crate) fn client_closes_channel(&mut self, number: u16) {
-        self.release_channel(number);
-        let settled_in = self.channels.get_mut(&number).map(|channel| std::mem::take(&mut channel.settled_in));
-        if let Some(settled_in) = settled_in.filter(|shards| !shards.is_empty()) {
+        let is_detaching = self.release_channel(number);
+        let Some(channel) = self.channels.get_mut(&number) else { return self.finish_close(number, None) };
+        let settled_in = std::mem::take(&mut channel.settled_in);
+        // A client that closes a channel receives no more confirms on it.
+        channel.confirms = None;
+        // A rejection names its publish by the channel number, so the number cannot be reused within the turn.
+        if is_detaching || !settled_in.is_empty() || self.confirming.contains(&number) {
             self.await_settled(&settled_in);
-            let turn = self.turns.current();
-            let channel = self.open(number);
-            channel.pending = Some(Pending::Close { turn });
-            // A client that closes a channel hears no more of what it published there.
-            channel.confirms = None;
+            self.close_after_turn(number, None);
         } else {
-            self.forget_channel(number);
-            self.send(number, close_ok());
+            self.finish_close(number, None);
+        }
+    }
+
+    /// Delays the close until the shards have applied this turn's ops. No message goes to the channel after the client has seen it close.
+    fn close_after_turn(&mut self, number: u16, exception: Option<Box<Exception>>) {
+        let turn = self.turns.current();
+        self.open(number).pending = Some(Pending::Close { turn, exception });
+        self.urgent = true;
+    }
+
+    /// Sends `channel.close` with an exception, or else `channel.close-ok`.
+    pub(crate) fn finish_close(&mut self, number: u16, exception: Option<&Exception>) {
+        match exception {
+            Some(exception) => encode::channel_close(self.outbox.buffer(), number, exception),
+            None => {
+                self.forget_channel(number);
+                self.send(number, close_ok());
+            }
         }
     }
 
@@ -120,12 +141,12 @@ impl Session {
             self.channels.values().flat_map(|channel| channel.settled_in.iter().copied()).collect();
         // The names of exclusive queues are free when all nodes have heard of it, this one among them.
         self.closing_names = self.has_exclusive_queues();
-        self.release_everything();
+        let is_detaching = self.release_everything();
         if self.closing_names {
             let reply_to = ReplyTo { handle: Arc::clone(&self.handle), token: CLOSING };
             self.node.cluster().metadata().send(MetadataInput::Barrier(reply_to));
         }
-        if settled_in.is_empty() {
+        if settled_in.is_empty() && !is_detaching {
             self.send_connection_close_ok();
         } else {
             let settled_in: Vec<u32> = settled_in.into_iter().collect();
@@ -188,13 +209,7 @@ impl Session {
     /// The task ends in a panic, and nothing in here can be trusted: the shards find out what the connection held.
     pub(crate) fn abandon(&mut self) {
         tracing::error!(connection = %self.peer, "a connection ends because of a fault of ours");
-        if let Some(vhost) = &self.vhost {
-            let queues = vhost.read().exclusive_queues_of(self.handle.id);
-            for queue in queues {
-                let delete = Op::Delete { queue: queue.id, if_unused: false, if_empty: false, token: None };
-                self.node.shards().send_ops(queue.shard, vec![delete]);
-            }
-        }
+        self.delete_exclusive_queues();
         self.node.shards().abandon(self.handle.id);
         self.node.connections().unregister(self.handle.id);
     }
@@ -213,23 +228,26 @@ impl Session {
     }
 
     /// Gives back what all channels hold and deletes the connection's exclusive queues. Can be called again; does nothing then.
-    pub(crate) fn release_everything(&mut self) {
+    /// Returns whether any consumer or holder is being detached.
+    pub(crate) fn release_everything(&mut self) -> bool {
         let numbers: Vec<u16> = self.channels.keys().copied().collect();
         let mut holders = BTreeSet::new();
         for number in numbers {
             self.take_holders(number, &mut holders);
             self.forget_channel(number);
         }
-        self.detach(holders);
+        let is_detaching = self.detach(holders);
         self.delete_exclusive_queues();
         self.blocked = None;
+        is_detaching
     }
 
     /// Stops a channel's consumers and sends what is out with it back to the queues, in order.
-    pub(crate) fn release_channel(&mut self, number: u16) {
+    /// Returns whether any consumer or holder is being detached.
+    pub(crate) fn release_channel(&mut self, number: u16) -> bool {
         let mut holders = BTreeSet::new();
         self.take_holders(number, &mut holders);
-        self.detach(holders);
+        self.detach(holders)
     }
 
     /// Takes from a channel who consumes or holds messages for it.
@@ -262,17 +280,20 @@ impl Session {
         }
     }
 
-    fn detach(&mut self, holders: BTreeSet<Holder>) {
+    fn detach(&mut self, holders: BTreeSet<Holder>) -> bool {
         let connection = self.handle.id.0;
-        for Holder { shard, queue, local, .. } in holders {
+        for &Holder { shard, queue, local, .. } in &holders {
             let consumer = ConsumerId { connection, local };
             self.staging.op(shard, Op::Detach { queue, consumer, requeue: true, token: None });
         }
+        !holders.is_empty()
     }
 
     /// Exclusive queues end with their connection: their names at once, so that the next client can have them, and their messages
     /// when the shard gets to it.
     fn delete_exclusive_queues(&mut self) {
+        // Set first: the metadata task deletes a queue whose declare is applied after the lookup below.
+        self.handle.is_released.store(true, Ordering::SeqCst);
         let Some(vhost) = self.vhost.clone() else { return };
         let queues = vhost.read().exclusive_queues_of(self.handle.id);
         for queue in queues {

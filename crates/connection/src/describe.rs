@@ -18,7 +18,7 @@ impl Session {
                 prefetch: channel.prefetch,
                 global_prefetch: channel.limiter.as_deref().map_or(0, Limiter::limit),
                 unacked: channel.unacked.iter().count(),
-                uncommitted_publishes: channel.transaction.as_ref().map_or(0, |tx| tx.publishes.len()),
+                uncommitted_publishes: channel.transaction.as_ref().map_or(0, |tx| tx.uncommitted_messages()),
                 uncommitted_acks: channel
                     .transaction
                     .as_ref()

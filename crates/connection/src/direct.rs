@@ -90,7 +90,9 @@ impl DirectConnection {
         }
         session.user = user;
         session.vhost = Some(vhost);
-        session.channels.insert(CHANNEL, Channel::new(ChannelState::Open, session.next_epoch));
+        session.is_blockable = false;
+        let epoch = session.new_epoch();
+        session.channels.insert(CHANNEL, Channel::new(ChannelState::Open, epoch));
         handle.channels.store(1, Ordering::Relaxed);
         node.counters().churn.count(Happened::ChannelCreated);
         let decoder = FrameDecoder::new(session.frame_max);

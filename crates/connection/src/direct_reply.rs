@@ -15,7 +15,7 @@ use amqp::methods::basic::{AMQPMethod, Consume, ConsumeOk};
 use amqp::methods::queue::Declare;
 use amqp::{Exception, MethodId, Properties, PropertiesBuilder, ReplyCode, encode};
 use inboxes::{ADDRESS_PREFIX, ConnectionHandle, NodeMessage, ReplyKey, Requester, RequesterQuestion, names};
-use queue::{Attempts, Message, MessageRef};
+use queue::{Attempts, Message};
 use shards::Record;
 
 use crate::amqp10::deliver::Delivered;
@@ -24,12 +24,6 @@ use crate::session::Session;
 
 /// What a requester consumes from and puts in `reply-to`.
 pub(crate) const PSEUDO_QUEUE: &str = "amq.rabbitmq.reply-to";
-
-/// Whether a message with this envelope is a reply: default exchange, and an address as its key.
-pub(crate) fn is_reply(envelope: &[u8]) -> bool {
-    let key_start = 2;
-    envelope.first() == Some(&0) && envelope[key_start..].starts_with(ADDRESS_PREFIX.as_bytes())
-}
 
 /// Refuses to bind or unbind what looks like an address, as RabbitMQ does since 4.3.
 pub(crate) fn refuse_binding(queue: &str, method: MethodId) -> Result<(), Exception> {
@@ -168,22 +162,13 @@ impl Session {
         Ok(())
     }
 
-    /// Hands a message to requesters. `false`: none of them is there any more.
-    pub(crate) fn send_replies(&self, keys: &[ReplyKey], record: &Record) -> bool {
+    /// Sends a message, given as envelope, properties and body, to requesters. Returns `false` if none of them exists.
+    pub(crate) fn send_replies(&self, keys: &[ReplyKey], (envelope, properties, body): (&[u8], &[u8], &[u8])) -> bool {
         let replies = self.node.cluster().direct_replies();
         if !keys.iter().any(|&key| self.may_be_live(key)) {
             return false;
         }
-        let Record { bytes, envelope_bytes, properties_bytes } = record;
-        let place = MessageRef {
-            buffer: 0,
-            start: 0,
-            len: u32::try_from(bytes.len()).expect("messages are limited to less than 4 GiB"),
-            envelope_bytes: *envelope_bytes,
-            properties_bytes: *properties_bytes,
-        };
-        let buffer = self.node.shards().memory().hold(bytes.clone());
-        let message = place.resolve(&[buffer]).expect("the whole buffer is the message");
+        let message = Message::from_parts(envelope, properties, body);
         for &key in keys {
             match replies.is_live(key) {
                 true => replies.deliver(key, &message),

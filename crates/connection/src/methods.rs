@@ -13,14 +13,20 @@ use crate::channel_tally::ChannelTally;
 use crate::session::{CAUGHT_UP, CONNECTION_CLOSE_OK, Phase, Session};
 
 impl Session {
-    /// A channel that waits for an answer takes no frame before it has it.
+    /// Whether a frame has to wait for the answer to an earlier method, or for the end of an alarm.
     pub(crate) fn must_wait(&mut self, frame: &Frame<'_>) -> bool {
-        let waits =
-            frame.channel != 0 && self.channels.get(&frame.channel).is_some_and(|channel| channel.pending.is_some());
-        if waits {
-            self.stalled = Some(frame.channel);
-        }
-        waits
+        let method = || MethodId::of(frame.payload).filter(|_| frame.kind == FrameKind::Method);
+        self.stalled = match frame.channel {
+            0 if method() == Some(MethodId::CONNECTION_CLOSE) => {
+                let precedes =
+                    |channel: &Channel| channel.pending.as_ref().is_some_and(Pending::precedes_connection_close);
+                self.channels.iter().find(|(_, channel)| precedes(channel)).map(|(number, _)| *number)
+            }
+            0 => None,
+            number => self.channels.get(&number).and_then(|channel| channel.pending.as_ref()).map(|_| number),
+        };
+        self.stalled.is_some()
+            || (self.node.alarms().block_publishers() && method() == Some(MethodId::BASIC_PUBLISH) && self.block())
     }
 
     /// Whether it depends on users, exchanges, queues or bindings what becomes of a frame. What is begun goes on, and so does what settles.
@@ -216,12 +222,11 @@ impl Session {
         }
         let question = self.node.quotas().admit_channel(&self.handle)?;
         self.node.counters().churn.count(Happened::ChannelCreated);
-        let mut channel = Channel::new(ChannelState::Open, self.next_epoch);
+        let mut channel = Channel::new(ChannelState::Open, self.new_epoch());
         if !self.node.settings().counts_by_exchange_and_queue {
             channel.tally = ChannelTally::together();
         }
         self.channels.insert(number, channel);
-        self.next_epoch = self.next_epoch.wrapping_add(1);
         self.announce_channel(number);
         let ok = AMQPClass::Channel(AMQPMethod::OpenOk(OpenOk {}));
         match question {

@@ -4,14 +4,15 @@
 //! channel can be told, by a passive declare with the argument [`MOVES_HERE`], that all it publishes is for that queue alone. It is for `warrenmq migrate`, whose user has the tag
 //! `impersonator`.
 
+use std::sync::Arc;
+
 use amqp::methods::queue::Declare;
 use amqp::{AMQPValue, Exception, MethodId, ReplyCode};
-use shards::{Record, Route};
+use shards::Route;
 use topology::auth::Tag;
 
-use crate::channel::Fault;
+use crate::publish::Destinations;
 use crate::session::Session;
-use crate::trace::Traced;
 
 /// The argument of `queue.declare`.
 const MOVES_HERE: &str = "x-moves-here";
@@ -32,22 +33,10 @@ impl Session {
         Err(Exception::new(ReplyCode::AccessRefused, text, MethodId::QUEUE_DECLARE))
     }
 
-    /// Puts a message into the queue, whatever it says of where it goes. One whose queue is gone reaches none.
-    pub(crate) fn publish_moved(&mut self, number: u16, queue: &str, record: Record) -> Result<(), Fault> {
+    /// Routes a message to this queue regardless of its exchange and routing key. It is unroutable if the queue was deleted.
+    pub(crate) fn route_moved(&self, queue: &str) -> Destinations {
         let queues: Vec<_> = self.vhost().read().find_queue(queue).cloned().into_iter().collect();
-        let route = Route::to(&queues);
-        let Record { bytes, envelope_bytes, properties_bytes } = &record;
-        if self.is_traced() {
-            self.trace_publish(number, Traced::whole(bytes, *envelope_bytes, *properties_bytes), &queues);
-        }
-        if queues.is_empty() {
-            self.unroutable(number, &record);
-        } else {
-            let publish = self.publish_name(&route, number);
-            let message = self.node.shards().memory().hold(record.bytes);
-            self.enqueue_own(&route, &message, record.envelope_bytes, record.properties_bytes, publish);
-        }
-        self.count_routed(number, route.copies);
-        Ok(())
+        let route = Arc::new(Route::to(&queues));
+        Destinations { queues, ..Destinations::of(route) }
     }
 }

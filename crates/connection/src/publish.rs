@@ -1,285 +1,88 @@
-//! `basic.publish` and its content: from frames to an op for each shard that has a queue for the message.
+//! Routes a complete message and stages an op for each shard that has a queue for it.
 
 use std::sync::Arc;
 
-use amqp::{
-    ContentHeader, Exception, MethodId, Properties, PropertiesBuilder, Publish, RawValue, ReplyCode, Step, encode,
-};
+use amqp::{Exception, MethodId, Properties, PropertiesBuilder, RawValue, ReplyCode, encode};
 use bytes::Bytes;
 use dead_letter::death::DEATHS;
 use dead_letter::delayed_message::{self, HeldBack};
+use inboxes::ReplyKey;
 use metadata::Counted;
-use shards::sender_selected;
-use shards::split_envelope;
-use shards::without_bcc;
-use shards::{OWN_BUFFER_BYTES, OpenRecord, PUBLISH_NUMBER_BITS, Record, Route, Versions};
+use shards::{PUBLISH_NUMBER_BITS, Record, Route, Versions, sender_selected, split_envelope, without_bcc};
 use topology::auth::{Permission, Resource, Tag};
 use topology::{Claim, ExchangeKind, MessageHeaders, QueueRecord, Remembered};
 
-use crate::channel::{Channel, ChannelState, Fault};
+use crate::channel::Fault;
 use crate::confirms::Confirms;
 use crate::direct_reply;
 use crate::session::{KeyOnItsWay, Session};
 use crate::trace::Traced;
-use crate::transaction::HeldPublish;
 
-/// Property flags (AMQP 0-9-1 section 4.2.6.1) of what must be looked at before a message is routed.
-pub(crate) const HEADERS: u16 = 1 << 13;
-pub(crate) const EXPIRATION: u16 = 1 << 8;
-pub(crate) const USER_ID: u16 = 1 << 4;
-pub(crate) const REPLY_TO: u16 = 1 << 9;
-/// A body that has arrived to this part (one in four) gets all its room: never more than four times what the client really sent.
-const ROOM_FOR_ALL_AT: u64 = 4;
 /// Largest `expiration`, in milliseconds: what fits 32 bits, as with RabbitMQ.
 const MAX_EXPIRATION_MS: i128 = u32::MAX as i128;
 
+/// Where a message goes.
+pub(crate) struct Destinations {
+    pub(crate) route: Arc<Route>,
+    /// Copies that wait in delayed exchanges.
+    pub(crate) delayed: Vec<HeldBack>,
+    /// Requesters that receive the message as a direct reply.
+    pub(crate) replies: Vec<ReplyKey>,
+    /// The queues of the route. Filled only for transactions and tracing, which need their names.
+    pub(crate) queues: Vec<Arc<QueueRecord>>,
+    /// Keys that deduplicating exchanges have recorded for the message.
+    pub(crate) claims: Vec<Claim>,
+    /// A deduplicating exchange dropped the message because of an earlier one that may still be rejected.
+    pub(crate) repeats_unconfirmed: bool,
+}
+
+impl Destinations {
+    /// Only the queues of a route.
+    pub(crate) fn of(route: Arc<Route>) -> Self {
+        let (delayed, replies, queues, claims) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        Self { route, delayed, replies, queues, claims, repeats_unconfirmed: false }
+    }
+}
+
 impl Session {
-    /// The method frame of a publish.
-    pub(crate) fn publish(&mut self, number: u16, publish: &Publish<'_>) -> Result<(), Fault> {
-        if publish.immediate {
-            return Err(Exception::new(ReplyCode::NotImplemented, "immediate=true", MethodId::BASIC_PUBLISH).into());
-        }
-        self.ask_ahead(number, publish.envelope)?;
-        self.spill_open_record();
-        let channel = self.channels.get_mut(&number).expect("methods are handled on open channels");
-        channel.assembler.publish_started();
-        channel.incoming.mandatory = publish.mandatory;
-        channel.incoming.oversized = false;
-        channel.tally.publishes(publish.envelope);
-        self.staging.begin(number, publish.envelope);
-        Ok(())
-    }
-
-    /// A content header frame.
-    pub(crate) fn content_header(&mut self, number: u16, payload: &[u8]) -> Result<(), Fault> {
-        self.ask_about_copies(number, payload)?;
-        let max_message_bytes = self.node.settings().max_message_bytes;
-        let Some(channel) = self.content_channel(number)? else { return Ok(()) };
-        let Step::Header { header, complete } = channel.assembler.header(payload)? else {
-            unreachable!("a header frame gives a header");
-        };
-        let ContentHeader { body_size, properties, .. } = header;
-        let raw = properties.raw();
-        let properties_bytes = u32::try_from(raw.len()).expect("a frame is smaller than 4 GiB");
-        channel.incoming.body_bytes = body_size;
-        channel.incoming.oversized = body_size > max_message_bytes;
-        channel.incoming.record.properties_bytes = properties_bytes;
-        if let Some(open) = self.staging.open_record(number) {
-            open.properties_bytes = properties_bytes;
-        }
-        self.append(number, raw);
-        if body_size >= OWN_BUFFER_BYTES as u64 {
-            self.spill_open_record();
-        }
-        if complete { self.content_complete(number) } else { Ok(()) }
-    }
-
-    /// A content body frame.
-    pub(crate) fn content_body(&mut self, number: u16, payload: &[u8]) -> Result<(), Fault> {
-        let Some(channel) = self.content_channel(number)? else { return Ok(()) };
-        let Step::Body { fragment, complete } = channel.assembler.body(payload)? else {
-            unreachable!("a body frame gives a fragment");
-        };
-        if !channel.incoming.oversized {
-            self.append(number, fragment);
-        }
-        if complete { self.content_complete(number) } else { Ok(()) }
-    }
-
-    /// The channel that content came on. `None`: it is closing, and the content is dropped.
-    fn content_channel(&mut self, number: u16) -> Result<Option<&mut Channel>, Fault> {
-        match self.channels.get_mut(&number) {
-            Some(channel) if channel.state == ChannelState::Closing => Ok(None),
-            Some(channel) => Ok(Some(channel)),
-            None => Err(Exception::new(ReplyCode::ChannelError, "expected 'channel.open'", MethodId::NONE).into()),
-        }
-    }
-
-    /// Adds to the message that a channel is receiving.
-    fn append(&mut self, number: u16, bytes: &[u8]) {
-        if self.staging.open_record(number).is_some() {
-            self.staging.data().extend_from_slice(bytes);
-            return;
-        }
-        let Some(channel) = self.channels.get_mut(&number) else { return };
-        let body_bytes = channel.incoming.body_bytes;
-        let record = &mut channel.incoming.record.bytes;
-        if record.len() as u64 * ROOM_FOR_ALL_AT >= body_bytes {
-            let whole = usize::try_from(body_bytes).unwrap_or(usize::MAX);
-            record.reserve_exact(whole.saturating_sub(record.len()).max(bytes.len()));
-        }
-        record.extend_from_slice(bytes);
-    }
-
-    /// Moves a message that is not complete out of the turn's buffer.
-    pub(crate) fn spill_open_record(&mut self) {
-        let Some((open, bytes)) = self.staging.spill() else { return };
-        if let Some(channel) = self.channels.get_mut(&open.channel) {
-            let OpenRecord { envelope_bytes, properties_bytes, .. } = open;
-            channel.incoming.record = Record { bytes, envelope_bytes, properties_bytes };
-        }
-    }
-
-    /// All content of a publish is there.
-    fn content_complete(&mut self, number: u16) -> Result<(), Fault> {
-        self.check_alarm();
-        let channel = self.channels.get_mut(&number).expect("content is handled on channels that are there");
-        if channel.state == ChannelState::Unopened {
-            let text = "expected 'channel.open'";
-            return Err(Exception::new(ReplyCode::ChannelError, text, MethodId::BASIC_PUBLISH).into());
-        }
-        if channel.incoming.oversized {
-            let (size, max) = (channel.incoming.body_bytes, self.node.settings().max_message_bytes);
-            channel.incoming.record = Record::default();
-            self.staging.discard(number);
-            let text = format!("message size {size} is larger than configured max size {max}");
-            return Err(Exception::new(ReplyCode::PreconditionFailed, text, MethodId::BASIC_PUBLISH).into());
-        }
-        if let Some(refused) = self.refused_publish(number) {
-            self.open(number).incoming.record = Record::default();
-            self.staging.discard(number);
-            return Err(refused.into());
-        }
-        let channel = self.channels.get_mut(&number).expect("content is handled on channels that are there");
-        let plain = channel.transaction.is_none() && channel.moves_to.is_none();
-        channel.tally.of_publish(Counted::Publish, 1);
-        self.tally.count(Counted::Publish);
-        self.sizes.count(channel.incoming.body_bytes);
-        match self.staging.take_open(number) {
-            Some(open) if plain => self.publish_from_turn(number, open),
-            Some(open) => {
-                let OpenRecord { start, envelope_bytes, properties_bytes, .. } = open;
-                let bytes = self.staging.data().split_off(start);
-                self.publish_record(number, Record { bytes, envelope_bytes, properties_bytes })
-            }
-            None => {
-                let record = std::mem::take(&mut channel.incoming.record);
-                self.publish_record(number, record)
-            }
-        }
-    }
-
-    /// The common case: a small message at the end of the turn's buffer, on its way to one queue, routed before.
-    pub(crate) fn publish_from_turn(&mut self, number: u16, open: OpenRecord) -> Result<(), Fault> {
-        let OpenRecord { start, envelope_bytes, properties_bytes, .. } = open;
-        let properties_start = start + usize::from(envelope_bytes);
-        let data = self.staging.data();
-        let flags = u16::from_be_bytes([data[properties_start], data[properties_start + 1]]);
-        let properties = &data[properties_start..properties_start + properties_bytes as usize];
-        if flags & (HEADERS | EXPIRATION | USER_ID) != 0
-            || (flags & REPLY_TO != 0 && direct_reply::is_request(properties))
-            || self.vhost.as_ref().is_some_and(|vhost| vhost.is_traced())
-        {
-            let bytes = data.split_off(start);
-            return self.publish_record(number, Record { bytes, envelope_bytes, properties_bytes });
-        }
-        let versions = self.versions();
-        let envelope = &self.staging.turn_data()[start..properties_start];
-        let routed;
-        let route = if let Some(route) = self.routes.get(envelope, versions) {
-            route
-        } else {
-            if direct_reply::is_reply(envelope) {
-                let bytes = self.staging.data().split_off(start);
-                return self.publish_record(number, Record { bytes, envelope_bytes, properties_bytes });
-            }
-            let head: Box<[u8]> = self.staging.turn_data()[start..properties_start + properties_bytes as usize].into();
-            let (envelope, properties) = head.split_at(usize::from(envelope_bytes));
-            match self.route_plain(envelope, properties, versions) {
-                Ok(route) => routed = route,
-                Err(fault) => {
-                    self.staging.data().truncate(start);
-                    return Err(fault);
-                }
-            }
-            &routed
-        };
-        route.remember(self.node.shards(), self.vhost().name(), || Remembered {
-            bytes: self.node.shards().memory().hold(self.staging.turn_data()[start..].to_vec()),
-            envelope_bytes,
-            properties_bytes,
-        });
-        let (publish, copies) = (self.publish_name(route, number), route.copies);
-        if let Some(channel) = self.channels.get_mut(&number) {
-            channel.tally.routed(route);
-        }
-        let told = (route.may_refuse && self.amqp10.is_some()).then(|| Arc::clone(route));
-        if let [(shard, targets)] = route.shards.as_slice() {
-            self.staging.enqueue(*shard, targets.clone(), start, envelope_bytes, properties_bytes, publish);
-        } else if route.shards.is_empty() {
-            let bytes = self.staging.data().split_off(start);
-            self.unroutable(number, &Record { bytes, envelope_bytes, properties_bytes });
-        } else {
-            for (shard, targets) in &route.shards {
-                self.staging.enqueue(*shard, targets.clone(), start, envelope_bytes, properties_bytes, publish);
-            }
-        }
-        if let Some(route) = told {
-            self.note_route(number, &route);
-        }
-        self.count_routed(number, copies);
-        Ok(())
-    }
-
-    /// Any other case: the message lies in a buffer of its own.
+    /// Publishes a complete message.
     pub(crate) fn publish_record(&mut self, number: u16, mut record: Record) -> Result<(), Fault> {
-        if let Some(queue) = self.open(number).moves_to.clone() {
-            return self.publish_moved(number, &queue, record);
+        let destinations = match self.open(number).moves_to.clone() {
+            Some(queue) => self.route_moved(&queue),
+            None => {
+                self.address_request(number, &mut record)?;
+                mark_history(&mut record);
+                self.route_record(number, &mut record)?
+            }
+        };
+        if self.open(number).transaction.is_some() {
+            self.hold_for_commit(number, record, destinations);
+            return Ok(());
         }
-        self.address_request(number, &mut record)?;
-        mark_history(&mut record);
-        let (route, delayed) = self.route_record(number, &mut record)?;
+        let Destinations { route, delayed, replies, queues, claims, repeats_unconfirmed } = destinations;
         if route.may_refuse {
             self.note_route(number, &route);
         }
-        let (claims, repeats_unconfirmed) = (self.route_set.take_claims(), self.route_set.take_repeats_unconfirmed());
-        // Whether what is held back reaches a queue is not known before it is due, and then nobody waits for its return.
-        let is_held_back = !delayed.is_empty();
-        let mandatory = self.open(number).incoming.mandatory && !is_held_back;
-        if self.open(number).transaction.is_some() {
-            let delayed = delayed
-                .into_iter()
-                .map(|HeldBack { route, record }| self.held(Arc::new(route), Vec::new(), record, false, Vec::new()));
-            let queues = self.route_set.as_slice().to_vec();
-            let held = self.held(route, queues, record, mandatory, claims);
-            let publishes: Vec<HeldPublish> = delayed.chain([held]).collect();
-            let transaction = self.open(number).transaction.as_mut().expect("looked at above");
-            transaction.publishes.extend(publishes);
-            return Ok(());
-        }
         if self.is_traced() {
-            let queues = self.route_set.as_slice().to_vec();
             let Record { bytes, envelope_bytes, properties_bytes } = &record;
             self.trace_publish(number, Traced::whole(bytes, *envelope_bytes, *properties_bytes), &queues);
         }
         route.remember(self.node.shards(), self.vhost().name(), || self.remembered(&record));
+        let is_replied = !replies.is_empty() && self.send_replies(&replies, record.parts());
+        // A delayed message is routed when it is due, and cannot be returned then.
+        let is_delayed = !delayed.is_empty();
         for HeldBack { route, record } in delayed {
-            let Record { bytes, envelope_bytes, properties_bytes } = record;
-            let message = self.node.shards().memory().hold(bytes);
-            self.enqueue_own(&route, &message, envelope_bytes, properties_bytes, 0);
+            self.staging.enqueue_record(&route, record, 0, self.node.shards().memory());
         }
-        if route.shards.is_empty() {
-            if !is_held_back {
-                self.unroutable(number, &record);
-            }
-        } else {
-            let Record { bytes, envelope_bytes, properties_bytes } = record;
+        if !route.shards.is_empty() {
             let publish = self.publish_name(&route, number);
-            self.keep_claims(claims, publish);
-            if bytes.len() < OWN_BUFFER_BYTES {
-                let data = self.staging.data();
-                let start = data.len();
-                data.extend_from_slice(&bytes);
-                for (shard, targets) in &route.shards {
-                    self.staging.enqueue(*shard, targets.clone(), start, envelope_bytes, properties_bytes, publish);
-                }
-            } else {
-                let message = self.node.shards().memory().hold(bytes);
-                self.enqueue_own(&route, &message, envelope_bytes, properties_bytes, publish);
-            }
+            self.keep_claims(claims, &route, publish);
+            self.staging.enqueue_record(&route, record, publish, self.node.shards().memory());
+        } else if !is_delayed && !is_replied {
+            self.unroutable(number, &record);
         }
         if repeats_unconfirmed && let Some(confirms) = &self.open(number).confirms {
-            // It was dropped because of another one that may come to nothing: the publisher is to send it again.
+            // The publisher has to send it again in case the earlier message is rejected.
             let publish = name_of(number, confirms);
             self.turns.refuse(publish);
         }
@@ -288,29 +91,15 @@ impl Session {
         Ok(())
     }
 
-    /// Exchanges remember the keys of a message that is on its way. `publish` is its name if a queue may refuse it.
-    pub(crate) fn keep_claims(&mut self, claims: Vec<Claim>, publish: u64) {
+    /// Keeps the deduplication keys of a message until its turn is done. `publish` identifies the message in rejections.
+    pub(crate) fn keep_claims(&mut self, claims: Vec<Claim>, route: &Route, publish: u64) {
         for key in claims.into_iter().map(Claim::keep) {
-            if publish != 0 {
+            if publish != 0 && route.may_fail(self.node.shards()) {
                 key.set_unconfirmed();
             }
-            // Other nodes are told of what has arrived: who sends the message again after this node's death is not to be turned away for nothing.
+            // Other nodes learn of a key only after the message has arrived, so that a retry after this node's failure is accepted.
             self.on_their_way.push(KeyOnItsWay { turn: self.turns.current(), publish, key });
         }
-    }
-
-    /// A message of a transaction, until that is committed.
-    fn held(
-        &self,
-        route: Arc<Route>,
-        queues: Vec<Arc<QueueRecord>>,
-        record: Record,
-        mandatory: bool,
-        claims: Vec<Claim>,
-    ) -> HeldPublish {
-        let Record { bytes, envelope_bytes, properties_bytes } = record;
-        let message = self.node.shards().memory().hold(bytes);
-        HeldPublish { message, envelope_bytes, properties_bytes, mandatory, route, queues, claims }
     }
 
     /// A copy of a message for exchanges that keep it.
@@ -319,22 +108,7 @@ impl Session {
         Remembered { bytes: self.node.shards().memory().hold(bytes.clone()), envelope_bytes, properties_bytes }
     }
 
-    /// Stages a message that lies in a buffer of its own.
-    pub(crate) fn enqueue_own(
-        &mut self,
-        route: &Route,
-        message: &Bytes,
-        envelope_bytes: u16,
-        properties_bytes: u32,
-        publish: u64,
-    ) {
-        for (shard, targets) in &route.shards {
-            let (targets, message) = (targets.clone(), message.clone());
-            self.staging.enqueue_own(*shard, targets, message, envelope_bytes, properties_bytes, publish);
-        }
-    }
-
-    pub(crate) fn unroutable(&mut self, number: u16, record: &Record) {
+    fn unroutable(&mut self, number: u16, record: &Record) {
         if self.open(number).incoming.mandatory {
             self.return_message(number, &record.bytes, record.envelope_bytes, record.properties_bytes);
         } else {
@@ -373,10 +147,9 @@ impl Session {
         }
     }
 
-    /// The publish that is being handled, for a shard that refuses it: its channel and number. 0: no queue may refuse it, or the channel is
-    /// without confirms.
-    pub(crate) fn publish_name(&self, route: &Route, number: u16) -> u64 {
-        if !route.may_fail(self.node.shards()) {
+    /// Identifies the current publish in rejections, by its channel and sequence number. 0 means that rejections are not reported.
+    fn publish_name(&self, route: &Route, number: u16) -> u64 {
+        if !route.reports_rejections(self.node.shards()) {
             return 0;
         }
         let confirms = self.channels.get(&number).and_then(|channel| channel.confirms.as_ref());
@@ -389,59 +162,55 @@ impl Session {
         Versions { topology: self.vhost().version(), access: self.node.directory().access_version() }
     }
 
-    /// Routes a message without headers, and keeps the route unless another message would go another way.
-    fn route_plain(&mut self, envelope: &[u8], properties: &[u8], versions: Versions) -> Result<Arc<Route>, Fault> {
-        let (exchange, routing_key) = split_envelope(envelope);
-        let (route, varies) = self.route(exchange, &[routing_key], Properties::from_raw_trusted(properties))?;
-        if !varies {
-            self.routes.put(envelope, versions, Arc::clone(&route));
-        }
-        Ok(route)
-    }
-
-    /// Routes a message in all its generality: sender-selected keys, headers, and the checks of its properties. Returns also what of it waits
-    /// in delayed exchanges, and where.
-    fn route_record(&mut self, number: u16, record: &mut Record) -> Result<(Arc<Route>, Vec<HeldBack>), Fault> {
+    /// Checks the properties of a message and routes it, including the keys of its `CC` and `BCC` headers.
+    fn route_record(&mut self, number: u16, record: &mut Record) -> Result<Destinations, Fault> {
         let (envelope, rest) = record.bytes.split_at(usize::from(record.envelope_bytes));
         let properties = Properties::from_raw_trusted(&rest[..record.properties_bytes as usize]);
         self.check_user_id(&properties)?;
         check_expiration(&properties)?;
         let (exchange, routing_key) = split_envelope(envelope);
         let headers = properties.headers();
-        let mut keys = vec![routing_key];
+        let mut more_keys = Vec::new();
         let mut has_bcc = false;
         if let Some(headers) = headers {
             // A property of an application of AMQP 1.0 may have such a name, too. It is none of ours, unless it is a list.
             let is_ours = |name| self.amqp10.is_none() || matches!(headers.get(name), Some(RawValue::Array(_)));
             if is_ours("CC") {
-                sender_selected(headers, "CC", &mut keys)?;
+                sender_selected(headers, "CC", &mut more_keys)?;
             }
-            has_bcc = is_ours("BCC") && sender_selected(headers, "BCC", &mut keys)?;
+            has_bcc = is_ours("BCC") && sender_selected(headers, "BCC", &mut more_keys)?;
         }
-        let replies = direct_reply::reply_keys(exchange, &keys);
+        let keys = if more_keys.is_empty() {
+            std::slice::from_ref(&routing_key)
+        } else {
+            more_keys.insert(0, routing_key);
+            &more_keys
+        };
+        let replies = direct_reply::reply_keys(exchange, keys);
         let versions = self.versions();
-        // A transaction keeps the queues that the route was found with.
-        let is_held = self.channels.get(&number).is_some_and(|channel| channel.transaction.is_some());
-        // And the tracer is told their names.
-        let cacheable = keys.len() == 1 && replies.is_empty() && !is_held && !self.is_traced();
+        let needs_queues = self.is_traced() || self.open(number).transaction.is_some();
+        let cacheable = keys.len() == 1 && !has_bcc && replies.is_empty() && !needs_queues;
         if cacheable && let Some(route) = self.routes.get(envelope, versions) {
-            return Ok((Arc::clone(route), Vec::new()));
+            return Ok(Destinations::of(Arc::clone(route)));
         }
-        let (route, varies) = self.route(exchange, &keys, properties)?;
+        let (route, varies) = self.route(exchange, keys, properties)?;
         if cacheable && !varies {
             self.routes.put(envelope, versions, Arc::clone(&route));
         }
-        // With its blind copies: they are routed when it is due.
+        // Delayed copies keep their `BCC` header: they are routed when they are due.
         let body = &rest[record.properties_bytes as usize..];
         let delayed = delayed_message::held_back(&self.route_set, envelope, properties, body);
         if has_bcc {
             remove_bcc(record);
         }
-        if !replies.is_empty() && self.send_replies(&replies, record) {
-            // A requester takes it, so it has a route.
-            self.open(number).incoming.mandatory = false;
-        }
-        Ok((route, delayed))
+        Ok(Destinations {
+            route,
+            delayed,
+            replies,
+            queues: if needs_queues { self.route_set.as_slice().to_vec() } else { Vec::new() },
+            claims: self.route_set.take_claims(),
+            repeats_unconfirmed: self.route_set.take_repeats_unconfirmed(),
+        })
     }
 
     /// Asks the topology. Returns whether the route is good for this message only.

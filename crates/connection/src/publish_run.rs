@@ -1,6 +1,6 @@
 //! The short way for publishes that follow each other on a channel: small, whole, and to where one went before.
 //!
-//! What `publish.rs` looks up for each frame is looked up once for all of them. Nothing can fail here: a message that needs a check, an answer or
+//! What `content.rs` and `publish.rs` look up for each frame is looked up once for all of them. Nothing can fail here: a message that needs a check, an answer or
 //! a change ends the run and goes the ordinary way.
 
 use std::sync::Arc;
@@ -12,8 +12,14 @@ use shards::{OWN_BUFFER_BYTES, Route};
 
 use crate::channel::ChannelState;
 use crate::direct_reply;
-use crate::publish::{EXPIRATION, HEADERS, REPLY_TO, USER_ID, name_of};
+use crate::publish::name_of;
 use crate::session::{Phase, Session};
+
+/// Property flags (AMQP 0-9-1 section 4.2.6.1) of what must be looked at before a message is routed.
+const HEADERS: u16 = 1 << 13;
+const EXPIRATION: u16 = 1 << 8;
+const USER_ID: u16 = 1 << 4;
+const REPLY_TO: u16 = 1 << 9;
 
 impl Session {
     /// Stages the publishes that `input` begins with, and returns how many bytes they took. The node's metadata is up to date.
@@ -35,16 +41,17 @@ impl Session {
         while publish.channel == number
             && publish.body.len() as u64 <= largest_bytes
             && is_passed_on(publish.properties)
+            && self.fan_out.has_room(&self.staging)
         {
             let envelope = publish.envelope;
             if last.is_none_or(|(known, ..)| known != envelope) {
                 // The cache has only envelopes that were decoded, and that the user may publish with.
                 let Some(route) = self.routes.get(envelope, versions).filter(|route| route.is_plain()) else { break };
                 channel.tally.publishes(envelope);
-                last = Some((envelope, route, route.may_fail(self.node.shards())));
+                last = Some((envelope, route, route.reports_rejections(self.node.shards())));
             }
-            let Some((_, route, may_fail)) = last else { break };
-            let name = channel.confirms.as_ref().filter(|_| may_fail).map_or(0, |confirms| name_of(number, confirms));
+            let Some((_, route, is_named)) = last else { break };
+            let name = channel.confirms.as_ref().filter(|_| is_named).map_or(0, |confirms| name_of(number, confirms));
             self.staging.enqueue_parts(route, envelope, publish.properties.raw(), publish.body, name);
             self.sizes.count(publish.body.len() as u64);
             channel.tally.of_publish(Counted::Publish, 1);
@@ -68,7 +75,6 @@ impl Session {
     fn may_publish_in_runs(&self) -> bool {
         self.phase == Phase::Running
             && self.user().authority().is_none()
-            && !self.staging.has_open_record()
             && !self.is_traced()
             && !self.node.alarms().block_publishers()
     }

@@ -122,12 +122,7 @@ impl Session {
     }
 
     pub(crate) fn declare_ok(&mut self, number: u16, name: &str, messages: u64, consumers: u32) {
-        let ok = DeclareOk {
-            queue: name.into(),
-            message_count: u32::try_from(messages).unwrap_or(u32::MAX),
-            consumer_count: consumers,
-        };
-        self.send(number, AMQPClass::Queue(AMQPMethod::DeclareOk(ok)));
+        self.send(number, declare_ok(name, messages, consumers));
     }
 
     pub(crate) fn queue_bind(&mut self, number: u16, bind: &Bind) -> Result<(), Fault> {
@@ -213,7 +208,7 @@ impl Session {
             return Ok(());
         };
         let token = {
-            let pending = Pending::Delete { name: name.into(), nowait: delete.nowait, queue: record.id };
+            let pending = Pending::Delete { name: name.into(), queue: record.id, delete: Box::new(delete.clone()) };
             Some(self.pend(number, pending))
         };
         let (if_unused, if_empty) = (delete.if_unused, delete.if_empty);
@@ -274,6 +269,12 @@ fn declare_op(request: &QueueDeclare<'_>, node: &Node) -> metadata::Op {
     }
     let owner = request.exclusive.then_some(request.connection);
     metadata::ClusterOp::DeclareQueue { declare, home: cluster.home(), owner }.into()
+}
+
+/// `queue.declare-ok`.
+pub(crate) fn declare_ok(name: &str, messages: u64, consumers: u32) -> AMQPClass {
+    let message_count = u32::try_from(messages).unwrap_or(u32::MAX);
+    AMQPClass::Queue(AMQPMethod::DeclareOk(DeclareOk { queue: name.into(), message_count, consumer_count: consumers }))
 }
 
 /// `queue.delete-ok`.

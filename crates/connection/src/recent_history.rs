@@ -35,7 +35,13 @@ impl Session {
                 }
             };
             let (envelope_bytes, properties_bytes) = (message.envelope_bytes, message.properties_bytes);
-            self.enqueue_own(&route.unwrap_or_default(), &message.bytes, envelope_bytes, properties_bytes, 0);
+            self.staging.enqueue_shared(
+                &route.unwrap_or_default(),
+                &message.bytes,
+                envelope_bytes,
+                properties_bytes,
+                0,
+            );
         }
     }
 }

@@ -4,11 +4,10 @@ use amqp::methods::{AMQPClass, basic, queue as queue_class};
 use amqp::{Exception, MethodId, ReplyCode, encode};
 use metadata::{Counted, Happened, Op};
 use queue::{GetReply, QueueId, Reply, Token};
-use topology::strip_crlf;
 
 use crate::channel::{Fault, Pending};
 use crate::consume::with_attempts;
-use crate::queue_methods::delete_ok;
+use crate::queue_methods::{declare_ok, delete_ok};
 use crate::session::Session;
 use crate::unacked::Unacked;
 
@@ -58,19 +57,10 @@ impl Session {
                     // Those of a stream are in no queue.
                     let stream = id.filter(|id| id.is_stream()).and_then(|id| self.node.shards().stream_status(id));
                     let messages = stream.map_or(counts.ready, |stream| stream.messages);
-                    self.declare_ok(number, &name, messages, counts.consumers);
+                    self.confirm_existing(number, Some(declare_ok(&name, messages, counts.consumers)));
                 }
             }
-            // The queue went between the look-up and the count: its record is gone too, or on its way.
-            (Pending::Declare(declare), Reply::Gone) => {
-                let gone = self.record_of(&declare);
-                let declare = AMQPClass::Queue(queue_class::AMQPMethod::Declare(*declare));
-                let retry = Pending::Retry(Box::new(declare));
-                match gone {
-                    Some(id) => self.log_change(number, Op::DeleteQueue { id }, retry),
-                    None => self.wait_for_metadata(number, retry),
-                }
-            }
+            (Pending::Declare(declare), Reply::Gone) => self.retry(number, queue_class::AMQPMethod::Declare(*declare)),
             (Pending::Requester { address, nowait }, reply) => {
                 self.replies_declared(number, &address, nowait, matches!(reply, Reply::Counts(_)))?;
             }
@@ -86,11 +76,11 @@ impl Session {
                 }
             }
             (Pending::Purge { name, .. }, _) => return Err(self.no_queue(&name, MethodId::QUEUE_PURGE)),
-            (Pending::Delete { nowait, queue, .. }, Reply::Deleted(messages)) => {
-                self.deleted(number, nowait, queue, messages);
+            (Pending::Delete { queue, delete, .. }, Reply::Deleted(messages)) => {
+                self.deleted(number, delete.nowait, queue, messages);
             }
-            (Pending::Delete { nowait, queue, .. }, Reply::Gone) => {
-                self.deleted(number, nowait, queue, 0);
+            (Pending::Delete { delete, .. }, Reply::Gone) => {
+                self.retry(number, queue_class::AMQPMethod::Delete(*delete))
             }
             (Pending::Delete { name, .. }, Reply::InUse) => {
                 return Err(self.precondition(&name, "in use", MethodId::QUEUE_DELETE));
@@ -152,9 +142,10 @@ impl Session {
         self.log_change(number, Op::DeleteQueue { id: queue }, Pending::Change { ok, binds: None });
     }
 
-    /// The queue that a declare names. Its record may be behind the queue.
-    fn record_of(&self, declare: &queue_class::Declare) -> Option<QueueId> {
-        self.vhost().read().find_queue(&strip_crlf(declare.queue.as_str())).map(|record| record.id)
+    /// Repeats a method whose queue has a record here but was not found by its shard. Either the queue was just deleted and its record
+    /// is about to follow, or the owner node has not applied the declare yet. Only the shard deletes the record.
+    fn retry(&mut self, number: u16, method: queue_class::AMQPMethod) {
+        self.wait_for_metadata(number, Pending::Retry(Box::new(AMQPClass::Queue(method))));
     }
 
     fn get_ok(&mut self, number: u16, shard: u32, holder: Option<u32>, got: &GetReply) {

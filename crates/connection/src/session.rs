@@ -22,11 +22,12 @@ use crate::alarms::Blocked;
 use crate::amqp10::Amqp10;
 use crate::channel::{Channel, Consumer, Fault};
 use crate::close::CLOSING;
+use crate::fan_out::FanOut;
 use crate::permissions::Answers;
 
 /// Bytes of a connection that its shards have not applied yet. At this much the socket is not read: that is how a flood
 /// of publishes is slowed to the pace of the queues. Two full reads keep a shard busy while the next one is prepared.
-pub(crate) const IN_FLIGHT_HIGH: usize = 1024 * 1024;
+const IN_FLIGHT_HIGH: usize = 1024 * 1024;
 /// Bytes that wait for a client that does not read its answers (returns, confirms, replies; deliveries are limited by themselves). At
 /// this much nothing more is read from it either.
 const OUTBOX_STOP_READING: usize = 8 * 1024 * 1024;
@@ -119,7 +120,7 @@ pub(crate) struct Session {
     pub(crate) channels: FxHashMap<u16, Channel>,
     pub(crate) consumers: FxHashMap<u32, Consumer>,
     pub(crate) next_local: u32,
-    pub(crate) next_epoch: u32,
+    next_epoch: u32,
     pub(crate) staging: Staging,
     pub(crate) turns: Turns,
     /// Channels with publishes in this turn that want a confirm, each once.
@@ -137,6 +138,7 @@ pub(crate) struct Session {
     /// Turns with publishes that are to be confirmed, and when they were.
     pub(crate) confirming_since: VecDeque<(u64, Instant)>,
     pub(crate) in_flight_bytes: usize,
+    pub(crate) fan_out: FanOut,
     /// Something was published since nothing was in flight.
     pub(crate) publishes_in_flight: bool,
     /// The channel whose pending answer holds the input up; 0: the connection waits for one.
@@ -145,8 +147,10 @@ pub(crate) struct Session {
     pub(crate) answers: Option<Box<Answers>>,
     /// What the client sent last depends on users, exchanges or queues, and this node may not know what others have changed.
     pub(crate) freshness: Freshness,
-    /// An alarm is on and the client published: it is not read. `told`: it was sent `connection.blocked`.
+    /// The client wants to publish during an alarm, and is not read.
     pub(crate) blocked: Option<Blocked>,
+    /// Alarms apply to the connection. They do not to the node's own events and to single publishes through the HTTP API.
+    pub(crate) is_blockable: bool,
     /// Consumers whose queue is gone, to be told of after the answer to the delete that a channel waits for.
     pub(crate) held_cancels: Vec<u32>,
     /// Encoded deliveries that count in [`ConnectionHandle::outstanding`] until they are in the socket.
@@ -216,11 +220,13 @@ impl Session {
             sizes: Sizes::default(),
             confirming_since: VecDeque::new(),
             in_flight_bytes: 0,
+            fan_out: FanOut::default(),
             publishes_in_flight: false,
             stalled: None,
             answers: None,
             freshness: Freshness::Open,
             blocked: None,
+            is_blockable: true,
             held_cancels: Vec::new(),
             unwritten_deliveries: 0,
             resumed_at: Duration::ZERO,
@@ -245,8 +251,13 @@ impl Session {
         self.stalled.is_none()
             && self.freshness != Freshness::Awaited
             && self.blocked.is_none()
-            && self.in_flight_bytes < IN_FLIGHT_HIGH
+            && !self.is_backlogged()
             && (self.outbox.len() < OUTBOX_STOP_READING || self.looks_for_life)
+    }
+
+    /// Whether the shards have so much of this connection's work left that it is not read.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.in_flight_bytes >= IN_FLIGHT_HIGH || !self.fan_out.has_room(&self.staging)
     }
 
     /// Whether the socket is to be closed though it has not taken all: nobody is there to take it.
@@ -316,6 +327,9 @@ impl Session {
             }
             if is_sure {
                 used += self.publish_run(&data[used..]);
+                if self.is_backlogged() {
+                    break;
+                }
             }
             match self.decoder.decode(&data[used..]) {
                 Ok(None) => break,
@@ -329,6 +343,8 @@ impl Session {
                             self.catch_up();
                             break;
                         }
+                        // A publish can take the fast path now.
+                        continue;
                     }
                     let handled = self.frame(frame);
                     if let Err(Fault::Ask(question)) = handled {
@@ -467,10 +483,10 @@ impl Session {
 
     /// The end of a turn: what was gathered goes to the shards.
     pub(crate) fn flush(&mut self) {
-        self.spill_open_record();
         self.handle.tally.show(&self.tally);
         self.handle.sizes.show(&self.sizes);
         let turn = self.turns.current();
+        self.fan_out.begin_turn(turn, self.staging.extra_copies(), self.node.alarms());
         let mut batches = Vec::new();
         self.staging.flush(self.node.shards(), &self.handle, self.urgent, |sent| {
             batches.push((sent.shard, sent.number, sent.bytes));
@@ -484,6 +500,7 @@ impl Session {
             }
         }
         self.in_flight_bytes += batches.iter().map(|&(_, _, bytes)| bytes).sum::<usize>();
+        self.block_if_backlogged();
         self.add_waiting(turn, &mut waiting);
         if batches.is_empty() && waiting.is_empty() {
             return;
@@ -502,6 +519,7 @@ impl Session {
         self.in_flight_bytes -= bytes;
         self.publishes_in_flight &= self.in_flight_bytes > 0;
         if let Some(turn) = done {
+            self.fan_out.end_turn(turn.id);
             self.turn_done(turn);
         }
         if !self.resuming.is_empty() {
@@ -571,6 +589,13 @@ impl Session {
         let local = self.next_local;
         self.next_local = self.next_local.checked_add(1).expect("four thousand million consumers on one connection");
         local
+    }
+
+    /// A number that distinguishes this use of a channel number from earlier ones.
+    pub(crate) fn new_epoch(&mut self) -> u32 {
+        let epoch = self.next_epoch;
+        self.next_epoch = epoch.wrapping_add(1);
+        epoch
     }
 
     /// When a socket that is to be dropped in silence goes.

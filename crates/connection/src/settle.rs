@@ -1,21 +1,17 @@
-//! What settles deliveries and publishes: ack, nack, reject, recover, confirm.select and the `tx` class.
+//! What settles deliveries and publishes: ack, nack, reject, recover and confirm.select.
 
 use std::sync::Arc;
 
-use amqp::methods::{AMQPClass, confirm, tx};
+use amqp::methods::{AMQPClass, confirm};
 use amqp::{Exception, MethodId, ReplyCode};
 use bytes::BytesMut;
 use metadata::Counted;
 use queue::{Annotations, ConsumerId, Op, Outcome};
 use shards::Turn;
-use topology::Remembered;
 
 use crate::channel::{Fault, Pending};
 use crate::confirms::{Confirm, Confirms};
-use crate::methods::close_ok;
 use crate::session::{KeyOnItsWay, Session};
-use crate::trace::Traced;
-use crate::transaction::{HeldPublish, Transaction};
 use crate::unacked::Unacked;
 
 /// What a consumer adds to messages that it gives back.
@@ -103,7 +99,7 @@ impl Session {
         self.stage_settled(number, outcome, &taken);
     }
 
-    fn stage_settled(&mut self, number: u16, outcome: Outcome, settled: &[Unacked]) {
+    pub(crate) fn stage_settled(&mut self, number: u16, outcome: Outcome, settled: &[Unacked]) {
         self.credit_streams(settled);
         let channel = &self.channels[&number];
         if let Some(limiter) = &channel.limiter {
@@ -180,11 +176,9 @@ impl Session {
             if channel.pending.as_ref().and_then(Pending::turn) == Some(turn.id) {
                 let pending = channel.pending.take();
                 self.unstall(number);
-                if matches!(pending, Some(Pending::Close { .. })) {
-                    self.forget_channel(number);
-                    self.send(number, close_ok());
-                } else {
-                    self.send(number, AMQPClass::Tx(tx::AMQPMethod::CommitOk(tx::CommitOk {})));
+                match pending {
+                    Some(Pending::Close { exception, .. }) => self.finish_close(number, exception.as_deref()),
+                    _ => self.continue_commit(number, turn.refused_of(number).next().is_some()),
                 }
             }
             if !acks.is_empty() {
@@ -223,73 +217,6 @@ impl Session {
         for (&number, channel) in &self.channels {
             if channel.pending.as_ref().and_then(Pending::turn) == Some(turn) {
                 waiting.push((number, channel.epoch));
-            }
-        }
-    }
-
-    // ---- transactions -----------------------------------------------------------------------------------------------
-
-    /// `tx.select`.
-    pub(crate) fn tx_select(&mut self, number: u16) -> Result<(), Fault> {
-        let channel = self.open(number);
-        if channel.confirms.is_some() {
-            let text = "cannot switch from confirm to tx mode";
-            return Err(Exception::new(ReplyCode::PreconditionFailed, text, MethodId::TX_SELECT).into());
-        }
-        channel.transaction.get_or_insert_default();
-        self.send(number, AMQPClass::Tx(tx::AMQPMethod::SelectOk(tx::SelectOk {})));
-        Ok(())
-    }
-
-    /// `tx.commit`: publishes and settlements take effect together at the end of this turn; `commit-ok` follows when they did.
-    pub(crate) fn tx_commit(&mut self, number: u16) -> Result<(), Fault> {
-        let Transaction { publishes, settled } = self.take_transaction(number, MethodId::TX_COMMIT)?;
-        for publish in publishes {
-            let current = publish.current_route(&self.vhost().read());
-            if self.is_traced() {
-                let HeldPublish { ref message, envelope_bytes, properties_bytes, ref queues, .. } = publish;
-                self.trace_publish(number, Traced::whole(message, envelope_bytes, properties_bytes), queues);
-            }
-            let HeldPublish { message, envelope_bytes, properties_bytes, mandatory, route, claims, .. } = publish;
-            route.remember(self.node.shards(), self.vhost().name(), || Remembered {
-                bytes: message.clone(),
-                envelope_bytes,
-                properties_bytes,
-            });
-            if !current.shards.is_empty() {
-                let tally = &mut self.open(number).tally;
-                tally.publishes(&message[..usize::from(envelope_bytes)]);
-                tally.routed(&current);
-                self.keep_claims(claims, 0);
-                self.enqueue_own(&current, &message, envelope_bytes, properties_bytes, 0);
-            } else if mandatory {
-                self.return_message(number, &message, envelope_bytes, properties_bytes);
-            }
-        }
-        for (outcome, entries) in settled {
-            self.stage_settled(number, outcome, &entries);
-        }
-        let turn = self.turns.current();
-        self.open(number).pending = Some(Pending::Commit { turn });
-        self.urgent = true;
-        Ok(())
-    }
-
-    /// `tx.rollback`: publishes are dropped; settlements are forgotten, and what they settled is out with the channel again.
-    pub(crate) fn tx_rollback(&mut self, number: u16) -> Result<(), Fault> {
-        let transaction = self.take_transaction(number, MethodId::TX_ROLLBACK)?;
-        let forgotten = transaction.settled.into_iter().flat_map(|(_, entries)| entries).collect();
-        self.open(number).unacked.restore(forgotten);
-        self.send(number, AMQPClass::Tx(tx::AMQPMethod::RollbackOk(tx::RollbackOk {})));
-        Ok(())
-    }
-
-    fn take_transaction(&mut self, number: u16, method: MethodId) -> Result<Transaction, Fault> {
-        match &mut self.open(number).transaction {
-            Some(transaction) => Ok(std::mem::take(&mut **transaction)),
-            None => {
-                let text = "channel is not transactional";
-                Err(Exception::new(ReplyCode::PreconditionFailed, text, method).into())
             }
         }
     }

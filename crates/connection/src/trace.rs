@@ -143,6 +143,6 @@ impl Session {
             bytes: [&envelope, properties, body].concat(),
         };
         let bytes: Bytes = self.node.shards().memory().hold(record.bytes);
-        self.enqueue_own(&route, &bytes, record.envelope_bytes, record.properties_bytes, 0);
+        self.staging.enqueue_shared(&route, &bytes, record.envelope_bytes, record.properties_bytes, 0);
     }
 }

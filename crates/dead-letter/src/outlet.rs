@@ -105,10 +105,7 @@ impl Outlet {
     pub fn stage(&mut self, route: &Route, record: Record, name: u64) {
         let Record { bytes, envelope_bytes, properties_bytes } = record;
         let message = self.shards.memory().hold(bytes);
-        for (shard, targets) in &route.shards {
-            let (targets, message) = (targets.clone(), message.clone());
-            self.staging.enqueue_own(*shard, targets, message, envelope_bytes, properties_bytes, name);
-        }
+        self.staging.enqueue_shared(route, &message, envelope_bytes, properties_bytes, name);
     }
 
     /// As with what clients publish: a message that was refused may come again, and of one that arrived all nodes are to know.

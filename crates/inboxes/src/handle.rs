@@ -108,6 +108,8 @@ pub struct ConnectionHandle {
     pub sent: [AtomicU64; 2],
     /// A limit forbids it, as other nodes said: it ends, and counts no more.
     pub is_refused: AtomicBool,
+    /// The connection is closing and has deleted its exclusive queues.
+    pub is_released: AtomicBool,
     /// What serves it, for who has the time to do that at once.
     pub task: OnceLock<Weak<dyn ServeNow>>,
 }
@@ -135,6 +137,7 @@ impl ConnectionHandle {
             received: Default::default(),
             sent: Default::default(),
             is_refused: AtomicBool::new(false),
+            is_released: AtomicBool::new(false),
             task: OnceLock::new(),
         })
     }

@@ -33,6 +33,8 @@ pub enum MetadataInput {
     Change { change: Change, reply_to: Option<ReplyTo> },
     /// To be answered when what this node asked for before has taken effect.
     Barrier(ReplyTo),
+    /// To be answered when all nodes that serve clients have applied what this node has applied.
+    AwaitPropagation(ReplyTo),
     /// What becomes of the group.
     Group(cluster::Event),
     /// Changes that another node asks for, with its numbers.

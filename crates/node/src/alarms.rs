@@ -1,10 +1,11 @@
 //! Alarms: what this node or another one runs short of, and who has to know.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use inboxes::{Connections, Event};
+use parking_lot::Mutex;
 use serde_json::json;
 use shards::Shards;
 
@@ -49,8 +50,27 @@ pub struct Alarms {
     hanging_disk_alarm: AtomicBool,
     /// [`MEMORY_SHORT`] and [`DISK_SHORT`], as far as an operator has raised them.
     forced: AtomicU8,
-    /// A check has ended.
-    checked: tokio::sync::Notify,
+    /// Memory use passed the watermark and has not fallen back yet. The lock serializes memory checks.
+    is_above_watermark: Mutex<bool>,
+    /// Whether the memory and disk alarms were last announced as set. The lock serializes full checks.
+    announced: Mutex<[bool; 2]>,
+    /// The sum of all [`Reservation`]s.
+    reserved_bytes: Arc<AtomicU64>,
+    /// How much more may be reserved before memory use is measured again.
+    headroom_bytes: AtomicU64,
+}
+
+/// Memory that is about to be allocated. It counts against the watermark until this value is dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    bytes: u64,
+    total: Arc<AtomicU64>,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl Alarms {
@@ -65,7 +85,10 @@ impl Alarms {
             disk_alarm,
             hanging_disk_alarm,
             forced: AtomicU8::new(0),
-            checked: tokio::sync::Notify::new(),
+            is_above_watermark: Mutex::new(false),
+            announced: Mutex::new([false; 2]),
+            reserved_bytes: Arc::default(),
+            headroom_bytes: AtomicU64::new(0),
         }
     }
 
@@ -95,7 +118,7 @@ impl Alarms {
     }
 
     /// Raises an alarm of this node whatever there is of the resource, or takes that back; for tests of what clients do then. Returns when it counts.
-    pub async fn force(&self, resource: AlarmResource, is_on: bool) {
+    pub fn force(&self, resource: AlarmResource, is_on: bool) {
         let alarm = match resource {
             AlarmResource::Memory => MEMORY_SHORT,
             AlarmResource::Disk => DISK_SHORT,
@@ -104,9 +127,63 @@ impl Alarms {
             true => self.forced.fetch_or(alarm, Ordering::SeqCst),
             false => self.forced.fetch_and(!alarm, Ordering::SeqCst),
         };
-        // A check that is under way may have missed it.
-        self.checked.notified().await;
-        self.checked.notified().await;
+        self.check();
+    }
+
+    /// Counts memory that a publish is about to allocate. Sets the alarm at once if that passes the watermark.
+    pub fn reserve(&self, bytes: u64) -> Reservation {
+        self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let take = |headroom: u64| headroom.checked_sub(bytes);
+        if self.headroom_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+            self.check_memory();
+        }
+        Reservation { bytes, total: Arc::clone(&self.reserved_bytes) }
+    }
+
+    /// Sets or clears the memory alarm. Returns whether this node is short of memory, and whether it is near the watermark.
+    fn check_memory(&self) -> (bool, bool) {
+        let mut is_above = self.is_above_watermark.lock();
+        let limit = self.settings.memory_high_watermark_bytes.bytes();
+        let allocated = runtime::memory::resident_bytes().unwrap_or(0).max(self.shards.memory().bytes());
+        let used = allocated + self.reserved_bytes.load(Ordering::Relaxed);
+        self.headroom_bytes.store(limit.saturating_sub(used), Ordering::Relaxed);
+        if used > limit {
+            *is_above = true;
+        } else if used < limit / 100 * MEMORY_ALARM_END_PERCENT {
+            *is_above = false;
+        }
+        let is_short = *is_above || self.is_forced(MEMORY_SHORT);
+        let others = self.shards.cluster().alarms_of_others();
+        self.set_alarm(&self.memory_alarm, is_short || others & MEMORY_SHORT != 0, "memory", limit);
+        (is_short, used > limit / 100 * MEMORY_NEAR_PERCENT)
+    }
+
+    /// Sets and clears all alarms by the current limits, and reports them to the other nodes. Returns when the next check is due.
+    pub fn check(&self) -> Duration {
+        let mut announced = self.announced.lock();
+        let (memory_is_short, is_near) = self.check_memory();
+        let disk_is_short = self.check_disk();
+        let others = self.shards.cluster().alarms_of_others();
+        let disk_hangs = self.check_answers(others);
+        for ((known, now), source) in announced.iter_mut().zip([memory_is_short, disk_is_short]).zip(["memory", "disk"])
+        {
+            if std::mem::replace(known, now) != now {
+                let key = if now { "alarm.set" } else { "alarm.cleared" };
+                self.shards
+                    .directory()
+                    .events()
+                    .tell(key, || json!({"source": source, "node": self.settings.node_name}));
+            }
+        }
+        self.shards.set_log_of_others_full(others & LOG_FULL != 0);
+        let alarms = [
+            (memory_is_short, MEMORY_SHORT),
+            (disk_is_short, DISK_SHORT),
+            (disk_hangs, DISK_HANGS),
+            (self.shards.store().is_full(), LOG_FULL),
+        ];
+        self.shards.cluster().set_alarms(alarms.into_iter().map(|(is_on, bit)| u8::from(is_on) * bit).sum());
+        if is_near { CHECK_INTERVAL_NEAR } else { CHECK_INTERVAL }
     }
 
     fn is_forced(&self, alarm: u8) -> bool {
@@ -152,9 +229,9 @@ impl Alarms {
             return;
         }
         if on {
-            tracing::warn!(resource, limit_bytes, "alarm: publishers are blocked until there is enough again");
+            tracing::warn!(limit_bytes, "{resource} resource limit alarm set; publishers are blocked");
         } else {
-            tracing::info!(resource, limit_bytes, "alarm cleared");
+            tracing::info!(limit_bytes, "{resource} resource limit alarm cleared");
         }
         self.connections.tell_all(|| Event::Alarm);
     }
@@ -162,40 +239,7 @@ impl Alarms {
 
 /// Raises and clears the alarms.
 pub(crate) async fn watch(alarms: Arc<Alarms>) {
-    let mut is_above = false;
-    let mut known = [false; 2];
     loop {
-        let limit = alarms.settings.memory_high_watermark_bytes.bytes();
-        let used = runtime::memory::resident_bytes().unwrap_or(0).max(alarms.shards.memory().bytes());
-        if used > limit {
-            is_above = true;
-        } else if used < limit / 100 * MEMORY_ALARM_END_PERCENT {
-            is_above = false;
-        }
-        let is_short = is_above || alarms.is_forced(MEMORY_SHORT);
-        let others = alarms.shards.cluster().alarms_of_others();
-        alarms.set_alarm(&alarms.memory_alarm, is_short || others & MEMORY_SHORT != 0, "memory", limit);
-        let disk_is_short = alarms.check_disk();
-        let disk_hangs = alarms.check_answers(others);
-        for ((known, now), source) in known.iter_mut().zip([is_short, disk_is_short]).zip(["memory", "disk"]) {
-            if std::mem::replace(known, now) != now {
-                let key = if now { "alarm.set" } else { "alarm.cleared" };
-                alarms
-                    .shards
-                    .directory()
-                    .events()
-                    .tell(key, || json!({"source": source, "node": alarms.settings.node_name}));
-            }
-        }
-        let short = (u8::from(is_short) * MEMORY_SHORT) | (u8::from(disk_is_short) * DISK_SHORT);
-        let log_is_full = alarms.shards.store().is_full();
-        alarms.shards.set_log_of_others_full(others & LOG_FULL != 0);
-        alarms
-            .shards
-            .cluster()
-            .set_alarms(short | (u8::from(disk_hangs) * DISK_HANGS) | (u8::from(log_is_full) * LOG_FULL));
-        alarms.checked.notify_waiters();
-        let is_near = used > limit / 100 * MEMORY_NEAR_PERCENT;
-        tokio::time::sleep(if is_near { CHECK_INTERVAL_NEAR } else { CHECK_INTERVAL }).await;
+        tokio::time::sleep(alarms.check()).await;
     }
 }

@@ -18,7 +18,7 @@ mod start;
 mod stream_settings;
 mod threshold;
 
-pub use alarms::{AlarmResource, Alarms};
+pub use alarms::{AlarmResource, Alarms, Reservation};
 pub use node::{ANSWER_PATIENCE, Counters, Node, no_answer};
 pub use settings::{Limits, RABBITMQ_VERSION, Settings};
 pub use stream_settings::StreamSettings;

@@ -24,6 +24,7 @@ mod transfer;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use amqp::Exception;
@@ -185,6 +186,9 @@ impl ReplicatedMetadata {
             MetadataInput::Change { change, reply_to } => self.keep(&change, reply_to),
             // A request that waits for earlier changes waits for one of its own, behind them.
             MetadataInput::Barrier(reply_to) => self.keep(&of_nobody(ClusterOp::Nothing), Some(reply_to)),
+            MetadataInput::AwaitPropagation(reply_to) => {
+                self.answers.add(self.state.applied, Some(reply_to), Ok(Applied::Unchanged));
+            }
             // It was elected, and will lead in a moment.
             MetadataInput::Forwarded(_) | MetadataInput::Progress(..) if !self.leads && self.leader.is_none() => {
                 if self.early.len() < MAX_EARLY {
@@ -243,6 +247,7 @@ impl ReplicatedMetadata {
             self.reconcile_members();
         }
         self.look_after_leases();
+        self.cluster.set_propagating(!self.answers.is_known(self.state.applied));
         let gathered = std::mem::take(&mut self.gathered);
         if self.leads {
             self.propose(gathered);
@@ -320,6 +325,7 @@ impl ReplicatedMetadata {
     fn group_event(&mut self, event: GroupEvent) {
         match event {
             GroupEvent::Committed { entries, up_to } => {
+                self.cluster.set_propagating(true);
                 self.compaction.applied(entries.iter().map(|entry| entry.payload.len()).sum());
                 for entry in entries {
                     self.apply_entry(entry.index, &entry.payload);
@@ -408,10 +414,23 @@ impl ReplicatedMetadata {
                 reply_to.and_then(|kept| kept.reply_to.as_ref()).map(|reply_to| Arc::clone(&reply_to.handle));
             let user = reply_to.as_ref().map_or(NODE_USER, |handle| handle.user());
             let cause = if is_own { Cause::User(user) } else { Cause::Elsewhere };
-            let result = self.apply(&change, QueueId(index.0 << PLACE_BITS | place), cause);
+            let id = QueueId(index.0 << PLACE_BITS | place);
+            let result = self.apply(&change, id, cause);
             if is_own && let Some(kept) = self.kept.pop_front_if(|kept| kept.number == number) {
+                if reply_to.is_some_and(|handle| handle.is_released.load(Ordering::SeqCst)) {
+                    self.delete_if_exclusive(&change, local_queue(id));
+                }
                 self.answers.add(index, kept.reply_to, result);
             }
+        }
+    }
+
+    /// Deletes the queue that `change` created if it is exclusive. Its connection closed while the declare was in flight.
+    fn delete_if_exclusive(&mut self, change: &Change, id: QueueId) {
+        if let Op::Cluster(op) = &change.op
+            && matches!(**op, ClusterOp::DeclareQueue { owner: Some(_), .. })
+        {
+            self.keep(&Change { vhost: change.vhost.clone(), op: Op::DeleteQueue { id } }, None);
         }
     }
 

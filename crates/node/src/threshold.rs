@@ -13,7 +13,7 @@ impl Threshold {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Moves it. It counts from the next look on, within a second.
+    /// Moves it. It applies from the next alarm check on.
     pub fn set(&self, bytes: u64) {
         self.0.store(bytes, Ordering::Relaxed);
     }

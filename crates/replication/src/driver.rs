@@ -203,6 +203,7 @@ pub struct Cluster {
     metadata_lease: RwLock<LeaseTerm>,
     /// It did since this was looked at.
     was_relied_on: AtomicBool,
+    is_propagating: AtomicBool,
     /// What other nodes were asked and have not answered.
     pub(crate) asked: Asked,
     /// Pauses after which news from other nodes is old.
@@ -266,6 +267,7 @@ impl Cluster {
             up_to_date_until: AtomicU64::new(0),
             metadata_lease: RwLock::default(),
             was_relied_on: AtomicBool::new(false),
+            is_propagating: AtomicBool::new(false),
             asked: Asked::default(),
             pauses: PauseDetector::of(STOPPED),
             long_pauses: PauseDetector::of(until_replaced),
@@ -340,6 +342,16 @@ impl Cluster {
     /// Until when this node may rely on its metadata.
     pub fn set_up_to_date_until(&self, until: Duration) {
         self.up_to_date_until.store(u64::try_from(until.as_micros()).unwrap_or(u64::MAX), Ordering::Release);
+    }
+
+    /// Whether this node has applied a metadata change that another node which serves clients may still lack.
+    pub fn is_propagating(&self) -> bool {
+        self.is_propagating.load(Ordering::Acquire)
+    }
+
+    /// Sets [`Self::is_propagating`].
+    pub fn set_propagating(&self, is_propagating: bool) {
+        self.is_propagating.store(is_propagating, Ordering::Release);
     }
 
     /// Whether anybody asked [`Self::is_up_to_date`] since the last call.

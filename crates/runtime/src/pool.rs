@@ -1,6 +1,6 @@
 //! Buffers that a thread lends to whichever connection is at work, so that an idle connection holds none.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 /// One read: large enough to make a system call worth it, small enough to stay in the cache (256 KiB measured slower).
 pub const READ_BYTES: usize = 64 * 1024;
@@ -8,10 +8,13 @@ pub const READ_BYTES: usize = 64 * 1024;
 const KEEP: usize = 3;
 /// Buffers that grew beyond this for a large frame are not kept.
 const KEEP_BYTES: usize = 4 * READ_BYTES;
+/// The largest message buffer that a thread keeps. Larger messages are not copied, so their buffers do not come back.
+const KEEP_RECORD_BYTES: usize = 32 * 1024;
 
 thread_local! {
     static READ: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
     static STAGE: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+    static RECORD: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// A buffer of at least [`READ_BYTES`] initialised bytes.
@@ -44,5 +47,20 @@ pub fn put_stage(mut buffer: Vec<u8>) {
                 buffers.push(buffer);
             }
         });
+    }
+}
+
+/// An empty buffer in which to assemble one message.
+#[inline]
+pub fn take_record() -> Vec<u8> {
+    RECORD.take()
+}
+
+/// Returns the buffer of a message that was copied, so that the next message needs no allocation.
+#[inline]
+pub fn put_record(mut buffer: Vec<u8>) {
+    if buffer.capacity() <= KEEP_RECORD_BYTES {
+        buffer.clear();
+        RECORD.set(buffer);
     }
 }

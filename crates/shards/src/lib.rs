@@ -48,6 +48,6 @@ pub use remote_transient_queues::RemoteTransientQueues;
 pub use routes::{Route, RouteCache, Versions};
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};
 pub use shards::{ShardSettings, Shards};
-pub use staging::{OWN_BUFFER_BYTES, OpenRecord, Record, Sent, Staging};
+pub use staging::{OWN_BUFFER_BYTES, Record, Sent, Staging};
 pub use streams::keep_streams;
 pub use turns::{PUBLISH_NUMBER_BITS, Turn, Turns};

@@ -70,6 +70,15 @@ impl Route {
         self.may_refuse || matches!(self.shards.as_slice(), [(shard, _)] if shards.is_elsewhere(*shard))
     }
 
+    /// Whether shards report it to the publisher when they do not accept a message.
+    ///
+    /// Any queue can reject a message, because a policy may take effect between routing and enqueueing. The exception is a fan-out
+    /// that includes transient queues on another node: the loss of that node does not fail the publish for the other queues.
+    #[inline]
+    pub fn reports_rejections(&self, shards: &Shards) -> bool {
+        self.may_fail(shards) || self.shards.last().is_none_or(|(shard, _)| !shards.is_elsewhere(*shard))
+    }
+
     /// Groups queues by the shard that owns them.
     pub fn to(queues: &[Arc<QueueRecord>]) -> Self {
         let may_refuse = queues.iter().any(|queue| queue.settings.overflow != Overflow::DropHead);

@@ -1,7 +1,8 @@
-//! Where a connection gathers what it will hand to the shards at the end of its turn.
+//! Collects the ops and messages that a connection sends to the shards at the end of its turn.
 //!
-//! The messages of a turn are copied out of the read buffer once, one after the other into one buffer that all batches of the turn
-//! share. A message that does not arrive whole within the turn is moved out and grows in a buffer of its own.
+//! Small messages are copied, one after the other, into one buffer that all batches of the turn share. That buffer is private and
+//! only accepts complete messages, so the bytes of two messages cannot mix. An incomplete message is a [`Record`] that its
+//! channel owns.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ pub const OWN_BUFFER_BYTES: usize = 16 * 1024;
 /// What an op counts for in the bytes in flight, beside its message.
 const OP_BYTES: usize = 96;
 
-/// A message being put together: envelope, properties and as much of the body as is there.
+/// A message in a buffer of its own.
 #[derive(Debug, Default)]
 pub struct Record {
     /// Envelope, properties and body.
@@ -32,17 +33,28 @@ pub struct Record {
     pub properties_bytes: u32,
 }
 
-/// The message at the end of the turn's buffer that is being put together.
-#[derive(Clone, Copy, Debug)]
-pub struct OpenRecord {
-    /// The channel that it comes on.
-    pub channel: u16,
-    /// Where it begins in the turn's buffer.
-    pub start: usize,
-    /// The length of the envelope.
-    pub envelope_bytes: u16,
-    /// The length of the properties.
-    pub properties_bytes: u32,
+impl Record {
+    /// Begins a message with its envelope: exchange and routing key as two adjacent short strings.
+    #[inline]
+    pub fn begin(envelope: &[u8]) -> Self {
+        let mut bytes = pool::take_record();
+        bytes.extend_from_slice(envelope);
+        let envelope_bytes = u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes");
+        Self { bytes, envelope_bytes, properties_bytes: 0 }
+    }
+
+    /// Envelope, properties and body.
+    #[inline]
+    pub fn parts(&self) -> (&[u8], &[u8], &[u8]) {
+        let (envelope, rest) = self.bytes.split_at(usize::from(self.envelope_bytes));
+        let (properties, body) = rest.split_at(self.properties_bytes as usize);
+        (envelope, properties, body)
+    }
+
+    /// Makes the bytes shareable, and counts them in `memory`.
+    pub fn share(self, memory: &Arc<MessageMemory>) -> Bytes {
+        hold(self.bytes, memory)
+    }
 }
 
 /// Room for ops that a turn gets at once, at most: a full read of small messages.
@@ -63,7 +75,8 @@ struct Stage {
 #[derive(Debug)]
 pub struct Staging {
     data: Vec<u8>,
-    open: Option<OpenRecord>,
+    /// See [`Staging::extra_copies`].
+    extra_copies: u64,
     stages: Vec<Stage>,
     /// Whether any stage has an op. Most turns have none: they brought an event, or nothing.
     staged: bool,
@@ -86,16 +99,7 @@ impl Staging {
     /// For this connection, on a node with so many shards.
     pub fn new(connection: u64, shards: u32) -> Self {
         let stages = (0..shards).map(|_| Stage::default()).collect();
-        Self { data: Vec::new(), open: None, stages, staged: false, next_number: 1, connection }
-    }
-
-    /// The turn's buffer, to append messages to.
-    #[inline]
-    pub fn data(&mut self) -> &mut Vec<u8> {
-        if self.data.capacity() == 0 {
-            self.data = pool::take_stage();
-        }
-        &mut self.data
+        Self { data: Vec::new(), extra_copies: 0, stages, staged: false, next_number: 1, connection }
     }
 
     /// The turn may bring so many bytes: a buffer that has nothing yet gets room for them.
@@ -105,88 +109,63 @@ impl Staging {
         }
     }
 
-    /// The turn's buffer, to look at.
-    pub fn turn_data(&self) -> &[u8] {
-        &self.data
-    }
-
-    /// Begins a message at the end of the turn's buffer. The one before it is complete or was spilled.
-    pub fn begin(&mut self, channel: u16, envelope: &[u8]) {
-        debug_assert!(self.open.is_none(), "one message at a time grows at the end of the buffer");
-        let data = self.data();
-        let start = data.len();
-        data.extend_from_slice(envelope);
-        let envelope_bytes = u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes");
-        self.open = Some(OpenRecord { channel, start, envelope_bytes, properties_bytes: 0 });
-    }
-
-    /// The message at the end of the buffer, if it is this channel's.
-    pub fn open_record(&mut self, channel: u16) -> Option<&mut OpenRecord> {
-        self.open.as_mut().filter(|open| open.channel == channel)
-    }
-
-    /// The same, no longer open.
-    pub fn take_open(&mut self, channel: u16) -> Option<OpenRecord> {
-        self.open.take_if(|open| open.channel == channel)
-    }
-
-    /// Takes the message that is not complete out of the buffer.
-    pub fn spill(&mut self) -> Option<(OpenRecord, Vec<u8>)> {
-        let open = self.open.take()?;
-        Some((open, self.data.split_off(open.start)))
-    }
-
-    /// Forgets the message that is not complete, if it is this channel's.
-    pub fn discard(&mut self, channel: u16) {
-        if let Some(open) = self.take_open(channel) {
-            self.data.truncate(open.start);
-        }
-    }
-
-    /// Stages a message that lies at the end of the turn's buffer. `publish` names it if a queue refuses it; 0: nobody wants to know.
+    /// How many queue entries the staged messages create beyond one per message.
     #[inline]
-    pub fn enqueue(
-        &mut self,
-        shard: u32,
-        targets: Targets,
-        start: usize,
-        envelope_bytes: u16,
-        properties_bytes: u32,
-        publish: u64,
-    ) {
-        let properties = start + usize::from(envelope_bytes);
-        let (ttl_ms, priority) =
-            stamps::ttl_and_priority(&self.data[properties..properties + properties_bytes as usize]);
+    pub fn extra_copies(&self) -> u64 {
+        self.extra_copies
+    }
+
+    /// Copies a small message into the turn's buffer and stages it for all queues of a route.
+    ///
+    /// `publish` identifies the message if a queue rejects it; 0 means that a rejection is not reported.
+    #[inline]
+    pub fn enqueue_parts(&mut self, route: &Route, envelope: &[u8], properties: &[u8], body: &[u8], publish: u64) {
+        if self.data.capacity() == 0 {
+            self.data = pool::take_stage();
+        }
+        let start = self.data.len();
+        for part in [envelope, properties, body] {
+            self.data.extend_from_slice(part);
+        }
+        let (ttl_ms, priority) = stamps::ttl_and_priority(properties);
         let message = MessageRef {
             buffer: 0,
             start: u32::try_from(start).expect("a turn gathers less than 4 GiB"),
             len: u32::try_from(self.data.len() - start).expect("a turn gathers less than 4 GiB"),
-            envelope_bytes,
-            properties_bytes,
+            envelope_bytes: u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes"),
+            properties_bytes: u32::try_from(properties.len()).expect("a frame is smaller than 4 GiB"),
         };
-        let enqueue = Enqueue { targets, message, ttl_ms, priority, publish };
-        self.op(shard, Op::Enqueue(enqueue));
-    }
-
-    /// Copies a small message to the end of the turn's buffer, and stages it for all targets of a route.
-    #[inline]
-    pub fn enqueue_parts(&mut self, route: &Route, envelope: &[u8], properties: &[u8], body: &[u8], publish: u64) {
-        debug_assert!(self.open.is_none(), "one message at a time grows at the end of the buffer");
-        let data = self.data();
-        let start = data.len();
-        for part in [envelope, properties, body] {
-            data.extend_from_slice(part);
-        }
-        let envelope_bytes = u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes");
-        let properties_bytes = u32::try_from(properties.len()).expect("a frame is smaller than 4 GiB");
+        self.extra_copies += route.copies.saturating_sub(1);
         for (shard, targets) in &route.shards {
-            self.enqueue(*shard, targets.clone(), start, envelope_bytes, properties_bytes, publish);
+            self.op(*shard, Op::Enqueue(Enqueue { targets: targets.clone(), message, ttl_ms, priority, publish }));
         }
     }
 
-    /// Whether a message that is not complete lies at the end of the turn's buffer.
-    pub fn has_open_record(&self) -> bool {
-        self.open.is_some()
+    /// Stages a complete message for all queues of a route. A small message is copied; a large one keeps its buffer.
+    #[inline]
+    pub fn enqueue_record(&mut self, route: &Route, record: Record, publish: u64, memory: &Arc<MessageMemory>) {
+        if record.bytes.len() < OWN_BUFFER_BYTES {
+            let (envelope, properties, body) = record.parts();
+            self.enqueue_parts(route, envelope, properties, body, publish);
+            return pool::put_record(record.bytes);
+        }
+        let Record { envelope_bytes, properties_bytes, .. } = record;
+        self.enqueue_shared(route, &record.share(memory), envelope_bytes, properties_bytes, publish);
+    }
+
+    /// Stages a message in a shareable buffer for all queues of a route.
+    pub fn enqueue_shared(
+        &mut self,
+        route: &Route,
+        message: &Bytes,
+        envelope_bytes: u16,
+        properties_bytes: u32,
+        publish: u64,
+    ) {
+        self.extra_copies += route.copies.saturating_sub(1);
+        for (shard, targets) in &route.shards {
+            self.enqueue_own(*shard, targets.clone(), message.clone(), envelope_bytes, properties_bytes, publish);
+        }
     }
 
     /// Stages a message that lies in a buffer of its own.
@@ -307,6 +286,7 @@ impl Staging {
 
     /// Gives the turn's buffer back, unless it was handed over.
     fn end_turn(&mut self) {
+        self.extra_copies = 0;
         if self.data.capacity() > 0 {
             pool::put_stage(std::mem::take(&mut self.data));
         }

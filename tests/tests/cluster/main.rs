@@ -16,6 +16,7 @@ mod outages;
 mod partitions;
 mod peer_discovery;
 mod queues_of_clusters;
+mod races;
 mod shovels_of_clusters;
 mod streams_of_clusters;
 mod three_nodes;

@@ -1,7 +1,8 @@
 //! Transactions: publishes and acknowledgements held until commit.
 
-use amq_protocol::protocol::{basic, tx};
-use warrenmq_tests::methods::{ack, consume, publish, queue_declare, queue_delete};
+use amq_protocol::protocol::{BasicProperties, basic, tx};
+use amq_protocol::types::AMQPValue;
+use warrenmq_tests::methods::{ack, consume, publish, queue_declare, queue_delete, table, text};
 use warrenmq_tests::{Node, Wire, With};
 
 /// A connection in tx mode with a queue `q`, and another connection that looks on.
@@ -153,4 +154,40 @@ fn queues_are_looked_up_at_commit() {
     }
     let _: tx::CommitOk = c.expect();
     assert_eq!(other.take_text("q").as_deref(), Some("for whoever has the name"));
+}
+
+#[test]
+fn a_commit_fails_and_acknowledges_nothing_if_a_queue_rejects_a_message() {
+    let node = Node::start();
+    for (name, durable) in [("transient", false), ("durable", true)] {
+        let (mut c, mut other) = in_transaction(&node);
+        let arguments = table([("x-max-length", AMQPValue::LongInt(1)), ("x-overflow", text("reject-publish"))]);
+        c.call(queue_declare(name).with(|m| (m.durable, m.arguments) = (durable, arguments)));
+        other.publish("", "q", "input").has_ready("q", 1);
+        let input = c.get("q").expect("the input");
+        c.send(ack(input.method.delivery_tag)).publish("", name, "fits").publish("", name, "rejected");
+        c.send(tx::Commit {}).fails_with(406, "PRECONDITION_FAILED - partial tx completion", (90, 20));
+        assert_eq!(other.ready(name), 1);
+        assert_eq!(other.take_text("q").as_deref(), Some("input"));
+        other.close();
+    }
+}
+
+#[test]
+fn a_direct_reply_is_sent_at_the_commit_only() {
+    const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+    let node = Node::start();
+    let (mut server, mut client) = in_transaction(&node);
+    client.call(consume(REPLY_TO, "replies").with(|m| m.no_ack = true));
+    client.publish_with(publish("", "q"), BasicProperties::default().with_reply_to(REPLY_TO.into()), "request");
+    client.has_ready("q", 1);
+    let address = server.get("q").expect("the request").properties.reply_to().clone().expect("an address");
+    server.publish("", address.as_str(), "rolled back").call(tx::Rollback {});
+    server.publish_with(
+        publish("", address.as_str()).with(|m| m.mandatory = true),
+        BasicProperties::default(),
+        "committed",
+    );
+    server.call(tx::Commit {});
+    assert_eq!(client.delivery().text(), "committed");
 }

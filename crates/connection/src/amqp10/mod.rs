@@ -565,14 +565,13 @@ impl Session {
         self.conversation(number).asked = None;
     }
 
-    /// The memory or disk alarm was raised or cleared: sessions take messages or not. `false`: the client speaks AMQP 0-9-1.
-    pub(crate) fn alarm_for_sessions(&mut self) -> bool {
+    /// The memory or disk alarm was raised or cleared: sessions take messages or not.
+    pub(crate) fn alarm_for_sessions(&mut self) {
         let is_alarmed = self.node.alarms().block_publishers();
-        let Some(amqp10) = &mut self.amqp10 else { return false };
+        let Some(amqp10) = &mut self.amqp10 else { return };
         for conversation in amqp10.conversations.values_mut() {
             conversation.talk.set_closed(is_alarmed, self.outbox.buffer());
         }
-        true
     }
 
     /// How often the client wants to hear something.

@@ -11,17 +11,19 @@ use amqp10::value::Value;
 use amqp10::{Condition, Error, Fault as Said, address};
 use metadata::Counted;
 use queue::Overflow;
-use shards::{OWN_BUFFER_BYTES, OpenRecord, Record, Route};
+use runtime::pool;
+use shards::{Record, Route};
 use topology::auth::{Permission, Resource};
 
 use super::held::keep;
 use super::{Fault10, Link, error_of, rights};
-use crate::channel::Fault;
 use crate::confirms::Confirm;
 use crate::session::Session;
 
 /// Longest name of an exchange, and longest routing key, in bytes.
 const SHORT: usize = 255;
+/// By how much a message typically grows when it is converted.
+const CONVERSION_BYTES: usize = 64;
 
 /// Where messages on a link go.
 #[derive(Debug)]
@@ -158,9 +160,8 @@ impl Session {
         let message =
             Message::decode(&arrived.message).map_err(|error| end_link(Condition::DecodeError, error.to_string()))?;
         let has_earlier_node = self.node.cluster().earlier_node().is_some();
-        if !has_earlier_node && let Some(open) = self.begin_plain(number, arrived, &message) {
-            let published =
-                self.publish_converted(number, arrived, |session| session.publish_plain(number, open, &message));
+        if !has_earlier_node && let Some(record) = self.convert_plain(number, arrived, &message) {
+            let published = self.publish_converted(number, arrived, record);
             return published.map_err(|exception| refused_for(handle, exception, Refused::Link));
         }
         let (exchange, key, is_anonymous) = self.target_of(number, handle, &message)?;
@@ -173,7 +174,7 @@ impl Session {
             let text = format!("exchange and routing key may have {SHORT} bytes each");
             return Err(refuse_address(Error::new(Condition::InvalidField, text)));
         }
-        let mut bytes = Vec::with_capacity(arrived.message.len() + exchange.len() + key.len() + 64);
+        let mut bytes = Vec::with_capacity(arrived.message.len() + exchange.len() + key.len() + CONVERSION_BYTES);
         for text in [&exchange, &key] {
             bytes.push(u8::try_from(text.len()).expect("compared above"));
             bytes.extend_from_slice(text.as_bytes());
@@ -196,18 +197,14 @@ impl Session {
             let envelope = &record.bytes[..usize::from(envelope_bytes)];
             rights(self.ask_about_message(number, envelope, properties))?;
         }
-        self.open(number).tally.publishes(&record.bytes);
-        self.count_published(number, record.bytes.len() - head);
-        let published = self.publish_converted(number, arrived, |session| session.publish_record(number, record));
+        let published = self.publish_converted(number, arrived, record);
         published.map_err(|exception| refused_for(handle, exception, refuse_address))
     }
 
-    /// Writes exchange and routing key into the turn's buffer, of a message like most: small, on a link that says where it goes, and without anything that has to be looked at.
-    fn begin_plain(&mut self, number: u16, arrived: &Arrived<'_>, message: &Message<'_>) -> Option<OpenRecord> {
-        let is_plain = arrived.message.len() < OWN_BUFFER_BYTES
-            && message.annotations.is_empty()
-            && message.properties.user_id.is_none()
-            && self.user().authority().is_none();
+    /// Converts a message that needs no checks: its link has a fixed target, and it has neither annotations nor a user id.
+    fn convert_plain(&self, number: u16, arrived: &Arrived<'_>, message: &Message<'_>) -> Option<Record> {
+        let is_plain =
+            message.annotations.is_empty() && message.properties.user_id.is_none() && self.user().authority().is_none();
         let conversation = self.amqp10.as_ref().filter(|_| is_plain)?.conversations.get(&number)?;
         let Link::Sender(sender) = conversation.links.get(&arrived.handle)? else { return None };
         let key = match &sender.key {
@@ -216,25 +213,15 @@ impl Session {
         };
         let exchange = sender.exchange.as_deref()?;
         let lengths = [u8::try_from(exchange.len()).ok()?, u8::try_from(key.len()).ok()?];
-        let data = self.staging.data();
-        let start = data.len();
+        let mut bytes = pool::take_record();
+        bytes.reserve_exact(arrived.message.len() + exchange.len() + key.len() + CONVERSION_BYTES);
         for (length, text) in lengths.into_iter().zip([exchange, key]) {
-            data.push(length);
-            data.extend_from_slice(text.as_bytes());
+            bytes.push(length);
+            bytes.extend_from_slice(text.as_bytes());
         }
         let envelope_bytes = u16::from(lengths[0]) + u16::from(lengths[1]) + 2;
-        Some(OpenRecord { channel: number, start, envelope_bytes, properties_bytes: 0 })
-    }
-
-    /// Publishes such a message from where the messages of the turn lie.
-    fn publish_plain(&mut self, number: u16, open: OpenRecord, message: &Message<'_>) -> Result<(), Fault> {
-        let data = self.staging.data();
-        self.channels.get_mut(&number).expect("a session is an open channel").tally.publishes(&data[open.start..]);
-        let properties_start = data.len();
-        let properties_bytes = from_client(message, data);
-        let body_bytes = data.len() - properties_start - properties_bytes as usize;
-        self.count_published(number, body_bytes);
-        self.publish_from_turn(number, OpenRecord { properties_bytes, ..open })
+        let properties_bytes = from_client(message, &mut bytes);
+        Some(Record { bytes, envelope_bytes, properties_bytes })
     }
 
     /// Exchange and routing key of a message, and whether it says so itself.
@@ -272,20 +259,14 @@ impl Session {
         Ok((exchange, key, true))
     }
 
-    fn count_published(&mut self, number: u16, body_bytes: usize) {
-        self.tally.count(Counted::Publish);
-        self.sizes.count(body_bytes as u64);
-        self.open(number).tally.of_publish(Counted::Publish, 1);
-    }
-
     /// Publishes as `basic.publish` with `mandatory` does, and keeps what is needed to tell the client of the outcome.
-    fn publish_converted(
-        &mut self,
-        number: u16,
-        arrived: &Arrived<'_>,
-        publish: impl FnOnce(&mut Self) -> Result<(), Fault>,
-    ) -> Result<(), Exception> {
+    fn publish_converted(&mut self, number: u16, arrived: &Arrived<'_>, record: Record) -> Result<(), Exception> {
+        let (envelope, _, body) = record.parts();
+        self.tally.count(Counted::Publish);
+        self.sizes.count(body.len() as u64);
         let channel = self.open(number);
+        channel.tally.publishes(envelope);
+        channel.tally.of_publish(Counted::Publish, 1);
         channel.incoming.mandatory = !arrived.settled;
         let next = channel.confirms.as_ref().map_or(1, |confirms| confirms.next_number());
         let conversation = self.conversation(number);
@@ -300,7 +281,7 @@ impl Session {
             route: None,
             is_told: false,
         });
-        publish(self).map_err(|fault| {
+        self.publish_record(number, record).map_err(|fault| {
             self.conversation(number).published.pop_back();
             match Fault10::from(fault) {
                 Fault10::Refused(exception) => exception,

@@ -26,11 +26,16 @@ impl Answers {
     /// news to others.
     pub(super) fn add(&mut self, index: Index, reply_to: Option<ReplyTo>, result: Result<Applied, Exception>) {
         let Some(reply_to) = reply_to else { return };
-        if index <= self.known {
+        if self.is_known(index) {
             reply_to.answer(result);
         } else {
             self.waiting.push_back(Waiting { index, reply_to, result });
         }
+    }
+
+    /// Whether all nodes that serve clients have applied this entry.
+    pub(super) fn is_known(&self, index: Index) -> bool {
+        index <= self.known
     }
 
     /// The entries up to this one are known to all.

@@ -42,7 +42,8 @@ impl ReplicatedMetadata {
             Progress::Lease { asked_at_us, applied } if self.leader == Some(from) => {
                 self.lease.answered(Duration::from_micros(asked_at_us), Index(applied));
             }
-            Progress::KnownToAll(index) if self.leader == Some(from) => self.answers.give(Index(index)),
+            // This stays true after a change of leader, and may arrive before this node knows the leader.
+            Progress::KnownToAll(index) => self.answers.give(Index(index)),
             // From or for somebody who does not lead any more.
             _ => {}
         }

@@ -35,7 +35,7 @@ pub(super) async fn answer(admin: &mut Admin, app: &App, expression: &str) -> Re
     let (term, effects) = eval(admin, app, expression)?;
     for effect in effects {
         match effect {
-            Effect::Alarm { resource, is_on } => app.broker.node().alarms().force(resource, is_on).await,
+            Effect::Alarm { resource, is_on } => app.broker.node().alarms().force(resource, is_on),
             Effect::CloseConnection { pid } => admin.close_connection(&pid, "killed by an operator").await?,
         }
     }

@@ -61,11 +61,11 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
         // they are due.
         "check_virtual_hosts" | "force_gc" | "force_checkpoint" => Ok(Answer::Done),
         "check_certificate_expiration" => ending_certificates(facts, request),
-        "set_vm_memory_high_watermark" => facts.run_time.set_watermark(settings, request).map(|()| Answer::Done),
-        "set_disk_free_limit" => facts.run_time.set_disk_limit(settings, request).map(|()| Answer::Done),
+        "set_vm_memory_high_watermark" => facts.run_time.set_watermark(settings, request).map(|()| check_alarms(app)),
+        "set_disk_free_limit" => facts.run_time.set_disk_limit(settings, request).map(|()| check_alarms(app)),
         watch @ ("activate_free_disk_space_monitoring" | "deactivate_free_disk_space_monitoring") => {
             facts.run_time.watch_disk(&settings.disk_free_limit_bytes, watch.starts_with("activate"));
-            Ok(Answer::Done)
+            Ok(check_alarms(app))
         }
         "set_log_level" => set_log_level(request.argument(0)?),
         "list_feature_flags" => {
@@ -108,6 +108,12 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
         "log_tail" => tail(app, request).await,
         other => Err(unknown(other)),
     }
+}
+
+/// Applies a changed limit, so that its alarm is set or cleared before the command returns.
+fn check_alarms(app: &App) -> Answer {
+    app.broker.node().alarms().check();
+    Answer::Done
 }
 
 /// Listeners whose certificates end soon.
