@@ -56,10 +56,10 @@ const encoded = (path) => path.split('\n').map(encodeURIComponent).join('/');
 
 test('a_link_leads_to_its_queue_after_the_login', async () => {
   await page.logIn('guest', 'wrong');
-  await page.sees('No user with this name and password.');
+  await page.sees('Login failed: wrong username or password.');
   await page.logIn();
   await page.sees('queue-0007', 'h1');
-  await page.sees('Messages waiting');
+  await page.sees('Queued messages');
 });
 
 test('a_new_tab_needs_no_login_and_a_logout_counts_for_all', async () => {
@@ -103,8 +103,8 @@ test('a_published_message_is_got_and_numbers_move_by_themselves', async () => {
 
 test('chosen_queues_are_deleted_together', async () => {
   await page.go('#/queues?name=queue-11');
-  for (const name of ['queue-1101', 'queue-1102']) await page.click(`Choose ${name}`, 'checkbox');
-  await page.sees('2 queues chosen');
+  for (const name of ['queue-1101', 'queue-1102']) await page.click(`Select ${name}`, 'checkbox');
+  await page.sees('2 queues selected');
   await page.click('Delete …');
   await page.click('Delete 2 queues');
   await page.sees('2 queues deleted', '.notice');
@@ -116,10 +116,10 @@ test('a_new_user_gets_permissions_and_sees_only_what_its_tags_allow', async () =
   await page.click('Add user …');
   await page.fill('Name', 'anna');
   await page.fill('Password', 'secret');
-  await page.fill('Password again', 'secret');
+  await page.fill('Confirm password', 'secret');
   await page.fill('Tags, separated by commas', 'management');
   await page.click('Add user');
-  await page.sees('This user may use no virtual host.');
+  await page.sees('This user has no access to any virtual host.');
   await page.click('Set permission');
   await until('the permission', async () => (await broker.api('GET', 'users/anna/permissions')).length);
   const context = await browser.createBrowserContext();
@@ -212,7 +212,7 @@ test('a_dead_node_is_told_and_the_page_goes_on_by_itself_when_it_is_back', async
   await page.go('#/queues/%2F/queue-0042');
   await page.sees('queue-0042', 'h1');
   await broker.kill();
-  await page.sees('The node does not answer', '.banner');
+  await page.sees('The node is not responding', '.banner');
   await page.sees('queue-0042', 'h1');
   await broker.start();
   await page.tab.waitForFunction(() => !document.querySelector('.banner'), { polling: 50 });
@@ -228,9 +228,9 @@ test('definitions_are_uploaded_from_a_file', async () => {
     '{"queues": [{"vhost": "/", "name": "uploaded", "durable": true, "auto_delete": false, "arguments": {"x-max-length": 9007199254740993}}]}',
   );
   await /** @type {import('puppeteer-core').ElementHandle<HTMLInputElement>} */ (field).uploadFile(file);
-  await page.click('Upload …');
-  await page.click('Upload');
-  await page.sees('Definitions uploaded', '.notice');
+  await page.click('Import …');
+  await page.click('Import');
+  await page.sees('Definitions imported', '.notice');
   rmSync(dirname(file), { recursive: true });
   const answer = await fetch(`${broker.url}api/queues/%2F/uploaded`, { headers: { authorization: `Basic ${btoa('guest:guest')}` } });
   assert.match(await answer.text(), /"x-max-length":9007199254740993\b/);

@@ -53,14 +53,14 @@ test('the_ways_of_messages_and_dead_letters_are_drawn', async () => {
 test('refused_orders_are_found_by_reason_and_sent_back', async () => {
   await page.go('#/queues/%2F/orders.refused?tab=messages');
   await page.sees('Åström', 'tbody');
-  await page.fill('Text in the payload', 'Miller');
+  await page.fill('Payload contains', 'Miller');
   await page.choose('select[name=reason]', 'rejected');
-  await page.click('Look');
-  await page.sees('14 messages, of 40 looked at');
+  await page.click('Search');
+  await page.sees('14 messages (40 examined)');
   await document('messages', 640);
-  await page.click('Send back …');
-  await page.click('Send back 14 messages');
-  await page.sees('14 messages sent back', '.notice');
+  await page.click('Return …');
+  await page.click('Return 14 messages');
+  await page.sees('14 messages returned', '.notice');
   await until('the orders where they came from', async () => (await broker.api('GET', 'queues/%2F/orders.new')).messages === 14);
   assert.equal((await broker.api('GET', 'queues/%2F/orders.refused')).messages, 26);
 });
@@ -69,10 +69,10 @@ test('chosen_messages_are_moved_to_a_queue', async () => {
   await page.go('#/queues/%2F/orders.refused?tab=messages');
   await page.sees('26 messages');
   // Those of the others went back.
-  for (const sequence of [1, 2]) await page.click(`Choose ${sequence}`, 'checkbox');
+  for (const sequence of [1, 2]) await page.click(`Select ${sequence}`, 'checkbox');
   await page.click('Move …');
-  await page.fill('Queue, or routing key', 'invoices');
-  await page.click('See what would happen');
+  await page.fill('Queue or routing key', 'invoices');
+  await page.click('Preview');
   await page.click('Move 2 messages');
   await page.sees('2 messages moved', '.notice');
   await until('the messages in their new queue', async () => (await broker.api('GET', 'queues/%2F/invoices')).messages === 2);
@@ -98,7 +98,7 @@ test('rates_of_clients_at_work_are_seen', async () => {
   const working = [work(broker, 'orders.new', 90, Math.max(20, SECONDS + 5)), work(broker, 'mail', 35, Math.max(20, SECONDS + 5))];
   await page.go('#/');
   await page.choose('.spans select', '1m');
-  await page.tab.waitForFunction(() => /Published\s*[1-9]/.test(document.body.innerText), { polling: 50 });
+  await page.tab.waitForFunction(() => /Publish\s*[1-9]/.test(document.body.innerText), { polling: 50 });
   while (Date.now() < end) {
     await work(broker, 'statistics', 20 + Math.random() * 60, 4);
   }

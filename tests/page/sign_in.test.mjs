@@ -71,7 +71,7 @@ test('a_token_is_renewed_while_somebody_looks', async () => {
 test('a_login_that_somebody_else_began_is_refused', async () => {
   const context = await browser.createBrowserContext();
   const other = await openTab(/** @type {any} */ (context), `${broker.url}js/oidc-oauth/login-callback.html?code=stolen&state=x`);
-  await other.sees('This login was not begun here.');
+  await other.sees('This login was not started from this browser.');
   await context.close();
 });
 

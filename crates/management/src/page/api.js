@@ -45,7 +45,7 @@ export function address(parts, query = {}) {
  */
 export async function ask(method, parts, { query, body, isFile, signal, header, isPublic, headers } = {}) {
   const login = isPublic ? null : (header ?? authorization());
-  if (!login && !isPublic) throw new Failure(401, 'Nobody is logged in');
+  if (!login && !isPublic) throw new Failure(401, 'Not logged in');
   const signals = [AbortSignal.timeout(PATIENCE), ...(signal ? [signal] : [])];
   let response;
   try {
@@ -63,7 +63,7 @@ export async function ask(method, parts, { query, body, isFile, signal, header, 
     });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Failure(0, 'The node does not answer');
+    throw new Failure(0, 'The node is not responding');
   }
   if (isFile && response.ok) return response.blob();
   const text = await response.text();
@@ -75,9 +75,9 @@ export async function ask(method, parts, { query, body, isFile, signal, header, 
     // Some answers are plain text.
   }
   if (response.ok) return answer;
-  const reason = String(answer?.reason ?? answer?.error ?? `The node answers ${response.status}`);
+  const reason = String(answer?.reason ?? answer?.error ?? `The node responded with status ${response.status}`);
   if (response.status === 401 && answer?.error === 'not_authorized' && !header && !isPublic) {
-    end('This login is not valid any more.');
+    end('Your session is no longer valid.');
   }
   throw new Failure(response.status, reason);
 }

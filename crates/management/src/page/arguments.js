@@ -4,49 +4,53 @@
 
 /** @type {Known[]} */
 const QUEUE_RULES = [
-  { name: 'message-ttl', type: 'number', help: 'How long a message lives, in milliseconds' },
-  { name: 'expires', type: 'number', help: 'How long the queue lives without use, in milliseconds' },
-  { name: 'max-length', type: 'number', help: 'Most messages that are ready' },
-  { name: 'max-length-bytes', type: 'number', help: 'Most bytes that are ready' },
-  { name: 'overflow', type: 'text', help: 'What a full queue does: drop-head, reject-publish, reject-publish-dlx' },
-  { name: 'dead-letter-exchange', type: 'text', help: 'Where rejected and expired messages go' },
-  { name: 'dead-letter-routing-key', type: 'text', help: 'Their routing key, if not their own' },
+  { name: 'message-ttl', type: 'number', help: 'Message TTL in milliseconds' },
+  { name: 'expires', type: 'number', help: 'Delete the queue after it is unused for this many milliseconds' },
+  { name: 'max-length', type: 'number', help: 'Maximum number of ready messages' },
+  { name: 'max-length-bytes', type: 'number', help: 'Maximum total size of ready messages in bytes' },
+  { name: 'overflow', type: 'text', help: 'Overflow behaviour: drop-head, reject-publish or reject-publish-dlx' },
+  { name: 'dead-letter-exchange', type: 'text', help: 'Dead letter exchange for rejected and expired messages' },
+  { name: 'dead-letter-routing-key', type: 'text', help: 'Replacement routing key for dead-lettered messages' },
   { name: 'dead-letter-strategy', type: 'text', help: 'at-most-once or at-least-once' },
-  { name: 'delivery-limit', type: 'number', help: 'How often a message may come back' },
+  { name: 'delivery-limit', type: 'number', help: 'Number of failed deliveries allowed' },
   {
     name: 'delayed-retry-type',
     type: 'text',
-    help: 'Which returned messages wait before they come again: disabled, all, failed, returned',
+    help: 'Requeued messages to delay: disabled, all, failed or returned',
   },
-  { name: 'delayed-retry-min', type: 'number', help: 'How long they wait at first, in milliseconds' },
-  { name: 'delayed-retry-max', type: 'number', help: 'How long they wait at most, in milliseconds' },
-  { name: 'consumer-timeout', type: 'number', help: 'How long a consumer may take for a message, in milliseconds' },
+  { name: 'delayed-retry-min', type: 'number', help: 'Minimum retry delay in milliseconds' },
+  { name: 'delayed-retry-max', type: 'number', help: 'Maximum retry delay in milliseconds' },
+  { name: 'consumer-timeout', type: 'number', help: 'Acknowledgement timeout in milliseconds' },
   { name: 'queue-leader-locator', type: 'text', help: 'client-local or balanced' },
 ];
 
 /** @type {Known[]} */
 export const QUEUE_ARGUMENTS = [
   ...QUEUE_RULES.map((rule) => ({ ...rule, name: `x-${rule.name}` })),
-  { name: 'x-max-age', type: 'text', help: 'Streams: how old messages get: 7D, 12h' },
-  { name: 'x-max-priority', type: 'number', help: 'Priorities from 0 to this one, for classic queues' },
-  { name: 'x-single-active-consumer', type: 'boolean', help: 'One consumer at a time gets messages' },
-  { name: 'x-message-deduplication', type: 'boolean', help: 'No message whose x-deduplication-header it has already' },
+  { name: 'x-max-age', type: 'text', help: 'Streams: retention period, such as 7D or 12h' },
+  { name: 'x-max-priority', type: 'number', help: 'Classic queues: maximum priority' },
+  { name: 'x-single-active-consumer', type: 'boolean', help: 'Deliver to one consumer at a time' },
+  { name: 'x-message-deduplication', type: 'boolean', help: 'Drop messages whose x-deduplication-header is already in the queue' },
 ];
 
 /** @type {Known[]} */
 export const POLICY_KEYS = [
   ...QUEUE_RULES,
-  { name: 'alternate-exchange', type: 'text', help: 'Where messages go that an exchange has no queue for' },
-  { name: 'federation-upstream', type: 'text', help: 'The upstream from which exchanges and queues get messages' },
-  { name: 'federation-upstream-set', type: 'text', help: 'A set of upstreams; all: every one of the virtual host' },
-  { name: 'max-age', type: 'text', help: 'Streams: how old messages get: 7D, 12h' },
-  { name: 'stream-max-segment-size-bytes', type: 'number', help: 'Streams: size of the files of which the oldest go' },
+  { name: 'alternate-exchange', type: 'text', help: 'Exchange for unroutable messages' },
+  { name: 'federation-upstream', type: 'text', help: 'Name of the federation upstream' },
+  { name: 'federation-upstream-set', type: 'text', help: 'Name of an upstream set, or all for every upstream in the virtual host' },
+  { name: 'max-age', type: 'text', help: 'Streams: retention period, such as 7D or 12h' },
+  { name: 'stream-max-segment-size-bytes', type: 'number', help: 'Streams: segment size in bytes' },
 ];
 
 /** @type {Known[]} */
 export const EXCHANGE_ARGUMENTS = [
-  { name: 'alternate-exchange', type: 'text', help: 'Where messages go that match no binding' },
-  { name: 'x-delayed-type', type: 'text', help: 'How an x-delayed-message exchange routes: direct, topic, ..' },
-  { name: 'hash-header', type: 'text', help: 'The header that x-consistent-hash looks at' },
-  { name: 'hash-property', type: 'text', help: 'The property that x-consistent-hash looks at: message_id, correlation_id, timestamp' },
+  { name: 'alternate-exchange', type: 'text', help: 'Exchange for unroutable messages' },
+  { name: 'x-delayed-type', type: 'text', help: 'Routing type of an x-delayed-message exchange, such as direct or topic' },
+  { name: 'hash-header', type: 'text', help: 'Header that an x-consistent-hash exchange hashes' },
+  {
+    name: 'hash-property',
+    type: 'text',
+    help: 'Property that an x-consistent-hash exchange hashes: message_id, correlation_id or timestamp',
+  },
 ];

@@ -30,7 +30,7 @@ const keyOf = (binding) => [binding.source, binding.destination_type, binding.de
  */
 export function bindingsPanel(screen, title, bindings, side) {
   const remove = (/** @type {any} */ binding) =>
-    attempt(() => ask('DELETE', [...where(binding), binding.properties_key]), 'Unbound').then(() => screen.reload());
+    attempt(() => ask('DELETE', [...where(binding), binding.properties_key]), 'Binding removed').then(() => screen.reload());
   /** @type {import('./table.js').Column[]} */
   const columns = [
     side === 'source'
@@ -51,7 +51,7 @@ export function bindingsPanel(screen, title, bindings, side) {
       cell: (binding) => (Object.keys(binding.arguments).length ? shown(JSON.stringify(binding.arguments)) : '–'),
     },
     {
-      label: 'Change',
+      label: 'Actions',
       width: 6.5,
       cell: (binding) => binding.source !== '' && button('Unbind', () => remove(binding), { class: 'quiet' }),
     },
@@ -90,7 +90,7 @@ export function bindForm(screen, vhost, { queue, exchange }) {
                 ['e', 'exchange'],
               ],
             },
-            { name: 'destination', label: 'Its name', isRequired: true, look: (text) => eitherName(vhost, text) },
+            { name: 'destination', label: 'Destination name', isRequired: true, look: (text) => eitherName(vhost, text) },
             key,
             known,
           ],

@@ -28,8 +28,8 @@ const REASONS = [
   ['', 'any or none'],
   ['rejected', 'rejected'],
   ['expired', 'expired'],
-  ['maxlen', 'queue was full'],
-  ['delivery_limit', 'came back too often'],
+  ['maxlen', 'length limit'],
+  ['delivery_limit', 'delivery limit'],
 ];
 
 /** What a browser's field for times holds, in the zone of the viewer. @param {string | undefined} text */
@@ -75,7 +75,7 @@ async function look(screen, { from } = {}) {
   } catch (error) {
     now.problem =
       error instanceof Failure && error.status === 404
-        ? 'This node cannot look into queues. What is below takes messages out and puts them back.'
+        ? 'This node does not support browsing. Use Get messages below, which fetches and requeues messages.'
         : String(error instanceof Error ? error.message : error);
   }
   now.isLoading = false;
@@ -88,7 +88,7 @@ async function read(screen, { sequence }) {
   await attempt(async () => {
     const { messages } = await get(['queues', vhost, name, 'messages'], { from: sequence, count: 1, payload_bytes: WHOLE, state: 'all' });
     const message = messages[0];
-    if (message?.sequence !== sequence) throw new Error('The message is not in the queue any more.');
+    if (message?.sequence !== sequence) throw new Error('The message is no longer in the queue.');
     await openDialog(
       `Message ${sequence}`,
       (close) => [
@@ -138,7 +138,7 @@ export const columns = (screen) => [
     cell: (message) =>
       button(count(message.sequence), () => read(screen, message), { class: 'quiet', 'aria-label': `Read message ${message.sequence}` }),
   },
-  { label: 'Came', width: 13, from: 50, cell: (message) => time(message.timestamp) },
+  { label: 'Enqueued', width: 13, from: 50, cell: (message) => time(message.timestamp) },
   { label: 'Exchange', width: 8, from: 64, cell: ({ exchange }) => exchange || '(default)' },
   { label: 'Routing key', width: 11, cell: ({ routing_key: key }) => h('span', { title: key }, key) },
   {
@@ -152,9 +152,7 @@ export const columns = (screen) => [
     width: 9,
     from: 46,
     cell: (message) =>
-      message.state === 'unacked'
-        ? state('with a consumer', 'quiet')
-        : (lastReason(message) ?? (message.redelivered ? 'redelivered' : 'ready')),
+      message.state === 'unacked' ? state('unacked', 'quiet') : (lastReason(message) ?? (message.redelivered ? 'redelivered' : 'ready')),
   },
 ];
 
@@ -164,14 +162,14 @@ function filters(screen) {
   return form({
     label: 'Filter messages',
     isInline: true,
-    action: 'Look',
+    action: 'Search',
     fields: [
-      { name: 'text', label: 'Text in the payload', value: query.text },
+      { name: 'text', label: 'Payload contains', value: query.text },
       { name: 'routing_key', label: 'Routing key', value: query.routing_key },
       { name: 'header', label: 'Header', value: query.header, placeholder: 'name or name:value' },
-      { name: 'reason', label: 'Dead letter because', type: 'select', options: REASONS, value: query.reason ?? '' },
-      { name: 'after', label: 'Came after', type: 'datetime-local', value: query.after },
-      { name: 'before', label: 'And before', type: 'datetime-local', value: query.before },
+      { name: 'reason', label: 'Dead-letter reason', type: 'select', options: REASONS, value: query.reason ?? '' },
+      { name: 'after', label: 'Enqueued after', type: 'datetime-local', value: query.after },
+      { name: 'before', label: 'Enqueued before', type: 'datetime-local', value: query.before },
       {
         name: 'state',
         label: 'State',
@@ -179,7 +177,7 @@ function filters(screen) {
         options: [
           ['', 'all'],
           ['ready', 'ready'],
-          ['unacked', 'with consumers'],
+          ['unacked', 'unacked'],
         ],
         value: query.state ?? '',
       },
@@ -201,7 +199,7 @@ export function browse(screen) {
   const { rows, next, isLoading, problem, chosen, examined } = found;
   const isFiltered = Object.keys(filterOf(screen)).length > 0;
   const target = chosen.size ? { sequences: [...chosen].map(Number) } : { filter: filterOf(screen) };
-  const whose = chosen.size ? many(chosen.size, 'chosen message') : isFiltered ? 'all that the filter finds' : 'all messages';
+  const whose = chosen.size ? many(chosen.size, 'selected message') : isFiltered ? 'all matching messages' : 'all messages';
   const { mayAct } = screen.state;
   const act = (/** @type {'move' | 'copy' | 'delete' | 'return'} */ action) => async () => {
     const started = await actOn(screen, action, target, whose);
@@ -221,14 +219,14 @@ export function browse(screen) {
               'p',
               { role: 'status' },
               isLoading
-                ? 'Looking …'
-                : `${many(rows.length, 'message')}${next === null ? '' : ' and more'}${isFiltered ? `, of ${count(examined)} looked at` : ''}`,
+                ? 'Searching …'
+                : `${many(rows.length, 'message')}${next === null ? '' : ' and more'}${isFiltered ? ` (${count(examined)} examined)` : ''}`,
             ),
             h(
               'div',
               { class: 'actions', role: 'group', 'aria-label': `For ${whose}` },
               h('small', null, `For ${whose}:`),
-              mayAct && button('Send back …', act('return'), { title: 'Dead letters go to where they came from' }),
+              mayAct && button('Return …', act('return'), { title: 'Return dead-lettered messages to their original queue' }),
               mayAct && button('Move …', act('move')),
               mayAct && button('Copy …', act('copy')),
               button('Download', () => attempt(() => save(screen, found), 'Downloaded')),
@@ -242,14 +240,14 @@ export function browse(screen) {
             rows,
             key: ({ sequence }) => String(sequence),
             isTall: true,
-            empty: isLoading ? 'Looking …' : isFiltered ? 'No message is like that.' : 'The queue is empty.',
+            empty: isLoading ? 'Searching …' : isFiltered ? 'No messages match the filter.' : 'The queue is empty.',
             choice: { chosen, change: () => screen.draw() },
           }),
           next !== null &&
             h(
               'p',
               { class: 'actions' },
-              button('Look further', () => look(screen, { from: next }), { disabled: isLoading }),
+              button('Load more', () => look(screen, { from: next }), { disabled: isLoading }),
             ),
         ],
   ];

@@ -46,8 +46,8 @@ async function run({ verb, did, text, each }, chosen, what, after) {
 export const bulkActions = (bulks, chosen, what, after) =>
   h(
     'div',
-    { class: 'actions', role: 'group', 'aria-label': 'Chosen rows', hidden: chosen.size === 0 },
-    h('span', { role: 'status' }, `${many(chosen.size, what)} chosen`),
+    { class: 'actions', role: 'group', 'aria-label': 'Selected rows', hidden: chosen.size === 0 },
+    h('span', { role: 'status' }, `${many(chosen.size, what)} selected`),
     bulks.map((bulk) => button(`${bulk.verb} …`, () => run(bulk, chosen, what, after), { key: bulk.verb })),
-    button('None', () => (chosen.clear(), after()), { class: 'quiet', 'aria-label': 'Choose none' }),
+    button('Clear', () => (chosen.clear(), after()), { class: 'quiet', 'aria-label': 'Clear selection' }),
   );

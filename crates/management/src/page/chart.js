@@ -69,7 +69,7 @@ function Chart(props) {
           height: HEIGHT,
           role: 'img',
           tabindex: 0,
-          'aria-label': `${title}: ${now}. The arrows tell earlier values.`,
+          'aria-label': `${title}: ${now}. Use the arrow keys for earlier values.`,
           onpointermove: (/** @type {PointerEvent} */ event) => point(event, x),
           onpointerleave: () => look(null),
           onblur: () => look(null),
@@ -207,7 +207,7 @@ export function spanChooser(onchange) {
   return h(
     'select',
     {
-      'aria-label': 'How far back charts go',
+      'aria-label': 'Chart period',
       value: key,
       onchange: (/** @type {any} */ event) => {
         sessionStorage.setItem(KEY, event.target.value);

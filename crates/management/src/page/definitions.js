@@ -20,22 +20,22 @@ export function definitionsPanel(screen) {
     h(
       'p',
       null,
-      `Users, virtual hosts, permissions, policies, exchanges, queues and bindings of ${where} in one file. Messages are not in it.`,
+      `A definitions file contains the users, virtual hosts, permissions, policies, exchanges, queues and bindings of ${where}, but no messages.`,
     ),
     h(
       'p',
       { class: 'actions' },
-      h('button', { type: 'button', onclick: () => attempt(save, 'Definitions downloaded') }, 'Download definitions'),
+      h('button', { type: 'button', onclick: () => attempt(save, 'Definitions exported') }, 'Export definitions'),
     ),
     form({
-      label: 'Upload definitions',
+      label: 'Import definitions',
       isInline: true,
-      fields: [{ name: 'file', label: 'File with definitions', type: 'file', isRequired: true }],
-      action: 'Upload …',
+      fields: [{ name: 'file', label: 'Definitions file', type: 'file', isRequired: true }],
+      action: 'Import …',
       submit: async ({ file }) => {
-        const text = `What is in ${file.name} is added to ${where}. What is there already stays, unless the file says something else about it.`;
-        if (!(await isSure({ title: 'Upload definitions?', text, action: 'Upload' }))) return;
-        await attempt(() => ask('POST', ['definitions', vhostPart], { body: file }), 'Definitions uploaded');
+        const text = `The definitions in ${file.name} will be imported into ${where}. Users, permissions and policies of the same name are overwritten. Nothing is deleted.`;
+        if (!(await isSure({ title: 'Import definitions?', text, action: 'Import' }))) return;
+        await attempt(() => ask('POST', ['definitions', vhostPart], { body: file }), 'Definitions imported');
         await screen.reload();
       },
     }),

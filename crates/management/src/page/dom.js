@@ -139,7 +139,7 @@ function setProps(element, before, after) {
     const value = after[name];
     if (before[name] === value || name === 'key') continue;
     if (name.startsWith('on')) {
-      if (value && typeof value !== 'function') throw new TypeError(`${name} is no function`);
+      if (value && typeof value !== 'function') throw new TypeError(`${name} is not a function`);
       /** @type {any} */ (element)[name] = value ?? null;
     } else if (name === 'value' || name === 'checked' || name === 'open') {
       // What somebody is typing stays: only a new value is set.

@@ -9,32 +9,32 @@ import { facts, panel } from './parts.js';
 
 /** Counters of the API that charts show. @type {[string, string][]} */
 const CHARTED = [
-  ['publish', 'Published'],
-  ['deliver_get', 'Delivered'],
-  ['ack', 'Acknowledged'],
+  ['publish', 'Publish'],
+  ['deliver_get', 'Deliver / get'],
+  ['ack', 'Consumer ack'],
 ];
 
 /** All counters, where they are there. @type {[string, string][]} */
 const COUNTERS = [
-  ['publish', 'Published'],
-  ['confirm', 'Confirmed'],
-  ['return_unroutable', 'Returned: no queue'],
-  ['drop_unroutable', 'Dropped: no queue'],
-  ['deliver', 'Delivered'],
-  ['deliver_no_ack', 'Delivered, no acks'],
+  ['publish', 'Publish'],
+  ['confirm', 'Publisher confirm'],
+  ['return_unroutable', 'Unroutable (return)'],
+  ['drop_unroutable', 'Unroutable (drop)'],
+  ['deliver', 'Deliver (manual ack)'],
+  ['deliver_no_ack', 'Deliver (auto ack)'],
   ['redeliver', 'Redelivered'],
-  ['ack', 'Acknowledged'],
-  ['get', 'Got one by one'],
-  ['get_no_ack', 'Got, no acks'],
-  ['get_empty', 'Asked when empty'],
-  ['disk_writes', 'Written to disk'],
-  ['disk_reads', 'Read from disk'],
+  ['ack', 'Consumer ack'],
+  ['get', 'Get (manual ack)'],
+  ['get_no_ack', 'Get (auto ack)'],
+  ['get_empty', 'Get (empty)'],
+  ['disk_writes', 'Disk write'],
+  ['disk_reads', 'Disk read'],
 ];
 
 /** Rates over time. @param {any} stats */
 export const rateChart = (stats = {}) =>
   chart({
-    title: 'Messages per second',
+    title: 'Message rates',
     span: span(),
     say: rate,
     lines: CHARTED.map(([name, label]) => ({ name: label, points: rates(stats[`${name}_details`]) })),
@@ -51,12 +51,12 @@ export const messageCharts = (lengths, stats, screen) => [
     'div',
     { class: 'charts' },
     chart({
-      title: 'Messages waiting',
+      title: 'Queued messages',
       span: span(),
       say: count,
       lines: [
         { name: 'Ready', points: levels(lengths.messages_ready_details) },
-        { name: 'Unacknowledged', points: levels(lengths.messages_unacknowledged_details) },
+        { name: 'Unacked', points: levels(lengths.messages_unacknowledged_details) },
       ],
     }),
     rateChart(stats),
@@ -66,11 +66,11 @@ export const messageCharts = (lengths, stats, screen) => [
 /** Everything that is counted: how fast it is now, and how much it was since the beginning. @param {any} stats */
 export const counters = (stats = {}) =>
   panel(
-    'What happens to messages',
+    'Message statistics',
     facts(
       COUNTERS.filter(([name]) => stats[name] !== undefined).map(([name, label]) => [
         label,
-        [rate(stats[`${name}_details`]?.rate ?? 0), h('small', null, ` ${count(stats[name])} in all`)],
+        [rate(stats[`${name}_details`]?.rate ?? 0), h('small', null, ` ${count(stats[name])} total`)],
       ]),
     ),
   );
@@ -82,6 +82,6 @@ export function outlook({ messages_ready: ready = 0, message_stats: stats }) {
     (stats?.ack_details?.rate ?? 0) -
     (stats?.deliver_no_ack_details?.rate ?? 0) -
     (stats?.get_no_ack_details?.rate ?? 0);
-  if (ready > 0 && gain < -0.1) return [['until it is empty', duration(ready / -gain)]];
-  return gain > 1 ? [['more each minute', count(gain * 60)]] : [];
+  if (ready > 0 && gain < -0.1) return [['until empty', duration(ready / -gain)]];
+  return gain > 1 ? [['more per minute', count(gain * 60)]] : [];
 }

@@ -149,8 +149,8 @@ function values(form, fields, id) {
 const TYPES = [
   ['text', 'text'],
   ['number', 'number'],
-  ['boolean', 'true or false'],
-  ['json', 'list or object'],
+  ['boolean', 'boolean'],
+  ['json', 'JSON'],
 ];
 
 /** @param {any} value */
@@ -250,16 +250,16 @@ function parsed(type, text, what) {
   if (type === 'text') return text;
   if (type === 'boolean') {
     if (text === 'true' || text === 'false') return text === 'true';
-    throw new Error(`${what} has to be true or false`);
+    throw new Error(`${what} must be true or false`);
   }
   if (type === 'number') {
     const number = Number(text);
     if (text.trim() !== '' && Number.isFinite(number)) return number;
-    throw new Error(`${what} has to be a number`);
+    throw new Error(`${what} must be a number`);
   }
   try {
     return JSON.parse(text);
   } catch {
-    throw new Error(`${what} has to be JSON, such as ["a", "b"]`);
+    throw new Error(`${what} must be JSON, such as ["a", "b"]`);
   }
 }

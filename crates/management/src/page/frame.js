@@ -19,7 +19,7 @@ const PLACES = [
   [
     ['Overview', '', ''],
     ['Problems', 'problems', ''],
-    ['Paths', 'map', ''],
+    ['Topology', 'map', ''],
     ['Queues', 'queues', ''],
     ['Connections', 'connections', ''],
     ['Channels', 'channels', ''],
@@ -33,7 +33,7 @@ const PLACES = [
     ['Limits', 'limits', ''],
     ['Users', 'users', 'administrator'],
     ['Virtual hosts', 'vhosts', 'administrator'],
-    ['Features', 'feature-flags', ''],
+    ['Feature flags', 'feature-flags', ''],
     ['Cluster', 'cluster-name', 'administrator'],
   ],
 ];
@@ -84,7 +84,7 @@ export function frame({ user, cluster, vhosts, vhost, problems, choose, logOut }
       ),
     );
   return [
-    h('button', { class: 'skip', type: 'button', onclick: () => document.querySelector('h1')?.focus() }, 'To the content'),
+    h('button', { class: 'skip', type: 'button', onclick: () => document.querySelector('h1')?.focus() }, 'Skip to content'),
     h(
       'header',
       { class: 'top' },

@@ -22,12 +22,12 @@ export function limitsPanel(screen, kind, title, limits, of) {
   const rows = limits.flatMap((one) => Object.entries(one.value).map(([name, value]) => ({ of: one.vhost ?? one.user, name, value })));
   const what = kind === 'vhost-limits' ? 'Virtual host' : 'User';
   const remove = (/** @type {any} */ row) =>
-    attempt(() => ask('DELETE', [kind, row.of, row.name]), 'The limit is gone').then(() => screen.reload());
+    attempt(() => ask('DELETE', [kind, row.of, row.name]), 'Limit removed').then(() => screen.reload());
   /** @type {import('./table.js').Column[]} */
   const columns = [
     { label: 'Limit', sort: 'name', cell: ({ name }) => name },
-    { label: 'Most', sort: 'value', width: 7, isNumber: true, cell: ({ value }) => (value < 0 ? 'no limit' : count(value)) },
-    { label: 'Change', width: 7, cell: (row) => screen.isAdministrator && button('Remove', () => remove(row), { class: 'quiet' }) },
+    { label: 'Value', sort: 'value', width: 7, isNumber: true, cell: ({ value }) => (value < 0 ? 'no limit' : count(value)) },
+    { label: 'Actions', width: 7, cell: (row) => screen.isAdministrator && button('Remove', () => remove(row), { class: 'quiet' }) },
   ];
   if (of === undefined) columns.unshift({ label: what, sort: 'of', width: 14, cell: (row) => row.of });
   return panel(
@@ -47,13 +47,13 @@ export function limitsPanel(screen, kind, title, limits, of) {
               ]
             : []),
           { name: 'name', label: 'Limit', type: 'select', options: NAMES[kind] },
-          { name: 'value', label: 'Most', type: 'number', isRequired: true },
+          { name: 'value', label: 'Value', type: 'number', isRequired: true },
         ],
         submit: async ({ of: other = of, name, value }) => {
           await ask('PUT', [kind, other, name], { body: { value } });
           await screen.reload();
         },
       }),
-    h('p', null, h('small', null, 'A limit of -1 is none; 0 lets nothing in.')),
+    h('p', null, h('small', null, 'Use -1 for no limit, or 0 to allow none.')),
   );
 }

@@ -100,7 +100,7 @@ export function listPage({ title, label, parts, fields, columns, key, actions, b
           rows: all,
           isTall: true,
           choice: bulk && { chosen, change: () => screen.draw() },
-          empty: name ? `Nothing with ${name} in its name` : `There are no ${label}.`,
+          empty: name ? `No ${label} match ${name}.` : `There are no ${label}.`,
           order: { by: sort, isReverse: Boolean(reverse) },
           onorder: (/** @type {any} */ order) =>
             change(screen, { sort: order.by === 'name' ? '' : order.by, reverse: order.isReverse && '1' }),

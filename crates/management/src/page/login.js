@@ -72,7 +72,7 @@ const passwordForm = (onsubmit, error) =>
   h(
     'form',
     { onsubmit },
-    h('label', { for: 'username' }, 'User'),
+    h('label', { for: 'username' }, 'Username'),
     h('input', {
       id: 'username',
       name: 'username',
@@ -90,10 +90,10 @@ const passwordForm = (onsubmit, error) =>
 /** @param {unknown} problem */
 function said(problem) {
   if (!(problem instanceof Failure)) return String(problem);
-  if (problem.message === 'Not_Authorized') return 'No user with this name and password.';
+  if (problem.message === 'Not_Authorized') return 'Login failed: wrong username or password.';
   if (problem.message === 'Not management user')
-    return 'This user may not see this page: it has none of the tags management, policymaker, monitoring, administrator.';
+    return 'This user needs one of the tags management, policymaker, monitoring or administrator.';
   if (problem.message.includes('localhost'))
-    return 'This user may log in on the machine of the node only. Add another one: warrenmq ctl add_user';
+    return 'This user can log in only from localhost. Create another user with warrenmq ctl add_user.';
   return problem.message;
 }

@@ -113,11 +113,7 @@ async function go() {
   const load = PAGES[`${name}/${rest.length}`];
   draw(element);
   if (!load) {
-    draw(
-      element,
-      h('h1', { tabindex: -1 }, 'No such page'),
-      h('p', null, 'Nothing is at this address. The list on the left has everything that there is.'),
-    );
+    draw(element, h('h1', { tabindex: -1 }, 'Page not found'), h('p', null, 'There is no page at this URL. Choose one from the menu.'));
     return;
   }
   const address = location.href;
@@ -143,7 +139,7 @@ async function go() {
       h(
         'p',
         { class: 'banner', role: 'alert' },
-        `This page could not be shown: ${error instanceof Error ? error.message : error}. Load it again to go on.`,
+        `This page could not be shown: ${error instanceof Error ? error.message : error}. Reload the page to continue.`,
       ),
     );
     throw error;

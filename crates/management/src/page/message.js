@@ -26,8 +26,8 @@ export function messageView(message) {
     facts([
       ['Exchange', message.exchange || '(default exchange)'],
       ['Routing key', message.routing_key],
-      ['Came', message.timestamp && time(message.timestamp)],
-      ['Sent, by its properties', timestamp && time(timestamp * 1000)],
+      ['Enqueued', message.timestamp && time(message.timestamp)],
+      ['Timestamp property', timestamp && time(timestamp * 1000)],
       ['Expires', message.expires && time(message.expires)],
       ['Redelivered', message.redelivered ? 'yes' : ''],
       ['Persistent', mode === 2 ? 'yes' : mode === 1 ? 'no' : ''],
@@ -40,7 +40,7 @@ export function messageView(message) {
       h(
         'small',
         null,
-        `Payload, ${bytes(message.payload_bytes)}${message.payload_encoding === 'base64' ? ', as base64' : ''}${message.truncated ? ', only its beginning' : ''}`,
+        `Payload, ${bytes(message.payload_bytes)}${message.payload_encoding === 'base64' ? ', as base64' : ''}${message.truncated ? ', truncated' : ''}`,
       ),
       h('pre', { tabindex: 0 }, readable(message)),
     ),

@@ -17,14 +17,24 @@ const EVERY = 500;
 
 /** @type {Record<Action, {title: string, explains: string, does: string, did: string}>} */
 const WORDS = {
-  move: { title: 'Move', explains: 'Each message is in its new place before it leaves this queue.', does: 'Moving', did: 'moved' },
-  copy: { title: 'Copy', explains: 'The messages stay here, and are sent again.', does: 'Copying', did: 'copied' },
-  delete: { title: 'Delete', explains: 'They are gone for good.', does: 'Deleting', did: 'deleted' },
+  move: {
+    title: 'Move',
+    explains: 'Each message is removed from this queue after the destination has confirmed it.',
+    does: 'Moving',
+    did: 'moved',
+  },
+  copy: {
+    title: 'Copy',
+    explains: 'The messages are published to the destination and also stay in this queue.',
+    does: 'Copying',
+    did: 'copied',
+  },
+  delete: { title: 'Delete', explains: 'The messages are deleted permanently.', does: 'Deleting', did: 'deleted' },
   return: {
-    title: 'Send back',
-    explains: 'Each dead letter goes to the queue that it came from first, and leaves this one when it is there.',
-    does: 'Sending back',
-    did: 'sent back',
+    title: 'Return',
+    explains: 'Each message is moved to the queue that first dead-lettered it.',
+    does: 'Returning',
+    did: 'returned',
   },
 };
 
@@ -33,14 +43,19 @@ async function post({ parts: [vhost, name] }, body) {
   try {
     return await ask('POST', ['queues', vhost, name, 'messages', 'actions'], { body });
   } catch (error) {
-    throw error instanceof Failure && error.status === 404 ? new Error('This node cannot do that with messages.') : error;
+    throw error instanceof Failure && error.status === 404 ? new Error('This node does not support message actions.') : error;
   }
 }
 
 /** Where moved messages go. @param {string} vhost @param {string} name @returns {import('./form.js').Field[]} */
 const destination = (vhost, name) => [
-  { name: 'exchange', label: 'To the exchange', help: 'Empty: straight into a queue', look: namesOf('exchanges', vhost) },
-  { name: 'routing_key', label: 'Queue, or routing key', isRequired: true, placeholder: name, look: namesOf('queues', vhost) },
+  {
+    name: 'exchange',
+    label: 'Destination exchange',
+    help: 'Leave empty to publish directly to a queue',
+    look: namesOf('exchanges', vhost),
+  },
+  { name: 'routing_key', label: 'Queue or routing key', isRequired: true, placeholder: name, look: namesOf('queues', vhost) },
 ];
 
 /**
@@ -62,7 +77,7 @@ export async function actOn(screen, action, target, whose) {
       h('p', null, explains),
       form({
         fields: destination(screen.parts[0] ?? '', screen.parts[1] ?? ''),
-        action: 'See what would happen',
+        action: 'Preview',
         cancel: () => close(),
         submit: async (values) => close(values),
       }),

@@ -25,7 +25,7 @@ export function permissionPanels(screen, permissions, topics, { user, vhost }) {
       ? { label: 'User', sort: 'user', cell: (one) => h('a', { href: to(['users', one.user]) }, one.user) }
       : { label: 'Virtual host', sort: 'vhost', cell: (one) => h('a', { href: to(['vhosts', one.vhost]) }, one.vhost) };
   /** @param {(string | undefined)[]} parts */
-  const remove = (parts) => attempt(() => ask('DELETE', parts), 'The permission is gone').then(() => screen.reload());
+  const remove = (parts) => attempt(() => ask('DELETE', parts), 'Permission removed').then(() => screen.reload());
   /** @type {import('./form.js').Field} */
   const whose =
     user === undefined
@@ -44,14 +44,14 @@ export function permissionPanels(screen, permissions, topics, { user, vhost }) {
           { label: 'Write', width: 11, cell: ({ write }) => pattern(write) },
           { label: 'Read', width: 11, cell: ({ read }) => pattern(read) },
           {
-            label: 'Change',
+            label: 'Actions',
             width: 7,
             cell: (one) => button('Remove', () => remove(['permissions', one.vhost, one.user]), { class: 'quiet' }),
           },
         ],
         rows: permissions,
         key: (one) => `${one.vhost}\n${one.user}`,
-        empty: user === undefined ? 'Nobody may use this virtual host.' : 'This user may use no virtual host.',
+        empty: user === undefined ? 'No user has access to this virtual host.' : 'This user has no access to any virtual host.',
       }),
       form({
         label: 'Set permission',
@@ -63,7 +63,7 @@ export function permissionPanels(screen, permissions, topics, { user, vhost }) {
           await screen.reload();
         },
       }),
-      h('p', null, h('small', null, 'Regular expressions for names of queues and exchanges. An empty one matches none.')),
+      h('p', null, h('small', null, 'Regular expressions that match queue and exchange names. An empty expression grants no access.')),
     ),
     panel(
       'Topic permissions',
@@ -75,7 +75,7 @@ export function permissionPanels(screen, permissions, topics, { user, vhost }) {
           { label: 'Write', width: 11, cell: ({ write }) => pattern(write) },
           { label: 'Read', width: 11, cell: ({ read }) => pattern(read) },
           {
-            label: 'Change',
+            label: 'Actions',
             width: 7,
             cell: (one) =>
               button('Remove', () => remove(['topic-permissions', one.vhost, one.user, one.exchange || 'amq.default']), { class: 'quiet' }),
@@ -83,7 +83,7 @@ export function permissionPanels(screen, permissions, topics, { user, vhost }) {
         ],
         rows: topics,
         key: (one) => `${one.vhost}\n${one.user}\n${one.exchange}`,
-        empty: 'No rules for routing keys',
+        empty: 'No topic permissions',
       }),
       form({
         label: 'Set topic permission',

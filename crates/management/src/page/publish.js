@@ -7,15 +7,15 @@ import { say } from './notices.js';
 /** @type {import('./form.js').Known[]} */
 const PROPERTIES = [
   { name: 'content_type', type: 'text', help: 'Such as application/json' },
-  { name: 'correlation_id', type: 'text', help: 'Which request this answers' },
-  { name: 'reply_to', type: 'text', help: 'The queue for answers' },
-  { name: 'expiration', type: 'text', help: 'How long it lives, in milliseconds, as text' },
-  { name: 'message_id', type: 'text', help: 'Its name, by the application' },
+  { name: 'correlation_id', type: 'text', help: 'ID of the request that this message replies to' },
+  { name: 'reply_to', type: 'text', help: 'Name of the reply queue' },
+  { name: 'expiration', type: 'text', help: 'Message TTL in milliseconds, as a string' },
+  { name: 'message_id', type: 'text', help: 'Application-defined message ID' },
   { name: 'priority', type: 'number', help: '0 to 255' },
-  { name: 'timestamp', type: 'number', help: 'Seconds since 1970' },
-  { name: 'type', type: 'text', help: 'What the application calls it' },
-  { name: 'user_id', type: 'text', help: 'Your own name' },
-  { name: 'app_id', type: 'text', help: 'Who sends it' },
+  { name: 'timestamp', type: 'number', help: 'Seconds since the Unix epoch' },
+  { name: 'type', type: 'text', help: 'Application-defined message type' },
+  { name: 'user_id', type: 'text', help: 'Must be your username' },
+  { name: 'app_id', type: 'text', help: 'Name of the publishing application' },
 ];
 
 /** @param {string} vhost @param {string} exchange @param {string} [key] the routing key, if it is no question */
@@ -25,7 +25,7 @@ export function publishForm(vhost, exchange, key) {
     { name: 'payload', label: 'Payload', type: 'textarea' },
     {
       name: 'payload_encoding',
-      label: 'Written as',
+      label: 'Payload encoding',
       type: 'select',
       options: [
         ['string', 'text'],
@@ -46,7 +46,7 @@ export function publishForm(vhost, exchange, key) {
       const { routed } = await ask('POST', ['exchanges', vhost, exchangePart(exchange), 'publish'], {
         body: { routing_key, payload, payload_encoding, properties: given },
       });
-      if (!routed) throw new Error('The message was dropped: no queue is bound for this routing key.');
+      if (!routed) throw new Error('Message published, but not routed: no binding matches the routing key.');
       say('Published');
     },
   });

@@ -49,30 +49,30 @@ const amqpReader = ({ consumer_tag: tag, channel_details: from, queue, offset, o
 
 /** @type {import('./table.js').Column[]} */
 const READERS = [
-  { label: 'Reader', sort: 'name', cell: ({ name }) => h('span', { title: name }, name) },
+  { label: 'Consumer', sort: 'name', cell: ({ name }) => h('span', { title: name }, name) },
   {
     label: 'Stream',
     sort: 'queue.name',
     width: 14,
     cell: ({ queue }) => h('a', { href: to(['queues', queue.vhost, queue.name]), title: queue.name }, queue.name),
   },
-  { label: 'Connected by', width: 18, from: 50, cell: ({ link }) => link },
+  { label: 'Connection', width: 18, from: 50, cell: ({ link }) => link },
   { label: 'State', width: 7, from: 36, cell: ({ isActive }) => (isActive ? state('active', 'good') : state('waiting', 'quiet')) },
   { label: 'Offset', sort: 'offset', width: 8, isNumber: true, cell: ({ offset }) => count(offset) },
-  { label: 'Behind by', sort: 'offset_lag', width: 8, isNumber: true, cell: (one) => lagCell(one.offset_lag) },
+  { label: 'Offset lag', sort: 'offset_lag', width: 8, isNumber: true, cell: (one) => lagCell(one.offset_lag) },
 ];
 
 /** @param {any[]} consumers of the stream protocol @param {any[]} [others] of AMQP @param {{without?: string}} [options] without: the column that is the same everywhere */
 export const readerPanel = (consumers, others = [], { without } = {}) =>
   panel(
-    'Readers',
+    'Consumers',
     table({
-      label: 'Readers',
+      label: 'Consumers',
       columns: READERS.filter(({ label }) => label !== without),
       rows: [...consumers.map(reader), ...others.map(amqpReader)],
       key: ({ key }) => key,
       order: { by: 'offset_lag', isReverse: true },
-      empty: 'Nobody reads at present',
+      empty: 'No consumers',
     }),
   );
 
@@ -90,21 +90,21 @@ const PUBLISHERS = [
     cell: ({ queue }) => h('a', { href: to(['queues', queue.vhost, queue.name]), title: queue.name }, queue.name),
   },
   {
-    label: 'Connected by',
+    label: 'Connection',
     width: 18,
     from: 50,
     cell: ({ queue, connection_details: from }) => streamConnectionLink(queue.vhost, from.name),
   },
   { label: 'Published', sort: 'published', width: 8, isNumber: true, cell: ({ published }) => countCell(published) },
   { label: 'Confirmed', sort: 'confirmed', width: 8, from: 40, isNumber: true, cell: ({ confirmed }) => countCell(confirmed) },
-  { label: 'Refused', sort: 'errored', width: 7, from: 46, isNumber: true, cell: ({ errored }) => countCell(errored) },
+  { label: 'Errors', sort: 'errored', width: 7, from: 46, isNumber: true, cell: ({ errored }) => countCell(errored) },
 ];
 
 /** @param {any[]} publishers @param {{without?: string}} [options] */
 export const publisherPanel = (publishers, { without } = {}) =>
   publishers.length > 0 &&
   panel(
-    'Publishers of the stream protocol',
+    'Stream protocol publishers',
     table({
       label: 'Publishers',
       columns: PUBLISHERS.filter(({ label }) => label !== without),
@@ -125,14 +125,13 @@ export function storedPanel({ offsets = {}, writers = {} }, last) {
       columns: [
         { label: 'Name', sort: 'name', cell: ({ name }) => h('span', { title: name }, name) },
         { label: 'Offset', sort: 'offset', width: 8, isNumber: true, cell: ({ offset }) => count(offset) },
-        { label: 'Behind by', sort: 'behind', width: 8, isNumber: true, cell: ({ behind }) => lagCell(behind) },
+        { label: 'Offset lag', sort: 'behind', width: 8, isNumber: true, cell: ({ behind }) => lagCell(behind) },
       ],
       rows,
       key: ({ name }) => name,
       order: { by: 'behind', isReverse: true },
-      empty: 'No reader has stored how far it is',
+      empty: 'No stored offsets',
     }),
-    known > 0 &&
-      h('p', null, h('small', null, `What ${many(known, 'publisher')} with a name had sent before is known, and not stored twice.`)),
+    known > 0 && h('p', null, h('small', null, `Deduplication is tracking ${many(known, 'named publisher')}.`)),
   );
 }

@@ -21,10 +21,10 @@ const EVERY = 1000;
 
 /** Where reading begins. @type {[string, string][]} */
 const STARTS = [
-  ['', 'the newest'],
-  ['first', 'the oldest'],
-  ['offset', 'an offset'],
-  ['time', 'a time'],
+  ['', 'newest'],
+  ['first', 'oldest'],
+  ['offset', 'offset'],
+  ['time', 'time'],
 ];
 
 const FILTERS = ['text', 'routing_key', 'header'];
@@ -121,10 +121,10 @@ function choices(screen) {
     isInline: true,
     action: 'Read',
     fields: [
-      { name: 'start', label: 'Begin with', type: 'select', options: STARTS, value: start },
+      { name: 'start', label: 'Start at', type: 'select', options: STARTS, value: start },
       { name: 'offset', label: 'Offset', type: 'number', value: query.offset },
       { name: 'time', label: 'Time', type: 'datetime-local', value: query.time },
-      { name: 'text', label: 'Text in the payload', value: query.text },
+      { name: 'text', label: 'Payload contains', value: query.text },
       { name: 'routing_key', label: 'Routing key', value: query.routing_key },
       { name: 'header', label: 'Header', value: query.header, placeholder: 'name or name:value' },
     ],
@@ -150,7 +150,7 @@ export function replay(screen) {
   const isNewestFirst = !screen.query.start;
   const copy = async () => {
     const target = { sequences: [...chosen].map(Number) };
-    const started = await actOn(screen, 'copy', target, many(chosen.size, 'chosen message'));
+    const started = await actOn(screen, 'copy', target, many(chosen.size, 'selected message'));
     if (!started) return;
     chosen.clear();
     await progress(screen, started, async () => screen.draw());
@@ -159,7 +159,7 @@ export function replay(screen) {
     screen.refine({ follow: isFollowing ? '' : '1' });
     void (isFollowing || found.next === null ? follow(screen, found) : (screen.refine({ start: '' }), begin(screen)));
   };
-  const said = `${many(rows.length, 'message')}${next === null ? '' : ' and more'}${isFiltered ? `, of ${count(examined)} looked at` : ''}`;
+  const said = `${many(rows.length, 'message')}${next === null ? '' : ' and more'}${isFiltered ? ` (${count(examined)} examined)` : ''}`;
   return [
     choices(screen),
     problem && h('p', { class: 'banner', role: 'alert' }, problem),
@@ -183,21 +183,17 @@ export function replay(screen) {
       rows: isNewestFirst ? [...rows].reverse() : rows,
       key: ({ sequence }) => String(sequence),
       isTall: true,
-      empty: isLoading ? 'Reading …' : isFiltered ? 'No message is like that.' : 'There is no message.',
+      empty: isLoading ? 'Reading …' : isFiltered ? 'No messages match the filter.' : 'No messages.',
       choice: { chosen, change: () => screen.draw() },
     }),
     compressed > 0 &&
-      h(
-        'p',
-        null,
-        h('small', null, `${many(compressed, 'message')} in compressed batches: only clients of the stream protocol read them.`),
-      ),
+      h('p', null, h('small', null, `${many(compressed, 'message')} in compressed batches can be read only by stream protocol clients.`)),
     next !== null &&
       !isFollowing &&
       h(
         'p',
         { class: 'actions' },
-        button('Read further', () => load(screen, found, { from: next }), { disabled: isLoading }),
+        button('Load more', () => load(screen, found, { from: next }), { disabled: isLoading }),
       ),
   ];
 }

@@ -124,8 +124,8 @@ export class Screen {
     const { problem, data } = this;
     if (!problem) return null;
     let text = problem instanceof Error ? problem.message : String(problem);
-    if (problem instanceof Failure && problem.status === 404) text = 'This is not there, or not for you to see.';
-    else if (data !== undefined) text += `. What you see is of ${time(this.answeredAt)}; it goes on by itself.`;
+    if (problem instanceof Failure && problem.status === 404) text = 'This object does not exist, or you do not have access to it.';
+    else if (data !== undefined) text += `. Showing data from ${time(this.answeredAt)}; retrying automatically.`;
     return h('p', { class: 'banner', role: 'alert', key: 'trouble' }, text);
   }
 

@@ -70,7 +70,7 @@ export function Search() {
         onfocus: () => type(text),
         onblur: () => open(false),
       }),
-      h('ul', { id: 'found', role: 'listbox', 'aria-label': 'Found', hidden: !isOpen || !found.length }, options),
+      h('ul', { id: 'found', role: 'listbox', 'aria-label': 'Search results', hidden: !isOpen || !found.length }, options),
       h('p', { class: 'said', role: 'status', hidden: !isOpen || !said }, said),
     );
   }
@@ -98,13 +98,13 @@ export function Search() {
     const { signal } = asking;
     try {
       found = await get(['search'], { q: text.trim(), limit: MOST }, signal);
-      said = found.length ? '' : 'Nothing has this in its name.';
+      said = found.length ? '' : 'No matches.';
     } catch (error) {
       if (signal.aborted) return;
       found = [];
       said =
         error instanceof Failure && error.status === 404
-          ? 'This node cannot search everything. The lists have filters.'
+          ? 'This node does not support search. Use the filters of the lists.'
           : String(error instanceof Error ? error.message : error);
     }
     chosen = 0;

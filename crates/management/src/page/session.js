@@ -79,7 +79,7 @@ function keep(found) {
   ending = window.setTimeout(isRenewed ? renewed : timeIsOver, Math.min(found.until - early - Date.now(), LONGEST));
 }
 
-const timeIsOver = () => end('The session has ended. Log in again to go on.');
+const timeIsOver = () => end('Your session has expired. Log in again to continue.');
 
 async function renewed() {
   const before = login;

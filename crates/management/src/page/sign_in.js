@@ -28,7 +28,7 @@ export async function comeBack() {
   history.replaceState(null, '', home() + (kept.hash ?? ''));
   if (said.has('error')) throw new Error(`The login was refused: ${said.get('error_description') ?? said.get('error')}`);
   // Somebody else may have made this link, with a code of theirs.
-  if (!kept.state || kept.state !== said.get('state')) throw new Error('This login was not begun here. Log in again.');
+  if (!kept.state || kept.state !== said.get('state')) throw new Error('This login was not started from this browser. Log in again.');
   const got = await token({ resource_server: kept.server, code: said.get('code'), verifier: kept.verifier });
   const header = `Bearer ${got.access_token}`;
   const user = await ask('GET', ['whoami'], { header });

@@ -130,7 +130,11 @@ function Table(props) {
           choice && h('col', { style: { width: '2.25rem' } }),
           shown.map(({ width }) => h('col', { style: { width: width ? `${width}rem` : 'auto' } })),
         ),
-        h('thead', null, h('tr', null, choice && h('th', { class: 'choice' }, h('span', { class: 'unseen' }, 'Chosen')), shown.map(head))),
+        h(
+          'thead',
+          null,
+          h('tr', null, choice && h('th', { class: 'choice' }, h('span', { class: 'unseen' }, 'Selected')), shown.map(head)),
+        ),
         h('tbody', null, space('above', first), body, space('below', rows.total - last)),
       ),
       rows.total === 0 && h('p', { class: 'empty' }, empty),
@@ -188,7 +192,7 @@ function chooser({ chosen, change }, id, label) {
   return h('input', {
     type: 'checkbox',
     checked: chosen.has(id),
-    'aria-label': `Choose ${label}`,
+    'aria-label': `Select ${label}`,
     onchange: (/** @type {any} */ event) => {
       if (event.target.checked) chosen.add(id);
       else chosen.delete(id);

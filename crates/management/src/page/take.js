@@ -9,10 +9,10 @@ import { panel } from './parts.js';
 
 /** @type {[string, string][]} */
 const MODES = [
-  ['ack_requeue_true', 'Put them back (they count as redelivered)'],
-  ['ack_requeue_false', 'Take them away for good'],
-  ['reject_requeue_false', 'Reject them: dead letters, if the queue has a place for them'],
-  ['reject_requeue_true', 'Reject them and put them back'],
+  ['ack_requeue_true', 'Nack and requeue (marks them as redelivered)'],
+  ['ack_requeue_false', 'Acknowledge and remove'],
+  ['reject_requeue_false', 'Reject without requeue (drops or dead-letters them)'],
+  ['reject_requeue_true', 'Reject and requeue'],
 ];
 
 /** @param {import('./screen.js').Screen} screen @param {any} queue */
@@ -26,15 +26,15 @@ export function takeForm(screen, { vhost, name }) {
       isInline: true,
       action: 'Get',
       fields: [
-        { name: 'count', label: 'How many', type: 'number', value: '10', isRequired: true },
-        { name: 'ackmode', label: 'And then', type: 'select', options: MODES },
+        { name: 'count', label: 'Messages', type: 'number', value: '10', isRequired: true },
+        { name: 'ackmode', label: 'Ack mode', type: 'select', options: MODES },
         {
           name: 'encoding',
           label: 'Payload',
           type: 'select',
           options: [
-            ['auto', 'as text, if it is one'],
-            ['base64', 'as base64'],
+            ['auto', 'Auto (string or base64)'],
+            ['base64', 'base64'],
           ],
         },
       ],
@@ -43,7 +43,7 @@ export function takeForm(screen, { vhost, name }) {
         screen.draw();
       },
     }),
-    taken && h('p', { role: 'status' }, taken.length ? `${count(taken.length)} got` : 'The queue is empty'),
+    taken && h('p', { role: 'status' }, taken.length ? `${count(taken.length)} fetched` : 'The queue is empty'),
     taken?.map((message, place) => h('article', { class: 'message', key: place }, messageView(message))),
   );
 }

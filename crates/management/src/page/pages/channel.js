@@ -41,9 +41,9 @@ function view(channel, screen) {
         ['Confirms', yes(channel.confirm)],
         ['Transactions', yes(channel.transactional)],
         ['Prefetch', channel.prefetch_count ? count(channel.prefetch_count) : 'any'],
-        ['Prefetch of all consumers', channel.global_prefetch_count ? count(channel.global_prefetch_count) : 'any'],
-        ['Published, not committed', count(channel.messages_uncommitted)],
-        ['Acknowledged, not committed', count(channel.acks_uncommitted)],
+        ['Global prefetch', channel.global_prefetch_count ? count(channel.global_prefetch_count) : 'any'],
+        ['Messages uncommitted', count(channel.messages_uncommitted)],
+        ['Acks uncommitted', count(channel.acks_uncommitted)],
       ]),
     ),
   ];

@@ -35,7 +35,7 @@ export const COLUMNS = [
     cell: (one) => countCell(one.messages_unconfirmed),
   },
   {
-    label: 'Published',
+    label: 'Publish',
     sort: 'message_stats.publish_details.rate',
     width: 6.5,
     from: 44,
@@ -43,7 +43,7 @@ export const COLUMNS = [
     cell: (one) => rateCell(one.message_stats?.publish_details?.rate),
   },
   {
-    label: 'Delivered',
+    label: 'Deliver',
     sort: 'message_stats.deliver_get_details.rate',
     width: 6.5,
     from: 44,

@@ -13,46 +13,42 @@ const view = ({ name, config }, screen) => [
   h('h1', { tabindex: -1 }, `Cluster ${name}`),
   panel(
     'Name',
-    h('p', null, 'Clients are told the name when they connect, and definitions have it.'),
+    h('p', null, 'The cluster name is sent to connecting clients and included in exported definitions.'),
     screen.isAdministrator &&
       form({
-        label: 'Name of the cluster',
+        label: 'Cluster name',
         isInline: true,
         action: 'Change name',
         fields: [{ name: 'name', label: 'Name', value: name, isRequired: true }],
         submit: async (body) => {
           await ask('PUT', ['cluster-name'], { body });
-          say('The cluster has its new name');
+          say('Cluster name changed');
           await screen.reload();
         },
       }),
   ),
   screen.isAdministrator &&
     panel(
-      'Leaders of queues',
-      h(
-        'p',
-        null,
-        'Each queue has a leader on one of the nodes. After a node was away the others lead its queues, until they are spread again.',
-      ),
+      'Queue leaders',
+      h('p', null, 'Each queue has a leader on one node. When a node is down, other nodes lead its queues until leaders are rebalanced.'),
       h(
         'p',
         { class: 'actions' },
-        button('Spread leaders', () => attempt(() => ask('POST', ['rebalance', 'queues']), 'Leaders move to where there are fewer')),
+        button('Rebalance leaders', () => attempt(() => ask('POST', ['rebalance', 'queues']), 'Rebalancing requested')),
       ),
     ),
   screen.isAdministrator &&
     panel(
-      'History',
-      h('p', null, 'What charts show of the past. Counters and rates begin anew; nothing happens to messages.'),
+      'Statistics history',
+      h('p', null, 'Clears the data behind the charts and resets counters and rates. Messages are not affected.'),
       h(
         'p',
         { class: 'actions' },
-        button('Forget history', () => attempt(() => ask('DELETE', ['reset']), 'The history is forgotten')),
+        button('Reset statistics', () => attempt(() => ask('DELETE', ['reset']), 'Statistics reset')),
       ),
     ),
   config !== undefined &&
-    panel('Configuration of this node', h('pre', { tabindex: 0 }, typeof config === 'string' ? config : JSON.stringify(config, null, 2))),
+    panel('Node configuration', h('pre', { tabindex: 0 }, typeof config === 'string' ? config : JSON.stringify(config, null, 2))),
 ];
 
 /** @param {Screen} screen */

@@ -31,8 +31,8 @@ async function load({ parts, signal }) {
 async function close(name) {
   const isDone = await askFor({
     title: 'Close this connection?',
-    intro: 'What its consumers have not acknowledged goes back to the queues. Most clients connect again at once.',
-    fields: [{ name: 'reason', label: 'Reason, which the client is told', value: 'Closed via management plugin' }],
+    intro: 'Its unacknowledged messages will be requeued. Most clients reconnect immediately.',
+    fields: [{ name: 'reason', label: 'Reason (sent to the client)', value: 'Closed via management plugin' }],
     action: 'Close connection',
     submit: ({ reason }) => ask('DELETE', ['connections', name], { headers: { 'x-reason': reason } }),
   });
@@ -57,8 +57,8 @@ function view({ connection, channels, consumers, publishers }, screen) {
     ),
     figures([
       ['channels', count(connection.channels)],
-      ['from the client', traffic(connection.recv_oct_details)],
-      ['to the client', traffic(connection.send_oct_details)],
+      ['from client', traffic(connection.recv_oct_details)],
+      ['to client', traffic(connection.send_oct_details)],
     ]),
     h(
       'div',
@@ -66,16 +66,16 @@ function view({ connection, channels, consumers, publishers }, screen) {
       spanChooser(() => screen.reload()),
     ),
     chart({
-      title: 'Traffic',
+      title: 'Data rates',
       span: span(),
       say,
       lines: [
-        { name: 'From the client', points: rates(connection.recv_oct_details) },
-        { name: 'To the client', points: rates(connection.send_oct_details) },
+        { name: 'From client', points: rates(connection.recv_oct_details) },
+        { name: 'To client', points: rates(connection.send_oct_details) },
       ],
     }),
     consumers
-      ? [readerPanel(consumers, [], { without: 'Connected by' }), publisherPanel(publishers, { without: 'Connected by' })]
+      ? [readerPanel(consumers, [], { without: 'Connection' }), publisherPanel(publishers, { without: 'Connection' })]
       : panel(
           'Channels',
           table({
@@ -89,18 +89,18 @@ function view({ connection, channels, consumers, publishers }, screen) {
     panel(
       'Details',
       facts([
-        ['Called', connection.user_provided_name ?? client.connection_name],
+        ['Client-provided name', connection.user_provided_name ?? client.connection_name],
         ['User', connection.user],
         ['Virtual host', connection.vhost],
         ['Node', connection.node],
         ['Since', `${time(connection.connected_at)} (${duration((Date.now() - connection.connected_at) / 1000)})`],
         ['Protocol', connection.protocol],
-        ['Login by', connection.auth_mechanism],
+        ['SASL mechanism', connection.auth_mechanism],
         ['Heartbeat', connection.timeout ? duration(connection.timeout) : 'none'],
-        ['Largest frame', bytes(connection.frame_max)],
-        ['Most channels', count(connection.channel_max)],
+        ['Frame max', bytes(connection.frame_max)],
+        ['Channel limit', count(connection.channel_max)],
         ['TLS', connection.ssl ? [connection.ssl_protocol, connection.ssl_cipher].filter(Boolean).join(', ') : 'no'],
-        ['Certificate of', connection.peer_cert_subject],
+        ['Peer certificate subject', connection.peer_cert_subject],
         ['Client', shown(client)],
       ]),
     ),

@@ -27,7 +27,7 @@ export const CONNECTIONS = {
   columns: [
     { label: 'Name', sort: 'name', cell: ({ name }) => connectionLink(name) },
     {
-      label: 'Called',
+      label: 'Client name',
       sort: 'user_provided_name',
       width: 12,
       from: 40,
@@ -54,7 +54,7 @@ export const CONNECTIONS = {
       cell: (one) => traffic(one.send_oct_details),
     },
     {
-      label: 'For',
+      label: 'Uptime',
       sort: 'connected_at',
       width: 7,
       from: 74,
@@ -63,7 +63,7 @@ export const CONNECTIONS = {
     },
   ],
   bulk: [
-    { verb: 'Close', did: 'closed', text: 'Most clients connect again at once.', each: ([name]) => ask('DELETE', ['connections', name]) },
+    { verb: 'Close', did: 'closed', text: 'Most clients reconnect immediately.', each: ([name]) => ask('DELETE', ['connections', name]) },
   ],
 };
 

@@ -28,7 +28,7 @@ async function load({ parts: [vhost, name], signal }) {
 async function remove({ vhost, name }) {
   const isDone = await askFor({
     title: `Delete ${name}?`,
-    intro: 'Its bindings go with it. Who publishes to it after that gets an error.',
+    intro: 'Its bindings will be deleted too. Publishing to it will fail.',
     fields: [{ name: 'unused', label: 'Only if it has no bindings', type: 'checkbox' }],
     action: 'Delete exchange',
     submit: ({ unused }) => ask('DELETE', ['exchanges', vhost, exchangePart(name)], { query: { 'if-unused': unused || undefined } }),
@@ -59,16 +59,23 @@ function view({ exchange, outgoing, incoming }, screen) {
       spanChooser(() => screen.reload()),
     ),
     chart({
-      title: 'Messages per second',
+      title: 'Message rates',
       span: span(),
       say: rate,
       lines: [
-        { name: 'Published to it', points: rates(stats.publish_in_details) },
-        { name: 'Put into queues', points: rates(stats.publish_out_details) },
+        { name: 'Publish (in)', points: rates(stats.publish_in_details) },
+        { name: 'Publish (out)', points: rates(stats.publish_out_details) },
       ],
     }),
     isDefault
-      ? panel('Bindings', h('p', null, 'Every queue is bound to this exchange with its own name. That cannot be changed.'))
+      ? panel(
+          'Bindings',
+          h(
+            'p',
+            null,
+            'Every queue is implicitly bound to the default exchange, with its name as the routing key. These bindings cannot be changed.',
+          ),
+        )
       : bindingsPanel(screen, 'Bindings from this exchange', outgoing, 'destination'),
     !isDefault && incoming.length > 0 && bindingsPanel(screen, 'Bindings to this exchange', incoming, 'source'),
     !isDefault && panel('Bind to this exchange', bindForm(screen, vhost, { exchange: name })),

@@ -10,10 +10,10 @@ import { toExchange } from '../router.js';
 /** @param {any} exchange */
 export const exchangeFeatures = ({ durable, auto_delete, internal, arguments: given = {}, policy }) =>
   [
-    durable === false && tag('not durable'),
+    durable === false && tag('transient'),
     auto_delete && tag('auto-delete'),
-    internal && tag('internal', 'Only other exchanges publish to it'),
-    given['alternate-exchange'] !== undefined && tag('alternate', `What matches no binding goes to ${given['alternate-exchange']}`),
+    internal && tag('internal', 'Clients cannot publish to it directly'),
+    given['alternate-exchange'] !== undefined && tag('alternate', `Alternate exchange: ${given['alternate-exchange']}`),
     policy && tag(policy, `Policy ${policy}`),
   ].filter(Boolean);
 
@@ -29,8 +29,8 @@ async function add(screen) {
       { name: 'vhost', label: 'Virtual host', type: 'select', options: vhosts, value: screen.vhost || vhosts[0] },
       { name: 'type', label: 'Type', type: 'select', options: types.map((/** @type {any} */ type) => type.name), value: 'direct' },
       { name: 'durable', label: 'Durable: survives a restart', type: 'checkbox', value: true },
-      { name: 'auto_delete', label: 'Auto-delete: goes with its last binding', type: 'checkbox' },
-      { name: 'internal', label: 'Internal: only other exchanges publish to it', type: 'checkbox' },
+      { name: 'auto_delete', label: 'Auto-delete: deleted when its last binding is removed', type: 'checkbox' },
+      { name: 'internal', label: 'Internal: clients cannot publish to it directly', type: 'checkbox' },
       { name: 'arguments', label: 'Arguments', type: 'arguments', known: EXCHANGE_ARGUMENTS },
     ],
     action: 'Add exchange',
@@ -54,14 +54,14 @@ export const page = listPage({
     { label: 'Type', sort: 'type', width: 11, cell: ({ type }) => type },
     { label: 'Features', width: 15, from: 60, cell: exchangeFeatures },
     {
-      label: 'In',
+      label: 'Incoming',
       sort: 'message_stats.publish_in_details.rate',
       width: 7,
       isNumber: true,
       cell: (one) => rateCell(one.message_stats?.publish_in_details?.rate ?? 0),
     },
     {
-      label: 'Out',
+      label: 'Outgoing',
       sort: 'message_stats.publish_out_details.rate',
       width: 7,
       isNumber: true,

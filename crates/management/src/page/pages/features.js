@@ -18,13 +18,13 @@ function view({ flags, deprecated }, screen) {
   const enable = (/** @type {string} */ name) =>
     attempt(() => ask('PUT', ['feature-flags', name, 'enable'], { body: { name } }), `${name} is enabled`).then(() => screen.reload());
   const text = {
-    label: 'What it is',
+    label: 'Description',
     width: 40,
     from: 50,
     cell: (/** @type {any} */ one) => h('span', { title: one.desc }, one.desc || '–'),
   };
   return [
-    h('h1', { tabindex: -1 }, 'Features'),
+    h('h1', { tabindex: -1 }, 'Feature flags'),
     panel(
       'Feature flags',
       table({
@@ -34,7 +34,7 @@ function view({ flags, deprecated }, screen) {
           text,
           { label: 'State', sort: 'state', width: 8, cell: ({ state: word }) => state(word, word === 'enabled' ? 'good' : 'quiet') },
           {
-            label: 'Change',
+            label: 'Actions',
             width: 6,
             cell: (flag) =>
               screen.isAdministrator && flag.state === 'disabled' && button('Enable', () => enable(flag.name), { class: 'quiet' }),
@@ -42,7 +42,7 @@ function view({ flags, deprecated }, screen) {
         ],
         rows: flags,
         key: ({ name }) => name,
-        empty: 'There are none: all features of this version are on.',
+        empty: 'No feature flags. All features are enabled.',
       }),
     ),
     panel(
@@ -56,7 +56,7 @@ function view({ flags, deprecated }, screen) {
         ],
         rows: deprecated,
         key: ({ name }) => name,
-        empty: 'Nothing is deprecated.',
+        empty: 'No deprecated features.',
       }),
     ),
   ];

@@ -15,16 +15,16 @@ const UPSTREAM = 'federation-upstream';
 
 /** @type {import('../form.js').Known[]} */
 const MORE = [
-  { name: 'exchange', type: 'text', help: 'Its name there, if it is another one' },
-  { name: 'queue', type: 'text', help: 'Its name there, if it is another one' },
-  { name: 'prefetch-count', type: 'number', help: 'Messages that may be on their way' },
-  { name: 'reconnect-delay', type: 'number', help: 'Seconds until a link that failed tries again' },
+  { name: 'exchange', type: 'text', help: 'Name on the upstream, if different' },
+  { name: 'queue', type: 'text', help: 'Name on the upstream, if different' },
+  { name: 'prefetch-count', type: 'number', help: 'Maximum number of unacknowledged messages' },
+  { name: 'reconnect-delay', type: 'number', help: 'Reconnect delay in seconds' },
   { name: 'ack-mode', type: 'text', help: 'on-confirm, on-publish or no-ack' },
-  { name: 'trust-user-id', type: 'boolean', help: 'The property user-id stays' },
-  { name: 'max-hops', type: 'number', help: 'Exchanges: through how many links a message may come' },
-  { name: 'expires', type: 'number', help: 'Exchanges: how long the queue there outlives the link, in milliseconds' },
-  { name: 'message-ttl', type: 'number', help: 'Exchanges: how long messages wait there, in milliseconds' },
-  { name: 'queue-type', type: 'text', help: 'Exchanges: type of the queue there, classic or quorum' },
+  { name: 'trust-user-id', type: 'boolean', help: 'Keep the user-id property' },
+  { name: 'max-hops', type: 'number', help: 'Exchanges: maximum number of links a message can traverse' },
+  { name: 'expires', type: 'number', help: 'Exchanges: TTL of the upstream queue after a disconnect, in milliseconds' },
+  { name: 'message-ttl', type: 'number', help: 'Exchanges: message TTL in the upstream queue, in milliseconds' },
+  { name: 'queue-type', type: 'text', help: 'Exchanges: type of the upstream queue, classic or quorum' },
 ];
 
 /** Adds an upstream, or changes one. @param {Screen} screen @param {any} [upstream] */
@@ -32,10 +32,10 @@ export async function edit(screen, upstream) {
   const vhosts = screen.vhosts();
   const { uri, ...rest } = upstream?.value ?? {};
   const isDone = await askFor({
-    title: upstream ? `Change ${upstream.name}` : 'Add an upstream',
+    title: upstream ? `Edit ${upstream.name}` : 'Add an upstream',
     intro: upstream
-      ? 'Its links start again.'
-      : 'A broker from which exchanges and queues here get messages. Which of them do, a policy says: with the key federation-upstream, or federation-upstream-set = all.',
+      ? 'Its links will restart.'
+      : 'An upstream is a broker that local exchanges and queues receive messages from. Select them with a policy that sets federation-upstream or federation-upstream-set.',
     fields: [
       ...(upstream
         ? []
@@ -49,11 +49,11 @@ export async function edit(screen, upstream) {
         value: uriText(uri),
         isRequired: true,
         placeholder: 'amqps://user:password@host',
-        help: 'Several URIs of one cluster: with spaces between them',
+        help: 'Separate multiple URIs of one cluster with spaces',
       },
-      { name: 'more', label: 'More', type: 'arguments', value: rest, known: MORE },
+      { name: 'more', label: 'Other parameters', type: 'arguments', value: rest, known: MORE },
     ],
-    action: upstream ? 'Change upstream' : 'Add upstream',
+    action: upstream ? 'Update upstream' : 'Add upstream',
     submit: ({ name = upstream?.name, vhost = upstream?.vhost, uri: text, more }) =>
       ask('PUT', ['parameters', UPSTREAM, vhost, name], { body: { value: { uri: uriValue(text), ...more } } }),
   });
@@ -62,9 +62,9 @@ export async function edit(screen, upstream) {
 
 /** @param {Screen} screen @param {any} upstream @returns {Promise<boolean>} whether it is gone */
 export async function remove(screen, { vhost, name }) {
-  const text = 'Its links end, and nothing comes from it any more. What was built there for them is deleted.';
+  const text = 'Its links will stop, and the queues and exchanges that they declared on the upstream will be deleted.';
   if (!(await isSure({ title: `Delete ${name}?`, text, action: 'Delete upstream' }))) return false;
-  const isGone = await attempt(() => ask('DELETE', ['parameters', UPSTREAM, vhost, name]), `${name} is deleted`);
+  const isGone = await attempt(() => ask('DELETE', ['parameters', UPSTREAM, vhost, name]), `${name} deleted`);
   await screen.reload();
   return isGone;
 }
@@ -76,9 +76,7 @@ const linkState = ({ status, error }) =>
 /** @param {Screen} screen @param {any[]} links @param {{without?: string}} [options] without: the column that is the same everywhere */
 export function linksPanel(screen, links, { without } = {}) {
   const restart = (/** @type {any} */ { vhost, id, node }) =>
-    attempt(() => ask('DELETE', ['federation-links', 'vhost', vhost, id, node, 'restart']), 'The link starts again').then(() =>
-      screen.reload(),
-    );
+    attempt(() => ask('DELETE', ['federation-links', 'vhost', vhost, id, node, 'restart']), 'Link restarted').then(() => screen.reload());
   /** @type {import('../table.js').Column[]} */
   const columns = [
     {
@@ -99,7 +97,7 @@ export function linksPanel(screen, links, { without } = {}) {
     { label: 'Error', width: 20, from: 84, cell: ({ error }) => h('span', { title: error }, error) },
     { label: 'Virtual host', sort: 'vhost', width: 8, from: 96, cell: ({ vhost }) => vhost },
     { label: 'Node', width: 10, from: 106, cell: ({ node }) => node },
-    { label: 'Change', width: 7, cell: (one) => button('Restart', () => restart(one), { class: 'quiet' }) },
+    { label: 'Actions', width: 7, cell: (one) => button('Restart', () => restart(one), { class: 'quiet' }) },
   ];
   return panel(
     'Links',
@@ -108,7 +106,7 @@ export function linksPanel(screen, links, { without } = {}) {
       columns: columns.filter(({ label }) => label !== without),
       rows: links,
       key: ({ vhost, id, node }) => `${vhost}\n${id}\n${node}`,
-      empty: 'No exchange and no queue gets messages from elsewhere. A policy with a key such as federation-upstream begins it.',
+      empty: 'No federation links. Add an upstream, then a policy that sets federation-upstream.',
     }),
   );
 }
@@ -128,10 +126,10 @@ const upstreamsPanel = (screen, upstreams) =>
         { label: 'Virtual host', sort: 'vhost', width: 8, from: 56, cell: ({ vhost }) => vhost },
         { label: 'URI', width: 24, cell: ({ value }) => h('span', { title: shownUris(value.uri) }, shownUris(value.uri)) },
         {
-          label: 'Change',
+          label: 'Actions',
           width: 12,
           cell: (one) => [
-            button('Change …', () => edit(screen, one), { class: 'quiet' }),
+            button('Edit …', () => edit(screen, one), { class: 'quiet' }),
             button('Delete …', () => remove(screen, one), { class: 'quiet' }),
           ],
         },

@@ -13,7 +13,7 @@ export const page = {
   },
   view: ({ vhosts, users }, screen) => [
     h('h1', { tabindex: -1 }, 'Limits'),
-    limitsPanel(screen, 'vhost-limits', 'Limits of virtual hosts', vhosts),
-    screen.isAdministrator && limitsPanel(screen, 'user-limits', 'Limits of users', users),
+    limitsPanel(screen, 'vhost-limits', 'Virtual host limits', vhosts),
+    screen.isAdministrator && limitsPanel(screen, 'user-limits', 'User limits', users),
   ],
 };

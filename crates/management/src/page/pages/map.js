@@ -70,11 +70,10 @@ function connected({ queues, exchanges, bindings }) {
     const exchange = given['x-dead-letter-exchange'] ?? policy['dead-letter-exchange'];
     const key = given['x-dead-letter-routing-key'] ?? policy['dead-letter-routing-key'] ?? name;
     // The default exchange leads straight into the queue that the key names.
-    if (exchange !== undefined) add(`q ${name}`, exchange === '' ? `q ${key}` : `e ${exchange}`, 'dead', `dead letters as ${key}`);
+    if (exchange !== undefined) add(`q ${name}`, exchange === '' ? `q ${key}` : `e ${exchange}`, 'dead', `dead-lettered with key ${key}`);
   }
   for (const { name, arguments: given = {} } of exchanges) {
-    if (given['alternate-exchange'] !== undefined)
-      add(`e ${name}`, `e ${given['alternate-exchange']}`, 'alternate', 'what matches nothing');
+    if (given['alternate-exchange'] !== undefined) add(`e ${name}`, `e ${given['alternate-exchange']}`, 'alternate', 'unroutable messages');
   }
   const used = new Set([...arrows.values()].flatMap(({ from, to }) => [from, to]));
   const drawn = [...things.values()].filter(({ key }) => used.has(key));
@@ -164,21 +163,21 @@ function view(data, screen) {
     void screen.reload();
   };
   return [
-    h('div', { class: 'head' }, h('h1', { tabindex: -1 }, 'Paths'), h('span', { class: 'total' }, `of messages in virtual host ${vhost}`)),
+    h('div', { class: 'head' }, h('h1', { tabindex: -1 }, 'Topology'), h('span', { class: 'total' }, `of virtual host ${vhost}`)),
     h(
       'div',
       { class: 'filters' },
       h('input', {
         type: 'search',
-        'aria-label': 'Queues with this in their name',
-        placeholder: 'Part of a queue’s name',
+        'aria-label': 'Filter queues by name',
+        placeholder: 'Part of a queue name',
         value: screen.query.name ?? '',
         oninput: find,
       }),
-      h('small', null, 'Lines are bindings; dashes are the way of dead letters, and of what matches no binding.'),
+      h('small', null, 'Solid lines are bindings. Dashed lines lead to dead letter exchanges and alternate exchanges.'),
     ),
     things.length === 0
-      ? h('p', { class: 'empty' }, 'Nothing is bound here: only the default exchange leads to these queues.')
+      ? h('p', { class: 'empty' }, 'No bindings. These queues are reachable only through the default exchange.')
       : h(
           'div',
           { class: 'map', tabindex: 0, role: 'region', 'aria-label': 'Exchanges and queues' },
@@ -213,11 +212,11 @@ function view(data, screen) {
         'small',
         null,
         drawn < queues.filtered_count &&
-          `${many(drawn, 'queue')} of ${count(queues.filtered_count)}: the busiest that something is bound to, or that have a way for dead letters. `,
+          `${many(drawn, 'queue')} of ${count(queues.filtered_count)} shown: the busiest with a binding or a dead letter exchange. `,
       ),
     ),
   ];
 }
 
 /** @type {import('../screen.js').Page} */
-export const page = { title: () => 'Paths', load, view };
+export const page = { title: () => 'Topology', load, view };

@@ -13,7 +13,7 @@ import { nodeState } from './overview.js';
 function view(node, screen) {
   const head = h('div', { class: 'head' }, h('h1', { tabindex: -1 }, node.name), nodeState(node));
   if (!node.running)
-    return [head, h('p', null, 'The other nodes do not reach it. Its queues go on as long as most of the nodes are there.')];
+    return [head, h('p', null, 'This node is unreachable. Its durable queues remain available while a majority of the nodes is running.')];
   const perSecond = (/** @type {number} */ value) => `${bytes(value)}/s`;
   const memory = Object.entries(node.memory ?? {}).filter(([, value]) => typeof value === 'number' && value > 0);
   return [
@@ -22,7 +22,7 @@ function view(node, screen) {
       ['memory', bytes(node.mem_used)],
       ['disk free', bytes(node.disk_free)],
       ['sockets', count(node.sockets_used)],
-      ['open files', count(node.fd_used)],
+      ['file descriptors', count(node.fd_used)],
       ['up', duration(node.uptime / 1000)],
     ]),
     h(
@@ -36,7 +36,7 @@ function view(node, screen) {
       chart({ title: 'Memory', span: span(), say: bytes, lines: [{ name: 'Used', points: levels(node.mem_used_details) }] }),
       chart({ title: 'Disk space', span: span(), say: bytes, lines: [{ name: 'Free', points: levels(node.disk_free_details) }] }),
       chart({
-        title: 'Disk traffic',
+        title: 'Disk I/O',
         span: span(),
         say: perSecond,
         lines: [
@@ -49,32 +49,32 @@ function view(node, screen) {
     panel(
       'Limits',
       facts([
-        ['Publishers wait', `above ${bytes(node.mem_limit)} of memory`],
+        ['Publishers are blocked', `above ${bytes(node.mem_limit)} of memory`],
         ['and', `below ${bytes(node.disk_free_limit)} of free disk space`],
-        ['Open files', count(node.fd_total)],
+        ['File descriptors', count(node.fd_total)],
         ['Processors', count(node.processors)],
       ]),
     ),
     panel(
-      'Logins',
+      'Authentication',
       facts(
         node.logins.map((/** @type {any} */ one) => [
           one.protocol,
-          `${count(one.auth_attempts_succeeded)}, and ${count(one.auth_attempts_failed)} refused`,
+          `${count(one.auth_attempts_succeeded)} succeeded, ${count(one.auth_attempts_failed)} failed`,
         ]),
       ),
     ),
     panel('Memory', facts(memory.map(([name, value]) => [name.replaceAll('_', ' '), bytes(value)]))),
     panel(
-      'Started with',
+      'Environment',
       facts([
-        ['Data', node.db_dir],
+        ['Data directory', node.db_dir],
         ['Configuration', node.config_files?.join(', ')],
         ['Logs', node.log_files?.join(', ')],
         ['Process', node.os_pid],
-        ['Programs', (node.applications ?? []).map((/** @type {any} */ one) => `${one.name} ${one.version}`).join(', ')],
+        ['Applications', (node.applications ?? []).map((/** @type {any} */ one) => `${one.name} ${one.version}`).join(', ')],
         [
-          'Logins by',
+          'SASL mechanisms',
           (node.auth_mechanisms ?? [])
             .filter((/** @type {any} */ one) => one.enabled)
             .map((/** @type {any} */ one) => one.name)

@@ -36,7 +36,7 @@ function share(used, limit, say) {
 /** @param {any} node */
 export function nodeState(node) {
   if (!node.running) return state('not running', 'critical');
-  if (node.mem_alarm || node.disk_free_alarm) return state(node.mem_alarm ? 'memory is short' : 'disk space is short', 'critical');
+  if (node.mem_alarm || node.disk_free_alarm) return state(node.mem_alarm ? 'memory alarm' : 'disk alarm', 'critical');
   return node.being_drained ? state('in maintenance', 'warning') : state('running', 'good');
 }
 
@@ -48,7 +48,7 @@ const NODES = [
   { label: 'Disk free', width: 8, isNumber: true, cell: (node) => bytes(node.disk_free), from: 48 },
   { label: 'Sockets', width: 6, isNumber: true, cell: (node) => count(node.sockets_used), from: 54 },
   { label: 'Files', width: 6, isNumber: true, cell: (node) => count(node.fd_used), from: 60 },
-  { label: 'Up for', width: 8, isNumber: true, cell: (node) => (node.uptime === undefined ? '–' : duration(node.uptime / 1000)), from: 40 },
+  { label: 'Uptime', width: 8, isNumber: true, cell: (node) => (node.uptime === undefined ? '–' : duration(node.uptime / 1000)), from: 40 },
 ];
 
 /** @type {import('../table.js').Column[]} */
@@ -81,10 +81,10 @@ function view({ overview, nodes, vhost }, screen) {
       'div',
       { class: 'head' },
       h('h1', { tabindex: -1 }, 'Overview'),
-      vhost && h('span', { class: 'total' }, `messages of virtual host ${vhost.name}`),
+      vhost && h('span', { class: 'total' }, `for virtual host ${vhost.name}`),
     ),
     figures([
-      ['messages waiting', count(lengths.messages)],
+      ['queued messages', count(lengths.messages)],
       ['queues', count(totals.queues), '#/queues'],
       ['connections', count(totals.connections), '#/connections'],
       ['channels', count(totals.channels), '#/channels'],
@@ -92,7 +92,7 @@ function view({ overview, nodes, vhost }, screen) {
       ['exchanges', count(totals.exchanges), '#/exchanges'],
     ]),
     overview.disable_stats
-      ? h('p', null, 'The configuration of the node has switched numbers of messages off (management.disable_stats).')
+      ? h('p', null, 'Message statistics are disabled by management.disable_stats.')
       : messageCharts(lengths, stats, screen),
     screen.isMonitor &&
       panel(
@@ -129,7 +129,7 @@ function details(overview, stats, screen) {
       ),
     counters(stats),
     panel(
-      'What comes and goes',
+      'Churn statistics',
       facts(
         CHURN.map((name) => [name.replace('_', 's '), [count(churn[name]), h('small', null, ` ${rate(churn[`${name}_details`]?.rate)}`)]]),
       ),
@@ -139,7 +139,7 @@ function details(overview, stats, screen) {
       'Version',
       facts([
         ['Cluster', overview.cluster_name],
-        ['Says that it is', `${overview.product_name} ${overview.product_version}`],
+        ['Reported to clients as', `${overview.product_name} ${overview.product_version}`],
         ['Default queue type', overview.default_queue_type],
         ['Exchange types', shown((overview.exchange_types ?? []).map((/** @type {any} */ type) => type.name))],
       ]),

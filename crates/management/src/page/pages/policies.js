@@ -28,7 +28,7 @@ const APPLY_TO = [
 export async function edit(screen, kind, policy) {
   const vhosts = screen.vhosts();
   const isDone = await askFor({
-    title: policy ? `Change ${policy.name}` : kind === 'policies' ? 'Add a policy' : 'Add an operator policy',
+    title: policy ? `Edit ${policy.name}` : kind === 'policies' ? 'Add a policy' : 'Add an operator policy',
     fields: [
       ...(policy
         ? []
@@ -42,19 +42,19 @@ export async function edit(screen, kind, policy) {
         isRequired: true,
         value: policy?.pattern,
         placeholder: '^orders\\.',
-        help: 'A regular expression for names of queues and exchanges',
+        help: 'A regular expression that matches queue and exchange names',
       },
-      { name: 'apply-to', label: 'Counts for', type: 'select', options: APPLY_TO, value: policy?.['apply-to'] ?? 'all' },
+      { name: 'apply-to', label: 'Apply to', type: 'select', options: APPLY_TO, value: policy?.['apply-to'] ?? 'all' },
       {
         name: 'priority',
         label: 'Priority',
         type: 'number',
         value: String(policy?.priority ?? 0),
-        help: 'Of policies that match the one with the highest counts',
+        help: 'The matching policy with the highest priority applies',
       },
       { name: 'definition', label: 'Definition', type: 'arguments', value: policy?.definition, known: POLICY_KEYS },
     ],
-    action: policy ? 'Change policy' : 'Add policy',
+    action: policy ? 'Update policy' : 'Add policy',
     submit: ({ name = policy?.name, vhost = policy?.vhost, priority = 0, ...body }) =>
       ask('PUT', [kind, vhost, name], { body: { ...body, priority } }),
   });
@@ -66,12 +66,12 @@ export async function remove(screen, kind, { vhost, name }) {
   if (
     !(await isSure({
       title: `Delete ${name}?`,
-      text: 'Queues and exchanges that it counts for go by the next policy, or by none, at once.',
+      text: 'Its queues and exchanges will immediately fall back to the next matching policy, if any.',
       action: 'Delete policy',
     }))
   )
     return false;
-  const isGone = await attempt(() => ask('DELETE', [kind, vhost, name]), `${name} is deleted`);
+  const isGone = await attempt(() => ask('DELETE', [kind, vhost, name]), `${name} deleted`);
   await screen.reload();
   return isGone;
 }
@@ -83,7 +83,7 @@ function policyPanel(screen, kind, title, policies, mayChange) {
     { label: 'Name', sort: 'name', cell: ({ vhost, name }) => h('a', { href: to([PAGE[kind], vhost, name]) }, name) },
     { label: 'Virtual host', sort: 'vhost', width: 8, from: 56, cell: ({ vhost }) => vhost },
     { label: 'Pattern', sort: 'pattern', width: 12, cell: ({ pattern }) => h('code', { title: pattern }, pattern) },
-    { label: 'Counts for', sort: 'apply-to', width: 8, from: 64, cell: (policy) => policy['apply-to'] },
+    { label: 'Apply to', sort: 'apply-to', width: 8, from: 64, cell: (policy) => policy['apply-to'] },
     {
       label: 'Definition',
       width: 22,
@@ -101,10 +101,10 @@ function policyPanel(screen, kind, title, policies, mayChange) {
   ];
   if (mayChange) {
     columns.push({
-      label: 'Change',
+      label: 'Actions',
       width: 12,
       cell: (policy) => [
-        button('Change …', () => edit(screen, kind, policy), { class: 'quiet' }),
+        button('Edit …', () => edit(screen, kind, policy), { class: 'quiet' }),
         button('Delete …', () => remove(screen, kind, policy), { class: 'quiet' }),
       ],
     });
@@ -136,9 +136,9 @@ export const page = {
   load,
   view: ({ policies, operators }, screen) => [
     h('h1', { tabindex: -1 }, 'Policies'),
-    policyPanel(screen, 'policies', 'Policies of users', policies, screen.has('policymaker')),
-    policyPanel(screen, 'operator-policies', 'Policies of operators', operators, screen.isAdministrator),
-    h('p', null, h('small', null, 'Of those of operators, limits count that are stricter than a user’s.')),
+    policyPanel(screen, 'policies', 'User policies', policies, screen.has('policymaker')),
+    policyPanel(screen, 'operator-policies', 'Operator policies', operators, screen.isAdministrator),
+    h('p', null, h('small', null, 'If a user policy and an operator policy set the same limit, the stricter one applies.')),
   ],
 };
 
@@ -154,7 +154,7 @@ export const onePolicy = (kind) => ({
       h(
         'div',
         { class: 'actions' },
-        button('Change …', () => edit(screen, kind, policy)),
+        button('Edit …', () => edit(screen, kind, policy)),
         button('Delete …', async () => (await remove(screen, kind, policy)) && (location.hash = to(['policies'])), { class: 'danger' }),
       ),
     ),
@@ -163,7 +163,7 @@ export const onePolicy = (kind) => ({
       facts([
         ['Virtual host', policy.vhost],
         ['Pattern', h('code', null, policy.pattern)],
-        ['Counts for', policy['apply-to']],
+        ['Apply to', policy['apply-to']],
         ['Priority', String(policy.priority)],
         ['Definition', shown(policy.definition)],
       ]),

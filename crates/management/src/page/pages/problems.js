@@ -29,10 +29,7 @@ function card({ kind, severity, object, title, cause, next_step: step, since }) 
         null,
         h('small', null, `${object.type} `),
         href ? h('a', { href }, object.name) : object.name,
-        kind === 'dead_letters' && [
-          ' · ',
-          h('a', { href: to(['queues', object.vhost, object.name], { tab: 'messages' }) }, 'look at them'),
-        ],
+        kind === 'dead_letters' && [' · ', h('a', { href: to(['queues', object.vhost, object.name], { tab: 'messages' }) }, 'view')],
         object.vhost && h('small', null, ` in ${object.vhost}`),
         since && h('small', null, ` · since ${ago(since).replace(' ago', '')}`),
       ),
@@ -58,10 +55,10 @@ export const page = {
         h(
           'p',
           { class: 'banner' },
-          'This node does not look for problems. The overview has alarms of nodes, and the list of queues says which have no consumers.',
+          'This node does not report problems. See Overview for alarms, and Queues for queues without consumers.',
         ),
       ];
-    if (!problems.length) return [head, h('p', null, state('Everything is as it should be.', 'good'))];
+    if (!problems.length) return [head, h('p', null, state('No problems found.', 'good'))];
     const sorted = [...problems].sort((one, other) => ORDER.indexOf(one.severity) - ORDER.indexOf(other.severity));
     return [head, h('ul', { class: 'problems' }, sorted.map(card))];
   },

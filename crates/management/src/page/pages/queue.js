@@ -46,7 +46,7 @@ function view({ queue, bindings, readers }, screen) {
       h('div', { class: 'actions' }, actions(queue, screen)),
     ),
     tabs(
-      'Parts of this page',
+      'Sections',
       [
         ['queue', 'Queue', at('')],
         ['messages', 'Messages', at('messages')],
@@ -95,10 +95,10 @@ function about(queue, bindings, readers, screen) {
         ['Type', queue.type],
         ['Durable', yes(queue.durable)],
         ['Auto-delete', yes(queue.auto_delete)],
-        ['Exclusive to', queue.owner_pid_details?.name && connectionLink(queue.owner_pid_details.name)],
+        ['Exclusive owner', queue.owner_pid_details?.name && connectionLink(queue.owner_pid_details.name)],
         ['Leader', queue.leader],
-        ['Replicas on', queue.members?.join(', ')],
-        ['Replicas online', queue.online?.join(', ')],
+        ['Members', queue.members?.join(', ')],
+        ['Online', queue.online?.join(', ')],
         ['Last offset', queue.committed_offset !== undefined && count(queue.committed_offset)],
         ['Segments', queue.segments !== undefined && count(queue.segments)],
         ['Memory', bytes(queue.memory)],
@@ -110,7 +110,7 @@ function about(queue, bindings, readers, screen) {
         ],
         ['Arguments', shown(queue.arguments)],
         [
-          'In force by policies',
+          'Effective policy definition',
           Object.keys(queue.effective_policy_definition ?? {}).length > 0 && shown(queue.effective_policy_definition),
         ],
       ]),
@@ -121,15 +121,15 @@ function about(queue, bindings, readers, screen) {
 /** @param {any} queue @param {Screen} screen */
 function actions({ vhost, name, type, messages = 0, consumers = 0 }, screen) {
   const purge = async () => {
-    const text = `${many(messages, 'message')} of ${name} would be gone for good. Those that consumers have stay.`;
+    const text = `${many(messages, 'message')} in ${name} will be deleted permanently. Unacknowledged messages are kept.`;
     if (await isSure({ title: 'Purge this queue?', text, action: 'Purge' }))
-      await attempt(() => ask('DELETE', ['queues', vhost, name, 'contents']), `${name} is empty`);
+      await attempt(() => ask('DELETE', ['queues', vhost, name, 'contents']), `${name} purged`);
     await screen.reload();
   };
   const remove = async () => {
     const isDone = await askFor({
       title: `Delete ${name}?`,
-      intro: `It has ${many(messages, 'message')} and ${many(consumers, 'consumer')}. They would be gone for good.`,
+      intro: `It has ${many(messages, 'message')} and ${many(consumers, 'consumer')}. The messages will be deleted permanently and the consumers cancelled.`,
       fields: [
         { name: 'unused', label: 'Only if it has no consumers', type: 'checkbox' },
         { name: 'empty', label: 'Only if it is empty', type: 'checkbox' },

@@ -21,15 +21,14 @@ export function queueState({ type, state: word, messages_ready = 0, consumers = 
 export function features({ type, durable, exclusive, auto_delete, arguments: given = {}, policy }) {
   const found = [
     type && type !== 'classic' && tag(type),
-    durable === false && tag('not durable'),
+    durable === false && tag('transient'),
     exclusive && tag('exclusive'),
     auto_delete && tag('auto-delete'),
-    given['x-dead-letter-exchange'] !== undefined &&
-      tag('dead letters', `To the exchange ${given['x-dead-letter-exchange'] || '(default)'}`),
-    given['x-message-ttl'] !== undefined && tag('TTL', `Messages live ${given['x-message-ttl']} ms`),
-    (given['x-max-length'] ?? given['x-max-length-bytes']) !== undefined && tag('limit', 'It has a greatest length'),
+    given['x-dead-letter-exchange'] !== undefined && tag('DLX', `Dead letter exchange: ${given['x-dead-letter-exchange'] || '(default)'}`),
+    given['x-message-ttl'] !== undefined && tag('TTL', `Message TTL: ${given['x-message-ttl']} ms`),
+    (given['x-max-length'] ?? given['x-max-length-bytes']) !== undefined && tag('limit', 'Has a length limit'),
     given['x-max-priority'] !== undefined && tag('priorities'),
-    given['x-single-active-consumer'] && tag('one at a time', 'One consumer is active at a time'),
+    given['x-single-active-consumer'] && tag('single active', 'Single active consumer'),
     policy && tag(policy, `Policy ${policy}`),
   ];
   return found.filter(Boolean);
@@ -44,9 +43,9 @@ async function add(screen) {
     fields: [
       { name: 'name', label: 'Name', isRequired: true },
       { name: 'vhost', label: 'Virtual host', type: 'select', options: vhosts, value: screen.vhost || vhosts[0] },
-      { name: 'type', label: 'Type', type: 'select', options: [['', 'Default of the virtual host'], 'classic', 'quorum', 'stream'] },
+      { name: 'type', label: 'Type', type: 'select', options: [['', 'Default for virtual host'], 'classic', 'quorum', 'stream'] },
       { name: 'durable', label: 'Durable: survives a restart', type: 'checkbox', value: true },
-      { name: 'auto_delete', label: 'Auto-delete: goes with its last consumer', type: 'checkbox' },
+      { name: 'auto_delete', label: 'Auto-delete: deleted when its last consumer is gone', type: 'checkbox' },
       { name: 'arguments', label: 'Arguments', type: 'arguments', known: QUEUE_ARGUMENTS },
     ],
     action: 'Add queue',
@@ -81,17 +80,17 @@ export const page = listPage({
     },
     { label: 'Consumers', sort: 'consumers', width: 6.5, from: 56, isNumber: true, cell: (queue) => countCell(queue.consumers) },
     {
-      label: 'In',
+      label: 'Incoming',
       sort: 'message_stats.publish_details.rate',
-      width: 6,
+      width: 7,
       from: 40,
       isNumber: true,
       cell: (queue) => rateCell(queue.message_stats?.publish_details?.rate),
     },
     {
-      label: 'Out',
+      label: 'Outgoing',
       sort: 'message_stats.deliver_get_details.rate',
-      width: 6,
+      width: 7,
       isNumber: true,
       cell: (queue) => rateCell(queue.message_stats?.deliver_get_details?.rate),
     },
@@ -101,13 +100,13 @@ export const page = listPage({
     {
       verb: 'Purge',
       did: 'purged',
-      text: 'Their messages would be gone for good. Those that consumers have stay.',
+      text: 'Their ready messages will be deleted permanently. Unacknowledged messages are kept.',
       each: ([vhost, name]) => ask('DELETE', ['queues', vhost, name, 'contents']),
     },
     {
       verb: 'Delete',
       did: 'deleted',
-      text: 'They would be gone for good, with all their messages.',
+      text: 'The queues and all their messages will be deleted permanently.',
       each: ([vhost, name]) => ask('DELETE', ['queues', vhost, name]),
     },
   ],

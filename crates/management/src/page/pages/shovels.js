@@ -13,19 +13,19 @@ import { shownUris, uriText, uriValue } from '../uris.js';
 
 /** @type {import('../form.js').Known[]} */
 const MORE = [
-  { name: 'src-delete-after', type: 'text', help: 'queue-length: ends when all that is there now was moved' },
-  { name: 'src-prefetch-count', type: 'number', help: 'Messages that may be on their way' },
-  { name: 'src-exchange', type: 'text', help: 'In place of the queue' },
-  { name: 'src-exchange-key', type: 'text', help: 'Its routing key' },
-  { name: 'dest-exchange', type: 'text', help: 'In place of the queue' },
-  { name: 'dest-exchange-key', type: 'text', help: 'The new routing key' },
-  { name: 'dest-add-forward-headers', type: 'boolean', help: 'Messages say where they were' },
+  { name: 'src-delete-after', type: 'text', help: 'queue-length: delete the shovel after it has moved the current messages' },
+  { name: 'src-prefetch-count', type: 'number', help: 'Maximum number of unacknowledged messages' },
+  { name: 'src-exchange', type: 'text', help: 'Use an exchange instead of the queue' },
+  { name: 'src-exchange-key', type: 'text', help: 'Binding key for the source exchange' },
+  { name: 'dest-exchange', type: 'text', help: 'Use an exchange instead of the queue' },
+  { name: 'dest-exchange-key', type: 'text', help: 'Routing key for the destination exchange' },
+  { name: 'dest-add-forward-headers', type: 'boolean', help: 'Add headers that record the source' },
   { name: 'src-protocol', type: 'text', help: 'amqp091 or amqp10' },
-  { name: 'src-address', type: 'text', help: 'With amqp10, in place of the queue' },
+  { name: 'src-address', type: 'text', help: 'AMQP 1.0 address, used instead of the queue' },
   { name: 'dest-protocol', type: 'text', help: 'amqp091 or amqp10' },
-  { name: 'dest-address', type: 'text', help: 'With amqp10, in place of the queue' },
+  { name: 'dest-address', type: 'text', help: 'AMQP 1.0 address, used instead of the queue' },
   { name: 'ack-mode', type: 'text', help: 'on-confirm, on-publish or no-ack' },
-  { name: 'reconnect-delay', type: 'number', help: 'Seconds until it tries again' },
+  { name: 'reconnect-delay', type: 'number', help: 'Reconnect delay in seconds' },
 ];
 
 /** Adds a shovel, or changes one. @param {Screen} screen @param {any} [shovel] as the API has its definition */
@@ -39,8 +39,8 @@ export async function edit(screen, shovel) {
     ...rest
   } = shovel?.value ?? {};
   const isDone = await askFor({
-    title: shovel ? `Change ${shovel.name}` : 'Add a shovel',
-    intro: 'It takes messages out of one queue and puts them into another, here or at another broker. amqp:// without a host is this node.',
+    title: shovel ? `Edit ${shovel.name}` : 'Add a shovel',
+    intro: 'A shovel moves messages from one queue to another, on this or another broker. The URI amqp:// without a host means this node.',
     fields: [
       ...(shovel
         ? []
@@ -53,14 +53,14 @@ export async function edit(screen, shovel) {
         label: 'From',
         value: uriText(source),
         isRequired: true,
-        help: 'Several URIs of one cluster: with spaces between them',
+        help: 'Separate multiple URIs of one cluster with spaces',
       },
-      { name: 'src-queue', label: 'Its queue', value: from },
+      { name: 'src-queue', label: 'Source queue', value: from },
       { name: 'dest-uri', label: 'To', value: uriText(destination), isRequired: true },
-      { name: 'dest-queue', label: 'Its queue', value: into },
-      { name: 'more', label: 'More', type: 'arguments', value: rest, known: MORE },
+      { name: 'dest-queue', label: 'Destination queue', value: into },
+      { name: 'more', label: 'Other parameters', type: 'arguments', value: rest, known: MORE },
     ],
-    action: shovel ? 'Change shovel' : 'Add shovel',
+    action: shovel ? 'Update shovel' : 'Add shovel',
     submit: ({ name = shovel?.name, vhost = shovel?.vhost, more, ...given }) => {
       const ends = Object.entries(given).filter(([, value]) => value !== '');
       const value = Object.fromEntries(ends.map(([key, text]) => [key, key.endsWith('uri') ? uriValue(text) : text]));
@@ -81,15 +81,15 @@ export function shovelState({ state: word, reason }) {
 
 /** @param {Screen} screen @param {any} shovel */
 export async function restart(screen, { vhost, name }) {
-  await attempt(() => ask('DELETE', ['shovels', 'vhost', vhost, name, 'restart']), `${name} starts again`);
+  await attempt(() => ask('DELETE', ['shovels', 'vhost', vhost, name, 'restart']), `${name} restarted`);
   await screen.reload();
 }
 
 /** @param {Screen} screen @param {any} shovel @returns {Promise<boolean>} whether it is gone */
 export async function remove(screen, { vhost, name }) {
-  if (!(await isSure({ title: `Delete ${name}?`, text: 'What it has not moved stays where it is.', action: 'Delete shovel' })))
+  if (!(await isSure({ title: `Delete ${name}?`, text: 'Messages that it has not moved stay at the source.', action: 'Delete shovel' })))
     return false;
-  const isGone = await attempt(() => ask('DELETE', ['parameters', 'shovel', vhost, name]), `${name} is deleted`);
+  const isGone = await attempt(() => ask('DELETE', ['parameters', 'shovel', vhost, name]), `${name} deleted`);
   await screen.reload();
   return isGone;
 }
@@ -147,12 +147,12 @@ export const page = {
         { label: 'To', width: 17, cell: (one) => endOf(one, 'dest') },
         { label: 'Node', width: 10, from: 100, cell: ({ node }) => node },
         {
-          label: 'Change',
+          label: 'Actions',
           width: 17,
           cell: (one) =>
             one.definition && [
               screen.isMonitor && button('Restart', () => restart(screen, one), { class: 'quiet' }),
-              button('Change …', () => edit(screen, one.definition), { class: 'quiet' }),
+              button('Edit …', () => edit(screen, one.definition), { class: 'quiet' }),
               button('Delete …', () => remove(screen, one), { class: 'quiet' }),
             ],
         },

@@ -25,7 +25,7 @@ export const page = {
       h(
         'div',
         { class: 'actions' },
-        button('Change …', () => edit(screen, upstream)),
+        button('Edit …', () => edit(screen, upstream)),
         button('Delete …', async () => (await remove(screen, upstream)) && (location.hash = to(['federation'])), { class: 'danger' }),
       ),
     ),

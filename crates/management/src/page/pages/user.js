@@ -27,16 +27,16 @@ async function load({ parts: [name], signal }) {
 /** @param {Screen} screen @param {any} user */
 async function change(screen, user) {
   const isDone = await askFor({
-    title: `Change ${user.name}`,
+    title: `Edit ${user.name}`,
     fields: [
       { ...TAG_FIELD, value: user.tags.join(',') },
-      { name: 'password', label: 'New password', type: 'password', help: 'Empty: stays as it is' },
-      { name: 'again', label: 'New password again', type: 'password' },
-      { name: 'isWithout', label: 'No password: no login by password', type: 'checkbox' },
+      { name: 'password', label: 'New password', type: 'password', help: 'Leave empty to keep the current password' },
+      { name: 'again', label: 'Confirm new password', type: 'password' },
+      { name: 'isWithout', label: 'No password: disable password authentication', type: 'checkbox' },
     ],
-    action: 'Change user',
+    action: 'Update user',
     submit: ({ password, again, isWithout, tags }) => {
-      if (password !== again) throw new Error('The passwords are not the same.');
+      if (password !== again) throw new Error('The passwords do not match.');
       return putUser(user.name, { password, isWithout, tags, hash: user });
     },
   });
@@ -48,7 +48,7 @@ async function closeAll(screen, name) {
   if (
     !(await isSure({
       title: `Close all connections of ${name}?`,
-      text: 'Most clients connect again at once.',
+      text: 'Most clients reconnect immediately.',
       action: 'Close connections',
     }))
   )
@@ -60,10 +60,14 @@ async function closeAll(screen, name) {
 /** @param {string} name */
 async function remove(name) {
   if (
-    !(await isSure({ title: `Delete ${name}?`, text: 'Its connections are closed, and its permissions are gone.', action: 'Delete user' }))
+    !(await isSure({
+      title: `Delete ${name}?`,
+      text: 'Its connections will be closed and its permissions deleted.',
+      action: 'Delete user',
+    }))
   )
     return;
-  if (await attempt(() => ask('DELETE', ['users', name]), `${name} is deleted`)) location.hash = to(['users']);
+  if (await attempt(() => ask('DELETE', ['users', name]), `${name} deleted`)) location.hash = to(['users']);
 }
 
 /** @param {any} data @param {Screen} screen */
@@ -78,7 +82,7 @@ function view({ user, permissions, topics, limits, connections }, screen) {
       h(
         'div',
         { class: 'actions' },
-        button('Change …', () => change(screen, user)),
+        button('Edit …', () => change(screen, user)),
         button('Delete …', () => remove(user.name), { class: 'danger' }),
       ),
     ),

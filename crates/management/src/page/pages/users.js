@@ -9,7 +9,7 @@ import { to } from '../router.js';
 
 /** What the tags allow on this page and in the API. */
 const TAGS =
-  'administrator: everything. monitoring: sees all. policymaker: sets policies. management: sees and does what it could as a client. Without one of them: clients only.';
+  'administrator: full access. monitoring: view everything. policymaker: manage policies. management: the same access as over AMQP. A user without these tags cannot use this UI.';
 
 /** @type {import('../form.js').Field} */
 export const TAG_FIELD = { name: 'tags', label: 'Tags, separated by commas', placeholder: 'management', help: TAGS };
@@ -26,16 +26,16 @@ async function add() {
   let address = '';
   const isMade = await askFor({
     title: 'Add a user',
-    intro: 'It may do nothing before it has permissions in a virtual host: they are on its page, which comes next.',
+    intro: 'A new user has no permissions. You can set them on the next page.',
     fields: [
       { name: 'name', label: 'Name', isRequired: true },
-      { name: 'password', label: 'Password', type: 'password', help: 'Empty: no login by password' },
-      { name: 'again', label: 'Password again', type: 'password' },
+      { name: 'password', label: 'Password', type: 'password', help: 'Leave empty to disable password authentication' },
+      { name: 'again', label: 'Confirm password', type: 'password' },
       TAG_FIELD,
     ],
     action: 'Add user',
     submit: async ({ name, password, again, tags }) => {
-      if (password !== again) throw new Error('The passwords are not the same.');
+      if (password !== again) throw new Error('The passwords do not match.');
       await putUser(name, { password, tags });
       address = to(['users', name]);
     },
@@ -65,7 +65,7 @@ export const page = listPage({
     {
       verb: 'Delete',
       did: 'deleted',
-      text: 'Their connections are closed, and their permissions are gone.',
+      text: 'Their connections will be closed and their permissions deleted.',
       each: ([name]) => ask('DELETE', ['users', name]),
     },
   ],

@@ -27,9 +27,9 @@ async function load({ parts: [name], signal }) {
 /** @param {Screen} screen @param {any} vhost */
 async function change(screen, vhost) {
   const isDone = await askFor({
-    title: `Change ${vhost.name}`,
+    title: `Edit ${vhost.name}`,
     fields: vhostFields(vhost),
-    action: 'Change virtual host',
+    action: 'Update virtual host',
     submit: (body) => ask('PUT', ['vhosts', vhost.name], { body }),
   });
   if (isDone) await screen.reload();
@@ -39,7 +39,7 @@ async function change(screen, vhost) {
 async function protect(screen, { name, protected_from_deletion: isProtected }) {
   await attempt(
     () => ask(isProtected ? 'DELETE' : 'POST', ['vhosts', name, 'deletion', 'protection']),
-    isProtected ? `${name} can be deleted again` : `${name} cannot be deleted now`,
+    isProtected ? `Deletion protection disabled for ${name}` : `Deletion protection enabled for ${name}`,
   );
   await screen.reload();
 }
@@ -48,12 +48,11 @@ async function protect(screen, { name, protected_from_deletion: isProtected }) {
 async function remove(name) {
   const isDone = await askFor({
     title: `Delete ${name}?`,
-    intro:
-      'All its queues go, with their messages, its exchanges, policies and permissions; its connections are closed. Nothing brings them back.',
-    fields: [{ name: 'again', label: 'Write its name to go on', isRequired: true }],
+    intro: 'All its queues, messages, exchanges, policies and permissions will be deleted permanently, and its connections closed.',
+    fields: [{ name: 'again', label: 'Type its name to confirm', isRequired: true }],
     action: 'Delete virtual host',
     submit: async ({ again }) => {
-      if (again !== name) throw new Error(`Its name is ${name}`);
+      if (again !== name) throw new Error(`Type ${name} to confirm`);
       await ask('DELETE', ['vhosts', name]);
     },
   });
@@ -72,7 +71,7 @@ function view({ vhost, permissions, topics, limits }, screen) {
       h(
         'div',
         { class: 'actions' },
-        button('Change …', () => change(screen, vhost)),
+        button('Edit …', () => change(screen, vhost)),
         button(isProtected ? 'Allow deletion' : 'Protect from deletion', () => protect(screen, vhost)),
         !isProtected && button('Delete …', () => remove(vhost.name), { class: 'danger' }),
       ),
@@ -86,9 +85,9 @@ function view({ vhost, permissions, topics, limits }, screen) {
       facts([
         ['Description', vhost.description],
         ['Tags', vhost.tags?.join(', ')],
-        ['Default type of queues', vhost.default_queue_type],
+        ['Default queue type', vhost.default_queue_type],
         ['Tracing', yes(vhost.tracing)],
-        ['On the nodes', shown(vhost.cluster_state)],
+        ['State per node', shown(vhost.cluster_state)],
       ]),
     ),
   ];

@@ -13,19 +13,19 @@ export const vhostFields = (vhost) => [
   { name: 'tags', label: 'Tags, separated by commas', value: vhost?.tags?.join(',') },
   {
     name: 'default_queue_type',
-    label: 'Default type of queues',
+    label: 'Default queue type',
     type: 'select',
-    options: [['', 'that of the node'], 'classic', 'quorum'],
+    options: [['', 'Node default'], 'classic', 'quorum'],
     value: vhost?.default_queue_type ?? '',
   },
-  { name: 'tracing', label: 'Tracing: tell all messages to amq.rabbitmq.trace', type: 'checkbox', value: vhost?.tracing },
+  { name: 'tracing', label: 'Tracing: copy all messages to amq.rabbitmq.trace', type: 'checkbox', value: vhost?.tracing },
 ];
 
 async function add() {
   let address = '';
   const isMade = await askFor({
     title: 'Add a virtual host',
-    intro: 'You may do everything in it; others need permissions.',
+    intro: 'You get full permissions in it. Other users need permissions to be set.',
     fields: [{ name: 'name', label: 'Name', isRequired: true }, ...vhostFields()],
     action: 'Add virtual host',
     submit: async ({ name, ...body }) => {
@@ -60,7 +60,7 @@ export const page = listPage({
       width: 8,
       from: 44,
       cell: ({ cluster_state: nodes = {} }) =>
-        Object.values(nodes).every((word) => word === 'running') ? state('running', 'good') : state('not everywhere', 'warning'),
+        Object.values(nodes).every((word) => word === 'running') ? state('running', 'good') : state('partial', 'warning'),
     },
     { label: 'Ready', sort: 'messages_ready', width: 7, isNumber: true, cell: (one) => countCell(one.messages_ready) },
     {
@@ -71,8 +71,8 @@ export const page = listPage({
       isNumber: true,
       cell: (one) => countCell(one.messages_unacknowledged),
     },
-    { label: 'In', width: 7, from: 50, isNumber: true, cell: (one) => rateCell(one.message_stats?.publish_details?.rate) },
-    { label: 'Out', width: 7, from: 50, isNumber: true, cell: (one) => rateCell(one.message_stats?.deliver_get_details?.rate) },
+    { label: 'Incoming', width: 7, from: 50, isNumber: true, cell: (one) => rateCell(one.message_stats?.publish_details?.rate) },
+    { label: 'Outgoing', width: 7, from: 50, isNumber: true, cell: (one) => rateCell(one.message_stats?.deliver_get_details?.rate) },
   ],
   actions: (screen) => screen.isAdministrator && button('Add virtual host …', add),
 });
