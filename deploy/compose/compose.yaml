@@ -1,12 +1,12 @@
-# Three nodes that are one cluster, each with a volume of its own:
+# A three-node cluster with one volume per node:
 #
 #   head -c 32 /dev/urandom | base64 > secret && chmod 644 secret
 #   docker build -f ../Dockerfile -t warrenmq ../..
 #   docker compose up -d
 #   docker compose exec one rabbitmqctl cluster_status
 #
-# Clients connect to ports 5672, 5673 and 5674, as `warren` with the password below. On three machines the services are the same: give each
-# node a host name that the others resolve, and port 25672 between them.
+# Clients connect to ports 5672, 5673 and 5674, as `warren` with the password below. To use three machines, give each node a host name
+# that the others can resolve, and open port 25672 between them.
 x-node: &node
   image: warrenmq
   restart: unless-stopped
