@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Lints the files that `cargo fmt` and `cargo clippy` do not cover: tests/lint/run.sh shell|python|go|java|fuzz
+#
+# With --list, prints the files instead. `./test lint` installs the linters and runs this for every language.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+language=${1:?usage: tests/lint/run.sh shell|python|go|java|fuzz [--list]}
+
+tracked() { git ls-files --cached --others --exclude-standard -- "$@"; }
+
+candidates() {
+  case $language in
+    shell)
+      tracked '*.sh'
+      git grep --untracked -InE '^#!.*[/ ](ba)?sh$' | awk -F: '$2 == 1 { print $1 }'
+      ;;
+    python) tracked '*.py' ;;
+    go) tracked '*.go' ;;
+    java) tracked '*.java' ;;
+    fuzz) tracked 'fuzz/*.rs' ;;
+    *) echo "unknown language: $language" >&2 && return 2 ;;
+  esac
+}
+
+all=$(candidates | sort -u)
+files=()
+while read -r file; do
+  if [ -f "$file" ] && ! grep -qxF "$file" tests/lint/exempt.txt; then files+=("$file"); fi
+done <<<"$all"
+[ "${#files[@]}" -gt 0 ] || exit 0
+if [ "${2:-}" = --list ]; then
+  printf '%s\n' "${files[@]}"
+  exit
+fi
+
+case $language in
+  shell) shellcheck "${files[@]}" ;;
+  python) ruff check --no-cache --isolated --select E,F,W,B --line-length 120 "${files[@]}" ;;
+  go)
+    gofmt -d "${files[@]}" | (! grep .)
+    dirname "${files[@]}" | sort -u | while read -r directory; do (cd "$directory" && go vet .); done
+    ;;
+  java) checkstyle -c tests/lint/checkstyle.xml "${files[@]}" ;;
+  fuzz) rustfmt --check "${files[@]}" ;;
+esac
