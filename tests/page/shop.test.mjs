@@ -102,7 +102,7 @@ test('rates_of_clients_at_work_are_seen', async () => {
   while (Date.now() < end) {
     await work(broker, 'statistics', 20 + Math.random() * 60, 4);
   }
-  await document('overview', 765);
+  await document('overview', 640);
   await page.go('#/map');
   await page.sees('/s', '.thing');
   await document('paths', 445);
