@@ -74,7 +74,7 @@ export async function work(broker, queue, rate, seconds) {
     `127.0.0.1:${port}`,
     '-u',
     queue,
-    '--durable',
+    '--predeclared',
     '-f',
     'persistent',
     '-s',

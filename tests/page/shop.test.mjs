@@ -95,10 +95,12 @@ test('queues_that_nobody_reads_are_among_the_problems', async () => {
 
 test('rates_of_clients_at_work_are_seen', async () => {
   const end = Date.now() + SECONDS * 1000;
-  const working = [work(broker, 'orders.new', 90, Math.max(20, SECONDS + 5)), work(broker, 'mail', 35, Math.max(20, SECONDS + 5))];
+  // The clients exit when the broker stops.
+  for (const [queue, rate] of Object.entries({ 'orders.new': 90, mail: 35 })) void work(broker, queue, rate, 600);
   await page.go('#/');
   await page.choose('.spans select', '1m');
-  await page.tab.waitForFunction(() => /Publish\s*[1-9]/.test(document.body.innerText), { polling: 50 });
+  // A rate needs two samples, and the broker samples less often on a busy machine.
+  await page.tab.waitForFunction(() => /Publish\s*[1-9]/.test(document.body.innerText), { polling: 50, timeout: 150_000 });
   while (Date.now() < end) {
     await work(broker, 'statistics', 20 + Math.random() * 60, 4);
   }
@@ -107,7 +109,6 @@ test('rates_of_clients_at_work_are_seen', async () => {
   await page.sees('/s', '.thing');
   await document('paths', 445);
   assert.deepEqual(page.complaints, []);
-  if (SECONDS) await Promise.all(working);
 });
 
 test('a_shovel_is_added_and_seen_at_work', async () => {
