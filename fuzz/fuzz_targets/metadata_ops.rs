@@ -1,15 +1,16 @@
-//! Any payload of an entry of the metadata: what is read can be written, and is then read as the same changes.
+//! Any payload of an entry of the metadata: a change that is read and accepted again is then read as the same change.
 
 #![no_main]
 
-use metadata::{ENTRY_FORMAT, decode_entry};
 use libfuzzer_sys::fuzz_target;
+use metadata::{Changes, ClusterOp, EncodedChange, Op, decode_entry};
 
 fuzz_target!(|payload: &[u8]| {
-    if let Ok(changes) = decode_entry(payload) {
-        let mut out = bytes::BytesMut::from(&[ENTRY_FORMAT][..]);
-        changes.iter().for_each(|change| change.encode(&mut out));
-        // Compared as text: a NaN in a table is not equal to itself.
-        assert_eq!(format!("{:?}", decode_entry(&out)), format!("{:?}", Ok::<_, metadata::OpError>(changes)));
+    for change in decode_entry(payload).unwrap_or_default() {
+        let is_rejected = matches!(&change.op, Op::Cluster(op) if matches!(**op, ClusterOp::Rejected { .. }));
+        if !is_rejected && let Ok(encoded) = EncodedChange::new(&change) {
+            // Compared as text: a NaN in a table is not equal to itself.
+            assert_eq!(format!("{:?}", Changes(encoded.bytes()).next()), format!("{:?}", Some(Ok::<_, ()>(change))));
+        }
     }
 });

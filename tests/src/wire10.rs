@@ -38,6 +38,19 @@ pub fn string(text: &str) -> Vec<u8> {
     [&[0xa1, u8::try_from(text.len()).expect("a short text")][..], text.as_bytes()].concat()
 }
 
+/// A [`list`] of any size.
+pub fn long_list(code: u8, fields: &[&[u8]]) -> Vec<u8> {
+    let fields_bytes = fields.concat();
+    let [size, count] =
+        [fields_bytes.len() + 4, fields.len()].map(|it| u32::try_from(it).expect("below 4 GiB").to_be_bytes());
+    [&[0, 0x53, code, 0xd0][..], &size, &count, &fields_bytes].concat()
+}
+
+/// A [`string`] of any size.
+pub fn long_string(text: &str) -> Vec<u8> {
+    [&[0xb1][..], &u32::try_from(text.len()).expect("below 4 GiB").to_be_bytes(), text.as_bytes()].concat()
+}
+
 /// An end of a link with an address.
 pub fn node_at(code: u8, address: &str) -> Vec<u8> {
     list(code, &[&string(address)])
@@ -188,7 +201,7 @@ impl Client {
             assert!(contains(&self.next(0x12), "paired"));
         }
         self.send(&frame(0, &list(0x13, &[ZERO, b"\x52\x64", ZERO, b"\x52\x64", b"\x52\x03", ZERO, b"\x52\x0a"])));
-        let properties = list(0x73, &[&string("1"), NULL, &string(path), &string(method), &string("$me")]);
+        let properties = long_list(0x73, &[&string("1"), NULL, &long_string(path), &string(method), &string("$me")]);
         let transfer = list(0x14, &[b"\x52\x02", ZERO, b"\xa0\x01r", ZERO, YES]);
         self.send(&frame(0, &[&transfer, &properties, &b"\0\x53\x77"[..], body].concat()));
         loop {

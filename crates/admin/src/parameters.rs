@@ -1,5 +1,7 @@
 //! Runtime parameters, and those that have commands of their own: policies and limits of virtual hosts.
 
+use amqp::MAX_NAME_BYTES;
+use amqp::table::MAX_TABLE_DEPTH;
 use metadata::admin::author;
 use metadata::{AdminOp, Applied, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER, VhostLimits};
 use serde_json::{Value, json};
@@ -8,8 +10,6 @@ use topology::policy::{Author, OPERATOR_POLICY, POLICY, Policy};
 
 use crate::{Admin, AdminError, Row, row};
 
-/// Longest name of a parameter or component, in bytes.
-const MAX_NAME_BYTES: usize = 255;
 /// Longest value, in bytes of JSON.
 const MAX_VALUE_BYTES: usize = 64 * 1024;
 /// The name of the limits of a virtual host among its parameters.
@@ -203,6 +203,9 @@ pub(crate) fn set_global_parameter(name: &str, value: &Value) -> Result<AdminOp,
 fn checked(component: &str, name: &str, value: &Value) -> Result<AdminOp, AdminError> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
         return Err(AdminError::Invalid(format!("the name of a parameter has 1 to {MAX_NAME_BYTES} bytes")));
+    }
+    if topology::values::is_too_deep(value) {
+        return Err(AdminError::Invalid(format!("the value is nested deeper than {MAX_TABLE_DEPTH} levels")));
     }
     let value = value.to_string();
     if value.len() > MAX_VALUE_BYTES {

@@ -3,10 +3,11 @@
 //! Told apart are what RabbitMQ answers differently: an unknown method, arguments that are cut short or too long, a
 //! short string that is not UTF-8, and a table that cannot be parsed.
 
+use crate::limits::LimitError;
 use crate::method::{DecodeError, cannot_decode, malformed_utf8};
 use crate::raw_table::RawTable;
 use crate::reply::{Exception, MethodId, ReplyCode};
-use crate::table::{self, MAX_TABLE_DEPTH, TableError};
+use crate::table::{self, TableError};
 
 /// Class and method, in front of the arguments.
 const METHOD_ID_BYTES: usize = 4;
@@ -164,7 +165,7 @@ fn table_error(method: MethodId, error: TableError) -> DecodeError {
 /// depends on where the table is.
 pub(crate) fn refused_table(method: MethodId, error: TableError) -> Option<Exception> {
     let text = match error {
-        TableError::TooDeep => format!("field table nested deeper than {MAX_TABLE_DEPTH} levels"),
+        TableError::TooDeep => LimitError::TooDeep.to_string(),
         TableError::ImpossibleLength => "length of a field larger than any frame".to_owned(),
         TableError::Malformed => return None,
     };

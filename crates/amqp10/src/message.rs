@@ -336,7 +336,10 @@ impl<'a> Properties<'a> {
     }
 }
 
-/// A value in the notation of Erlang's terms, which RabbitMQ's error texts have: clients' tests look for them.
+/// An error text quotes about this many bytes of a value.
+const MAX_TERM_BYTES: usize = 1024;
+
+/// A value in the notation of Erlang's terms, which RabbitMQ's error texts have: clients' tests look for them. A large value is cut off.
 #[must_use]
 pub fn term(value: Value<'_>) -> String {
     let mut text = String::new();
@@ -345,7 +348,7 @@ pub fn term(value: Value<'_>) -> String {
 }
 
 fn write_term(out: &mut String, value: Value<'_>, depth: usize) {
-    let Some(depth) = depth.checked_sub(1) else { return out.push_str("...") };
+    let Some(depth) = depth.checked_sub(1).filter(|_| out.len() < MAX_TERM_BYTES) else { return out.push_str("...") };
     let tagged = |out: &mut String, tag: &str, value: &dyn std::fmt::Display| _ = write!(out, "{{{tag},{value}}}");
     match value {
         Value::Null => out.push_str("undefined"),
@@ -383,6 +386,9 @@ fn write_term(out: &mut String, value: Value<'_>, depth: usize) {
                 out.push_str(if place > 0 { ",{" } else { "{" });
                 write_terms(out, [key, value].into_iter(), depth);
                 out.push('}');
+                if out.len() >= MAX_TERM_BYTES {
+                    break;
+                }
             }
             out.push_str("]}");
         }
@@ -401,12 +407,16 @@ fn write_terms<'a>(out: &mut String, values: impl Iterator<Item = Value<'a>>, de
             out.push(',');
         }
         write_term(out, value, depth);
+        if out.len() >= MAX_TERM_BYTES {
+            break;
+        }
     }
 }
 
 /// Bytes as Erlang shows them: as text where all can be printed.
 #[must_use]
 pub fn binary_term(bytes: &[u8]) -> String {
+    let bytes = &bytes[..bytes.len().min(MAX_TERM_BYTES)];
     match str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => {
             let mark = if text.is_ascii() { "" } else { "/utf8" };

@@ -14,10 +14,12 @@
 
 use std::fmt;
 
-/// How deep values may be nested, the outermost included. Code that follows them by recursion has a stack for this.
-pub const MAX_DEPTH: usize = 32;
-/// Items of an array that take no bytes, like `null`: more of them are a bomb, as a few bytes could announce four thousand million.
+/// How deep lists, maps, arrays and described values may be nested, the outermost included. It is the limit of field tables, into which values are converted.
+pub const MAX_DEPTH: usize = amqp::table::MAX_TABLE_DEPTH;
+/// How many more items than bytes a value may have. Array items such as `null` take no bytes, so a few bytes can announce billions of them.
 const MAX_EMPTY_ITEMS: u32 = 4096;
+/// Most items in a value, nested ones included. No header table in an AMQP 0-9-1 frame of the default size has more.
+const MAX_ITEMS: usize = 128 * 1024;
 
 /// Bytes that are no value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,8 +37,11 @@ pub enum Malformed {
     #[error("a count does not fit its items")]
     Count,
     /// Nested deeper than [`MAX_DEPTH`].
-    #[error("nested too deep")]
+    #[error("a value is nested deeper than {MAX_DEPTH} levels")]
     TooDeep,
+    /// More items than `MAX_ITEMS`, or more items without bytes than `MAX_EMPTY_ITEMS`.
+    #[error("a value has too many items")]
+    TooManyItems,
 }
 
 /// A value.
@@ -442,22 +447,32 @@ impl<'a> Value<'a> {
             .chain(many.filter_map(|value| if let Self::Symbol(symbol) = value { Some(symbol) } else { None }))
     }
 
-    /// Looks at all that is inside.
+    /// Validates all that is inside. A value that passes can be walked by recursion, in time proportional to its size.
     ///
     /// # Errors
-    /// When any part of it is malformed, or it is nested deeper than [`MAX_DEPTH`].
+    /// When any part of it is malformed, it is nested deeper than [`MAX_DEPTH`], or it has too many items.
     pub fn check(&self) -> Result<(), Malformed> {
-        self.check_within(MAX_DEPTH)
+        let bytes = match self {
+            Self::List(items) | Self::Map(items) => items.bytes.len(),
+            Self::Array(array) => array.bytes.len(),
+            Self::Described(described) => described.descriptor.len() + described.value.len(),
+            _ => return Ok(()),
+        };
+        self.check_within(MAX_DEPTH, &mut MAX_ITEMS.min(bytes + MAX_EMPTY_ITEMS as usize))
     }
 
-    fn check_within(self, depth: usize) -> Result<(), Malformed> {
-        let Some(depth) = depth.checked_sub(1) else { return Err(Malformed::TooDeep) };
+    fn check_within(self, depth: usize, items_left: &mut usize) -> Result<(), Malformed> {
+        let mut check = |item: Result<Value<'_>, Malformed>| {
+            *items_left = items_left.checked_sub(1).ok_or(Malformed::TooManyItems)?;
+            item?.check_within(depth - 1, items_left)
+        };
         match self {
-            Self::List(items) | Self::Map(items) => items.iter().try_for_each(|item| item?.check_within(depth)),
-            Self::Array(array) => array.iter().try_for_each(|item| item?.check_within(depth)),
+            Self::List(_) | Self::Map(_) | Self::Array(_) | Self::Described(_) if depth == 0 => Err(Malformed::TooDeep),
+            Self::List(items) | Self::Map(items) => items.iter().try_for_each(check),
+            Self::Array(array) => array.iter().try_for_each(check),
             Self::Described(described) => {
-                Reader::new(described.descriptor).value()?.check_within(depth)?;
-                described.value()?.check_within(depth)
+                check(Reader::new(described.descriptor).value())?;
+                check(described.value())
             }
             _ => Ok(()),
         }
@@ -556,6 +571,19 @@ mod tests {
             encode::list(&mut nested, |list| _ = list.write(|out| out.extend_from_slice(&inner)));
         }
         assert_eq!(read(&nested), Err(Malformed::TooDeep));
+    }
+
+    #[test]
+    fn the_limit_on_items_without_bytes_holds_for_a_whole_value() {
+        let arrays_of_nulls = |count: u32| {
+            let inner = b"\0\0\0\x05\0\0\x10\0\x40".repeat(count as usize);
+            [&[0xf0][..], &(inner.len() as u32 + 5).to_be_bytes(), &count.to_be_bytes(), &[0xf0], &inner].concat()
+        };
+        assert!(read(&arrays_of_nulls(1)).is_ok());
+        assert_eq!(read(&arrays_of_nulls(2)), Err(Malformed::TooManyItems));
+        let bytes = arrays_of_nulls(2000);
+        let text = crate::message::term(Reader::new(&bytes).value().expect("an array"));
+        assert!(text.len() < 2000, "an error text quotes the beginning only");
     }
 
     #[test]

@@ -13,10 +13,6 @@ use crate::channel::{Fault, Pending};
 use crate::recent_history::Bound;
 use crate::session::Session;
 
-/// Arguments larger than this are refused for durable things. A method fits a frame, which is 128 KiB by default; where frames are
-/// not limited, an entry of the log still is.
-const MAX_ARGUMENT_BYTES: usize = 1 << 20;
-
 /// What a method asks of the topology as it is.
 pub(crate) enum Step {
     /// Nothing: all is as wanted.
@@ -45,7 +41,6 @@ impl Session {
         match step {
             Step::Nothing => self.confirm_existing(number, ok),
             Step::Change(op) => {
-                check_size(&op)?;
                 self.log_change(number, op, Pending::Change { ok: ok.map(Box::new), binds });
             }
         }
@@ -130,20 +125,4 @@ impl Session {
             self.send(number, ok);
         }
     }
-}
-
-/// Refuses arguments that would make an entry too large.
-///
-/// # Errors
-/// 406.
-pub(crate) fn check_size(op: &Op) -> Result<(), Exception> {
-    let Some(arguments) = op.arguments().filter(|arguments| !arguments.inner().is_empty()) else { return Ok(()) };
-    let mut encoded = bytes::BytesMut::new();
-    amqp::table::encode_table(arguments, &mut encoded);
-    if encoded.len() <= MAX_ARGUMENT_BYTES {
-        return Ok(());
-    }
-    let bytes = encoded.len();
-    let text = format!("arguments of {bytes} bytes are larger than the {MAX_ARGUMENT_BYTES} that are kept");
-    Err(Exception::new(ReplyCode::PreconditionFailed, text, op.method()))
 }

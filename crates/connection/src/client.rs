@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use amqp::methods::{AMQPClass, basic, confirm, exchange, queue};
-use amqp::{FieldTable, Properties};
+use amqp::{FieldTable, LimitError, Properties, ReplyCode, short_string};
 use bytes::Bytes;
 use node::Node;
 use serde_json::Value;
@@ -87,6 +87,12 @@ pub struct Got {
     pub body: Bytes,
 }
 
+impl From<LimitError> for Refusal {
+    fn from(error: LimitError) -> Self {
+        Self { code: ReplyCode::PreconditionFailed as u16, text: format!("PRECONDITION_FAILED - {error}") }
+    }
+}
+
 impl Client {
     /// A connection in the name of a user that has logged in from `peer`. `None`: the virtual host is not there.
     pub fn open(node: &Arc<Node>, user: &Arc<User>, vhost: &str, peer: IpAddr) -> Option<Self> {
@@ -107,7 +113,7 @@ impl Client {
     /// As a client is told.
     pub async fn declare_queue(&mut self, new: NewQueue) -> Result<(), Refusal> {
         let declare = queue::Declare {
-            queue: new.name.as_str().into(),
+            queue: short_string(&new.name)?,
             passive: false,
             durable: new.durable,
             exclusive: false,
@@ -123,7 +129,7 @@ impl Client {
     /// # Errors
     /// As a client is told.
     pub async fn delete_queue(&mut self, name: &str, if_unused: bool, if_empty: bool) -> Result<(), Refusal> {
-        let delete = queue::Delete { queue: name.into(), if_unused, if_empty, nowait: false };
+        let delete = queue::Delete { queue: short_string(name)?, if_unused, if_empty, nowait: false };
         self.queue(queue::AMQPMethod::Delete(delete)).await
     }
 
@@ -132,7 +138,7 @@ impl Client {
     /// # Errors
     /// As a client is told.
     pub async fn purge_queue(&mut self, name: &str) -> Result<(), Refusal> {
-        self.queue(queue::AMQPMethod::Purge(queue::Purge { queue: name.into(), nowait: false })).await
+        self.queue(queue::AMQPMethod::Purge(queue::Purge { queue: short_string(name)?, nowait: false })).await
     }
 
     /// Declares an exchange.
@@ -141,8 +147,8 @@ impl Client {
     /// As a client is told.
     pub async fn declare_exchange(&mut self, new: NewExchange) -> Result<(), Refusal> {
         let declare = exchange::Declare {
-            exchange: new.name.as_str().into(),
-            kind: new.kind.as_str().into(),
+            exchange: short_string(&new.name)?,
+            kind: short_string(&new.kind)?,
             passive: false,
             durable: new.durable,
             auto_delete: new.auto_delete,
@@ -158,7 +164,7 @@ impl Client {
     /// # Errors
     /// As a client is told.
     pub async fn delete_exchange(&mut self, name: &str, if_unused: bool) -> Result<(), Refusal> {
-        let delete = exchange::Delete { exchange: name.into(), if_unused, nowait: false };
+        let delete = exchange::Delete { exchange: short_string(name)?, if_unused, nowait: false };
         self.exchange(exchange::AMQPMethod::Delete(delete)).await
     }
 
@@ -174,7 +180,8 @@ impl Client {
         routing_key: &str,
         arguments: FieldTable,
     ) -> Result<(), Refusal> {
-        let (source, destination, routing_key) = (source.into(), destination.into(), routing_key.into());
+        let (source, destination, routing_key) =
+            (short_string(source)?, short_string(destination)?, short_string(routing_key)?);
         if to_queue {
             let bind = queue::Bind { queue: destination, exchange: source, routing_key, nowait: false, arguments };
             return self.queue(queue::AMQPMethod::Bind(bind)).await;
@@ -195,7 +202,8 @@ impl Client {
         routing_key: &str,
         arguments: FieldTable,
     ) -> Result<(), Refusal> {
-        let (source, destination, routing_key) = (source.into(), destination.into(), routing_key.into());
+        let (source, destination, routing_key) =
+            (short_string(source)?, short_string(destination)?, short_string(routing_key)?);
         if to_queue {
             let unbind = queue::Unbind { queue: destination, exchange: source, routing_key, arguments };
             return self.queue(queue::AMQPMethod::Unbind(unbind)).await;
@@ -217,7 +225,7 @@ impl Client {
     ) -> Result<bool, Refusal> {
         let select = confirm::AMQPMethod::Select(confirm::Select { nowait: false });
         self.0.call(&AMQPClass::Confirm(select)).await?;
-        let (exchange, routing_key) = (exchange.into(), routing_key.into());
+        let (exchange, routing_key) = (short_string(exchange)?, short_string(routing_key)?);
         let publish = basic::Publish { exchange, routing_key, mandatory: true, immediate: false };
         self.0.publish(publish, properties, body);
         let mut is_routed = true;
@@ -242,7 +250,7 @@ impl Client {
         let (mut all, mut bytes) = (Vec::new(), 0);
         let mut last_tag = 0;
         while all.len() < count && bytes < MAX_GOT_BYTES {
-            let get = basic::Get { queue: queue.into(), no_ack: mode == AckMode::Ack };
+            let get = basic::Get { queue: short_string(queue)?, no_ack: mode == AckMode::Ack };
             let said = self.0.call(&AMQPClass::Basic(basic::AMQPMethod::Get(get))).await?;
             let Said { method: AMQPClass::Basic(basic::AMQPMethod::GetOk(ok)), properties, body } = said else { break };
             last_tag = ok.delivery_tag;

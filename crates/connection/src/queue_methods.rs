@@ -13,7 +13,7 @@ use topology::auth::{Permission, Resource};
 use topology::strip_crlf;
 use topology::{Declared, DestinationKind, QueueDeclare, QueueKind, QueueRecord, Topology};
 
-use crate::changes::{Request, check_size};
+use crate::changes::Request;
 use crate::channel::{Fault, Pending};
 use crate::direct_reply;
 use crate::exchange_methods::{bind_step, binding, exchange_argument, unbind_step};
@@ -106,7 +106,6 @@ impl Session {
         node.shards().check_new_stream(request.name, request.arguments)?;
         let topology = vhost.read();
         let op = declare_op(request, node);
-        check_size(&op)?;
         check_queue_limit(vhost, &topology, request.name)?;
         Ok(Found::Missing(op))
     }

@@ -9,6 +9,8 @@ mod events;
 mod fields;
 mod ops;
 #[cfg(test)]
+mod round_trip;
+#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod version_1;

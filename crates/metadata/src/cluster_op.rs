@@ -20,7 +20,7 @@ use topology::{ConnectionId, ExchangeKind};
 use crate::op::{DeclareQueue, Input, Op, OpError, put_name};
 
 pub(crate) const DECLARE_EXCHANGE: u8 = 9;
-const DECLARE_QUEUE: u8 = 10;
+pub(crate) const DECLARE_QUEUE: u8 = 10;
 const HOME_GONE: u8 = 11;
 const NOTHING: u8 = 12;
 const ADD_NODE: u8 = 14;
@@ -88,6 +88,11 @@ pub enum ClusterOp {
     },
     /// Nothing: who asked for it knows that all that was asked for before has taken effect.
     Nothing,
+    /// What the decoder returns for a committed change that exceeds the nesting limit. Every replica skips it. It is encoded as [`ClusterOp::Nothing`].
+    Rejected {
+        /// Names the change and the limit, for the server log.
+        reason: Box<str>,
+    },
 }
 
 impl From<ClusterOp> for Op {
@@ -115,7 +120,7 @@ impl ClusterOp {
             Self::DeclareExchange { .. } => DECLARE_EXCHANGE,
             Self::DeclareQueue { .. } => DECLARE_QUEUE,
             Self::OwnerGone { .. } => HOME_GONE,
-            Self::Nothing => NOTHING,
+            Self::Nothing | Self::Rejected { .. } => NOTHING,
             Self::AddNode { .. } => ADD_NODE,
             Self::RemoveNode { .. } => REMOVE_NODE,
         }
@@ -135,7 +140,7 @@ impl ClusterOp {
                 }
             }
             Self::OwnerGone { run } => out.extend_from_slice(&run.to_le_bytes()),
-            Self::Nothing => {}
+            Self::Nothing | Self::Rejected { .. } => {}
             Self::AddNode { member, node } => {
                 out.extend_from_slice(&member.to_le_bytes());
                 node.encode(out);

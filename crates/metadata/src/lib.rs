@@ -13,6 +13,7 @@ mod directory;
 mod directory_events;
 #[cfg(test)]
 mod directory_tests;
+mod encoded;
 mod event_facts;
 pub mod events;
 mod limits;
@@ -31,6 +32,7 @@ pub use apply::{Applied, apply_in_cluster, delete_used_up};
 pub use cluster_op::{ClusterOp, NodeRecord, OwnerNode};
 pub use directory::{CLUSTER_NAME, Directory, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER};
 pub use directory_events::Before;
+pub use encoded::EncodedChange;
 pub use event_facts::{channel_pid, connection_pid};
 pub use limits::{UserLimits, VhostLimits};
 pub use op::{Binding, Change, Changes, DeclareQueue, ENTRY_FORMAT, Input, Op, OpError, decode_entry};

@@ -37,7 +37,7 @@
 mod tests;
 
 use amqp::table::{TableError, check_entries, encode_table};
-use amqp::{FieldTable, MethodId, RawTable};
+use amqp::{FieldTable, LimitError, MethodId, RawTable};
 use bytes::BytesMut;
 use queue::QueueId;
 use topology::ExchangeKind;
@@ -95,14 +95,17 @@ pub enum OpError {
     /// Arguments that are no field table.
     #[error("the arguments are no field table")]
     Table,
+    /// Arguments that exceed the nesting limit.
+    #[error("{}", LimitError::TooDeep)]
+    TooDeep,
     /// A password hash that is none.
     #[error("a password hash is malformed")]
     Password,
 }
 
 impl From<TableError> for OpError {
-    fn from(_: TableError) -> Self {
-        Self::Table
+    fn from(error: TableError) -> Self {
+        if error == TableError::TooDeep { Self::TooDeep } else { Self::Table }
     }
 }
 
@@ -281,8 +284,8 @@ impl Change {
     /// Appends the change with its length.
     ///
     /// # Panics
-    /// If a name is longer than a short string, or the virtual host's longer than 65,535 bytes.
-    pub fn encode(&self, out: &mut BytesMut) {
+    /// If a name is too long. Snapshots have decoded names only, and new changes go through [`EncodedChange::new`](crate::EncodedChange::new).
+    pub(crate) fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&[self.op.kind()]);
@@ -394,19 +397,38 @@ impl Iterator for Changes<'_> {
         }
         let mut input = Input(self.0);
         let change = input.u32().and_then(|length| {
-            let mut change = Input(input.take(length as usize)?);
-            let decoded = decode_change(&mut change)?;
-            if change.0.is_empty() { Ok(decoded) } else { Err(OpError::Length) }
+            let bytes = input.take(length as usize)?;
+            let mut change = Input(bytes);
+            match decode_change(&mut change) {
+                Err(OpError::TooDeep) => rejected(&mut Input(bytes)),
+                Ok(_) if !change.0.is_empty() => Err(OpError::Length),
+                decoded => decoded,
+            }
         });
         self.0 = if change.is_ok() { input.0 } else { &[] };
         Some(change)
     }
 }
 
+/// Stands in for a change whose arguments exceed the nesting limit, which earlier releases could commit. No node ever applied such a change.
+fn rejected(input: &mut Input<'_>) -> Result<Change, OpError> {
+    let kind = input.u8()?;
+    let vhost = input.vhost()?;
+    let subject = match kind {
+        1 | cluster_op::DECLARE_EXCHANGE => format!("declaration of exchange {:?}", input.name()?),
+        7 | cluster_op::DECLARE_QUEUE => {
+            let _place = (input.u64()?, input.u32()?);
+            format!("declaration of queue {:?}", input.name()?)
+        }
+        _ => format!("binding of {:?} to exchange {:?}", input.name()?, input.name()?),
+    };
+    let reason = format!("{subject} in vhost {vhost:?}: {}", OpError::TooDeep).into();
+    Ok(Change { vhost, op: ClusterOp::Rejected { reason }.into() })
+}
+
 fn decode_change(input: &mut Input<'_>) -> Result<Change, OpError> {
     let kind = input.u8()?;
-    let length = u16::from_le_bytes(input.array()?);
-    let vhost = text(input.take(usize::from(length))?)?;
+    let vhost = input.vhost()?;
     let op = match kind {
         1 => {
             let (name, kind, auto_delete, internal, arguments) = input.exchange()?;
@@ -458,6 +480,11 @@ impl<'a> Input<'a> {
     /// The next eight bytes as a number. Fails if there are fewer.
     pub fn u64(&mut self) -> Result<u64, OpError> {
         Ok(u64::from_le_bytes(self.array()?))
+    }
+
+    fn vhost(&mut self) -> Result<Box<str>, OpError> {
+        let length = u16::from_le_bytes(self.array()?);
+        text(self.take(usize::from(length))?)
     }
 
     pub(crate) fn name(&mut self) -> Result<Box<str>, OpError> {

@@ -7,6 +7,7 @@ use rustc_hash::FxHashSet;
 use storage::{Index, LoadedSnapshot, Log, Snapshots, StorageError};
 
 use crate::apply::apply;
+use crate::cluster_op::ClusterOp;
 use crate::directory::Directory;
 use crate::op::{Change, Changes, DeclareQueue, ENTRY_FORMAT, Op, OpError, WITHOUT_VHOSTS, check_format};
 use crate::queue_ids::{PLACE_BITS, index_of};
@@ -272,6 +273,11 @@ impl Replay<'_> {
         if let Op::Admin(op) = &change.op {
             let _ = admin::apply(self.directory, &change.vhost, op);
             return Ok(());
+        }
+        if let Op::Cluster(op) = &change.op
+            && let ClusterOp::Rejected { reason } = &**op
+        {
+            tracing::error!("skipped an invalid change in {} of the metadata log: {reason}", place());
         }
         if let Some((name, id, shard)) = change.op.new_queue() {
             let shards = self.durable_shards;

@@ -34,8 +34,8 @@ use durable::METADATA;
 use inboxes::{Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress, ReplyTo};
 use metadata::events::{Cause, NODE_USER};
 use metadata::{
-    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, admin, apply_in_cluster,
-    local_queue,
+    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, EncodedChange, NodeRecord, Op, OwnerNode, PLACE_BITS, admin,
+    apply_in_cluster, local_queue,
 };
 use queue::{Op as QueueOp, QueueId};
 use replication::{Cluster, Payload};
@@ -47,7 +47,7 @@ use topology::QueueRecord;
 
 use self::answers::Answers;
 use self::compaction::Compaction;
-use self::items::{FORMAT, Items, item, of_nobody, payload};
+use self::items::{FORMAT, Items, decodable, item, of_nobody, payload, placeholder};
 use self::leases::{Holders, Lease};
 use self::queue_limits::DeclaredQueues;
 use self::state::Replicated;
@@ -195,7 +195,7 @@ impl ReplicatedMetadata {
                     self.early.push(input);
                 }
             }
-            MetadataInput::Forwarded(items) if self.leads => self.gathered.push(items),
+            MetadataInput::Forwarded(items) if self.leads => self.gathered.extend(decodable(&items)),
             MetadataInput::Forwarded(_) => {}
             MetadataInput::IncarnationEnded => self.look_at = Instant::now(),
             MetadataInput::Link(member) => {
@@ -225,7 +225,17 @@ impl ReplicatedMetadata {
     // ---- changes on their way -------------------------------------------------------------------------------------------
 
     fn keep(&mut self, change: &Change, reply_to: Option<ReplyTo>) {
-        let item = item(self.cluster.incarnation(), self.next, change);
+        let change = match EncodedChange::new(change) {
+            Ok(change) => change,
+            Err(error) => {
+                match reply_to {
+                    Some(reply_to) => reply_to.answer(Err(error)),
+                    None => tracing::error!(%error, "refused an invalid metadata change"),
+                }
+                return;
+            }
+        };
+        let item = item(self.cluster.incarnation(), self.next, &change);
         self.gathered.push(item.clone());
         self.kept.push_back(Kept { number: self.next, item, reply_to });
         self.next += 1;
@@ -285,7 +295,7 @@ impl ReplicatedMetadata {
                 );
                 admitted.push(match is_admitted {
                     true => bytes.slice(start..bytes.len() - rest),
-                    false => item(run, number, &of_nobody(ClusterOp::Nothing)),
+                    false => placeholder(run, number),
                 });
             }
         }
@@ -443,6 +453,11 @@ impl ReplicatedMetadata {
             }
             Op::Cluster(change) => match **change {
                 ClusterOp::Nothing => return Ok(Applied::Unchanged),
+                ClusterOp::Rejected { ref reason } => {
+                    let entry = metadata::index_of(id);
+                    tracing::error!("skipped an invalid change in entry {entry} of the metadata log: {reason}");
+                    return Ok(Applied::Unchanged);
+                }
                 ClusterOp::OwnerGone { run } => return Ok(self.forget_home(run, cause)),
                 ClusterOp::AddNode { member, ref node } => {
                     // Two changes that crossed: who was taken out stays out.

@@ -122,7 +122,7 @@ impl Link {
         let tune_ok =
             connection::TuneOk { channel_max: tune.channel_max, frame_max: self.frame_max, heartbeat: heartbeat_s };
         encode::method(&mut self.output, 0, &connection::AMQPMethod::TuneOk(tune_ok).into_class());
-        let open = connection::Open { virtual_host: uri.vhost.as_str().into() };
+        let open = connection::Open { virtual_host: amqp::short_string(&uri.vhost).map_err(std::io::Error::other)? };
         match self.call(0, connection::AMQPMethod::Open(open).into_class()).await? {
             AMQPClass::Connection(connection::AMQPMethod::OpenOk(_)) => Ok(()),
             other => Err(unexpected(&other)),

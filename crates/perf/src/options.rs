@@ -320,6 +320,10 @@ impl LoadArgs {
         {
             return Err("--protocol amqp10 has one session for each connection, and no --priorities".to_owned());
         }
+        // The highest run number gives the longest generated names.
+        let exchange = self.exchange().into_iter().flat_map(|it| [it.name, it.kind].into_iter().chain(it.key));
+        let mut names = self.queue_names(u16::MAX).into_iter().chain(exchange);
+        names.try_for_each(|name| amqp::Name::check(&name)).map_err(|error| error.to_string())?;
         let queues = last - self.queue_pattern_from + 1;
         let reaches_all = self.exchange().is_some_and(|exchange| exchange.reaches_all());
         let connections = if reaches_all { Some(self.producers) } else { self.producers.checked_mul(queues) };

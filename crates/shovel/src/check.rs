@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 use topology::policy::term;
+use topology::values::bounded_table;
 
 use crate::uri::Uri;
 
@@ -12,8 +13,8 @@ pub(crate) enum Kind {
     Number,
     /// A text.
     Text,
-    /// The name of a queue.
-    QueueName,
+    /// A name, routing key or consumer tag.
+    Name,
     /// `true` or `false`.
     Flag,
     /// One URI, or a list of them.
@@ -89,14 +90,12 @@ fn refusal(key: &Key, value: &Value) -> Option<String> {
     let name = key.name;
     let should_be = |what: &str| Some(format!("{name} should be {what}, actually was {}", term(value)));
     match (key.kind, value) {
-        (Kind::Number, Value::Number(_))
-        | (Kind::Text, Value::String(_))
-        | (Kind::Flag, Value::Bool(_))
-        | (Kind::Table, Value::Object(_)) => None,
+        (Kind::Number, Value::Number(_)) | (Kind::Text, Value::String(_)) | (Kind::Flag, Value::Bool(_)) => None,
+        (Kind::Table, Value::Object(fields)) => bounded_table(fields).err().map(|error| format!("{name}: {error}")),
         (Kind::Number, _) => should_be("a number"),
         (Kind::Flag, _) => should_be("boolean"),
-        (Kind::QueueName, Value::String(text)) if text.len() <= usize::from(u8::MAX) => None,
-        (Kind::QueueName, Value::String(text)) => {
+        (Kind::Name, Value::String(text)) if text.len() <= amqp::MAX_NAME_BYTES => None,
+        (Kind::Name, Value::String(text)) => {
             Some(format!("{name} should be less than 255 bytes, actually was {}", text.len()))
         }
         (Kind::OneOf(words), Value::String(word)) if words.contains(&word.as_str()) => None,
@@ -104,7 +103,7 @@ fn refusal(key: &Key, value: &Value) -> Option<String> {
             let words: Vec<String> = words.iter().map(|word| format!("<<\"{word}\">>")).collect();
             should_be(&format!("one of [{}]", words.join(",")))
         }
-        (Kind::Text | Kind::QueueName | Kind::OneOf(_), _) => should_be("binary"),
+        (Kind::Text | Kind::Name | Kind::OneOf(_), _) => should_be("binary"),
         (Kind::Uris, Value::String(uri)) => not_a_uri(uri),
         // An empty list would be no broker at all.
         (Kind::Uris, Value::Array(uris)) if !uris.is_empty() => uris.iter().find_map(|uri| match uri {

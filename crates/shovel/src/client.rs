@@ -166,7 +166,7 @@ impl Client {
         });
         let tune_ok = connection::TuneOk { channel_max: tune.channel_max, frame_max: self.frame_max, heartbeat };
         self.send(0, &connection_method(connection::AMQPMethod::TuneOk(tune_ok)));
-        let open = connection::Open { virtual_host: uri.vhost.as_str().into() };
+        let open = connection::Open { virtual_host: amqp::short_string(&uri.vhost)? };
         match self.call(0, &connection_method(connection::AMQPMethod::Open(open))).await? {
             AMQPClass::Connection(connection::AMQPMethod::OpenOk(_)) => Ok(()),
             other => Err(unexpected(&other)),

@@ -44,6 +44,12 @@ impl From<amqp::Exception> for Error {
     }
 }
 
+impl From<amqp::LimitError> for Error {
+    fn from(error: amqp::LimitError) -> Self {
+        Self::Impossible(error.to_string())
+    }
+}
+
 impl From<amqp10::Error> for Error {
     fn from(error: amqp10::Error) -> Self {
         Self::Protocol(error.to_string())

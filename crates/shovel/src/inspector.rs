@@ -1,7 +1,7 @@
 //! How many messages and consumers queues have, asked over AMQP: as exact as the broker itself knows it, where figures of an HTTP API are seconds old.
 
-use amqp::FieldTable;
 use amqp::methods::{AMQPClass, queue};
+use amqp::{FieldTable, Name};
 
 use crate::client::{CHANNEL, Client, unexpected};
 use crate::error::Error;
@@ -44,7 +44,7 @@ impl Inspector {
         while all.len() < queues.len() {
             let asked = &queues[all.len()..queues.len().min(all.len() + AT_ONCE)];
             for name in asked {
-                self.client.send(CHANNEL, &declare(name, true, false));
+                self.client.send(CHANNEL, &declare(&Name::new(name)?, true, false));
             }
             for _ in asked {
                 match self.client.answer(CHANNEL).await {
@@ -70,7 +70,7 @@ impl Inspector {
     /// # Errors
     /// The connection ended.
     pub async fn lock(&mut self, queue: &str) -> Result<bool, Error> {
-        match self.client.call(CHANNEL, &declare(queue, false, true)).await {
+        match self.client.call(CHANNEL, &declare(&Name::new(queue)?, false, true)).await {
             Ok(_) => Ok(true),
             Err(Error::Refused { code: RESOURCE_LOCKED, .. }) => {
                 self.client.open_channel().await?;
@@ -89,9 +89,9 @@ fn is_about_a_queue(code: u16) -> bool {
     matches!(code, 403 | 404 | RESOURCE_LOCKED | 406)
 }
 
-fn declare(name: &str, passive: bool, exclusive: bool) -> AMQPClass {
+fn declare(name: &Name, passive: bool, exclusive: bool) -> AMQPClass {
     AMQPClass::Queue(queue::AMQPMethod::Declare(queue::Declare {
-        queue: name.into(),
+        queue: name.to_short(),
         passive,
         durable: false,
         exclusive,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use amqp::FieldTable;
 use amqp::methods::{AMQPClass, basic, confirm, queue};
+use amqp::{FieldTable, Name, short_string};
 use tokio::sync::watch;
 
 use crate::bridge::Bridges;
@@ -85,7 +85,7 @@ pub(crate) async fn run(
         "shovel runs"
     );
     let consume = basic::Consume {
-        queue: queue.as_str().into(),
+        queue: short_string(&queue)?,
         consumer_tag: CONSUMER_TAG.into(),
         no_local: false,
         no_ack: ack_mode == AckMode::NoAck,
@@ -102,7 +102,7 @@ pub(crate) async fn run(
         rewriting: Box::new(rewriting),
         is_mandatory: shovel.destination.queue.is_some() && ack_mode == AckMode::OnConfirm,
         limit,
-        consumer_tag: CONSUMER_TAG.to_owned(),
+        consumer_tag: Name::new(CONSUMER_TAG)?,
     };
     Transfer::new(source, destination, plan, Arc::clone(&status.progress)).run(stop).await
 }
@@ -134,13 +134,13 @@ async fn prepare_source(client: &mut Client, from: &Source) -> Result<(String, u
         let messages = declare(client, queue, &from.queue_arguments, from.is_predeclared).await?;
         return Ok((queue.clone(), messages));
     }
-    let declare = queue::Declare { exclusive: true, ..declaration("", FieldTable::default()) };
+    let declare = queue::Declare { exclusive: true, ..declaration(&Name::default(), FieldTable::default()) };
     let ok = declared(client, declare).await?;
     if let Some((exchange, routing_key)) = &from.exchange {
         let bind = queue::Bind {
             queue: ok.queue.clone(),
-            exchange: exchange.as_str().into(),
-            routing_key: routing_key.as_str().into(),
+            exchange: short_string(exchange)?,
+            routing_key: short_string(routing_key)?,
             nowait: false,
             arguments: FieldTable::default(),
         };
@@ -156,6 +156,7 @@ pub(crate) async fn declare(
     arguments: &FieldTable,
     is_predeclared: bool,
 ) -> Result<u64, Error> {
+    let name = &Name::new(name)?;
     let look = queue::Declare { passive: true, ..declaration(name, FieldTable::default()) };
     match declared(client, look).await {
         Err(Error::Refused { code: NOT_FOUND, .. }) if !is_predeclared => {
@@ -167,8 +168,8 @@ pub(crate) async fn declare(
     }
 }
 
-fn declaration(name: &str, arguments: FieldTable) -> queue::Declare {
-    let queue = name.into();
+fn declaration(name: &Name, arguments: FieldTable) -> queue::Declare {
+    let queue = name.to_short();
     queue::Declare {
         queue,
         passive: false,

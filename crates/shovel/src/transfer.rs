@@ -50,7 +50,7 @@ pub(crate) struct Plan {
     /// How many are to be moved; `None`: all that come.
     pub(crate) limit: Option<u64>,
     /// Of the consumer at the source.
-    pub(crate) consumer_tag: String,
+    pub(crate) consumer_tag: amqp::Name,
 }
 
 /// Frames that somebody wants to have sent to the source, between those of the transfer.
@@ -139,7 +139,7 @@ impl Transfer {
         self.stops_at = Some(Box::pin(tokio::time::sleep(STOP_PATIENCE)));
         if self.plan.ack_mode == AckMode::NoAck {
             // What the source sends until it has heard of this is in no queue any more.
-            let cancel = basic::Cancel { consumer_tag: self.plan.consumer_tag.as_str().into(), nowait: false };
+            let cancel = basic::Cancel { consumer_tag: self.plan.consumer_tag.to_short(), nowait: false };
             self.source.send(CHANNEL, &AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
         } else {
             self.to_send = Some(0);

@@ -127,8 +127,8 @@ impl Uri {
     /// This node, as itself.
     #[must_use]
     pub fn local(vhost: &str) -> Self {
-        let uri = Self::parse("amqp://", vhost).expect("a URI");
-        Self { shown: format!("amqp:///{vhost}"), ..uri }
+        let uri = Self::parse("amqp://", "").expect("a URI");
+        Self { shown: format!("amqp:///{vhost}"), vhost: vhost.to_owned(), ..uri }
     }
 
     /// Reads a URI. Without a path it means `default_vhost`.
@@ -158,6 +158,7 @@ impl Uri {
             Some(path) if path[1..].contains('/') => return Err(format!("{{invalid_vhost,\"{}\"}}", &path[1..])),
             Some(path) => unescape(&path[1..])?,
         };
+        amqp::Name::check(&vhost).map_err(|error| format!("{{invalid_vhost,\"{error}\"}}"))?;
         let (user, password) = match parts.login.map(|login| login.split_once(':').unwrap_or((login, ""))) {
             None => (None, None),
             Some((user, password)) => (Some(unescape(user)?), Some(unescape(password)?)),

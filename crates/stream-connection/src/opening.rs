@@ -302,7 +302,8 @@ impl Connection {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut client_properties = FieldTable::default();
         for (name, value) in &self.properties {
-            client_properties.insert(name.as_str().into(), AMQPValue::LongString(value.as_str().into()));
+            client_properties
+                .insert(amqp::Name::truncated(name).to_short(), AMQPValue::LongString(value.as_str().into()));
         }
         ConnectionInfo {
             user: user.into(),

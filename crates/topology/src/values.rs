@@ -1,12 +1,20 @@
 //! Values of field tables, and properties of messages, as JSON, and back.
 
-use amqp::{AMQPValue, FieldArray, FieldTable, Properties, PropertiesBuilder};
+use amqp::table::MAX_TABLE_DEPTH;
+use amqp::{
+    AMQPValue, CheckedTable, FieldArray, FieldTable, LimitError, Name, Properties, PropertiesBuilder, short_string,
+};
 use serde_json::{Map, Number, Value};
 
 use crate::type_name;
 
 /// How RabbitMQ's HTTP API shows a field without a value. Definitions have `null`, which an import turns back into such a field.
 const VOID: &str = "undefined";
+
+/// Levels of a table that [`triples`] lists with their types. Each takes two levels of JSON, and nodes and `ctl` parse 128 levels at most. Deeper values are plain
+/// JSON with the type [`UNTYPED`].
+const TYPED_LEVELS: usize = MAX_TABLE_DEPTH / 2;
+const UNTYPED: &str = "json";
 
 /// A table as an object: what definitions have.
 #[must_use]
@@ -17,21 +25,28 @@ pub fn object(table: &FieldTable) -> Value {
 /// A table as a list of `[name, type, value]`: what listings have, since the types of numbers matter to who compares arguments.
 #[must_use]
 pub fn triples(table: &FieldTable) -> Value {
+    triples_within(table, TYPED_LEVELS)
+}
+
+fn triples_within(table: &FieldTable, levels: usize) -> Value {
     let triple = |(name, value): (&amqp::ShortString, &AMQPValue)| {
-        Value::Array(vec![name.to_string().into(), type_name(value).into(), typed(value)])
+        let [kind, value] = typed(value, levels - 1);
+        Value::Array(vec![name.to_string().into(), kind, value])
     };
     Value::Array(table.inner().iter().map(triple).collect())
 }
 
-fn typed(value: &AMQPValue) -> Value {
-    match value {
-        AMQPValue::FieldTable(table) => triples(table),
+/// The name of a value's type, and the value.
+fn typed(value: &AMQPValue, levels: usize) -> [Value; 2] {
+    let json = match value {
+        AMQPValue::FieldTable(_) | AMQPValue::FieldArray(_) if levels == 0 => return [UNTYPED.into(), plain(value)],
+        AMQPValue::FieldTable(table) => triples_within(table, levels),
         AMQPValue::FieldArray(items) => {
-            let pair = |item| Value::Array(vec![type_name(item).into(), typed(item)]);
-            Value::Array(items.as_slice().iter().map(pair).collect())
+            items.as_slice().iter().map(|item| Vec::from(typed(item, levels - 1))).collect()
         }
         other => plain(other),
-    }
+    };
+    [type_name(value).into(), json]
 }
 
 fn plain(value: &AMQPValue) -> Value {
@@ -60,13 +75,13 @@ fn plain(value: &AMQPValue) -> Value {
     }
 }
 
-/// A table from an object: whole numbers become 64-bit integers, others doubles.
+/// A table from an object: whole numbers become 64-bit integers, others doubles. Names that are too long are left out, so input from users goes through [`bounded_table`].
 #[must_use]
 pub fn table(object: &Map<String, Value>) -> FieldTable {
     let mut table = FieldTable::default();
     for (name, value) in object {
-        if name.len() <= u8::MAX.into() {
-            table.insert(name.as_str().into(), from_json(value));
+        if let Ok(name) = short_string(name) {
+            table.insert(name, from_json(value));
         }
     }
     table
@@ -149,10 +164,7 @@ pub fn wire_properties(fields: &Map<String, Value>) -> Result<Vec<u8>, String> {
             "content_type" => builder.set_content_type(text()?),
             "content_encoding" => builder.set_content_encoding(text()?),
             "headers" => match value {
-                Value::Object(headers) => {
-                    check_no_null(value)?;
-                    builder.set_headers(&table(headers))
-                }
+                Value::Object(headers) => builder.set_headers(&checked_table(headers)?),
                 Value::Array(headers) if headers.is_empty() => builder,
                 _ => return Err(wrong("an object")),
             },
@@ -173,16 +185,50 @@ pub fn wire_properties(fields: &Map<String, Value>) -> Result<Vec<u8>, String> {
     Ok(builder.build())
 }
 
-/// A table from an object that somebody sent, as [`table`] makes it.
+/// A table from an object that a user sent, as [`table`] makes it.
 ///
 /// # Errors
-/// It has `null`, for which clients have no use, or names that are too long.
+/// It exceeds a limit of names or tables.
+pub fn bounded_table(fields: &Map<String, Value>) -> Result<CheckedTable, LimitError> {
+    check_object(fields, MAX_TABLE_DEPTH)?;
+    CheckedTable::new(table(fields))
+}
+
+/// The same for the HTTP API, which refuses `null` as RabbitMQ's does.
+///
+/// # Errors
+/// It has `null`, or exceeds a limit.
 pub fn checked_table(fields: &Map<String, Value>) -> Result<FieldTable, String> {
-    if let Some(name) = fields.keys().find(|name| name.len() > u8::MAX.into()) {
-        return Err(format!("a name of {} bytes is too long", name.len()));
-    }
+    let table = bounded_table(fields).map_err(|error| error.to_string())?;
     fields.values().try_for_each(check_no_null)?;
-    Ok(table(fields))
+    Ok(table.into())
+}
+
+fn check_object(fields: &Map<String, Value>, levels: usize) -> Result<(), LimitError> {
+    fields.keys().try_for_each(|name| Name::check(name))?;
+    fields.values().try_for_each(|value| check_value(value, levels - 1))
+}
+
+fn check_value(value: &Value, levels: usize) -> Result<(), LimitError> {
+    match value {
+        Value::Array(_) | Value::Object(_) if levels == 0 => Err(LimitError::TooDeep),
+        Value::Array(items) => items.iter().try_for_each(|item| check_value(item, levels - 1)),
+        Value::Object(fields) => check_object(fields, levels),
+        _ => Ok(()),
+    }
+}
+
+/// Whether JSON has more than [`MAX_TABLE_DEPTH`] levels of objects and arrays.
+#[must_use]
+pub fn is_too_deep(value: &Value) -> bool {
+    fn is_deeper(value: &Value, levels: usize) -> bool {
+        match value {
+            Value::Array(items) => levels == 0 || items.iter().any(|item| is_deeper(item, levels - 1)),
+            Value::Object(fields) => levels == 0 || fields.values().any(|item| is_deeper(item, levels - 1)),
+            _ => false,
+        }
+    }
+    is_deeper(value, MAX_TABLE_DEPTH)
 }
 
 fn check_no_null(value: &Value) -> Result<(), String> {
@@ -220,6 +266,20 @@ mod tests {
         let value = json!({"a": 1, "c": [true, "x", {"d": -2.5}], "e": {"f": []}});
         let Value::Object(fields) = &value else { unreachable!() };
         assert_eq!(untyped(&triples(&table(fields))), value);
+    }
+
+    #[test]
+    fn the_deepest_table_is_listed_as_json_that_other_nodes_can_parse() {
+        let wrappers: [fn(Value) -> Value; 2] = [|value| json!({"a": value}), |value| json!([value])];
+        for wrap in wrappers {
+            let nested = |depth| json!({"a": (1..depth).fold(json!(1), |value, _| wrap(value))});
+            let checked = |value: &Value| bounded_table(value.as_object().expect("an object"));
+            assert_eq!(checked(&nested(MAX_TABLE_DEPTH + 1)), Err(LimitError::TooDeep));
+            let deepest = nested(MAX_TABLE_DEPTH);
+            let listing = json!({"rows": [{"arguments": triples(&checked(&deepest).expect("valid").into())}]});
+            let parsed: Value = serde_json::from_str(&listing.to_string()).expect("within the parser's limit");
+            assert_eq!(untyped(&parsed["rows"][0]["arguments"]), deepest);
+        }
     }
 
     #[test]

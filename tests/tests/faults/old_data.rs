@@ -10,8 +10,8 @@ use std::process::Command;
 use amq_protocol::types::AMQPValue;
 use warrenmq_tests::bytes::Options;
 use warrenmq_tests::cluster::{Cluster, NAMES};
-use warrenmq_tests::methods::reject;
-use warrenmq_tests::{Node, Setup, Wire, eventually};
+use warrenmq_tests::methods::{queue_declare, reject};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 /// The releases whose data is tried, oldest first.
 const RELEASES: [&str; 1] = ["7c1ad7d"];
@@ -137,4 +137,52 @@ fn data_of_three_nodes_opens_whole() {
         cluster.kill(1);
         is_whole(cluster.node(2));
     }
+}
+
+/// Written by 41fb3ac, which committed a queue `deep` with arguments beyond the nesting limit and then aborted at every start. Three queues have two confirmed
+/// messages each.
+const NESTED_ARGUMENTS: &str = "41fb3ac-nested-arguments";
+
+#[track_caller]
+fn has_all_but_the_nested_queue(node: &Node) {
+    eventually("the other queues have their messages", || {
+        let listed = node.ctl_ok(&["list_queues", "-s", "name", "messages"]);
+        let mut lines: Vec<&str> = listed.lines().collect();
+        lines.sort_unstable();
+        lines == ["classic\t2", "quorum\t2", "stream\t2"]
+    });
+    eventually("the log names the skipped entry", || {
+        node.log()
+            .lines()
+            .any(|line| line.contains("skipped an invalid change in entry") && line.contains("queue \"deep\""))
+    });
+}
+
+/// The name is free, and a change behind the skipped entry is applied.
+fn declare_the_nested_queue(node: &Node) {
+    let mut c = Wire::open(node);
+    assert_eq!([c.take_text("classic"), c.take_text("quorum")], [Some("one".to_owned()), Some("one".to_owned())]);
+    c.call(queue_declare("deep").with(|m| m.durable = true));
+}
+
+#[test]
+fn a_node_that_committed_nested_arguments_starts_again() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack(NESTED_ARGUMENTS, "alone", &data);
+    let mut node = Node::start_as(Setup::on(&data));
+    has_all_but_the_nested_queue(&node);
+    declare_the_nested_queue(&node);
+    node.restart();
+    assert_eq!(Wire::open(&node).ready("deep"), 0);
+}
+
+#[test]
+fn a_cluster_that_committed_nested_arguments_starts_again() {
+    let cluster = Cluster::start_as("", |number, setup| {
+        unpack(NESTED_ARGUMENTS, NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
+    });
+    cluster.nodes().into_iter().for_each(has_all_but_the_nested_queue);
+    declare_the_nested_queue(cluster.node(1));
+    cluster.nodes().into_iter().for_each(|node| assert_eq!(Wire::open(node).ready("deep"), 0));
 }

@@ -123,7 +123,7 @@ fn browsers_selectors_and_topics_are_refused_where_messages_would_be_lost() {
     let selector = filter(b"\x80\0\0\x46\x8c\0\0\0\x04", "a = 1");
     let named_selector = |expression| filter(&symbol("apache.org:selector-filter:string"), expression);
     let sql = filter(&symbol("amqp:sql-filter"), "a = 1");
-    let cases: [(&str, [&[u8]; 3], Option<&str>); 13] = [
+    let cases: [(_, [&[u8]; 3], _); 13] = [
         ("/queues/q", [&copy, NULL, NULL], Some("Browsing")),
         ("q", [&copy, NULL, NULL], Some("Browsing")),
         ("/amq/queue/q", [&copy, NULL, NULL], Some("Browsing")),

@@ -393,7 +393,7 @@ fn change(vhost: &str, op: AdminOp) -> Step {
 fn text<'a>(item: &'a Item, field: &str) -> Result<&'a str, AdminError> {
     let is_name = !matches!(field, "configure" | "write" | "read");
     match item.get(field) {
-        Some(Value::String(text)) if is_name && text.len() > u8::MAX.into() => {
+        Some(Value::String(text)) if is_name && text.len() > amqp::MAX_NAME_BYTES => {
             Err(AdminError::Invalid(format!("'{field}' is longer than 255 bytes")))
         }
         Some(Value::String(text)) => Ok(text),
@@ -420,7 +420,9 @@ fn boolean(item: &Item, field: &str, default: bool) -> bool {
 fn arguments(item: &Item) -> Result<FieldTable, AdminError> {
     match item.get("arguments") {
         None | Some(Value::Null) => Ok(FieldTable::default()),
-        Some(Value::Object(arguments)) => Ok(values::table(arguments)),
+        Some(Value::Object(arguments)) => values::bounded_table(arguments)
+            .map(FieldTable::from)
+            .map_err(|error| AdminError::Invalid(format!("'arguments': {error}"))),
         // An empty list is what some tools write for no arguments.
         Some(Value::Array(arguments)) if arguments.is_empty() => Ok(FieldTable::default()),
         Some(_) => Err(AdminError::Invalid("'arguments' is no object".to_owned())),

@@ -3,7 +3,7 @@
 //! They come as a map that is kept beside the message, and into it when it leaves its queue again: for clients of 1.0 they are annotations, in front of all others as
 //! with RabbitMQ, and for those of 0-9-1 headers, if they are no lists, maps or arrays.
 
-use amqp::{Properties, PropertiesBuilder, TableWriter};
+use amqp::{MAX_NAME_BYTES, Properties, PropertiesBuilder, TableWriter};
 use bytes::{Bytes, BytesMut};
 
 use super::from_client::put_value;
@@ -17,8 +17,6 @@ const OF_THE_SERVER: [&str; 7] =
     ["x-routing-key", "x-exchange", "x-delivery-count", "x-acquired-count", "x-stream-offset", DEATHS, OPT_DEATHS];
 /// The same of names that begin so.
 const OF_DEATHS: [&str; 2] = ["x-first-death-", "x-last-death-"];
-/// Longest name of a header, in bytes.
-const SHORT: usize = 255;
 
 /// The annotations of an outcome that are added to the message: those whose names begin with `x-`, as all others are reserved (section 3.2.10 of the specification).
 /// `None`: there is none, or what there is is malformed.
@@ -80,7 +78,7 @@ pub fn annotated(properties: Properties<'_>, body: &Bytes, added: &[u8]) -> Vec<
     table.copy_without(headers, &names);
     for (key, value) in added.pairs() {
         let is_simple = !matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_) | Value::Described(_));
-        if let Some(name) = key.text().filter(|name| is_simple && name.len() <= SHORT) {
+        if let Some(name) = key.text().filter(|name| is_simple && name.len() <= MAX_NAME_BYTES) {
             put_value(value, &mut |value| table.put(name, value));
         }
     }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use amqp::{ArrayWriter, PropertiesBuilder, RawValue, TableWriter};
+use amqp::{ArrayWriter, MAX_NAME_BYTES, PropertiesBuilder, RawValue, TableWriter};
 
 use super::kept::plain_data;
 use super::{AMQP10_TYPE, DEATHS, Kept, OPT_DEATHS, death, urn};
@@ -10,8 +10,6 @@ use crate::address;
 use crate::message::Message;
 use crate::value::{Items, Value};
 
-/// Longest short string of 0-9-1, in bytes: names of headers, and most properties.
-const SHORT: usize = 255;
 /// Properties with a delivery mode alone, which is 2 (AMQP 0-9-1 section 4.2.6.1).
 const DURABLE: [u8; 3] = [0x10, 0, 2];
 /// Annotations that say what this server wrote there itself when the message came to a client.
@@ -72,11 +70,11 @@ fn properties(message: &Message<'_>) -> Vec<u8> {
     if let Some(id) = id(properties.correlation_id, "x-correlation-id", &mut headers) {
         builder = builder.set_correlation_id(id.as_bytes());
     }
-    let is_text = |text: &&[u8]| text.len() <= SHORT && !text.contains(&0) && str::from_utf8(text).is_ok();
+    let is_text = |text: &&[u8]| text.len() <= MAX_NAME_BYTES && !text.contains(&0) && str::from_utf8(text).is_ok();
     if let Some(user) = properties.user_id.filter(is_text) {
         builder = builder.set_user_id(user);
     }
-    let short = |text: Option<&str>| text.filter(|text| text.len() <= SHORT).map(str::to_owned);
+    let short = |text: Option<&str>| text.filter(|text| text.len() <= MAX_NAME_BYTES).map(str::to_owned);
     let reply_to = short(properties.reply_to).and_then(|address| match address.strip_prefix("/queues/") {
         Some(queue) => address::decode(queue).map(Cow::into_owned),
         None => Some(address),
@@ -116,7 +114,7 @@ fn properties(message: &Message<'_>) -> Vec<u8> {
 /// Annotations and application properties as headers; where two have the same name, the first counts.
 fn headers<'a>(message: &Message<'a>) -> Vec<(&'a str, Header<'a>)> {
     let of_annotation = |(key, value): (Value<'a>, Value<'a>)| {
-        let name = key.text().filter(|name| name.len() <= SHORT)?;
+        let name = key.text().filter(|name| name.len() <= MAX_NAME_BYTES)?;
         match name {
             "x-cc" => Some(("CC", Header::Value(value))),
             "x-opt-rabbitmq-received-time" => match value {
@@ -130,7 +128,7 @@ fn headers<'a>(message: &Message<'a>) -> Vec<(&'a str, Header<'a>)> {
         }
     };
     let of_application = |(key, value): (Value<'a>, Value<'a>)| match key {
-        Value::String(name) if name.len() <= SHORT => Some((name, Header::Value(value))),
+        Value::String(name) if name.len() <= MAX_NAME_BYTES => Some((name, Header::Value(value))),
         _ => None,
     };
     let annotations = message.annotations.pairs().filter_map(of_annotation);
@@ -142,7 +140,7 @@ fn id<'a>(id: Value<'a>, header: &'a str, headers: &mut Vec<(&'a str, Header<'a>
     match id {
         Value::Uuid(uuid) => Some(urn(uuid).into()),
         Value::Ulong(number) => Some(number.to_string().into()),
-        Value::String(text) if text.len() <= SHORT => Some(text.into()),
+        Value::String(text) if text.len() <= MAX_NAME_BYTES => Some(text.into()),
         Value::String(_) | Value::Binary(_) => {
             headers.push((header, Header::Value(id)));
             None
@@ -169,7 +167,9 @@ fn table(mut headers: Vec<(&str, Header<'_>)>) -> TableWriter {
 }
 
 /// Hands `put` a value as a field of a table. Characters and decimal numbers have no type there that RabbitMQ would use, and are left out.
-pub fn put_value(value: Value<'_>, put: &mut dyn FnMut(RawValue<'_>)) {
+///
+/// It recurses, so the value must have passed [`Value::check`].
+pub(super) fn put_value(value: Value<'_>, put: &mut dyn FnMut(RawValue<'_>)) {
     put(match value {
         Value::Null => RawValue::Void,
         Value::Bool(value) => RawValue::Bool(value),
@@ -194,7 +194,7 @@ pub fn put_value(value: Value<'_>, put: &mut dyn FnMut(RawValue<'_>)) {
         Value::Map(map) => {
             let mut table = TableWriter::new();
             for (key, value) in map.pairs() {
-                if let Some(name) = key.text().filter(|name| name.len() <= SHORT) {
+                if let Some(name) = key.text().filter(|name| name.len() <= MAX_NAME_BYTES) {
                     put_value(value, &mut |value| table.put(name, value));
                 }
             }

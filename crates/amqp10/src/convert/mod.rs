@@ -24,12 +24,14 @@ mod death;
 mod from_client;
 mod heads;
 mod kept;
+mod table;
 mod to_client;
 
 pub use annotate::{added_annotations, annotated, merged_annotations};
-pub use from_client::{from_client, put_value};
+pub use from_client::from_client;
 pub use heads::LastHead;
 pub use kept::Kept;
+pub use table::{InvalidTable, to_table};
 pub use to_client::{Outgoing, Payload, from_table_value, to_client};
 
 /// The type of a message whose body is encoded as AMQP 1.0 does it.

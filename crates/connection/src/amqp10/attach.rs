@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use amqp::methods::{AMQPClass, basic, queue as queue_class};
-use amqp::{AMQPValue, Exception, FieldTable, MethodId};
+use amqp::{AMQPValue, Exception, FieldTable, LimitError, MethodId, Name, ShortString, short_string};
 use amqp10::address::{self, Source, Target};
 use amqp10::filter::Filters;
 use amqp10::performative::Attach;
@@ -68,6 +68,12 @@ impl From<Error> for Refusal {
     }
 }
 
+impl From<LimitError> for Refusal {
+    fn from(error: LimitError) -> Self {
+        refused(Condition::InvalidField, format!("Attach refused: {error}"))
+    }
+}
+
 impl From<Fault10> for Refusal {
     fn from(fault: Fault10) -> Self {
         Self::Fault(fault)
@@ -75,9 +81,9 @@ impl From<Fault10> for Refusal {
 }
 
 /// A declare of a queue, as an address of version 1 or a dynamic link means it. Without a name the server makes one up.
-fn declare(name: &str, durable: bool, exclusive: bool) -> AMQPClass {
+fn declare(name: &Name, durable: bool, exclusive: bool) -> AMQPClass {
     AMQPClass::Queue(queue_class::AMQPMethod::Declare(queue_class::Declare {
-        queue: name.into(),
+        queue: name.to_short(),
         durable,
         exclusive,
         ..queue_class::Declare::default()
@@ -85,16 +91,16 @@ fn declare(name: &str, durable: bool, exclusive: bool) -> AMQPClass {
 }
 
 /// The queue that a step is for has its name now.
-fn name_queue(step: &mut AMQPClass, name: &str) {
+fn name_queue(step: &mut AMQPClass, name: &ShortString) {
     let queue = match step {
         AMQPClass::Queue(queue_class::AMQPMethod::Bind(bind)) => &mut bind.queue,
         AMQPClass::Basic(basic::AMQPMethod::Consume(consume)) => &mut consume.queue,
         _ => return,
     };
-    *queue = name.into();
+    *queue = name.clone();
 }
 
-fn consume(link: &LinkRequest, queue: &str) -> AMQPClass {
+fn consume(link: &LinkRequest, queue: &Name) -> AMQPClass {
     let mut arguments = FieldTable::default();
     for (property, argument) in
         [("rabbitmq:priority", "x-priority"), ("rabbitmq:consumer-timeout", "x-consumer-timeout")]
@@ -108,7 +114,7 @@ fn consume(link: &LinkRequest, queue: &str) -> AMQPClass {
     }
     stream_filters::add_arguments(&link.source(), &mut arguments);
     AMQPClass::Basic(basic::AMQPMethod::Consume(basic::Consume {
-        queue: queue.into(),
+        queue: queue.to_short(),
         consumer_tag: link.handle.to_string().as_str().into(),
         no_ack: link.is_settled(),
         arguments,
@@ -161,7 +167,7 @@ impl Session {
             }
             self.check_write("")?;
             let sender = Sender { exchange: Some(String::new()), key: Key::Queue, temporary: None };
-            let steps = vec![declare("", false, true)];
+            let steps = vec![declare(&Name::default(), false, true)];
             return self.begin_attaching(number, link, steps, Purpose::Send(sender));
         }
         let (found, durable) = (self.find_target(&target)?, target.durable > 0);
@@ -173,7 +179,7 @@ impl Session {
         if let Some(queue) = queue {
             if queue.is_declared {
                 semantics::check_queue_target(&target)?;
-                steps.extend(self.declare_missing(&queue.name, durable));
+                steps.extend(self.declare_missing(&Name::new(&queue.name)?, durable));
             } else {
                 self.check_queue(&queue.name)?;
             }
@@ -199,7 +205,7 @@ impl Session {
     }
 
     /// What an address of version 1 does for a queue that is not there. One that is there is taken as it is.
-    fn declare_missing(&self, name: &str, durable: bool) -> Option<AMQPClass> {
+    fn declare_missing(&self, name: &Name, durable: bool) -> Option<AMQPClass> {
         let is_missing = self.vhost().read().find_queue(name).is_none();
         is_missing.then(|| declare(name, durable, false))
     }
@@ -247,7 +253,7 @@ impl Session {
         }
         let credit = Purpose::Receive(Arc::default());
         if source.wants_answers() && link.is_settled() {
-            let steps = vec![consume(link, direct_reply::PSEUDO_QUEUE)];
+            let steps = vec![consume(link, &Name::new(direct_reply::PSEUDO_QUEUE)?)];
             return self.begin_attaching(number, link, steps, Purpose::ReceiveReplies);
         }
         if source.dynamic {
@@ -255,7 +261,7 @@ impl Session {
                 return Err(refused(Condition::NotImplemented, "Dynamic source not supported"));
             }
             semantics::check_source(&source, SourceNode::Subscription)?;
-            let steps = vec![consume(link, ""), declare("", false, true)];
+            let steps = vec![consume(link, &Name::default()), declare(&Name::default(), false, true)];
             return self.begin_attaching(number, link, steps, credit);
         }
         let Value::String(address) = source.address else { return Err(bad_address(source.address)) };
@@ -265,32 +271,32 @@ impl Session {
             self.check_read(&queue)?;
             self.check_owner(&queue)?;
             self.check_semantics(&source, &queue)?;
-            return self.begin_attaching(number, link, vec![consume(link, &queue)], credit);
+            return self.begin_attaching(number, link, vec![consume(link, &Name::new(&queue)?)], credit);
         }
         self.check_version_1(address)?;
         let durable = source.durable > 0;
         let steps = match address::old_source(address).ok_or_else(|| bad_address(source.address))? {
             Source::Queue(queue) if queue.is_declared => {
                 self.check_semantics(&source, &queue.name)?;
-                let declare = self.declare_missing(&queue.name, durable);
-                std::iter::once(consume(link, &queue.name)).chain(declare).collect()
+                let declare = self.declare_missing(&Name::new(&queue.name)?, durable);
+                std::iter::once(consume(link, &Name::new(&queue.name)?)).chain(declare).collect()
             }
             Source::Queue(queue) => {
                 self.check_queue(&queue.name)?;
                 self.check_read(&queue.name)?;
                 self.check_owner(&queue.name)?;
                 self.check_semantics(&source, &queue.name)?;
-                vec![consume(link, &queue.name)]
+                vec![consume(link, &Name::new(&queue.name)?)]
             }
             Source::Binding { exchange, key } => {
                 semantics::check_source(&source, SourceNode::Subscription)?;
                 let bind = queue_class::Bind {
-                    exchange: exchange.as_str().into(),
-                    routing_key: key.as_str().into(),
+                    exchange: short_string(&exchange)?,
+                    routing_key: short_string(&key)?,
                     ..queue_class::Bind::default()
                 };
                 let bind = AMQPClass::Queue(queue_class::AMQPMethod::Bind(bind));
-                vec![consume(link, ""), bind, declare("", durable, false)]
+                vec![consume(link, &Name::default()), bind, declare(&Name::default(), durable, false)]
             }
         };
         self.begin_attaching(number, link, steps, credit)
@@ -361,7 +367,7 @@ impl Session {
                     Purpose::Receive(_) | Purpose::ReceiveReplies => attaching.link.source().dynamic,
                 };
                 attaching.temporary = is_dynamic.then(|| ok.queue.as_str().into());
-                attaching.steps.iter_mut().for_each(|step| name_queue(step, ok.queue.as_str()));
+                attaching.steps.iter_mut().for_each(|step| name_queue(step, &ok.queue));
             }
             Ok(_) => {}
             Err(exception) => {

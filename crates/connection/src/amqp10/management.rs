@@ -179,7 +179,7 @@ impl Session {
     ) -> Result<(), Fault10> {
         let response = match answer {
             Ok(ok) => self.describe_answer(&request.then, ok),
-            Err(exception) if exception.code == ReplyCode::AccessRefused && !exception.text.contains("limit") => {
+            Err(exception) if exception.code == ReplyCode::AccessRefused => {
                 return Err(Said::Session(error_of(&exception)).into());
             }
             Err(exception) => request.then.refusal(&exception),

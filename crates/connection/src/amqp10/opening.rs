@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use amqp::FieldTable;
 use amqp::methods::connection::Open as OpenMethod;
-use amqp::{FieldTable, RawTable, TableWriter};
 use amqp10::convert::LastHead;
-use amqp10::convert::put_value;
+use amqp10::convert::to_table;
 use amqp10::frame::{AMQP_HEADER, FrameDecoder, FrameKind, SASL_HEADER};
 use amqp10::opening::{Limits, LoginOutcome, agree, login, login_outcome, offer_mechanisms, opened};
 use amqp10::performative::Open;
@@ -147,11 +147,6 @@ impl Session {
 
 /// What a client says of itself, as listings have it.
 fn table_of(open: &Open<'_>) -> FieldTable {
-    let mut table = TableWriter::new();
-    for (key, value) in open.properties.pairs() {
-        if let Some(name) = key.text() {
-            put_value(value, &mut |value| table.put(name, value));
-        }
-    }
-    RawTable::new(&table.finish()).to_table()
+    // The properties are informational, so a client whose properties exceed a limit is listed without them.
+    to_table(open.properties).unwrap_or_default().into()
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::{Exception, MethodId, Properties, ReplyCode};
+use amqp::{Exception, MAX_NAME_BYTES, MethodId, Properties, ReplyCode};
 use amqp10::convert::from_client;
 use amqp10::message::{Message, term};
 use amqp10::performative::Transfer;
@@ -20,8 +20,6 @@ use super::{Fault10, Link, error_of, rights};
 use crate::confirms::Confirm;
 use crate::session::Session;
 
-/// Longest name of an exchange, and longest routing key, in bytes.
-const SHORT: usize = 255;
 /// By how much a message typically grows when it is converted.
 const CONVERSION_BYTES: usize = 64;
 
@@ -170,8 +168,8 @@ impl Session {
             let text = format!("bad value for 'x-cc' message-annotation: {}", term(copies));
             return Err(refuse_address(Error::new(Condition::InvalidField, text)));
         }
-        if exchange.len() > SHORT || key.len() > SHORT {
-            let text = format!("exchange and routing key may have {SHORT} bytes each");
+        if exchange.len() > MAX_NAME_BYTES || key.len() > MAX_NAME_BYTES {
+            let text = format!("exchange and routing key may have {MAX_NAME_BYTES} bytes each");
             return Err(refuse_address(Error::new(Condition::InvalidField, text)));
         }
         let mut bytes = Vec::with_capacity(arrived.message.len() + exchange.len() + key.len() + CONVERSION_BYTES);

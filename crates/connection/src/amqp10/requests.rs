@@ -1,9 +1,9 @@
 //! Requests to `/management`, and the methods of AMQP 0-9-1 that they stand for. Checks, status codes and texts are RabbitMQ's.
 
 use amqp::methods::{AMQPClass, exchange, queue};
-use amqp::{Exception, FieldTable, MethodId, RawTable, ReplyCode, TableWriter};
+use amqp::{Exception, FieldTable, LimitError, MethodId, Name, ReplyCode, TableWriter, short_string};
 use amqp10::address::{decode, encode as quote};
-use amqp10::convert::{from_table_value, put_value};
+use amqp10::convert::{from_table_value, to_table};
 use amqp10::encode::{self, Writer};
 use amqp10::message::{binary_term, term};
 use amqp10::value::{Items, Value};
@@ -16,11 +16,14 @@ use super::{Fault10, rights};
 use crate::direct_reply;
 use crate::session::Session;
 
+/// Longest path with its query, in bytes. A binding with three percent-encoded names of the greatest length takes 2,400.
+const MAX_PATH_BYTES: usize = 4096;
+
 /// What the answer to a method becomes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Then {
     /// The queue, with its numbers. `is_new`: it was not there before.
-    Queue { name: String, is_new: bool, durable: Option<bool> },
+    Queue { name: Name, is_new: bool, durable: Option<bool> },
     /// The requester behind an address of direct replies still waits.
     Requester,
     /// How many messages went.
@@ -56,6 +59,12 @@ impl From<Fault10> for Answered {
     }
 }
 
+impl From<LimitError> for Answered {
+    fn from(error: LimitError) -> Self {
+        no("400", error.to_string())
+    }
+}
+
 type Understood = Result<(AMQPClass, Then), Answered>;
 
 fn no(status: &'static str, text: impl AsRef<str>) -> Answered {
@@ -63,8 +72,9 @@ fn no(status: &'static str, text: impl AsRef<str>) -> Answered {
 }
 
 /// A segment of a path.
-fn name_in(segment: &str) -> Result<String, Answered> {
-    decode(segment).map(String::from).ok_or_else(|| no("400", format!("bad path segment '{segment}'")))
+fn name_in(segment: &str) -> Result<Name, Answered> {
+    let name = decode(segment).ok_or_else(|| no("400", format!("bad path segment '{segment}'")))?;
+    Ok(Name::new(&name)?)
 }
 
 fn refuse_line_ends(name: &str) -> Result<(), Answered> {
@@ -76,15 +86,18 @@ fn refuse_line_ends(name: &str) -> Result<(), Answered> {
 
 /// A binding that a request speaks of.
 struct Bound {
-    source: String,
+    source: Name,
     kind: DestinationKind,
-    destination: String,
-    key: String,
+    destination: Name,
+    key: Name,
 }
 
 impl Session {
     /// Finds out what a request wants.
     pub(super) fn understand(&mut self, method: &str, path: &str, body: Items<'_>) -> Understood {
+        if path.len() > MAX_PATH_BYTES {
+            return Err(no("400", format!("path exceeds the maximum of {MAX_PATH_BYTES} bytes")));
+        }
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let segments: Vec<&str> = path.strip_prefix('/').unwrap_or(path).split('/').collect();
         match (method, segments.as_slice()) {
@@ -94,7 +107,7 @@ impl Session {
                 let queue = name_in(queue)?;
                 rights(self.authorize(Resource::Queue(&queue), Permission::Read, MethodId::QUEUE_PURGE))?;
                 self.find(&queue).ok_or_else(|| no("404", format!("no {}", self.vhost().read().queue_text(&queue))))?;
-                let purge = queue::Purge { queue: queue.as_str().into(), nowait: false };
+                let purge = queue::Purge { queue: queue.to_short(), nowait: false };
                 Ok((AMQPClass::Queue(queue::AMQPMethod::Purge(purge)), Then::Count))
             }
             ("DELETE", ["queues", queue]) => {
@@ -104,7 +117,7 @@ impl Session {
                     return Err(Answered::Now(count(0)));
                 }
                 rights(self.authorize(Resource::Queue(&queue), Permission::Configure, MethodId::QUEUE_DELETE))?;
-                let delete = queue::Delete { queue: queue.as_str().into(), ..queue::Delete::default() };
+                let delete = queue::Delete { queue: queue.to_short(), ..queue::Delete::default() };
                 Ok((AMQPClass::Queue(queue::AMQPMethod::Delete(delete)), Then::Count))
             }
             ("PUT", ["exchanges", exchange]) => self.put_exchange(name_in(exchange)?, body),
@@ -117,7 +130,7 @@ impl Session {
                     Permission::Configure,
                     MethodId::EXCHANGE_DELETE,
                 ))?;
-                let delete = exchange::Delete { exchange: exchange.as_str().into(), ..exchange::Delete::default() };
+                let delete = exchange::Delete { exchange: exchange.to_short(), ..exchange::Delete::default() };
                 Ok((AMQPClass::Exchange(exchange::AMQPMethod::Delete(delete)), Then::Done))
             }
             ("POST", ["bindings"]) => {
@@ -135,8 +148,8 @@ impl Session {
         self.vhost().read().find_queue(queue).cloned()
     }
 
-    fn get_queue(&mut self, name: String) -> Understood {
-        let declare = queue::Declare { queue: name.as_str().into(), passive: true, ..queue::Declare::default() };
+    fn get_queue(&mut self, name: Name) -> Understood {
+        let declare = queue::Declare { queue: name.to_short(), passive: true, ..queue::Declare::default() };
         let declare = AMQPClass::Queue(queue::AMQPMethod::Declare(declare));
         if name.starts_with(direct_reply::PSEUDO_QUEUE) {
             return Ok((declare, Then::Requester));
@@ -150,8 +163,8 @@ impl Session {
         Ok((declare, Then::Queue { name, is_new: false, durable }))
     }
 
-    fn put_queue(&mut self, name: String, body: Items<'_>) -> Understood {
-        let mut declare = queue::Declare { queue: name.as_str().into(), durable: true, ..queue::Declare::default() };
+    fn put_queue(&mut self, name: Name, body: Items<'_>) -> Understood {
+        let mut declare = queue::Declare { queue: name.to_short(), durable: true, ..queue::Declare::default() };
         for (key, value) in body.pairs() {
             match (key.text(), value) {
                 (Some("durable"), Value::Bool(durable)) => declare.durable = durable,
@@ -174,9 +187,9 @@ impl Session {
         Ok((AMQPClass::Queue(queue::AMQPMethod::Declare(declare)), then))
     }
 
-    fn put_exchange(&mut self, name: String, body: Items<'_>) -> Understood {
+    fn put_exchange(&mut self, name: Name, body: Items<'_>) -> Understood {
         let mut declare = exchange::Declare {
-            exchange: name.as_str().into(),
+            exchange: name.to_short(),
             kind: "direct".into(),
             durable: true,
             ..exchange::Declare::default()
@@ -186,7 +199,7 @@ impl Session {
                 (Some("durable"), Value::Bool(durable)) => declare.durable = durable,
                 (Some("auto_delete"), Value::Bool(auto_delete)) => declare.auto_delete = auto_delete,
                 (Some("internal"), Value::Bool(internal)) => declare.internal = internal,
-                (Some("type"), Value::String(kind)) => declare.kind = kind.into(),
+                (Some("type"), Value::String(kind)) => declare.kind = short_string(kind)?,
                 (Some("arguments"), Value::Map(arguments)) => declare.arguments = table(arguments)?,
                 _ => return Err(no("400", format!("bad exchange property {{{},{}}}", term(key), term(value)))),
             }
@@ -230,7 +243,7 @@ impl Session {
     }
 
     fn get_bindings(&mut self, query: &str) -> Understood {
-        let mut fields: Vec<(&str, String)> = Vec::new();
+        let mut fields: Vec<(&str, Name)> = Vec::new();
         for field in query.split('&').filter(|field| !field.is_empty()) {
             let (name, value) = field.split_once('=').unwrap_or((field, ""));
             fields.push((name, name_in(&value.replace('+', "%20"))?));
@@ -278,7 +291,7 @@ impl Session {
             "dste" => DestinationKind::Exchange,
             _ => return Err(bad()),
         };
-        let name = |text| decode(text).map(String::from).ok_or_else(bad);
+        let name = |text| Ok::<_, Answered>(Name::new(&decode(text).ok_or_else(bad)?)?);
         let bound = Bound { source: name(source)?, kind, destination: name(destination)?, key: name(key)? };
         self.check_binding(&bound)?;
         let arguments = self.arguments_of(&bound).into_iter().find(|arguments| hash_of(arguments) == hash);
@@ -368,14 +381,7 @@ fn count(messages: u32) -> Response {
 
 /// Arguments as a table.
 fn table(arguments: Items<'_>) -> Result<FieldTable, Answered> {
-    let mut table = TableWriter::new();
-    for (key, value) in arguments.pairs() {
-        let Some(name) = key.text() else {
-            return Err(no("400", format!("unsupported argument {{{},{}}}", term(key), term(value))));
-        };
-        put_value(value, &mut |value| table.put(name, value));
-    }
-    Ok(RawTable::new(&table.finish()).to_table())
+    to_table(arguments).map(FieldTable::from).map_err(|error| no("400", error.to_string()))
 }
 
 fn write_arguments(map: &mut Writer<'_>, arguments: &FieldTable) {
@@ -422,14 +428,14 @@ fn binding_in(body: Items<'_>) -> Result<(Bound, FieldTable), Answered> {
     let (mut source, mut key, mut destination, mut arguments) = (None, None, None, FieldTable::default());
     for (field, value) in body.pairs() {
         match (field.text(), value) {
-            (Some("source"), Value::String(name)) => source = Some(name.to_owned()),
+            (Some("source"), Value::String(name)) => source = Some(Name::new(name)?),
             (Some("destination_queue"), Value::String(name)) => {
-                destination = Some((DestinationKind::Queue, name.to_owned()));
+                destination = Some((DestinationKind::Queue, Name::new(name)?));
             }
             (Some("destination_exchange"), Value::String(name)) => {
-                destination = Some((DestinationKind::Exchange, name.to_owned()));
+                destination = Some((DestinationKind::Exchange, Name::new(name)?));
             }
-            (Some("binding_key"), Value::String(name)) => key = Some(name.to_owned()),
+            (Some("binding_key"), Value::String(name)) => key = Some(Name::new(name)?),
             (Some("arguments"), Value::Map(found)) => arguments = table(found)?,
             _ => return Err(no("400", format!("bad binding field {{{},{}}}", term(field), term(value)))),
         }
@@ -443,19 +449,19 @@ fn binding_in(body: Items<'_>) -> Result<(Bound, FieldTable), Answered> {
 }
 
 fn bind(bound: &Bound, arguments: FieldTable) -> AMQPClass {
-    let (source, destination, key) = (bound.source.as_str(), bound.destination.as_str(), bound.key.as_str());
+    let (source, destination, key) = (bound.source.to_short(), bound.destination.to_short(), bound.key.to_short());
     match bound.kind {
         DestinationKind::Queue => AMQPClass::Queue(queue::AMQPMethod::Bind(queue::Bind {
-            queue: destination.into(),
-            exchange: source.into(),
-            routing_key: key.into(),
+            queue: destination,
+            exchange: source,
+            routing_key: key,
             nowait: false,
             arguments,
         })),
         DestinationKind::Exchange => AMQPClass::Exchange(exchange::AMQPMethod::Bind(exchange::Bind {
-            destination: destination.into(),
-            source: source.into(),
-            routing_key: key.into(),
+            destination,
+            source,
+            routing_key: key,
             nowait: false,
             arguments,
         })),
@@ -463,18 +469,18 @@ fn bind(bound: &Bound, arguments: FieldTable) -> AMQPClass {
 }
 
 fn unbind(bound: &Bound, arguments: FieldTable) -> AMQPClass {
-    let (source, destination, key) = (bound.source.as_str(), bound.destination.as_str(), bound.key.as_str());
+    let (source, destination, key) = (bound.source.to_short(), bound.destination.to_short(), bound.key.to_short());
     match bound.kind {
         DestinationKind::Queue => AMQPClass::Queue(queue::AMQPMethod::Unbind(queue::Unbind {
-            queue: destination.into(),
-            exchange: source.into(),
-            routing_key: key.into(),
+            queue: destination,
+            exchange: source,
+            routing_key: key,
             arguments,
         })),
         DestinationKind::Exchange => AMQPClass::Exchange(exchange::AMQPMethod::Unbind(exchange::Unbind {
-            destination: destination.into(),
-            source: source.into(),
-            routing_key: key.into(),
+            destination,
+            source,
+            routing_key: key,
             nowait: false,
             arguments,
         })),
@@ -482,7 +488,7 @@ fn unbind(bound: &Bound, arguments: FieldTable) -> AMQPClass {
 }
 
 /// RabbitMQ shows the query as a map of Erlang, in lines of 80 characters.
-fn missing_destination(fields: &[(&str, String)]) -> String {
+fn missing_destination(fields: &[(&str, Name)]) -> String {
     const TEXT: &str = "missing 'dste' or 'dstq' in query: #{";
     const LINE: usize = 80;
     let fields: Vec<String> = fields

@@ -4,6 +4,7 @@ use amqp::{AMQPValue, FieldArray, ShortString};
 use proptest::prelude::*;
 
 use super::*;
+use crate::EncodedChange;
 
 fn name() -> impl Strategy<Value = Box<str>> {
     prop_oneof!["[a-zä.]{0,12}", "[a-z]{255}"].prop_map(String::into_boxed_str)
@@ -16,6 +17,11 @@ fn table() -> impl Strategy<Value = FieldTable> {
         any::<bool>().prop_map(AMQPValue::Boolean),
         "[a-z]{0,8}".prop_map(|text| AMQPValue::LongString(text.into())),
         Just(AMQPValue::Void),
+        any::<i8>().prop_map(AMQPValue::ShortShortInt),
+        any::<u16>().prop_map(AMQPValue::ShortUInt),
+        any::<u64>().prop_map(AMQPValue::Timestamp),
+        (-1e300..1e300).prop_map(AMQPValue::Double),
+        any::<Vec<u8>>().prop_map(|bytes| AMQPValue::ByteArray(bytes.into())),
     ];
     let value = value.prop_recursive(3, 12, 4, |inner| {
         proptest::collection::vec(inner, 0..4).prop_map(|items| AMQPValue::FieldArray(FieldArray::from(items)))
@@ -79,6 +85,11 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
             let home = cluster_op::OwnerNode { run, member: connection };
             ClusterOp::DeclareQueue { declare, home, owner: Some(topology::ConnectionId(connection)) }.into()
         }),
+        (name(), any::<bool>(), any::<bool>(), table()).prop_map(|(name, auto_delete, internal, arguments)| {
+            ClusterOp::DeclareExchange { name, kind: ExchangeKind::Topic, auto_delete, internal, arguments }.into()
+        }),
+        any::<u64>().prop_map(|member| ClusterOp::RemoveNode { member }.into()),
+        Just(ClusterOp::Nothing.into()),
         admin_op::tests::admin_op().prop_map(Op::from),
     ]
 }
@@ -93,7 +104,72 @@ fn entry(changes: &[Change]) -> BytesMut {
     out
 }
 
+/// Wraps a value in tables (`true`) and arrays, the innermost first.
+fn nested(levels: &[bool]) -> FieldTable {
+    let table_of = |value| FieldTable::from(std::collections::BTreeMap::from([(ShortString::from("a"), value)]));
+    table_of(levels.iter().fold(AMQPValue::Void, |value, is_table| match is_table {
+        true => AMQPValue::FieldTable(table_of(value)),
+        false => AMQPValue::FieldArray(vec![value].into()),
+    }))
+}
+
+/// Every change that has both names and arguments.
+fn changes_with(name: &str, arguments: &FieldTable) -> Vec<Change> {
+    let (name, arguments) = (|| Box::from(name), || arguments.clone());
+    let binding = |[destination, source, routing_key]: [Box<str>; 3]| Binding {
+        destination,
+        source,
+        routing_key,
+        arguments: arguments(),
+    };
+    let queue = || DeclareQueue { id: QueueId(1), shard: 0, name: name(), auto_delete: false, arguments: arguments() };
+    let (kind, auto_delete, internal) = (ExchangeKind::Direct, false, false);
+    let ops = [
+        Op::DeclareExchange { name: name(), kind, auto_delete, internal, arguments: arguments() },
+        ClusterOp::DeclareExchange { name: name(), kind, auto_delete, internal, arguments: arguments() }.into(),
+        Op::DeclareQueue(queue()),
+        ClusterOp::DeclareQueue { declare: queue(), home: cluster_op::OwnerNode { run: 1, member: 2 }, owner: None }
+            .into(),
+        Op::BindQueue(binding([name(), "x".into(), "".into()])),
+        Op::UnbindQueue(binding(["q".into(), name(), "".into()])),
+        Op::BindExchange(binding([name(), "x".into(), name()])),
+        Op::UnbindExchange(binding(["y".into(), name(), name()])),
+    ];
+    ops.into_iter().map(|op| Change { vhost: "/".into(), op }).collect()
+}
+
+#[test]
+fn a_committed_change_that_is_nested_too_deep_is_skipped_and_named() {
+    let next = Change { vhost: "/".into(), op: Op::DeleteQueue { id: QueueId(7) } };
+    for change in changes_with("deep", &nested(&[false; 70])) {
+        let decoded = decode_entry(&entry(&[change, next.clone()])).expect("the entry is readable");
+        let [Change { op: Op::Cluster(first), .. }, second] = &decoded[..] else { panic!("{decoded:?}") };
+        assert!(matches!(&**first, ClusterOp::Rejected { reason } if reason.contains("\"deep\"")), "{first:?}");
+        assert_eq!(*second, next);
+    }
+}
+
 proptest! {
+    #[test]
+    fn a_change_is_accepted_exactly_within_the_limits_and_then_decodes_to_itself(
+        name_bytes in 250_usize..260,
+        levels in proptest::collection::vec(any::<bool>(), 58..70),
+    ) {
+        for change in changes_with(&"n".repeat(name_bytes), &nested(&levels)) {
+            let encoded = EncodedChange::new(&change);
+            prop_assert_eq!(encoded.is_ok(), name_bytes <= 255 && levels.len() < 64);
+            if let Ok(encoded) = encoded {
+                prop_assert_eq!(Changes(encoded.bytes()).collect::<Vec<_>>(), [Ok(change)]);
+            }
+        }
+    }
+
+    #[test]
+    fn every_valid_change_is_accepted(change in change()) {
+        let encoded = EncodedChange::new(&change).expect("within the limits");
+        prop_assert_eq!(Changes(encoded.bytes()).collect::<Vec<_>>(), [Ok(change)]);
+    }
+
     #[test]
     fn changes_are_read_as_written(changes in proptest::collection::vec(change(), 0..6)) {
         prop_assert_eq!(decode_entry(&entry(&changes)), Ok(changes));

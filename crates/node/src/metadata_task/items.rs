@@ -5,8 +5,8 @@
 //! | 1 | 129 |
 //! | 8, 8, .. | of each change the run of the node that asked, its number in that run, and the change as everywhere |
 
-use bytes::{Bytes, BytesMut};
-use metadata::{Change, Changes, ClusterOp, OpError};
+use bytes::Bytes;
+use metadata::{Change, Changes, ClusterOp, EncodedChange, Op, OpError};
 use replication::Payload;
 
 /// The first byte of an entry; no release writes so many formats of other entries.
@@ -17,12 +17,36 @@ pub(super) fn payload(changes: Vec<u8>) -> Payload {
 }
 
 /// A change as it is sent and logged: the run of the node that asks, its number in that run, and the change.
-pub(super) fn item(run: u64, number: u64, change: &Change) -> Bytes {
-    let mut item = BytesMut::new();
-    item.extend_from_slice(&run.to_le_bytes());
-    item.extend_from_slice(&number.to_le_bytes());
-    change.encode(&mut item);
-    item.freeze()
+pub(super) fn item(run: u64, number: u64, change: &EncodedChange) -> Bytes {
+    [&run.to_le_bytes(), &number.to_le_bytes(), change.bytes()].concat().into()
+}
+
+/// An item that changes nothing. It takes the place of a refused change, because the changes of a run apply only without gaps in their numbers.
+pub(super) fn placeholder(run: u64, number: u64) -> Bytes {
+    item(run, number, &EncodedChange::new(&of_nobody(ClusterOp::Nothing)).expect("it has no fields"))
+}
+
+/// The items from another node that may be proposed. An earlier release forwards changes that it cannot decode itself once they are committed.
+pub(super) fn decodable(forwarded: &Bytes) -> Vec<Bytes> {
+    let (mut items, mut start, mut accepted) = (Items(forwarded), 0, Vec::new());
+    while let Some(item) = items.next() {
+        let end = forwarded.len() - items.0.len();
+        match item {
+            Err(error) => tracing::error!(%error, "dropped metadata changes from another node that cannot be decoded"),
+            Ok((run, number, change)) => {
+                if let Op::Cluster(op) = &change.op
+                    && let ClusterOp::Rejected { reason } = &**op
+                {
+                    tracing::warn!("refused a metadata change from another node: {reason}");
+                    accepted.push(placeholder(run, number));
+                } else {
+                    accepted.push(forwarded.slice(start..end));
+                }
+            }
+        }
+        start = end;
+    }
+    accepted
 }
 
 /// The changes of an entry, with who asked for them.
@@ -61,4 +85,25 @@ impl Iterator for Items<'_> {
 /// A change that belongs to no virtual host.
 pub(super) fn of_nobody(change: ClusterOp) -> Change {
     Change { vhost: "".into(), op: change.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_proposes_only_what_every_node_can_decode() {
+        let good = |number| {
+            let change = EncodedChange::new(&of_nobody(ClusterOp::OwnerGone { run: 9 })).expect("valid");
+            item(1, number, &change)
+        };
+        let with_length = |bytes: Vec<u8>| [&(bytes.len() as u32).to_be_bytes(), &bytes[..]].concat();
+        let arrays = (0..70).fold(Vec::new(), |inner, _| [b"A".to_vec(), with_length(inner)].concat());
+        // Declares the direct exchange `x` in the virtual host `/`.
+        let declare = [b"\x01\x01\0/\x01x\0\0".to_vec(), with_length([b"\x01a", &arrays[..]].concat())].concat();
+        let numbers = [1_u64.to_le_bytes(), 2_u64.to_le_bytes()].concat();
+        let deep = [&numbers[..], &(declare.len() as u32).to_le_bytes(), &declare].concat();
+        let forwarded = [&good(1)[..], &deep, &good(3), b"cut off"].concat();
+        assert_eq!(decodable(&forwarded.into()), [good(1), placeholder(1, 2), good(3)]);
+    }
 }

@@ -181,10 +181,13 @@ fn declaration(term: &Term) -> Result<AMQPClass, String> {
     };
     let _ = (take("ticket"), take("nowait"));
     let arguments = take("arguments").map_or_else(|| Ok(FieldTable::default()), table)?;
-    let mut name = |field: &str| take(field).map_or_else(|| Ok(String::new()), |term| text(field, term));
+    let mut name = |field: &str| {
+        let name = take(field).map_or_else(|| Ok(String::new()), |term| text(field, term))?;
+        amqp::short_string(&name).map_err(|error| format!("{field}: {error}"))
+    };
     let class = match method.as_str() {
         "queue.declare" => {
-            let queue = name("queue")?.into();
+            let queue = name("queue")?;
             let mut flag = |name: &str| take(name).is_some_and(|term| plain(term) == true);
             let (passive, durable) = (flag("passive"), flag("durable"));
             let (exclusive, auto_delete) = (flag("exclusive"), flag("auto_delete"));
@@ -192,20 +195,18 @@ fn declaration(term: &Term) -> Result<AMQPClass, String> {
             AMQPClass::Queue(queue::AMQPMethod::Declare(declare))
         }
         "queue.bind" => {
-            let (queue, exchange) = (name("queue")?.into(), name("exchange")?.into());
-            let bind =
-                queue::Bind { queue, exchange, routing_key: name("routing_key")?.into(), nowait: false, arguments };
+            let (queue, exchange) = (name("queue")?, name("exchange")?);
+            let bind = queue::Bind { queue, exchange, routing_key: name("routing_key")?, nowait: false, arguments };
             AMQPClass::Queue(queue::AMQPMethod::Bind(bind))
         }
         "queue.unbind" => {
-            let (queue, exchange) = (name("queue")?.into(), name("exchange")?.into());
-            let unbind = queue::Unbind { queue, exchange, routing_key: name("routing_key")?.into(), arguments };
+            let (queue, exchange) = (name("queue")?, name("exchange")?);
+            let unbind = queue::Unbind { queue, exchange, routing_key: name("routing_key")?, arguments };
             AMQPClass::Queue(queue::AMQPMethod::Unbind(unbind))
         }
         "exchange.declare" => {
-            let exchange = name("exchange")?.into();
-            let kind =
-                Some(name("type")?).filter(|kind| !kind.is_empty()).unwrap_or_else(|| "direct".to_owned()).into();
+            let exchange = name("exchange")?;
+            let kind = Some(name("type")?).filter(|kind| !kind.as_str().is_empty()).unwrap_or_else(|| "direct".into());
             let mut flag = |name: &str| take(name).is_some_and(|term| plain(term) == true);
             let (passive, durable) = (flag("passive"), flag("durable"));
             let (auto_delete, internal) = (flag("auto_delete"), flag("internal"));
@@ -215,14 +216,14 @@ fn declaration(term: &Term) -> Result<AMQPClass, String> {
             AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare))
         }
         "exchange.bind" => {
-            let (destination, source) = (name("destination")?.into(), name("source")?.into());
-            let routing_key = name("routing_key")?.into();
+            let (destination, source) = (name("destination")?, name("source")?);
+            let routing_key = name("routing_key")?;
             let bind = exchange::Bind { destination, source, routing_key, nowait: false, arguments };
             AMQPClass::Exchange(exchange::AMQPMethod::Bind(bind))
         }
         "exchange.unbind" => {
-            let (destination, source) = (name("destination")?.into(), name("source")?.into());
-            let routing_key = name("routing_key")?.into();
+            let (destination, source) = (name("destination")?, name("source")?);
+            let routing_key = name("routing_key")?;
             let unbind = exchange::Unbind { destination, source, routing_key, nowait: false, arguments };
             AMQPClass::Exchange(exchange::AMQPMethod::Unbind(unbind))
         }
@@ -246,9 +247,9 @@ fn table(term: &Term) -> Result<FieldTable, String> {
     for item in items {
         let parts = if let Term::Tuple(_, parts) = item { parts.as_slice() } else { &[] };
         let [name, Term::Atom(kind), value] = parts else { return Err(EXPECTED.to_owned()) };
-        let name = scalar(name).filter(|name| name.len() <= u8::MAX.into()).ok_or(EXPECTED)?;
+        let name = scalar(name).and_then(|name| amqp::short_string(&name).ok()).ok_or(EXPECTED)?;
         let value = typed(kind, value).ok_or_else(|| format!("argument {name}: its value is no {kind}"))?;
-        table.insert(name.into(), value);
+        table.insert(name, value);
     }
     Ok(table)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amqp::methods::{AMQPClass, basic, confirm, exchange, queue};
-use amqp::{AMQPValue, FieldArray, FieldTable, encode};
+use amqp::{AMQPValue, FieldArray, FieldTable, Name, encode, short_string};
 use bytes::BytesMut;
 use tokio::sync::watch;
 
@@ -80,7 +80,7 @@ pub(crate) async fn run(
             }
         }
         LinkKind::Queue => {
-            let name = upstream.name.as_ref().unwrap_or(&link.name);
+            let name = &Name::new(upstream.name.as_ref().unwrap_or(&link.name))?;
             declare(&mut source, name, &link.arguments, false).await?;
             limit_prefetch(&mut source, upstream).await?;
             status.set(state);
@@ -125,19 +125,19 @@ fn received(host: &dyn Host, link: &Link, upstream: &Upstream, source: &Client) 
 // ---- queues -------------------------------------------------------------------------------------------------------------
 
 /// Consumes from the queue at the upstream as long as the queue here has consumers that wait, and nothing for them.
-async fn follow_demand(host: &dyn Host, link: &Link, name: &str, upstream: &Upstream, orders: &Orders) {
+async fn follow_demand(host: &dyn Host, link: &Link, name: &Name, upstream: &Upstream, orders: &Orders) {
     let mut consumes = false;
     loop {
         let wants = host.wants_messages(&link.vhost, &link.name).await;
         if wants != consumes {
             consumes = wants;
-            let tag = upstream.consumer_tag.as_str().into();
+            let tag = upstream.consumer_tag.to_short();
             let method = if wants {
                 let mut arguments = FieldTable::default();
                 // Consumers there come first.
                 arguments.insert("x-priority".into(), AMQPValue::LongInt(-1));
                 basic::AMQPMethod::Consume(basic::Consume {
-                    queue: name.into(),
+                    queue: name.to_short(),
                     consumer_tag: tag,
                     no_local: false,
                     no_ack: upstream.ack_mode == AckMode::NoAck,
@@ -161,15 +161,17 @@ async fn follow_demand(host: &dyn Host, link: &Link, name: &str, upstream: &Upst
 /// What was bound at the upstream.
 #[derive(Debug, Default)]
 struct Bound {
+    /// The federated exchange there.
+    source: Name,
     /// The link's own exchange there.
-    exchange: String,
+    exchange: Name,
     /// The name of the cluster there, if it says it, and the virtual host.
     cluster: Option<String>,
     vhost: String,
     /// The version of what is declared here.
     version: u64,
     /// Arguments by routing key and the same arguments as bytes.
-    bindings: BTreeMap<(String, Vec<u8>), FieldTable>,
+    bindings: BTreeMap<(Name, Vec<u8>), FieldTable>,
 }
 
 /// The queue of a link at the upstream.
@@ -191,10 +193,10 @@ async fn prepare_exchange(
     upstream: &Upstream,
     bound: &mut Bound,
 ) -> Result<AMQPClass, Error> {
-    let name = upstream.name.as_ref().unwrap_or(&link.name);
+    let name = &Name::new(upstream.name.as_ref().unwrap_or(&link.name))?;
     if !has_exchange(source, name).await? {
         let declare = exchange::Declare {
-            kind: link.exchange_type.as_str().into(),
+            kind: short_string(&link.exchange_type)?,
             passive: false,
             durable: link.is_durable,
             auto_delete: link.is_auto_delete,
@@ -204,6 +206,7 @@ async fn prepare_exchange(
         call(source, exchange::AMQPMethod::Declare(declare)).await?;
     }
     let queue = queue_name(host, link, upstream, &source.vhost);
+    let (first, second) = (Name::new(&format!("{queue} A"))?, Name::new(&format!("{queue} B"))?);
     let purpose = ("x-internal-purpose", Some(AMQPValue::LongString("federation".into())));
     let arguments = [
         ("x-expires", upstream.expires_ms.map(AMQPValue::LongLongInt)),
@@ -213,8 +216,6 @@ async fn prepare_exchange(
     ];
     declare(source, &queue, &table(arguments), false).await?;
     // Of two names the one that is not in use: what was bound before stays until all is bound anew.
-    let names = ["A", "B"].map(|suffix| format!("{queue} {suffix}"));
-    let [first, second] = names;
     let [before, own] = if has_exchange(source, &first).await? { [first, second] } else { [second, first] };
     delete_exchange(source, &own).await?;
     let declare = exchange::Declare {
@@ -228,22 +229,23 @@ async fn prepare_exchange(
     };
     call(source, exchange::AMQPMethod::Declare(declare)).await?;
     let bind = queue::Bind {
-        queue: queue.as_str().into(),
-        exchange: own.as_str().into(),
+        queue: short_string(&queue)?,
+        exchange: own.to_short(),
         routing_key: "".into(),
         nowait: false,
         arguments: FieldTable::default(),
     };
     source.call(CHANNEL, &AMQPClass::Queue(queue::AMQPMethod::Bind(bind))).await?;
     (bound.exchange, bound.cluster, bound.vhost) = (own, source.cluster_name.clone(), source.vhost.clone());
+    bound.source = name.clone();
     let mut binds = BytesMut::new();
     bound.update(host, link, upstream, &mut binds);
     source.output.extend_from_slice(&binds);
     // Its answer comes when all of these have been made.
     delete_exchange(source, &before).await?;
     Ok(AMQPClass::Basic(basic::AMQPMethod::Consume(basic::Consume {
-        queue: queue.as_str().into(),
-        consumer_tag: upstream.consumer_tag.as_str().into(),
+        queue: short_string(&queue)?,
+        consumer_tag: upstream.consumer_tag.to_short(),
         no_local: false,
         no_ack: upstream.ack_mode == AckMode::NoAck,
         exclusive: false,
@@ -264,9 +266,9 @@ pub(crate) async fn clean_up(host: &Arc<dyn Host>, link: &Link) -> Result<(), Er
     let mut source = Client::open_any(&**host, &upstream.uris, "Federation link").await?;
     let queue = queue_name(&**host, link, &upstream, &source.vhost);
     for suffix in ["A", "B"] {
-        delete_exchange(&mut source, &format!("{queue} {suffix}")).await?;
+        delete_exchange(&mut source, &Name::new(&format!("{queue} {suffix}"))?).await?;
     }
-    let delete = queue::Delete { queue: queue.as_str().into(), if_unused: false, if_empty: false, nowait: false };
+    let delete = queue::Delete { queue: short_string(&queue)?, if_unused: false, if_empty: false, nowait: false };
     source.call(CHANNEL, &AMQPClass::Queue(queue::AMQPMethod::Delete(delete))).await?;
     source.close().await
 }
@@ -290,19 +292,21 @@ impl Bound {
         self.version = host.version(&link.vhost);
         let mut wanted = BTreeMap::new();
         for Binding { routing_key, arguments } in host.bindings(&link.vhost, &link.name) {
-            if let Some(arguments) = self.travelling(host, link, upstream, arguments) {
+            if let Ok(routing_key) = Name::new(&routing_key)
+                && let Some(arguments) = self.travelling(host, link, upstream, arguments)
+            {
                 let mut encoded = BytesMut::new();
                 amqp::table::encode_table(&arguments, &mut encoded);
                 wanted.insert((routing_key, encoded.to_vec()), arguments);
             }
         }
-        let (source, destination) = (upstream.name.as_ref().unwrap_or(&link.name), &self.exchange);
+        let (source, destination) = (&self.source, &self.exchange);
         for ((key, encoded), arguments) in &wanted {
             if !self.bindings.contains_key(&(key.clone(), encoded.clone())) {
                 let bind = exchange::Bind {
-                    destination: destination.as_str().into(),
-                    source: source.as_str().into(),
-                    routing_key: key.as_str().into(),
+                    destination: destination.to_short(),
+                    source: source.to_short(),
+                    routing_key: key.to_short(),
                     nowait: true,
                     arguments: arguments.clone(),
                 };
@@ -312,9 +316,9 @@ impl Bound {
         for ((key, encoded), arguments) in &self.bindings {
             if !wanted.contains_key(&(key.clone(), encoded.clone())) {
                 let unbind = exchange::Unbind {
-                    destination: destination.as_str().into(),
-                    source: source.as_str().into(),
-                    routing_key: key.as_str().into(),
+                    destination: destination.to_short(),
+                    source: source.to_short(),
+                    routing_key: key.to_short(),
                     nowait: true,
                     arguments: arguments.clone(),
                 };
@@ -368,7 +372,7 @@ impl Bound {
     }
 }
 
-fn table<const N: usize>(fields: [(&str, Option<AMQPValue>); N]) -> FieldTable {
+fn table<const N: usize>(fields: [(&'static str, Option<AMQPValue>); N]) -> FieldTable {
     let mut table = FieldTable::default();
     for (name, value) in fields {
         if let Some(value) = value {
@@ -379,9 +383,9 @@ fn table<const N: usize>(fields: [(&str, Option<AMQPValue>); N]) -> FieldTable {
 }
 
 /// Asks for an exchange, unless more is said.
-fn exchange_declare(name: &str) -> exchange::Declare {
+fn exchange_declare(name: &Name) -> exchange::Declare {
     exchange::Declare {
-        exchange: name.into(),
+        exchange: name.to_short(),
         kind: "".into(),
         passive: true,
         durable: false,
@@ -396,7 +400,7 @@ async fn call(client: &mut Client, method: exchange::AMQPMethod) -> Result<(), E
     client.call(CHANNEL, &AMQPClass::Exchange(method)).await.map(drop)
 }
 
-async fn has_exchange(client: &mut Client, name: &str) -> Result<bool, Error> {
+async fn has_exchange(client: &mut Client, name: &Name) -> Result<bool, Error> {
     match call(client, exchange::AMQPMethod::Declare(exchange_declare(name))).await {
         Err(Error::Refused { code: NOT_FOUND, .. }) => client.open_channel().await.map(|()| false),
         found => found.map(|()| true),
@@ -404,7 +408,7 @@ async fn has_exchange(client: &mut Client, name: &str) -> Result<bool, Error> {
 }
 
 /// One that is not there is no error.
-async fn delete_exchange(client: &mut Client, name: &str) -> Result<(), Error> {
-    let delete = exchange::Delete { exchange: name.into(), if_unused: false, nowait: false };
+async fn delete_exchange(client: &mut Client, name: &Name) -> Result<(), Error> {
+    let delete = exchange::Delete { exchange: name.to_short(), if_unused: false, nowait: false };
     call(client, exchange::AMQPMethod::Delete(delete)).await
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use amqp::Name;
 use serde_json::{Map, Value};
 use topology::auth::Pattern;
 use topology::policy::term;
@@ -26,9 +27,9 @@ const PREFETCH: u16 = 1000;
 
 const KEYS: &[Key] = &[
     needed("uri", Kind::Uris),
-    key("exchange", Kind::Text),
-    key("queue", Kind::Text),
-    key("consumer-tag", Kind::Text),
+    key("exchange", Kind::Name),
+    key("queue", Kind::Name),
+    key("consumer-tag", Kind::Name),
     key("prefetch-count", Kind::Number),
     key("reconnect-delay", Kind::Number),
     key("max-hops", Kind::Number),
@@ -105,7 +106,7 @@ pub(crate) struct Upstream {
     pub(crate) uris: Vec<Uri>,
     /// The exchange or queue there, if it has another name than here.
     pub(crate) name: Option<String>,
-    pub(crate) consumer_tag: String,
+    pub(crate) consumer_tag: Name,
     pub(crate) prefetch: u16,
     pub(crate) reconnect_delay: Duration,
     /// How many brokers a message may come through, this link included.
@@ -139,7 +140,7 @@ impl Upstream {
         Ok(Self {
             uris,
             name: text(link.kind.word()),
-            consumer_tag: text("consumer-tag").unwrap_or_else(|| format!("federation-link-{name}")),
+            consumer_tag: Name::truncated(&text("consumer-tag").unwrap_or_else(|| format!("federation-link-{name}"))),
             prefetch: number("prefetch-count").map_or(PREFETCH, |count| u16::try_from(count).unwrap_or(u16::MAX)),
             reconnect_delay: seconds(value.get("reconnect-delay"), RECONNECT_DELAY_S),
             max_hops: number("max-hops").and_then(|hops| usize::try_from(hops).ok()).unwrap_or(1),

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use amqp::Name;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -76,7 +77,7 @@ pub struct LaneStatus {
 /// What the task is told.
 #[derive(Debug)]
 enum Order {
-    Open(String, Option<Copying>),
+    Open(Name, Option<Copying>),
     Close(String),
     End,
 }
@@ -132,8 +133,12 @@ impl Lanes {
     }
 
     async fn begin(&self, queue: &str, copying: Option<Copying>) {
-        self.statuses.lock().insert(queue.to_owned(), LaneStatus::default());
-        self.tell(Order::Open(queue.to_owned(), copying)).await;
+        let name = Name::new(queue);
+        let state = name.as_ref().map_or_else(|error| LaneState::Failed(error.to_string()), |_| LaneState::Open);
+        self.statuses.lock().insert(queue.to_owned(), LaneStatus { state, ..LaneStatus::default() });
+        if let Ok(name) = name {
+            self.tell(Order::Open(name, copying)).await;
+        }
     }
 
     /// Ends the lane of a queue in order.

@@ -73,7 +73,7 @@ async fn read(
     let mut arguments = FieldTable::default();
     arguments.insert(OFFSET.into(), begin);
     let consume = basic::Consume {
-        queue: stream.into(),
+        queue: amqp::short_string(stream)?,
         consumer_tag: "".into(),
         no_local: false,
         no_ack: false,

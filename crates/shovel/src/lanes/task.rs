@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use amqp::methods::{AMQPClass, basic, channel, confirm, queue};
-use amqp::{AMQPValue, Delivery, FieldTable, FrameKind, Method, MethodId, Properties, Step, encode};
+use amqp::{AMQPValue, Delivery, FieldTable, FrameKind, Method, MethodId, Name, Properties, Step, encode};
 use bytes::Buf as _;
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
@@ -117,7 +117,7 @@ impl Task {
         {
             has_more = true;
             match order {
-                Some(Order::Open(queue, copying)) => self.open(queue, copying),
+                Some(Order::Open(queue, copying)) => self.open(&queue, copying),
                 Some(Order::Close(queue)) => {
                     if let Some(number) = self.numbers().find(|&number| self.has(number, &queue)) {
                         self.end(number);
@@ -143,8 +143,8 @@ impl Task {
         self.lanes[usize::from(number)].as_ref().is_some_and(|lane| lane.queue == queue)
     }
 
-    fn open(&mut self, queue: String, copying: Option<Copying>) {
-        if self.numbers().any(|number| self.has(number, &queue)) {
+    fn open(&mut self, queue: &Name, copying: Option<Copying>) {
+        if self.numbers().any(|number| self.has(number, queue)) {
             return;
         }
         // The first numbers are the connection's own and that of the channel that is open already.
@@ -155,19 +155,19 @@ impl Task {
         if place == self.lanes.len() {
             self.lanes.push(None);
         }
-        self.open_destination(number, &queue);
-        self.open_source(number, &queue, copying.as_ref().map(|copying| copying.offset));
-        self.lanes[place] = Some(Box::new(Lane::new(queue, self.manner, copying)));
+        self.open_destination(number, queue);
+        self.open_source(number, queue, copying.as_ref().map(|copying| copying.offset));
+        self.lanes[place] = Some(Box::new(Lane::new(queue.to_string(), self.manner, copying)));
     }
 
     /// Nothing of this is waited for: what comes first on a channel is done first, and an error closes it.
-    fn open_destination(&mut self, number: u16, queue: &str) {
+    fn open_destination(&mut self, number: u16, queue: &Name) {
         let mut arguments = FieldTable::default();
         if self.manner.keeps_envelope {
             arguments.insert(MOVES_HERE.into(), AMQPValue::Boolean(true));
         }
         let declare = queue::Declare {
-            queue: queue.into(),
+            queue: queue.to_short(),
             passive: true,
             durable: false,
             exclusive: false,
@@ -182,7 +182,7 @@ impl Task {
     }
 
     /// `offset`: where to begin in a stream.
-    fn open_source(&mut self, number: u16, queue: &str, offset: Option<u64>) {
+    fn open_source(&mut self, number: u16, queue: &Name, offset: Option<u64>) {
         let mut arguments = FieldTable::default();
         let (name, value) = match offset {
             Some(offset) => (OFFSET, AMQPValue::LongLongInt(i64::try_from(offset).unwrap_or(i64::MAX))),
@@ -190,7 +190,7 @@ impl Task {
         };
         arguments.insert(name.into(), value);
         let consume = basic::Consume {
-            queue: queue.into(),
+            queue: queue.to_short(),
             consumer_tag: CONSUMER_TAG.into(),
             no_local: false,
             no_ack: false,
