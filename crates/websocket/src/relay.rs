@@ -5,38 +5,37 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-/// What may wait on either way, in bytes: then nothing more is read from the side that it comes from.
+/// Bytes that are buffered in each direction. When a buffer is full, its source is not read.
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
-/// How long a client may take to say goodbye when all is said.
-const GOODBYE_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a client may take to read the remaining output and to complete the closing handshake.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves until one of the two sides has ended.
+/// Relays until one side has closed.
 pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream)
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut sink, mut source) = web.split();
-    let (mut from_server, mut to_server) = tokio::io::split(bytes);
+    let (sink, mut source) = web.split();
+    let (mut from_server, to_server) = tokio::io::split(bytes);
+    let (sink, to_server) = (Mutex::new(sink), Mutex::new(to_server));
     let refused = {
         let inward = async {
             while let Some(message) = source.next().await {
                 match message {
-                    Ok(Message::Binary(bytes)) => {
-                        if to_server.write_all(&bytes).await.is_err() {
-                            // The server has ended the connection: what it said last is on its way.
-                            while let Some(Ok(_)) = source.next().await {}
-                            return None;
-                        }
-                    }
+                    // After the server has closed the connection, input is discarded while its last output is sent.
+                    Ok(Message::Binary(bytes)) => _ = to_server.lock().await.write_all(&bytes).await,
                     Ok(Message::Text(_)) => return Some((CloseCode::Unsupported, "AMQP is sent in binary messages")),
                     Ok(Message::Close(_)) => return None,
-                    // The library answers pings.
-                    Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_)) => {}
+                    // The library has queued a pong. Nothing more is read until the socket has taken it.
+                    Ok(Message::Ping(_)) => sink.lock().await.flush().await.ok()?,
+                    Ok(Message::Pong(_) | Message::Frame(_)) => {}
                     Err(Error::Capacity(error)) => {
                         tracing::warn!("a WebSocket is closed: {error}");
                         return Some((CloseCode::Size, "the message is too long"));
@@ -55,25 +54,35 @@ where
                 buffer.reserve(BUFFER_BYTES);
                 match from_server.read_buf(&mut buffer).await {
                     Ok(1..) => {}
-                    Ok(0) | Err(_) => return sink.close().await,
+                    Ok(0) | Err(_) => return sink.lock().await.close().await,
                 }
-                sink.send(Message::Binary(buffer.split().freeze())).await?;
+                sink.lock().await.send(Message::Binary(buffer.split().freeze())).await?;
+            }
+        };
+        // A client that reads nothing blocks both directions, so neither notices that the server has closed the connection.
+        let abandoned = async {
+            loop {
+                let is_closed = to_server.lock().await.write(&[]).await.is_err();
+                sleep(CLOSE_TIMEOUT).await;
+                if is_closed {
+                    return;
+                }
             }
         };
         tokio::pin!(inward, outward);
         tokio::select! {
             refused = &mut inward => refused,
+            () = abandoned => None,
             _ = &mut outward => {
-                // A server that closes a socket before the client has taken all loses the rest.
-                let _ = tokio::time::timeout(GOODBYE_PATIENCE, inward).await;
+                // Closing the socket before the client has read everything would discard the rest.
+                let _ = timeout(CLOSE_TIMEOUT, inward).await;
                 return;
             }
         }
     };
     if let Some((code, reason)) = refused {
-        let close = CloseFrame { code, reason: reason.into() };
-        let goodbye = async { sink.send(Message::Close(Some(close))).await };
-        let _ = tokio::time::timeout(GOODBYE_PATIENCE, goodbye).await;
+        let close = Message::Close(Some(CloseFrame { code, reason: reason.into() }));
+        let _ = timeout(CLOSE_TIMEOUT, sink.into_inner().send(close)).await;
     }
 }
 
@@ -115,6 +124,21 @@ mod tests {
         };
         let ((), read) = tokio::join!(writing, reading);
         assert_eq!(read.len(), long.len(), "all, and then the end");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_reads_no_pongs_is_not_read_and_is_closed_with_its_connection() {
+        let (mut client, server) = connected(1000).await;
+        let ping = || Message::Ping(vec![0; 125].into());
+        let mut sent = 0;
+        // The clock advances only when all tasks are blocked.
+        while timeout(Duration::from_secs(1), client.send(ping())).await.is_ok() {
+            sent += 1;
+            assert!(sent < 1000, "the relay keeps reading pings");
+        }
+        drop(server);
+        let closed = timeout(CLOSE_TIMEOUT * 3, client.send(ping())).await;
+        assert!(closed.expect("the relay ends").is_err());
     }
 
     #[tokio::test]
