@@ -114,11 +114,17 @@ fn csv(fields: &[String], rows: &[Vec<Value>]) -> String {
     let mut out = fields.iter().map(|field| quoted(field)).collect::<Vec<_>>().join(",");
     out.push('\n');
     for row in rows {
-        let cells: Vec<String> = row.iter().map(|value| quoted(&cell(value))).collect();
+        let cells: Vec<String> = row.iter().map(|value| quoted(&without_formula(cell(value)))).collect();
         out.push_str(&cells.join(","));
         out.push('\n');
     }
     out
+}
+
+/// Prefixes an apostrophe to a cell that a spreadsheet would evaluate as a formula. Clients choose the names in listings. Numbers are unchanged.
+fn without_formula(cell: String) -> String {
+    let is_formula = cell.trim_start().starts_with(['=', '+', '-', '@']) && cell.parse::<f64>().is_err();
+    if is_formula { format!("'{cell}") } else { cell }
 }
 
 /// One object per line, so that a long listing can be read as it comes.
@@ -250,6 +256,13 @@ mod tests {
     fn json_has_one_object_per_line_with_types() {
         let expected = "[\n{\"name\":\"q1\",\"messages\":2,\"arguments\":[[\"x-max-length\",\"signedint\",10],[\"x-queue-type\",\"longstr\",\"a\"]]}\n,{\"name\":\"a\\tb\",\"messages\":0,\"arguments\":[]}\n]\n";
         assert_eq!(listing(Format::Json), expected);
+    }
+
+    #[test]
+    fn csv_cells_are_never_formulas() {
+        let rows = ["=1+1", "+A1", "-A1", " @SUM(A1)", "a=b", "-1"].map(|name| vec![Value::from(name)]);
+        let expected = ["name", "'=1+1", "'+A1", "'-A1", "' @SUM(A1)", "a=b", "-1"].map(|cell| format!("\"{cell}\"\n"));
+        assert_eq!(Format::Csv.rows(&["name".to_owned()], &rows, true), expected.concat());
     }
 
     #[test]

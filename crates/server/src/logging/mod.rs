@@ -1,6 +1,7 @@
 //! Sends log lines to standard error, to a file and to an exchange. No task waits for either ([`output`]), but for the end of the process, which gives the last lines
 //! a moment ([`flush`]).
 
+mod escape;
 mod exchange;
 mod output;
 
@@ -18,6 +19,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer, Registry, reload};
 
+use self::escape::{JsonEvent, TextFields};
 use self::output::Output;
 use crate::config::{LogConfig, LogFormat, LogLevel, LogOutput};
 
@@ -114,10 +116,9 @@ pub(crate) fn say(text: &str) {
 fn log_panics(has_console: bool) {
     panic::set_hook(Box::new(move |info| {
         let backtrace = Backtrace::capture();
+        tracing::error!("{info}");
         if backtrace.status() == BacktraceStatus::Captured {
-            tracing::error!("{info}\n{backtrace}");
-        } else {
-            tracing::error!("{info}");
+            backtrace.to_string().lines().for_each(|frame| tracing::error!("{frame}"));
         }
         if !has_console {
             say(&format!("{info}\n"));
@@ -150,7 +151,7 @@ where
     levels.push(handle);
     let lines = tracing_subscriber::fmt::layer().with_writer(writer).with_ansi(colours).with_target(false);
     match output.format {
-        LogFormat::Text => lines.with_filter(level).boxed(),
-        LogFormat::Json => lines.json().flatten_event(true).with_filter(level).boxed(),
+        LogFormat::Text => lines.fmt_fields(TextFields).with_filter(level).boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).map_event_format(JsonEvent).with_filter(level).boxed(),
     }
 }
