@@ -5,7 +5,7 @@ use std::time::Duration;
 use connection::Refusal;
 use serde_json::{Value, json};
 use topology::QueueKind;
-use topology::auth::{Permission, Resource};
+use topology::auth::{Access, Permission, Resource};
 
 use crate::actions::{Chosen, Deed, NewAction, RUNNING_AT_ONCE, TooMany};
 use crate::{Admin, AdminError};
@@ -48,12 +48,14 @@ impl Admin {
             return Err(AdminError::Invalid(text).into());
         }
         if let Some(user) = &wanted.user {
-            self.authorize(user, &wanted.vhost, Resource::Queue(&wanted.queue), Permission::Read).await?;
+            let read = Access::Resource(Resource::Queue(&wanted.queue), Permission::Read);
+            self.authorize(user, &wanted.vhost, read).await?;
         }
         if let Deed::Move(exchange, key) | Deed::Copy(exchange, key) = &wanted.deed {
             self.check_destination(&wanted, exchange, key.as_deref())?;
             if let Some(user) = &wanted.user {
-                self.authorize(user, &wanted.vhost, Resource::Exchange(exchange), Permission::Write).await?;
+                let write = Access::Resource(Resource::Exchange(exchange), Permission::Write);
+                self.authorize(user, &wanted.vhost, write).await?;
             }
         }
         let action = self.shared.message_actions.begin(&self.shared, wanted).map_err(|TooMany| {

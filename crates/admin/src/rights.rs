@@ -1,33 +1,33 @@
-//! What is done in a user's name, with that user's permissions.
+//! Operations on behalf of an authenticated user, with that user's permissions.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use connection::{Client, Refusal, authorize};
-use topology::auth::{Permission, Resource, User};
+use connection::{Client, Refusal};
+use topology::auth::{Access, User};
 
 use crate::{Admin, AdminError};
 
 impl Admin {
-    /// A connection in the name of a user that has logged in from `peer`.
+    /// A connection on behalf of a user at `peer`. The caller has authorized the access to the virtual host.
     ///
     /// # Errors
-    /// The virtual host is not there.
+    /// The virtual host does not exist.
     pub fn client(&self, user: &Arc<User>, vhost: &str, peer: IpAddr) -> Result<Client, AdminError> {
         Client::open(&self.node, user, vhost, peer).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))
     }
 
-    /// Whether a user may do this, as a client of the user would be told.
+    /// See [`session::authorize`].
     ///
     /// # Errors
-    /// 403: the user has no such permission.
-    pub async fn authorize(
-        &self,
-        user: &User,
-        vhost: &str,
-        resource: Resource<'_>,
-        permission: Permission,
-    ) -> Result<(), Refusal> {
-        authorize(self.node.directory(), user, vhost, resource, permission).await
+    /// Access is refused.
+    pub async fn authorize(&self, user: &User, vhost: &str, access: Access<'_>) -> Result<(), Refusal> {
+        Ok(session::authorize(&self.node, user, vhost, access).await?)
+    }
+
+    /// Those of `vhosts` that a user at `peer` may access.
+    pub async fn accessible_vhosts(&self, user: &Arc<User>, vhosts: Vec<String>, peer: IpAddr) -> BTreeSet<String> {
+        session::accessible_vhosts(&self.node, user, vhosts, peer).await
     }
 }

@@ -17,9 +17,9 @@ const MAX_TEXT_BYTES: usize = 255;
 /// What the searching user may see.
 #[derive(Clone, Debug, Default)]
 pub struct Visible {
-    /// These virtual hosts, with what is in them.
+    /// The virtual hosts whose queues, exchanges and policies the user may list.
     pub vhosts: Vec<String>,
-    /// Nodes, and the connections of all users. Others see their own.
+    /// Nodes, the names of all virtual hosts, and the connections of all users. Others see their own.
     pub is_monitor: bool,
     /// Users.
     pub is_administrator: bool,
@@ -122,9 +122,11 @@ impl Admin {
     }
 
     fn search_vhosts(&self, finds: &mut Finds, visible: &Visible) {
+        for name in if visible.is_monitor { self.vhost_names() } else { visible.vhosts.clone() } {
+            finds.look_at("vhost", None, &[&name], String::new);
+        }
         for name in &visible.vhosts {
             let Some(vhost) = self.node.vhost(name) else { continue };
-            finds.look_at("vhost", None, &[name], String::new);
             let (topology, name) = (vhost.read(), Some(name.as_str()));
             for record in topology.queues() {
                 finds.look_at("queue", name, &[&record.name], || match (record.kind, record.durable) {

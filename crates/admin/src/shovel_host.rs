@@ -12,14 +12,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use amqp::FieldTable;
+use auth_backends::Attempt;
 use connection::LocalConnection;
 use serde_json::Value;
 use shovel::{
-    Assigned, Binding, Error, Host, Job, Link, LinkKind, LocalStream, Network, SHOVEL, Shovels, TlsOptions, UPSTREAM,
-    UPSTREAM_SET, Uri, client_properties, upstreams,
+    Assigned, Binding, Connecting, Error, Host, Job, Link, LinkKind, LocalStream, Network, SHOVEL, Shovels, TlsOptions,
+    UPSTREAM, UPSTREAM_SET, Uri, client_properties, upstreams,
 };
 use tokio_rustls::rustls::ClientConfig;
-use topology::auth::{LoginError, User};
+use topology::auth::{Access, User};
 use topology::policy::Applied;
 use topology::{BindingView, QueueKind};
 
@@ -159,28 +160,27 @@ fn refused(text: String) -> Error {
 }
 
 impl Network for ShovelHost {
-    fn connect(&self, uri: &Uri, name: &str) -> Result<LocalStream, Error> {
-        let shared = self.0.upgrade().filter(|shared| !shared.node.is_closed_to_clients());
-        let shared = shared.ok_or_else(|| refused("this node takes no clients now".to_owned()))?;
-        let vhost = shared.node.vhost(&uri.vhost).filter(|vhost| !vhost.is_ended());
-        let vhost = vhost.ok_or_else(|| refused(format!("vhost {} not found", uri.vhost)))?;
-        let user = {
-            let (access, here) = (shared.node.access(), IpAddr::V4(Ipv4Addr::LOCALHOST));
-            let login = match (&uri.user, &uri.password) {
-                (None, _) => Ok(User::of_node()),
-                (Some(user), Some(password)) => access.authenticate(user, password.as_bytes(), here),
-                (Some(user), None) => access.identified(user, here),
+    fn connect<'a>(&'a self, uri: &'a Uri, name: &'a str) -> Connecting<'a> {
+        Box::pin(async move {
+            let node = self.0.upgrade().map(|shared| Arc::clone(&shared.node));
+            let node = node.filter(|node| !node.is_closed_to_clients());
+            let node = node.ok_or_else(|| refused("this node takes no clients now".to_owned()))?;
+            let vhost = node.vhost(&uri.vhost).filter(|vhost| !vhost.is_ended());
+            let vhost = vhost.ok_or_else(|| refused(format!("vhost {} not found", uri.vhost)))?;
+            let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
+            let user = match &uri.user {
+                None => User::of_node(),
+                Some(user) => {
+                    let password = uri.password.as_ref().map(|password| password.as_bytes().to_vec());
+                    let attempt = Attempt { user: user.clone(), password, is_over_http: false };
+                    session::log_in(&node, &attempt, loopback).await.map_err(|error| refused(error.to_string()))?
+                }
             };
-            let user = login.map_err(|error: LoginError| refused(error.to_string()))?;
-            if !access.vhost_access(user.name(), vhost.name()) {
-                let text = format!("access to vhost '{}' refused for user '{}'", vhost.name(), user.name());
-                return Err(refused(text));
-            }
-            user
-        };
-        let frame_max = shared.node.settings().frame_max;
-        let stream = LocalConnection::open(&shared.node, user, vhost, name, client_properties(name));
-        Ok(LocalStream { stream: Box::new(stream), frame_max })
+            let allowed = session::authorize(&node, &user, vhost.name(), Access::Vhost(loopback)).await;
+            allowed.map_err(|refusal| refused(refusal.text.to_string()))?;
+            let stream = LocalConnection::open(&node, user, vhost, name, client_properties(name));
+            Ok(LocalStream { stream: Box::new(stream), frame_max: node.settings().frame_max })
+        })
     }
 
     fn tls(&self, options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {

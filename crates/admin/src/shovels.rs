@@ -1,8 +1,10 @@
 //! Shovels of the whole cluster, for operators.
 
+use std::net::IpAddr;
+
 use serde_json::{Value, json};
 use shovel::{SHOVEL, UPSTREAM, UPSTREAM_SET};
-use topology::auth::{Tag, User};
+use topology::auth::{Access, Tag, User};
 
 use crate::{Admin, AdminError, Row};
 
@@ -68,20 +70,29 @@ impl Admin {
         self.shared.shovels.get().is_some_and(|shovels| shovels.restart(vhost, name))
     }
 
-    /// Whether a user may define a shovel or an upstream: it needs access to the virtual hosts of this cluster that it opens, and speaks for nobody else.
+    /// Checks that a user at `peer` may define a shovel or an upstream. The user needs access to the virtual host of each local URI. A local
+    /// URI with a user name and no password is accepted from an administrator, and from the internal user of that name.
     ///
     /// # Errors
-    /// The first end that is not for this user.
-    pub fn check_local_ends(&self, user: &User, vhost: &str, component: &str, value: &Value) -> Result<(), AdminError> {
+    /// The first URI that the user may not use.
+    pub async fn check_local_ends(
+        &self,
+        user: &User,
+        peer: IpAddr,
+        vhost: &str,
+        component: &str,
+        value: &Value,
+    ) -> Result<(), AdminError> {
         if ![SHOVEL, UPSTREAM, UPSTREAM_SET].contains(&component) {
             return Ok(());
         }
         let name = user.name();
         for (vhost, named) in shovel::local_ends(vhost, value) {
-            if !self.has_vhost_access(name, &vhost) {
+            if self.authorize(user, &vhost, Access::Vhost(peer)).await.is_err() {
                 return Err(AdminError::Invalid(format!("user \"{name}\" may not connect to vhost \"{vhost}\"")));
             }
-            if let Some(named) = named.filter(|named| named != name && !user.has_tag(&Tag::Administrator)) {
+            let is_self = |named: &str| named == name && user.authority().is_none();
+            if let Some(named) = named.filter(|named| !is_self(named) && !user.has_tag(&Tag::Administrator)) {
                 let text = format!("user \"{name}\" may not connect as \"{named}\" without a password");
                 return Err(AdminError::Invalid(text));
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use durable::shard_group;
+use inboxes::ProtocolKind;
 use metadata::{Change, Op};
 use runtime::background;
 use serde_json::{Value, json};
@@ -12,6 +13,9 @@ use topology::{QueueKind, QueueRecord};
 
 use crate::queues::no_queue;
 use crate::{Admin, AdminError, Row};
+
+/// Most partitions of one request when the configured limit is `infinity`. The names of all of them are built in memory.
+const MAX_PARTITIONS: usize = 10_000;
 
 /// A super stream that is to be made.
 #[derive(Clone, Debug, PartialEq)]
@@ -174,7 +178,7 @@ impl Admin {
     pub(crate) async fn own_stream_work(&self, of: &str) -> Vec<Row> {
         let mut rows = Vec::new();
         for (handle, description) in self.describe().await {
-            let Some(info) = handle.info.get().filter(|info| info.is_stream) else { continue };
+            let Some(info) = handle.info.get().filter(|info| info.protocol == ProtocolKind::Stream) else { continue };
             let work = if of == "publishers" { description.stream_publishers } else { description.stream_consumers };
             for item in work {
                 let Value::Object(mut row) = item else { continue };
@@ -194,12 +198,25 @@ impl Admin {
         rows
     }
 
+    /// Checks a number of partitions against `stream.max_super_stream_partitions`.
+    ///
+    /// # Errors
+    /// There are none, or too many.
+    pub fn check_partition_count(&self, count: usize) -> Result<(), AdminError> {
+        let max = self.node.settings().stream.max_partitions.min(MAX_PARTITIONS);
+        if (1..=max).contains(&count) {
+            return Ok(());
+        }
+        Err(AdminError::Invalid(format!("The partition number must be between 1 and {max}")))
+    }
+
     /// Makes a super stream.
     ///
     /// # Errors
     /// Something of that name is there, or an argument is not valid.
     pub async fn add_super_stream(&mut self, vhost: &str, new: &SuperStream) -> Result<(), AdminError> {
         let SuperStream { name, binding_keys, arguments } = new;
+        self.check_partition_count(binding_keys.len())?;
         let partitions: Vec<String> = binding_keys.iter().map(|key| format!("{name}-{key}")).collect();
         {
             let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use auth_backends::Attempt;
 use metadata::{AdminOp, Applied, Happened, USER_LIMITS, UserLimits};
-use node::logins::{self, Authority};
 use serde_json::{Value, json};
 use topology::auth::{
     AccessControl, AuthError, HashAlgorithm, LoginError, Password, PasswordHash, Permission, Tag, User,
@@ -87,7 +86,7 @@ impl Admin {
     pub async fn authenticate(&self, name: &str, password: &str) -> Result<(), AdminError> {
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let attempt = Attempt { user: name.to_owned(), password: Some(password.into()), is_over_http: false };
-        let login = logins::log_in(self.node.settings(), self.node.directory(), &attempt, loopback).await;
+        let login = session::log_in(&self.node, &attempt, loopback).await;
         login.map(|_| ()).map_err(|error| AdminError::Refused(error.to_string()))
     }
 
@@ -97,30 +96,15 @@ impl Admin {
     /// Why not; for the log, not for the peer.
     pub async fn log_in(&self, name: &str, password: &str, peer: IpAddr) -> Result<Arc<User>, LoginError> {
         let attempt = Attempt { user: name.to_owned(), password: Some(password.into()), is_over_http: true };
-        let login = logins::log_in(self.node.settings(), self.node.directory(), &attempt, peer).await;
+        let login = session::log_in(&self.node, &attempt, peer).await;
         self.node.counters().churn.count(if login.is_ok() { Happened::HttpLogin } else { Happened::HttpLoginFailed });
         login
     }
 
-    /// Finds out which of these virtual hosts a user may use who has logged in from `peer`, so that [`Self::may_use`] knows. Other servers may have to be
-    /// asked.
-    pub async fn with_vhosts(&self, user: Arc<User>, vhosts: Vec<String>, peer: IpAddr) -> Arc<User> {
-        logins::with_vhosts(user, vhosts, peer).await
-    }
-
-    /// Whether a user who has logged in may use a virtual host.
+    /// Whether permissions are stored for this internal user in a virtual host. This is a lookup, not an authorization check.
     #[must_use]
-    pub fn may_use(&self, user: &User, vhost: &str) -> bool {
-        match Authority::of(user) {
-            Some(authority) => authority.has_vhost(vhost),
-            None => self.has_vhost_access(user.name(), vhost),
-        }
-    }
-
-    /// Whether a user may use a virtual host.
-    #[must_use]
-    pub fn has_vhost_access(&self, user: &str, vhost: &str) -> bool {
-        self.node.access().vhost_access(user, vhost)
+    pub fn has_permissions(&self, user: &str, vhost: &str) -> bool {
+        self.node.access().permissions(vhost, user).is_some()
     }
 
     /// Whether there is a user of this name.

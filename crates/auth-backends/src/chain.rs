@@ -109,22 +109,23 @@ impl Backends {
         if link.authz != link.authn {
             let permissions = if link.authz == Backend::Internal {
                 let tags = internal.find(&found.name).map_err(|reason| format!("{}: {reason}", link.authz))?;
-                Found { tags, expires_at: None, ..found.clone() }
+                Found { tags, ..found.clone() }
             } else {
                 let attempt = Attempt { user: found.name.clone(), ..attempt.clone() };
                 self.authenticate(link.authz, link.authz_cached, &attempt, internal).await?
             };
             found.tags.extend(permissions.tags);
-            (found.expires_at, found.proof) = (permissions.expires_at, permissions.proof);
+            found.expires_at = found.expires_at.into_iter().chain(permissions.expires_at).min();
+            found.proof = permissions.proof;
         }
         let Found { name, mut tags, expires_at, proof } = found;
         tags.sort_unstable();
         tags.dedup();
         let identity = (link.authz != Backend::Internal).then(|| {
             let (name, tags) = (name.clone(), tags.clone());
-            Arc::new(Identity { name, tags, backend: link.authz, is_cached: link.authz_cached, expires_at, proof })
+            Arc::new(Identity { name, tags, backend: link.authz, is_cached: link.authz_cached, proof })
         });
-        Ok(Login { name, tags, identity })
+        Ok(Login { name, tags, identity, expires_at })
     }
 
     async fn authenticate(
@@ -135,7 +136,9 @@ impl Backends {
         internal: &dyn Internal,
     ) -> Result<Found, String> {
         let key = is_cached.then(|| (backend, self.key_of(attempt)));
-        if let Some(known) = key.as_ref().and_then(|key| self.logins.get(key, Instant::now())) {
+        let cached = key.as_ref().and_then(|key| self.logins.get(key, Instant::now()));
+        let has_expired = |found: &Found| found.expires_at.is_some_and(|at| at <= SystemTime::now());
+        if let Some(known) = cached.filter(|known| !known.as_ref().is_ok_and(has_expired)) {
             return known;
         }
         let said = match backend {
@@ -174,12 +177,9 @@ impl Backends {
     /// # Errors
     /// There is no answer: for the log, and as good as a no.
     pub async fn ask(&self, identity: &Identity, question: &Question) -> Result<bool, Refusal> {
-        if identity.expires_at.is_some_and(|at| at <= SystemTime::now()) {
-            return Err(Refusal(format!("{}: the login of user '{}' has expired", identity.backend, identity.name)));
-        }
-        let key = identity
-            .is_cached
-            .then(|| (identity.backend, identity.name.clone(), identity.tags.clone(), question.clone()));
+        // Two tokens of one subject can have different scopes, and checking scopes needs no request: tokens bypass the cache.
+        let is_cached = identity.is_cached && !matches!(identity.proof, Proof::Token(_));
+        let key = is_cached.then(|| (identity.backend, identity.name.clone(), identity.tags.clone(), question.clone()));
         if let Some(known) = key.as_ref().and_then(|key| self.answers.get(key, Instant::now())) {
             return Ok(known);
         }
@@ -195,30 +195,21 @@ impl Backends {
         Ok(answer)
     }
 
-    /// Takes a new secret of somebody who is logged in. `None`: its login does not expire, so nothing changes.
+    /// Authenticates a connected user again with a new token. Only links of the chain that use OAuth 2 are tried.
     ///
     /// # Errors
-    /// It is no good, or somebody else's.
-    pub async fn renew(&self, identity: &Identity, secret: &[u8]) -> Result<Option<Login>, Refusal> {
-        if identity.backend != Backend::OAuth2 {
-            return Ok(None);
+    /// The token is invalid or belongs to another user.
+    pub async fn renew(&self, user: &str, token: &[u8], internal: &dyn Internal) -> Result<Login, Refusal> {
+        let attempt = Attempt { user: user.to_owned(), password: Some(token.to_vec()), is_over_http: false };
+        let mut refusals = Vec::new();
+        for link in self.chain.iter().filter(|link| [link.authn, link.authz].contains(&Backend::OAuth2)) {
+            match self.log_in_by(link, &attempt, internal).await {
+                Ok(login) if login.name == user => return Ok(login),
+                Ok(_) => refusals.push("the new token belongs to another user".to_owned()),
+                Err(refusal) => refusals.push(refusal),
+            }
         }
-        let found = self.oauth2().check(secret).await;
-        let found = found.map_err(No::reason).and_then(|found| {
-            let is_same = found.name == identity.name;
-            is_same.then_some(found).ok_or_else(|| "the new token is of another user".to_owned())
-        });
-        let found = found.map_err(|reason| Refusal(format!("{}: {reason}", identity.backend)))?;
-        let Found { name, tags, expires_at, proof } = found;
-        let identity = Identity {
-            name: name.clone(),
-            tags: tags.clone(),
-            backend: identity.backend,
-            is_cached: false,
-            expires_at,
-            proof,
-        };
-        Ok(Some(Login { name, tags, identity: Some(Arc::new(identity)) }))
+        Err(Refusal(refusals.join("; ")))
     }
 
     fn oauth2(&self) -> &OAuth2 {

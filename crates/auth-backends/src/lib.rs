@@ -158,6 +158,8 @@ pub struct Login {
     pub tags: Vec<String>,
     /// Whom to ask what it may do. `None`: the node knows.
     pub identity: Option<Arc<Identity>>,
+    /// When the token expires that authenticated or authorizes the user.
+    pub expires_at: Option<SystemTime>,
 }
 
 /// What a backend has to be told to know a user again.
@@ -167,7 +169,6 @@ pub struct Identity {
     tags: Vec<String>,
     backend: Backend,
     is_cached: bool,
-    expires_at: Option<SystemTime>,
     proof: chain::Proof,
 }
 
@@ -176,12 +177,6 @@ impl Identity {
     #[must_use]
     pub fn backend(&self) -> Backend {
         self.backend
-    }
-
-    /// From when on it may do nothing more.
-    #[must_use]
-    pub fn expires_at(&self) -> Option<SystemTime> {
-        self.expires_at
     }
 }
 

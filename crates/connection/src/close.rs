@@ -192,10 +192,7 @@ impl Session {
         self.release_everything();
         self.flush();
         if let Some(vhost) = &self.vhost {
-            if self.handle.info.get().is_some() {
-                self.node.counters().churn.count(Happened::ConnectionClosed);
-                self.announce_closed();
-            }
+            session::admission::closed(&self.node, &self.handle);
             let bytes = [&self.handle.received, &self.handle.sent].map(|[bytes, _]| bytes.swap(0, Ordering::Relaxed));
             vhost.keep_traffic(bytes, &std::mem::take(&mut self.tally));
             self.handle.tally.show(&self.tally);

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use amqp::methods::{AMQPClass, basic, channel, connection, parse_class};
-use amqp::{FrameDecoder, FrameKind, Outbox, encode};
+use amqp::{Exception, FrameDecoder, FrameKind, Outbox, encode};
 use bytes::{Buf as _, Bytes, BytesMut};
 use inboxes::{ConnectionHandle, Event};
 use metadata::{Happened, Vhost};
@@ -32,6 +32,12 @@ pub struct Refusal {
     pub code: u16,
     /// `NAME - explanation`, as a client would be told.
     pub text: String,
+}
+
+impl From<Exception> for Refusal {
+    fn from(exception: Exception) -> Self {
+        Self { code: exception.code as u16, text: exception.reply_text() }
+    }
 }
 
 impl Refusal {

@@ -11,14 +11,13 @@ use amqp::{
 };
 use amqp10::frame::SASL_HEADER;
 use auth_backends::Attempt;
-use inboxes::{ConnectionInfo, Event};
-use metadata::Happened;
-use node::{Settings, logins};
-use tls::login_name;
-use topology::auth::sasl::Credentials;
-use topology::auth::{LoginError, Mechanism, User};
+use inboxes::{ConnectionInfo, Event, ProtocolKind};
+use node::Settings;
+use session::{Origin, SaslError, admission};
+use topology::auth::{Access, LoginError, Mechanism, User};
 
 use crate::channel::Fault;
+use crate::permissions::in_background;
 use crate::session::{Client, Phase, Session};
 
 /// What clients may rely on. The names are RabbitMQ's; clients look for each of them.
@@ -109,23 +108,12 @@ impl Session {
 
     /// The names of the mechanisms that the client may use.
     pub(crate) fn offered_mechanisms(&self) -> Vec<&'static str> {
-        let named = &self.node.settings().logins.mechanisms;
-        let others = Mechanism::ALL.iter().filter(|one| !named.contains(one));
-        named.iter().chain(others).filter(|one| self.offers(**one)).map(|one| one.name()).collect()
+        self.origin().mechanisms(self.node.settings()).into_iter().map(Mechanism::name).collect()
     }
 
-    /// As with RabbitMQ, who has shown no certificate may try, too: the refusal tells more than a mechanism that is not there.
-    fn offers(&self, mechanism: Mechanism) -> bool {
-        let is_possible = mechanism != Mechanism::External || self.tls.is_some();
-        let is_near = self.amqp10.is_some() && self.peer.ip().to_canonical().is_loopback();
-        is_possible && self.node.settings().logins.offers(mechanism, is_near)
-    }
-
-    /// The user whom the client's certificate names.
-    fn identify(&self) -> Result<String, LoginError> {
-        let certificate =
-            self.tls.as_ref().and_then(|tls| tls.certificate.as_ref()).ok_or(LoginError::NoCertificate)?;
-        login_name(certificate, self.node.settings().login_name).ok_or(LoginError::NamelessCertificate)
+    fn origin(&self) -> Origin<'_> {
+        let protocol = if self.amqp10.is_some() { ProtocolKind::Amqp10 } else { ProtocolKind::Amqp091 };
+        Origin { protocol, peer: self.peer, local: self.local, tls: self.tls.as_deref() }
     }
 
     /// A frame before the connection is open. Only the method that is due is taken; for anything else the socket is dropped.
@@ -158,40 +146,33 @@ impl Session {
 
     /// Logs a client in, in either protocol.
     pub(crate) fn log_in(&mut self, mechanism: &str, response: &[u8]) {
-        let offered = Mechanism::ALL.into_iter().find(|one| one.name() == mechanism && self.offers(*one));
-        let attempt = offered.and_then(|offered| {
-            if offered == Mechanism::External {
-                return Some(self.identify().map(|user| Attempt { user, password: None, is_over_http: false }));
-            }
-            let Credentials { user, password } = self.node.settings().logins.credentials(offered, response)?;
-            Some(Ok(Attempt { user: user.to_owned(), password: Some(password.to_vec()), is_over_http: false }))
-        });
-        let Some(attempt) = attempt else {
-            let reason = format!("mechanism {mechanism:?} is not offered or its response cannot be parsed");
-            return if self.amqp10.is_some() { self.refuse_silently(&reason) } else { self.drop_later(&reason) };
-        };
+        let attempt = self.origin().attempt(self.node.settings(), mechanism, response);
         self.mechanism = mechanism.into();
         match attempt {
             Ok(attempt) if self.node.settings().auth_backends.is_some() => self.ask_for_login(attempt),
             Ok(attempt) => {
-                let login = logins::log_in_here(self.node.directory(), &attempt, self.peer.ip());
+                let login = session::log_in_internally(&self.node, &attempt, self.peer.ip());
                 self.logged_in(&attempt.user, login);
             }
-            Err(refused) => self.logged_in("", Err(refused)),
+            Err(SaslError::Certificate(refused)) => self.logged_in("", Err(refused)),
+            Err(SaslError::UnsupportedMechanism | SaslError::MalformedResponse) => {
+                let reason = format!("mechanism {mechanism:?} is not offered or its response cannot be parsed");
+                if self.amqp10.is_some() { self.refuse_silently(&reason) } else { self.drop_later(&reason) }
+            }
         }
     }
 
-    /// Has others say who the user is. Nothing more is taken from the client until they do.
+    /// Authenticates with the external backends in a task. The connection reads no input until the result arrives.
     fn ask_for_login(&mut self, attempt: Attempt) {
         self.stalled = Some(0);
         let (node, handle, peer) = (Arc::clone(&self.node), Arc::clone(&self.handle), self.peer.ip());
-        logins::in_background(async move {
-            let login = logins::log_in(node.settings(), node.directory(), &attempt, peer).await;
+        in_background(async move {
+            let login = session::log_in(&node, &attempt, peer).await;
             handle.mailbox.send(Event::LoggedIn(Box::new((attempt.user, login))));
         });
     }
 
-    /// They have said it.
+    /// The external backends have answered.
     pub(crate) fn login_is_known(&mut self, claimed: &str, login: Result<Arc<User>, LoginError>) {
         self.unstall(0);
         if self.phase == Phase::Start {
@@ -199,21 +180,14 @@ impl Session {
         }
     }
 
-    /// `claimed`: who it says to be.
+    /// `claimed` is the user name that the client sent.
     fn logged_in(&mut self, claimed: &str, login: Result<Arc<User>, LoginError>) {
-        self.node.counters().churn.count(if login.is_ok() { Happened::AmqpLogin } else { Happened::AmqpLoginFailed });
-        match login {
-            Ok(user) => {
-                self.announce_login(user.name(), None);
-                self.user = Some(user);
-            }
-            Err(refused) => {
-                self.announce_login(claimed, Some(refused.to_string()));
-                let mechanism = std::mem::take(&mut self.mechanism);
-                tracing::warn!(connection = %self.log_name(), %mechanism, "login refused: {refused}");
-                return if self.amqp10.is_some() { self.refuse_amqp10_login() } else { self.refuse_login(&mechanism) };
-            }
-        }
+        self.origin().record_login(&self.node, &self.log_name(), &self.mechanism, claimed, &login);
+        let Ok(user) = login else {
+            let mechanism = std::mem::take(&mut self.mechanism);
+            return if self.amqp10.is_some() { self.refuse_amqp10_login() } else { self.refuse_login(&mechanism) };
+        };
+        self.set_user(user);
         if self.amqp10.is_some() {
             return self.let_in_amqp10();
         }
@@ -263,17 +237,11 @@ impl Session {
 
     pub(crate) fn open_vhost(&mut self, open: &Open) -> Result<(), Fault> {
         let name = open.virtual_host.as_str();
-        let refuse = |text: String| Exception::new(ReplyCode::NotAllowed, text, MethodId::CONNECTION_OPEN);
-        if self.node.vhost(name).is_none() {
-            return Err(refuse(format!("vhost {name} not found")).into());
-        }
+        admission::find_vhost(&self.node, name)?;
+        self.authorize_in(name, Access::Vhost(self.peer.ip()), MethodId::CONNECTION_OPEN)?;
         let user = Arc::clone(self.user());
-        let user = user.name();
-        if !self.may_open(name)? {
-            return Err(refuse(format!("access to vhost '{name}' refused for user '{user}'")).into());
-        }
-        let info = self.info(user, name);
-        match self.node.quotas().admit_connection(&self.handle, info)? {
+        let info = self.info(user.name(), name);
+        match admission::reserve(&self.node, &self.handle, info)? {
             None => self.opened(),
             Some(question) => {
                 self.wait_for_room(question);
@@ -284,29 +252,16 @@ impl Session {
 
     /// There is room for the connection: its client may begin.
     pub(crate) fn opened(&mut self) -> Result<(), Fault> {
-        let refuse = |text: String| Exception::new(ReplyCode::NotAllowed, text, MethodId::CONNECTION_OPEN);
-        let handle = Arc::clone(&self.handle);
-        let info = handle.info.get().expect("set when it was let in");
-        let (name, user) = (&*info.vhost, &*info.user);
-        let vhost = self.node.vhost(name).ok_or_else(|| refuse(format!("vhost {name} not found")))?;
-        // The user or the virtual host may have been deleted at this moment, before the connection could be found.
-        let is_gone = self.user().authority().is_none() && self.node.access().user(user).is_none();
-        if vhost.is_ended() || is_gone {
-            return Err(refuse(format!("access to vhost '{name}' refused for user '{user}'")).into());
-        }
+        let info = self.handle.info.get().expect("set by the reservation");
+        let vhost = admission::enter(&self.node, self.user(), info)?;
         if self.node.is_closed_to_clients() {
             self.phase = Phase::Gone;
             return Ok(());
         }
-        tracing::info!(
-            connection = %self.log_name(), user, vhost = name, client = self.client.product.as_deref().unwrap_or("?"),
-            "connection opened"
-        );
-        self.node.counters().churn.count(Happened::ConnectionCreated);
+        admission::opened(&self.node, &self.handle);
         self.vhost = Some(vhost);
         self.phase = Phase::Running;
         self.send(0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
-        self.announce_opened();
         Ok(())
     }
 }
@@ -323,7 +278,7 @@ impl Session {
             tls: self.tls.clone(),
             mechanism: self.mechanism.clone(),
             container: self.amqp10.as_ref().and(self.client.name.as_deref()).map(Box::from),
-            is_stream: false,
+            protocol: self.origin().protocol,
             frame_max: self.frame_max,
             channel_max: self.channel_max,
             heartbeat_secs: self.heartbeat.as_secs(),
@@ -347,7 +302,6 @@ impl Client {
         };
         Self {
             name: text("connection_name"),
-            product: text("product"),
             consumer_cancel_notify: capability("consumer_cancel_notify"),
             connection_blocked: capability("connection.blocked"),
             authentication_failure_close: capability("authentication_failure_close"),

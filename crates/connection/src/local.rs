@@ -11,8 +11,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use amqp::FieldTable;
 use bytes::{Buf as _, BytesMut};
-use inboxes::{ConnectionHandle, ConnectionInfo, Event};
-use metadata::{Happened, Vhost};
+use inboxes::{ConnectionHandle, ConnectionInfo, Event, ProtocolKind};
+use metadata::Vhost;
 use node::Node;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
@@ -61,7 +61,7 @@ impl LocalConnection {
             tls: None,
             mechanism: MECHANISM.into(),
             container: None,
-            is_stream: false,
+            protocol: ProtocolKind::Amqp091,
             frame_max: session.frame_max,
             channel_max: session.channel_max,
             heartbeat_secs: 0,
@@ -70,8 +70,8 @@ impl LocalConnection {
         };
         let is_first = handle.info.set(info).is_ok();
         debug_assert!(is_first, "a connection opens once");
-        node.counters().churn.count(Happened::ConnectionCreated);
-        session.user = Some(user);
+        ::session::admission::opened(node, &handle);
+        session.set_user(user);
         session.vhost = Some(vhost);
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
         Self { session, handle, events: Vec::new(), input: BytesMut::new(), timer }

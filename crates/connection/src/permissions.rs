@@ -1,4 +1,4 @@
-//! What the user of a connection may do.
+//! Authorization on an AMQP connection: [`session::decide`], and a cache of the answers of external backends.
 //!
 //! Where the node knows, a look at its permissions is all. Where another server does, a method that needs an answer ends with [`Fault::Ask`] before it
 //! has done anything; the connection takes nothing more from its client until the answer is there, and then handles the same frame again. So each method
@@ -6,16 +6,16 @@
 //! comes ([`Session::ask_ahead`]), and a refusal is told when it is complete, as everywhere.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use amqp::{ContentHeader, Exception, MethodId, Properties};
-use auth_backends::{Question, Refusal, ResourceKind};
+use auth_backends::{Question, Refusal};
 use inboxes::Event;
-use node::logins::{Authority, in_background};
 use rustc_hash::FxHashMap;
+use session::Decision;
 use shards::{sender_selected, split_envelope};
 use topology::ExchangeKind;
-use topology::auth::{self, Permission, Resource};
+use topology::auth::{Access, Permission, Resource};
 
 use crate::channel::Fault;
 use crate::session::Session;
@@ -65,60 +65,61 @@ impl Answers {
 }
 
 impl Session {
-    /// The one question about permissions on exchanges and queues.
+    /// Returns [`Fault::Ask`] if an external backend has to answer first.
+    fn is_allowed(&self, vhost: &str, access: Access<'_>) -> Result<bool, Fault> {
+        match session::decide(&self.node, self.user(), vhost, access) {
+            Decision::Allowed => Ok(true),
+            Decision::Refused => Ok(false),
+            Decision::Ask(question) => self.answer_to(question),
+        }
+    }
+
+    /// Fails with the protocol error for refused access.
+    pub(crate) fn authorize_in(&self, vhost: &str, access: Access<'_>, method: MethodId) -> Result<(), Fault> {
+        match self.is_allowed(vhost, access)? {
+            true => Ok(()),
+            false => Err(access.refusal(self.user().name(), vhost, method).into()),
+        }
+    }
+
+    /// Authorizes an operation on a queue or an exchange of the connection's virtual host.
     pub(crate) fn authorize(
         &self,
         resource: Resource<'_>,
         permission: Permission,
         method: MethodId,
     ) -> Result<(), Fault> {
-        self.authorize_one_of(resource, &[permission], method)
+        self.authorize_in(self.vhost().name(), Access::Resource(resource, permission), method)
     }
 
-    /// Whether something is there is told to those with any right on it. Others cannot tell what is missing from what is not for them.
+    /// Authorizes a passive declare, for which any permission on the resource is enough.
     pub(crate) fn authorize_question(&self, resource: Resource<'_>, method: MethodId) -> Result<(), Fault> {
-        self.authorize_one_of(resource, &[Permission::Configure, Permission::Write, Permission::Read], method)
-    }
-
-    fn authorize_one_of(
-        &self,
-        resource: Resource<'_>,
-        permissions: &[Permission],
-        method: MethodId,
-    ) -> Result<(), Fault> {
-        let (user, vhost) = (self.user().name(), self.vhost().name());
-        if self.user().authority().is_none() {
-            return Ok(self.node.access().authorize_one_of(user, vhost, resource, permissions, method)?);
-        }
-        for permission in permissions {
-            if self.answer_to(about(vhost, resource, *permission))? {
+        for permission in [Permission::Configure, Permission::Write] {
+            if self.is_allowed(self.vhost().name(), Access::Resource(resource, permission))? {
                 return Ok(());
             }
         }
-        Err(auth::refused(user, vhost, resource, method).into())
+        self.authorize(resource, Permission::Read, method)
     }
 
-    /// A binding key of a topic exchange is checked like a topic that is read.
+    /// Authorizes a binding key. On a topic exchange it needs the topic read permission.
     pub(crate) fn authorize_binding_key(&self, exchange: &str, key: &str, method: MethodId) -> Result<(), Fault> {
         if !self.is_topic(exchange) {
             return Ok(());
         }
-        let (user, vhost) = (self.user().name(), self.vhost().name());
-        if self.user().authority().is_none() {
-            return Ok(self.node.access().authorize_topic(user, vhost, exchange, key, Permission::Read, method)?);
-        }
-        match self.answer_to(about_topic(vhost, exchange, key, Permission::Read))? {
-            true => Ok(()),
-            false => Err(auth::topic_refused(user, vhost, exchange, key, method).into()),
-        }
+        let topic = Access::Topic { exchange, routing_key: key, permission: Permission::Read };
+        self.authorize_in(self.vhost().name(), topic, method)
     }
 
-    /// Whether the user may open a virtual host.
-    pub(crate) fn may_open(&self, vhost: &str) -> Result<bool, Fault> {
-        if self.user().authority().is_none() {
-            return Ok(self.node.access().vhost_access(self.user().name(), vhost));
-        }
-        self.answer_to(Question::Vhost { vhost: vhost.to_owned(), peer: self.peer.ip() })
+    /// Authorizes a publish. `topic_keys` are its routing keys if the exchange routes by topic, and empty otherwise.
+    pub(crate) fn authorize_publish(&self, exchange: &str, topic_keys: &[&str]) -> Result<(), Fault> {
+        self.authorize(Resource::Exchange(exchange), Permission::Write, MethodId::BASIC_PUBLISH)?;
+        topic_keys.iter().try_for_each(|key| self.authorize_routing_key(exchange, key))
+    }
+
+    fn authorize_routing_key(&self, exchange: &str, routing_key: &str) -> Result<(), Fault> {
+        let topic = Access::Topic { exchange, routing_key, permission: Permission::Write };
+        self.authorize_in(self.vhost().name(), topic, MethodId::BASIC_PUBLISH)
     }
 
     fn is_topic(&self, exchange: &str) -> bool {
@@ -175,18 +176,9 @@ impl Session {
         if answers.last_publish.as_ref().is_some_and(|(last, until)| last == envelope && now < *until) {
             return Ok(());
         }
-        let method = MethodId::BASIC_PUBLISH;
         let (exchange, key) = split_envelope(envelope);
-        let (user, vhost) = (Arc::clone(self.user()), Arc::clone(self.vhost()));
-        let resource = Resource::Exchange(exchange);
-        let is_topic = self.is_topic(exchange);
-        let refused = if !self.answer_to(about(vhost.name(), resource, Permission::Write))? {
-            Some(auth::refused(user.name(), vhost.name(), resource, method))
-        } else if is_topic && !self.answer_to(about_topic(vhost.name(), exchange, key, Permission::Write))? {
-            Some(auth::topic_refused(user.name(), vhost.name(), exchange, key, method))
-        } else {
-            None
-        };
+        let (vhost, is_topic) = (Arc::clone(self.vhost()), self.is_topic(exchange));
+        let refused = refusal(self.authorize_publish(exchange, is_topic.then_some(key).as_slice()))?;
         let answers = self.answers.get_or_insert_default();
         if is_topic {
             answers.topics.insert(number, exchange.into());
@@ -195,7 +187,8 @@ impl Session {
             Some(refused) => _ = answers.refused_publishes.insert(number, refused),
             // Of a topic exchange copies may be asked for, which need its name.
             None if !is_topic => {
-                let until = answers.allowed.get(&about(vhost.name(), resource, Permission::Write));
+                let write = Access::Resource(Resource::Exchange(exchange), Permission::Write);
+                let until = answers.allowed.get(&session::question(vhost.name(), write));
                 answers.last_publish = until.map(|until| (envelope.to_vec(), *until));
             }
             None => {}
@@ -238,10 +231,8 @@ impl Session {
                 let _ = sender_selected(headers, name, &mut keys);
             }
         }
-        let (user, vhost) = (Arc::clone(self.user()), Arc::clone(self.vhost()));
         for key in keys {
-            if !self.answer_to(about_topic(vhost.name(), &exchange, key, Permission::Write))? {
-                let refused = auth::topic_refused(user.name(), vhost.name(), &exchange, key, MethodId::BASIC_PUBLISH);
+            if let Some(refused) = refusal(self.authorize_routing_key(&exchange, key))? {
                 self.answers.get_or_insert_default().refused_publishes.entry(number).or_insert(refused);
             }
         }
@@ -262,10 +253,7 @@ impl Session {
         self.stalled = Some(0);
         let (user, handle) = (Arc::clone(self.user()), Arc::clone(&self.handle));
         let asking = async move {
-            let answer = match Authority::of(&user) {
-                Some(authority) => authority.ask(&question).await,
-                None => Ok(false),
-            };
+            let answer = session::ask(&user, &question).await;
             handle.mailbox.send(Event::Answer(Box::new((question, answer))));
         };
         in_background(asking);
@@ -274,8 +262,7 @@ impl Session {
     /// The answer is there: what asked is handled again.
     pub(crate) fn permission_is_known(&mut self, question: Question, answer: Result<bool, Refusal>) {
         self.unstall(0);
-        let expires_at = Authority::of(self.user()).and_then(|authority| authority.identity.expires_at());
-        let left = expires_at.map(|at| at.duration_since(SystemTime::now()).unwrap_or_default());
+        let left = session::time_to_expiry(self.user());
         let until = self.now + left.map_or(ANSWERS_HOLD, |left| left.min(ANSWERS_HOLD));
         let name = self.log_name();
         let answers = self.answers.get_or_insert_default();
@@ -305,28 +292,18 @@ impl Session {
     }
 }
 
-pub(crate) fn about(vhost: &str, resource: Resource<'_>, permission: Permission) -> Question {
-    let (kind, name) = match resource {
-        Resource::Queue(name) => (ResourceKind::Queue, name),
-        Resource::Exchange("") => (ResourceKind::Exchange, "amq.default"),
-        Resource::Exchange(name) => (ResourceKind::Exchange, name),
-    };
-    Question::Resource { vhost: vhost.to_owned(), kind, name: name.to_owned(), permission: right(permission) }
-}
-
-fn about_topic(vhost: &str, exchange: &str, key: &str, permission: Permission) -> Question {
-    Question::Topic {
-        vhost: vhost.to_owned(),
-        exchange: exchange.to_owned(),
-        routing_key: key.to_owned(),
-        permission: right(permission),
+/// Separates a refusal, which a publish reports when its content is complete, from a fault that interrupts it.
+fn refusal(authorized: Result<(), Fault>) -> Result<Option<Exception>, Fault> {
+    match authorized {
+        Ok(()) => Ok(None),
+        Err(Fault::Exception(refused)) => Ok(Some(refused)),
+        Err(fault) => Err(fault),
     }
 }
 
-fn right(permission: Permission) -> auth_backends::Permission {
-    match permission {
-        Permission::Configure => auth_backends::Permission::Configure,
-        Permission::Write => auth_backends::Permission::Write,
-        Permission::Read => auth_backends::Permission::Read,
+/// Runs a request to an external backend in a task of its own. Does nothing outside a runtime.
+pub(crate) fn in_background(request: impl Future<Output = ()> + Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(request);
     }
 }

@@ -9,7 +9,7 @@ use dead_letter::delayed_message::{self, HeldBack};
 use inboxes::ReplyKey;
 use metadata::Counted;
 use shards::{PUBLISH_NUMBER_BITS, Record, Route, Versions, sender_selected, split_envelope, without_bcc};
-use topology::auth::{Permission, Resource, Tag};
+use topology::auth::Tag;
 use topology::{Claim, ExchangeKind, MessageHeaders, QueueRecord, Remembered};
 
 use crate::channel::Fault;
@@ -221,18 +221,11 @@ impl Session {
         properties: Properties<'_>,
     ) -> Result<(Arc<Route>, bool), Fault> {
         let vhost = Arc::clone(self.vhost());
-        let user = Arc::clone(self.user());
-        let method = MethodId::BASIC_PUBLISH;
         let topology = vhost.read();
         // If another server says what the user may do, it was asked when the method came.
-        if user.authority().is_none() {
-            let access = self.node.access();
-            access.authorize(user.name(), vhost.name(), Resource::Exchange(exchange), Permission::Write, method)?;
-            if topology.find_exchange(exchange).is_some_and(|found| found.routes_as == ExchangeKind::Topic) {
-                for key in keys {
-                    access.authorize_topic(user.name(), vhost.name(), exchange, key, Permission::Write, method)?;
-                }
-            }
+        if self.user().authority().is_none() {
+            let is_topic = topology.find_exchange(exchange).is_some_and(|found| found.routes_as == ExchangeKind::Topic);
+            self.authorize_publish(exchange, if is_topic { keys } else { &[] })?;
         }
         self.route_set.clear();
         topology.route_keys(exchange, keys, &MessageHeaders(properties), &mut self.route_set)?;

@@ -1,30 +1,46 @@
-//! `connection.update-secret`: the login of a living connection goes on with a new token.
+//! Credentials that expire: closing the connection in time, and replacing the token with `connection.update-secret`.
 
 use std::sync::Arc;
 
 use amqp::methods::AMQPClass;
 use amqp::methods::connection::{AMQPMethod, UpdateSecretOk};
 use amqp::{Exception, MethodId, ReplyCode};
-use auth_backends::Question;
 use inboxes::Event;
-use node::logins::{self, Authority};
 use queue::{ConsumerId, Op};
-use topology::auth::{LoginError, Permission, Resource, User};
+use topology::auth::{Access, LoginError, Permission, Resource, User};
 
-use crate::permissions::about;
+use crate::permissions::in_background;
 use crate::session::{Phase, Session};
 
+/// RabbitMQ's reason for closing a connection whose token has expired.
+const EXPIRED: &str = "credential expired";
+
 impl Session {
-    /// A password was right when the user logged in, and any other one is taken, as by RabbitMQ. Tokens are checked, because they expire.
+    /// Sets the authenticated user and the time at which its credential expires.
+    pub(crate) fn set_user(&mut self, user: Arc<User>) {
+        self.expires_at = session::time_to_expiry(&user).and_then(|left| self.now.checked_add(left));
+        self.user = Some(user);
+    }
+
+    /// Closes the connection if its credential has expired. This cancels all consumers.
+    pub(crate) fn close_if_expired(&mut self) {
+        if self.phase != Phase::Running || self.expires_at.is_none_or(|at| self.now < at) {
+            return;
+        }
+        if self.amqp10.is_some() { self.close_expired_amqp10(EXPIRED) } else { self.shutdown(EXPIRED) }
+    }
+
+    /// Verifies a new token. As on RabbitMQ, a user who authenticated with a password may send any secret, and nothing changes.
     pub(crate) fn update_secret(&mut self, secret: &[u8]) {
         self.stalled = Some(0);
-        if Authority::of(self.user()).is_none_or(|authority| authority.identity.expires_at().is_none()) {
+        if !session::is_renewable(self.user()) {
             return self.handle.mailbox.send(Event::Renewed(Ok(None)));
         }
-        let (user, handle, secret) = (Arc::clone(self.user()), Arc::clone(&self.handle), secret.to_vec());
-        logins::in_background(async move {
-            let renewed = logins::renew(&user, &secret).await;
-            handle.mailbox.send(Event::Renewed(renewed));
+        let (node, user, vhost) = (Arc::clone(&self.node), Arc::clone(self.user()), Arc::clone(self.vhost()));
+        let (handle, peer, secret) = (Arc::clone(&self.handle), self.peer.ip(), secret.to_vec());
+        in_background(async move {
+            let renewed = session::renew(&node, &user, vhost.name(), peer, &secret).await;
+            handle.mailbox.send(Event::Renewed(renewed.map(Some)));
         });
     }
 
@@ -36,8 +52,7 @@ impl Session {
         match renewed {
             Ok(user) => {
                 if let Some(user) = user {
-                    self.user = Some(user);
-                    self.note_end_of_login();
+                    self.set_user(user);
                     // What the old token allowed may be more.
                     self.answers = None;
                     self.look_at_consumers();
@@ -73,18 +88,19 @@ impl Session {
         let topology = self.vhost().read();
         let consumers = self.consumers.iter().filter_map(|(local, consumer)| {
             let queue = topology.find_queue_by_id(consumer.queue)?;
-            Some((*local, about(self.vhost().name(), Resource::Queue(&queue.name), Permission::Read)))
+            Some((*local, queue.name.to_string()))
         });
-        let consumers: Vec<(u32, Question)> = consumers.collect();
+        let consumers: Vec<(u32, String)> = consumers.collect();
         drop(topology);
         if consumers.is_empty() {
             return;
         }
-        let (user, handle) = (Arc::clone(self.user()), Arc::clone(&self.handle));
-        logins::in_background(async move {
-            let Some(authority) = Authority::of(&user) else { return };
-            for (consumer, question) in consumers {
-                if !authority.ask(&question).await.unwrap_or(false) {
+        let (node, user, vhost) = (Arc::clone(&self.node), Arc::clone(self.user()), Arc::clone(self.vhost()));
+        let handle = Arc::clone(&self.handle);
+        in_background(async move {
+            for (consumer, queue) in consumers {
+                let read = Access::Resource(Resource::Queue(&queue), Permission::Read);
+                if session::authorize(&node, &user, vhost.name(), read).await.is_err() {
                     handle.mailbox.send(Event::Forbidden { consumer });
                 }
             }

@@ -76,7 +76,6 @@ pub(crate) enum Phase {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Client {
     pub(crate) name: Option<String>,
-    pub(crate) product: Option<String>,
     pub(crate) consumer_cancel_notify: bool,
     pub(crate) connection_blocked: bool,
     pub(crate) authentication_failure_close: bool,
@@ -115,6 +114,8 @@ pub(crate) struct Session {
     /// Zero: no heartbeats.
     pub(crate) heartbeat: Duration,
     pub(crate) user: Option<Arc<User>>,
+    /// When the user's credential expires and the connection is closed.
+    pub(crate) expires_at: Option<Instant>,
     pub(crate) vhost: Option<Arc<Vhost>>,
     pub(crate) mechanism: Box<str>,
     pub(crate) channels: FxHashMap<u16, Channel>,
@@ -204,6 +205,7 @@ impl Session {
             client: Client::default(),
             heartbeat: Duration::ZERO,
             user: None,
+            expires_at: None,
             vhost: None,
             mechanism: Box::default(),
             channels: FxHashMap::default(),
@@ -279,7 +281,7 @@ impl Session {
             Phase::Running => {
                 let heartbeat = (!self.heartbeat.is_zero()).then(|| self.now + self.heartbeat / 4);
                 let beat = self.amqp10_beat().map(|every| self.now + every / 2);
-                [heartbeat, beat, self.settle_by, self.login_ends_at()].into_iter().flatten().min()
+                [heartbeat, beat, self.settle_by, self.expires_at].into_iter().flatten().min()
             }
             Phase::Closing { until, .. } | Phase::Lingering { until } => Some(until),
             Phase::Gone => Some(self.last_write + CLOSE_PATIENCE),
@@ -372,7 +374,7 @@ impl Session {
     /// The client hung up.
     pub(crate) fn end_of_input(&mut self) {
         if self.phase == Phase::Running {
-            tracing::info!(connection = %self.log_name(), "client closed the connection without connection.close");
+            tracing::info!(connection = %self.log_name(), "client unexpectedly closed TCP connection");
         }
         self.release_everything();
         self.phase = Phase::Gone;
@@ -412,7 +414,7 @@ impl Session {
 
     /// Time went by.
     pub(crate) fn tick(&mut self) {
-        self.end_login();
+        self.close_if_expired();
         if self.phase == Phase::Running && self.settle_by.is_some_and(|at| self.now >= at) {
             self.end_late_consumers();
         }
@@ -442,10 +444,10 @@ impl Session {
             self.looks_for_life = silent > self.heartbeat;
             if silent > self.heartbeat * 2 && self.wants_input() {
                 let timeout = self.heartbeat.as_secs();
-                tracing::warn!(connection = %self.log_name(), timeout, "missed heartbeats from client: closed");
+                tracing::warn!(connection = %self.log_name(), "missed heartbeats from client, timeout: {timeout}s");
                 if !self.close_idle() {
-                    self.end_of_input();
-                    self.is_given_up = true;
+                    self.release_everything();
+                    (self.phase, self.is_given_up) = (Phase::Gone, true);
                 }
                 return;
             }

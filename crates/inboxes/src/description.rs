@@ -14,6 +14,28 @@ pub fn unmapped(mut address: SocketAddr) -> SocketAddr {
     address
 }
 
+/// The protocol of a client connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProtocolKind {
+    /// AMQP 0-9-1.
+    Amqp091,
+    /// AMQP 1.0.
+    Amqp10,
+    /// The stream protocol.
+    Stream,
+}
+
+impl ProtocolKind {
+    /// The name in listings and events, as RabbitMQ's tools show it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Amqp091 => "{0,9,1}",
+            Self::Amqp10 => "{1,0}",
+            Self::Stream => "stream",
+        }
+    }
+}
+
 /// What is known of an open connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
@@ -31,8 +53,8 @@ pub struct ConnectionInfo {
     pub mechanism: Box<str>,
     /// What a client of AMQP 1.0 calls itself; `None`: this one speaks 0-9-1.
     pub container: Option<Box<str>>,
-    /// It speaks the stream protocol.
-    pub is_stream: bool,
+    /// The protocol that the client speaks.
+    pub protocol: ProtocolKind,
     /// Largest frame in bytes.
     pub frame_max: u32,
     /// Most channels.
@@ -48,11 +70,7 @@ pub struct ConnectionInfo {
 impl ConnectionInfo {
     /// The protocol, as RabbitMQ's tools show it.
     pub fn protocol(&self) -> &'static str {
-        match self.container {
-            _ if self.is_stream => "stream",
-            Some(_) => "{1,0}",
-            None => "{0,9,1}",
-        }
+        self.protocol.name()
     }
 
     /// The name that RabbitMQ's tools show: both ends.

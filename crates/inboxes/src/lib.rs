@@ -21,7 +21,7 @@ mod wire;
 
 pub use connection_facts::{address, of_closed_connection, of_connection};
 pub use connections::Connections;
-pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description, unmapped};
+pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description, ProtocolKind, unmapped};
 pub use direct_replies::{ADDRESS_PREFIX, DirectReplies, ReplyConsumer, ReplyKey, Requester, RequesterQuestion};
 pub use feature_level::FeatureLevel;
 pub use handle::{ConnectionHandle, Event, ReadAhead, ServeNow};

@@ -1,5 +1,6 @@
 //! A request as the functions behind the paths get it, and what they answer.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -9,13 +10,14 @@ use admin::{Admin, Client};
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use serde_json::{Map, Value};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use topology::auth::User;
 
+use crate::access::{is_administrator, is_monitor};
+use crate::body::{Budgets, MAX_JSON_STRUCTURE_BYTES, check_json_structure};
 use crate::failure::Failure;
 use crate::kept::Kept;
 use crate::listing::Listing;
-use crate::login::{is_administrator, is_monitor};
 use crate::query::Query;
 use crate::samples::Samples;
 use crate::{Facts, Settings};
@@ -29,8 +31,8 @@ pub(crate) struct Site {
     pub(crate) samples: Arc<Samples>,
     /// When somebody asked last, in milliseconds since 1970.
     pub(crate) asked_at_ms: AtomicU64,
-    /// Room for bodies of requests.
-    pub(crate) bodies: Arc<Semaphore>,
+    /// The memory budgets for request bodies.
+    pub(crate) bodies: Budgets,
     /// The connections of all nodes, for who looks at them page by page.
     pub(crate) connections: Kept,
 }
@@ -43,6 +45,8 @@ pub(crate) struct Call {
     pub(crate) method: Method,
     /// Who asks; nobody where no login is needed.
     pub(crate) user: Option<Arc<User>>,
+    /// The result of [`crate::access::Scope::check`].
+    pub(crate) accessible: BTreeSet<String>,
     pub(crate) peer: IpAddr,
     /// The parts of the path that have names.
     pub(crate) parts: Vec<(String, String)>,
@@ -89,6 +93,7 @@ impl Call {
             admin: Admin::in_a_hurry(&self.site.administration),
             method: self.method.clone(),
             user: self.user.clone(),
+            accessible: self.accessible.clone(),
             peer: self.peer,
             parts: self.parts.clone(),
             query: self.query.clone(),
@@ -135,20 +140,23 @@ impl Call {
         }
     }
 
-    /// The virtual host in the path or in the header for it, or else all to which the user has access.
+    /// The virtual hosts whose objects the user may list: all for an administrator, otherwise those to which it has access. The path or the
+    /// `x-vhost` header narrows them to one.
     ///
     /// # Errors
-    /// It is not there.
+    /// The virtual host in the path does not exist.
     pub(crate) fn vhosts(&self) -> Result<Vec<String>, Failure> {
-        if self.has_part("vhost") {
-            return Ok(vec![self.vhost()?]);
-        }
+        let mut names = if self.has_part("vhost") {
+            vec![self.vhost()?]
+        } else {
+            let wanted =
+                self.headers.get("x-vhost").and_then(|name| name.to_str().ok()).filter(|name| !name.is_empty());
+            let mut names = self.admin.vhost_names();
+            names.retain(|name| wanted.is_none_or(|wanted| wanted == name));
+            names
+        };
         let user = self.user()?;
-        let in_header = self.headers.get("x-vhost").and_then(|name| name.to_str().ok()).filter(|name| !name.is_empty());
-        let mut names = self.admin.vhost_names();
-        names.retain(|name| {
-            in_header.is_none_or(|wanted| wanted == name) && (is_administrator(user) || self.admin.may_use(user, name))
-        });
+        names.retain(|name| is_administrator(user) || self.accessible.contains(name));
         Ok(names)
     }
 
@@ -159,7 +167,7 @@ impl Call {
     pub(crate) fn visible_vhosts(&self) -> Result<Vec<String>, Failure> {
         let user = self.user()?;
         let mut names = self.admin.vhost_names();
-        names.retain(|name| is_monitor(user) || self.admin.may_use(user, name));
+        names.retain(|name| is_monitor(user) || self.accessible.contains(name));
         Ok(names)
     }
 
@@ -188,6 +196,7 @@ impl Call {
         if matches!(&*self.body, b"" | b"null" | b"undefined") {
             return Ok(Map::new());
         }
+        check_json_structure(&self.body, MAX_JSON_STRUCTURE_BYTES)?;
         match serde_json::from_slice(&self.body) {
             Ok(Value::Object(fields)) => Ok(fields),
             Ok(Value::String(_)) => Err(Failure::bad_request(
@@ -216,11 +225,15 @@ impl Call {
     /// # Errors
     /// The user has no access to the virtual host.
     pub(crate) fn client(&self, vhost: &str) -> Result<Client, Failure> {
-        let user = self.user()?;
-        if !self.admin.may_use(user, vhost) {
-            return Err(Failure::not_authorised("Access refused."));
-        }
-        Ok(self.admin.client(user, vhost, self.peer)?)
+        Ok(self.admin.client(self.user_of(vhost)?, vhost, self.peer)?)
+    }
+
+    /// The user, if it has access to the virtual host in the path.
+    ///
+    /// # Errors
+    /// It has no access.
+    pub(crate) fn user_of(&self, vhost: &str) -> Result<&Arc<User>, Failure> {
+        if self.accessible.contains(vhost) { self.user() } else { Err(Failure::not_authorised("Access refused.")) }
     }
 }
 

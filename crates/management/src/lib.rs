@@ -5,7 +5,9 @@
 //! [`admin::Admin`], which the command line asks, too, and bring its rows into the form that the API has. `listing.rs` picks columns, sorts and cuts
 //! into pages. What a user does to queues, exchanges and messages goes the way of AMQP methods, in the user's name ([`admin::Client`]).
 
+mod access;
 mod bert;
+mod body;
 mod call;
 mod failure;
 mod kept;
@@ -21,6 +23,7 @@ mod routes;
 mod sampler;
 mod samples;
 mod server;
+mod slots;
 mod text;
 
 use std::net::SocketAddr;
@@ -62,6 +65,12 @@ pub struct Settings {
     pub allows_passwords: bool,
     /// Names and passwords do not count for the whole API.
     pub wants_tokens: bool,
+    /// Whether operator policies can be set and deleted over HTTP.
+    pub allows_operator_policy_changes: bool,
+    /// Whether the API reference page is served. It needs no authentication.
+    pub serves_reference: bool,
+    /// Headers that are added to every response, such as `strict-transport-security`. Names are in lower case.
+    pub response_headers: Vec<(&'static str, String)>,
 }
 
 /// Cross-origin resource sharing.

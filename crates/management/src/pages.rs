@@ -1,11 +1,13 @@
-//! What the API has, as a page for people who write programs for it.
+//! The API reference page, generated from the route table.
+
+use std::fmt::Write as _;
 
 use axum::Router;
 use axum::http::{StatusCode, header};
 use axum::response::Html;
 use axum::routing::get;
 
-use crate::routes::RESOURCES;
+use crate::routes::{RESOURCES, Resource, Verb};
 
 /// Adds it. Who asks for the beginning of the API is sent there.
 pub(crate) fn add_to(router: Router, prefix: &str) -> Router {
@@ -19,13 +21,15 @@ pub(crate) fn add_to(router: Router, prefix: &str) -> Router {
     router
 }
 
-/// Every path with its methods.
+/// Every method of every path, with the tag and the virtual host permission that it requires.
 fn list() -> String {
-    let row = |resource: &crate::routes::Resource| {
-        let methods = resource.allow().to_str().map(|methods| methods.replace(", OPTIONS", "")).unwrap_or_default();
-        format!("<tr><td>{methods}</td><td>/api{}</td></tr>\n", resource.path)
-    };
-    let rows: String = RESOURCES.iter().map(row).collect();
+    let mut rows = "<tr><th>Method</th><th>Path</th><th>Tag</th><th>Virtual host permission</th></tr>\n".to_owned();
+    for Resource { path, methods } in RESOURCES {
+        for Verb { method, role, scope, .. } in *methods {
+            let (tag, permission) = (role.name(), scope.description());
+            let _ = writeln!(rows, "<tr><td>{method}</td><td>/api{path}</td><td>{tag}</td><td>{permission}</td></tr>");
+        }
+    }
     format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>WarrenMQ HTTP API</title></head><body>\n\
          <h1>WarrenMQ HTTP API</h1>\n<p>Paths and answers are those of RabbitMQ's management API.</p>\n<table>\n{rows}</table>\n</body></html>\n"

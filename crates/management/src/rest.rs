@@ -1,39 +1,36 @@
 //! What all paths have in common: methods that are there, logins, rights, bodies, and how answers look.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::SystemTime;
 
 use admin::Admin;
 use axum::body::Body;
 use axum::extract::{RawPathParams, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
-use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt as _;
+use bytes::Bytes;
 use hyper::body::Frame;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use topology::auth::User;
 
+use crate::access::Role;
 use crate::bert;
+use crate::body::Reservation;
 use crate::call::{Answer, Call, Site};
 use crate::failure::Failure;
 use crate::listing::columns;
-use crate::login::{self, Access, Credentials};
+use crate::login::{self, Credentials};
 use crate::query::Query;
 use crate::routes::{Resource, Verb};
 use crate::samples::now_ms;
-
-/// How long a body may take to arrive.
-const BODY_PATIENCE: Duration = Duration::from_secs(60);
-/// Bodies of requests take room in steps of so many bytes ...
-const BODY_STEP_BYTES: usize = 64 * 1024;
-/// ... of which there are so many: 256 MiB. Who sends more waits for others.
-pub(crate) const BODY_STEPS: usize = 4096;
+use crate::slots::Slot;
 
 const JSON: &str = "application/json";
 const BERT: &str = "application/bert";
@@ -64,11 +61,15 @@ pub(crate) async fn respond(
         response
     } else if let Some(verb) = resource.verb(&method) {
         let accept = request.headers().get(header::ACCEPT).cloned();
+        let slot = request.extensions().get::<Arc<Slot>>().cloned();
         match call(&site, verb, parts, request).await {
-            Ok(mut call) => match (verb.run)(&mut call).await {
-                Ok(answer) => render(answer, &call, accept.as_ref()),
-                Err(failure) => refuse(&failure),
-            },
+            Ok((mut call, _reservation)) => {
+                let _protection = slot.filter(|_| call.user.is_some()).map(Slot::protect);
+                match (verb.run)(&mut call).await {
+                    Ok(answer) => render(answer, &call, accept.as_ref()),
+                    Err(failure) => refuse(&failure),
+                }
+            }
             Err(Refused::Because(failure)) => refuse(&failure),
             Err(Refused::NoCredentials) => {
                 let mut response = empty(StatusCode::UNAUTHORIZED);
@@ -104,74 +105,67 @@ impl From<Failure> for Refused {
     }
 }
 
-/// Finds out who asks for what, and whether that is allowed.
-async fn call(site: &Arc<Site>, verb: &Verb, parts: Option<RawPathParams>, request: Request) -> Result<Call, Refused> {
+/// Authenticates and authorizes a request, and then reads its body.
+async fn call(
+    site: &Arc<Site>,
+    verb: &Verb,
+    parts: Option<RawPathParams>,
+    request: Request,
+) -> Result<(Call, Reservation), Refused> {
     let peer = request.extensions().get::<Peer>().map(|peer| peer.0);
     let peer = peer.ok_or_else(|| Failure::silent(StatusCode::BAD_REQUEST))?;
     let (head, body) = request.into_parts();
-    let parts = parts.iter().flatten().map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let parts: Vec<(String, String)> = parts.collect();
-    let mut admin = Admin::in_a_hurry(&site.administration);
-    let &Verb { ref method, access, .. } = verb;
-    let mut user = None;
-    if access != Access::Public {
-        if is_forged(site, method, &head.headers) {
+    let mut call = Call {
+        site: Arc::clone(site),
+        admin: Admin::in_a_hurry(&site.administration),
+        method: head.method,
+        user: None,
+        accessible: BTreeSet::new(),
+        peer,
+        parts: parts.iter().flatten().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        query: Query::parse(head.uri.query()),
+        headers: head.headers,
+        body: Bytes::new(),
+    };
+    if verb.role != Role::Public {
+        if is_forged(site, &verb.method, &call.headers) {
             return Err(Failure::not_authorised("This site may not ask").into());
         }
-        let found = match login::credentials(&head.headers)? {
+        let user = match login::credentials(&call.headers)? {
             Credentials::None => return Err(Refused::NoCredentials),
             Credentials::Basic(..) if site.settings.wants_tokens => {
-                tracing::warn!(%peer, "HTTP access denied: names and passwords do not count (management.disable_basic_auth)");
+                tracing::warn!(%peer, "HTTP access denied: basic authentication is disabled (management.disable_basic_auth)");
                 return Err(Failure::not_authorized().into());
             }
-            Credentials::Token(token) => login::log_in(&admin, "", &token, peer).await?,
-            Credentials::Basic(name, password) => login::log_in(&admin, &name, &password, peer).await?,
+            Credentials::Token(token) => login::log_in(&call.admin, "", &token, peer).await?,
+            Credentials::Basic(name, password) => login::log_in(&call.admin, &name, &password, peer).await?,
         };
-        let vhost = parts.iter().find(|(name, _)| name == "vhost").map(|(_, vhost)| vhost.as_str());
-        let found = login::with_vhosts(&admin, found, vhost, peer).await;
-        login::check(access, &found, vhost.filter(|vhost| admin.has_vhost(vhost)), &admin)?;
-        admin = admin.in_the_name_of(found.name());
-        user = Some(found);
+        verb.role.check(&user)?;
+        call.accessible = verb.scope.check(&call, &user).await?;
+        call.admin = call.admin.in_the_name_of(user.name());
+        call.user = Some(user);
     }
-    let accept = head.headers.get(header::ACCEPT);
-    if *method != Method::GET && !accepts(accept, JSON) && !accepts(accept, BERT) {
+    let accept = call.headers.get(header::ACCEPT);
+    if verb.method != Method::GET && !accepts(accept, JSON) && !accepts(accept, BERT) {
         return Err(Failure::silent(StatusCode::NOT_ACCEPTABLE).into());
     }
     site.asked_at_ms.store(now_ms(), Ordering::Relaxed);
-    let body = if *method == Method::GET { Bytes::new() } else { read(site, body).await? };
-    let query = Query::parse(head.uri.query());
-    let (site, method, headers) = (Arc::clone(site), head.method, head.headers);
-    Ok(Call { site, admin, method, user, peer, parts, query, headers, body })
+    if verb.method == Method::GET {
+        return Ok((call, Reservation::default()));
+    }
+    let user = call.user.as_deref();
+    let (body, reservation) = site.bodies.read(body, user.map(User::name), site.settings.max_body_bytes).await?;
+    // The token may have expired while the body arrived.
+    if user.and_then(User::expires_at).is_some_and(|at| at <= SystemTime::now()) {
+        return Err(Failure::not_authorized().into());
+    }
+    Ok((Call { body, ..call }, reservation))
 }
 
 /// Whether a page of another site has a browser change something with the login that it remembers.
 fn is_forged(site: &Site, method: &Method, headers: &HeaderMap) -> bool {
     let is_cross_site = headers.get("sec-fetch-site").is_some_and(|value| value == "cross-site");
     *method != Method::GET && is_cross_site && allowed_origin(site, headers.get(header::ORIGIN)).is_none()
-}
-
-async fn read(site: &Site, mut body: Body) -> Result<Bytes, Failure> {
-    let too_large = || Failure::bad_request("Exceeded HTTP request body size limit");
-    let max = site.settings.max_body_bytes;
-    let announced = usize::try_from(axum::body::HttpBody::size_hint(&body).exact().unwrap_or(max as u64));
-    let announced = announced.ok().filter(|bytes| *bytes <= max).ok_or_else(too_large)?;
-    let steps = u32::try_from(announced.div_ceil(BODY_STEP_BYTES).min(BODY_STEPS)).expect("a few thousand");
-    let arrive = async {
-        let _room = site.bodies.acquire_many(steps).await;
-        let mut whole = BytesMut::new();
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| Failure::silent(StatusCode::BAD_REQUEST))?;
-            if let Some(data) = frame.data_ref() {
-                if whole.len() + data.len() > max {
-                    return Err(too_large());
-                }
-                whole.extend_from_slice(data);
-            }
-        }
-        Ok(whole.freeze())
-    };
-    let arrived = tokio::time::timeout(BODY_PATIENCE, arrive).await;
-    arrived.unwrap_or_else(|_| Err(Failure::silent(StatusCode::REQUEST_TIMEOUT)))
 }
 
 // ---- answers ------------------------------------------------------------------------------------------------------------
@@ -282,6 +276,18 @@ fn add_headers(site: &Site, origin: Option<&HeaderValue>, headers: &mut HeaderMa
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
         headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
     }
+}
+
+/// Adds the headers that the configuration names. A configured content security policy applies in addition to the built-in one.
+pub(crate) fn add_configured_headers(site: &Site, mut response: Response) -> Response {
+    for (name, value) in &site.settings.response_headers {
+        let Ok(value) = HeaderValue::from_str(value) else { continue };
+        if *name != header::CONTENT_SECURITY_POLICY {
+            response.headers_mut().remove(*name);
+        }
+        response.headers_mut().append(*name, value);
+    }
+    response
 }
 
 /// Where a request comes from, if pages of that site may ask.

@@ -1,6 +1,6 @@
-//! The paths of the API: who may use each, and what its methods do.
+//! The route table. Each method of a path declares the user tag and the virtual host permission that it requires, and its handler.
 
-use std::future::Future;
+use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -8,12 +8,13 @@ use axum::Router;
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{RawPathParams, Request};
 use axum::http::{HeaderValue, Method};
+use axum::middleware::map_response;
 use axum::routing::any;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
+use crate::access::{Role, Scope};
 use crate::call::{Call, Outcome, Site};
-use crate::login::Access;
 use crate::resources::*;
 use crate::{page, pages, rest};
 
@@ -31,7 +32,8 @@ pub(crate) struct Resource {
 #[derive(Debug)]
 pub(crate) struct Verb {
     pub(crate) method: Method,
-    pub(crate) access: Access,
+    pub(crate) role: Role,
+    pub(crate) scope: Scope,
     pub(crate) run: Handler,
 }
 
@@ -53,207 +55,251 @@ impl Resource {
 }
 
 macro_rules! resources {
-    ($($path:literal { $($method:ident $access:ident $run:path),+ $(,)? })*) => {
+    ($($path:literal { $($method:ident $role:ident $scope:ident $run:path),+ $(,)? })*) => {
         &[$(Resource {
             path: $path,
-            methods: &[$(Verb { method: Method::$method, access: Access::$access, run: |call| Box::pin($run(call)) }),+],
+            methods: &[$(Verb {
+                method: Method::$method,
+                role: Role::$role,
+                scope: Scope::$scope,
+                run: |call| Box::pin($run(call)),
+            }),+],
         }),*]
     };
 }
 
 pub(crate) const RESOURCES: &[Resource] = resources! {
-    "/overview" { GET Anyone overview::get }
-    "/problems" { GET Anyone problems::list }
-    "/search" { GET Anyone problems::search }
-    "/version" { GET Public overview::version }
-    "/whoami" { GET Anyone overview::whoami }
-    "/login" { POST Public overview::log_in, DELETE Public overview::log_out }
-    "/auth" { GET Public auth::get }
-    "/auth/authorization" { POST Public auth::begin }
-    "/auth/token" { POST Public auth::redeem }
-    "/cluster-name" { GET Anyone overview::cluster_name, PUT Administrator overview::put_cluster_name }
-    "/config/effective" { GET Administrator overview::config }
-    "/auth/hash_password/{password}" { GET Administrator overview::hash_password }
-    "/auth/attempts/{node}" { GET Monitor nodes::logins, DELETE Administrator nodes::forget_logins }
-    "/auth/attempts/{node}/source" { GET Monitor nodes::logins_by_source }
-    "/reset" { DELETE Administrator overview::reset }
-    "/reset/{node}" { DELETE Administrator overview::reset }
-    "/extensions" { GET Anyone features::extensions }
-    "/feature-flags" { GET Anyone features::flags }
-    "/feature-flags/{name}/enable" { PUT Administrator features::enable_flag }
-    "/deprecated-features" { GET Anyone features::deprecated }
-    "/deprecated-features/used" { GET Anyone features::deprecated_in_use }
+    "/overview" { GET Management Filtered overview::get }
+    "/problems" { GET Management Filtered problems::list }
+    "/search" { GET Management Filtered problems::search }
+    "/version" { GET Public Global overview::version }
+    "/whoami" { GET Management Global overview::whoami }
+    "/login" { POST Public Global overview::log_in, DELETE Public Global overview::log_out }
+    "/auth" { GET Public Global auth::get }
+    "/auth/authorization" { POST Public Global auth::begin }
+    "/auth/token" { POST Public Global auth::redeem }
+    "/cluster-name" {
+        GET Management Global overview::cluster_name,
+        PUT Administrator Global overview::put_cluster_name,
+    }
+    "/config/effective" { GET Administrator Global overview::config }
+    "/auth/hash_password/{password}" { GET Administrator Global overview::hash_password }
+    "/auth/attempts/{node}" { GET Monitoring Global nodes::logins, DELETE Administrator Global nodes::forget_logins }
+    "/auth/attempts/{node}/source" { GET Monitoring Global nodes::logins_by_source }
+    "/reset" { DELETE Administrator Global overview::reset }
+    "/reset/{node}" { DELETE Administrator Global overview::reset }
+    "/extensions" { GET Management Global features::extensions }
+    "/feature-flags" { GET Management Global features::flags }
+    "/feature-flags/{name}/enable" { PUT Administrator Global features::enable_flag }
+    "/deprecated-features" { GET Management Global features::deprecated }
+    "/deprecated-features/used" { GET Management Global features::deprecated_in_use }
 
-    "/nodes" { GET Monitor nodes::list }
-    "/nodes/{node}" { GET Monitor nodes::get }
-    "/nodes/{node}/memory" { GET Monitor nodes::memory }
-    "/nodes/{node}/memory/relative" { GET Monitor nodes::relative_memory }
+    "/nodes" { GET Monitoring Global nodes::list }
+    "/nodes/{node}" { GET Monitoring Global nodes::get }
+    "/nodes/{node}/memory" { GET Monitoring Global nodes::memory }
+    "/nodes/{node}/memory/relative" { GET Monitoring Global nodes::relative_memory }
 
-    "/definitions" { GET Administrator definitions::get, POST Administrator definitions::post }
-    "/definitions/{vhost}" { GET Administrator definitions::get, POST Administrator definitions::post }
-    "/all-configuration" { GET Administrator definitions::get, POST Administrator definitions::post }
+    "/definitions" { GET Administrator Global definitions::get, POST Administrator Global definitions::post }
+    "/definitions/{vhost}" { GET Administrator Managed definitions::get, POST Administrator Managed definitions::post }
+    "/all-configuration" { GET Administrator Global definitions::get, POST Administrator Global definitions::post }
 
-    "/vhosts" { GET Anyone vhosts::list }
-    "/vhosts/{vhost}" { GET Administrator vhosts::get, PUT Administrator vhosts::put, DELETE Administrator vhosts::delete }
+    "/vhosts" { GET Management Filtered vhosts::list }
+    "/vhosts/{vhost}" {
+        GET Administrator Managed vhosts::get,
+        PUT Administrator Managed vhosts::put,
+        DELETE Administrator Managed vhosts::delete,
+    }
     "/vhosts/{vhost}/deletion/protection" {
-        GET Administrator vhosts::protection,
-        POST Administrator vhosts::protect_from_deletion,
-        DELETE Administrator vhosts::allow_deletion,
+        GET Administrator Managed vhosts::protection,
+        POST Administrator Managed vhosts::protect_from_deletion,
+        DELETE Administrator Managed vhosts::allow_deletion,
     }
-    "/vhosts/{vhost}/start/{node}" { POST Administrator vhosts::start }
-    "/vhosts/{vhost}/permissions" { GET Administrator permissions::list }
-    "/vhosts/{vhost}/topic-permissions" { GET Administrator permissions::list_topics }
-    "/vhosts/{vhost}/connections" { GET Vhost connections::list }
-    "/vhosts/{vhost}/channels" { GET Vhost connections::channels }
-    "/vhost-limits" { GET Anyone vhosts::limits }
-    "/vhost-limits/{vhost}" { GET Vhost vhosts::limits }
-    "/vhost-limits/{vhost}/{name}" { PUT Administrator vhosts::put_limit, DELETE Administrator vhosts::delete_limit }
+    "/vhosts/{vhost}/start/{node}" { POST Administrator Managed vhosts::start }
+    "/vhosts/{vhost}/permissions" { GET Administrator Managed permissions::list }
+    "/vhosts/{vhost}/topic-permissions" { GET Administrator Managed permissions::list_topics }
+    "/vhosts/{vhost}/connections" { GET Management Managed connections::list }
+    "/vhosts/{vhost}/channels" { GET Management Managed connections::channels }
+    "/vhost-limits" { GET Management Filtered vhosts::limits }
+    "/vhost-limits/{vhost}" { GET Management Visible vhosts::limits }
+    "/vhost-limits/{vhost}/{name}" {
+        PUT Administrator Managed vhosts::put_limit,
+        DELETE Administrator Managed vhosts::delete_limit,
+    }
 
-    "/users" { GET Administrator users::list }
-    "/users/bulk-delete" { POST Administrator users::bulk_delete }
-    "/users/without-permissions" { GET Administrator users::without_permissions }
-    "/users/{user}" { GET Administrator users::get, PUT Administrator users::put, DELETE Administrator users::delete }
-    "/users/{user}/permissions" { GET Administrator permissions::list }
-    "/users/{user}/topic-permissions" { GET Administrator permissions::list_topics }
-    "/users/{user}/queues" { GET Vhost queues::of_user }
-    "/user-limits" { GET Administrator users::limits }
-    "/user-limits/{user}" { GET Administrator users::limits }
-    "/user-limits/{user}/{name}" { PUT Administrator users::put_limit, DELETE Administrator users::delete_limit }
+    "/users" { GET Administrator Global users::list }
+    "/users/bulk-delete" { POST Administrator Global users::bulk_delete }
+    "/users/without-permissions" { GET Administrator Global users::without_permissions }
+    "/users/{user}" {
+        GET Administrator Global users::get,
+        PUT Administrator Global users::put,
+        DELETE Administrator Global users::delete,
+    }
+    "/users/{user}/permissions" { GET Administrator Global permissions::list }
+    "/users/{user}/topic-permissions" { GET Administrator Global permissions::list_topics }
+    "/users/{user}/queues" { GET Management Filtered queues::of_user }
+    "/user-limits" { GET Administrator Global users::limits }
+    "/user-limits/{user}" { GET Monitoring Global users::limits }
+    "/user-limits/{user}/{name}" {
+        PUT Administrator Global users::put_limit,
+        DELETE Administrator Global users::delete_limit,
+    }
 
-    "/permissions" { GET Administrator permissions::list }
+    "/permissions" { GET Administrator Global permissions::list }
     "/permissions/{vhost}/{user}" {
-        GET Administrator permissions::get,
-        PUT Administrator permissions::put,
-        DELETE Administrator permissions::delete,
+        GET Administrator Managed permissions::get,
+        PUT Administrator Managed permissions::put,
+        DELETE Administrator Managed permissions::delete,
     }
-    "/topic-permissions" { GET Administrator permissions::list_topics }
+    "/topic-permissions" { GET Administrator Global permissions::list_topics }
     "/topic-permissions/{vhost}/{user}" {
-        GET Administrator permissions::get_topics,
-        PUT Administrator permissions::put_topic,
-        DELETE Administrator permissions::delete_topics,
+        GET Administrator Managed permissions::get_topics,
+        PUT Administrator Managed permissions::put_topic,
+        DELETE Administrator Managed permissions::delete_topics,
     }
-    "/topic-permissions/{vhost}/{user}/{exchange}" { DELETE Administrator permissions::delete_topics }
+    "/topic-permissions/{vhost}/{user}/{exchange}" { DELETE Administrator Managed permissions::delete_topics }
 
-    "/policies" { GET Vhost parameters::policies }
-    "/policies/{vhost}" { GET Vhost parameters::policies }
+    "/policies" { GET Management Filtered parameters::policies }
+    "/policies/{vhost}" { GET Management Managed parameters::policies }
     "/policies/{vhost}/{name}" {
-        GET Policymaker parameters::policy,
-        PUT Policymaker parameters::put_policy,
-        DELETE Policymaker parameters::delete_policy,
+        GET Policymaker Managed parameters::policy,
+        PUT Policymaker Managed parameters::put_policy,
+        DELETE Policymaker Managed parameters::delete_policy,
     }
-    "/operator-policies" { GET Vhost parameters::operator_policies }
-    "/operator-policies/{vhost}" { GET Vhost parameters::operator_policies }
+    "/operator-policies" { GET Management Filtered parameters::operator_policies }
+    "/operator-policies/{vhost}" { GET Management Managed parameters::operator_policies }
     "/operator-policies/{vhost}/{name}" {
-        GET Administrator parameters::operator_policy,
-        PUT Administrator parameters::put_operator_policy,
-        DELETE Administrator parameters::delete_operator_policy,
+        GET Administrator Managed parameters::operator_policy,
+        PUT Administrator Managed parameters::put_operator_policy,
+        DELETE Administrator Managed parameters::delete_operator_policy,
     }
-    "/parameters" { GET Policymaker parameters::list }
-    "/parameters/{component}" { GET Policymaker parameters::list }
-    "/parameters/{component}/{vhost}" { GET Policymaker parameters::list }
+    "/parameters" { GET Policymaker Filtered parameters::list }
+    "/parameters/{component}" { GET Policymaker Filtered parameters::list }
+    "/parameters/{component}/{vhost}" { GET Policymaker Managed parameters::list }
     "/parameters/{component}/{vhost}/{name}" {
-        GET Policymaker parameters::get,
-        PUT Policymaker parameters::put,
-        DELETE Policymaker parameters::delete,
+        GET Policymaker Managed parameters::get,
+        PUT Policymaker Managed parameters::put,
+        DELETE Policymaker Managed parameters::delete,
     }
-    "/global-parameters" { GET Policymaker parameters::list_global }
+    "/global-parameters" { GET Policymaker Global parameters::list_global }
     "/global-parameters/{name}" {
-        GET Policymaker parameters::get_global,
-        PUT Policymaker parameters::put_global,
-        DELETE Policymaker parameters::delete_global,
+        GET Policymaker Global parameters::get_global,
+        PUT Policymaker Global parameters::put_global,
+        DELETE Policymaker Global parameters::delete_global,
     }
 
-    "/connections" { GET Anyone connections::list }
-    "/connections/{connection}" { GET Anyone connections::get, DELETE Anyone connections::delete }
-    "/connections/{connection}/channels" { GET Anyone connections::channels_of_connection }
-    "/connections/{connection}/sessions" { GET Anyone connections::sessions_of_connection }
-    "/connections/username/{username}" { GET Anyone connections::of_user, DELETE Anyone connections::delete_of_user }
-    "/channels" { GET Anyone connections::channels }
-    "/channels/{channel}" { GET Anyone connections::get_channel }
-    "/consumers" { GET Anyone connections::consumers }
-    "/consumers/{vhost}" { GET Anyone connections::consumers }
+    "/connections" { GET Management Global connections::list }
+    "/connections/{connection}" { GET Management Global connections::get, DELETE Management Global connections::delete }
+    "/connections/{connection}/channels" { GET Management Global connections::channels_of_connection }
+    "/connections/{connection}/sessions" { GET Management Global connections::sessions_of_connection }
+    "/connections/username/{username}" {
+        GET Management Global connections::of_user,
+        DELETE Management Global connections::delete_of_user,
+    }
+    "/channels" { GET Management Global connections::channels }
+    "/channels/{channel}" { GET Management Global connections::get_channel }
+    "/consumers" { GET Management Global connections::consumers }
+    "/consumers/{vhost}" { GET Management Visible connections::consumers }
 
-    "/exchanges" { GET Vhost exchanges::list }
-    "/exchanges/{vhost}" { GET Vhost exchanges::list }
+    "/exchanges" { GET Management Filtered exchanges::list }
+    "/exchanges/{vhost}" { GET Management Managed exchanges::list }
     "/exchanges/{vhost}/{exchange}" {
-        GET Vhost exchanges::get,
-        PUT Vhost exchanges::put,
-        DELETE Vhost exchanges::delete,
+        GET Management Managed exchanges::get,
+        PUT Management Client exchanges::put,
+        DELETE Management Client exchanges::delete,
     }
-    "/exchanges/{vhost}/{exchange}/publish" { POST Vhost messages::publish }
-    "/exchanges/{vhost}/{exchange}/bindings/source" { GET Vhost bindings::from_exchange }
-    "/exchanges/{vhost}/{exchange}/bindings/destination" { GET Vhost bindings::to_exchange }
+    "/exchanges/{vhost}/{exchange}/publish" { POST Management Client messages::publish }
+    "/exchanges/{vhost}/{exchange}/bindings/source" { GET Management Managed bindings::from_exchange }
+    "/exchanges/{vhost}/{exchange}/bindings/destination" { GET Management Managed bindings::to_exchange }
 
-    "/queues" { GET Vhost queues::list }
-    "/queues/detailed" { GET Vhost queues::list }
-    "/queues/{vhost}" { GET Vhost queues::list }
-    "/queues/{vhost}/{queue}" { GET Vhost queues::get, PUT Vhost queues::put, DELETE Vhost queues::delete }
-    "/queues/{vhost}/{queue}/bindings" { GET Vhost bindings::to_queue }
-    "/queues/{vhost}/{queue}/contents" { DELETE Vhost messages::purge }
-    "/queues/{vhost}/{queue}/messages" { GET Vhost browse::list }
-    "/queues/{vhost}/{queue}/messages/actions" { POST Vhost message_actions::post }
-    "/message-actions" { GET Anyone message_actions::list }
-    "/message-actions/{id}" { GET Anyone message_actions::get, DELETE Anyone message_actions::delete }
-    "/queues/{vhost}/{queue}/get" { POST Vhost messages::get }
-    "/queues/{vhost}/{queue}/actions" { POST Administrator replicas::act }
-    "/queues/quorum/{vhost}/{queue}/status" { GET Vhost replicas::status }
-    "/queues/quorum/{vhost}/{queue}/replicas/add" { POST Administrator replicas::add }
-    "/queues/quorum/{vhost}/{queue}/replicas/delete" { DELETE Administrator replicas::delete }
-    "/queues/quorum/replicas/on/{node}/grow" { POST Administrator replicas::grow }
-    "/queues/quorum/replicas/on/{node}/shrink" { DELETE Administrator replicas::shrink }
-    "/rebalance/queues" { POST Administrator replicas::rebalance }
+    "/queues" { GET Management Filtered queues::list }
+    "/queues/detailed" { GET Management Filtered queues::list }
+    "/queues/{vhost}" { GET Management Managed queues::list }
+    "/queues/{vhost}/{queue}" {
+        GET Management Managed queues::get,
+        PUT Management Client queues::put,
+        DELETE Management Client queues::delete,
+    }
+    "/queues/{vhost}/{queue}/bindings" { GET Management Managed bindings::to_queue }
+    "/queues/{vhost}/{queue}/contents" { DELETE Management Client messages::purge }
+    "/queues/{vhost}/{queue}/messages" { GET Management Read browse::list }
+    "/queues/{vhost}/{queue}/messages/actions" { POST Management Read message_actions::post }
+    "/message-actions" { GET Management Global message_actions::list }
+    "/message-actions/{id}" {
+        GET Management Global message_actions::get,
+        DELETE Management Global message_actions::delete,
+    }
+    "/queues/{vhost}/{queue}/get" { POST Management Client messages::get }
+    "/queues/{vhost}/{queue}/actions" { POST Administrator Managed replicas::act }
+    "/queues/quorum/{vhost}/{queue}/status" { GET Management Managed replicas::status }
+    "/queues/quorum/{vhost}/{queue}/replicas/add" { POST Administrator Managed replicas::add }
+    "/queues/quorum/{vhost}/{queue}/replicas/delete" { DELETE Administrator Managed replicas::delete }
+    "/queues/quorum/replicas/on/{node}/grow" { POST Administrator Global replicas::grow }
+    "/queues/quorum/replicas/on/{node}/shrink" { DELETE Administrator Global replicas::shrink }
+    "/rebalance/queues" { POST Administrator Global replicas::rebalance }
 
-    "/bindings" { GET Vhost bindings::list }
-    "/bindings/{vhost}" { GET Vhost bindings::list }
-    "/bindings/{vhost}/e/{source}/{type}/{destination}" { GET Vhost bindings::between, POST Vhost bindings::post }
+    "/bindings" { GET Management Filtered bindings::list }
+    "/bindings/{vhost}" { GET Management Managed bindings::list }
+    "/bindings/{vhost}/e/{source}/{type}/{destination}" {
+        GET Management Managed bindings::between,
+        POST Management Client bindings::post,
+    }
     "/bindings/{vhost}/e/{source}/{type}/{destination}/{properties}" {
-        GET Vhost bindings::get,
-        DELETE Vhost bindings::delete,
+        GET Management Managed bindings::get,
+        DELETE Management Client bindings::delete,
     }
 
-    "/aliveness-test/{vhost}" { GET Vhost health::aliveness }
-    "/healthchecks/node" { GET Anyone health::node }
-    "/healthchecks/node/{node}" { GET Anyone health::node }
-    "/health/checks/alarms" { GET Anyone health::alarms }
-    "/health/checks/local-alarms" { GET Anyone health::local_alarms }
-    "/health/checks/virtual-hosts" { GET Anyone health::virtual_hosts }
-    "/health/checks/port-listener/{port}" { GET Anyone health::port }
-    "/health/checks/protocol-listener/{protocols}" { GET Anyone health::protocols }
-    "/health/checks/node-is-quorum-critical" { GET Anyone health::quorum_critical }
-    "/health/checks/certificate-expiration/{within}/{unit}" { GET Anyone health::certificates }
-    "/health/checks/metadata-store/initialized" { GET Anyone health::metadata }
-    "/health/checks/metadata-store/initialized/with-data" { GET Anyone health::metadata }
-    "/health/checks/quorum-queues-without-elected-leaders/all-vhosts" { GET Anyone health::leaders }
-    "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}" { GET Anyone health::leaders }
-    "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}" { GET Anyone health::leaders }
-    "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}" { GET Anyone health::leaders }
-    "/health/checks/is-in-service" { GET Public health::in_service }
-    "/health/checks/ready-to-serve-clients" { GET Public health::in_service }
-    "/health/checks/below-node-connection-limit" { GET Public health::below_connection_limit }
-    "/health/checks/reached-target-cluster-size" { GET Public health::cluster_size }
+    "/aliveness-test/{vhost}" { GET Management Client health::aliveness }
+    "/healthchecks/node" { GET Management Global health::node }
+    "/healthchecks/node/{node}" { GET Management Global health::node }
+    "/health/checks/alarms" { GET Management Global health::alarms }
+    "/health/checks/local-alarms" { GET Management Global health::local_alarms }
+    "/health/checks/virtual-hosts" { GET Management Global health::virtual_hosts }
+    "/health/checks/port-listener/{port}" { GET Management Global health::port }
+    "/health/checks/protocol-listener/{protocols}" { GET Management Global health::protocols }
+    "/health/checks/node-is-quorum-critical" { GET Management Global health::quorum_critical }
+    "/health/checks/certificate-expiration/{within}/{unit}" { GET Management Global health::certificates }
+    "/health/checks/metadata-store/initialized" { GET Management Global health::metadata }
+    "/health/checks/metadata-store/initialized/with-data" { GET Management Global health::metadata }
+    "/health/checks/quorum-queues-without-elected-leaders/all-vhosts" { GET Management Global health::leaders }
+    "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}" { GET Management Global health::leaders }
+    "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}" { GET Management Visible health::leaders }
+    "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}" { GET Management Visible health::leaders }
+    "/health/checks/is-in-service" { GET Public Global health::in_service }
+    "/health/checks/ready-to-serve-clients" { GET Public Global health::in_service }
+    "/health/checks/below-node-connection-limit" { GET Public Global health::below_connection_limit }
+    "/health/checks/reached-target-cluster-size" { GET Public Global health::cluster_size }
 
-    "/shovels" { GET Monitor shovels::list }
-    "/shovels/{vhost}" { GET Monitor shovels::list }
-    "/shovels/vhost/{vhost}/{name}" { GET Monitor shovels::get, DELETE Monitor shovels::delete }
-    "/shovels/vhost/{vhost}/{name}/restart" { GET Monitor shovels::get, DELETE Monitor shovels::restart }
-    "/federation-links" { GET Monitor federation::list }
-    "/federation-links/{vhost}" { GET Monitor federation::list }
-    "/federation-links/state/{state}" { GET Monitor federation::list }
-    "/federation-links/{vhost}/state/{state}" { GET Monitor federation::list }
-    "/federation-links/vhost/{vhost}/{id}/{node}/restart" { DELETE Monitor federation::restart }
-    "/stream/connections" { GET Anyone connections::of_streams }
-    "/stream/connections/{vhost}" { GET Anyone connections::of_streams }
-    "/stream/connections/{vhost}/{connection}" { GET Anyone connections::get, DELETE Anyone connections::delete }
-    "/stream/connections/{vhost}/{connection}/consumers" { GET Anyone streams::consumers }
-    "/stream/connections/{vhost}/{connection}/publishers" { GET Anyone streams::publishers }
-    "/stream/consumers" { GET Anyone streams::consumers }
-    "/stream/consumers/{vhost}" { GET Anyone streams::consumers }
-    "/stream/consumers/{vhost}/{queue}" { GET Anyone streams::consumers }
-    "/stream/publishers" { GET Anyone streams::publishers }
-    "/stream/publishers/{vhost}" { GET Anyone streams::publishers }
-    "/stream/publishers/{vhost}/{queue}" { GET Anyone streams::publishers }
-    "/stream/super-streams/{vhost}/{name}" { PUT Vhost streams::put_super_stream }
-    "/stream/{vhost}/{queue}/tracking" { GET Vhost streams::tracking }
+    "/shovels" { GET Monitoring Filtered shovels::list }
+    "/shovels/{vhost}" { GET Monitoring Visible shovels::list }
+    "/shovels/vhost/{vhost}/{name}" {
+        GET Monitoring Permitted shovels::get,
+        DELETE Policymaker Managed shovels::delete,
+    }
+    "/shovels/vhost/{vhost}/{name}/restart" {
+        GET Monitoring Permitted shovels::get,
+        DELETE Policymaker Permitted shovels::restart,
+    }
+    "/federation-links" { GET Monitoring Filtered federation::list }
+    "/federation-links/{vhost}" { GET Monitoring Visible federation::list }
+    "/federation-links/state/{state}" { GET Monitoring Filtered federation::list }
+    "/federation-links/{vhost}/state/{state}" { GET Monitoring Visible federation::list }
+    "/federation-links/vhost/{vhost}/{id}/{node}/restart" { DELETE Policymaker Managed federation::restart }
+    "/stream/connections" { GET Management Global connections::of_streams }
+    "/stream/connections/{vhost}" { GET Management Visible connections::of_streams }
+    "/stream/connections/{vhost}/{connection}" {
+        GET Management Visible connections::get,
+        DELETE Management Visible connections::delete,
+    }
+    "/stream/connections/{vhost}/{connection}/consumers" { GET Management Visible streams::consumers }
+    "/stream/connections/{vhost}/{connection}/publishers" { GET Management Visible streams::publishers }
+    "/stream/consumers" { GET Management Filtered streams::consumers }
+    "/stream/consumers/{vhost}" { GET Management Visible streams::consumers }
+    "/stream/consumers/{vhost}/{queue}" { GET Management Visible streams::consumers }
+    "/stream/publishers" { GET Management Filtered streams::publishers }
+    "/stream/publishers/{vhost}" { GET Management Visible streams::publishers }
+    "/stream/publishers/{vhost}/{queue}" { GET Management Visible streams::publishers }
+    "/stream/super-streams/{vhost}/{name}" { PUT Management Client streams::put_super_stream }
+    "/stream/{vhost}/{queue}/tracking" { GET Management Read streams::tracking }
 };
 
 /// All paths, with and without a slash behind them.
@@ -275,9 +321,46 @@ pub(crate) fn router(site: &Arc<Site>) -> Router {
         let path = format!("{prefix}/api{}", resource.path);
         router = router.route(&path, any(respond.clone())).route(&format!("{path}/"), any(respond));
     }
-    let site = Arc::clone(site);
-    let prefix = site.settings.path_prefix.clone();
-    page::add_to(pages::add_to(router, &prefix), &prefix)
-        .fallback(move || rest::nothing(Arc::clone(&site)))
+    if site.settings.serves_reference {
+        router = pages::add_to(router, prefix);
+    }
+    let (fallback, configured) = (Arc::clone(site), Arc::clone(site));
+    page::add_to(router, prefix)
+        .fallback(move || rest::nothing(Arc::clone(&fallback)))
+        .layer(map_response(move |response| ready(rest::add_configured_headers(&configured, response))))
         .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn routes() -> impl Iterator<Item = (&'static str, &'static Verb)> {
+        RESOURCES.iter().flat_map(|resource| resource.methods.iter().map(|verb| (resource.path, verb)))
+    }
+
+    #[test]
+    fn every_route_with_a_virtual_host_declares_a_permission_on_it() {
+        for (path, verb) in routes() {
+            let is_unchecked = matches!(verb.scope, Scope::Global | Scope::Filtered);
+            assert_eq!(path.contains("{vhost}"), !is_unchecked, "{} {path}", verb.method);
+            assert!(verb.scope != Scope::Read || path.contains("{queue}"), "{path} names no queue");
+        }
+    }
+
+    #[test]
+    fn the_monitoring_tag_permits_no_change() {
+        for (path, verb) in routes().filter(|(_, verb)| verb.method != Method::GET) {
+            assert_ne!(verb.role, Role::Monitoring, "{} {path}", verb.method);
+        }
+    }
+
+    #[test]
+    fn only_login_version_and_health_probes_are_public() {
+        for (path, _) in routes().filter(|(_, verb)| verb.role == Role::Public) {
+            let is_login = ["/login", "/auth", "/auth/authorization", "/auth/token"].contains(&path);
+            assert!(is_login || path == "/version" || path.starts_with("/health/checks/"), "{path}");
+            assert!(!path.contains('{'), "{path} has a parameter");
+        }
+    }
 }

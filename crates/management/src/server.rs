@@ -1,4 +1,4 @@
-//! Lets clients in and serves them HTTP/1.1. A client that is slow is let go, so that nobody keeps others out.
+//! Accepts connections and serves HTTP/1.1 on them.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,26 +15,27 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use crate::body::Budgets;
 use crate::call::Site;
 use crate::kept::Kept;
 use crate::resources::nodes;
-use crate::rest::{BODY_STEPS, Peer};
+use crate::rest::Peer;
 use crate::samples::Keeper;
+use crate::slots::Slots;
 use crate::{Facts, HttpListener, Settings, routes, sampler};
 
 /// How long a client may take to send the head of a request, or to begin the next one.
-const HEAD_PATIENCE: Duration = Duration::from_secs(60);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the handshake of TLS may take.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest head of a request, in bytes.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// A connection ends after this time, between two requests: nobody keeps its place for ever.
 const CONNECTION_LIFE: Duration = Duration::from_secs(600);
 /// How long the last request may take then: one who does not read the answer is not waited for any longer.
-const LAST_PATIENCE: Duration = Duration::from_secs(60);
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -46,14 +47,13 @@ pub async fn serve(
     listeners: Vec<HttpListener>,
 ) {
     let max_connections = settings.max_connections;
-    let bodies = Arc::new(Semaphore::new(BODY_STEPS));
     let site = Arc::new(Site {
         administration,
         settings,
         facts,
         samples: Arc::default(),
         asked_at_ms: AtomicU64::new(0),
-        bodies,
+        bodies: Budgets::new(),
         connections: Kept::default(),
     });
     let admin = Admin::new(&site.administration);
@@ -87,20 +87,15 @@ pub async fn serve(
 
 /// Serves each client that connects, so many at a time, until the future is dropped.
 pub(crate) async fn let_in_all(listeners: Vec<HttpListener>, router: &Router, max_connections: usize) {
-    let places = Arc::new(Semaphore::new(max_connections));
+    let slots = Slots::new(max_connections);
     let mut entrances = JoinSet::new();
     for listener in listeners {
-        entrances.spawn(let_in(listener, router.clone(), Arc::clone(&places), max_connections));
+        entrances.spawn(let_in(listener, router.clone(), Arc::clone(&slots)));
     }
     while entrances.join_next().await.is_some() {}
 }
 
-async fn let_in(
-    HttpListener { socket: listener, tls }: HttpListener,
-    router: Router,
-    places: Arc<Semaphore>,
-    max_connections: usize,
-) {
+async fn let_in(HttpListener { socket: listener, tls }: HttpListener, router: Router, slots: Arc<Slots>) {
     let router = TowerToHyperService::new(router);
     let mut connections = JoinSet::new();
     loop {
@@ -114,25 +109,34 @@ async fn let_in(
             }
         };
         // A closed socket tells a client at once.
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            tracing::warn!(%peer, "there are {max_connections} HTTP connections: a new one is closed");
+        let Some((slot, evicted)) = slots.take() else {
+            tracing::warn!(%peer, "HTTP connection refused: the connection limit is reached");
             continue;
         };
         let (router, tls, client) = (router.clone(), tls.clone(), peer);
         let peer = Peer(peer.ip().to_canonical());
         let service = service_fn(move |mut request: Request<Incoming>| {
+            slot.touch();
             request.extensions_mut().insert(peer);
+            request.extensions_mut().insert(Arc::clone(&slot));
             router.call(request)
         });
-        connections.spawn(async move {
-            let _place = place;
+        let serving = async move {
             let Some(tls) = tls else { return serve_one(socket, service).await };
-            match tokio::time::timeout(HANDSHAKE_PATIENCE, tls.accept(socket)).await {
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
                 Ok(Ok(socket)) => serve_one(socket, service).await,
                 Ok(Err(error)) => tracing::warn!(peer = %client, "no TLS with an HTTP client: {error}"),
                 Err(_) => tracing::warn!(peer = %client, "TLS handshake of an HTTP client not done in time: closed"),
             }
+        };
+        connections.spawn(async move {
+            tokio::select! {
+                () = serving => {}
+                _ = evicted => tracing::debug!(peer = %client, "idle HTTP connection closed: the connection limit is reached"),
+            }
         });
+        // Lets an evicted connection close its socket before the next one is accepted.
+        tokio::task::yield_now().await;
     }
 }
 
@@ -143,11 +147,11 @@ where
     S::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(MAX_HEAD_BYTES);
+    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     let served = tokio::time::timeout(CONNECTION_LIFE, connection.as_mut()).await;
     if served.is_err() {
         connection.as_mut().graceful_shutdown();
-        let _ = tokio::time::timeout(LAST_PATIENCE, connection).await;
+        let _ = tokio::time::timeout(LAST_REQUEST_TIMEOUT, connection).await;
     }
 }

@@ -1,10 +1,10 @@
 //! The directory: what a snapshot makes of it, and what is refused.
 
-use amqp::{FieldTable, MethodId};
+use amqp::FieldTable;
 use proptest::prelude::*;
 use queue::QueueId;
 use storage::Index;
-use topology::auth::{Permission, Resource};
+use topology::auth::{Access, Permission, Resource};
 
 use crate::admin::{self, Gone};
 use crate::admin_op::tests::admin_op;
@@ -80,7 +80,7 @@ fn users_and_what_belongs_to_them_come_and_go() {
     apply(&directory, "v", set_permissions("u")).expect("set");
     let may = |permission| {
         let access = directory.access();
-        access.authorize("u", "v", Resource::Queue("w1"), permission, MethodId::NONE).is_ok()
+        access.allows(access.user("u").expect("made"), "v", Access::Resource(Resource::Queue("w1"), permission))
     };
     assert!(may(Permission::Write) && may(Permission::Read) && !may(Permission::Configure));
 
@@ -129,7 +129,7 @@ fn a_deleted_vhost_takes_all_that_is_in_it() {
     assert_eq!(side_effects.orphans, [(3, QueueId(5))]);
     assert!(vhost.is_ended());
     apply(&directory, "v", AdminOp::PutVhost(VhostInfo::default())).expect("made");
-    assert!(!directory.access().vhost_access("u", "v"));
+    assert!(directory.access().permissions("v", "u").is_none());
     assert_eq!(contents(&directory).len(), 2, "virtual host and user: {:?}", contents(&directory));
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
-use shovel::{Error, LocalStream, Mechanism, Network, TlsOptions, Uri};
+use shovel::{Connecting, Error, Mechanism, Network, TlsOptions, Uri};
 use tokio_rustls::rustls::ClientConfig;
 
 use crate::TlsLoader;
@@ -27,8 +27,8 @@ const PASSWORD_BYTES: usize = 24;
 pub(crate) struct Sockets(pub(crate) TlsLoader);
 
 impl Network for Sockets {
-    fn connect(&self, uri: &Uri, _: &str) -> Result<LocalStream, Error> {
-        Err(Error::Impossible(format!("{uri} names no host")))
+    fn connect<'a>(&'a self, uri: &'a Uri, _: &'a str) -> Connecting<'a> {
+        Box::pin(async move { Err(Error::Impossible(format!("{uri} names no host"))) })
     }
 
     fn tls(&self, options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {

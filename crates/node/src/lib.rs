@@ -6,7 +6,6 @@
 mod alarms;
 mod cluster_limits;
 mod first_changes;
-pub mod logins;
 mod lone_data;
 mod metadata_task;
 mod node;

@@ -200,7 +200,9 @@ async fn serve(config: Config, files: Vec<PathBuf>) -> anyhow::Result<()> {
         }
         // Scripts wait for this line. A reader who went away is no reason to stop.
         let version = env!("CARGO_PKG_VERSION");
-        let line = format!("WarrenMQ {version} ready: AMQP on {addresses}, data in {}\n", data_dir.display());
+        let mut line = format!("WarrenMQ {version} ready: AMQP on {addresses}, data in {}\n", data_dir.display());
+        // Testcontainers and other fixtures for RabbitMQ wait for this phrase.
+        line.push_str("Server startup complete\n");
         let write = move || {
             let mut stdout = std::io::stdout();
             let _ = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());

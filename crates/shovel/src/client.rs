@@ -93,7 +93,7 @@ impl Client {
         let opening = async {
             let mut client = match &uri.remote {
                 None => {
-                    let LocalStream { stream, frame_max } = network.connect(uri, name)?;
+                    let LocalStream { stream, frame_max } = network.connect(uri, name).await?;
                     let mut client = Self::new(stream, uri, frame_max);
                     client.cluster_name = Some(network.cluster_name());
                     client

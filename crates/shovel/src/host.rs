@@ -111,13 +111,16 @@ pub struct Binding {
     pub arguments: FieldTable,
 }
 
+/// A local connection that is being opened. Authentication may wait for an external backend.
+pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<LocalStream, Error>> + Send + 'a>>;
+
 /// How brokers are reached.
 pub trait Network: Send + Sync + 'static {
     /// Connects to the node itself. `name` is what listings show.
     ///
     /// # Errors
     /// The virtual host is not there, or the user may not use it.
-    fn connect(&self, uri: &Uri, name: &str) -> Result<LocalStream, Error>;
+    fn connect<'a>(&'a self, uri: &'a Uri, name: &'a str) -> Connecting<'a>;
 
     /// What clients with TLS need.
     ///

@@ -34,7 +34,7 @@ pub use client::client_properties;
 pub use definition::{SHOVEL, StaticShovel, check_shovel, local_ends, without_passwords};
 pub use error::Error;
 pub use federation::{UPSTREAM, UPSTREAM_SET, check_upstream, upstreams};
-pub use host::{Assigned, Binding, Host, Job, Link, LinkKind, LocalStream, Network, Stream};
+pub use host::{Assigned, Binding, Connecting, Host, Job, Link, LinkKind, LocalStream, Network, Stream};
 pub use inspector::{Counts, Inspector};
 pub use lanes::{Copying, LaneState, LaneStatus, Lanes, Manner, copied_up_to};
 pub use supervisor::Shovels;

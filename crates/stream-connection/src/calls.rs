@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use amqp::{AMQPValue, FieldTable};
-use connection::{Client, NewQueue, Refusal, authorize};
+use connection::{Client, NewQueue, Refusal};
 use metadata::Vhost;
 use queue::QueueId;
 use stream::MAX_REFERENCE_BYTES;
 use stream_protocol::read::{Pairs, Strings};
 use stream_protocol::request::{Call, OffsetSpec, Versions};
 use stream_protocol::{Code, Key, Malformed, answer};
-use topology::auth::{Permission, Resource, User};
+use topology::auth::{Access, Permission, Resource, User};
 use topology::{QueueKind, QueueRecord};
 
 use crate::subscriptions::{Wanted, filter_spec, offset_spec};
@@ -210,7 +210,8 @@ impl Connection {
 
     /// Whether the user may do this, whichever backend knows that.
     pub(crate) async fn may(&self, resource: Resource<'_>, permission: Permission) -> bool {
-        authorize(self.node.directory(), self.user(), self.vhost().name(), resource, permission).await.is_ok()
+        let access = Access::Resource(resource, permission);
+        session::authorize(&self.node, self.user(), self.vhost().name(), access).await.is_ok()
     }
 
     pub(crate) async fn may_read_or_write(&self, resource: Resource<'_>) -> bool {

@@ -4,19 +4,14 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use amqp::{AMQPValue, Exception, FieldTable};
-use auth_backends::{Attempt, Question};
-use connection::{Login, login_facts, server_properties};
-use inboxes::MetadataInput;
-use inboxes::{ConnectionInfo, Event, ReplyTo};
-use metadata::Happened;
-use node::logins::{self, Authority};
+use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
+use connection::server_properties;
+use inboxes::{ConnectionInfo, Event, MetadataInput, ProtocolKind, ReplyTo};
 use queue::Token;
+use session::{Origin, SaslError, admission};
 use stream_protocol::request::Call;
 use stream_protocol::{Code, Key, Malformed, answer};
-use tls::login_name;
-use topology::auth::sasl::Credentials;
-use topology::auth::{LoginError, Mechanism, User};
+use topology::auth::{Access, LoginError, Mechanism, User};
 
 use crate::task::{Connection, Phase};
 
@@ -68,7 +63,8 @@ impl Connection {
                 (opening == Opening::Connected, Opening::PeerIsKnown)
             }
             Call::SaslHandshake => {
-                let mechanisms: Vec<&str> = self.offered().map(Mechanism::name).collect();
+                let mechanisms = self.origin().mechanisms(self.node.settings());
+                let mechanisms: Vec<&str> = mechanisms.into_iter().map(Mechanism::name).collect();
                 answer::response_with(self.output.buffer(), Key::SaslHandshake, correlation, Code::Ok, |writer| {
                     writer.strings(mechanisms)
                 });
@@ -113,53 +109,26 @@ impl Connection {
 
     // ---- logins -----------------------------------------------------------------------------------------------------
 
-    /// The mechanisms that the client may use. As with RabbitMQ, who has shown no certificate may try, too.
-    fn offered(&self) -> impl Iterator<Item = Mechanism> {
-        let (has_tls, is_near) = (self.tls.is_some(), self.peer.ip().to_canonical().is_loopback());
-        let logins = &self.node.settings().logins;
-        let is_offered = move |mechanism: &Mechanism| {
-            (*mechanism != Mechanism::External || has_tls) && logins.offers(*mechanism, is_near)
-        };
-        Mechanism::ALL.into_iter().filter(is_offered)
+    fn origin(&self) -> Origin<'_> {
+        Origin { protocol: ProtocolKind::Stream, peer: self.peer, local: self.local, tls: self.tls.as_deref() }
     }
 
-    /// Finds out who the client is, whichever backend knows that.
+    /// Authenticates the client, and maps a failure to its response code.
     async fn authenticate(&self, mechanism: &str, response: &[u8]) -> Result<Arc<User>, Refused> {
-        let offered = self.offered().find(|offered| offered.name() == mechanism);
-        let offered = offered.ok_or(Refused::at_once(Code::SaslMechanismNotSupported))?;
-        let attempt = if offered == Mechanism::External {
-            let certificate = self.tls.as_ref().and_then(|tls| tls.certificate.as_ref());
-            let named = certificate.map(|certificate| login_name(certificate, self.node.settings().login_name));
-            match named {
-                Some(Some(user)) => Ok(Attempt { user, password: None, is_over_http: false }),
-                Some(None) => Err(LoginError::NamelessCertificate),
-                None => Err(LoginError::NoCertificate),
+        let (claimed, login) = match self.origin().attempt(self.node.settings(), mechanism, response) {
+            Ok(attempt) => {
+                self.be_up_to_date().await;
+                let login = session::log_in(&self.node, &attempt, self.peer.ip()).await;
+                (attempt.user, login)
             }
-        } else {
-            let credentials = self.node.settings().logins.credentials(offered, response);
-            let Credentials { user, password } = credentials.ok_or(Refused::at_once(Code::SaslError))?;
-            Ok(Attempt { user: user.to_owned(), password: Some(password.to_vec()), is_over_http: false })
+            Err(SaslError::Certificate(refused)) => (String::new(), Err(refused)),
+            Err(SaslError::UnsupportedMechanism) => return Err(Refused::at_once(Code::SaslMechanismNotSupported)),
+            Err(SaslError::MalformedResponse) => return Err(Refused::at_once(Code::SaslError)),
         };
-        self.be_up_to_date().await;
-        let claimed = attempt.as_ref().map(|attempt| attempt.user.clone()).unwrap_or_default();
-        let login = match attempt {
-            Ok(attempt) => logins::log_in(self.node.settings(), self.node.directory(), &attempt, self.peer.ip()).await,
-            Err(error) => Err(error),
-        };
-        self.node.counters().churn.count(if login.is_ok() { Happened::AmqpLogin } else { Happened::AmqpLoginFailed });
-        let refusal = login.as_ref().err().map(ToString::to_string);
-        let key = if refusal.is_none() { "user.authentication.success" } else { "user.authentication.failure" };
-        let user = login.as_ref().map_or(&*claimed, |user| user.name());
-        self.node.events().tell(key, || {
-            let (peer, local, tls) = (self.peer, self.local, self.tls.as_deref());
-            login_facts(Login { user, refusal: refusal.clone(), peer, local, protocol: "stream", mechanism, tls })
-        });
-        login.map_err(|refused| {
-            tracing::warn!(connection = %self.log_name(), mechanism, "login to the stream protocol refused: {refused}");
-            match refused {
-                LoginError::LoopbackOnly(_) => Refused::at_once(Code::LoopbackOnly),
-                _ => Refused { code: Code::AuthenticationFailure, is_delayed: true },
-            }
+        self.origin().record_login(&self.node, &self.log_name(), mechanism, &claimed, &login);
+        login.map_err(|refused| match refused {
+            LoginError::LoopbackOnly(_) => Refused::at_once(Code::LoopbackOnly),
+            _ => Refused { code: Code::AuthenticationFailure, is_delayed: true },
         })
     }
 
@@ -183,7 +152,7 @@ impl Connection {
                 }
                 Ok(user) => {
                     let vhost = self.vhost().name().to_owned();
-                    if self.may_open(&user, &vhost).await {
+                    if self.authorize_vhost(&user, &vhost).await.is_ok() {
                         self.user = Some(user);
                         self.respond(Key::SaslAuthenticate, correlation, Code::Ok);
                         return self.look_at_permissions().await;
@@ -196,11 +165,9 @@ impl Connection {
         self.refuse_login(correlation, refused).await;
     }
 
-    /// When the login ends, if it does.
-    pub(crate) fn login_ends_in(&self) -> Option<Duration> {
-        let authority = Authority::of(self.user.as_ref()?)?;
-        let expires_at = authority.identity.expires_at()?;
-        Some(expires_at.duration_since(SystemTime::now()).unwrap_or_default())
+    /// The time until the user's credential expires, if it does.
+    pub(crate) fn time_to_expiry(&self) -> Option<Duration> {
+        session::time_to_expiry(self.user.as_ref()?)
     }
 
     /// Waits until this node knows what was changed elsewhere.
@@ -213,13 +180,8 @@ impl Connection {
         }
     }
 
-    async fn may_open(&self, user: &User, vhost: &str) -> bool {
-        let Some(authority) = Authority::of(user) else { return self.node.access().vhost_access(user.name(), vhost) };
-        let question = Question::Vhost { vhost: vhost.to_owned(), peer: self.peer.ip() };
-        authority.ask(&question).await.unwrap_or_else(|refusal| {
-            tracing::error!(connection = %self.log_name(), ?question, "{refusal}: refused");
-            false
-        })
+    async fn authorize_vhost(&self, user: &User, vhost: &str) -> Result<(), Exception> {
+        session::authorize(&self.node, user, vhost, Access::Vhost(self.peer.ip())).await
     }
 
     // ---- the virtual host -------------------------------------------------------------------------------------------
@@ -227,8 +189,8 @@ impl Connection {
     async fn open(&mut self, correlation: u32, name: &str) {
         self.be_up_to_date().await;
         let user = Arc::clone(self.user());
-        if let Err(why) = self.enter(&user, name).await {
-            tracing::warn!(connection = %self.log_name(), user = user.name(), vhost = name, "stream connection refused: {why}");
+        if let Err(refusal) = self.enter(&user, name).await {
+            tracing::warn!(connection = %self.log_name(), user = user.name(), vhost = name, "stream connection refused: {}", refusal.text);
             tokio::time::sleep(REFUSAL_DELAY).await;
             self.respond(Key::Open, correlation, Code::VhostAccessFailure);
             self.now = Instant::now();
@@ -242,37 +204,20 @@ impl Connection {
         });
         self.phase = Phase::Open;
         self.decoder.frame_max = self.frame_max;
-        tracing::info!(connection = %self.log_name(), user = user.name(), vhost = name, "stream connection opened");
-        self.announce_opened();
+        admission::opened(&self.node, &self.handle);
     }
 
-    /// Lets the client into a virtual host, if it may be there and limits leave room.
-    async fn enter(&mut self, user: &User, name: &str) -> Result<(), String> {
-        if self.node.vhost(name).is_none() {
-            return Err("no such virtual host".to_owned());
-        }
-        if !self.may_open(user, name).await {
-            return Err("no permission".to_owned());
-        }
-        if let Some(max) = self.node.settings().stream.max_connections {
-            let is_stream = |info: &ConnectionInfo| info.is_stream;
-            let handles = self.node.connections().all();
-            if handles.iter().filter(|handle| handle.info.get().is_some_and(is_stream)).count() >= max {
-                return Err(format!("stream.max_connections = {max} is reached"));
-            }
-        }
-        let info = self.info(user.name(), name);
-        let question =
-            self.node.quotas().admit_connection(&self.handle, info).map_err(|refused| refused.text.to_string())?;
-        if let Some(question) = question {
+    /// Admits the client to a virtual host if its permissions and the connection limits allow it.
+    async fn enter(&mut self, user: &User, name: &str) -> Result<(), Exception> {
+        admission::find_vhost(&self.node, name)?;
+        self.authorize_vhost(user, name).await?;
+        if let Some(question) = admission::reserve(&self.node, &self.handle, self.info(user.name(), name))? {
             self.node.quotas().ask_for_room(question, &self.handle, ROOM);
-            self.answer_from_metadata(ROOM).await.map_err(|refused| refused.text.to_string())?;
+            self.answer_from_metadata(ROOM).await?;
         }
-        // The user or the virtual host may have been deleted at this moment, before the connection could be found.
-        let vhost = self.node.vhost(name).ok_or("no such virtual host")?;
-        let is_gone = user.authority().is_none() && self.node.access().user(user.name()).is_none();
-        if vhost.is_ended() || is_gone || self.node.is_closed_to_clients() {
-            return Err("it is being deleted, or the node stops".to_owned());
+        let vhost = admission::enter(&self.node, user, self.handle.info.get().expect("set by the reservation"))?;
+        if self.node.is_closed_to_clients() {
+            return Err(Exception::new(ReplyCode::NotAllowed, "the node accepts no clients", MethodId::NONE));
         }
         self.vhost = Some(vhost);
         Ok(())
@@ -313,7 +258,7 @@ impl Connection {
             tls: self.tls.clone(),
             mechanism: self.mechanism.clone(),
             container: None,
-            is_stream: true,
+            protocol: ProtocolKind::Stream,
             frame_max: self.frame_max,
             channel_max: 0,
             heartbeat_secs: self.heartbeat.as_secs(),

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use inboxes::{ConnectionHandle, Event, Notice, of_closed_connection, of_connection, unmapped};
-use metadata::{Happened, Tally, Vhost};
+use inboxes::{ConnectionHandle, Event, Notice, unmapped};
+use metadata::{Tally, Vhost};
 use node::Node;
 use runtime::Mailbox;
 use stream_protocol::request::Request;
@@ -254,7 +254,7 @@ impl Connection {
                 if let Err(error) = end {
                     tracing::debug!(%error, "cannot read from a client");
                 } else if self.phase == Phase::Open {
-                    tracing::info!(connection = %self.log_name(), "client closed the stream connection without a close command");
+                    tracing::info!(connection = %self.log_name(), "client unexpectedly closed TCP connection");
                 }
                 Err(())
             }
@@ -398,7 +398,7 @@ impl Connection {
             Phase::Opening(_) => Some(self.opened_at + self.node.settings().handshake_timeout),
             Phase::Open => {
                 let heartbeat = (!self.heartbeat.is_zero()).then(|| self.now + self.heartbeat / 4);
-                let login_ends = self.login_ends_in().map(|left| self.now + left);
+                let login_ends = self.time_to_expiry().map(|left| self.now + left);
                 [heartbeat, login_ends, self.subscriptions.next_tick()].into_iter().flatten().min()
             }
             Phase::Closing { until } | Phase::Gone { until } => Some(until),
@@ -430,8 +430,8 @@ impl Connection {
                 if self.subscriptions.is_overdue(self.now) {
                     tracing::warn!(connection = %self.log_name(), "no answer to a consumer update: closed");
                     self.end();
-                } else if self.login_ends_in().is_some_and(|left| left.is_zero()) {
-                    tracing::warn!(connection = %self.log_name(), "the login of a stream client has expired: closed");
+                } else if self.time_to_expiry().is_some_and(|left| left.is_zero()) {
+                    tracing::warn!(connection = %self.log_name(), "credential expired; closing the stream connection");
                     self.end();
                 }
             }
@@ -451,7 +451,7 @@ impl Connection {
         // A client that is not read cannot be blamed for silence.
         if self.now.duration_since(self.last_read) > self.heartbeat * 2 && self.wants_input() {
             let timeout = self.heartbeat.as_secs();
-            tracing::warn!(connection = %self.log_name(), timeout, "missed heartbeats from stream client: closed");
+            tracing::warn!(connection = %self.log_name(), "missed heartbeats from client, timeout: {timeout}s");
             self.phase = Phase::Gone { until: self.now };
         } else if self.now.duration_since(self.last_write) >= self.heartbeat / 2 && self.output.len() == 0 {
             answer::heartbeat(self.output.buffer());
@@ -463,25 +463,12 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.leave_streams();
-        if let (Some(vhost), Some(info)) = (&self.vhost, self.handle.info.get()) {
-            self.node.counters().churn.count(Happened::ConnectionClosed);
-            let node = &self.node.settings().node_name;
-            self.node.events().tell("connection.closed", || of_closed_connection(node, self.handle.id.0, info));
+        if let Some(vhost) = &self.vhost {
+            session::admission::closed(&self.node, &self.handle);
             let bytes = [&self.handle.received, &self.handle.sent].map(|[bytes, _]| bytes.swap(0, Ordering::Relaxed));
             vhost.keep_traffic(bytes, &std::mem::take(&mut self.tally));
             self.handle.tally.show(&self.tally);
         }
         self.node.connections().unregister(self.handle.id);
-    }
-}
-
-impl Connection {
-    /// It is open: each subscriber that listens to events hears of it.
-    pub(crate) fn announce_opened(&self) {
-        self.node.counters().churn.count(Happened::ConnectionCreated);
-        if let Some(info) = self.handle.info.get() {
-            let node = &self.node.settings().node_name;
-            self.node.events().tell("connection.created", || of_connection(node, self.handle.id.0, info));
-        }
     }
 }

@@ -1,18 +1,22 @@
 //! Tokens of OAuth 2 in place of passwords (`auth_backends.N = oauth2`): signed by an issuer whose keys the node fetches.
 
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use amq_protocol::protocol::{basic, channel, connection};
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData as _, SigningKey as _};
 use serde_json::{Value, json};
-use warrenmq_tests::http::base64;
-use warrenmq_tests::methods::{consume, exchange_declare, queue_declare};
+use warrenmq_tests::http::{Answer, WITH_API, base64};
+use warrenmq_tests::methods::{consume, exchange_declare, queue_declare, queue_delete};
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Http, Node, Options, WebServer, Wire, With, eventually};
 
 /// Signs tokens, and tells who asks with which key.
 pub(crate) struct Issuer {
     key: KeyPair,
     server: WebServer,
+    /// The issuer does not answer while a test holds this lock.
+    gate: Arc<Mutex<()>>,
 }
 
 fn base64url(bytes: impl AsRef<[u8]>) -> String {
@@ -27,7 +31,10 @@ impl Issuer {
     pub(crate) fn start() -> Issuer {
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("a key");
         let jwk = json!({"kty": "OKP", "crv": "Ed25519", "kid": "k1", "use": "sig", "x": base64url(key.der_bytes())});
+        let gate = Arc::new(Mutex::new(()));
+        let passed = Arc::clone(&gate);
         let server = WebServer::start(move |question| {
+            drop(passed.lock());
             let (path, host) = question.split_once("?from=").unwrap_or((question, ""));
             let host = host.replace("%3A", ":");
             match path {
@@ -38,7 +45,7 @@ impl Issuer {
                 _ => None,
             }
         });
-        Issuer { key, server }
+        Issuer { key, server, gate }
     }
 
     pub(crate) fn config(&self, more: &str) -> String {
@@ -55,6 +62,7 @@ impl Issuer {
         for (name, value) in claims.as_object().expect("an object") {
             all[name] = value.clone();
         }
+        all.as_object_mut().expect("an object").retain(|_, value| !value.is_null());
         let header = base64url(json!({"alg": "EdDSA", "kid": "k1"}).to_string());
         let message = format!("{header}.{}", base64url(all.to_string()));
         let signed = base64url(self.key.sign(message.as_bytes()).expect("signed"));
@@ -68,6 +76,11 @@ pub(crate) const ALL: &str = "rabbitmq.configure:*/* rabbitmq.write:*/* rabbitmq
 pub(crate) fn with(token: &'static str) -> Options {
     let capabilities = &["authentication_failure_close", "consumer_cancel_notify"];
     Options { user: "ignored", password: token, capabilities, ..Options::default() }
+}
+
+/// An HTTP request with a token.
+pub(crate) fn bearer(node: &Node, token: &str, method: &str, path: &str, body: &str) -> Answer {
+    Http { login: None, ..Http::of(node) }.ask_with(method, path, &format!("authorization: Bearer {token}\r\n"), body)
 }
 
 fn is_let_in(node: &Node, token: &'static str) -> bool {
@@ -109,24 +122,90 @@ fn token_says_who_somebody_is_and_what_it_may_do() {
     assert_eq!(http.ask_with("GET", "/api/whoami", "authorization: Bearer x\r\n", "").status, 401);
 }
 
+/// A token lifetime that leaves an overloaded machine enough time to connect.
+const SHORT: Duration = Duration::from_secs(6);
+const CACHED: &str = "auth_backends.1 = cache\nauth_cache.cached_backend = oauth2\nauth_cache.cache_ttl = 600000\n";
+
+fn renew(token: &str) -> connection::UpdateSecret {
+    connection::UpdateSecret { new_secret: token.into(), reason: "expires".into() }
+}
+
 #[test]
-fn expired_token_allows_nothing_until_there_is_a_new_one() {
+fn an_expired_token_closes_its_connections_unless_it_was_renewed() {
+    let issuer = Issuer::start();
+    // With the second chain the token only authenticates, and the permissions are the internal ones.
+    let chains = [CACHED, "auth_backends.1.authn = oauth2\nauth_backends.1.authz = internal\ndefault_user = anna\n"];
+    let nodes = chains.map(|chain| Node::start_with(&issuer.config(&format!("{chain}{WITH_API}{WITH_STREAMS}"))));
+    let claims = json!({"scope": format!("{ALL} rabbitmq.tag:administrator")});
+    let clients = nodes.each_ref().map(|node| {
+        let token = issuer.token(SHORT, claims.clone());
+        let (mut consumer, mut renewed) = (Wire::open_with(node, &with(token)), Wire::open_with(node, &with(token)));
+        consumer.call(queue_declare("q"));
+        consumer.call(consume("q", "c"));
+        renewed.send_on(0, renew(issuer.token(HOUR, claims.clone())));
+        renewed.expect_on::<connection::UpdateSecretOk>(0);
+        assert_eq!(bearer(node, token, "GET", "/api/whoami", "").status, 200);
+        (node, token, consumer, renewed, StreamClient::log_in(node, "", token).expect("a valid token"))
+    });
+    for (node, token, consumer, mut renewed, _stream) in clients {
+        consumer.breaks_with(320, "CONNECTION_FORCED - credential expired", (0, 0));
+        eventually("the stream connection is closed", || node.log().contains("closing stream connection"));
+        eventually("the token is refused over HTTP", || bearer(node, token, "GET", "/api/whoami", "").status == 401);
+        renewed.publish("", "q", "after the expiry");
+        renewed.has_ready("q", 1);
+    }
+}
+
+#[test]
+fn the_cache_keeps_two_tokens_of_one_subject_apart() {
+    let issuer = Issuer::start();
+    let node = Node::start_with(&issuer.config(CACHED));
+    let open = |scope| Wire::open_with(&node, &with(issuer.token(HOUR, json!({ "scope": scope }))));
+    let (mut wide, mut narrow) = (open(ALL), open("rabbitmq.read:*/public"));
+    wide.call(queue_declare("orders"));
+    narrow.send(queue_delete("orders"));
+    assert_eq!(narrow.expect::<channel::Close>().reply_code, 403);
+}
+
+#[test]
+fn a_token_without_exp_is_accepted_only_if_require_exp_is_false() {
+    let issuer = Issuer::start();
+    let token = issuer.token(HOUR, json!({"exp": null, "scope": ALL}));
+    assert!(!is_let_in(&Node::start_with(&issuer.config("")), token));
+    assert!(is_let_in(&Node::start_with(&issuer.config("auth_oauth2.require_exp = false\n")), token));
+}
+
+#[test]
+fn a_login_with_a_known_key_does_not_wait_for_a_pending_key_fetch() {
     let issuer = Issuer::start();
     let node = Node::start_with(&issuer.config(""));
-    let mut c = Wire::open_with(&node, &with(issuer.token(Duration::from_secs(3), json!({ "scope": ALL }))));
-    c.call(queue_declare("q"));
-    let renew = |token: &str| connection::UpdateSecret { new_secret: token.into(), reason: "expires".into() };
-    eventually("the token expires", || {
-        c.send(queue_declare("q"));
-        let is_refused = format!("{:?}", c.event()).contains("ACCESS_REFUSED");
-        if is_refused {
-            c.send(channel::CloseOk {});
+    let token = issuer.token(HOUR, json!({ "scope": ALL }));
+    assert!(is_let_in(&node, token));
+    let (_hanging, requests) = (issuer.gate.lock().expect("no panic"), issuer.server.asked().len());
+    let header = base64url(json!({"alg": "EdDSA", "kid": "unknown"}).to_string());
+    let unknown = format!("{header}{}", &token[token.find('.').expect("a header")..]).leak();
+    // The node refuses unknown keys without a request until its minimum interval between fetches has passed.
+    let mut waiting = Wire::greeted(&node);
+    waiting.send_on(0, warrenmq_tests::bytes::start_ok(&with(unknown)));
+    eventually("the node fetches the keys again", || {
+        if waiting.comes_within(Duration::from_millis(200)) {
+            waiting = Wire::greeted(&node);
+            waiting.send_on(0, warrenmq_tests::bytes::start_ok(&with(unknown)));
         }
-        is_refused
+        issuer.server.asked().len() > requests
     });
-    c.send_on(0, renew(issuer.token(HOUR, json!({ "scope": ALL }))));
-    c.expect_on::<connection::UpdateSecretOk>(0);
-    c.open_channel(1);
+    assert!(is_let_in(&node, token));
+    assert!(!node.log().contains("oauth2 cannot be asked"), "the login waited until the fetch had failed");
+}
+
+#[test]
+fn a_new_token_applies_its_own_scopes() {
+    let issuer = Issuer::start();
+    let node = Node::start_with(&issuer.config(""));
+    let mut elsewhere = Wire::open_with(&node, &with(issuer.token(HOUR, json!({ "scope": ALL }))));
+    elsewhere.send_on(0, renew(issuer.token(HOUR, json!({"scope": "rabbitmq.read:other/*"}))));
+    assert_eq!(elsewhere.expect_on::<connection::Close>(0).reply_code, 530, "no access to the virtual host");
+    let mut c = Wire::open_with(&node, &with(issuer.token(HOUR, json!({ "scope": ALL }))));
     c.call(queue_declare("q"));
     c.call(consume("q", "c"));
     // With less than before: whoever may not read gets no more.

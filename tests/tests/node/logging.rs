@@ -5,8 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
-use warrenmq_tests::methods::queue_declare;
-use warrenmq_tests::{Node, Setup, Wire, eventually, node};
+use warrenmq_tests::http::WITH_API;
+use warrenmq_tests::methods::{get, queue_declare};
+use warrenmq_tests::{Http, Node, Options, Setup, Wire, bytes, eventually, node};
 
 /// A program that is the broker, with what this line of shell does before: `"$@"` are its arguments.
 fn wrapped(directory: &Path, line: &str) -> PathBuf {
@@ -61,4 +62,39 @@ fn signals_without_a_meaning_end_nothing() {
     }
     eventually("it heard them", || ["SIGUSR1", "SIGUSR2", "SIGHUP"].iter().all(|name| node.log().contains(name)));
     works(node);
+}
+
+#[test]
+fn client_text_cannot_start_a_log_line() {
+    const NAME: &str = "x\nFORGED\rFORGED\u{85}FORGED\u{2028}FORGED\u{1b}[2J";
+    for format in ["plaintext", "json"] {
+        let node = Node::start_with(&format!("log.console.formatter = {format}\n"));
+        Wire::greeted(&node).send_on(0, bytes::start_ok(&Options { user: NAME, ..Options::default() }));
+        let mut client = Wire::open(&node);
+        client.send(get(NAME));
+        eventually("both names are logged", || ["login refused", "no queue"].iter().all(|it| node.log().contains(it)));
+        let log = node.log();
+        assert!(!log.contains("\nFORGED") && !log.contains(['\r', '\u{85}', '\u{2028}', '\u{1b}']), "{log}");
+        assert!(log.contains(r"x\nFORGED\rFORGED"), "{log}");
+    }
+}
+
+#[test]
+fn connections_and_failed_logins_are_logged_with_rabbitmqs_phrases() {
+    let node = Node::start_with(WITH_API);
+    Wire::open(&node).close();
+    Wire::greeted(&node).send_on(0, bytes::start_ok(&Options { password: "wrong", ..Options::default() }));
+    Http::of(&node).by("guest:wrong").ask("GET", "/api/whoami", "");
+    let _silent = Wire::open_with(&node, &Options { tune: |tune| tune.heartbeat = 1, ..Options::default() });
+    for phrase in [
+        "Server startup complete",
+        "accepting AMQP connection",
+        "user 'guest' authenticated and granted access to vhost '/'",
+        "closing AMQP connection",
+        "PLAIN login refused: user 'guest' - invalid credentials",
+        "HTTP access denied: user 'guest' - invalid credentials",
+        "missed heartbeats from client, timeout: 1s",
+    ] {
+        eventually(phrase, || node.log().contains(phrase));
+    }
 }

@@ -1,15 +1,15 @@
 //! The way of an action through a queue.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp::MethodId;
 use metadata::Vhost;
 use node::Node;
 use queue::Sequence;
 use runtime::clock;
 use topology::ExchangeKind;
-use topology::auth::{Permission, Resource};
+use topology::auth::{Access, Permission, Resource, User};
 
 use super::mover::{Destination, Mover, Parcel};
 use super::origin::Origin;
@@ -86,6 +86,11 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
             tokio::time::sleep(ALARM_PAUSE).await;
             continue;
         }
+        // The permission may have been revoked, or the token may have expired, since the previous page.
+        if let Some(user) = &action.wanted.user {
+            let read = Access::Resource(Resource::Queue(queue), Permission::Read);
+            session::authorize(&node, user, vhost, read).await.map_err(|refusal| refusal.text.to_string())?;
+        }
         let payload_bytes = match deed {
             _ if *is_trial => SHOWN_BYTES,
             Deed::Delete => 0,
@@ -156,8 +161,13 @@ async fn carry_out(
             Deed::Return => messages.iter().map(|message| Origin::of(&message.properties)).collect(),
             _ => vec![None; messages.len()],
         };
+        let mut decisions = Decisions::new();
         for (message, origin) in messages.iter().zip(&origins) {
-            match address(node, action, &vhost, message, origin.as_ref()) {
+            let mut parcel = address(action, &vhost, message, origin.as_ref());
+            if let (Ok(addressed), Some(user)) = (&parcel, &action.wanted.user) {
+                parcel = authorize(node, user, &vhost, &addressed.to, &mut decisions).await.and(parcel);
+            }
+            match parcel {
                 Ok(parcel) => {
                     sent.push(message.sequence);
                     parcels.push(parcel);
@@ -180,9 +190,42 @@ async fn carry_out(
     Ok(())
 }
 
+/// The authorization results of one page, by exchange and topic routing key. They avoid one backend request per message.
+type Decisions = HashMap<(String, Option<String>), Result<(), String>>;
+
+/// Checks that the user could publish to the destination as a client. A queue is reached through the default exchange.
+async fn authorize(
+    node: &Node,
+    user: &User,
+    vhost: &Vhost,
+    destination: &Destination,
+    decisions: &mut Decisions,
+) -> Result<(), String> {
+    let (exchange, keys) = match destination {
+        Destination::Exchange(exchange, keys) => (exchange.as_str(), keys.as_slice()),
+        Destination::Queue(_) => ("", [].as_slice()),
+    };
+    let is_topic = vhost.read().find_exchange(exchange).is_some_and(|found| found.routes_as == ExchangeKind::Topic);
+    let mut checks = vec![None];
+    checks.extend(keys.iter().filter(|_| is_topic).cloned().map(Some));
+    for key in checks {
+        let entry = (exchange.to_owned(), key);
+        if let Some(known) = decisions.get(&entry) {
+            known.clone()?;
+            continue;
+        }
+        let access = match &entry.1 {
+            None => Access::Resource(Resource::Exchange(exchange), Permission::Write),
+            Some(routing_key) => Access::Topic { exchange, routing_key, permission: Permission::Write },
+        };
+        let decision = session::authorize(node, user, vhost.name(), access).await;
+        decisions.entry(entry).or_insert(decision.map_err(|refusal| refusal.text.to_string())).clone()?;
+    }
+    Ok(())
+}
+
 /// Where a message goes, and what it says of that when it arrives.
 fn address<'a>(
-    node: &Node,
     action: &Action,
     vhost: &Vhost,
     message: &'a Browsed,
@@ -210,17 +253,6 @@ fn address<'a>(
             }
         }
     };
-    if let Some(user) = &action.wanted.user {
-        let is_topic = vhost.read().find_exchange(&exchange).is_some_and(|found| found.kind == ExchangeKind::Topic);
-        let (access, method) = (node.access(), MethodId::BASIC_PUBLISH);
-        let (user, resource) = (user.name(), Resource::Exchange(&exchange));
-        let mut allowed = access.authorize(user, vhost.name(), resource, Permission::Write, method);
-        for key in keys.iter().filter(|_| is_topic) {
-            allowed = allowed
-                .and_then(|()| access.authorize_topic(user, vhost.name(), &exchange, key, Permission::Write, method));
-        }
-        allowed.map_err(|exception| exception.text.to_string())?;
-    }
     Ok(match to {
         // It says again what it said when it came there first.
         Some((record, origin)) => Parcel {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use http_body_util::Full;
 use hyper::{Request, StatusCode, Uri};
+use parking_lot::RwLock;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
@@ -95,14 +96,15 @@ pub(super) struct Issuer {
     settings: IssuerSettings,
     client: Client,
     in_files: BTreeMap<String, Key>,
-    /// Held while it is asked, so that many logins ask once.
-    asked: Mutex<Asked>,
+    /// The keys of the last successful fetch. A fetch in progress does not block readers.
+    fetched: RwLock<BTreeMap<String, Key>>,
+    /// Locked during a fetch, so that concurrent logins with an unknown key share one request.
+    last_fetch: Mutex<LastFetch>,
 }
 
-/// What it said last.
+/// When the key set was last requested, and why that failed.
 #[derive(Debug, Default)]
-struct Asked {
-    keys: BTreeMap<String, Key>,
+struct LastFetch {
     at: Option<Instant>,
     error: Option<String>,
 }
@@ -123,7 +125,8 @@ impl Issuer {
         });
         let client = Client::new(&settings.tls, PATIENCE, PATIENCE);
         let client = client.map_err(|error| SettingsError(format!("auth_oauth2.https: {error}")))?;
-        Ok(Self { in_files: in_files.collect::<Result<_, _>>()?, client, settings, asked: Mutex::default() })
+        let in_files = in_files.collect::<Result<_, _>>()?;
+        Ok(Self { in_files, client, settings, fetched: RwLock::default(), last_fetch: Mutex::default() })
     }
 
     pub(super) fn algorithms(&self) -> &[String] {
@@ -145,19 +148,18 @@ impl Issuer {
         if self.settings.issuer.is_none() && self.settings.jwks_uri.is_none() {
             return Err(unknown());
         }
-        let mut asked = self.asked.lock().await;
-        if let Some(key) = find(&asked.keys, name) {
+        let known = || find(&self.fetched.read(), name);
+        if let Some(key) = known() {
             return Ok(key);
         }
-        let pause = if asked.error.is_some() { TRIED_AGAIN } else { ASKED_AGAIN };
-        if asked.at.is_none_or(|at| at.elapsed() >= pause) {
-            match self.ask().await {
-                Ok(keys) => *asked = Asked { keys, at: None, error: None },
-                Err(error) => asked.error = Some(error),
-            }
-            asked.at = Some(Instant::now());
+        let mut last = self.last_fetch.lock().await;
+        let pause = if last.error.is_some() { TRIED_AGAIN } else { ASKED_AGAIN };
+        // Another login may have fetched the key while this one waited for the lock.
+        if known().is_none() && last.at.is_none_or(|at| at.elapsed() >= pause) {
+            let error = self.ask().await.map(|keys| *self.fetched.write() = keys).err();
+            *last = LastFetch { at: Some(Instant::now()), error };
         }
-        match (find(&asked.keys, name), &asked.error) {
+        match (known(), &last.error) {
             (Some(key), _) => Ok(key),
             (None, Some(error)) => Err(No::Unavailable(error.clone())),
             (None, None) => Err(unknown()),

@@ -46,6 +46,8 @@ pub struct ResourceServer {
     pub preferred_username_claims: Vec<String>,
     /// Whether tokens have to be for it.
     pub verify_aud: bool,
+    /// Whether tokens must have an `exp` claim. A token without one never expires.
+    pub require_exp: bool,
     /// Whose tokens count: a name among [`OAuth2Settings::issuers`].
     pub issuer: String,
 }
@@ -62,6 +64,7 @@ impl ResourceServer {
             scope_aliases: BTreeMap::new(),
             preferred_username_claims: Vec::new(),
             verify_aud: true,
+            require_exp: true,
             issuer: String::new(),
         }
     }
@@ -113,13 +116,16 @@ impl OAuth2 {
         let issuer = &self.issuers[&server.issuer];
         let key = issuer.key(token.key.as_deref()).await?;
         let (claims, expires_at) = token.verify(&key, issuer.algorithms(), SystemTime::now()).map_err(No::Refused)?;
+        if server.require_exp && expires_at.is_none() {
+            return Err(No::Refused("the token has no exp claim (see auth_oauth2.require_exp)".to_owned()));
+        }
         let grants = Grants::of(&claims, server).map_err(No::Refused)?;
         let preferred = server.preferred_username_claims.iter().map(String::as_str);
         let name = preferred.chain(USERNAME_CLAIMS).find_map(|name| claims.get(name).and_then(Value::as_str));
         Ok(Found {
             name: name.unwrap_or("unknown").to_owned(),
             tags: grants.tags.clone(),
-            expires_at: Some(expires_at),
+            expires_at,
             proof: Proof::Token(Arc::new(grants)),
         })
     }

@@ -97,7 +97,6 @@ fn token_counts_only_in_its_time() {
         json!({"exp": "never"}),
         json!({"exp": -1}),
         json!({"exp": 1e300}),
-        json!({}),
         json!({"exp": NOW + 60, "nbf": NOW + 61}),
         json!({"exp": NOW + 60, "nbf": "later"}),
     ] {

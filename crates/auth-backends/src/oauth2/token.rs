@@ -62,13 +62,13 @@ impl<'a> UnverifiedToken<'a> {
         key: &Key,
         algorithms: &[String],
         now: SystemTime,
-    ) -> Result<(Claims, SystemTime), String> {
+    ) -> Result<(Claims, Option<SystemTime>), String> {
         if !algorithms.is_empty() && !algorithms.contains(&self.algorithm) {
             return Err(format!("the algorithm {} is not among auth_oauth2.algorithms", self.algorithm));
         }
         key.verify(&self.algorithm, self.message.as_bytes(), &self.signature)?;
-        let expires_at = time(&self.claims, "exp")?.ok_or("the token does not say when it expires")?;
-        if expires_at <= now {
+        let expires_at = time(&self.claims, "exp")?;
+        if expires_at.is_some_and(|at| at <= now) {
             return Err("the token has expired".to_owned());
         }
         if time(&self.claims, "nbf")?.is_some_and(|begins_at| begins_at > now + CLOCK_SKEW) {

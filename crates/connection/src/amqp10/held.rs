@@ -4,19 +4,17 @@
 //! counted, cannot: their session holds them. Meanwhile nothing more is taken from the client.
 
 use std::borrow::Cow;
-use std::time::{Instant, SystemTime};
 
 use amqp::MethodId;
 use amqp10::session::Arrived;
 use amqp10::{Condition, Error, Fault as Said};
 use auth_backends::Question;
-use node::logins::Authority;
-use topology::auth::{self, Permission, Resource};
+use topology::auth::{Access, Permission, Resource};
 
 use super::attach::Attaching;
 use super::{Fault10, Link, error_of};
 use crate::channel::Fault;
-use crate::session::{Phase, Session};
+use crate::session::Session;
 
 /// Something that goes on with an answer.
 #[derive(Debug)]
@@ -69,26 +67,9 @@ impl Session {
         }
     }
 
-    /// Notes until when the client's token counts, if it has one.
-    pub(crate) fn note_end_of_login(&mut self) {
-        let expires_at = Authority::of(self.user()).and_then(|authority| authority.identity.expires_at());
-        let left = expires_at.map(|at| at.duration_since(SystemTime::now()).unwrap_or_default());
-        let ends_at = left.and_then(|left| self.now.checked_add(left));
-        if let Some(amqp10) = &mut self.amqp10 {
-            amqp10.login_ends_at = ends_at;
-        }
-    }
-
-    /// When the login of a client of AMQP 1.0 ends. One of 0-9-1 keeps its connection, and may do nothing more on it.
-    pub(crate) fn login_ends_at(&self) -> Option<Instant> {
-        self.amqp10.as_ref()?.login_ends_at
-    }
-
-    /// Ends the connection of a client whose token has expired.
-    pub(crate) fn end_login(&mut self) {
-        if self.phase == Phase::Running && self.login_ends_at().is_some_and(|at| self.now >= at) {
-            self.close_with(Error::new(Condition::UnauthorizedAccess, "credential expired"));
-        }
+    /// Closes the connection of an AMQP 1.0 client whose credential has expired.
+    pub(crate) fn close_expired_amqp10(&mut self, reason: &'static str) {
+        self.close_with(Error::new(Condition::UnauthorizedAccess, reason));
     }
 
     /// After a new token: ends the sessions with a link that the user could not attach any more. What only another server knows is asked with
@@ -123,7 +104,8 @@ impl Session {
     pub(crate) fn end_forbidden_session(&mut self, number: u16, queue: &str) -> bool {
         if self.amqp10.as_ref().is_some_and(|amqp10| amqp10.conversations.contains_key(&number)) {
             let (user, vhost) = (self.user().name(), self.vhost().name());
-            let refused = auth::refused(user, vhost, Resource::Queue(queue), MethodId::BASIC_CONSUME);
+            let read = Access::Resource(Resource::Queue(queue), Permission::Read);
+            let refused = read.refusal(user, vhost, MethodId::BASIC_CONSUME);
             self.amqp10_fault(number, Fault10::from(Said::Session(error_of(&refused))));
         }
         self.amqp10.is_some()

@@ -24,7 +24,7 @@ mod stream_filters;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use amqp::methods::{AMQPClass, channel, connection};
 use amqp::{Exception, ReplyCode};
@@ -65,8 +65,6 @@ pub(crate) struct Amqp10 {
     idle_time: Duration,
     /// A login was refused: the client is told when it has waited long enough.
     is_refused: bool,
-    /// When the login ends; `None`: never.
-    login_ends_at: Option<Instant>,
     /// By number of their channels.
     conversations: FxHashMap<u16, Conversation>,
     /// What handlers said, in their words, and for which channel.

@@ -34,7 +34,6 @@ impl Session {
             max_frame_size: u32::MAX,
             idle_time: Duration::ZERO,
             is_refused: false,
-            login_ends_at: None,
             conversations: FxHashMap::default(),
             answers: std::collections::VecDeque::new(),
             scratch: BytesMut::new(),
@@ -63,7 +62,6 @@ impl Session {
 
     /// The client's user is known.
     pub(crate) fn let_in_amqp10(&mut self) {
-        self.note_end_of_login();
         login_outcome(self.outbox.buffer(), LoginOutcome::Ok);
         self.phase = Phase::Tune;
     }
@@ -115,7 +113,6 @@ impl Session {
         amqp10.idle_time = agreed.idle_time;
         self.client.name = Some(open.container_id.to_owned());
         self.client.properties = table_of(open);
-        self.client.product = open.properties.get("product").and_then(|product| product.text()).map(str::to_owned);
         self.frame_max = agreed.max_frame_size;
         self.channel_max = agreed.channel_max;
         self.heartbeat = Duration::from_secs(self.node.settings().heartbeat_secs.into());

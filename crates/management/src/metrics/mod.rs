@@ -27,8 +27,9 @@ use regex::{Regex, RegexBuilder};
 use families::{Families, Kind};
 
 use crate::HttpListener;
+use crate::access::Role;
 use crate::failure::Failure;
-use crate::login::{self, Access, Credentials};
+use crate::login::{self, Credentials};
 use crate::query::Query;
 use crate::rest::Peer;
 use crate::server::let_in_all;
@@ -137,7 +138,7 @@ async fn log_in(
         _ => return Err(Failure::not_authorized()),
     };
     let user = login::log_in(&admin, &name, &password, peer).await?;
-    login::check(Access::Monitor, &user, None, &admin)
+    Role::Monitoring.check(&user)
 }
 
 fn detailed(query: &Query) -> Result<Form, regex::Error> {

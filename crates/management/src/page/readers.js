@@ -14,7 +14,8 @@ export async function loadReaders([vhost, name], signal) {
   const [consumers, publishers, tracking] = await Promise.all([
     get(['stream', 'consumers', vhost, name], {}, signal),
     get(['stream', 'publishers', vhost, name], {}, signal),
-    get(['stream', vhost, name, 'tracking'], {}, signal),
+    // Stored offsets need the read permission on the stream. The rest of the page does not.
+    get(['stream', vhost, name, 'tracking'], {}, signal).catch((error) => (error.status === 401 ? {} : Promise.reject(error))),
   ]);
   return { consumers, publishers, tracking };
 }

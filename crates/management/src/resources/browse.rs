@@ -2,7 +2,6 @@
 
 use admin::{Browse, MessageFilter};
 use serde_json::{Map, Value, json};
-use topology::auth::{Permission, Resource};
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
@@ -11,23 +10,12 @@ use crate::failure::Failure;
 const COUNT: u64 = 100;
 const PAYLOAD_BYTES: u64 = 4096;
 
-/// Whether the user may read the queue.
-pub(super) async fn check_reader(call: &Call, vhost: &str, queue: &str) -> Result<(), Failure> {
-    let user = call.user()?;
-    if !call.admin.may_use(user, vhost) {
-        return Err(Failure::not_authorised("Access refused."));
-    }
-    let allowed = call.admin.authorize(user, vhost, Resource::Queue(queue), Permission::Read).await;
-    allowed.map_err(|refusal| Failure::not_authorised(refusal.text))
-}
-
 /// A page of a queue's messages.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
     let (vhost, queue) = (call.vhost()?, call.part("queue").to_owned());
     if !call.admin.has_queue(&vhost, &queue) {
         return Err(Failure::not_found());
     }
-    check_reader(call, &vhost, &queue).await?;
     let whole = |name: &str, text: &str| {
         text.parse::<u64>().map_err(|_| Failure::bad_request(format!("{name}: expected a whole number, got {text}")))
     };

@@ -3,10 +3,10 @@
 use admin::{Row, values};
 use serde_json::{Map, Value, json};
 
+use crate::access::{is_administrator, is_monitor};
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 use crate::listing::{self, Listing, Page};
-use crate::login::{is_administrator, is_monitor};
 use crate::samples::Kind;
 
 /// What clients are told when somebody closes their connection without a reason.
@@ -109,11 +109,20 @@ fn connection(call: &Call, mut row: Row, no_tls: &Value) -> Result<Value, Failur
 async fn find(call: &mut Call) -> Result<Row, Failure> {
     let name = call.part("connection").to_owned();
     let found = call.admin.connections().await.into_iter().find(|row| row["name"] == name.as_str());
-    let row = found.ok_or_else(Failure::not_found)?;
+    // Only the routes of the stream protocol name a virtual host.
+    let is_meant =
+        |row: &Row| !call.has_part("vhost") || (row["vhost"] == call.part("vhost") && row["protocol"] == "stream");
+    let row = found.filter(is_meant).ok_or_else(Failure::not_found)?;
+    check_owner(call, &row)?;
+    Ok(row)
+}
+
+/// Refuses the connection of another user, unless the user has the tag to see it or to close it.
+pub(super) fn check_owner(call: &Call, row: &Row) -> Result<(), Failure> {
     let user = call.user()?;
     let is_allowed = if call.method == "DELETE" { is_administrator(user) } else { is_monitor(user) };
     if is_allowed || row["user"] == user.name() {
-        return Ok(row);
+        return Ok(());
     }
     Err(Failure::not_authorised("User not authorised to access object"))
 }

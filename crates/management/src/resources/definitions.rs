@@ -3,11 +3,15 @@
 use axum::http::{StatusCode, header};
 use serde_json::{Map, Value, json};
 
+use crate::body::{MAX_JSON_STRUCTURE_BYTES, check_json_structure};
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 
 /// Sections of the document with things that are in virtual hosts, and can be brought into another.
 const SECTIONS: [&str; 5] = ["parameters", "policies", "queues", "exchanges", "bindings"];
+
+/// Parsed structure that a document may have per byte of text. A compact export of queues with short names has about 20.
+const STRUCTURE_PER_BYTE: usize = 32;
 
 /// Writes the document.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
@@ -90,6 +94,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
         }
         _ => return Err(Failure::silent(StatusCode::UNSUPPORTED_MEDIA_TYPE)),
     };
+    check_json_structure(document, MAX_JSON_STRUCTURE_BYTES + STRUCTURE_PER_BYTE * document.len())?;
     let unreadable = |_| Failure::bad_request("failed_to_parse_json");
     let document: Value = serde_json::from_slice(document).map_err(unreadable)?;
     let Value::Object(mut document) = document else { return Err(Failure::bad_request("failed_to_parse_json")) };

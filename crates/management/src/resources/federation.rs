@@ -1,5 +1,6 @@
 //! Links of federation: how they are, and starting them again.
 
+use admin::Row;
 use serde_json::Value;
 
 use crate::call::{Answer, Call, Outcome};
@@ -20,9 +21,10 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 
 /// Stops a link and starts it again.
 pub(crate) async fn restart(call: &mut Call) -> Outcome {
-    call.vhost()?;
-    let id = call.part("id").to_owned();
-    match call.admin.restart_federation_link(&id).await {
+    let (vhost, id) = (call.vhost()?, call.part("id").to_owned());
+    // The permission was checked for the virtual host in the path, so the link has to be in it.
+    let is_meant = |link: &Row| link["id"] == id.as_str() && link["vhost"] == vhost.as_str();
+    match call.admin.federation_links().await.iter().any(is_meant) && call.admin.restart_federation_link(&id).await {
         true => Ok(Answer::Done),
         false => Err(Failure::not_found()),
     }

@@ -2,11 +2,11 @@
 
 use admin::{ActionError, Chosen, Deed, MessageFilter, NewAction};
 use serde_json::{Map, Value};
+use topology::auth::{Access, Permission, Resource};
 
-use super::browse::check_reader;
+use crate::access::is_monitor;
 use crate::call::{Answer, Call, Outcome, boolean, text};
 use crate::failure::Failure;
-use crate::login::is_monitor;
 
 /// Begins an action. The answer says how far it is.
 pub(crate) async fn post(call: &mut Call) -> Outcome {
@@ -14,7 +14,6 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
     if !call.admin.has_queue(&vhost, &queue) {
         return Err(Failure::missing("queue_not_found"));
     }
-    check_reader(call, &vhost, &queue).await?;
     let fields = call.fields_with(&["action"])?;
     let known = ["action", "sequences", "filter", "to", "dry_run", "vhost", "name"];
     if let Some(unknown) = fields.keys().find(|name| !known.contains(&name.as_str())) {
@@ -88,16 +87,31 @@ async fn visible(call: &mut Call) -> Result<Vec<Value>, Failure> {
     Ok(all)
 }
 
-/// All actions, the latest last.
-pub(crate) async fn list(call: &mut Call) -> Outcome {
-    visible(call).await.map(|all| Answer::Value(all.into()))
+/// Removes the example messages and the filter, which can quote a payload, unless the user may read the action's queue.
+async fn redact(call: &Call, mut action: Value) -> Result<Value, Failure> {
+    let (user, vhost) = (call.user()?, action["vhost"].as_str().unwrap_or_default());
+    let read = Access::Resource(Resource::Queue(action["queue"].as_str().unwrap_or_default()), Permission::Read);
+    let may_read = call.admin.authorize(user, vhost, Access::Vhost(call.peer)).await.is_ok()
+        && call.admin.authorize(user, vhost, read).await.is_ok();
+    if let (false, Value::Object(fields)) = (may_read, &mut action) {
+        fields.retain(|name, _| name != "examples" && name != "filter");
+    }
+    Ok(action)
 }
 
-/// How far an action is.
+/// All actions, the latest last.
+pub(crate) async fn list(call: &mut Call) -> Outcome {
+    let mut all = Vec::new();
+    for action in visible(call).await? {
+        all.push(redact(call, action).await?);
+    }
+    Ok(Answer::Value(all.into()))
+}
+
+/// The progress of one action.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
-    let mut all = visible(call).await?;
-    let found = all.iter().position(|action| action["id"] == call.part("id"));
-    found.map(|place| Answer::Value(all.swap_remove(place))).ok_or_else(Failure::not_found)
+    let found = visible(call).await?.into_iter().find(|action| action["id"] == call.part("id"));
+    redact(call, found.ok_or_else(Failure::not_found)?).await.map(Answer::Value)
 }
 
 /// Stops an action: one's own, or any for administrators.
@@ -105,7 +119,7 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
     let user = call.user()?.clone();
     let all = visible(call).await?;
     let found = all.iter().find(|action| action["id"] == call.part("id")).ok_or_else(Failure::not_found)?;
-    if found["user"] != user.name() && !crate::login::is_administrator(&user) {
+    if found["user"] != user.name() && !crate::access::is_administrator(&user) {
         return Err(Failure::not_authorised("Not administrator user"));
     }
     let id = call.part("id").to_owned();

@@ -5,9 +5,10 @@ use serde_json::{Map, Value, json};
 use topology::auth::{Password, PasswordHash};
 
 use crate::LOGIN_MINUTES;
+use crate::access::is_monitor;
 use crate::call::{Answer, Call, Outcome, text};
 use crate::failure::Failure;
-use crate::login::{self, is_monitor};
+use crate::login;
 use crate::query::Query;
 use crate::resources::queues::LENGTHS;
 use crate::sampler::{DISK, DISK_STATS};
@@ -59,7 +60,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         "default_queue_type": call.admin.default_queue_type(),
         "disable_stats": is_quiet,
         "enable_queue_totals": call.query.is_true("enable_queue_totals"),
-        "is_op_policy_updating_enabled": true,
+        "is_op_policy_updating_enabled": settings.allows_operator_policy_changes,
         "require_definition_json_extension": false,
         // How far back each resolution goes, in seconds. RabbitMQ has lists of these lengths; here all things have the same.
         "sample_retention_policies": {"global": [600, 3600, DAY, 31 * DAY], "basic": [600, 31 * DAY], "detailed": [31 * DAY]},
@@ -167,6 +168,9 @@ pub(crate) async fn hash_password(call: &mut Call) -> Outcome {
 pub(crate) async fn log_in(call: &mut Call) -> Outcome {
     let form = Query::parse(std::str::from_utf8(&call.body).ok());
     let (name, password) = (form.get("username").unwrap_or_default(), form.get("password").unwrap_or_default());
+    if call.site.settings.wants_tokens && !name.is_empty() {
+        return Err(Failure::not_authorized());
+    }
     let user = login::log_in(&call.admin, name, password, call.peer).await?;
     call.user = Some(user);
     whoami(call).await

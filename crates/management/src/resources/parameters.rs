@@ -1,8 +1,9 @@
 //! Policies and other runtime parameters.
 
 use admin::{AdminError, Row};
+use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
-use topology::policy::Author;
+use topology::policy::{Author, OPERATOR_POLICY};
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
@@ -51,7 +52,17 @@ pub(crate) async fn operator_policy(call: &mut Call) -> Outcome {
     find_policy(call, Author::Operator).map(Answer::Object)
 }
 
+/// Enforces `management.restrictions.operator_policy_changes.disabled`, on the policy routes and on the parameter routes.
+fn check_restriction(call: &Call, is_operator_policy: bool) -> Result<(), Failure> {
+    if is_operator_policy && !call.site.settings.allows_operator_policy_changes {
+        let reason = "Broker settings disallow editing of operator policies.";
+        return Err(Failure::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason));
+    }
+    Ok(())
+}
+
 async fn set_policy(call: &mut Call, author: Author) -> Outcome {
+    check_restriction(call, author == Author::Operator)?;
     let vhost = call.vhost()?;
     let fields = call.fields_with(&["pattern", "definition"])?;
     let name = call.part("name").to_owned();
@@ -75,6 +86,7 @@ pub(crate) async fn put_operator_policy(call: &mut Call) -> Outcome {
 }
 
 async fn clear_policy(call: &mut Call, author: Author) -> Outcome {
+    check_restriction(call, author == Author::Operator)?;
     let (vhost, name) = (call.vhost()?, call.part("name").to_owned());
     call.admin.clear_policy(&vhost, author, &name).await?;
     Ok(Answer::Done)
@@ -125,8 +137,12 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     let fields = call.fields_with(&["value"])?;
     let (component, name) = (call.part("component").to_owned(), call.part("name").to_owned());
+    check_restriction(call, component == OPERATOR_POLICY)?;
     let was_there = select(call)?.iter().any(|parameter| parameter["name"] == name.as_str());
-    call.admin.check_local_ends(call.user()?, &vhost, &component, &fields["value"]).map_err(validation)?;
+    call.admin
+        .check_local_ends(call.user()?, call.peer, &vhost, &component, &fields["value"])
+        .await
+        .map_err(validation)?;
     call.admin.set_parameter(&vhost, &component, &name, &fields["value"]).await.map_err(validation)?;
     Ok(Answer::put(was_there))
 }
@@ -135,6 +151,7 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
 pub(crate) async fn delete(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     let (component, name) = (call.part("component").to_owned(), call.part("name").to_owned());
+    check_restriction(call, component == OPERATOR_POLICY)?;
     call.admin.clear_parameter(&vhost, &component, &name).await?;
     Ok(Answer::Done)
 }

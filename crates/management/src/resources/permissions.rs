@@ -54,7 +54,7 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     const NAMES: [&str; 3] = ["configure", "write", "read"];
     let patterns = patterns(&call.fields_with(&NAMES)?, NAMES)?;
     let (vhost, user) = (call.part("vhost").to_owned(), call.part("user").to_owned());
-    let was_there = call.admin.has_vhost_access(&user, &vhost);
+    let was_there = call.admin.has_permissions(&user, &vhost);
     call.admin.set_permissions(&vhost, &user, patterns.each_ref().map(String::as_str)).await?;
     Ok(Answer::put(was_there))
 }
@@ -63,7 +63,7 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
 pub(crate) async fn delete(call: &mut Call) -> Outcome {
     check(call)?;
     let (vhost, user) = (call.part("vhost").to_owned(), call.part("user").to_owned());
-    if !call.admin.has_vhost_access(&user, &vhost) {
+    if !call.admin.has_permissions(&user, &vhost) {
         return Err(Failure::not_found());
     }
     call.admin.clear_permissions(&vhost, &user).await?;

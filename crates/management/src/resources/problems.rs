@@ -3,9 +3,9 @@
 use admin::{MAX_FINDS, Visible};
 use serde_json::Value;
 
+use crate::access::{is_administrator, is_monitor, is_policymaker};
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
-use crate::login::{is_administrator, is_monitor, is_policymaker};
 
 /// How many finds there are, unless somebody says.
 const FINDS: usize = 20;
@@ -28,7 +28,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 pub(crate) async fn search(call: &mut Call) -> Outcome {
     let user = call.user()?.clone();
     let visible = Visible {
-        vhosts: call.visible_vhosts()?,
+        vhosts: call.vhosts()?,
         is_monitor: is_monitor(&user),
         is_administrator: is_administrator(&user),
         is_policymaker: is_policymaker(&user),

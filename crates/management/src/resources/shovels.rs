@@ -4,14 +4,15 @@ use admin::Row;
 use serde_json::Value;
 use shovel::{SHOVEL, without_passwords};
 
+use crate::access::is_administrator;
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 use crate::listing::Listing;
-use crate::login::is_administrator;
 
-/// The shovels that the user may see: those of its virtual hosts. Those of the configuration are in none, and for administrators.
+/// The shovels that the user may see. As on RabbitMQ, an administrator also needs access to a shovel's virtual host. Static shovels have
+/// none and are shown to administrators.
 async fn visible(call: &mut Call) -> Result<Vec<Row>, Failure> {
-    let vhosts = call.vhosts()?;
+    let vhosts = call.admin.accessible_vhosts(call.user()?, call.vhosts()?, call.peer).await;
     let sees_static = !call.has_part("vhost") && is_administrator(call.user()?);
     let mut all = call.admin.shovels().await;
     all.retain(|row| match row.get("vhost") {

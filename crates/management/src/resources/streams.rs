@@ -1,11 +1,10 @@
 //! Clients of the stream protocol: connections, publishers and consumers; and super streams.
 
-use std::sync::Arc;
-
 use admin::{Row, SuperStream};
 use serde_json::{Value, json};
-use topology::auth::{Permission, Resource};
+use topology::auth::{Access, Permission, Resource};
 
+use super::connections::check_owner;
 use crate::call::{Answer, Call, Outcome, integer, text};
 use crate::failure::Failure;
 use crate::listing::Listing;
@@ -23,16 +22,22 @@ const LEFT_OUT: [&str; 4] = ["stream", "vhost", "connection_pid", "begins_at"];
 /// Publishers: all, of a virtual host, of a stream or of a connection.
 pub(crate) async fn publishers(call: &mut Call) -> Outcome {
     let rows = call.admin.stream_publishers().await;
-    list(call, rows)
+    list(call, rows).await
 }
 
 /// Consumers, likewise.
 pub(crate) async fn consumers(call: &mut Call) -> Outcome {
     let rows = call.admin.stream_consumers().await;
-    list(call, rows)
+    list(call, rows).await
 }
 
-fn list(call: &Call, mut rows: Vec<Row>) -> Outcome {
+async fn list(call: &mut Call, mut rows: Vec<Row>) -> Outcome {
+    if call.has_part("connection") {
+        let connections = call.admin.connections().await;
+        if let Some(connection) = connections.iter().find(|row| row["name"] == call.part("connection")) {
+            check_owner(call, connection)?;
+        }
+    }
     let vhosts = if call.has_part("vhost") { vec![call.vhost()?] } else { call.visible_vhosts()? };
     rows.retain(|row| vhosts.iter().any(|vhost| row["vhost"] == vhost.as_str()));
     for (part, field) in [("queue", "stream"), ("connection", "connection_details")] {
@@ -71,12 +76,14 @@ pub(crate) async fn put_super_stream(call: &mut Call) -> Outcome {
     let (partitions, keys) = (integer(&fields, "partitions")?, text(&fields, "binding-keys")?);
     let binding_keys: Vec<String> = match (partitions, keys) {
         (None, "") => return Err(Failure::bad_request("Must specify partitions or binding keys")),
-        (None, keys) => keys.split(',').map(|key| key.trim().to_owned()).filter(|key| !key.is_empty()).collect(),
-        (Some(number), "") if (1..=MAX_PARTITIONS).contains(&number) => {
-            (0..number).map(|key| key.to_string()).collect()
+        (None, keys) => {
+            let keys = keys.split(',').map(str::trim).filter(|key| !key.is_empty());
+            call.admin.check_partition_count(keys.clone().count())?;
+            keys.map(str::to_owned).collect()
         }
-        (Some(_), "") => {
-            return Err(Failure::bad_request(format!("The partition number must be between 1 and {MAX_PARTITIONS}")));
+        (Some(number), "") => {
+            call.admin.check_partition_count(usize::try_from(number).unwrap_or(0))?;
+            (0..number).map(|key| key.to_string()).collect()
         }
         (Some(_), _) => return Err(Failure::bad_request("Specify partitions or binding keys, not both")),
     };
@@ -89,15 +96,17 @@ pub(crate) async fn put_super_stream(call: &mut Call) -> Outcome {
     let arguments = arguments
         .map(|(name, value)| if name.starts_with("x-") { (name, value) } else { (format!("x-{name}"), value) });
     let name = call.part("name").to_owned();
-    let user = Arc::clone(call.user()?);
-    call.admin.authorize(&user, &vhost, Resource::Exchange(&name), Permission::Configure).await?;
+    // The permissions that the declares and the bindings need over AMQP.
+    let user = call.user_of(&vhost)?;
+    for permission in [Permission::Configure, Permission::Read] {
+        call.admin.authorize(user, &vhost, Access::Resource(Resource::Exchange(&name), permission)).await?;
+    }
     for key in &binding_keys {
         let stream = format!("{name}-{key}");
-        call.admin.authorize(&user, &vhost, Resource::Queue(&stream), Permission::Configure).await?;
+        for permission in [Permission::Configure, Permission::Write] {
+            call.admin.authorize(user, &vhost, Access::Resource(Resource::Queue(&stream), permission)).await?;
+        }
     }
     call.admin.add_super_stream(&vhost, &SuperStream { name, binding_keys, arguments: arguments.collect() }).await?;
     Ok(Answer::Done)
 }
-
-/// Most streams that one request makes: RabbitMQ's limit.
-const MAX_PARTITIONS: i64 = 1000;

@@ -115,8 +115,11 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         return Ok(Answer::Done);
     }
     call.admin.add_vhost(&name, info).await?;
-    let user = call.user()?.name().to_owned();
-    call.admin.set_permissions(&name, &user, [".*"; 3]).await?;
+    // The permissions of an external user are not stored here, and must not go to an internal user of the same name.
+    let user = call.user()?.clone();
+    if user.authority().is_none() {
+        call.admin.set_permissions(&name, user.name(), [".*"; 3]).await?;
+    }
     if is_traced == Some(true) {
         call.admin.trace(&name, true).await?;
     }

@@ -393,7 +393,19 @@ impl Draft {
                 let seconds = integer(value, "a number of seconds", 0..=MAX_CORS_AGE_S)?;
                 management.max_age = Some(Duration::from_secs(seconds));
             }
-            _ => return self.sign_in.set(key, value),
+            ["restrictions", "operator_policy_changes", "disabled"] => {
+                management.allows_operator_policy_changes = !boolean(value)?;
+            }
+            // No route changes the replicas of a queue, so the restriction always holds.
+            ["restrictions", "quorum_queue_replica_operations", "disabled"] => drop(boolean(value)?),
+            ["require_auth_for_api_reference"] => management.serves_reference = !boolean(value)?,
+            _ => {
+                let Some(name) = response_header(key) else { return self.sign_in.set(key, value) };
+                if !value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+                    return Err("expected a header value of printable ASCII characters".to_owned());
+                }
+                management.response_headers.insert(name, value.to_owned());
+            }
         }
         Ok(true)
     }
@@ -507,6 +519,19 @@ impl Draft {
             warnings.push(ConfigError::new(Place::Environment("RABBITMQ_DEFAULT_USER".to_owned()), text));
         }
         config
+    }
+}
+
+/// The response header that a `management.*` key sets. The single words are the names in `advanced.config`.
+fn response_header(key: &[&str]) -> Option<&'static str> {
+    match key {
+        ["hsts", "policy"] | ["strict_transport_security"] => Some("strict-transport-security"),
+        ["csp", "policy"] | ["content_security_policy"] => Some("content-security-policy"),
+        ["headers", "content_type_options"] => Some("x-content-type-options"),
+        ["headers", "frame_options"] => Some("x-frame-options"),
+        ["headers", "referrer_policy"] => Some("referrer-policy"),
+        ["headers", "xss_protection"] => Some("x-xss-protection"),
+        _ => None,
     }
 }
 

@@ -30,6 +30,7 @@ struct ServerDraft {
     aliases: BTreeMap<String, Alias>,
     claims: Numbered<String>,
     verify_aud: Option<bool>,
+    require_exp: Option<bool>,
     issuer: Option<String>,
 }
 
@@ -102,6 +103,7 @@ impl ServerDraft {
             ["additional_scopes_key" | "extra_scopes_source"] => self.additional_scopes_key = text(),
             ["oauth_provider_id"] => self.issuer = text(),
             ["verify_aud"] => self.verify_aud = Some(boolean(value)?),
+            ["require_exp"] => self.require_exp = Some(boolean(value)?),
             ["preferred_username_claims"] => {
                 self.claims = value.split(',').map(|claim| claim.trim().to_owned()).zip(1..).map(numbered).collect();
             }
@@ -131,6 +133,7 @@ impl ServerDraft {
             scope_aliases: aliases.collect(),
             preferred_username_claims: claims.values().cloned().collect(),
             verify_aud: self.verify_aud.or(root.verify_aud).unwrap_or(true),
+            require_exp: self.require_exp.or(root.require_exp).unwrap_or(true),
             issuer: self.issuer.unwrap_or_else(|| default_issuer.to_owned()),
             id: named.id,
         }

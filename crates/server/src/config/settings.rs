@@ -1,5 +1,6 @@
 //! The settings of a node, checked and complete, with their defaults.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -256,6 +257,12 @@ pub(crate) struct ManagementConfig {
     pub wants_tokens: bool,
     /// How people come to the page.
     pub sign_ins: SignIns,
+    /// Whether operator policies can be changed over HTTP.
+    pub allows_operator_policy_changes: bool,
+    /// Whether the API reference page is served.
+    pub serves_reference: bool,
+    /// Headers that are added to every response, by lower-case name.
+    pub response_headers: BTreeMap<&'static str, String>,
 }
 
 /// The port of the management HTTP API, unless something else is said.
@@ -520,6 +527,9 @@ impl Default for Config {
                 max_age: None,
                 wants_tokens: false,
                 sign_ins: SignIns { issuers: Vec::new(), allows_passwords: true },
+                allows_operator_policy_changes: true,
+                serves_reference: true,
+                response_headers: BTreeMap::new(),
             },
             web_amqp: WebAmqpConfig::default(),
             log: LogConfig {

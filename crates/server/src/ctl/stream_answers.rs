@@ -26,6 +26,10 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
     let option = |name: &str| request.option(name).ok_or_else(|| usage(format!("--{name} is required")));
     let rows = match request.command.as_str() {
         "add_super_stream" => {
+            // Before the keys of that many partitions are built.
+            if let Some(count @ 1..) = request.option("partitions").and_then(|count| count.parse().ok()) {
+                admin.check_partition_count(count)?;
+            }
             admin.add_super_stream(vhost, &super_stream(request)?).await?;
             return Ok(Answer::Done);
         }

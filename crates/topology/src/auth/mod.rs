@@ -1,15 +1,12 @@
 //! Who may log in, and who may do what: users, password hashes, tags, and permissions per virtual host.
 //!
-//! [`AccessControl`] holds all of it for a node and is pure: no clock, no I/O (but the salt of a new password), no runtime. The connection
-//! asks [`AccessControl::authenticate`] and [`AccessControl::vhost_access`] once, its channels ask [`AccessControl::authorize`]
-//! for every operation, usually through a [`PermissionCache`]. That one function decides for AMQP and for every other way in,
-//! so that no way can forget a check.
+//! [`AccessControl`] is the internal authentication and authorization backend. It uses no clock, no runtime and no I/O except for the salt
+//! of a new password. Protocols do not call it directly: the `session` crate selects the backend that is responsible for a user.
 //!
 //! The rules are RabbitMQ's (its "Access Control" guide): three regular expressions per user and virtual host, named
 //! configure, write and read; topic permissions narrow routing keys on top. Which operation needs which permission on
 //! what is the caller's knowledge; SASL responses are taken apart in [`sasl`].
 
-mod cache;
 mod password;
 mod pattern;
 mod permissions;
@@ -21,12 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use amqp::{Exception, MethodId, ReplyCode};
-
-pub use cache::PermissionCache;
 pub use password::{HashAlgorithm, Password, PasswordHash};
 pub use pattern::{MAX_PATTERN_BYTES, Pattern, PatternError};
-pub use permissions::{Permission, Permissions, Resource, TopicPermissions};
+pub use permissions::{Access, Permission, Permissions, Resource, TopicPermissions};
 pub use rules::{LoginRules, Mechanism, PasswordRules};
 use user::NODE_ITSELF;
 pub use user::{Tag, User};
@@ -316,67 +310,27 @@ impl AccessControl {
         Ok(Arc::clone(user))
     }
 
-    /// Whether the user may open the virtual host: any permissions there will do, even three empty ones.
+    /// Whether the stored permissions grant `access` in a virtual host. They grant nothing to a user whom an external backend authorizes,
+    /// even if an internal user has the same name.
     #[must_use]
-    pub fn vhost_access(&self, user: &str, vhost: &str) -> bool {
-        user == NODE_ITSELF || self.permissions(vhost, user).is_some()
-    }
-
-    /// The one function that decides whether the user may do something to a queue or an exchange.
-    ///
-    /// # Errors
-    /// `access to queue 'NAME' in vhost 'VHOST' refused for user 'USER'` (403), which closes the channel.
-    pub fn authorize(
-        &self,
-        user: &str,
-        vhost: &str,
-        resource: Resource<'_>,
-        permission: Permission,
-        method: MethodId,
-    ) -> Result<(), Exception> {
-        self.authorize_one_of(user, vhost, resource, &[permission], method)
-    }
-
-    /// The same with any of several permissions: to ask whether something is there takes some right on it.
-    ///
-    /// # Errors
-    /// As [`Self::authorize`].
-    pub fn authorize_one_of(
-        &self,
-        user: &str,
-        vhost: &str,
-        resource: Resource<'_>,
-        permissions: &[Permission],
-        method: MethodId,
-    ) -> Result<(), Exception> {
-        let of_user = self.permissions(vhost, user);
-        if user == NODE_ITSELF
-            || of_user.is_some_and(|of_user| permissions.iter().any(|it| of_user.allows(*it, resource.name())))
-        {
-            return Ok(());
+    pub fn allows(&self, user: &User, vhost: &str, access: Access<'_>) -> bool {
+        let name = user.name();
+        if user.authority().is_some() {
+            return false;
         }
-        Err(refused(user, vhost, resource, method))
-    }
-
-    /// Whether the user may publish with (write) or bind (read) this routing key on a topic exchange. Without topic permissions
-    /// for the exchange everything is allowed; configure never depends on a routing key. Comes on top of [`Self::authorize`].
-    ///
-    /// # Errors
-    /// `access to topic 'KEY' in exchange 'NAME' in vhost 'VHOST' refused for user 'USER'` (403), which closes the channel.
-    pub fn authorize_topic(
-        &self,
-        user: &str,
-        vhost: &str,
-        exchange: &str,
-        routing_key: &str,
-        permission: Permission,
-        method: MethodId,
-    ) -> Result<(), Exception> {
-        let limits = self.topic_permissions_of(user, vhost, exchange);
-        if limits.is_none_or(|p| p.allows(permission, routing_key)) {
-            return Ok(());
+        if name == NODE_ITSELF {
+            return true;
         }
-        Err(topic_refused(user, vhost, exchange, routing_key, method))
+        match access {
+            // Three empty patterns are enough.
+            Access::Vhost(_) => self.permissions(vhost, name).is_some(),
+            Access::Resource(resource, permission) => {
+                self.permissions(vhost, name).is_some_and(|stored| stored.allows(permission, resource.name()))
+            }
+            Access::Topic { exchange, routing_key, permission } => self
+                .topic_permissions_of(name, vhost, exchange)
+                .is_none_or(|stored| stored.allows(permission, routing_key)),
+        }
     }
 
     fn topic_permissions_of(&self, user: &str, vhost: &str, exchange: &str) -> Option<&Arc<TopicPermissions>> {
@@ -388,21 +342,6 @@ impl AccessControl {
     fn check_user(&self, user: &str) -> Result<(), AuthError> {
         if self.users.contains_key(user) { Ok(()) } else { Err(AuthError::NoSuchUser(user.to_owned())) }
     }
-}
-
-/// What somebody is told who may not do something to a queue or an exchange.
-#[must_use]
-pub fn refused(user: &str, vhost: &str, resource: Resource<'_>, method: MethodId) -> Exception {
-    let text = format!("access to {resource} in vhost '{vhost}' refused for user '{user}'");
-    Exception::new(ReplyCode::AccessRefused, text, method)
-}
-
-/// What somebody is told who may not use a routing key with an exchange.
-#[must_use]
-pub fn topic_refused(user: &str, vhost: &str, exchange: &str, routing_key: &str, method: MethodId) -> Exception {
-    let resource = Resource::Exchange(exchange);
-    let text = format!("access to topic '{routing_key}' in {resource} in vhost '{vhost}' refused for user '{user}'");
-    Exception::new(ReplyCode::AccessRefused, text, method)
 }
 
 #[cfg(test)]

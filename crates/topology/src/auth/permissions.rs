@@ -1,6 +1,9 @@
 //! What a user may do in a virtual host.
 
 use std::fmt;
+use std::net::IpAddr;
+
+use amqp::{Exception, MethodId, ReplyCode};
 
 use super::AuthError;
 use super::pattern::Pattern;
@@ -53,6 +56,39 @@ impl fmt::Display for Resource<'_> {
             Self::Exchange(_) => "exchange",
         };
         write!(f, "{kind} '{}'", self.name())
+    }
+}
+
+/// An operation in a virtual host that needs authorization.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access<'a> {
+    /// Using the virtual host from this client address.
+    Vhost(IpAddr),
+    /// Configuring, writing to or reading from a queue or an exchange.
+    Resource(Resource<'a>, Permission),
+    /// Publishing with (write) or binding (read) a routing key on a topic exchange. This is checked in addition to the exchange itself.
+    Topic {
+        /// The name of the exchange.
+        exchange: &'a str,
+        /// The routing key or binding key.
+        routing_key: &'a str,
+        /// Write or read.
+        permission: Permission,
+    },
+}
+
+impl Access<'_> {
+    /// The error for a user who is denied this access, with RabbitMQ's reply code and text.
+    #[must_use]
+    pub fn refusal(self, user: &str, vhost: &str, method: MethodId) -> Exception {
+        let (code, object) = match self {
+            Self::Vhost(_) => (ReplyCode::NotAllowed, String::new()),
+            Self::Resource(resource, _) => (ReplyCode::AccessRefused, format!("{resource} in ")),
+            Self::Topic { exchange, routing_key, .. } => {
+                (ReplyCode::AccessRefused, format!("topic '{routing_key}' in {} in ", Resource::Exchange(exchange)))
+            }
+        };
+        Exception::new(code, format!("access to {object}vhost '{vhost}' refused for user '{user}'"), method)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Logins and decisions, with the texts that RabbitMQ gives.
 
+use amqp::{Exception, MethodId, ReplyCode};
+
 use super::*;
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -19,6 +21,23 @@ fn access() -> AccessControl {
     access.set_permissions("/", "guest", ".*", ".*", ".*").unwrap();
     access.set_permissions("/", "probe", r"^probe\.c", r"^probe\.w", r"^probe\.r").unwrap();
     access
+}
+
+fn may_open(access: &AccessControl, user: &str, vhost: &str) -> bool {
+    access.allows(&User::new(user, None, Vec::new()), vhost, Access::Vhost(LOOPBACK))
+}
+
+/// The decision for the user `probe`.
+fn decide(access: &AccessControl, vhost: &str, wanted: Access<'_>, method: MethodId) -> Result<(), Exception> {
+    let is_allowed = access.allows(&User::new("probe", None, Vec::new()), vhost, wanted);
+    if is_allowed { Ok(()) } else { Err(wanted.refusal("probe", vhost, method)) }
+}
+
+#[test]
+fn an_external_user_does_not_inherit_the_permissions_of_an_internal_namesake() {
+    let (access, read) = (access(), Access::Resource(Resource::Queue("q"), Permission::Read));
+    assert!(access.allows(&User::authenticated("guest", Vec::new(), None, None), "/", read));
+    assert!(!access.allows(&User::authenticated("guest", Vec::new(), Some(Arc::new(())), None), "/", read));
 }
 
 #[test]
@@ -67,20 +86,20 @@ fn wrong_password_from_elsewhere_does_not_tell_that_the_user_is_for_loopback_onl
 #[test]
 fn vhost_access_wants_permissions_there_even_if_they_match_nothing() {
     let mut access = access();
-    assert!(access.vhost_access("probe", "/"));
-    assert!(!access.vhost_access("probe", "other"));
-    assert!(!access.vhost_access("nobody", "/"));
+    assert!(may_open(&access, "probe", "/"));
+    assert!(!may_open(&access, "probe", "other"));
+    assert!(!may_open(&access, "nobody", "/"));
     access.set_permissions("other", "probe", "", "", "").unwrap();
-    assert!(access.vhost_access("probe", "other"));
+    assert!(may_open(&access, "probe", "other"));
     access.clear_permissions("other", "probe").unwrap();
-    assert!(!access.vhost_access("probe", "other"));
+    assert!(!may_open(&access, "probe", "other"));
 }
 
 #[test]
 fn each_permission_decides_for_itself_and_in_its_vhost() {
     let access = access();
     let allowed = |vhost, name, permission| {
-        access.authorize("probe", vhost, Resource::Queue(name), permission, QUEUE_DECLARE).is_ok()
+        decide(&access, vhost, Access::Resource(Resource::Queue(name), permission), QUEUE_DECLARE).is_ok()
     };
     for (name, permission) in
         [("probe.c", Permission::Configure), ("probe.w", Permission::Write), ("probe.r", Permission::Read)]
@@ -96,7 +115,7 @@ fn each_permission_decides_for_itself_and_in_its_vhost() {
 fn refusals_read_like_those_of_rabbitmq_and_close_the_channel() {
     let access = access();
     let refused = |resource, method| {
-        access.authorize("probe", "/", resource, Permission::Configure, method).expect_err("refused")
+        decide(&access, "/", Access::Resource(resource, Permission::Configure), method).expect_err("refused")
     };
     let exception = refused(Resource::Queue("probe.none"), QUEUE_DECLARE);
     assert_eq!(
@@ -116,7 +135,7 @@ fn topic_permissions_narrow_keys_of_their_exchange_only() {
     let mut access = access();
     access.set_topic_permissions("/", "probe", "probe.c", "^good", r"^{username}\.").unwrap();
     let check = |access: &AccessControl, exchange, key, permission| {
-        access.authorize_topic("probe", "/", exchange, key, permission, PUBLISH)
+        decide(access, "/", Access::Topic { exchange, routing_key: key, permission }, PUBLISH)
     };
     assert!(check(&access, "probe.c", "good.key", Permission::Write).is_ok());
     assert!(check(&access, "probe.c", "probe.key", Permission::Read).is_ok());
@@ -141,7 +160,9 @@ fn invalid_pattern_names_the_permission_and_changes_nothing() {
     assert!(matches!(error, AuthError::InvalidPattern { permission: Permission::Write, .. }), "{error}");
     assert!(error.to_string().starts_with("invalid regular expression for write: "), "{error}");
     assert_eq!(access.version(), version);
-    assert!(access.authorize("probe", "/", Resource::Queue("x"), Permission::Configure, QUEUE_DECLARE).is_err());
+    assert!(
+        decide(&access, "/", Access::Resource(Resource::Queue("x"), Permission::Configure), QUEUE_DECLARE).is_err()
+    );
 }
 
 #[test]
@@ -151,10 +172,11 @@ fn deleted_user_and_deleted_vhost_leave_no_permissions_behind() {
     access.delete_user("probe").unwrap();
     assert_eq!(access.delete_user("probe"), Err(AuthError::NoSuchUser("probe".to_owned())));
     access.put_user("probe", Password::Plain("new"), vec![]).unwrap();
-    assert!(!access.vhost_access("probe", "/"));
-    assert!(access.authorize_topic("probe", "/", "x", "key", Permission::Write, PUBLISH).is_ok());
+    assert!(!may_open(&access, "probe", "/"));
+    let topic = Access::Topic { exchange: "x", routing_key: "key", permission: Permission::Write };
+    assert!(decide(&access, "/", topic, PUBLISH).is_ok());
     access.delete_vhost("/");
-    assert!(!access.vhost_access("guest", "/"));
+    assert!(!may_open(&access, "guest", "/"));
 }
 
 #[test]
@@ -163,7 +185,7 @@ fn changed_password_keeps_permissions_and_every_change_moves_the_version() {
     let before = access.version();
     access.put_user("probe", Password::Plain("new"), vec![Tag::Impersonator]).unwrap();
     assert!(access.version() > before);
-    assert!(access.vhost_access("probe", "/"));
+    assert!(may_open(&access, "probe", "/"));
     assert!(access.authenticate("probe", b"secret", LOOPBACK).is_err());
     let user = access.authenticate("probe", b"new", LOOPBACK).unwrap();
     assert!(user.has_tag(&Tag::Impersonator));

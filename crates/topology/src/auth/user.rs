@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use super::password::PasswordHash;
 
@@ -64,6 +65,7 @@ pub struct User {
     password: Option<PasswordHash>,
     tags: Vec<Tag>,
     authority: Option<Arc<dyn Any + Send + Sync>>,
+    expires_at: Option<SystemTime>,
 }
 
 /// The name under which a node does something itself, such as to move messages for a shovel. It may do everything, and no user can have
@@ -78,13 +80,26 @@ impl User {
     }
 
     pub(super) fn new(name: &str, password: Option<PasswordHash>, tags: Vec<Tag>) -> Self {
-        Self { name: name.to_owned(), password, tags, authority: None }
+        Self { name: name.to_owned(), password, tags, authority: None, expires_at: None }
     }
 
-    /// A user whom others have let in. `authority` says what it may do, and only its owner can read it; `None`: the permissions of this name here do.
+    /// A user whom a chain of backends has authenticated. `authority` is the opaque state of the external backend that authorizes the user.
+    /// Without it, the internal permissions of this name apply.
     #[must_use]
-    pub fn let_in(name: &str, tags: Vec<Tag>, authority: Option<Arc<dyn Any + Send + Sync>>) -> Self {
-        Self { authority, ..Self::new(name, None, tags) }
+    pub fn authenticated(
+        name: &str,
+        tags: Vec<Tag>,
+        authority: Option<Arc<dyn Any + Send + Sync>>,
+        expires_at: Option<SystemTime>,
+    ) -> Self {
+        Self { authority, expires_at, ..Self::new(name, None, tags) }
+    }
+
+    /// When the credential expires with which the user authenticated.
+    #[must_use]
+    #[inline]
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        self.expires_at
     }
 
     /// Who says what the user may do, if permissions here do not count.

@@ -97,7 +97,7 @@ export function linksPanel(screen, links, { without } = {}) {
     { label: 'Error', width: 20, from: 84, cell: ({ error }) => h('span', { title: error }, error) },
     { label: 'Virtual host', sort: 'vhost', width: 8, from: 96, cell: ({ vhost }) => vhost },
     { label: 'Node', width: 10, from: 106, cell: ({ node }) => node },
-    { label: 'Actions', width: 7, cell: (one) => button('Restart', () => restart(one), { class: 'quiet' }) },
+    { label: 'Actions', width: 7, cell: (one) => screen.has('policymaker') && button('Restart', () => restart(one), { class: 'quiet' }) },
   ];
   return panel(
     'Links',

@@ -31,7 +31,7 @@ export const page = {
         h(
           'div',
           { class: 'actions' },
-          screen.isMonitor && button('Restart', () => restart(screen, shovel)),
+          screen.has('policymaker') && button('Restart', () => restart(screen, shovel)),
           button('Edit …', () => edit(screen, shovel)),
           button('Delete …', async () => (await remove(screen, shovel)) && (location.hash = to(['shovels'])), { class: 'danger' }),
         ),

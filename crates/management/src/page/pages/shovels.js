@@ -151,7 +151,7 @@ export const page = {
           width: 17,
           cell: (one) =>
             one.definition && [
-              screen.isMonitor && button('Restart', () => restart(screen, one), { class: 'quiet' }),
+              screen.has('policymaker') && button('Restart', () => restart(screen, one), { class: 'quiet' }),
               button('Edit …', () => edit(screen, one.definition), { class: 'quiet' }),
               button('Delete …', () => remove(screen, one), { class: 'quiet' }),
             ],

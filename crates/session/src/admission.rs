@@ -1,0 +1,91 @@
+//! Admission of an authenticated connection to a virtual host, and the record of its opening and closing.
+//!
+//! A protocol calls [`find_vhost`], authorizes [`Access::Vhost`], and calls [`reserve`]. If that returns a question for the other nodes, the
+//! protocol waits for their answer. It then calls [`enter`] and [`opened`], and [`closed`] at the end.
+
+use std::sync::Arc;
+
+use amqp::{AMQPValue, Exception, MethodId, ReplyCode};
+use inboxes::{ConnectionHandle, ConnectionInfo, ProtocolKind, of_closed_connection, of_connection};
+use metadata::{Happened, Vhost};
+use node::Node;
+use node::quota::Question;
+use topology::auth::{Access, User};
+
+fn not_allowed(text: String) -> Exception {
+    Exception::new(ReplyCode::NotAllowed, text, MethodId::CONNECTION_OPEN)
+}
+
+/// Looks up the virtual host that a client asks for.
+///
+/// # Errors
+/// 530: it does not exist.
+pub fn find_vhost(node: &Node, name: &str) -> Result<Arc<Vhost>, Exception> {
+    node.vhost(name).ok_or_else(|| not_allowed(format!("vhost {name} not found")))
+}
+
+/// Counts the connection against the connection limits and makes it visible in listings.
+///
+/// # Errors
+/// 530: a limit is reached.
+pub fn reserve(node: &Node, handle: &ConnectionHandle, info: ConnectionInfo) -> Result<Option<Question>, Exception> {
+    if let (ProtocolKind::Stream, Some(max)) = (info.protocol, node.settings().stream.max_connections) {
+        let is_stream = |other: &ConnectionInfo| other.protocol == ProtocolKind::Stream;
+        if node.connections().all().iter().filter(|other| other.info.get().is_some_and(is_stream)).count() >= max {
+            return Err(not_allowed(format!("stream.max_connections = {max} is reached")));
+        }
+    }
+    node.quotas().admit_connection(handle, info)
+}
+
+/// Returns the virtual host of a reserved connection. Deleting a user or a virtual host closes only the connections that are already
+/// visible, so both are checked again here.
+///
+/// # Errors
+/// 530: the user or the virtual host has been deleted.
+pub fn enter(node: &Node, user: &User, info: &ConnectionInfo) -> Result<Arc<Vhost>, Exception> {
+    let vhost = find_vhost(node, &info.vhost)?;
+    let is_deleted = user.authority().is_none() && node.access().user(user.name()).is_none();
+    if vhost.is_ended() || is_deleted {
+        return Err(Access::Vhost(info.peer.ip()).refusal(user.name(), &info.vhost, MethodId::CONNECTION_OPEN));
+    }
+    Ok(vhost)
+}
+
+/// Logs, counts and announces an opened connection. The log line has RabbitMQ's key phrases, which alert rules match.
+pub fn opened(node: &Node, handle: &ConnectionHandle) {
+    let Some(info) = handle.info.get() else { return };
+    tracing::info!(
+        client = property(info, "product").unwrap_or("?"),
+        "accepting {}: user '{}' authenticated and granted access to vhost '{}'",
+        label(info),
+        info.user,
+        info.vhost
+    );
+    node.counters().churn.count(Happened::ConnectionCreated);
+    node.events().tell("connection.created", || of_connection(&node.settings().node_name, handle.id.0, info));
+}
+
+/// Logs, counts and announces the end of a connection that was [`opened`].
+pub fn closed(node: &Node, handle: &ConnectionHandle) {
+    let Some(info) = handle.info.get() else { return };
+    tracing::info!("closing {} (vhost: '{}', user: '{}')", label(info), info.vhost, info.user);
+    node.counters().churn.count(Happened::ConnectionClosed);
+    node.events().tell("connection.closed", || of_closed_connection(&node.settings().node_name, handle.id.0, info));
+}
+
+/// The protocol, both ends of the socket, and the name that the client gave the connection.
+fn label(info: &ConnectionInfo) -> String {
+    let protocol = if info.protocol == ProtocolKind::Stream { "stream" } else { "AMQP" };
+    match info.container.as_deref().or_else(|| property(info, "connection_name")) {
+        Some(given) => format!("{protocol} connection {} - {given}", info.name()),
+        None => format!("{protocol} connection {}", info.name()),
+    }
+}
+
+fn property<'a>(info: &'a ConnectionInfo, name: &str) -> Option<&'a str> {
+    match info.client_properties.inner().get(name)? {
+        AMQPValue::LongString(text) => str::from_utf8(text.as_bytes()).ok(),
+        _ => None,
+    }
+}
