@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::SettingsError;
@@ -19,11 +20,13 @@ pub struct TlsSettings {
     pub key: Option<PathBuf>,
     /// Whether the server has to prove who it is. Without, anybody on the way can read passwords.
     pub verifies: bool,
+    /// The permitted protocol versions, `tlsv1.2` and `tlsv1.3`. Empty: both. TLS 1.3 is always offered.
+    pub versions: Vec<String>,
 }
 
 impl Default for TlsSettings {
     fn default() -> Self {
-        Self { authorities: None, certificate: None, key: None, verifies: true }
+        Self { authorities: None, certificate: None, key: None, verifies: true, versions: Vec::new() }
     }
 }
 
@@ -33,7 +36,12 @@ impl TlsSettings {
     /// # Errors
     /// One cannot be read, or does not hold what it should.
     pub(crate) fn load(&self) -> Result<ClientConfig, SettingsError> {
-        let builder = tls_client::builder();
+        let builder = if self.versions.is_empty() || self.versions.iter().any(|version| version == "tlsv1.2") {
+            tls_client::builder()
+        } else {
+            let builder = ClientConfig::builder_with_provider(tls_client::provider().into());
+            builder.with_protocol_versions(&[&TLS13]).map_err(|error| SettingsError(error.to_string()))?
+        };
         let builder = if self.verifies {
             builder.with_root_certificates(self.roots()?)
         } else {

@@ -11,7 +11,9 @@ pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::AlarmResource;
 pub use node::{Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold};
-pub use replication::{ClusterSettings, JoinError, LinkTls, MAX_ADDRESS_BYTES, StartError, asked_to_join};
+pub use replication::{
+    ClusterSettings, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError, asked_to_join,
+};
 pub use runtime::abort_on_panic::before_abort;
 pub use runtime::memory;
 pub use stream_connection::Streaming;

@@ -24,7 +24,7 @@ pub use inboxes::FeatureLevel;
 pub use invitation::asked_to_join;
 pub use joining::{JoinError, join_cluster, member_among_peers};
 pub use link::Credentials;
-pub use link_tls::LinkTls;
+pub use link_tls::{LinkIdentity, LinkTls};
 pub use questions::{MAX_QUESTIONS, Question};
 pub use settings::ClusterSettings;
 pub use start_error::StartError;

@@ -26,15 +26,48 @@ const READ_AGAIN: Duration = Duration::from_secs(60);
 /// What the secret's proof is bound to, as RFC 5705 and 8446 name such a value.
 const LABEL: &[u8] = b"EXPORTER-warrenmq-link";
 
-/// Where the certificates of a node are: PEM files.
+/// The certificates of a node for inter-node connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkTls {
-    /// The authority that certifies nodes, and nobody else.
+    /// For connections that the node accepts.
+    pub server: LinkIdentity,
+    /// For connections that the node opens.
+    pub client: LinkIdentity,
+}
+
+/// The PEM files for one direction.
+#[derive(Clone, PartialEq, Eq)]
+pub struct LinkIdentity {
+    /// The CA that must have signed the certificate of the other node.
     pub authority: PathBuf,
-    /// The certificate of this node, for both directions, with those between it and the authority.
+    /// The certificate of this node, followed by its intermediate certificates.
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
+    /// The password of an encrypted key.
+    pub password: Option<String>,
+}
+
+impl std::fmt::Debug for LinkIdentity {
+    /// Omits the password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LinkIdentity").field("certificate", &self.certificate).finish_non_exhaustive()
+    }
+}
+
+impl LinkIdentity {
+    fn read(&self) -> Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
+        let mut roots = RootCertStore::empty();
+        for root in files::certificates(&self.authority)? {
+            roots.add(root).map_err(|error| format!("{}: {error}", self.authority.display()))?;
+        }
+        let chain = files::certificates(&self.certificate)?;
+        Ok((Arc::new(roots), chain, files::private_key(&self.key, self.password.as_deref())?))
+    }
+
+    fn describe(&self, error: &Error) -> String {
+        format!("{}, {}: {error}", self.certificate.display(), self.key.display())
+    }
 }
 
 /// What the two ends of a link need.
@@ -94,29 +127,19 @@ impl Tls {
     }
 }
 
-fn read(files: &LinkTls) -> Result<Ends, String> {
-    let LinkTls { authority, certificate, key } = files;
-    let mut roots = RootCertStore::empty();
-    for root in files::certificates(authority)? {
-        roots.add(root).map_err(|error| format!("{}: {error}", authority.display()))?;
-    }
-    let (roots, chain) = (Arc::new(roots), files::certificates(certificate)?);
-    let private = files::private_key(key, None)?;
-    let of_node = |error: Error| format!("{}, {}: {error}", certificate.display(), key.display());
-
+fn read(LinkTls { server, client }: &LinkTls) -> Result<Ends, String> {
     let provider = Arc::new(provider());
-    let node = Arc::new(AnyNode { roots: Arc::clone(&roots), algorithms: provider.signature_verification_algorithms });
+    let (roots, chain, key) = client.read()?;
+    let node = Arc::new(AnyNode { roots, algorithms: provider.signature_verification_algorithms });
     let connector = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&TLS13])
         .and_then(|builder| {
-            let builder = builder.dangerous().with_custom_certificate_verifier(node);
-            builder.with_client_auth_cert(chain.clone(), private.clone_key())
-        });
-    let acceptor = acceptor(provider, roots, chain, private);
-    Ok(Ends {
-        connector: Arc::new(connector.map_err(of_node)?).into(),
-        acceptor: Arc::new(acceptor.map_err(of_node)?).into(),
-    })
+            builder.dangerous().with_custom_certificate_verifier(node).with_client_auth_cert(chain, key)
+        })
+        .map_err(|error| client.describe(&error))?;
+    let (roots, chain, key) = server.read()?;
+    let acceptor = acceptor(provider, roots, chain, key).map_err(|error| server.describe(&error))?;
+    Ok(Ends { connector: Arc::new(connector).into(), acceptor: Arc::new(acceptor).into() })
 }
 
 fn acceptor(

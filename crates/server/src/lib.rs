@@ -163,7 +163,16 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
             "no other node can join this one: that takes a secret, RABBITMQ_ERLANG_COOKIE with 16 bytes at least"
         );
     }
-    config.web_amqp.is_on |= ctl::enables_web_amqp(&environment, &config.data_dir);
+    let plugins = ctl::enabled_plugins(&environment, &config.data_dir);
+    anyhow::ensure!(
+        config.tls.options.is_none() || !plugins.contains("rabbitmq_trust_store"),
+        "the rabbitmq_trust_store plugin is not supported, so TLS clients would not be checked against its certificates. Disable the plugin, \
+         and set ssl_options.verify, .fail_if_no_peer_cert and .cacertfile"
+    );
+    config.web_amqp.is_on |= plugins.contains(ctl::WEB_AMQP);
+    for message in config::restrict_default_listeners(&mut config, &plugins, environment.erlang_cookie().is_some()) {
+        tracing::info!("{message}");
+    }
     if let Some(warning) = ctl::missing_plugins(&environment, &config.data_dir) {
         tracing::warn!("{warning}");
     }

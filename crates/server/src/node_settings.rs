@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use auth_backends::Backends;
-use broker::{ClusterSettings, LinkTls, Settings};
+use broker::{ClusterSettings, LinkIdentity, LinkTls, Settings};
 
 use crate::config::{ClusterTls, Config};
 
@@ -107,10 +107,13 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         None if listen.ip().is_unspecified() => (config.node_name.clone(), format!("{host}:{}", listen.port())),
         None => (config.node_name.clone(), listen.to_string()),
     };
-    let ClusterTls { authority, certificate, key } = cluster.tls.clone();
+    let ClusterTls { authority, certificate, key, from_erlang } = cluster.tls.clone();
     let tls = match (authority, certificate, key) {
-        (Some(authority), Some(certificate), Some(key)) => Some(LinkTls { authority, certificate, key }),
-        (None, None, None) => None,
+        (Some(authority), Some(certificate), Some(key)) => {
+            let identity = LinkIdentity { authority, certificate, key, password: None };
+            Some(LinkTls { server: identity.clone(), client: identity })
+        }
+        (None, None, None) => from_erlang,
         _ => anyhow::bail!("TLS between nodes needs cluster.ssl_options.cacertfile, .certfile and .keyfile"),
     };
     anyhow::ensure!(address.len() <= broker::MAX_ADDRESS_BYTES, "{address} is too long for the address of a node");

@@ -217,7 +217,8 @@ impl Supervisor {
             return std::future::pending().await;
         }
         config.cluster.use_own_secret();
-        let own = node_settings::settings(&config)?.cluster.context("it has a secret")?;
+        let mut own = node_settings::settings(&config)?.cluster.context("it has a secret")?;
+        own.listen = config.cluster.standby;
         let mut phases = self.phase.subscribe();
         loop {
             let is_serving = |phase: &Phase| phase.app().is_some();

@@ -84,3 +84,21 @@ fn a_node_says_which_certificate_it_cannot_use() {
     let refusal = cluster.refuses_to_start("b@two", &half);
     assert!(refusal.contains("needs cluster.ssl_options.cacertfile, .certfile and .keyfile"), "{refusal}");
 }
+
+#[test]
+fn a_node_with_erlang_distribution_tls_joins_nodes_that_require_tls() {
+    let authority = Authority::new();
+    let cluster = Cluster::start_as("", |number, setup| {
+        let config = authority.certify(NAMES[number]);
+        if number > 0 {
+            return setup.config = Some(config);
+        }
+        let file = |name: &str| authority.directory.path().join(name).display().to_string();
+        let (ca, certificate, key) = (file("ca.pem"), file("a.pem"), file("a.key"));
+        let options = format!("[{{cacertfile, {ca:?}}}, {{certfile, {certificate:?}}}, {{keyfile, {key:?}}}]");
+        fs::write(file("tls.config"), format!("[{{server, {options}}}, {{client, {options}}}].")).expect("written");
+        let arguments = format!("-proto_dist inet_tls -ssl_dist_optfile {}", file("tls.config"));
+        setup.environment.push(("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS".into(), arguments.into()));
+    });
+    cluster.is_whole();
+}

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use super::distribution::{INTERFACE_KEY, ip_address};
 use super::file::Entry;
 use super::keys::Draft;
 use super::terms::Term;
@@ -34,6 +35,11 @@ pub(super) fn apply_file(
         };
         if name == "rabbitmq_shovel" {
             apply_shovels(settings, &at, draft, warnings)?;
+            continue;
+        }
+        let interface = settings.iter().filter_map(pair).find(|(_, key, _)| name == "kernel" && *key == INTERFACE_KEY);
+        if let Some((line, _, address)) = interface {
+            draft.distribution.set_interface(address).map_err(|problem| ConfigError::new(at(line), problem))?;
             continue;
         }
         if !is_known(name) {
@@ -87,6 +93,8 @@ fn prefix(application: &str) -> Option<&'static [&'static str]> {
         "rabbit" => Some(&[]),
         "rabbitmq_management" => Some(&["management"]),
         "rabbitmq_prometheus" => Some(&["prometheus"]),
+        "rabbitmq_stream" => Some(&["stream"]),
+        "rabbitmq_trust_store" => Some(&["trust_store"]),
         "rabbitmq_auth_backend_cache" => Some(&["auth_cache"]),
         "rabbitmq_auth_backend_http" => Some(&["auth_http"]),
         "rabbitmq_auth_backend_ldap" => Some(&["auth_ldap"]),
@@ -131,6 +139,9 @@ pub(super) fn apply(
             if matches!(parts.as_slice(), [Term::List(_), Term::Atom(_)]) =>
         {
             flatten(&renamed(application, key), &parts[0], &mut lines);
+        }
+        ("rabbitmq_stream", "tcp_listeners", Term::List(items)) if items.is_empty() => {
+            lines.push(([words, renamed(application, key)].concat(), "none".to_owned()));
         }
         ("rabbit", "auth_backends", Term::List(items)) => {
             draft.forget(key);
@@ -205,7 +216,8 @@ fn backend(key: &[String], named: &Term, lines: &mut Vec<(Vec<String>, String)>)
 /// The words of a key in `rabbitmq.conf`, without those of its application.
 fn renamed(application: &str, key: &str) -> Vec<String> {
     let name = match (application, key) {
-        ("rabbit", "ssl_listeners") => "listeners.ssl",
+        ("rabbit" | "rabbitmq_stream", "ssl_listeners") => "listeners.ssl",
+        ("rabbitmq_stream", "tcp_listeners") => "listeners.tcp",
         ("rabbit", "cluster_nodes") => "cluster_formation.classic_config.nodes",
         ("rabbit", "log_levels") => "log",
         ("rabbitmq_management" | "rabbitmq_prometheus", "tcp_config") => "tcp",
@@ -230,6 +242,13 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
         }
         return;
     }
+    if let Some(address) = ip_address(value) {
+        return lines.push((key.to_vec(), address.to_string()));
+    }
+    // These name an Erlang function. The line makes the node refuse the setting.
+    if key.last().is_some_and(|last| ["verify_fun", "partial_chain"].contains(&last.as_str())) {
+        return lines.push((key.to_vec(), String::new()));
+    }
     let Term::List(items) = value else { return };
     for (item, number) in items.iter().zip(1..) {
         match (pair(item), item) {
@@ -250,13 +269,18 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
                 let parts: Vec<String> = parts.iter().filter_map(scalar).collect();
                 lines.push((under(&number.to_string()), parts.join(":")));
             }
+            // `{{127,0,0,1}, 5672}`, the same.
+            (None, Term::Tuple(_, parts)) if matches!(parts.as_slice(), [Term::Tuple(..), Term::Integer(_)]) => {
+                let listener = ip_address(&parts[0]).zip(scalar(&parts[1]));
+                lines.extend(listener.map(|(address, port)| (under(&number.to_string()), format!("{address}:{port}"))));
+            }
             (None, item) => flatten(&under(&number.to_string()), item, lines),
         }
     }
 }
 
 /// A name and its value.
-fn pair(term: &Term) -> Option<(usize, &str, &Term)> {
+pub(super) fn pair(term: &Term) -> Option<(usize, &str, &Term)> {
     match term {
         Term::Tuple(line, parts) => match parts.as_slice() {
             [Term::Atom(name), value] => Some((*line, name, value)),

@@ -1,5 +1,5 @@
 //! `RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS` and its like: `-rabbit heartbeat 60 consumer_timeout 36000000 +P 1048576`. Settings of RabbitMQ's applications
-//! count as those of `advanced.config` do; arguments of Erlang's virtual machine, which is not there, are named.
+//! count as those of `advanced.config` do. Arguments about inter-node TLS apply too (`distribution.rs`). All others produce a warning.
 
 use super::keys::Draft;
 use super::terms::{self, Term};
@@ -21,14 +21,14 @@ pub(super) fn apply(
         let (flag, after) = word(rest);
         rest = after;
         let application = flag.strip_prefix('-').filter(|application| advanced::is_known(application));
-        if application.is_none() {
-            // Without its values: one may be Erlang's cookie.
-            without_effect.push(flag);
-        }
+        let mut words = Vec::new();
         while !rest.is_empty() && !is_flag(rest) {
             let (key, after) = word(rest);
             rest = after;
-            let Some(application) = application else { continue };
+            let Some(application) = application else {
+                words.push(key);
+                continue;
+            };
             if rest.is_empty() || is_flag(rest) {
                 return Err(ConfigError::new(
                     place.clone(),
@@ -38,6 +38,11 @@ pub(super) fn apply(
             let (value, after) = value(rest);
             rest = after;
             advanced::apply(application, key, &value, place, draft, warnings)?;
+        }
+        let applied = draft.distribution.set_flag(flag, &words, place);
+        if !applied.map_err(|problem| ConfigError::new(place.clone(), problem))? && application.is_none() {
+            // Without its values: one may be Erlang's cookie.
+            without_effect.push(flag);
         }
     }
     if !without_effect.is_empty() {

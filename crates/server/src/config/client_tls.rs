@@ -57,7 +57,11 @@ pub(super) fn set(tls: &mut TlsSettings, key: &[&str], value: &str) -> Result<Op
             None
         }
         ["depth"] => no_effect("a chain may have as many certificates as it takes"),
-        ["versions", _] => no_effect("TLS 1.3 is spoken, and 1.2 with servers that do not know it"),
+        ["versions", _] if matches!(value, "tlsv1.2" | "tlsv1.3") => {
+            tls.versions.push(value.to_owned());
+            None
+        }
+        ["versions", _] => no_effect("only TLS 1.2 and 1.3 are supported"),
         ["ciphers", _] | ["honor_cipher_order" | "honor_ecc_order" | "dh" | "dhfile"] => {
             no_effect("all ciphers that there are have forward secrecy and authenticated encryption")
         }

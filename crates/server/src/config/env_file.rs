@@ -10,13 +10,15 @@ pub(super) struct Assignment {
     pub name: Option<String>,
     /// Its value. `None`: only a shell could tell.
     pub value: Option<String>,
+    /// The text as it is written.
+    pub text: String,
 }
 
 /// Reads the assignments of a file. `variable` knows those that are set already.
 pub(super) fn parse(content: &str, variable: &dyn Fn(&str) -> Option<String>) -> Vec<Assignment> {
     let mut found: Vec<Assignment> = Vec::new();
     let content = content.trim_start_matches('\u{feff}');
-    for (text, line) in content.lines().zip(1..) {
+    for (line, text) in statements(content) {
         let text = text.trim();
         let text = text.strip_prefix("export ").map_or(text, str::trim_start);
         if text.is_empty() || text.starts_with('#') {
@@ -26,7 +28,7 @@ pub(super) fn parse(content: &str, variable: &dyn Fn(&str) -> Option<String>) ->
         let Some((name, written)) = named else {
             // `export NAME` has said all before.
             if !is_name(text) {
-                found.push(Assignment { line, name: None, value: None });
+                found.push(Assignment { line, name: None, value: None, text: text.to_owned() });
             }
             continue;
         };
@@ -35,9 +37,39 @@ pub(super) fn parse(content: &str, variable: &dyn Fn(&str) -> Option<String>) ->
             before.map_or_else(|| variable(name), |assignment| assignment.value.clone())
         };
         let value = word(written, &known);
-        found.push(Assignment { line, name: Some(name.to_owned()), value });
+        found.push(Assignment { line, name: Some(name.to_owned()), value, text: text.to_owned() });
     }
     found
+}
+
+/// Splits a file into statements, each with the number of its first line. An open quote or a backslash continues a statement on the next line.
+fn statements(content: &str) -> Vec<(usize, String)> {
+    let mut statements: Vec<(usize, String)> = Vec::new();
+    let (mut quote, mut is_continued) = (None, false);
+    for (text, line) in content.lines().zip(1..) {
+        match statements.last_mut() {
+            Some((_, open)) if is_continued => {
+                open.pop();
+                open.push_str(text);
+            }
+            Some((_, open)) if quote.is_some() => open.extend(["\n", text]),
+            _ => statements.push((line, text.to_owned())),
+        }
+        is_continued = false;
+        let mut previous = ' ';
+        for character in text.chars() {
+            match (character, quote) {
+                _ if is_continued => is_continued = false,
+                ('#', None) if previous.is_whitespace() => break,
+                ('\\', None | Some('"')) => is_continued = true,
+                ('\'' | '"', None) => quote = Some(character),
+                (end, Some(begun)) if end == begun => quote = None,
+                _ => {}
+            }
+            previous = character;
+        }
+    }
+    statements
 }
 
 fn is_name(text: &str) -> bool {
@@ -110,6 +142,7 @@ mod tests {
             ("A=$BASE/${HOME}x", "/var//rootx"),
             (r#"A="a\"b\c\$" ;"#, r#"a"b\c$"#),
             ("A=", ""),
+            ("A=\"x\n y \\\nz\" # it's", "x\n y z"),
             ("A=x#y", "x#y"),
         ] {
             assert_eq!(value(line).as_deref(), Some(expected), "{line}");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use super::distribution::INTERFACE_KEY;
 use super::keys::Draft;
 use super::references::without_line_end;
 use super::settings::{LogFormat, LogLevel};
@@ -37,6 +38,12 @@ const VM_MEMORY_HIGH_WATERMARK: &str = "RABBITMQ_VM_MEMORY_HIGH_WATERMARK";
 /// Arguments of Erlang's virtual machine, in the order in which RabbitMQ's script passes them on.
 const ERL_ARGS: [&str; 3] =
     ["RABBITMQ_SERVER_ERL_ARGS", "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "RABBITMQ_SERVER_START_ARGS"];
+
+/// Arguments that Erlang reads from the environment itself.
+const ERL_FLAGS: [&str; 3] = ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"];
+
+/// Words that mark a statement of `rabbitmq-env.conf` as a security setting.
+const SECURITY_WORDS: [&str; 3] = ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS"];
 
 /// The variables that count.
 const VARIABLES: [&str; 26] = [
@@ -163,6 +170,14 @@ impl Environment {
         };
         for assignment in env_file::parse(&content, &|name| self.variable(name)) {
             let place = Place::Line { file: path.to_owned(), line: assignment.line };
+            // The arguments of the command line tools do not affect the node.
+            let is_unreadable = assignment.value.is_none() && !assignment.text.contains("CTL_ERL_ARGS");
+            if let Some(word) = SECURITY_WORDS.iter().find(|word| is_unreadable && assignment.text.contains(**word)) {
+                let text =
+                    format!("{word} is set by shell code, which this broker does not run. Use a plain assignment");
+                self.refused.push(ConfigError::new(place, text));
+                continue;
+            }
             let only_a_shell = "has no effect: only a shell could tell what it says";
             let Some(name) = assignment.name else {
                 self.warnings.push(ConfigError::new(place, format!("the line {only_a_shell}")));
@@ -180,7 +195,8 @@ impl Environment {
                 None => self.warnings.push(ConfigError::new(place, format!("{name} {only_a_shell}"))),
                 Some(value) => {
                     for name in [name, prefixed] {
-                        if self.get(&name).is_none() {
+                        // The environment overrides the file, and a later assignment overrides an earlier one.
+                        if self.get(&name).is_none() || matches!(self.place(&name), Place::Line { .. }) {
                             self.variables.insert(name, Variable { value: value.clone(), place: place.clone() });
                         }
                     }
@@ -265,7 +281,7 @@ impl Environment {
         if let Some(port) = self.parsed(DIST_PORT, |text| integer(text, "a port", 1..=u64::from(u16::MAX)))? {
             draft.config.cluster.listen.set_port(port);
         }
-        for name in ERL_ARGS {
+        for name in ERL_FLAGS.into_iter().chain(ERL_ARGS) {
             if let Some(text) = self.get(name) {
                 arguments::apply(text, &self.place(name), draft, warnings)?;
             }

@@ -12,6 +12,7 @@ use broker::topology::QueueKind;
 
 use super::backends::BackendsDraft;
 use super::discovery::Discovery;
+use super::distribution::DistributionDraft;
 use super::file::Entry;
 use super::identity::Identity;
 use super::log_keys::LogDraft;
@@ -142,6 +143,8 @@ pub(super) struct Draft {
     defaults: Defaults,
     /// How the others are found.
     pub discovery: Discovery,
+    /// RabbitMQ's settings for inter-node connections.
+    pub distribution: DistributionDraft,
     /// Who is asked about users.
     pub backends: BackendsDraft,
     /// Where logins by certificate are asked for, and how that is written.
@@ -211,13 +214,17 @@ impl Draft {
             }
             return Ok(remark.or_else(|| entry.cut.then(|| CUT.to_owned())).map(|remark| format!("{key}: {remark}")));
         }
+        if names::is_security_setting(&words) {
+            let problem = format!("{key} is an unknown or unsupported security setting. Correct or remove it");
+            return Err(ConfigError::new(entry.place.clone(), problem));
+        }
         let meant = match names::unknown(&words) {
             Unknown::OfRabbitMq => return Ok(Some(format!("{key} has no effect: this version does not know it"))),
             Unknown::Misspelt(None) => return Ok(Some(format!("{key} has no effect: there is no such key"))),
             Unknown::Misspelt(Some(meant)) => meant,
         };
         let problem = format!("there is no key {key}. Did you mean {meant}?");
-        match names::is_about_logins(meant) {
+        match names::controls_access(meant) {
             // With the right name it may keep somebody out.
             true => Err(ConfigError::new(entry.place.clone(), problem)),
             false => Ok(Some(format!("{problem} The line has no effect"))),
@@ -340,6 +347,9 @@ impl Draft {
             ["product", "name"] => value.clone_into(&mut config.product_name),
             ["product", "version"] => value.clone_into(&mut config.product_version),
             ["log", rest @ ..] => return self.log.set(rest, value),
+            ["distribution", "listener", "interface"] => {
+                self.distribution.interface = Some(value.parse().map_err(|_| "expected an IP address".to_owned())?);
+            }
             ["cluster_formation" | "cluster", ..] => return self.set_cluster(key, value),
             // RabbitMQ's three names for the same, in the order in which they came up.
             ["management", "load_definitions"] | ["load_definitions"] | ["definitions", "local", "path"] => {
@@ -419,6 +429,10 @@ impl Draft {
             }
             ["cluster", "listen"] => {
                 cluster.listen = value.parse().map_err(|_| "expected an address and a port".to_owned())?;
+                cluster.has_explicit_address = true;
+            }
+            ["cluster", "ssl_options", "verify" | "fail_if_no_peer_cert" | "versions", ..] => {
+                self.remark = Some("has no effect: nodes always use TLS 1.3 and verify each other".to_owned());
             }
             ["cluster", "ssl_options", "cacertfile"] => cluster.tls.authority = Some(value.into()),
             ["cluster", "ssl_options", "certfile"] => cluster.tls.certificate = Some(value.into()),

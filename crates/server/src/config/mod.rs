@@ -3,15 +3,17 @@
 //! Command line over environment over files over defaults. Files ([`sources`]) are in RabbitMQ's sysctl format ([`mod@file`]) or Erlang terms
 //! ([`terms`], [`advanced`]) and use its keys ([`keys`], [`identity`]); so do the environment variables ([`environment`]). An unknown key is worth a
 //! warning and nothing more, because files written for RabbitMQ shall just work; a bad value of a known key keeps the node from starting, and so does
-//! whatever is said of logins and cannot be done.
+//! a security setting that cannot be honoured.
 
 mod advanced;
 mod arguments;
 mod backends;
 mod client_tls;
 mod discovery;
+mod distribution;
 mod env_file;
 mod environment;
+mod exposure;
 mod file;
 mod identity;
 mod keys;
@@ -42,6 +44,7 @@ use broker::auth::Mechanism;
 use crate::cli::ServerArgs;
 
 pub(crate) use environment::Environment;
+pub(crate) use exposure::restrict_default_listeners;
 pub(crate) use settings::{
     Cleanup, ClusterTls, Config, HttpAddress, HttpsConfig, LogConfig, LogFormat, LogLevel, LogOutput, ManagementConfig,
     PeerDiscovery, PrometheusConfig, Rotation,
@@ -165,7 +168,11 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     let (tls, discovery) = (std::mem::take(&mut draft.tls), std::mem::take(&mut draft.discovery));
     let (external, backends) = (draft.external.take(), std::mem::take(&mut draft.backends));
     let sign_in = std::mem::take(&mut draft.sign_in);
+    let distribution = std::mem::take(&mut draft.distribution);
     let mut config = draft.finish(&mut warnings);
+    if let Err(error) = distribution.finish(&mut config.cluster) {
+        refused.get_or_insert(error);
+    }
     if let Err(error) = tls.finish(&mut config) {
         refused.get_or_insert(error);
     }
@@ -204,6 +211,7 @@ fn apply_arguments(args: &ServerArgs, draft: &mut keys::Draft) {
     }
     if let Some(listen) = args.cluster_listen {
         draft.config.cluster.listen = listen;
+        draft.config.cluster.has_explicit_address = true;
     }
     if !args.peers.is_empty() {
         draft.replace_peers(args.peers.clone());

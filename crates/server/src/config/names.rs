@@ -40,24 +40,42 @@ const KEYS: &str = "
     vm_memory_high_watermark_paging_ratio web_amqp.** web_amqp.tcp.port web_amqp.ws_path web_dispatch.** web_mqtt.** web_stomp.**
 ";
 
-/// First words of the keys that decide who gets in, and as whom.
-const LOGINS: [&str; 11] = [
-    "anonymous_login_pass",
-    "anonymous_login_user",
-    "auth_backends",
-    "auth_mechanisms",
-    "credential_validator",
-    "default_pass",
-    "default_permissions",
-    "default_user",
-    "default_user_tags",
-    "default_users",
-    "loopback_users",
-];
+/// First words of the keys that decide who can connect, where, and as which user.
+const ACCESS_KEYS: &str = "
+    anonymous_login_pass anonymous_login_user auth_backends auth_mechanisms credential_validator default_pass default_permissions default_user
+    default_user_tags default_users listeners loopback_users proxy_protocol ssl_cert_login_from ssl_cert_login_san_index ssl_cert_login_san_type
+";
 
-/// Whether the key decides who gets in.
-pub(super) fn is_about_logins(key: &str) -> bool {
-    LOGINS.contains(&key.split('.').next().unwrap_or_default())
+/// First words of the keys that configure TLS, authentication or a listener of this broker.
+const SECURED_SECTIONS: &str =
+    "auth_cache auth_http auth_ldap auth_oauth2 cluster distribution management prometheus ssl_options stream web_amqp";
+
+/// Words that restrict access within those sections.
+const RESTRICTIONS: &str = "
+    algorithms authentication cacertfile ciphers crl_check disable_basic_auth eccs fail_if_no_peer_cert interface listeners partial_chain
+    peer_verification queries require_exp resource_access_query restrictions signature_algs signature_algs_cert supported_groups
+    topic_access_query use_ssl use_starttls verify verify_aud verify_fun versions vhost_access_query
+";
+
+/// Whether a known key decides who can connect. A misspelling of such a key prevents the start.
+pub(super) fn controls_access(key: &str) -> bool {
+    ACCESS_KEYS.split_whitespace().any(|first| key.split('.').next() == Some(first))
+}
+
+/// Whether a key that has no effect is a security setting, or a misspelling of one. Ignoring it would leave the node more open than configured.
+pub(super) fn is_security_setting(key: &[&str]) -> bool {
+    let resembles = |word: &str, names: &str| {
+        // `listener` is a word of its own in `management.listener.*` and `distribution.listener.*`.
+        let is_near = |name: &str| strsim::osa_distance(word, name) <= (name.len() / 6).min(2);
+        (word != "listener" || key.first() == Some(&"stream")) && names.split_whitespace().any(is_near)
+    };
+    match key {
+        ["trust_store", ..] => true,
+        [section, rest @ ..] => {
+            resembles(section, SECURED_SECTIONS) && rest.iter().any(|word| resembles(word, RESTRICTIONS))
+        }
+        [] => false,
+    }
 }
 
 /// What a key is that has no effect.
@@ -116,7 +134,7 @@ mod tests {
             assert_eq!(of(written), Unknown::Misspelt(Some(meant)), "{written}");
         }
         assert_eq!(of("something_else"), Unknown::Misspelt(None));
-        assert!(is_about_logins("loopback_users.*") && !is_about_logins("heartbeat"));
+        assert!(controls_access("loopback_users.*") && !controls_access("heartbeat"));
     }
 
     #[test]

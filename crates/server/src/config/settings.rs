@@ -11,7 +11,7 @@ use broker::auth::{LoginRules, Tag};
 use broker::memory::Watermark;
 use broker::tls::{LoginName, TlsSettings};
 use broker::topology::QueueKind;
-use broker::{Limits, VhostDefaults};
+use broker::{Limits, LinkTls, VhostDefaults};
 
 use super::sign_in::SignIns;
 use super::stream::StreamConfig;
@@ -148,6 +148,10 @@ pub(crate) struct HttpsConfig {
 pub(crate) struct ClusterConfig {
     /// Where the other nodes reach this one.
     pub listen: SocketAddr,
+    /// A setting names the address of `listen`.
+    pub has_explicit_address: bool,
+    /// Where a single node waits for another node to join it. `None`: nowhere.
+    pub standby: Option<SocketAddr>,
     /// The nodes that the cluster begins with, by name.
     pub peers: Vec<(String, String)>,
     /// The one of them that begins it, if the others are to wait for it.
@@ -278,6 +282,8 @@ pub(crate) struct ClusterTls {
     pub certificate: Option<PathBuf>,
     /// Its key.
     pub key: Option<PathBuf>,
+    /// The files that `-proto_dist inet_tls` asks for. They apply if none of the three keys is set.
+    pub from_erlang: Option<LinkTls>,
 }
 
 /// With fewer a confirmed message could be lost with one node.
@@ -499,6 +505,8 @@ impl Default for Config {
             product_version: broker::RABBITMQ_VERSION.to_owned(),
             cluster: ClusterConfig {
                 listen: SocketAddr::from(([0, 0, 0, 0], CLUSTER_PORT)),
+                has_explicit_address: false,
+                standby: None,
                 peers: Vec::new(),
                 founder: None,
                 discovery: None,

@@ -13,6 +13,7 @@ use super::settings::DiskLimit;
 use super::*;
 
 mod brought;
+mod security;
 
 /// A directory with `main.conf` and, under their names, the files of `conf.d`.
 fn directory(main: &str, additional: &[(&str, &str)]) -> tempfile::TempDir {
@@ -385,6 +386,7 @@ fn example_file_has_known_keys_alone_and_the_defaults_it_claims() {
         "consumer_timeout",
         "default_queue_type",
         "stream.listeners",
+        "cluster.listen",
         "stream.advertised",
         "web_amqp",
         "auth_mechanisms",

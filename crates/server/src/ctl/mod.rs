@@ -58,7 +58,9 @@ mod waits;
 use std::process::ExitCode;
 
 pub(crate) use names::Names;
-pub(crate) use plugins::{enables_web_amqp, file as enabled_plugins_file, missing as missing_plugins};
+pub(crate) use plugins::{
+    WEB_AMQP, enabled as enabled_plugins, file as enabled_plugins_file, missing as missing_plugins,
+};
 pub(crate) use run_time::RunTime;
 pub(crate) use server::{Control, Listener, NodeFacts};
 pub(crate) use tools::{Called, Tool, called_as, known as known_tools};

@@ -21,7 +21,7 @@ const USUAL_FILE: &str = "/etc/rabbitmq/enabled_plugins";
 /// Its name in the data directory, if it is nowhere else.
 const FILE_NAME: &str = "enabled_plugins";
 /// AMQP over WebSocket.
-const WEB_AMQP: &str = "rabbitmq_web_amqp";
+pub(crate) const WEB_AMQP: &str = "rabbitmq_web_amqp";
 /// Longest file that is read, in bytes: RabbitMQ has 40 plugins.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
@@ -118,9 +118,9 @@ pub(crate) fn missing(environment: &Environment, data_dir: &Path) -> Option<Stri
     (!missing.is_empty()).then(text)
 }
 
-/// Whether the file wants AMQP over WebSocket. One that cannot be read is told of by [`missing`].
-pub(crate) fn enables_web_amqp(environment: &Environment, data_dir: &Path) -> bool {
-    read(&file(environment, data_dir)).is_ok_and(|enabled| enabled.contains(WEB_AMQP))
+/// The plugins that the file enables. [`missing`] reports a file that cannot be read.
+pub(crate) fn enabled(environment: &Environment, data_dir: &Path) -> BTreeSet<String> {
+    read(&file(environment, data_dir)).unwrap_or_default()
 }
 
 /// Whether a command is one of `rabbitmq-plugins` alone.
