@@ -14,7 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
 use crate::body::Budgets;
@@ -36,6 +36,8 @@ const MAX_HEAD_BYTES: usize = 64 * 1024;
 const CONNECTION_LIFE: Duration = Duration::from_secs(600);
 /// How long the last request may take then: one who does not read the answer is not waited for any longer.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long input is discarded after the last response: enough to receive a body of the default maximum size at 20 Mbit/s.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -115,6 +117,8 @@ async fn let_in(HttpListener { socket: listener, tls }: HttpListener, router: Ro
         };
         let (router, tls, client) = (router.clone(), tls.clone(), peer);
         let peer = Peer(peer.ip().to_canonical());
+        // The service is dropped before the socket is.
+        let held = Arc::clone(&slot);
         let service = service_fn(move |mut request: Request<Incoming>| {
             slot.touch();
             request.extensions_mut().insert(peer);
@@ -130,6 +134,7 @@ async fn let_in(HttpListener { socket: listener, tls }: HttpListener, router: Ro
             }
         };
         connections.spawn(async move {
+            let _slot = held;
             tokio::select! {
                 () = serving => {}
                 _ = evicted => tracing::debug!(peer = %client, "idle HTTP connection closed: the connection limit is reached"),
@@ -140,7 +145,7 @@ async fn let_in(HttpListener { socket: listener, tls }: HttpListener, router: Ro
     }
 }
 
-async fn serve_one<T, S>(socket: T, service: S)
+async fn serve_one<T, S>(mut socket: T, service: S)
 where
     T: AsyncRead + AsyncWrite + Unpin + Send,
     S: hyper::service::Service<Request<Incoming>, Response = axum::response::Response>,
@@ -148,10 +153,19 @@ where
 {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
-    let served = tokio::time::timeout(CONNECTION_LIFE, connection.as_mut()).await;
-    if served.is_err() {
-        connection.as_mut().graceful_shutdown();
-        let _ = tokio::time::timeout(LAST_REQUEST_TIMEOUT, connection).await;
+    {
+        let mut connection = pin!(builder.serve_connection(TokioIo::new(&mut socket), service));
+        let served = tokio::time::timeout(CONNECTION_LIFE, connection.as_mut()).await;
+        if served.is_err() {
+            connection.as_mut().graceful_shutdown();
+            let _ = tokio::time::timeout(LAST_REQUEST_TIMEOUT, connection).await;
+        }
     }
+    // Closing a socket with unread input resets the connection, and a client that is still sending a refused body would lose the response.
+    let discard = async {
+        // hyper has usually shut the socket down already.
+        let _ = socket.shutdown().await;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, discard).await;
 }

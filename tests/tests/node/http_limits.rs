@@ -1,6 +1,6 @@
 //! Slow, stalled and oversized HTTP requests do not affect other clients of the management API.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use serde_json::json;
@@ -23,6 +23,16 @@ fn a_large_body_without_authentication_is_refused_before_it_is_sent() {
         let answer = String::from_utf8(Http::of(&node).raw(head.as_bytes())).expect("text");
         assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("body size limit"), "{path}: {answer}");
     }
+}
+
+#[test]
+fn a_client_that_sends_a_refused_body_completely_can_read_the_response() {
+    let node = Node::start_with(WITH_API);
+    let mut socket = stall(&Http::of(&node), "POST /api/login HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000\r\n\r\n");
+    socket.write_all(&vec![b'x'; 9_000_000]).expect("the node discards the body");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
 }
 
 #[test]

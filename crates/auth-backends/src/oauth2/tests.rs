@@ -107,6 +107,13 @@ fn token_counts_only_in_its_time() {
 }
 
 #[test]
+fn a_token_with_too_many_objects_is_not_parsed() {
+    let parses =
+        |objects| UnverifiedToken::parse(by_secret(&json!({"a": vec![json!({"": 0}); objects]})).as_bytes()).is_ok();
+    assert!(parses(1000) && !parses(2000));
+}
+
+#[test]
 fn audience_says_which_resource_server_counts() {
     let issuer =
         IssuerSettings { jwks_uri: Some("https://issuer.example/keys".to_owned()), ..IssuerSettings::default() };

@@ -10,6 +10,9 @@ use super::keys::Key;
 
 /// Longest token in bytes. Groups of a user can make one long; what comes from a client before its login is short in any case.
 const MAX_TOKEN_BYTES: usize = 1 << 20;
+/// Most JSON objects in a token. It is parsed before it is verified, and a tiny object takes a hundred times its size in memory. Tokens with
+/// `authorization_details` have one object per permission.
+const MAX_OBJECTS: usize = 1024;
 /// How much the clocks of the issuer and the node may differ where a token begins to count.
 const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
@@ -36,7 +39,13 @@ impl<'a> UnverifiedToken<'a> {
         let (message, signature) = text.rsplit_once('.').ok_or_else(malformed)?;
         let (header, claims) = message.split_once('.').ok_or_else(malformed)?;
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).map_err(|_| malformed());
-        let object = |part: &str| serde_json::from_slice::<Claims>(&decode(part)?).map_err(|_| malformed());
+        let object = |part: &str| {
+            let json = decode(part)?;
+            if json.iter().filter(|byte| **byte == b'{').count() > MAX_OBJECTS {
+                return Err(format!("the token has more than {MAX_OBJECTS} JSON objects"));
+            }
+            serde_json::from_slice::<Claims>(&json).map_err(|_| malformed())
+        };
         let header = object(header)?;
         let text = |name: &str| header.get(name).and_then(Value::as_str).map(str::to_owned);
         if header.contains_key("crit") {
