@@ -73,6 +73,11 @@ pub fn method_bytes(channel: u16, method: impl Method) -> Vec<u8> {
     encode(&AMQPFrame::Method(channel, method.into_class()))
 }
 
+/// The content header frame of a message.
+pub fn header_bytes(channel: u16, properties: BasicProperties, body_size: usize) -> Vec<u8> {
+    encode(&AMQPFrame::Header(channel, AMQPContentHeader { class_id: 60, body_size: body_size as u64, properties }))
+}
+
 /// The frames of one published message.
 pub fn publish_bytes(
     channel: u16,
@@ -82,8 +87,7 @@ pub fn publish_bytes(
     body: &[u8],
 ) -> Vec<u8> {
     let mut bytes = method_bytes(channel, method);
-    let header = AMQPContentHeader { class_id: 60, body_size: body.len() as u64, properties };
-    bytes.extend_from_slice(&encode(&AMQPFrame::Header(channel, header)));
+    bytes.extend_from_slice(&header_bytes(channel, properties, body.len()));
     for part in body.chunks(frame_max - FRAME_OVERHEAD) {
         bytes.extend_from_slice(&frame_bytes(3, channel, part));
     }

@@ -18,6 +18,7 @@ pub mod http;
 pub mod limits;
 pub mod load;
 pub mod methods;
+pub mod model;
 pub mod network;
 pub mod node;
 pub mod power;
