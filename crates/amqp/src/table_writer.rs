@@ -26,11 +26,16 @@ impl TableWriter {
 
     /// Appends the entries of a table whose names are not in `without`.
     pub fn copy_without(&mut self, table: RawTable<'_>, without: &[&str]) {
+        self.copy_except(table, |name| without.iter().any(|left_out| left_out.as_bytes() == name));
+    }
+
+    /// Appends the entries of a table, except those whose names a function selects.
+    pub fn copy_except(&mut self, table: RawTable<'_>, is_left_out: impl Fn(&[u8]) -> bool) {
         let mut entries = table.iter();
         loop {
             let before = entries.rest();
             let Some((name, _)) = entries.next() else { return };
-            if !without.iter().any(|left_out| left_out.as_bytes() == name) {
+            if !is_left_out(name) {
                 self.out.extend_from_slice(&before[..before.len() - entries.rest().len()]);
             }
         }

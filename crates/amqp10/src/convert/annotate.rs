@@ -3,6 +3,8 @@
 //! They come as a map that is kept beside the message, and into it when it leaves its queue again: for clients of 1.0 they are annotations, in front of all others as
 //! with RabbitMQ, and for those of 0-9-1 headers, if they are no lists, maps or arrays.
 
+use std::collections::BTreeSet;
+
 use amqp::{MAX_NAME_BYTES, Properties, PropertiesBuilder, TableWriter};
 use bytes::{Bytes, BytesMut};
 
@@ -36,7 +38,8 @@ pub fn added_annotations(annotations: Items<'_>) -> Option<Vec<u8>> {
 #[must_use]
 pub fn merged_annotations(older: &[u8], newer: &[u8]) -> Vec<u8> {
     let (older, newer) = (map_of(older), map_of(newer));
-    encoded(newer.pairs().chain(others(older, newer)).collect())
+    let names = names_in(newer);
+    encoded(newer.pairs().chain(older.pairs().filter(|(key, _)| !has(&names, *key))).collect())
 }
 
 /// A map with these annotations, in the order in which RabbitMQ has them.
@@ -51,18 +54,19 @@ fn encoded(mut annotations: Vec<(Value<'_>, Value<'_>)>) -> Vec<u8> {
 #[must_use]
 pub fn annotated(properties: Properties<'_>, body: &Bytes, added: &[u8]) -> Vec<u8> {
     let added = map_of(added);
+    let names = names_in(added);
     let headers = properties.headers().unwrap_or_default();
     let kept = properties.sections().and_then(Kept::decode);
     let mut annotations = BytesMut::new();
     encode::map(&mut annotations, |map| {
-        let before = kept.iter().flat_map(Kept::added).filter(|(key, _)| !has(added, *key));
+        let before = kept.iter().flat_map(Kept::added).filter(|(key, _)| !has(&names, *key));
         added.pairs().chain(before).for_each(|(key, value)| _ = map.entry(key, value));
         map.entry(Value::Null, Value::Null);
         match kept {
-            Some(kept) => kept.own().filter(|(key, _)| !has(added, *key)).for_each(|(key, value)| {
+            Some(kept) => kept.own().filter(|(key, _)| !has(&names, *key)).for_each(|(key, value)| {
                 map.entry(key, value);
             }),
-            None => annotations_of_091(map, properties, |name| has(added, Value::Symbol(name))),
+            None => annotations_of_091(map, properties, |name| has(&names, Value::Symbol(name))),
         }
     });
     let sections = match kept {
@@ -73,9 +77,10 @@ pub fn annotated(properties: Properties<'_>, body: &Bytes, added: &[u8]) -> Vec<
             Kept::of_parts(&annotations, &front, body.len())
         }
     };
-    let names: Vec<&str> = added.pairs().filter_map(|(key, _)| key.text()).chain([amqp::SECTIONS]).collect();
     let mut table = TableWriter::new();
-    table.copy_without(headers, &names);
+    table.copy_except(headers, |name| {
+        str::from_utf8(name).is_ok_and(|name| name == amqp::SECTIONS || names.contains(name))
+    });
     for (key, value) in added.pairs() {
         let is_simple = !matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_) | Value::Described(_));
         if let Some(name) = key.text().filter(|name| is_simple && name.len() <= MAX_NAME_BYTES) {
@@ -92,13 +97,13 @@ fn map_of(bytes: &[u8]) -> Items<'_> {
     }
 }
 
-fn has(map: Items<'_>, key: Value<'_>) -> bool {
-    key.text().is_some_and(|name| map.get(name).is_some())
+/// A set, because a publisher and a consumer can each send thousands of annotations, and they are merged on the thread of a shard.
+fn names_in(map: Items<'_>) -> BTreeSet<&str> {
+    map.pairs().filter_map(|(key, _)| key.text()).collect()
 }
 
-/// Those of `older` that `newer` does not replace.
-fn others<'a>(older: Items<'a>, newer: Items<'a>) -> impl Iterator<Item = (Value<'a>, Value<'a>)> {
-    older.pairs().filter(move |(key, _)| !has(newer, *key))
+fn has(names: &BTreeSet<&str>, key: Value<'_>) -> bool {
+    key.text().is_some_and(|name| names.contains(name))
 }
 
 #[cfg(test)]

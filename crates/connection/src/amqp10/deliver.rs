@@ -204,7 +204,8 @@ impl Session {
 
 /// What an outcome adds to messages: annotations, of which one may say when their consumer wants them again.
 fn added(annotations: Items<'_>) -> Option<AddedAnnotations> {
-    let added = convert::added_annotations(annotations)?;
+    // The queue would drop larger ones, after it has merged them with those of each message.
+    let added = convert::added_annotations(annotations).filter(|added| added.len() <= queue::MAX_ANNOTATION_BYTES)?;
     let until_ms = match annotations.get(DELIVERY_TIME) {
         Some(Value::Long(ms) | Value::Timestamp(ms)) => u64::try_from(ms).unwrap_or(0),
         Some(Value::Ulong(ms)) => ms,
