@@ -15,7 +15,8 @@ pub(crate) fn contains(bytes: &[u8], part: &[u8]) -> bool {
 
 /// Returns the response up to one of the markers of its end.
 pub(crate) fn exchange(address: SocketAddr, request: &[u8], ends: &[&[u8]]) -> Vec<u8> {
-    let socket = TcpStream::connect(address).expect("the node still listens");
+    // The round reports why a node has stopped.
+    let Ok(socket) = TcpStream::connect(address) else { return Vec::new() };
     socket.set_read_timeout(Some(SILENCE)).expect("a socket");
     std::thread::scope(|scope| {
         // The node may close the connection before it has read everything.

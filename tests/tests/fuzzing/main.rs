@@ -112,6 +112,7 @@ fn send_requests(nodes: &[&Node], seed: u64, counts: &mut Counts) {
         let is_accepted = run(&mut Generator::new(random.fork()), target);
         let (steps, accepted) = counts.entry(name).or_default();
         (*steps, *accepted) = (*steps + 1, *accepted + u64::from(is_accepted));
+        assert_no_panic(target.node);
     }
     nodes.iter().for_each(|node| assert_no_panic(node));
     targets.iter().for_each(Target::assert_lists_everything);
