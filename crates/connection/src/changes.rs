@@ -9,7 +9,7 @@ use metadata::{Applied, Change, Op};
 use queue::Token;
 use topology::Topology;
 
-use crate::channel::{Fault, Pending};
+use crate::channel::{Channel, Fault, Pending};
 use crate::recent_history::Bound;
 use crate::session::Session;
 
@@ -85,16 +85,22 @@ impl Session {
         if let Err(fault) = answered {
             self.fault(number, fault);
         }
-        if !self.waits_for_change() {
+    }
+
+    /// Whether a channel waits for a change of the topology, such as the deletion of a queue.
+    pub(crate) fn waits_for_change(&self) -> bool {
+        let waits =
+            |channel: &Channel| matches!(channel.pending, Some(Pending::Change { .. } | Pending::Delete { .. }));
+        self.channels.values().any(waits)
+    }
+
+    /// Sends the consumer cancellations that waited for a `queue.delete-ok`.
+    pub(crate) fn release_cancels(&mut self) {
+        if !self.held_cancels.is_empty() && !self.waits_for_change() {
             for local in std::mem::take(&mut self.held_cancels) {
                 self.consumer_cancelled(local);
             }
         }
-    }
-
-    /// Whether a channel waits for a change of something durable, the deletion of a queue among them.
-    pub(crate) fn waits_for_change(&self) -> bool {
-        self.channels.values().any(|channel| matches!(channel.pending, Some(Pending::Change { .. })))
     }
 
     fn changed(&mut self, number: u16, pending: Pending, applied: Applied) -> Result<(), Fault> {

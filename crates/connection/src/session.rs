@@ -409,6 +409,7 @@ impl Session {
                 let _ = answer.send(self.describe());
             }
         }
+        self.release_cancels();
         self.take_answers();
     }
 

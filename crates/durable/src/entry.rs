@@ -146,6 +146,11 @@ impl Ops {
         varint::put(&mut self.bytes, queue.0);
     }
 
+    /// Adds the decision to delete a queue: [`LogOp::Used`] with [`Journal::DELETED`].
+    pub fn deleted(&mut self, queue: QueueId) {
+        self.used(queue, Journal::DELETED);
+    }
+
     /// Adds [`LogOp::Drop`].
     pub fn drop_queue(&mut self, queue: QueueId) {
         self.bytes.push(DROP);

@@ -34,6 +34,8 @@ pub struct Journal {
 impl Journal {
     /// A queue has consumers, which are a use of it.
     pub const IN_USE: u64 = u64::MAX;
+    /// The queue's leader has deleted it. Final: no later use replaces it.
+    pub const DELETED: u64 = u64::MAX - 1;
 
     /// Whether somebody waits for it.
     #[must_use]

@@ -117,7 +117,9 @@ impl Machine {
 
     /// The log says that the queue counts as used until then.
     pub fn note_use(&mut self, until_ms: u64) {
-        self.need_upkeep().used_until_ms = until_ms;
+        if self.used_until_ms() != Journal::DELETED {
+            self.need_upkeep().used_until_ms = until_ms;
+        }
     }
 
     /// It was declared again, which may be a use.

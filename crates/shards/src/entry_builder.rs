@@ -72,6 +72,11 @@ impl EntryBuilder {
         self.ops().create(queue);
     }
 
+    pub(crate) fn delete_queue(&mut self, queue: QueueId) {
+        self.is_pressing = true;
+        self.ops().deleted(queue);
+    }
+
     pub(crate) fn drop_queue(&mut self, queue: QueueId) {
         self.is_pressing = true;
         self.ops().drop_queue(queue);

@@ -8,6 +8,7 @@
 //! lease has run out), it does nothing that clients could see.
 
 mod log;
+mod replies;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use replication::{MAX_INLINE_STEPS, Payload};
 use runtime::clock;
 use rustc_hash::FxHashMap;
 
+use self::replies::{RequestKey, WithheldReply};
 use crate::entry_builder::{EntryBuilder, bytes_of, is_entry_by_itself};
 use crate::forwarded_clients::{self, ForwardedBatch};
 use crate::forwarder::PendingBatch;
@@ -88,6 +90,7 @@ pub(crate) struct Leading {
     pub(crate) is_urgent: bool,
     /// Those whose settlements are in an entry.
     settled: VecDeque<(u64, Vec<Key>)>,
+    withheld: FxHashMap<RequestKey, WithheldReply>,
 }
 
 impl Leading {
@@ -112,11 +115,12 @@ impl Leading {
             settle_at: None,
             is_urgent: false,
             settled: VecDeque::new(),
+            withheld: FxHashMap::default(),
         }
     }
 
-    /// A queue ends in the log when nobody finds it any more: should this node die before, the next leader has it still, and finds out again
-    /// that it is to go. The metadata says when its record is gone: it wants the queue deleted.
+    /// Drops deleted queues from the log once their records have left the metadata. Until then the log keeps them, marked as deleted,
+    /// so that the next leader does not create them again.
     pub(crate) fn log_ends(&mut self, shards: &Shards) {
         for queue in self.ending.extract_if(.., |queue| shards.directory().vhost_of(*queue).is_none()) {
             self.entry.drop_queue(queue);
@@ -170,7 +174,8 @@ impl Replica {
     pub(crate) fn next_timer(&self) -> Option<u64> {
         let Some(leading) = &self.leading else { return None };
         let opens = (!leading.awaited.is_empty()).then_some(leading.open_at);
-        [self.shard.next_timer(), opens, leading.retry_at, leading.settle_at].into_iter().flatten().min()
+        let has_entry = leading.entry.is_pressing.then_some(0);
+        [self.shard.next_timer(), has_entry, opens, leading.retry_at, leading.settle_at].into_iter().flatten().min()
     }
 
     // ---- beginning and end ----------------------------------------------------------------------------------------------
@@ -204,6 +209,7 @@ impl Replica {
                 leading.entry.create_queue(queue);
             }
         }
+        self.shard.end_deleted(&mut self.effects);
         let after_start = !std::mem::replace(&mut self.knows_a_leader, true);
         self.shard.begin(clock::now_ms(), self.up_since_ms, after_start);
         for holding in self.forwarder.hand_over() {
@@ -443,10 +449,11 @@ impl Replica {
                 Op::Configure { queue, settings } => self.configure_queue(*queue, settings),
                 // One that was answered by an earlier leader is not asked again.
                 other if from.is_some() || self.forwarder.is_open(number, connection, other) => {
-                    if self.shard.must_wait(other, &mut self.peers, &mut self.effects) {
+                    if self.shard.must_wait(other, &mut self.peers, &mut self.effects)
+                        || !self.execute(connection, number, other)
+                    {
                         return Some(index);
                     }
-                    self.shard.execute(connection, other.clone(), &mut self.peers, &mut self.effects);
                     if from.is_none() {
                         self.forwarder.answered(number, connection, std::slice::from_ref(op));
                     }

@@ -9,7 +9,7 @@ use durable::{
     Files, Guard, Moved, Reader, annotations, follower_settings, moving, shard_group, snapshot, stamp_of, timestamp_of,
 };
 use inboxes::ShardInput;
-use queue::{Batch, CommittedMessage, Effect, Machine, Message, Place, QueueId, Release, Shard, Targets};
+use queue::{Batch, CommittedMessage, Effect, Journal, Machine, Message, Place, QueueId, Release, Shard, Targets};
 use replication::Cluster;
 use runtime::{Mailbox, background, clock};
 use storage::{FileKind, GroupId, Index, Log};
@@ -269,11 +269,13 @@ impl Replica {
             return;
         }
         if let Some(leading) = &mut self.leading {
-            for effect in &self.effects {
-                if let Effect::QueueGone { queue } = effect {
-                    leading.ending.push(*queue);
-                }
-            }
+            // The record is removed when the deletion is committed, because this leader may already have been replaced.
+            self.effects.retain(|effect| {
+                let Effect::QueueGone { queue } = *effect else { return true };
+                leading.ending.push(queue);
+                leading.entry.delete_queue(queue);
+                false
+            });
             leading.log_ends(&self.shards);
         }
         self.peers.dispatch(&self.shards, self.index, &mut self.effects);
@@ -409,6 +411,11 @@ impl Replica {
                     if let Some(machine) = self.shard.queue_mut(queue) {
                         machine.note_leaving(reason, &sequences);
                     }
+                }
+                LogOp::Used { queue, until_ms: Journal::DELETED } => {
+                    self.shard.note_deleted(queue);
+                    // Every replica asks, because the leader may fail before its request arrives.
+                    self.shards.forget_queue(queue);
                 }
                 LogOp::Used { queue, until_ms } if !leads => {
                     if let Some(machine) = self.shard.queue_mut(queue) {

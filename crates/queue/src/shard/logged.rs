@@ -5,7 +5,7 @@ use std::iter;
 use super::{Entry, MemoryChange, Shard};
 use crate::{
     Admission, Annotations, Chunk, ConsumerId, Effect, Intervals, Journal, Machine, Message, Op, Outcome, Place,
-    QueueId, Release, Reserved, Sequence, Stamp,
+    QueueId, Release, Reserved, Sequence, Settings, Stamp,
 };
 
 /// A message that is in the log, on its way into queues.
@@ -242,6 +242,31 @@ impl Shard {
     pub fn revive_ended(&mut self) {
         for (queue, machine) in self.ended.take().into_iter().flatten() {
             self.restore(queue, machine);
+        }
+    }
+
+    /// The deletion of a queue is committed. The queue stays in the log until its record is removed from the metadata.
+    pub fn note_deleted(&mut self, queue: QueueId) {
+        let ended = self.ended.as_mut().and_then(|ended| ended.get_mut(&queue));
+        if let Some(machine) = self.queues.get_mut(&queue).map(|entry| &mut entry.machine).or(ended) {
+            machine.note_use(Journal::DELETED);
+        }
+    }
+
+    /// Ends the queues whose deletion an earlier leader has committed.
+    pub fn end_deleted(&mut self, effects: &mut Vec<Effect>) {
+        let deleted = self.queues().filter(|(_, machine)| machine.used_until_ms() == Journal::DELETED);
+        for queue in deleted.map(|(queue, _)| queue).collect::<Vec<_>>() {
+            self.drop_queue(queue, effects);
+        }
+    }
+
+    /// Replaces the settings of a queue without applying the old ones once more.
+    pub fn reconfigure(&mut self, queue: QueueId, settings: Settings) {
+        let now = self.now;
+        if let Some(machine) = self.queue_mut(queue).filter(|machine| *machine.settings() != settings) {
+            machine.configure(settings, now);
+            self.look_at(queue);
         }
     }
 

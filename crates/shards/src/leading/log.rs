@@ -28,6 +28,11 @@ impl Replica {
             leading.entry.ops().journal(queue, &journal);
         }
         leading.close_entry(|bytes| self.shards.memory().hold(bytes));
+        // The reply to a connection that has closed is not needed.
+        leading.withheld.retain(|(connection, ..), withheld| {
+            withheld.entry.get_or_insert(leading.made);
+            withheld.entry > Some(leading.committed) || self.peers.has(*connection) || !leading.line.is_empty()
+        });
         if settles {
             // If nothing came of them, what was settled before may still be on its way.
             let settling = std::mem::take(&mut leading.settling);
