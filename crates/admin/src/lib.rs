@@ -177,6 +177,11 @@ impl Admin {
             None => Err(AdminError::NoSuchUser(user.to_owned())),
         }
     }
+
+    /// Returns a function to call when the client no longer waits for an answer. Its requests are then not sent to another leader.
+    pub fn on_disconnect(&self) -> impl FnOnce() + Send + use<> {
+        self.link.on_disconnect()
+    }
 }
 
 /// A row of these fields.

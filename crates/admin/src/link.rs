@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use amqp::Exception;
 use inboxes::{ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput};
@@ -40,6 +41,12 @@ impl Link {
     /// What is done from now on is done in the name of this user, once and for all.
     pub(crate) fn act_for(&self, user: &str) {
         let _ = self.handle.acts_for.set(user.into());
+    }
+
+    /// Returns a function to call when the client no longer waits for an answer.
+    pub(crate) fn on_disconnect(&self) -> impl FnOnce() + Send + use<> {
+        let handle = Arc::clone(&self.handle);
+        move || handle.is_released.store(true, Ordering::SeqCst)
     }
 
     /// Who is named for what is done.
@@ -159,6 +166,7 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
+        self.handle.is_released.store(true, Ordering::SeqCst);
         for shard in self.shards.keys() {
             self.node.shards().shard(*shard).send(ShardInput::Unregister(self.handle.id.0));
         }

@@ -108,7 +108,7 @@ pub struct ConnectionHandle {
     pub sent: [AtomicU64; 2],
     /// A limit forbids it, as other nodes said: it ends, and counts no more.
     pub is_refused: AtomicBool,
-    /// The connection is closing and has deleted its exclusive queues.
+    /// The client is gone. Its exclusive queues are deleted, and its unanswered requests are not sent to another leader.
     pub is_released: AtomicBool,
     /// What serves it, for who has the time to do that at once.
     pub task: OnceLock<Weak<dyn ServeNow>>,

@@ -15,6 +15,7 @@ mod early;
 mod items;
 mod leases;
 mod members;
+mod pending;
 mod queue_limits;
 mod reliance;
 mod side_effects;
@@ -31,10 +32,10 @@ use amqp::Exception;
 use bytes::Bytes;
 use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError, SnapshotId};
 use durable::METADATA;
-use inboxes::{Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress, ReplyTo};
+use inboxes::{Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress};
 use metadata::events::{Cause, NODE_USER};
 use metadata::{
-    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, EncodedChange, NodeRecord, Op, OwnerNode, PLACE_BITS, admin,
+    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, admin,
     apply_in_cluster, local_queue,
 };
 use queue::{Op as QueueOp, QueueId};
@@ -49,6 +50,7 @@ use self::answers::Answers;
 use self::compaction::Compaction;
 use self::items::{FORMAT, Items, decodable, item, of_nobody, payload, placeholder};
 use self::leases::{Holders, Lease};
+use self::pending::{Kept, Validity, withdrawn};
 use self::queue_limits::DeclaredQueues;
 use self::state::Replicated;
 use crate::first_changes::first_changes;
@@ -67,13 +69,7 @@ const INCOMING: &str = "incoming-metadata";
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// So much of what others say is kept for when this node leads: a moment's worth. The rest is said again.
 const MAX_EARLY: usize = 1024;
-
-/// A change that was not applied yet.
-struct Kept {
-    number: u64,
-    item: Bytes,
-    reply_to: Option<ReplyTo>,
-}
+const EXCLUSIVE_QUEUE_LOST: &str = "exclusive queues of this connection were deleted while its node was unreachable";
 
 /// The task.
 pub(crate) struct ReplicatedMetadata {
@@ -87,6 +83,7 @@ pub(crate) struct ReplicatedMetadata {
     kept: VecDeque<Kept>,
     leader: Option<MemberId>,
     leads: bool,
+    leads_since: Instant,
     /// What others said to this node as their leader before it began to lead.
     early: Vec<MetadataInput>,
     /// To be sent to the leader at the end of the turn, or, on the leader, to be proposed.
@@ -142,6 +139,7 @@ impl ReplicatedMetadata {
             kept: VecDeque::new(),
             leader: None,
             leads: false,
+            leads_since: Instant::now(),
             early: Vec::new(),
             gathered: Vec::new(),
             entries: VecDeque::new(),
@@ -223,27 +221,6 @@ impl ReplicatedMetadata {
     }
 
     // ---- changes on their way -------------------------------------------------------------------------------------------
-
-    fn keep(&mut self, change: &Change, reply_to: Option<ReplyTo>) {
-        let change = match EncodedChange::new(change) {
-            Ok(change) => change,
-            Err(error) => {
-                match reply_to {
-                    Some(reply_to) => reply_to.answer(Err(error)),
-                    None => tracing::error!(%error, "refused an invalid metadata change"),
-                }
-                return;
-            }
-        };
-        let item = item(self.cluster.incarnation(), self.next, &change);
-        self.gathered.push(item.clone());
-        self.kept.push_back(Kept { number: self.next, item, reply_to });
-        self.next += 1;
-    }
-
-    fn send_all_again(&mut self) {
-        self.gathered.extend(self.kept.iter().map(|kept| kept.item.clone()));
-    }
 
     fn end_turn(&mut self) {
         let now = Instant::now();
@@ -348,7 +325,8 @@ impl ReplicatedMetadata {
             GroupEvent::Leading { term, lease } => {
                 tracing::info!(%term, "this node leads the metadata");
                 self.cluster.lead_metadata(lease);
-                (self.leads, self.leader) = (true, None);
+                (self.leads, self.leader, self.leads_since) = (true, None, Instant::now());
+                self.withdraw_conclusions();
                 self.holders.begin(self.cluster.now(), self.lease_time());
                 self.declared_queues.clear();
                 self.known_to_all = Index(0);
@@ -384,6 +362,7 @@ impl ReplicatedMetadata {
             GroupEvent::Following { leader, .. } => {
                 self.cluster.lead_metadata(LeaseTerm::default());
                 self.leads = false;
+                self.withdraw_conclusions();
                 self.entries.clear();
                 self.gathered.clear();
                 self.declared_queues.clear();
@@ -430,7 +409,8 @@ impl ReplicatedMetadata {
                 if reply_to.is_some_and(|handle| handle.is_released.load(Ordering::SeqCst)) {
                     self.delete_if_exclusive(&change, local_queue(id));
                 }
-                self.answers.add(index, kept.reply_to, result);
+                let is_void = kept.validity == Validity::Withdrawn && change.op == ClusterOp::Nothing.into();
+                self.answers.add(index, kept.reply_to, if is_void { Err(withdrawn()) } else { result });
             }
         }
     }
@@ -519,7 +499,12 @@ impl ReplicatedMetadata {
         let lost: Vec<(QueueId, OwnerNode)> =
             self.state.homes.iter().filter(|(_, home)| home.run == run).map(|(queue, home)| (*queue, *home)).collect();
         let Some(&(_, home)) = lost.first() else { return Applied::Unchanged };
-        tracing::info!(queues = lost.len(), "queues that lived in the memory of a node that is gone are gone");
+        let node = self.state.nodes.get(&home.member).map_or("", |node| &node.name);
+        tracing::info!(
+            node,
+            queues = lost.len(),
+            "deleted the transient queues of a node that is down or has restarted"
+        );
         for (queue, _) in lost {
             let Some(vhost) = self.shards.directory().vhost_of(queue) else { continue };
             let record = vhost.apply(cause, |topology| {
@@ -527,7 +512,13 @@ impl ReplicatedMetadata {
                 metadata::delete_used_up(topology);
                 record
             });
-            record.iter().for_each(|record| self.forget(record));
+            let Some(record) = record else { continue };
+            self.forget(&record);
+            // This node was taken for dead. A client would keep using its connection without the queue.
+            if let Some(owner) = record.exclusive_owner.and_then(|owner| self.connections.lock().get(&owner.0).cloned())
+            {
+                owner.mailbox.send(inboxes::Event::Close(EXCLUSIVE_QUEUE_LOST.into()));
+            }
         }
         if let Some(member) = MemberId::from_raw(home.member).filter(|_| run != self.cluster.incarnation()) {
             self.shards.shard(self.cluster.transient_shard_of(member)).send(inboxes::ShardInput::OwnerGone);

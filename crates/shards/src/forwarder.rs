@@ -225,6 +225,7 @@ impl Forwarder {
         self.taken.clear();
         tracing::debug!(shard = self.address, ?leader, session = self.session, kept = self.kept.len(), "leader");
         self.forget_returns();
+        self.withdraw_abandoned(peers);
         let Some(leader) = leader else { return };
         let hello = Request::Hello { run: self.cluster.incarnation(), holdings: self.holdings() };
         self.say(leader, hello);
@@ -239,6 +240,14 @@ impl Forwarder {
         for connection in ended {
             self.say(leader, Request::Ended { connection });
         }
+    }
+
+    /// Drops the unanswered requests of clients that are gone, so that a delete or purge that timed out does not take effect later.
+    fn withdraw_abandoned(&mut self, peers: &ShardConnections) {
+        self.asked.retain(|(connection, _), (_, asked)| {
+            let is_awaited = peers.local_handle(*connection).is_some_and(|it| !it.is_released.load(Ordering::SeqCst));
+            is_awaited || matches!(asked, Asked::Attach(..) | Asked::Detach(..))
+        });
     }
 
     /// What is out with whom, as the next leader is to know it.
@@ -284,8 +293,9 @@ impl Forwarder {
     }
 
     /// This node leads from now on: the queues themselves know what its clients hold.
-    pub(crate) fn hand_over(&mut self) -> Vec<Holding> {
+    pub(crate) fn hand_over(&mut self, peers: &ShardConnections) -> Vec<Holding> {
         self.forget_returns();
+        self.withdraw_abandoned(peers);
         let holdings = self.holdings();
         self.held.clear();
         self.leader = None;

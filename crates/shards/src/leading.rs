@@ -212,7 +212,7 @@ impl Replica {
         self.shard.end_deleted(&mut self.effects);
         let after_start = !std::mem::replace(&mut self.knows_a_leader, true);
         self.shard.begin(clock::now_ms(), self.up_since_ms, after_start);
-        for holding in self.forwarder.hand_over() {
+        for holding in self.forwarder.hand_over(&self.peers) {
             if !self.shard.adopt(&holding, &mut self.peers) && holding.spec.is_some() {
                 self.effects.push(Effect::CancelConsumer { consumer: holding.consumer });
             }

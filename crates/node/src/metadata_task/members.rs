@@ -1,12 +1,16 @@
 //! Who belongs to the cluster: nodes that come, go, and are replaced.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cluster::MAX_MEMBERS;
 use metadata::{Change, ClusterOp, NodeRecord, Op, OwnerNode};
 
 use super::ReplicatedMetadata;
-use super::items::of_nobody;
+
+/// A new leader waits this long before it takes a disconnected node for dead. The leader may itself be returning from a network
+/// partition, and not have reconnected to all nodes yet.
+const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 
 impl ReplicatedMetadata {
     /// Lets nodes in that ask for it, and forgets those that are gone.
@@ -22,12 +26,14 @@ impl ReplicatedMetadata {
             return;
         }
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
+        let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
+        let could_reconnect = self.leads_since.elapsed() >= RECONNECT_GRACE;
         for (run, member) in homes {
-            if self.cluster.is_over(OwnerNode { run, member }) {
-                self.keep(&of_nobody(ClusterOp::OwnerGone { run }), None);
+            let is_known = could_reconnect || is_up(member) || member == self.cluster.me().raw();
+            if is_known && self.cluster.is_over(OwnerNode { run, member }) {
+                self.conclude(ClusterOp::OwnerGone { run });
             }
         }
-        let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
         let mut changes = Vec::new();
         let there = peers.iter().filter(|peer| peer.is_up && peer.has_joined);
         let there = there.map(|peer| {
@@ -59,7 +65,7 @@ impl ReplicatedMetadata {
             }
             changes.push(ClusterOp::AddNode { member, node });
         }
-        changes.into_iter().for_each(|change| self.keep(&of_nobody(change), None));
+        changes.into_iter().for_each(|change| self.conclude(change));
     }
 
     /// All nodes were down, this only one: exchanges that are not durable are gone with the run before.

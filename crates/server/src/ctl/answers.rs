@@ -115,8 +115,7 @@ impl Request {
 ///
 /// # Errors
 /// What the client is told.
-pub(super) async fn answer(app: &App, request: &Request) -> Result<Answer, Refusal> {
-    let mut admin = app.broker.admin();
+pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Result<Answer, Refusal> {
     match request.command.as_str() {
         "add_user" | "delete_user" | "change_password" | "clear_password" | "authenticate_user" | "set_user_tags"
         | "list_users" | "set_user_limits" | "clear_user_limits" | "list_user_limits" => {

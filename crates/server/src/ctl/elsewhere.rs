@@ -76,7 +76,7 @@ impl Orders for App {
                 Ok(request) if Names::of(self.broker.settings()).mean(&node, Typed::Elsewhere) => {
                     tracing::info!(command = request.command, "asked through another node");
                     // What is about the process is unknown there, and refused.
-                    answers::answer(&self, &request).await
+                    answers::answer(&self, self.broker.admin(), &request).await
                 }
                 Ok(_) => {
                     let own = &self.broker.settings().node_name;

@@ -34,7 +34,11 @@ impl From<Refused> for Refusal {
 ///
 /// # Errors
 /// What the client is told.
-pub(super) async fn answer(supervisor: &Arc<Supervisor>, request: Request) -> Result<Answer, Refusal> {
+pub(super) async fn answer(
+    supervisor: &Arc<Supervisor>,
+    request: Request,
+    disconnected: impl Future<Output = ()>,
+) -> Result<Answer, Refusal> {
     if let Some(node) = request.node.as_deref().filter(|node| !supervisor.names().mean(node, Typed::Here)) {
         return pass_on(supervisor.phase().app().cloned(), node, &request).await;
     }
@@ -62,7 +66,13 @@ pub(super) async fn answer(supervisor: &Arc<Supervisor>, request: Request) -> Re
         _ => match supervisor.phase() {
             Phase::Serving(app) => {
                 let runtime = app.runtime.clone();
-                let answered = runtime.spawn(async move { answers::answer(&app, &request).await });
+                let admin = app.broker.admin();
+                let withdraw_requests = admin.on_disconnect();
+                let mut answered = runtime.spawn(async move { answers::answer(&app, admin, &request).await });
+                tokio::select! {
+                    answered = &mut answered => return answered.unwrap_or_else(|_| Err(not_running())),
+                    () = disconnected => withdraw_requests(),
+                }
                 answered.await.unwrap_or_else(|_| Err(not_running()))
             }
             phase => {

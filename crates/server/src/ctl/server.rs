@@ -175,7 +175,9 @@ async fn client(mut stream: UnixStream, supervisor: &Arc<Supervisor>) -> io::Res
                 true => tracing::info!(command = request.command, "asked over the control socket"),
                 false => tracing::debug!(command = request.command, "asked over the control socket"),
             }
-            answer(supervisor, request).await
+            // A client sends nothing after its request, so this returns when it disconnects, as it does after its timeout.
+            let disconnected = async { _ = limited.into_inner().read_u8().await };
+            answer(supervisor, request, disconnected).await
         }
         Err(refusal) => Err(refusal),
     };

@@ -1,0 +1,89 @@
+//! Changes that this node has asked for and that are not applied yet.
+//!
+//! A change is sent again until it is applied, but only while it is still wanted. One that is no longer wanted is *withdrawn*: an empty
+//! change takes its number. A copy that a leader has already logged can still take effect.
+
+use std::sync::atomic::Ordering;
+
+use amqp::{Exception, MethodId, ReplyCode};
+use bytes::Bytes;
+use inboxes::ReplyTo;
+use metadata::{Change, ClusterOp, EncodedChange};
+
+use super::ReplicatedMetadata;
+use super::items::{item, of_nobody, placeholder};
+
+/// How long a change is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Validity {
+    /// For as long as its requester, if it has one, waits for the answer.
+    Requested,
+    /// For the current term: this node concluded it as the leader, from its own view of the other nodes.
+    Term,
+    Withdrawn,
+}
+
+/// A change that was not applied yet.
+pub(super) struct Kept {
+    pub(super) number: u64,
+    pub(super) item: Bytes,
+    pub(super) reply_to: Option<ReplyTo>,
+    pub(super) validity: Validity,
+}
+
+impl ReplicatedMetadata {
+    /// Asks for a change.
+    pub(super) fn keep(&mut self, change: &Change, reply_to: Option<ReplyTo>) {
+        self.keep_as(change, reply_to, Validity::Requested);
+    }
+
+    /// Asks for a change that is valid only while this node remains the leader.
+    pub(super) fn conclude(&mut self, op: ClusterOp) {
+        self.keep_as(&of_nobody(op), None, Validity::Term);
+    }
+
+    fn keep_as(&mut self, change: &Change, reply_to: Option<ReplyTo>, validity: Validity) {
+        let change = match EncodedChange::new(change) {
+            Ok(change) => change,
+            Err(error) => {
+                match reply_to {
+                    Some(reply_to) => reply_to.answer(Err(error)),
+                    None => tracing::error!(%error, "refused an invalid metadata change"),
+                }
+                return;
+            }
+        };
+        let item = item(self.cluster.incarnation(), self.next, &change);
+        self.gathered.push(item.clone());
+        self.kept.push_back(Kept { number: self.next, item, reply_to, validity });
+        self.next += 1;
+    }
+
+    /// Withdraws what this node concluded as the leader.
+    pub(super) fn withdraw_conclusions(&mut self) {
+        self.withdraw(|kept| kept.validity == Validity::Term);
+    }
+
+    /// Sends the changes again that are still wanted.
+    pub(super) fn send_all_again(&mut self) {
+        self.withdraw(|kept| kept.reply_to.as_ref().is_some_and(|it| it.handle.is_released.load(Ordering::SeqCst)));
+        self.gathered.extend(self.kept.iter().map(|kept| kept.item.clone()));
+    }
+
+    fn withdraw(&mut self, is_obsolete: impl Fn(&Kept) -> bool) {
+        let run = self.cluster.incarnation();
+        for kept in self.kept.iter_mut().filter(|kept| kept.validity != Validity::Withdrawn && is_obsolete(kept)) {
+            kept.item = placeholder(run, kept.number);
+            kept.validity = Validity::Withdrawn;
+        }
+    }
+}
+
+/// The answer to a change that was withdrawn.
+pub(super) fn withdrawn() -> Exception {
+    Exception::new(
+        ReplyCode::ResourceError,
+        "the request was withdrawn because its client disconnected",
+        MethodId::NONE,
+    )
+}
