@@ -5,10 +5,14 @@ use std::sync::Arc;
 
 use amqp::Properties;
 use metadata::Vhost;
+use queue::QueueId;
 use shards::{Record, Route, Shards, Staging};
 use topology::{Claim, Kept, MessageHeaders, QueueRecord, Remembered, RouteSet};
 
 use crate::delayed_message::{self, HeldBack};
+
+/// The name of a target has its place in the route above this bit, and the name of the message below.
+const TARGET_SHIFT: u32 = 16;
 
 /// A message that is to be routed.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +46,8 @@ pub struct Outlet {
     routes: RouteSet,
     /// Of the message that was sent last: by which deduplicating exchanges on its way know it.
     pub keys: Vec<Kept>,
+    /// The queues of the last message and their names, if each queue reports its rejection separately.
+    targets: Option<Vec<(QueueId, u64)>>,
 }
 
 impl Outlet {
@@ -51,6 +57,7 @@ impl Outlet {
             staging: Staging::new(connection, shards.shard_count()),
             routes: RouteSet::near(shards.first_remote_shard()),
             keys: Vec::new(),
+            targets: None,
             shards: Arc::clone(shards),
         }
     }
@@ -97,8 +104,29 @@ impl Outlet {
             envelope_bytes: record.envelope_bytes,
             properties_bytes: record.properties_bytes,
         });
-        self.stage(&Route::to(&targets), record, name);
+        let Some(named) = &mut self.targets else {
+            self.stage(&Route::to(&targets), record, name);
+            return Reached::Somebody;
+        };
+        let Record { bytes, envelope_bytes, properties_bytes } = record;
+        let message = self.shards.memory().hold(bytes);
+        for (place, target) in (1..).zip(&targets) {
+            let name = place << TARGET_SHIFT | name;
+            named.push((target.id, name));
+            let route = Route::to(std::slice::from_ref(target));
+            self.staging.enqueue_shared(&route, &message, envelope_bytes, properties_bytes, name);
+        }
         Reached::Somebody
+    }
+
+    /// Sets whether each queue reports its rejection of the next message under a name of its own, so that a retry can skip the others.
+    pub(crate) fn name_each_target(&mut self, is_wanted: bool) {
+        self.targets = is_wanted.then(Vec::new);
+    }
+
+    /// The queues of the last message and their names.
+    pub(crate) fn take_targets(&mut self) -> Vec<(QueueId, u64)> {
+        self.targets.take().unwrap_or_default()
     }
 
     /// Stages a message for all targets of a route.

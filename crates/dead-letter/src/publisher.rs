@@ -19,7 +19,7 @@ use inboxes::{ConnectionHandle, Event, Freshness, ReplyTo};
 use metadata::Vhost;
 use queue::{Intervals, Letter, Op, QueueId, Reason, Token};
 use runtime::{Mailbox, clock};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use shards::{DeadLetterInput, PendingDeadLetter, Route, Shards, Turns, sender_selected, split_envelope, without_bcc};
 use tokio::time::Instant;
 use topology::{ConnectionId, DeadLetterStrategy, Kept, QueueKind, QueueRecord};
@@ -48,6 +48,8 @@ struct Sent {
     is_moved: bool,
     /// By which deduplicating exchanges on its way know it.
     keys: Vec<Kept>,
+    /// Its target queues, each with the name under which it reports a rejection. Empty unless the letter insists.
+    targets: Vec<(QueueId, u64)>,
 }
 
 /// The task.
@@ -127,8 +129,7 @@ impl DeadLetterPublisher {
                 let (bytes, done) = self.turns.batch_done(shard, number);
                 self.in_flight_bytes -= bytes;
                 if let Some(turn) = done {
-                    let refused: Vec<u64> = turn.refused().collect();
-                    self.arrived(turn.id, &refused);
+                    self.arrived(turn.id, &turn.refused().collect());
                 }
             }
             // It asks nothing else, and consumes nothing.
@@ -170,13 +171,17 @@ impl DeadLetterPublisher {
             let insists =
                 record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce) && !due.letter.is_purged;
             let name = sent.len() as u64 + 1;
-            let reached = self.publish(&vhost, &record, &due.letter, name);
+            self.outlet.name_each_target(insists);
+            let is_removed = record.delays.is_none() && record.settings.dead_letter_exchange.is_none();
+            let earlier = is_removed.then(|| self.shards.last_dead_lettering(queue)).flatten();
+            let reached = self.publish(&vhost, earlier.as_ref().unwrap_or(&record), &due, name);
             if reached == Reached::Nobody && insists {
                 self.again.push_back((Instant::now() + RETRY_INTERVAL, due));
             } else {
                 let is_moved = reached == Reached::NextRange;
                 let kind = record.delays.is_none().then_some(record.kind);
-                sent.push(Sent { kind, due, insists, is_moved, keys: std::mem::take(&mut self.outlet.keys) });
+                let (keys, targets) = (std::mem::take(&mut self.outlet.keys), self.outlet.take_targets());
+                sent.push(Sent { kind, due, insists, is_moved, keys, targets });
             }
         }
         self.sent.insert(turn, sent);
@@ -186,16 +191,16 @@ impl DeadLetterPublisher {
         });
         self.in_flight_bytes += batches.iter().map(|&(_, _, bytes)| bytes).sum::<usize>();
         if self.turns.end(batches, Vec::new()).is_some() {
-            self.arrived(turn, &[]);
+            self.arrived(turn, &FxHashSet::default());
         }
     }
 
     /// Stages a letter for its targets.
-    fn publish(&mut self, vhost: &Vhost, record: &QueueRecord, letter: &Letter, name: u64) -> Reached {
+    fn publish(&mut self, vhost: &Vhost, record: &QueueRecord, due: &PendingDeadLetter, name: u64) -> Reached {
+        let letter = &due.letter;
         if record.delays.is_some() {
             return self.release(vhost, record, letter, name);
         }
-        // The exchange may have been taken away by a policy meanwhile: then the letter is dropped, as new ones are.
         let Some(exchange) = record.settings.dead_letter_exchange.as_deref() else { return Reached::Dropped };
         let key = record.settings.dead_letter_routing_key.as_deref();
         let dead = death::dead(&letter.message, &record.name, letter.reason, key, clock::now_ms() / 1000);
@@ -206,10 +211,12 @@ impl DeadLetterPublisher {
             envelope.extend_from_slice(text.as_bytes());
         }
         let properties = Properties::from_raw_trusted(&dead.properties);
-        let goes_round =
-            |target: &QueueRecord| letter.reason != Reason::Rejected && death::is_cycle(&dead.properties, &target.name);
+        let is_barred = |target: &QueueRecord| {
+            let is_cycle = letter.reason != Reason::Rejected && death::is_cycle(&dead.properties, &target.name);
+            is_cycle || due.accepted_by.contains(&target.id)
+        };
         let message = Outgoing { envelope: &envelope, properties, body: letter.message.body_bytes() };
-        self.outlet.send(vhost, exchange, &keys, message, &goes_round, name)
+        self.outlet.send(vhost, exchange, &keys, message, &is_barred, name)
     }
 
     /// A message that a delayed exchange held back goes on: to the queue where it waits on, or, when it is due, where the exchange has it go.
@@ -265,15 +272,17 @@ impl DeadLetterPublisher {
     }
 
     /// All that was published in a turn is where it was to go, or was refused.
-    fn arrived(&mut self, turn: u64, refused: &[u64]) {
+    fn arrived(&mut self, turn: u64, refused: &FxHashSet<u64>) {
         let mut done: BTreeMap<(u32, QueueId), Intervals> = BTreeMap::new();
-        for (name, Sent { kind, due, insists, is_moved, keys }) in
+        for (name, Sent { kind, mut due, insists, is_moved, keys, targets }) in
             (1..).zip(self.sent.remove(&turn).unwrap_or_default())
         {
-            let is_refused = refused.contains(&name);
+            let is_refused = refused.contains(&name) || targets.iter().any(|(_, name)| refused.contains(name));
             let vhost = if keys.is_empty() { None } else { self.shards.directory().vhost_of(due.letter.queue) };
             self.outlet.look_after_keys(keys, vhost.as_deref(), is_refused);
             if insists && is_refused {
+                due.accepted_by
+                    .extend(targets.iter().filter(|(_, name)| !refused.contains(name)).map(|(queue, _)| queue));
                 self.again.push_back((Instant::now() + RETRY_INTERVAL, due));
             } else if !is_moved {
                 if let Some(kind) = kind {

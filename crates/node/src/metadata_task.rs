@@ -126,6 +126,7 @@ impl ReplicatedMetadata {
         connections: Arc<Connections>,
         state: Replicated,
     ) -> Self {
+        shards.metadata_restored();
         let cluster = Arc::clone(shards.cluster());
         let (inbox, saved) = (Arc::clone(shards.cluster().metadata()), state.applied);
         Self {
@@ -462,11 +463,7 @@ impl ReplicatedMetadata {
             return Err(Exception::new(amqp::ReplyCode::InternalError, text, amqp::MethodId::NONE));
         };
         let Self { shards, cluster, state, .. } = self;
-        let place_of = |home: &OwnerNode| match MemberId::from_raw(home.member) {
-            Some(_) if home.run == cluster.incarnation() => shards.local_shard_of(id),
-            Some(member) => cluster.transient_shard_of(member),
-            None => 0,
-        };
+        let place_of = |home: &OwnerNode| state::shard_of_owner(shards, home, id);
         let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {
             if let Some(home) = home {
                 state.homes.insert(record.id, *home);
@@ -487,6 +484,7 @@ impl ReplicatedMetadata {
 
     /// The record of a queue is gone: so is the queue, if it is not already.
     fn forget(&mut self, record: &QueueRecord) {
+        self.shards.queue_deleted(record.id);
         let home = self.state.homes.remove(&record.id);
         if home.is_none_or(|home| home.run == self.cluster.incarnation()) {
             let delete = QueueOp::Delete { queue: record.id, if_unused: false, if_empty: false, token: None };

@@ -163,7 +163,7 @@ impl Node {
                 return Err(StartError::Links(text.to_owned()));
             }
         }
-        let state = restore_replicated(shards, cluster)?;
+        let state = restore_replicated(shards)?;
         let mut metadata =
             ReplicatedMetadata::new(Arc::clone(settings), Arc::clone(shards), Arc::clone(connections), state);
         if accept_damage {

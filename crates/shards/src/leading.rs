@@ -9,6 +9,7 @@
 
 mod log;
 mod replies;
+mod settings;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use runtime::clock;
 use rustc_hash::FxHashMap;
 
 use self::replies::{RequestKey, WithheldReply};
+use self::settings::SettingsState;
 use crate::entry_builder::{EntryBuilder, bytes_of, is_entry_by_itself};
 use crate::forwarded_clients::{self, ForwardedBatch};
 use crate::forwarder::PendingBatch;
@@ -91,6 +93,7 @@ pub(crate) struct Leading {
     /// Those whose settlements are in an entry.
     settled: VecDeque<(u64, Vec<Key>)>,
     withheld: FxHashMap<RequestKey, WithheldReply>,
+    settings: SettingsState,
 }
 
 impl Leading {
@@ -116,6 +119,7 @@ impl Leading {
             is_urgent: false,
             settled: VecDeque::new(),
             withheld: FxHashMap::default(),
+            settings: SettingsState::default(),
         }
     }
 
@@ -182,10 +186,9 @@ impl Replica {
 
     pub(crate) fn begin_to_lead(&mut self) {
         self.step_down();
-        // Asked before the records: what comes in between is then not taken for deleted.
-        let known_up_to = self.shards.directory().metadata_applied();
-        let records: FxHashMap<QueueId, Settings> =
-            self.shards.directory().queues_of_shard(self.index).into_iter().collect();
+        let settings_version = self.shards.settings_version();
+        let (known_up_to, records) = self.shards.queues_of_shard(self.index);
+        let records: FxHashMap<QueueId, Settings> = records.into_iter().collect();
         self.replace_shard(rebuild(&self.shard, |queue| {
             records.get(&queue).cloned().unwrap_or_else(follower_settings)
         }));
@@ -203,7 +206,9 @@ impl Replica {
             self.shard.drop_logged(queue);
             leading.entry.drop_queue(queue);
         }
+        leading.settings.version = settings_version;
         for (queue, settings) in records {
+            leading.settings.note(&settings);
             if self.shard.queue(queue).is_none() {
                 self.shard.restore(queue, Machine::new(queue, settings));
                 leading.entry.create_queue(queue);
@@ -218,6 +223,7 @@ impl Replica {
             }
         }
         self.leading = Some(leading);
+        self.refresh_settings();
         for input in std::mem::take(&mut self.deferred) {
             self.take_forwarded(input);
         }
@@ -267,7 +273,7 @@ impl Replica {
 
     /// Whether it is sure that nobody else decides who gets what.
     pub(crate) fn may_serve(&self) -> bool {
-        let is_open = |leading: &Leading| leading.awaited.is_empty();
+        let is_open = |leading: &Leading| leading.awaited.is_empty() && !leading.settings.is_stale;
         self.leading.as_ref().is_some_and(is_open) && self.cluster.now() < self.lease.until()
     }
 
@@ -475,6 +481,7 @@ impl Replica {
                 let create = Op::Create { queue, settings: settings.clone() };
                 self.shard.execute(0, create, &mut self.peers, &mut self.effects);
                 if let Some(leading) = &mut self.leading {
+                    leading.settings.note(settings);
                     leading.entry.create_queue(queue);
                 }
             }
@@ -483,10 +490,12 @@ impl Replica {
 
     /// What a node says of a queue's settings may be long past: it counts only while this node's metadata does not have the queue.
     fn configure_queue(&mut self, queue: QueueId, said: &Settings) {
-        let Some(machine) = self.shard.queue(queue).filter(|machine| machine.settings() != said) else { return };
-        let settings = self.shards.queue_settings(queue).unwrap_or_else(|| said.clone());
-        if *machine.settings() != settings {
-            self.shard.execute(0, Op::Configure { queue, settings }, &mut self.peers, &mut self.effects);
+        if self.shard.queue(queue).is_some_and(|machine| machine.settings() != said)
+            && let Some(leading) = &mut self.leading
+        {
+            let settings = self.shards.queue_settings(queue).unwrap_or_else(|| said.clone());
+            leading.settings.note(&settings);
+            self.shard.reconfigure(queue, settings);
         }
     }
 

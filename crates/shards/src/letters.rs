@@ -9,6 +9,8 @@ pub struct PendingDeadLetter {
     pub shard: u32,
     /// The letter.
     pub letter: Letter,
+    /// Queues that accepted it in earlier attempts.
+    pub accepted_by: Vec<QueueId>,
 }
 
 /// What the task is told.

@@ -3,6 +3,9 @@
 //! A node that starts, or was cut off, goes through the metadata's past: also through a length limit or a time to live that was lifted long ago. No queue may
 //! act on that. So a queue's leader goes by its own metadata, whatever another node says, and a node that starts says nothing before it has reached the present.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use queue::{Op, QueueId, Settings};
 use topology::QueueRecord;
 
@@ -10,24 +13,72 @@ use crate::shards::Shards;
 
 impl Shards {
     /// A queue was declared. Called under the topology's lock: ops of clients that find the record come behind this one.
-    pub fn queue_created(&self, record: &QueueRecord) {
+    pub fn queue_created(&self, record: &Arc<QueueRecord>) {
+        self.remember_dead_lettering(record);
         if !self.withholds(record) {
             self.send_ops(record.shard, vec![create(record)]);
         }
     }
 
     /// A policy changed what counts for a queue.
-    pub fn queue_settings_changed(&self, record: &QueueRecord) {
+    pub fn queue_settings_changed(&self, record: &Arc<QueueRecord>) {
+        self.remember_dead_lettering(record);
+        self.settings_version.fetch_add(1, Ordering::AcqRel);
         self.configure_stream(record);
         if !self.is_elsewhere(record.shard) && !self.withholds(record) {
             self.send_ops(record.shard, vec![Op::Configure { queue: record.id, settings: record.machine_settings() }]);
         }
     }
 
-    /// The metadata was replaced by another node's, with changes that were not seen one by one.
-    pub fn metadata_replaced(&self) {
+    /// The record of a queue was removed.
+    pub fn queue_deleted(&self, queue: QueueId) {
+        self.dead_letter_sources.lock().remove(&queue);
+    }
+
+    /// The last record of a queue that had a dead letter exchange. Messages that left the queue under it follow it, even if a policy
+    /// has removed the exchange since.
+    pub fn last_dead_lettering(&self, queue: QueueId) -> Option<Arc<QueueRecord>> {
+        self.dead_letter_sources.lock().get(&queue).cloned()
+    }
+
+    fn remember_dead_lettering(&self, record: &Arc<QueueRecord>) {
+        if record.settings.dead_letter_exchange.is_some() {
+            self.dead_letter_sources.lock().insert(record.id, Arc::clone(record));
+        }
+    }
+
+    /// The metadata was read from a snapshot.
+    pub fn metadata_restored(&self) {
+        for vhost in self.directory().vhosts() {
+            vhost.read().queues().for_each(|record| self.remember_dead_lettering(record));
+        }
+    }
+
+    /// Changes whenever the settings of any queue do.
+    pub(crate) fn settings_version(&self) -> u64 {
+        self.settings_version.load(Ordering::Acquire)
+    }
+
+    /// The queues of a shard with their settings, and a metadata index up to which that list is complete.
+    pub(crate) fn queues_of_shard(&self, shard: u32) -> (u64, Vec<(QueueId, Settings)>) {
+        let _whole = self.metadata_install.read();
+        // Read first, so that a queue that is declared in between is not taken for deleted.
+        let applied = self.directory().metadata_applied();
+        (applied, self.directory().queues_of_shard(shard))
+    }
+
+    /// Runs `install`, which replaces the metadata by another node's snapshot, and passes the result on to the shards.
+    pub fn replace_metadata(&self, install: impl FnOnce()) {
+        let whole = self.metadata_install.write();
+        install();
+        drop(whole);
+        self.metadata_restored();
+        self.settings_version.fetch_add(1, Ordering::AcqRel);
         for vhost in self.directory().vhosts() {
             for record in vhost.read().queues() {
+                if record.shard < self.local_shard_count() {
+                    self.queue_created(record);
+                }
                 if self.has_queues_of(record.shard) {
                     self.queue_settings_changed(record);
                 } else {
@@ -53,6 +104,7 @@ impl Shards {
 
     /// How a queue behaves by this node's metadata; `None` if it is not there yet, or not any more.
     pub(crate) fn queue_settings(&self, queue: QueueId) -> Option<Settings> {
+        let _whole = self.metadata_install.read();
         let vhosts = self.directory().vhosts();
         vhosts.iter().find_map(|vhost| Some(vhost.read().find_queue_by_id(queue)?.machine_settings()))
     }

@@ -154,6 +154,7 @@ impl Replica {
 
     pub(crate) fn turn(&mut self, inputs: &mut Vec<ShardInput>) {
         let mut flushed = Vec::new();
+        self.refresh_settings();
         for input in inputs.drain(..) {
             self.take(input, &mut flushed);
         }

@@ -7,11 +7,12 @@ use durable::Store;
 use inboxes::MetadataInput;
 use inboxes::{ShardInput, StreamUsers};
 use metadata::{Change, Directory};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use queue::{Letter, Op, QueueId, Release};
 use replication::Cluster;
 use runtime::{Failure, Mailbox, MessageMemory};
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
+use topology::QueueRecord;
 
 use crate::letters::{DeadLetterInput, PendingDeadLetter};
 use crate::local_shard::LocalShard;
@@ -46,6 +47,12 @@ pub struct Shards {
     stream_users: StreamUsers,
     /// Durable queues that were declared or changed in the metadata's past; `None` once the node has reached the present.
     pub(crate) withheld: Mutex<Option<FxHashSet<QueueId>>>,
+    /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
+    pub(crate) metadata_install: RwLock<()>,
+    /// Counts changes of queue settings.
+    pub(crate) settings_version: AtomicU64,
+    /// For each queue, its last record that had a dead letter exchange.
+    pub(crate) dead_letter_sources: Mutex<FxHashMap<QueueId, Arc<QueueRecord>>>,
     /// A stream has begun a segment.
     pub(crate) retention_is_due: tokio::sync::Notify,
     memory: Arc<MessageMemory>,
@@ -75,6 +82,9 @@ impl Shards {
             letters: Arc::default(),
             stream_users: StreamUsers::default(),
             withheld: Mutex::new(Some(FxHashSet::default())),
+            metadata_install: RwLock::default(),
+            settings_version: AtomicU64::new(0),
+            dead_letter_sources: Mutex::default(),
             retention_is_due: tokio::sync::Notify::new(),
             memory: Arc::default(),
             bodies: AtomicU64::new(0),
@@ -173,7 +183,7 @@ impl Shards {
 
     /// A message leaves a queue of this shard as a dead letter.
     pub(crate) fn emit_dead_letter(&self, shard: u32, letter: Letter) {
-        self.letters.send(DeadLetterInput::Due(PendingDeadLetter { shard, letter }));
+        self.letters.send(DeadLetterInput::Due(PendingDeadLetter { shard, letter, accepted_by: Vec::new() }));
     }
 
     /// A queue was purged: of its letters those go that nobody takes.

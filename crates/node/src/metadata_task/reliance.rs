@@ -94,8 +94,11 @@ impl ReplicatedMetadata {
 
     /// Lets those go on who waited for a lease.
     pub(super) fn serve(&mut self, until: Duration) {
-        for reply_to in self.lease.served(until) {
-            reply_to.answer(Ok(Applied::Unchanged));
+        let served = self.lease.served(until);
+        if !served.is_empty() {
+            served.into_iter().for_each(|reply_to| reply_to.answer(Ok(Applied::Unchanged)));
+            // Shard leaders wait for the lease, too.
+            self.shards.wake_replicas();
         }
     }
 }

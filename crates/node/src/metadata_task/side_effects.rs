@@ -11,6 +11,7 @@ impl ReplicatedMetadata {
     pub(super) fn apply_side_effects(&self, side_effects: SideEffects) {
         let SideEffects { orphans, gone, settings } = side_effects;
         for (shard, queue) in orphans {
+            self.shards.queue_deleted(queue);
             self.shards.send_ops(shard, vec![Op::Delete { queue, if_unused: false, if_empty: false, token: None }]);
         }
         if let Some(gone) = gone {

@@ -8,7 +8,6 @@ use cluster::MemberId;
 use durable::METADATA;
 use metadata::{ClusterOp, Directory, Input as Fields, NodeRecord, Op, OwnerNode, admin, apply_in_cluster, snapshot};
 use queue::QueueId;
-use replication::Cluster;
 use rustc_hash::FxHashMap;
 use shards::Shards;
 use storage::{Index, Snapshots, StorageError};
@@ -74,7 +73,7 @@ fn encode_all(directory: &Directory, first_durable: u32, state: &Replicated) -> 
 ///
 /// # Errors
 /// A damaged state: the node has to get it from the others.
-pub(crate) fn restore_replicated(shards: &Shards, cluster: &Cluster) -> Result<Replicated, StorageError> {
+pub(crate) fn restore_replicated(shards: &Shards) -> Result<Replicated, StorageError> {
     let compacted = shards.store().log().status(METADATA).map_or(Index(0), |status| status.compacted.0);
     let mut state = Replicated::default();
     // The second counts if the node ended between the log's taking over of a state from another node and ours.
@@ -93,13 +92,22 @@ pub(crate) fn restore_replicated(shards: &Shards, cluster: &Cluster) -> Result<R
         if let Some(loaded) = loaded {
             let damaged = || StorageError::damaged(name, 0, "exchanges, queues, bindings and users");
             shards.directory().clear();
-            state = decode(shards, cluster, &loaded.contents).ok_or_else(damaged)?;
+            state = decode(shards, &loaded.contents).ok_or_else(damaged)?;
         }
     }
     Ok(state)
 }
 
-pub(super) fn decode(shards: &Shards, cluster: &Cluster, contents: &[u8]) -> Option<Replicated> {
+/// The shard through which this node reaches a transient queue of `owner`.
+pub(super) fn shard_of_owner(shards: &Shards, owner: &OwnerNode, queue: QueueId) -> u32 {
+    match MemberId::from_raw(owner.member) {
+        Some(_) if owner.run == shards.cluster().incarnation() => shards.local_shard_of(queue),
+        Some(member) => shards.cluster().transient_shard_of(member),
+        None => 0,
+    }
+}
+
+pub(super) fn decode(shards: &Shards, contents: &[u8]) -> Option<Replicated> {
     let (count, mut rest) = contents.split_first_chunk()?;
     let mut state = Replicated::default();
     for _ in 0..u64::from_le_bytes(*count) {
@@ -132,8 +140,7 @@ pub(super) fn decode(shards: &Shards, cluster: &Cluster, contents: &[u8]) -> Opt
             _ => QueueId(0),
         };
         let vhost = shards.directory().vhost(&change.vhost)?;
-        let place_of =
-            |home: &OwnerNode| MemberId::from_raw(home.member).map_or(0, |member| cluster.transient_shard_of(member));
+        let place_of = |home: &OwnerNode| shard_of_owner(shards, home, id);
         let homes = &mut state.homes;
         let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {
             if let Some(home) = home {

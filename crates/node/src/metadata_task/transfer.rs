@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cluster::Event as GroupEvent;
 use durable::METADATA;
 use metadata::{Applied, ClusterOp};
+use queue::{Op, QueueId};
 use storage::Index;
 
 use super::items::Items;
@@ -62,11 +63,19 @@ impl ReplicatedMetadata {
     pub(super) fn install(&mut self, index: Index, contents: &Bytes) {
         let shards = Arc::clone(&self.shards);
         self.connections.close("this node was away for too long", |_| true);
-        shards.directory().clear();
-        self.state = decode(&shards, &self.cluster, contents).expect("a leader sends what it can read itself");
-        self.state.applied = index;
-        shards.directory().set_metadata_applied(index.0);
-        shards.metadata_replaced();
+        let run = self.cluster.incarnation();
+        let own_queues: Vec<QueueId> =
+            self.state.homes.iter().filter(|(_, home)| home.run == run).map(|(id, _)| *id).collect();
+        shards.replace_metadata(|| {
+            shards.directory().clear();
+            self.state = decode(&shards, contents).expect("a leader sends what it can read itself");
+            self.state.applied = index;
+            shards.directory().set_metadata_applied(index.0);
+        });
+        for queue in own_queues.into_iter().filter(|queue| !self.state.homes.contains_key(queue)) {
+            let delete = Op::Delete { queue, if_unused: false, if_empty: false, token: None };
+            shards.send_ops(shards.local_shard_of(queue), vec![delete]);
+        }
         self.compaction.replaced(index);
         self.answer_from_afar(index);
         if let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(contents)) {

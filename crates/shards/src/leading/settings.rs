@@ -1,0 +1,58 @@
+//! A leader removes messages only under settings that are known to be current.
+//!
+//! A policy may have been changed while this node was cut off from the metadata leader. A shard that has a queue with a TTL, a length
+//! limit or an expiry therefore serves clients only under the node's metadata lease.
+
+use std::sync::Arc;
+
+use inboxes::{ConnectionHandle, MetadataInput, ReplyTo};
+use queue::{Settings, Token};
+use topology::ConnectionId;
+
+use crate::replica::Replica;
+
+/// What a leader knows about the settings of its queues.
+#[derive(Default)]
+pub(super) struct SettingsState {
+    /// At least one queue has had settings that remove messages.
+    removes_messages: bool,
+    /// The shard must not serve clients in this turn.
+    pub(super) is_stale: bool,
+    /// [`crate::Shards::settings_version`] when the settings were last read.
+    pub(super) version: u64,
+    /// Receives the answer to a request for the lease.
+    lease_request: Option<Arc<ConnectionHandle>>,
+}
+
+impl SettingsState {
+    /// A queue has these settings from now on.
+    pub(super) fn note(&mut self, settings: &Settings) {
+        self.removes_messages |= settings.limits.as_deref().is_some_and(|limits| {
+            limits.message_ttl_ms.is_some()
+                || limits.expires_ms.or(limits.max_length).or(limits.max_length_bytes).is_some()
+        });
+    }
+}
+
+impl Replica {
+    /// Begins a turn of the leader: checks the lease, and applies policies that have changed.
+    pub(crate) fn refresh_settings(&mut self) {
+        let Some(state) = self.leading.as_mut().map(|leading| &mut leading.settings) else { return };
+        let is_granted = state.lease_request.take_if(|handle| !handle.mailbox.is_empty()).is_some();
+        // Checked before the version: the lease covers the changes that were applied before it began.
+        let mut is_current = is_granted || (state.removes_messages && self.cluster.is_up_to_date());
+        let version = self.shards.settings_version();
+        if std::mem::replace(&mut state.version, version) != version {
+            for (queue, settings) in self.shards.queues_of_shard(self.index).1 {
+                state.note(&settings);
+                self.shard.reconfigure(queue, settings);
+            }
+        }
+        is_current |= !state.removes_messages;
+        state.is_stale = !is_current;
+        if state.is_stale && state.lease_request.is_none() {
+            let handle = Arc::clone(state.lease_request.insert(ConnectionHandle::new(ConnectionId(0))));
+            self.cluster.metadata().send(MetadataInput::CatchUp(ReplyTo { handle, token: Token(0) }));
+        }
+    }
+}
