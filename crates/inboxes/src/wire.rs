@@ -16,7 +16,7 @@ mod tests;
 mod version_1;
 
 use bytes::Bytes;
-use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
+use queue::{Batch, ConsumerId, ConsumerSpec, Holding, Message, Op, QueueId};
 use topology::ExchangeState as ExchangeStates;
 
 use self::events::{put_event, read_event};
@@ -45,7 +45,11 @@ pub enum Request {
         run: u64,
         /// The consumers of its clients, and what they hold.
         holdings: Vec<Holding>,
+        /// The credit of those consumers that are AMQP 1.0 links. Empty for a leader that does not enforce credit.
+        credits: Vec<(ConsumerId, u32)>,
     },
+    /// A consumer takes this many deliveries in the session, counted from the first credit that the leader was told. Wraps around.
+    Credit { consumer: ConsumerId, limit: u32 },
     /// Ops of a connection. The batch has the forwarder's number, and the connection's own stays there.
     Batch(Batch),
     /// A connection is gone, and has given back what it held.
@@ -315,9 +319,21 @@ fn read_memories(input: &mut Reader<'_>) -> Read<ExchangeStates> {
 
 fn put_request(out: &mut Writer, request: &Request) {
     match request {
-        Request::Hello { run, holdings } => {
-            out.byte(1);
+        Request::Credit { consumer, limit } => {
+            out.byte(6);
+            out.consumer(*consumer);
+            out.number(u64::from(*limit));
+        }
+        Request::Hello { run, holdings, credits } => {
+            out.byte(if credits.is_empty() { 1 } else { 5 });
             out.number(*run);
+            if !credits.is_empty() {
+                out.number(credits.len() as u64);
+            }
+            for (consumer, limit) in credits {
+                out.consumer(*consumer);
+                out.number(u64::from(*limit));
+            }
             for Holding { queue, consumer, spec, arrival, held } in holdings {
                 out.number(queue.0);
                 out.consumer(*consumer);
@@ -347,19 +363,24 @@ fn put_request(out: &mut Writer, request: &Request) {
 
 fn read_request(input: &mut Reader<'_>) -> Read<Request> {
     Some(match input.byte()? {
-        1 => {
+        kind @ (1 | 5) => {
             let run = input.number()?;
+            let mut credits = Vec::new();
+            for _ in 0..if kind == 5 { input.number()? } else { 0 } {
+                credits.push((input.consumer()?, input.as_()?));
+            }
             let mut holdings = Vec::new();
             while !input.rest.is_empty() {
                 let (queue, consumer, arrival) = (QueueId(input.number()?), input.consumer()?, input.number()?);
                 let spec = if input.flag()? { Some(read_spec(input)?) } else { None };
                 holdings.push(Holding { queue, consumer, spec, arrival, held: input.intervals()? });
             }
-            Request::Hello { run, holdings }
+            Request::Hello { run, holdings, credits }
         }
         2 => Request::Batch(read_batch(input)?),
         3 => Request::Ended { connection: input.number()? },
         4 => Request::Taken { connection: input.number()?, bytes: input.number()? },
+        6 => Request::Credit { consumer: input.consumer()?, limit: input.as_()? },
         _ => return None,
     })
 }

@@ -145,7 +145,7 @@ pub(crate) fn take(
     peers: &mut ShardConnections,
     effects: &mut Vec<Effect>,
 ) -> Option<ForwardedBatch> {
-    if let Request::Hello { run, holdings } = request {
+    if let Request::Hello { run, holdings, credits } = request {
         tracing::debug!(?from, session, holdings = holdings.len(), "guest");
         let forwarder = peers.forwarders.0.entry(from).or_default();
         if forwarder.run == run && session < forwarder.session {
@@ -167,8 +167,14 @@ pub(crate) fn take(
         // Answers of this leader may have been lost.
         let known = before.intersection(&named).copied().collect();
         shard.forget_unnamed(&known, &holdings);
+        for &connection in &named {
+            register(peers, from, connection);
+            peers.forget_credits(connection);
+        }
+        for (consumer, limit) in credits {
+            peers.set_credit(consumer, limit);
+        }
         for holding in holdings {
-            register(peers, from, holding.consumer.connection);
             peers.consumes(holding.consumer, holding.queue);
             if !shard.adopt(&holding, peers) && holding.spec.is_some() {
                 // Its queue went while nobody was told.
@@ -193,6 +199,10 @@ pub(crate) fn take(
                 }
             }
             return Some(ForwardedBatch { from, run, batch });
+        }
+        Request::Credit { consumer, limit } => {
+            register(peers, from, consumer.connection);
+            peers.set_credit(consumer, limit);
         }
         Request::Ended { connection } => {
             if let Some(forwarder) = peers.forwarders.0.get_mut(&from) {
@@ -235,7 +245,7 @@ mod tests {
     #[test]
     fn what_a_full_queue_refused_is_refused_again_when_the_news_was_lost() {
         let from = MemberId::from_raw(7).expect("not zero");
-        let hello = |session| (session, Request::Hello { run: 1, holdings: Vec::new() });
+        let hello = |session| (session, Request::Hello { run: 1, holdings: Vec::new(), credits: Vec::new() });
         let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
         let mut says = |peers: &mut ShardConnections, (session, request)| {
             take(from, session, request, &mut shard, peers, &mut effects)
@@ -259,7 +269,7 @@ mod tests {
         let from = MemberId::from_raw(7).expect("not zero");
         let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
         for run in [1, 2] {
-            let hello = Request::Hello { run, holdings: Vec::new() };
+            let hello = Request::Hello { run, holdings: Vec::new(), credits: Vec::new() };
             assert!(take(from, 1, hello, &mut shard, &mut peers, &mut effects).is_none());
             let batch = Batch { connection: run, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
             let batch = take(from, 1, Request::Batch(batch), &mut shard, &mut peers, &mut effects).expect("a batch");

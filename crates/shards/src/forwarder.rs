@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::MemberId;
-use inboxes::{ConnectionHandle, Connections, Event, NodeMessage, Request, Share, encode_batch};
+use inboxes::{ConnectionHandle, Connections, Event, FeatureLevel, Limit, NodeMessage, Request, Share, encode_batch};
 use queue::{
     Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Sequence,
     Token,
@@ -21,6 +21,7 @@ use queue::{
 use replication::Cluster;
 use rustc_hash::FxHashMap;
 
+use crate::link_credits::LinkCredits;
 use crate::shard_connections::ShardConnections;
 
 /// The leader hears of bytes that a socket has taken when they are so many: it holds deliveries back at four times that.
@@ -93,6 +94,7 @@ pub(crate) struct Forwarder {
     beyond: BTreeMap<ConsumerId, VecDeque<Delivery>>,
     /// Who got one of these last.
     served: ConsumerId,
+    credits: LinkCredits,
 }
 
 impl Forwarder {
@@ -113,6 +115,7 @@ impl Forwarder {
             leaving: BTreeSet::new(),
             taken: FxHashMap::default(),
             beyond: BTreeMap::new(),
+            credits: LinkCredits::default(),
             served: ConsumerId { connection: 0, local: 0 },
         }
     }
@@ -202,6 +205,7 @@ impl Forwarder {
 
     /// A consumer is gone from its queue. Until then the next leader is told of it: a queue may go with it.
     fn detached(&mut self, consumer: ConsumerId, queue: QueueId, requeue: bool) {
+        self.credits.remove(consumer);
         if requeue {
             self.leaving.remove(&(consumer, queue));
         }
@@ -227,7 +231,14 @@ impl Forwarder {
         self.forget_returns();
         self.withdraw_abandoned(peers);
         let Some(leader) = leader else { return };
-        let hello = Request::Hello { run: self.cluster.incarnation(), holdings: self.holdings() };
+        let mut links = self.credits.begin_session();
+        let holdings = self.holdings();
+        // The others are not attached yet. Their credit is sent with their `Op::Attach`.
+        let attached: BTreeSet<ConsumerId> = holdings.iter().map(|holding| holding.consumer).collect();
+        links.retain(|consumer| attached.contains(consumer));
+        links.sort_unstable();
+        let credits = links.into_iter().filter_map(|it| Some((it, self.credit_limit(leader, it)?))).collect();
+        let hello = Request::Hello { run: self.cluster.incarnation(), holdings, credits };
         self.say(leader, hello);
         let mut ended = BTreeSet::new();
         for kept in std::mem::take(&mut self.kept) {
@@ -318,9 +329,30 @@ impl Forwarder {
         let PendingBatch { number, batch } = kept;
         self.unseen = self.unseen.max(number + 1);
         self.track(batch);
+        for op in &batch.ops {
+            if let Op::Attach { consumer, .. } | Op::Resume { consumer, .. } = *op
+                && let Some(limit) = self.credit_limit(leader, consumer)
+            {
+                self.say(leader, Request::Credit { consumer, limit });
+            }
+        }
         let wanted = |op: &Op| self.is_open(*number, batch.connection, op);
         let parts: Vec<Bytes> = encode_batch(self.address, self.session, *number, batch, wanted);
         self.cluster.tell(leader, parts);
+    }
+
+    /// A consumer of this node has a limit beside its prefetch.
+    pub(crate) fn limit(&mut self, consumer: ConsumerId, share: Share, peers: &mut ShardConnections) {
+        if let Limit::Link(credit) = &share.limit {
+            self.credits.add(consumer, Arc::clone(credit));
+        }
+        peers.limit(consumer, share);
+    }
+
+    /// The credit to tell the leader, if the consumer is an AMQP 1.0 link and the leader enforces credit.
+    fn credit_limit(&mut self, leader: MemberId, consumer: ConsumerId) -> Option<u32> {
+        let waiting = self.beyond.get(&consumer).map_or(0, VecDeque::len);
+        self.cluster.peer_supports(leader, FeatureLevel::NEGOTIATED).then(|| self.credits.limit(consumer, waiting))?
     }
 
     fn say(&self, leader: MemberId, request: Request) {
@@ -331,6 +363,7 @@ impl Forwarder {
     /// A connection is gone; its batches were taken in before.
     pub(crate) fn end(&mut self, connection: u64) {
         self.taken.remove(&connection);
+        self.credits.remove_connection(connection);
         self.beyond.retain(|consumer, _| consumer.connection != connection);
         if let Some(leader) = self.leader {
             self.say(leader, Request::Ended { connection });
@@ -429,6 +462,7 @@ impl Forwarder {
                     }
                 }
                 Event::Deliver(delivery) => {
+                    self.credits.count(delivery.consumer);
                     self.deliver(delivery, peers);
                     delivered.insert(connection);
                 }

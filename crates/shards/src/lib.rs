@@ -20,6 +20,7 @@ mod inline;
 mod keeper;
 mod leading;
 mod letters;
+mod link_credits;
 mod local_shard;
 mod places;
 mod queue_settings;

@@ -78,7 +78,7 @@ impl RemoteTransientQueues {
             }
             ShardInput::Register(handle) => self.peers.register(handle),
             ShardInput::Unregister(connection) => self.end(connection),
-            ShardInput::Limit(consumer, share) => self.peers.limit(consumer, share),
+            ShardInput::Limit(consumer, share) => self.forwarder.limit(consumer, share, &mut self.peers),
             ShardInput::FromLeader { from, session, events } => {
                 self.forwarder.hear(from, session, events, &mut self.peers);
             }

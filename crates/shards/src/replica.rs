@@ -209,7 +209,7 @@ impl Replica {
             }
             ShardInput::Register(handle) => self.peers.register(handle),
             ShardInput::Unregister(connection) => self.end(connection),
-            ShardInput::Limit(consumer, share) => self.peers.limit(consumer, share),
+            ShardInput::Limit(consumer, share) => self.forwarder.limit(consumer, share, &mut self.peers),
             ShardInput::Group(event) => self.group_event(event),
             ShardInput::Forwarded { .. } => self.take_forwarded(input),
             ShardInput::FromLeader { from, session, events } => {
@@ -288,8 +288,8 @@ impl Replica {
             self.serve_own();
         } else {
             self.unsent = self.forwarder.send_from(self.unsent);
-            self.forwarder.end(connection);
         }
+        self.forwarder.end(connection);
         self.dispatch();
         self.peers.unregister(connection);
     }

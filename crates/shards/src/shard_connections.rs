@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use cluster::MemberId;
 use durable::Reader;
-use inboxes::{ConnectionHandle, Event, Share};
+use inboxes::{ConnectionHandle, Event, Limit, Share};
 use queue::{Admission, Chunk, ConsumerId, Effect, Op, Paged, QueueId};
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
@@ -156,6 +156,24 @@ impl ShardConnections {
     pub(crate) fn limit(&mut self, consumer: ConsumerId, share: Share) {
         if let Some(peer) = self.connections.get_mut(&consumer.connection) {
             peer.shares.insert(consumer.local, share);
+        }
+    }
+
+    /// An AMQP 1.0 link on another node takes this many deliveries in its node's session.
+    pub(crate) fn set_credit(&mut self, consumer: ConsumerId, limit: u32) {
+        let Some(peer) = self.connections.get_mut(&consumer.connection).filter(|peer| peer.away.is_some()) else {
+            return;
+        };
+        let new_link = || Share { limit: Limit::Link(Arc::default()), no_ack: false };
+        if let Limit::Link(credit) = &peer.shares.entry(consumer.local).or_insert_with(new_link).limit {
+            credit.set_limit(limit);
+        }
+    }
+
+    /// The node of a connection begins a session, in which the credit of its links is counted from zero.
+    pub(crate) fn forget_credits(&mut self, connection: u64) {
+        if let Some(peer) = self.connections.get_mut(&connection).filter(|peer| peer.away.is_some()) {
+            peer.shares.clear();
         }
     }
 

@@ -107,6 +107,8 @@ impl Session {
         if is_draining && !is_coming {
             let given_up = credit.give_up();
             self.conversation(number).talk.give_up(handle, given_up);
+            // A leader on another node learns the credit from this op.
+            self.resume_link(local);
         }
         // Of what was handed out before that some may be on its way.
         let is_behind = is_draining && self.conversation(number).talk.credit(handle) > 0 && now < drain.until;
