@@ -62,7 +62,6 @@ impl Machine {
         }
         let is_new = holding.spec.is_some() && !self.consumers.contains(id);
         if let Some(spec) = holding.spec.filter(|_| is_new) {
-            // A consumer that was let in once is not asked again, exclusive or not.
             self.consumers.take_over(id, spec, holding.arrival);
         }
         let claimed: BTreeSet<Sequence> = holding.held.iter().collect();
@@ -91,16 +90,24 @@ impl Shard {
         queues.into_iter().flat_map(|queue| self.queue_mut(queue).expect("just listed").holdings()).collect()
     }
 
-    /// Takes a consumer over. Messages that it holds and that are on disk only are brought back. `false`: there is no such queue.
+    /// Takes a consumer over, and reads the messages that it holds back from disk. Returns `false` if the consumer has to be cancelled:
+    /// the queue does not exist, or an exclusive consumer would have to share it. The client can still settle what it holds.
     pub fn adopt<A: Admission>(&mut self, holding: &Holding, admission: &mut A) -> bool {
         self.bring_back(holding.queue, &holding.held, admission);
         let Some(machine) = self.queue_mut(holding.queue) else { return false };
-        machine.adopt(holding);
+        let consumers = &machine.consumers;
+        let conflicts = |spec: ConsumerSpec| consumers.has_exclusive() || (spec.exclusive && consumers.len() > 0);
+        let is_refused = !consumers.contains(holding.consumer) && holding.spec.is_some_and(conflicts);
+        if is_refused {
+            machine.adopt(&Holding { spec: None, ..holding.clone() });
+        } else {
+            machine.adopt(holding);
+        }
         if holding.spec.is_some() {
             self.used(holding.queue);
         }
         self.look_at(holding.queue);
-        true
+        !is_refused
     }
 
     /// The node of these connections has said all that they hold. What else is out with them here never reached them, and is ready again, without

@@ -467,7 +467,12 @@ impl Forwarder {
                     delivered.insert(connection);
                 }
                 Event::Cancelled { consumer } => {
-                    self.held.retain(|(id, _), _| *id != ConsumerId { connection, local: consumer });
+                    let id = ConsumerId { connection, local: consumer };
+                    // What it holds stays with its channel.
+                    for (_, held) in self.held.range_mut((id, QueueId(0))..=(id, QueueId(u64::MAX))) {
+                        held.spec = None;
+                    }
+                    self.held.retain(|(holder, _), held| *holder != id || !held.sequences.is_empty());
                     peers.send(connection, Event::Cancelled { consumer });
                 }
                 Event::Activity { .. } => peers.send(connection, event),
