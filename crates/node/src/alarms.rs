@@ -240,6 +240,8 @@ impl Alarms {
 /// Raises and clears the alarms.
 pub(crate) async fn watch(alarms: Arc<Alarms>) {
     loop {
+        // The clock has to be read regularly to tell a lasting step of the system clock from a brief one.
+        runtime::clock::now_ms();
         tokio::time::sleep(alarms.check()).await;
     }
 }

@@ -1,8 +1,8 @@
-//! The time that queues are given: milliseconds since 1970, which never go back while the node runs.
+//! The time that queues use: milliseconds since 1970, which never go back while the node runs.
 //!
-//! It follows the system's clock forwards: what NTP corrects after the start, and the hours that a machine slept, have passed for messages, too.
-//! When the system's clock is set back, time goes on from where it was. Messages that were given a time by a clock that was ahead are looked
-//! after where queues begin (`queue::Machine`).
+//! It advances with the monotonic clock and follows the system clock forwards, so that an NTP correction after the start, or the
+//! hours that a machine was suspended, also pass for messages. A large step is followed only after it has lasted for a while: time
+//! cannot go back, so following a clock that is briefly wrong would expire messages for good.
 
 use std::pin::Pin;
 use std::sync::OnceLock;
@@ -15,8 +15,12 @@ use crate::simulated;
 
 /// Counts on when the system's clock is set back.
 static START: OnceLock<Instant> = OnceLock::new();
-/// What the system's clock was ahead of that at most, in milliseconds.
-static AHEAD_MS: AtomicU64 = AtomicU64::new(0);
+static OFFSET: Offset = Offset::new();
+
+/// A forward step of at most this size is followed at once. It is drift, or a small correction.
+const SMALL_STEP_MS: u64 = 1000;
+/// A larger step is followed after the system clock has kept it for this long.
+const STEP_DELAY_MS: u64 = 10_000;
 
 /// So often a task that waits for a time looks at the clock: a machine that slept does not wake those who count seconds.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,16 +32,36 @@ pub fn now_ms() -> u64 {
     }
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let elapsed_ms = millis(START.get_or_init(Instant::now).elapsed());
-    follow(&AHEAD_MS, elapsed_ms, millis(since))
+    OFFSET.follow(elapsed_ms, millis(since))
 }
 
-/// The later of the system's time and the one that was counted on from the latest before.
-fn follow(ahead_ms: &AtomicU64, elapsed_ms: u64, system_ms: u64) -> u64 {
-    let ahead = system_ms.saturating_sub(elapsed_ms);
-    // Most of the time nothing has changed, and nothing is written.
-    let known = ahead_ms.load(Ordering::Relaxed);
-    let latest = if ahead > known { ahead_ms.fetch_max(ahead, Ordering::Relaxed).max(ahead) } else { known };
-    elapsed_ms.saturating_add(latest)
+/// The difference between this clock and the monotonic clock.
+struct Offset {
+    /// Zero until the system clock is first read.
+    ms: AtomicU64,
+    /// The monotonic time at which a large step was first seen; zero if there is none.
+    stepped_at_ms: AtomicU64,
+}
+
+impl Offset {
+    const fn new() -> Self {
+        Self { ms: AtomicU64::new(0), stepped_at_ms: AtomicU64::new(0) }
+    }
+
+    /// The time, given the monotonic and the system clock. Writes nothing while the two agree.
+    fn follow(&self, elapsed_ms: u64, system_ms: u64) -> u64 {
+        let (seen, mut offset) = (system_ms.saturating_sub(elapsed_ms), self.ms.load(Ordering::Relaxed));
+        let stepped_at_ms = self.stepped_at_ms.load(Ordering::Relaxed);
+        let is_step = offset != 0 && seen > offset + SMALL_STEP_MS;
+        if is_step != (stepped_at_ms != 0) {
+            self.stepped_at_ms.store(if is_step { elapsed_ms.max(1) } else { 0 }, Ordering::Relaxed);
+        }
+        let has_lasted = stepped_at_ms != 0 && elapsed_ms >= stepped_at_ms + STEP_DELAY_MS;
+        if seen > offset && (!is_step || has_lasted) {
+            offset = self.ms.fetch_max(seen, Ordering::Relaxed).max(seen);
+        }
+        elapsed_ms.saturating_add(offset)
+    }
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -70,14 +94,25 @@ impl Timer {
 mod tests {
     use super::*;
 
-    /// The node started before NTP had set the clock: messages with an hour to live died at the next restart, a day older than they were.
+    const DAY_MS: u64 = 86_400_000;
+
     #[test]
-    fn time_follows_the_system_forwards_and_never_goes_back() {
-        let ahead = AtomicU64::new(0);
-        assert_eq!(follow(&ahead, 0, 1_000_000), 1_000_000);
-        assert_eq!(follow(&ahead, 5, 1_000_005), 1_000_005);
-        assert_eq!(follow(&ahead, 10, 87_400_010), 87_400_010, "the clock is put right");
-        assert_eq!(follow(&ahead, 20, 1_000_020), 87_400_020, "it is set back, and time goes on");
-        assert_eq!(follow(&ahead, 30, 87_400_031), 87_400_031);
+    fn a_lasting_step_forwards_is_followed_and_time_never_goes_back() {
+        let offset = Offset::new();
+        assert_eq!(offset.follow(0, 1_000_000), 1_000_000);
+        assert_eq!(offset.follow(5, 1_000_009), 1_000_009, "a small correction");
+        assert_eq!(offset.follow(10, DAY_MS + 1_000_010), 1_000_014);
+        let later = 10 + STEP_DELAY_MS;
+        assert_eq!(offset.follow(later, DAY_MS + 1_000_000 + later), DAY_MS + 1_000_000 + later);
+        assert_eq!(offset.follow(later + 10, 1_000_000), DAY_MS + 1_000_010 + later, "the clock is set back");
+    }
+
+    #[test]
+    fn a_clock_that_is_wrong_for_two_seconds_has_no_effect() {
+        let offset = Offset::new();
+        for elapsed in (0..60_000).step_by(500) {
+            let error = if elapsed % 20_000 >= 18_000 { DAY_MS } else { 0 };
+            assert_eq!(offset.follow(elapsed, 1_000_000 + elapsed + error), 1_000_000 + elapsed);
+        }
     }
 }
