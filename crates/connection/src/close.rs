@@ -96,7 +96,7 @@ impl Session {
         channel.confirms = None;
         // A rejection names its publish by the channel number, so the number cannot be reused within the turn.
         if is_detaching || !settled_in.is_empty() || self.confirming.contains(&number) {
-            self.await_settled(&settled_in);
+            self.await_commits(&settled_in);
             self.close_after_turn(number, None);
         } else {
             self.finish_close(number, None);
@@ -121,9 +121,9 @@ impl Session {
         }
     }
 
-    /// Makes this turn's batches urgent, with one for each of these shards: they are done when all that was settled before is on
+    /// Makes this turn's batches urgent, with one for each of these shards: they are done when all that was published or settled before is on
     /// disk.
-    fn await_settled(&mut self, shards: &[u32]) {
+    pub(crate) fn await_commits(&mut self, shards: &[u32]) {
         let consumer = ConsumerId { connection: self.handle.id.0, local: 0 };
         for &shard in shards {
             // It settles nothing: what counts is its place behind what did.
@@ -150,7 +150,7 @@ impl Session {
             self.send_connection_close_ok();
         } else {
             let settled_in: Vec<u32> = settled_in.into_iter().collect();
-            self.await_settled(&settled_in);
+            self.await_commits(&settled_in);
             self.closing = Some(self.turns.current());
         }
         self.phase = Phase::Lingering { until: self.close_deadline() };

@@ -10,7 +10,7 @@ use inboxes::ReplyKey;
 use metadata::Counted;
 use shards::{PUBLISH_NUMBER_BITS, Record, Route, Versions, sender_selected, split_envelope, without_bcc};
 use topology::auth::Tag;
-use topology::{Claim, ExchangeKind, MessageHeaders, QueueRecord, Remembered};
+use topology::{Claim, Duplicate, ExchangeKind, MessageHeaders, QueueRecord, Remembered};
 
 use crate::channel::Fault;
 use crate::confirms::Confirms;
@@ -32,15 +32,15 @@ pub(crate) struct Destinations {
     pub(crate) queues: Vec<Arc<QueueRecord>>,
     /// Keys that deduplicating exchanges have recorded for the message.
     pub(crate) claims: Vec<Claim>,
-    /// A deduplicating exchange dropped the message because of an earlier one that may still be rejected.
-    pub(crate) repeats_unconfirmed: bool,
+    /// A deduplicating exchange dropped the message.
+    pub(crate) duplicate: Option<Duplicate>,
 }
 
 impl Destinations {
     /// Only the queues of a route.
     pub(crate) fn of(route: Arc<Route>) -> Self {
         let (delayed, replies, queues, claims) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        Self { route, delayed, replies, queues, claims, repeats_unconfirmed: false }
+        Self { route, delayed, replies, queues, claims, duplicate: None }
     }
 }
 
@@ -59,7 +59,7 @@ impl Session {
             self.hold_for_commit(number, record, destinations);
             return Ok(());
         }
-        let Destinations { route, delayed, replies, queues, claims, repeats_unconfirmed } = destinations;
+        let Destinations { route, delayed, replies, queues, claims, duplicate } = destinations;
         if route.may_refuse {
             self.note_route(number, &route);
         }
@@ -81,14 +81,26 @@ impl Session {
         } else if !is_delayed && !is_replied {
             self.unroutable(number, &record);
         }
-        if repeats_unconfirmed && let Some(confirms) = &self.open(number).confirms {
+        match (duplicate, &self.open(number).confirms) {
             // The publisher has to send it again in case the earlier message is rejected.
-            let publish = name_of(number, confirms);
-            self.turns.refuse(publish);
+            (Some(Duplicate::OfRejectable), Some(confirms)) => {
+                let publish = name_of(number, confirms);
+                self.turns.refuse(publish);
+            }
+            (Some(Duplicate::OfAccepted), Some(_)) => self.await_earlier_publishes(),
+            _ => {}
         }
         self.open(number).tally.routed(&route);
         self.count_routed(number, route.copies);
         Ok(())
+    }
+
+    /// Makes this turn wait until all messages that this node has sent to durable queues are committed. The confirm of a duplicate
+    /// stands for the earlier message, which may belong to any connection.
+    pub(crate) fn await_earlier_publishes(&mut self) {
+        let shards = self.node.shards();
+        let durable: Vec<u32> = (shards.durable_shard(0)..shards.first_remote_shard()).collect();
+        self.await_commits(&durable);
     }
 
     /// Keeps the deduplication keys of a message until its turn is done. `publish` identifies the message in rejections.
@@ -209,7 +221,7 @@ impl Session {
             replies,
             queues: if needs_queues { self.route_set.as_slice().to_vec() } else { Vec::new() },
             claims: self.route_set.take_claims(),
-            repeats_unconfirmed: self.route_set.take_repeats_unconfirmed(),
+            duplicate: self.route_set.duplicate(),
         })
     }
 

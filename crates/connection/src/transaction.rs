@@ -26,6 +26,8 @@ use crate::unacked::Unacked;
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     publishes: Vec<HeldPublish>,
+    /// A deduplicating exchange dropped one of the publishes.
+    has_duplicate: bool,
     pub(crate) settled: Vec<(Outcome, Vec<Unacked>)>,
 }
 
@@ -81,6 +83,7 @@ impl Session {
 
     /// Adds a message to the channel's transaction.
     pub(crate) fn hold_for_commit(&mut self, number: u16, record: Record, mut destinations: Destinations) {
+        self.open(number).transaction.get_or_insert_default().has_duplicate |= destinations.duplicate.is_some();
         let delayed = std::mem::take(&mut destinations.delayed);
         let mandatory = self.open(number).incoming.mandatory && delayed.is_empty();
         let hold = |record: Record, destinations: Destinations, mandatory: bool| {
@@ -108,8 +111,12 @@ impl Session {
 
     /// `tx.commit`.
     pub(crate) fn tx_commit(&mut self, number: u16) -> Result<(), Fault> {
-        let publishes = std::mem::take(&mut self.transaction(number, MethodId::TX_COMMIT)?.publishes);
-        let mut is_enqueued = false;
+        let transaction = self.transaction(number, MethodId::TX_COMMIT)?;
+        let publishes = std::mem::take(&mut transaction.publishes);
+        let mut is_enqueued = std::mem::take(&mut transaction.has_duplicate);
+        if is_enqueued {
+            self.await_earlier_publishes();
+        }
         for (place, publish) in (1..).zip(publishes) {
             is_enqueued |= self.commit_publish(number, place, publish);
         }

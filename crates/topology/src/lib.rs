@@ -73,7 +73,7 @@ pub use self::headers::{HeaderSource, HeaderValue, MessageHeaders, NoHeaders};
 pub use self::history::{History, Remembered};
 pub use self::queue_record::{Declared, QueueDeclare, QueueKind, QueueRecord};
 pub use self::queue_settings::{DeadLetterStrategy, QueueSettings, StreamSettings};
-pub use self::route::RouteSet;
+pub use self::route::{Duplicate, RouteSet};
 
 /// Says how late it is, in milliseconds since 1970.
 pub type Clock = fn() -> u64;

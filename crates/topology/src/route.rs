@@ -18,6 +18,15 @@ use super::routing_table::Scratch;
 use super::unique_list::UniqueList;
 use super::{ExchangeKind, Topology, method};
 
+/// What is known of the earlier message because of which a deduplicating exchange dropped another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Duplicate {
+    /// No queue rejects it, but it may not be on disk yet.
+    OfAccepted,
+    /// A queue may still reject it.
+    OfRejectable,
+}
+
 /// The queues that a message goes to, each once. Belongs to one caller and is used again and again, so that routing does
 /// not allocate.
 #[derive(Debug)]
@@ -41,8 +50,8 @@ pub(super) struct Found {
     delays: Vec<Delay>,
     /// Keys that it brought.
     claims: Vec<Claim>,
-    /// It has the key of one that a queue may still refuse.
-    repeats_unconfirmed: bool,
+    /// An exchange dropped it as a duplicate.
+    duplicate: Option<Duplicate>,
 }
 
 impl Found {
@@ -53,7 +62,8 @@ impl Found {
             Sight::New(claim) => self.claims.push(claim),
             Sight::Unknown => {}
             Sight::Duplicate { is_unconfirmed } => {
-                self.repeats_unconfirmed |= is_unconfirmed;
+                let duplicate = if is_unconfirmed { Duplicate::OfRejectable } else { Duplicate::OfAccepted };
+                self.duplicate = self.duplicate.max(Some(duplicate));
                 return false;
             }
         }
@@ -88,7 +98,7 @@ impl RouteSet {
         self.found.histories.clear();
         self.found.delays.clear();
         self.found.claims.clear();
-        self.found.repeats_unconfirmed = false;
+        self.found.duplicate = None;
     }
 
     /// Whether another message with the same routing keys may go elsewhere: then the route is good for this one only.
@@ -104,10 +114,10 @@ impl RouteSet {
         std::mem::take(&mut self.found.claims)
     }
 
-    /// Whether an exchange dropped the message because of another one, which a queue may still refuse. True once per message.
+    /// Whether an exchange dropped the message as a duplicate.
     #[inline]
-    pub fn take_repeats_unconfirmed(&mut self) -> bool {
-        std::mem::take(&mut self.found.repeats_unconfirmed)
+    pub fn duplicate(&self) -> Option<Duplicate> {
+        self.found.duplicate
     }
 
     /// Where the message is to wait. What is beyond such an exchange is not among the queues.
