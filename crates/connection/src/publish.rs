@@ -75,9 +75,10 @@ impl Session {
             self.staging.enqueue_record(&route, record, 0, self.node.shards().memory());
         }
         if !route.shards.is_empty() {
-            let publish = self.publish_name(&route, number);
-            self.keep_claims(claims, &route, publish);
-            self.staging.enqueue_record(&route, record, publish, self.node.shards().memory());
+            let publish = self.open(number).confirms.as_ref().map(|confirms| name_of(number, confirms));
+            self.keep_claims(claims, &route, publish.unwrap_or(0));
+            let name = publish.map_or(0, |publish| route.name(self.node.shards(), publish));
+            self.staging.enqueue_record(&route, record, name, self.node.shards().memory());
         } else if !is_delayed && !is_replied {
             self.unroutable(number, &record);
         }
@@ -157,15 +158,6 @@ impl Session {
         if self.confirming.last() != Some(&number) && !self.confirming.contains(&number) {
             self.confirming.push(number);
         }
-    }
-
-    /// Identifies the current publish in rejections, by its channel and sequence number. 0 means that rejections are not reported.
-    fn publish_name(&self, route: &Route, number: u16) -> u64 {
-        if !route.reports_rejections(self.node.shards()) {
-            return 0;
-        }
-        let confirms = self.channels.get(&number).and_then(|channel| channel.confirms.as_ref());
-        confirms.map_or(0, |confirms| name_of(number, confirms))
     }
 
     // ---- routing ----------------------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ impl Session {
             return 0;
         };
         let (mut rest, mut messages) = (input, 0);
-        let mut last: Option<(&[u8], &Arc<Route>, bool)> = None;
+        let mut last: Option<(&[u8], &Arc<Route>)> = None;
         while publish.channel == number
             && publish.body.len() as u64 <= largest_bytes
             && is_passed_on(publish.properties)
@@ -48,10 +48,10 @@ impl Session {
                 // The cache has only envelopes that were decoded, and that the user may publish with.
                 let Some(route) = self.routes.get(envelope, versions).filter(|route| route.is_plain()) else { break };
                 channel.tally.publishes(envelope);
-                last = Some((envelope, route, route.reports_rejections(self.node.shards())));
+                last = Some((envelope, route));
             }
-            let Some((_, route, is_named)) = last else { break };
-            let name = channel.confirms.as_ref().filter(|_| is_named).map_or(0, |confirms| name_of(number, confirms));
+            let Some((_, route)) = last else { break };
+            let name = channel.confirms.as_ref().map_or(0, |it| route.name(self.node.shards(), name_of(number, it)));
             self.staging.enqueue_parts(route, envelope, publish.properties.raw(), publish.body, name);
             self.sizes.count(publish.body.len() as u64);
             channel.tally.of_publish(Counted::Publish, 1);

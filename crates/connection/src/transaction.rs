@@ -175,9 +175,9 @@ impl Session {
         let tally = &mut self.open(number).tally;
         tally.publishes(envelope);
         tally.routed(&current);
-        let is_named = current.reports_rejections(self.node.shards());
-        let name = if is_named { u64::from(number) << PUBLISH_NUMBER_BITS | place } else { 0 };
-        self.keep_claims(claims, &current, name);
+        let publish = u64::from(number) << PUBLISH_NUMBER_BITS | place;
+        self.keep_claims(claims, &current, publish);
+        let name = current.name(self.node.shards(), publish);
         self.staging.enqueue_shared(&current, &message, envelope_bytes, properties_bytes, name);
         true
     }

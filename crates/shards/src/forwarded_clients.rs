@@ -9,6 +9,7 @@ use replication::Cluster;
 use rustc_hash::FxHashMap;
 
 use crate::shard_connections::ShardConnections;
+use crate::turns::fails_with_lost_queue;
 
 /// So many refusals are remembered of each forwarder: more than can be on their way, and a megabyte at most.
 const MAX_REFUSED: usize = 32 * 1024;
@@ -118,7 +119,8 @@ impl ForwardedClients {
     pub(crate) fn refuse_lost(&mut self, batch: &ForwardedBatch, is_there: impl Fn(QueueId) -> bool) {
         let ForwardedBatch { from, batch, .. } = batch;
         for op in &batch.ops {
-            if let Op::Enqueue(Enqueue { targets, publish: publish @ 1.., .. }) = op
+            if let Op::Enqueue(Enqueue { targets, publish, .. }) = op
+                && fails_with_lost_queue(*publish)
                 && !targets.as_slice().iter().any(|queue| is_there(*queue))
             {
                 let (number, publish) = (batch.number, *publish);

@@ -586,8 +586,8 @@ impl Forwarder {
         }
     }
 
-    /// What lived at the leader is gone: nobody will answer any more. What was published to there only is refused.
-    pub(crate) fn give_up(&mut self, peers: &mut ShardConnections) {
+    /// Fails all requests and cancels all consumers, because the leader will not answer. `is_failed` says which publishes are nacked.
+    pub(crate) fn give_up(&mut self, is_failed: impl Fn(u64) -> bool, peers: &mut ShardConnections) {
         let asked = std::mem::take(&mut self.asked);
         for PendingBatch { number, batch } in std::mem::take(&mut self.kept) {
             for token in batch.ops.iter().filter_map(token_of) {
@@ -596,7 +596,9 @@ impl Forwarder {
                 }
             }
             for op in &batch.ops {
-                if let Op::Enqueue(Enqueue { publish: publish @ 1.., .. }) = *op {
+                if let Op::Enqueue(Enqueue { publish, .. }) = *op
+                    && is_failed(publish)
+                {
                     let (shard, number) = (self.shard, batch.number);
                     peers.send(batch.connection, Event::Rejected { shard, number, publish });
                 }

@@ -1,16 +1,22 @@
 //! Queues in the memory of another node, as this node's clients reach them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cluster::MemberId;
 use inboxes::ShardInput;
 use queue::Batch;
 use replication::Cluster;
 use runtime::Mailbox;
+use tokio::time::Instant;
 
 use crate::forwarder::{Forwarder, return_unseen};
 use crate::shard_connections::ShardConnections;
 use crate::shards::Shards;
+use crate::turns::fails_with_lost_queue;
+
+/// How long requests wait for an owner node that the cluster can reach but this node cannot. A dead node loses its queues sooner.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The task for one other node.
 pub struct RemoteTransientQueues {
@@ -22,7 +28,8 @@ pub struct RemoteTransientQueues {
     forwarder: Forwarder,
     /// Batches from this number on were not sent.
     unsent: u64,
-    is_linked: bool,
+    /// Since when there has been no connection to the owner node, or when requests last failed for that reason. `None` while connected.
+    unreachable_since: Option<Instant>,
 }
 
 impl RemoteTransientQueues {
@@ -38,7 +45,7 @@ impl RemoteTransientQueues {
             peers: ShardConnections::new(None),
             forwarder,
             unsent: 1,
-            is_linked: false,
+            unreachable_since: Some(Instant::now()),
         }
     }
 
@@ -46,18 +53,39 @@ impl RemoteTransientQueues {
     pub async fn run(mut self) {
         let mut inputs = Vec::new();
         loop {
-            std::future::poll_fn(|context| self.inbox.poll_take(context, &mut inputs)).await;
+            let deadline = self.deadline();
+            let take = std::future::poll_fn(|context| self.inbox.poll_take(context, &mut inputs));
+            match deadline {
+                Some(deadline) => _ = tokio::time::timeout_at(deadline, take).await,
+                None => take.await,
+            }
             for input in inputs.drain(..) {
                 self.take(input);
             }
-            // While the owner node is connected it answers itself, also for queues of its earlier incarnations.
-            if !self.is_linked && self.forwarder.is_in_use() && !self.has_queues() {
-                self.forwarder.give_up(&mut self.peers);
-            }
+            self.fail_unanswerable();
             self.unsent = self.forwarder.send_from(self.unsent);
             self.forwarder.go_on(&mut self.peers);
             self.peers.flush(&self.shards, self.shard);
             tokio::task::yield_now().await;
+        }
+    }
+
+    /// When waiting requests fail; `None` while the owner node is connected or nothing waits.
+    fn deadline(&self) -> Option<Instant> {
+        self.unreachable_since.filter(|_| self.forwarder.is_in_use()).map(|since| since + UNREACHABLE_TIMEOUT)
+    }
+
+    /// Fails requests that the owner node will not answer. While it is connected it answers itself, also for its earlier incarnations.
+    fn fail_unanswerable(&mut self) {
+        let Some(deadline) = self.deadline() else { return };
+        if !self.has_queues() {
+            self.forwarder.give_up(fails_with_lost_queue, &mut self.peers);
+        } else if deadline <= Instant::now() {
+            tracing::warn!(
+                "a node with transient queues is unreachable from this node; failing the requests that wait for it"
+            );
+            self.unreachable_since = Some(Instant::now());
+            self.forwarder.give_up(|publish| publish != 0, &mut self.peers);
         }
     }
 
@@ -83,7 +111,7 @@ impl RemoteTransientQueues {
                 self.forwarder.hear(from, session, events, &mut self.peers);
             }
             ShardInput::Link { member, is_up } if self.cluster.transient_shard_of(member) == self.shard => {
-                self.is_linked = is_up;
+                self.unreachable_since = (!is_up).then(|| self.unreachable_since.unwrap_or_else(Instant::now));
                 if is_up {
                     self.connect(Some(member));
                 }

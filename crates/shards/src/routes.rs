@@ -10,6 +10,7 @@ use rustc_hash::FxHasher;
 use topology::{ExchangeState, History, QueueRecord, Remembered, RouteSet};
 
 use crate::shards::Shards;
+use crate::turns::TOLERATES_LOST_QUEUE;
 
 /// Routes a connection keeps. A publisher rarely uses more exchange and key pairs in turn; RPC replies use one each.
 const CACHED_ROUTES: usize = 16;
@@ -70,13 +71,12 @@ impl Route {
         self.may_refuse || matches!(self.shards.as_slice(), [(shard, _)] if shards.is_elsewhere(*shard))
     }
 
-    /// Whether shards report it to the publisher when they do not accept a message.
-    ///
-    /// Any queue can reject a message, because a policy may take effect between routing and enqueueing. The exception is a fan-out
-    /// that includes transient queues on another node: the loss of that node does not fail the publish for the other queues.
+    /// The name under which shards report that they did not accept a publish. Any queue can reject a message, because a policy may take
+    /// effect between routing and enqueueing.
     #[inline]
-    pub fn reports_rejections(&self, shards: &Shards) -> bool {
-        self.may_fail(shards) || self.shards.last().is_none_or(|(shard, _)| !shards.is_elsewhere(*shard))
+    pub fn name(&self, shards: &Shards, publish: u64) -> u64 {
+        let has_remote = self.shards.last().is_some_and(|(shard, _)| shards.is_elsewhere(*shard));
+        if has_remote && !self.may_fail(shards) { publish | TOLERATES_LOST_QUEUE } else { publish }
     }
 
     /// Groups queues by the shard that owns them.

@@ -4,6 +4,13 @@ use std::collections::VecDeque;
 
 /// A publish is named by its channel above, and its number in, so many bits.
 pub const PUBLISH_NUMBER_BITS: u32 = 48;
+/// Set in the name of a publish that also goes to other shards. It does not fail if its transient queues were lost with their node.
+pub(crate) const TOLERATES_LOST_QUEUE: u64 = 1 << (PUBLISH_NUMBER_BITS - 1);
+
+/// Whether the publisher is told if the transient queues of a publish were lost with their node.
+pub(crate) fn fails_with_lost_queue(publish: u64) -> bool {
+    publish != 0 && publish & TOLERATES_LOST_QUEUE == 0
+}
 
 /// The turns of a connection whose batches are not all done.
 #[derive(Debug, Default)]
@@ -65,7 +72,7 @@ impl Turns {
     pub fn refused(&mut self, shard: u32, number: u64, publish: u64) {
         let has_batch = |turn: &&mut Turn| turn.batches.iter().any(|&(s, n, _)| (s, n) == (shard, number));
         if let Some(turn) = self.open.iter_mut().find(has_batch) {
-            turn.refused.push(publish);
+            turn.refused.push(publish & !TOLERATES_LOST_QUEUE);
         }
     }
 
