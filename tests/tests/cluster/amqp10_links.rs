@@ -2,7 +2,7 @@
 
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{queue_declare, table, text};
-use warrenmq_tests::wire10::{Client, NO, NULL, YES, ZERO, contains, frame, list};
+use warrenmq_tests::wire10::{Client, NO, NULL, YES, ZERO, contains, frame, list, node_at, string};
 use warrenmq_tests::{Wire, With};
 
 const TRANSFER: u8 = 0x14;
@@ -74,4 +74,24 @@ fn what_a_consumer_added_to_a_message_outlives_the_leader_of_its_queue() {
     other.attach_receiver("/queues/q");
     let again = other.next(TRANSFER);
     assert!(contains(&again, "x-why") && contains(&again, "bad"), "{}", again.escape_ascii());
+}
+
+#[test]
+fn a_link_on_another_node_takes_no_more_than_its_credit() {
+    const UNSETTLED: &[u8] = b"\x50\x00";
+    const SETTLED: &[u8] = b"\x50\x01";
+    let cluster = Cluster::start();
+    let mut c = Wire::open(cluster.node(0));
+    for (queue, durable, mode) in [("one", true, SETTLED), ("two", true, UNSETTLED), ("three", false, SETTLED)] {
+        c.call(queue_declare(queue).with(|m| m.durable = durable));
+        (0..100).for_each(|_| _ = c.publish("", queue, "job"));
+        c.has_ready(queue, 100);
+        let mut receiver = Client::begin(cluster.node(1));
+        let (source, target) = (node_at(0x28, &format!("/queues/{queue}")), node_at(0x29, "here"));
+        receiver.send(&frame(0, &list(0x12, &[&string("in"), b"\x52\x01", YES, mode, NULL, &source, &target])));
+        receiver.next(0x12);
+        receiver.give_credit();
+        (0..10).for_each(|_| _ = receiver.next(TRANSFER));
+        assert_eq!(c.ready(queue), 90, "{queue}");
+    }
 }

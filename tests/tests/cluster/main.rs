@@ -18,6 +18,7 @@ mod peer_discovery;
 mod queues_of_clusters;
 mod races;
 mod shovels_of_clusters;
+mod stale_decisions;
 mod streams_of_clusters;
 mod three_nodes;
 mod tls_between_nodes;

@@ -38,6 +38,7 @@ mod logging;
 mod management;
 mod message_actions;
 mod metrics;
+mod pending_work;
 mod priorities;
 mod problems;
 mod proxy_protocol;

@@ -2,15 +2,19 @@
 
 use std::time::Duration;
 
+use amqp::FieldTable;
+use durable::METADATA;
 use durable::moving::{Files, Guard};
-use inboxes::ShardInput;
-use queue::Outcome;
+use inboxes::{MetadataInput, ShardInput};
+use metadata::{Change, ClusterOp, DeclareQueue};
+use queue::{Outcome, QueueId};
 use runtime::simulated;
 use storage::FileNumber;
 
 use super::replicas;
 use super::story::Story;
 use super::trials::group_of;
+use super::world::Process;
 
 /// As long as an entry may take to be committed.
 const COMMIT_MS: u64 = 8;
@@ -104,4 +108,34 @@ fn copies_that_lack_an_uncommitted_settlement_do_not_count_after_the_lead_is_los
     story.pass(STORED_MS);
     assert_ne!(story.roles(place)[0], leader);
     assert_eq!(replicas::of(&story.world.hosts[leader]).queues[&place.id].messages.len(), 3);
+}
+
+/// The leader takes the others for dead before it notices that it has lost the majority.
+#[test]
+fn a_metadata_leader_that_returns_from_a_partition_deletes_no_queues_of_the_majority() {
+    let (mut story, place) = Story::with_one_queue(3);
+    let leads =
+        |host: &usize| story.world.process(*host).and_then(|it| it.cluster.view(METADATA)).is_some_and(|it| it.leading);
+    let leader = (0..3).find(leads).expect("the cluster is healthy");
+    let owner = (leader + 1) % 3;
+    story.world.process(owner).expect("it runs").within(|process| {
+        let (name, arguments) = ("replies".into(), FieldTable::default());
+        let declare = DeclareQueue { id: QueueId(0), shard: 0, name, auto_delete: false, arguments };
+        let op = ClusterOp::DeclareQueue { declare, home: process.cluster.home(), owner: None }.into();
+        let change = Change { vhost: "/".into(), op };
+        process.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
+    });
+    story.pass(2000);
+    let until = story.world.now + 4000;
+    for other in (0..3).filter(|&other| other != leader) {
+        story.world.blocked_until[leader][other] = until;
+        story.world.blocked_until[other][leader] = until;
+        story.cut(leader, other);
+    }
+    story.pass(4000);
+    story.heal(place);
+    story.pass(3000);
+    let has_queue =
+        |it: &Process| it.broker.vhost("/").is_some_and(|vhost| vhost.read().find_queue("replies").is_some());
+    assert!(story.world.processes().all(has_queue));
 }

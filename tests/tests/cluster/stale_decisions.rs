@@ -1,0 +1,125 @@
+//! Decisions and requests that a network partition or a pause has made obsolete must not take effect.
+
+use std::time::Duration;
+
+use amq_protocol::protocol::{basic, confirm, queue};
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::methods::{queue_bind, queue_declare, queue_delete, queue_purge};
+use warrenmq_tests::network::Network;
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+/// How long a reply must not arrive. Shorter than the election timeout.
+const SILENCE: Duration = Duration::from_millis(300);
+
+/// Declares a durable queue, which the node then leads.
+fn declare_on(node: &Node, queue: &str) -> Wire {
+    let mut c = Wire::open(node);
+    c.call(queue_declare(queue).with(|m| m.durable = true));
+    c
+}
+
+fn confirming(node: &Node) -> Wire {
+    let mut c = Wire::open(node);
+    c.call(confirm::Select::default());
+    c
+}
+
+fn fill(c: &mut Wire, queue: &str, messages: u64) {
+    (0..messages).for_each(|_| _ = c.publish("", queue, "order"));
+    c.all_confirmed(1..=messages);
+}
+
+#[test]
+fn a_purge_is_not_answered_without_a_majority() {
+    let cluster = Cluster::start();
+    let mut c = declare_on(cluster.node(0), "orders");
+    fill(&mut confirming(cluster.node(0)), "orders", 10);
+    cluster.node(1).freeze_while(|| {
+        cluster.node(2).freeze_while(|| c.send(queue_purge("orders")).stays_silent(SILENCE));
+    });
+    c.expect::<queue::PurgeOk>();
+    assert_eq!(Wire::open(cluster.node(1)).ready("orders"), 0);
+}
+
+#[test]
+fn a_conditional_delete_on_a_partitioned_leader_is_evaluated_again() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    let mut publisher = confirming(cluster.node(1));
+    let mut cleaner = declare_on(cluster.node(0), "orders");
+    cleaner.ready("orders");
+    // Both directions to the others are cut by the first two commands, well within the leader's lease.
+    (1..3).for_each(|other| network.cut(0, other));
+    cleaner.send(queue_delete("orders").with(|m| m.if_empty = true));
+    network.isolate(0);
+    fill(&mut publisher, "orders", 10);
+    network.mend();
+    cleaner.fails_with(406, "PRECONDITION_FAILED - queue 'orders' in vhost '/' not empty", (50, 40));
+    assert_eq!(cleaner.ready("orders"), 10);
+}
+
+#[test]
+fn commands_that_timed_out_are_not_carried_out_after_the_partition() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    declare_on(cluster.node(0), "orders");
+    cluster.node(0).ctl_ok(&["add_user", "anna", "secret"]);
+    network.isolate(2);
+    eventually("the node has lost its peers", || cluster.status(2).contains("Running Nodes\n\nc\n"));
+    cluster.node(2).ctl_fails(&["delete_queue", "orders", "--timeout", "1"]);
+    cluster.node(2).ctl_fails(&["delete_user", "anna", "--timeout", "1"]);
+    fill(&mut confirming(cluster.node(0)), "orders", 10);
+    network.mend();
+    // Both follow the node's earlier requests.
+    assert_eq!(declare_on(cluster.node(2), "later").ready("orders"), 10);
+    assert!(cluster.node(2).ctl_ok(&["list_users"]).contains("anna"));
+}
+
+#[test]
+fn a_length_limit_that_was_lifted_drops_nothing_on_a_leader_that_missed_the_change() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    // In one of the rounds, `far` leads the metadata.
+    for (owner, far, near) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
+        let queue = format!("orders-{owner}");
+        declare_on(cluster.node(owner), &queue);
+        cluster.node(far).ctl_ok(&["set_policy", "short", &queue, r#"{"max-length":2}"#]);
+        let mut publisher = confirming(cluster.node(near));
+        network.cut(owner, far);
+        network.cut(far, owner);
+        cluster.node(near).ctl_ok(&["clear_policy", "short"]);
+        fill(&mut publisher, &queue, 10);
+        network.mend();
+        cluster.is_whole();
+        assert_eq!(publisher.ready(&queue), 10, "{queue}");
+    }
+}
+
+#[test]
+fn a_connection_is_closed_when_a_pause_has_cost_it_its_exclusive_queue() {
+    let cluster = Cluster::start();
+    let mut owner = Wire::open(cluster.node(1));
+    owner.call(queue_declare("replies").with(|m| m.exclusive = true));
+    cluster.node(1).freeze_while(|| {
+        eventually("the others delete the queue", || {
+            let mut c = Wire::open(cluster.node(0));
+            c.declare_if_free(queue_declare("replies").with(|m| m.exclusive = true))
+        });
+    });
+    assert_eq!(owner.connection_close().reply_code, 320);
+}
+
+#[test]
+fn a_publish_to_a_transient_queue_behind_a_broken_connection_is_answered() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    let mut owner = declare_on(cluster.node(0), "orders");
+    owner.call(queue_declare("watcher"));
+    for queue in ["orders", "watcher"] {
+        owner.call(queue_bind(queue, "amq.fanout", ""));
+    }
+    let mut publisher = confirming(cluster.node(1));
+    network.cut(0, 1);
+    network.cut(1, 0);
+    publisher.publish("amq.fanout", "", "event").expect::<basic::Nack>();
+}
