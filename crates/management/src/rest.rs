@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use admin::Admin;
 use axum::body::Body;
@@ -35,6 +35,9 @@ use crate::slots::Slot;
 const JSON: &str = "application/json";
 const BERT: &str = "application/bert";
 const TEXT: &str = "text/plain";
+/// How long a request waits for the node to learn of changes made through other nodes. Below the default timeout of a Kubernetes probe.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(800);
+const MAY_BE_STALE: &str = "not found on this node, which cannot reach the metadata leader";
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +65,11 @@ pub(crate) async fn respond(
     } else if let Some(verb) = resource.verb(&method) {
         let accept = request.headers().get(header::ACCEPT).cloned();
         let slot = request.extensions().get::<Arc<Slot>>().cloned();
+        let is_current = site.administration.node().catch_up(CATCH_UP_TIMEOUT).await;
+        let refuse = |failure: &Failure| match failure.status {
+            StatusCode::NOT_FOUND if !is_current => refuse(&Failure::unavailable(MAY_BE_STALE)),
+            _ => refuse(failure),
+        };
         match call(&site, verb, parts, request).await {
             Ok((mut call, _reservation)) => {
                 let _protection = slot.filter(|_| call.user.is_some()).map(Slot::protect);

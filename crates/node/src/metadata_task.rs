@@ -35,8 +35,8 @@ use durable::METADATA;
 use inboxes::{Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress};
 use metadata::events::{Cause, NODE_USER};
 use metadata::{
-    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, admin,
-    apply_in_cluster, local_queue,
+    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, admin, apply_in_cluster,
+    local_queue,
 };
 use queue::{Op as QueueOp, QueueId};
 use replication::{Cluster, Payload};
@@ -48,7 +48,7 @@ use topology::QueueRecord;
 
 use self::answers::Answers;
 use self::compaction::Compaction;
-use self::items::{FORMAT, Items, decodable, item, of_nobody, payload, placeholder};
+use self::items::{FORMAT, Items, decodable, of_nobody, payload, placeholder};
 use self::leases::{Holders, Lease};
 use self::pending::{Kept, Validity, withdrawn};
 use self::queue_limits::DeclaredQueues;

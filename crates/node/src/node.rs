@@ -64,6 +64,8 @@ pub struct Node {
     pub(crate) closed_to_clients: AtomicBool,
     pub(crate) started_at: Instant,
     pub(crate) recovered: Mutex<Recovered>,
+    /// Receives the answer to a [`Node::catch_up`] that has timed out.
+    pub(crate) overdue_catch_up: Mutex<Option<Arc<ConnectionHandle>>>,
 }
 
 impl Node {
@@ -204,6 +206,25 @@ impl Node {
             false => format!("this node cannot do its part in its cluster: {why}"),
             true => format!("this node cannot go on: {why}"),
         }
+    }
+
+    /// Waits until this node has all metadata changes that any node has acknowledged, and returns whether it has. After a timeout,
+    /// further calls return `false` at once until the node reaches the metadata leader again.
+    pub async fn catch_up(&self, timeout: Duration) -> bool {
+        if self.cluster.is_up_to_date() {
+            return true;
+        }
+        if self.overdue_catch_up.lock().as_ref().is_some_and(|handle| handle.mailbox.is_empty()) {
+            return false;
+        }
+        let handle = ConnectionHandle::new(self.connections.new_id());
+        self.cluster.metadata().send(MetadataInput::CatchUp(ReplyTo { handle: Arc::clone(&handle), token: Token(1) }));
+        let answered = poll_fn(|context| handle.mailbox.poll_ready(context));
+        let is_current = tokio::time::timeout(timeout, answered).await.is_ok();
+        if !is_current {
+            *self.overdue_catch_up.lock() = Some(handle);
+        }
+        is_current
     }
 
     /// Waits until all that was changed before, on whatever node, has taken effect here.

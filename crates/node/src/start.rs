@@ -145,6 +145,7 @@ impl Node {
             closed_to_clients: AtomicBool::new(false),
             started_at: Instant::now(),
             recovered: Mutex::default(),
+            overdue_catch_up: Mutex::default(),
         });
         node.restore()?;
         Ok(node)

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{basic, confirm, queue};
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{queue_bind, queue_declare, queue_delete, queue_purge};
 use warrenmq_tests::network::Network;
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
 /// How long a reply must not arrive. Shorter than the election timeout.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -122,4 +123,14 @@ fn a_publish_to_a_transient_queue_behind_a_broken_connection_is_answered() {
     network.cut(0, 1);
     network.cut(1, 0);
     publisher.publish("amq.fanout", "", "event").expect::<basic::Nack>();
+}
+
+#[test]
+fn the_api_of_a_node_without_a_majority_does_not_call_a_queue_missing() {
+    let mut cluster = Cluster::start_with(WITH_API);
+    let http = Http::of(cluster.node(0));
+    let status = || http.ask("GET", "queues/%2F/unknown", "").status;
+    eventually("a node with a majority knows", || status() == 404);
+    (1..3).for_each(|other| cluster.kill(other));
+    eventually("a node without one does not", || status() == 503);
 }
