@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! model [--nodes 1|3] [--address HOST:PORT]... [--seed FIRST] [--seeds COUNT] [--seconds LIMIT] [--repeat]
-//!       [--timeout SECONDS] [--strict] [--rabbitmq] [--keep-going] [--histories DIRECTORY]
+//!       [--timeout SECONDS] [--faults] [--strict] [--rabbitmq] [--keep-going] [--histories DIRECTORY]
 //! ```
 //!
 //! | Option | Meaning |
@@ -13,6 +13,7 @@
 //! | `--seeds`, `--seconds` | The run ends at the first of these limits. The default is 60 seconds. |
 //! | `--repeat` | Runs the first seed every time, to reproduce a failure that depends on timing. |
 //! | `--timeout` | How long a broker may take to answer or to deliver. The default is 90 seconds. |
+//! | `--faults` | Kills nodes. In a cluster, also pauses nodes and partitions the network. |
 //! | `--strict` | Allows redeliveries in a cluster only after a logged election. Needs an idle machine. |
 //! | `--rabbitmq` | Avoids the few sequences that RabbitMQ 4.3 mishandles; `model::Options` lists them. |
 //! | `--keep-going` | Continues after a failing seed, with new nodes. |
@@ -65,6 +66,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--histories" => arguments.histories = Some(value()?.into()),
             "--repeat" => arguments.repeat = true,
             "--rabbitmq" => arguments.options.rabbitmq = true,
+            "--faults" => arguments.options.faults = true,
             "--strict" => arguments.options.strict = true,
             "--keep-going" => arguments.keep_going = true,
             _ => return Err(format!("unknown option '{option}'; tests/examples/model.rs lists the options")),
@@ -76,7 +78,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
 /// Runs one seed. Returns the brokers for the next seed if it passed.
 fn run_seed(arguments: &Arguments, brokers: Option<Brokers>, seed: u64) -> Option<Brokers> {
     let mut brokers = brokers.unwrap_or_else(|| match arguments.addresses.as_slice() {
-        [] => Brokers::start(arguments.clustered),
+        [] => Brokers::start(arguments.clustered, arguments.options),
         addresses => Brokers::Running(addresses.to_vec()),
     });
     let started = Instant::now();

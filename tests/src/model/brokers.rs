@@ -1,12 +1,12 @@
-//! The brokers under test, and the faults that a run injects into them.
+//! Starts and controls the brokers under test, and reads their logs.
 
-use super::clients::Clients;
+use super::Options;
+use super::faults::Injection;
 use super::history::{Fault, FaultKind, History, NEVER, Rule, Violation};
+use super::proxy::Proxies;
 use crate::Node;
 use crate::cluster::{Cluster, NAMES};
 use std::net::SocketAddr;
-use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
-use std::thread::Scope;
 
 /// The default of 10 seconds closes connections when an overloaded machine does not schedule the test.
 const CONFIG: &str = "handshake_timeout = 600000\n";
@@ -21,25 +21,34 @@ pub enum Brokers {
     Running(Vec<SocketAddr>),
     /// One node of the binary under test.
     Single(Box<Node>),
-    /// Three nodes of the binary under test.
-    Cluster(Cluster),
+    /// Three nodes of the binary under test. They reach each other through proxies if runs inject faults.
+    Cluster(Cluster, Option<Proxies>),
 }
 
 impl Brokers {
     /// Starts one node or, with `clustered`, three.
-    pub fn start(clustered: bool) -> Brokers {
-        if clustered {
-            Brokers::Cluster(Cluster::start_with(CONFIG))
-        } else {
-            Brokers::Single(Box::new(Node::start_with(CONFIG)))
+    pub fn start(clustered: bool, options: Options) -> Brokers {
+        if !clustered {
+            return Brokers::Single(Box::new(Node::start_with(CONFIG)));
         }
+        let proxies = options.faults.then(Proxies::start);
+        let cluster = Cluster::start_as(CONFIG, |node, setup| {
+            let Some(proxies) = &proxies else { return };
+            let value_of = |option: &str| {
+                1 + setup.arguments.iter().position(|word| word == option).expect("an option of every node")
+            };
+            let (listen, peers) = (value_of("--cluster-listen"), value_of("--peers"));
+            proxies.set_target(node, setup.arguments[listen].to_string_lossy().parse().expect("a socket address"));
+            setup.arguments[peers] = proxies.peers().into();
+        });
+        Brokers::Cluster(cluster, proxies)
     }
 
     fn nodes(&self) -> Vec<&Node> {
         match self {
             Brokers::Running(_) => Vec::new(),
             Brokers::Single(node) => vec![node],
-            Brokers::Cluster(cluster) => cluster.nodes().into(),
+            Brokers::Cluster(cluster, _) => cluster.nodes().into(),
         }
     }
 
@@ -55,19 +64,45 @@ impl Brokers {
         self.nodes().into_iter().map(Node::log).collect()
     }
 
-    /// Stops a node with SIGTERM and starts it again. Panics if it does not stop cleanly or does not start.
-    fn restart(&mut self, number: usize) {
-        match self {
+    /// Applies a fault, and ends it after its duration. Panics if a node does not stop cleanly or does not recover.
+    pub(super) fn inject(&mut self, Injection { kind, node: number, duration }: Injection) {
+        let (cluster, proxies) = match self {
             Brokers::Running(_) => unreachable!("the test does not control these nodes"),
             Brokers::Single(node) => {
-                node.terminate();
-                assert!(node.wait().success(), "the node did not stop cleanly");
-                node.restart();
+                if kind == FaultKind::Restart {
+                    node.terminate();
+                    assert!(node.wait().success(), "the node did not stop cleanly");
+                }
+                return node.restart();
             }
-            Brokers::Cluster(cluster) => {
-                cluster.stop(number);
+            Brokers::Cluster(cluster, proxies) => (cluster, proxies.as_ref()),
+        };
+        let partition = |directions| {
+            let proxies = proxies.expect("partitions need a cluster that was started for faults");
+            proxies.block(directions);
+            std::thread::sleep(duration);
+            proxies.block(Vec::new());
+        };
+        match kind {
+            FaultKind::Restart | FaultKind::Kill => {
+                if kind == FaultKind::Kill {
+                    cluster.kill(number)
+                } else {
+                    cluster.stop(number)
+                }
+                std::thread::sleep(duration);
                 cluster.start_one(number);
             }
+            FaultKind::Pause => cluster.node(number).freeze(duration),
+            FaultKind::Isolation => {
+                partition((0..NAMES.len()).flat_map(|peer| [(number, peer), (peer, number)]).collect())
+            }
+            FaultKind::Partition { peer, one_way: true } => partition(vec![(number, peer)]),
+            FaultKind::Partition { peer, one_way: false } => partition(vec![(number, peer), (peer, number)]),
+            FaultKind::Stall | FaultKind::Election => unreachable!("{kind:?} is observed, not injected"),
+        }
+        if proxies.is_some() {
+            cluster.is_whole();
         }
     }
 
@@ -78,81 +113,29 @@ impl Brokers {
         lines.map(|line| Violation { rule: Rule::Crash, text: line.to_owned() }).collect()
     }
 
-    /// Records the elections and lost links that the nodes have logged since `earlier` and that no restart explains.
-    pub(super) fn review_logs(&self, earlier: &[String], history: &mut History) {
-        let restarted: Vec<_> = history.faults.iter().map(|fault| format!("node=\"{}\"", NAMES[fault.node])).collect();
+    /// Records the elections since the logs were `earlier`, and the lost links that no injected fault explains.
+    pub(super) fn review_logs(&self, earlier: &[String], options: Options, history: &mut History) {
         let logs = self.logs();
-        let new_lines =
-            || logs.iter().zip(earlier).flat_map(|(log, old)| log.strip_prefix(old.as_str()).unwrap_or(log).lines());
-        history.failover_possible |= logs.len() > 1 && new_lines().any(|line| line.contains(NEW_LEADER));
-        if new_lines().any(|line| line.contains(LINK_LOST) && !restarted.iter().any(|name| line.contains(name))) {
-            history.faults.extend((0..logs.len()).map(|node| Fault {
+        let new_lines = |node: usize| logs[node].strip_prefix(earlier[node].as_str()).unwrap_or(&logs[node]).lines();
+        if logs.len() > 1 && (0..logs.len()).flat_map(new_lines).any(|line| line.contains(NEW_LEADER)) {
+            history.failover_possible = true;
+            // A run with faults tests elections, and a strict run expects none outside its restart.
+            if !options.faults && !options.strict && !history.has_elections() {
+                history.faults.push(Fault { kind: FaultKind::Election, node: 0, from: 0, to: NEVER });
+            }
+        }
+        let healthy: Vec<_> =
+            (0..logs.len()).filter(|&node| !history.faults.iter().any(|fault| fault.affects(node))).collect();
+        let names_healthy_node =
+            |line: &str| healthy.iter().any(|&node| line.contains(&format!("node=\"{}\"", NAMES[node])));
+        if healthy.iter().copied().flat_map(new_lines).any(|line| line.contains(LINK_LOST) && names_healthy_node(line))
+        {
+            history.faults.extend(healthy.into_iter().map(|node| Fault {
                 kind: FaultKind::Stall,
                 node,
                 from: 0,
                 to: NEVER,
             }));
         }
-    }
-}
-
-/// Injects faults on a thread of its own, so that the workload continues meanwhile.
-pub(super) struct Faults {
-    /// Takes the number of the node to restart. `None` if the test does not control the nodes.
-    commands: Option<Sender<usize>>,
-    /// The addresses of all nodes after each recovery.
-    recoveries: Receiver<Vec<SocketAddr>>,
-    /// The node that is being restarted.
-    unavailable: Option<usize>,
-}
-
-impl Faults {
-    /// Starts the thread. It ends when the returned value is dropped.
-    pub(super) fn start<'scope>(scope: &'scope Scope<'scope, '_>, brokers: &'scope mut Brokers) -> Faults {
-        let ((commands, received), (recovered, recoveries)) = (mpsc::channel(), mpsc::channel());
-        let commands = (!matches!(brokers, Brokers::Running(_))).then_some(commands);
-        scope.spawn(move || {
-            for node in received {
-                brokers.restart(node);
-                let _ = recovered.send(brokers.addresses());
-            }
-        });
-        Faults { commands, recoveries, unavailable: None }
-    }
-
-    pub(super) fn unavailable(&self) -> Option<usize> {
-        self.unavailable
-    }
-
-    /// Starts a clean restart of a node.
-    pub(super) fn restart(&mut self, history: &mut History, node: usize) {
-        if let Some(commands) = self.commands.as_ref().filter(|_| self.unavailable.is_none()) {
-            let from = history.now();
-            history.faults.push(Fault { kind: FaultKind::Restart, node, from, to: NEVER });
-            self.unavailable = commands.send(node).ok().map(|()| node);
-        }
-    }
-
-    /// Returns whether the unavailable node has just recovered.
-    pub(super) fn poll(&mut self, clients: &mut Clients) -> bool {
-        match self.recoveries.try_recv() {
-            Ok(addresses) => {
-                let now = clients.history.now();
-                clients.history.faults.last_mut().expect("a fault precedes its recovery").to = now;
-                (clients.addresses, self.unavailable) = (addresses, None);
-                true
-            }
-            Err(TryRecvError::Disconnected) if self.unavailable.is_some() => panic!("a node did not restart"),
-            Err(_) => false,
-        }
-    }
-
-    /// Serves the connections until all nodes are available. Returns whether one was not.
-    pub(super) fn await_recovery(&mut self, clients: &mut Clients) -> bool {
-        let was_unavailable = self.unavailable.is_some();
-        while self.unavailable.is_some() && !self.poll(clients) {
-            clients.poll_or_sleep();
-        }
-        was_unavailable
     }
 }

@@ -200,8 +200,23 @@ pub struct Delivery {
 pub enum FaultKind {
     /// The node is stopped with SIGTERM and started again.
     Restart,
+    /// The node is killed with SIGKILL and started again.
+    Kill,
+    /// The node is suspended with SIGSTOP.
+    Pause,
+    /// The node is partitioned from all its peers. Clients still reach it.
+    Isolation,
+    /// The node is partitioned from one peer.
+    Partition {
+        /// The peer.
+        peer: usize,
+        /// Whether the node still receives what the peer sends.
+        one_way: bool,
+    },
     /// The node stopped responding for long enough that its peers noticed. An overloaded machine causes this.
     Stall,
+    /// The cluster elected a leader. An overloaded machine causes this, and no node loses its state.
+    Election,
 }
 
 /// A period in which a node was not healthy.
@@ -215,6 +230,17 @@ pub struct Fault {
     pub from: Time,
     /// The end of the period.
     pub to: Time,
+}
+
+impl Fault {
+    /// Whether the fault can end this node's connections and transient queues.
+    pub fn affects(&self, node: usize) -> bool {
+        match self.kind {
+            FaultKind::Election => false,
+            FaultKind::Partition { peer, .. } => self.node == node || peer == node,
+            _ => self.node == node,
+        }
+    }
 }
 
 /// The guarantee that a [`Violation`] breaks.
@@ -442,6 +468,11 @@ impl History {
     /// The queue that a delivery came from. A direct reply has none.
     pub fn queue_of(&self, delivery: DeliveryId) -> Option<QueueId> {
         self.requests[self.deliveries[delivery].request].operation.queue()
+    }
+
+    /// Whether the run has recorded elections that it does not test.
+    pub fn has_elections(&self) -> bool {
+        self.faults.iter().any(|fault| fault.kind == FaultKind::Election)
     }
 
     /// Records a violation that needs no checker.

@@ -15,9 +15,11 @@ mod client10;
 mod clients;
 mod codec091;
 mod codec10;
+mod faults;
 pub mod history;
 pub mod message;
 mod profile;
+mod proxy;
 pub mod topology;
 mod transport;
 mod workload;
@@ -26,8 +28,8 @@ pub use brokers::Brokers;
 
 use crate::random::{Random, fresh_seed};
 use audit::Audit;
-use brokers::Faults;
 use clients::Clients;
+use faults::Faults;
 use history::{History, Violation};
 use profile::Profile;
 use std::fmt::Write as _;
@@ -46,6 +48,8 @@ pub struct Options {
     /// Whether to assume that a cluster fails over only when its logs show an election. An overloaded node can also
     /// requeue its consumers' messages without logging it, so a strict run needs an idle machine.
     pub strict: bool,
+    /// Whether to kill, pause and partition nodes. Without it, the only fault is a clean restart.
+    pub faults: bool,
     /// Whether to avoid the sequences that RabbitMQ 4.3 mishandles:
     ///
     /// - It closes a connection that uses a quorum queue or stream while another one creates or deletes it, or that
@@ -60,7 +64,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Options {
         // Only a failing run waits this long.
-        Options { timeout: Duration::from_secs(90), strict: false, rabbitmq: false }
+        Options { timeout: Duration::from_secs(90), strict: false, faults: false, rabbitmq: false }
     }
 }
 
@@ -102,10 +106,10 @@ impl Report {
     }
 }
 
-/// Runs the workload of one seed and checks its history. Panics if a node does not survive a restart.
+/// Runs the workload of one seed and checks its history. Panics if a node does not recover from a fault.
 pub fn run(brokers: &mut Brokers, seed: u64, options: Options) -> Report {
     let mut random = Random::new(seed);
-    let profile = Profile::random(&mut random, options.rabbitmq);
+    let profile = Profile::random(&mut random, options);
     let (addresses, logs) = (brokers.addresses(), brokers.logs());
     // The names are unique, so that a run does not see what an earlier run of the same seed left on a broker.
     let mut history = History::new(format!("model-{seed}-{:x}", fresh_seed()));
@@ -114,7 +118,7 @@ pub fn run(brokers: &mut Brokers, seed: u64, options: Options) -> Report {
 
     let workload = Workload::new(&mut clients, &profile, random);
     let finished = std::thread::scope(|scope| workload.run(&mut Faults::start(scope, brokers)));
-    let add_faults = |history: &mut History| brokers.review_logs(&logs, history);
+    let add_faults = |history: &mut History| brokers.review_logs(&logs, options, history);
     let mut violations = match finished.and_then(|()| Audit::drain(&mut clients, add_faults)) {
         Some(mut audit) => {
             // The check precedes the clean-up, because deleting a queue would explain the loss of any of its messages.

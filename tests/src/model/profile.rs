@@ -3,6 +3,7 @@
 //! Each seed disables a random part of the operations and queue arguments (swarm testing). A run with every operation
 //! enabled would rarely detect a lost message, because a purge or a closed socket could explain almost any loss.
 
+use super::Options;
 use super::topology::QueueType;
 use super::transport::Framing;
 use crate::random::Random;
@@ -89,12 +90,14 @@ pub(super) struct Profile {
     pub(super) races: u64,
     /// Whether a node is restarted during the run.
     pub(super) restart: bool,
-    /// See [`Options::rabbitmq`](super::Options::rabbitmq).
+    /// See [`Options::faults`].
+    pub(super) faults: bool,
+    /// See [`Options::rabbitmq`].
     pub(super) rabbitmq: bool,
 }
 
 impl Profile {
-    pub(super) fn random(random: &mut Random, rabbitmq: bool) -> Profile {
+    pub(super) fn random(random: &mut Random, options: Options) -> Profile {
         use QueueType::{Classic, Quorum, Stream};
         let weights = ACTIONS.map(|(action, weight, runs)| {
             (action, if random.percent(runs) { weight * random.one_of(&[1, 1, 3]) } else { 0 })
@@ -120,7 +123,8 @@ impl Profile {
             large_bodies: *random.one_of(&[0, 2, 10]),
             races: *random.one_of(&[0, 50, 100]),
             restart: random.percent(20),
-            rabbitmq,
+            faults: options.faults,
+            rabbitmq: options.rabbitmq,
         }
     }
 

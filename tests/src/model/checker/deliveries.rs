@@ -45,6 +45,8 @@ fn objection(model: &Model<'_>, id: DeliveryId) -> Option<&'static str> {
     }
     let removes = |operation| match operation {
         Operation::Delete { .. } => true,
+        // A new leader can lack a purge that its predecessor has answered.
+        Operation::Purge { .. } if history.has_elections() => false,
         // A purge leaves the messages that a receiver holds.
         Operation::Purge { .. } => !delivery.redelivered && !model.may_hide(queue, delivery.request, delivery.at),
         _ => false,

@@ -1,8 +1,8 @@
 //! What a history implies about the broker's state: which queues and bindings existed when, and who held a message.
 
 use crate::model::history::{
-    ChannelId, DeliveryId, History, MILLISECOND, MessageId, NEVER, Operation, Publish, Request, RequestId, Route,
-    Settlement, Time,
+    ChannelId, DeliveryId, FaultKind, History, MILLISECOND, MessageId, NEVER, Operation, Publish, Request, RequestId,
+    Route, Settlement, Time,
 };
 use crate::model::topology::{Binding, LONG_TTL, QueueId, QueueType};
 use std::collections::BTreeMap;
@@ -108,7 +108,7 @@ impl<'a> Model<'a> {
                     windows.extend(spec.expires.filter(|&ttl| ttl < LONG_TTL).map(|_| Window::since(request.sent)));
                     // A transient or exclusive queue lives on the node through which it was declared.
                     let node = history.node_of(request.channel);
-                    let faults = history.faults.iter().filter(|fault| fault.node == node && request.sent < fault.to);
+                    let faults = history.faults.iter().filter(|fault| fault.affects(node) && request.sent < fault.to);
                     windows.extend(
                         faults.filter(|_| !spec.durable || spec.owner.is_some()).map(|fault| Window::since(fault.from)),
                     );
@@ -220,7 +220,14 @@ impl<'a> Model<'a> {
         let ended =
             if matches!(receiver.operation, Operation::Get { .. }) { receiver.answered } else { receiver.cancelled };
         let to = ended.min(channel.closed);
-        (is_blind || self.has_fault(receiver.sent, to)).then_some(Window { from: receiver.sent, to, channel: None })
+        // An election moves only durable queues.
+        let is_durable = receiver.operation.queue().is_some_and(|queue| self.history.queues[queue].durable);
+        let mut faults = self.history.faults.iter().filter(|fault| is_durable || fault.kind != FaultKind::Election);
+        (is_blind || faults.any(|fault| fault.from <= to && receiver.sent <= fault.to)).then_some(Window {
+            from: receiver.sent,
+            to,
+            channel: None,
+        })
     }
 
     /// Whether a receiver other than `except` can have held a message unseen and returned it before the time `to`.

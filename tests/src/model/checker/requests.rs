@@ -19,7 +19,7 @@ pub(super) fn refusals(model: &Model<'_>) -> Vec<Violation> {
     let mut report = |text| found.push(violation(Rule::Refused, text));
     for (connection, at, reason) in &history.disconnects {
         let node = history.connections[*connection].node;
-        if !history.faults.iter().any(|fault| fault.node == node && fault.from < *at) {
+        if !history.faults.iter().any(|fault| fault.affects(node) && fault.from < *at) {
             report(format!("the broker closed connection {connection}: {reason}"));
         }
     }

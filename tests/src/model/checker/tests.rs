@@ -185,6 +185,28 @@ fn a_get_without_ack_explains_a_loss_only_if_its_reply_is_missing() {
 }
 
 #[test]
+fn an_election_explains_a_loss_without_ack_only_in_a_durable_queue() {
+    let mut scene = Scene::new();
+    scene.confirmed();
+    scene.call(Operation::Get { queue: QUEUE, no_ack: true });
+    scene.faults.push(Fault { kind: FaultKind::Election, node: 0, from: 0, to: NEVER });
+    scene.expect(&[]);
+    scene.queues[QUEUE].durable = false;
+    scene.expect(&[Lost]);
+}
+
+#[test]
+fn a_partition_can_end_transient_queues_on_both_sides_but_no_durable_one() {
+    let mut scene = Scene::new();
+    scene.confirmed();
+    let (kind, from) = (FaultKind::Partition { peer: 0, one_way: false }, scene.now());
+    scene.faults.push(Fault { kind, node: 1, from, to: NEVER });
+    scene.expect(&[Lost]);
+    scene.queues[QUEUE].durable = false;
+    scene.expect(&[]);
+}
+
+#[test]
 fn bindings_decide_where_a_message_must_and_may_go() {
     let mut scene = Scene::new();
     scene.call(Operation::Bind(BINDING));

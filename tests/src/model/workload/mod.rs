@@ -6,9 +6,9 @@
 mod amqp091;
 mod amqp10;
 
-use super::brokers::Faults;
 use super::client091::Mode;
 use super::clients::Clients;
+use super::faults::{Faults, Injection};
 use super::history::{MILLISECOND, NEVER, Operation, RequestId, Route, Rule, Settlement, Time};
 use super::message::{Content, ID_BYTES, MAX_BODY_BYTES};
 use super::profile::{Action, Profile};
@@ -22,6 +22,11 @@ const DEAD_LETTER_QUEUES: usize = 2;
 const AMQP10_CONNECTIONS: usize = 2;
 /// The largest number of queues in a run. It bounds the time for draining and deleting them.
 const MAX_QUEUES: usize = 40;
+
+/// The largest number of faults in a run that injects faults.
+const MAX_FAULTS: u64 = 3;
+/// The time per step while a fault is in progress. The longest fault then takes up about 250 steps.
+const STEP_DURING_FAULT: Time = 30 * MILLISECOND;
 
 /// An action on a particular queue that is due at a particular time.
 #[derive(Debug)]
@@ -56,16 +61,14 @@ impl<'a> Workload<'a> {
     /// Runs the workload until all its requests are answered. Returns `None` if the broker stopped answering.
     pub(super) fn run(mut self, faults: &mut Faults) -> Option<()> {
         self.declare_topology()?;
-        let restart_at = self.profile.restart.then(|| self.random.below(self.profile.steps * 3 / 4));
+        let mut schedule = self.schedule_faults();
         let mut step = 0;
         while step < self.profile.steps {
             self.connect(faults);
-            for _ in 0..=self.random.below(self.profile.burst) {
-                if restart_at == Some(step) {
-                    faults.restart(
-                        &mut self.clients.history,
-                        self.random.below(self.clients.addresses.len() as u64) as usize,
-                    );
+            let burst = 1 + self.random.below(self.profile.burst);
+            for _ in 0..burst {
+                if let Some((_, injection)) = schedule.pop_if(|(due, _)| *due <= step && !faults.is_active()) {
+                    faults.inject(&mut self.clients.history, injection);
                 }
                 let (action, queue) = (self.profile.action(&mut self.random), self.choose_queue());
                 self.perform(action, queue);
@@ -74,22 +77,31 @@ impl<'a> Workload<'a> {
             if self.clients.history.observed.iter().any(|violation| violation.rule == Rule::Unanswered) {
                 return None;
             }
-            // Most of the remaining steps run after a restart, not during it.
-            let has_recovered = match faults.unavailable() {
-                Some(_) if self.clients.addresses.len() == 1 || self.random.percent(3) => {
-                    faults.await_recovery(self.clients)
-                }
-                _ => faults.poll(self.clients),
-            };
-            if has_recovered {
-                let (now, queues) = (self.clients.history.now(), DEAD_LETTER_QUEUES..self.clients.history.queues.len());
-                self.races.extend(queues.map(|queue| Race { due: now, queue, action: Action::Declare }));
+            if !faults.is_active() {
+                self.exchange_frames()?;
                 continue;
             }
-            self.exchange_frames(faults)?;
+            // Some requests get no reply until the fault ends, so time paces the workload instead of replies.
+            let is_all_down = self.clients.addresses.len() == 1;
+            let until = if is_all_down { NEVER } else { self.clients.history.now() + burst * STEP_DURING_FAULT };
+            if faults.await_recovery(self.clients, until) {
+                let (now, queues) = (self.clients.history.now(), DEAD_LETTER_QUEUES..self.clients.history.queues.len());
+                self.races.extend(queues.map(|queue| Race { due: now, queue, action: Action::Declare }));
+            }
         }
-        faults.await_recovery(self.clients);
+        faults.await_recovery(self.clients, NEVER);
         self.clients.await_replies(0)
+    }
+
+    /// The faults of the run, each with the step at which it is due, the last one first.
+    fn schedule_faults(&mut self) -> Vec<(u64, Injection)> {
+        let (random, nodes) = (&mut self.random, self.clients.addresses.len());
+        let count = if self.profile.faults { 1 + random.below(MAX_FAULTS) } else { self.profile.restart.into() };
+        let choose = if self.profile.faults { Injection::random } else { Injection::restart };
+        let mut schedule: Vec<_> =
+            (0..count).map(|_| (random.below(self.profile.steps * 3 / 4), choose(random, nodes))).collect();
+        schedule.sort_by_key(|(due, _)| std::cmp::Reverse(*due));
+        schedule
     }
 
     /// Declares the exchanges and the dead-letter queues.
@@ -111,7 +123,7 @@ impl<'a> Workload<'a> {
 
     /// Replaces the connections that have ended, and makes sure that there is a queue.
     fn connect(&mut self, faults: &Faults) {
-        let nodes = (0..self.clients.addresses.len()).filter(|&node| faults.unavailable() != Some(node));
+        let nodes = (0..self.clients.addresses.len()).filter(|&node| !faults.is_down(node));
         let Some(node) = pick(&mut self.random, nodes) else { return };
         if self.clients.amqp091.len() < self.profile.connections
             && let Some(index) = self.clients.connect091(node, self.profile.framing)
@@ -127,7 +139,7 @@ impl<'a> Workload<'a> {
     }
 
     /// Serves the sockets until the pipeline has room, and starts each race as soon as it is due.
-    fn exchange_frames(&mut self, faults: &mut Faults) -> Option<()> {
+    fn exchange_frames(&mut self) -> Option<()> {
         let deadline = self.clients.history.now() + self.clients.timeout.as_micros() as Time;
         loop {
             self.clients.poll_or_sleep();
@@ -147,7 +159,6 @@ impl<'a> Workload<'a> {
             if self.races.is_empty() && !is_opening && self.clients.outstanding().nth(self.profile.pipeline).is_none() {
                 return Some(());
             }
-            faults.poll(self.clients);
             if now > deadline {
                 return self.clients.await_replies(0);
             }
