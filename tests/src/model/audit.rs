@@ -45,6 +45,7 @@ impl<'a> Audit<'a> {
         add_faults(&mut clients.history);
         clients.history.rest = clients.history.now();
         repeat(clients, |clients| !checker::awaits_replies(&clients.history));
+        cancel_consumers(clients);
         close_connections(clients, true)?;
         let auditor = connect(clients)?;
         let mut stages = vec![Stage::Start; clients.history.queues.len()];
@@ -133,6 +134,18 @@ fn repeat(clients: &mut Clients, mut step: impl FnMut(&mut Clients) -> bool) {
 fn connect(clients: &mut Clients) -> Option<ConnectionId> {
     let node = clients.random.below(clients.addresses.len() as u64) as usize;
     clients.connect091(node, Framing::default()).map(|index| clients.amqp091[index].id)
+}
+
+/// Cancels the remaining AMQP 0-9-1 consumers. Closing the channel of a consumer without acknowledgements can discard
+/// deliveries, so it would explain the loss of any earlier message of its queue. A cancellation discards none.
+fn cancel_consumers(clients: &mut Clients) {
+    for client in &mut clients.amqp091 {
+        let consumers =
+            client.channels.iter().flat_map(|(&number, channel)| channel.consumers.iter().map(move |&id| (number, id)));
+        for (number, consumer) in consumers.collect::<Vec<_>>() {
+            client.request(&mut clients.history, number, Operation::Cancel { consumer }, false);
+        }
+    }
 }
 
 /// Closes all connections. With `keep_owners`, a connection that owns an exclusive queue closes only its channels.
