@@ -12,7 +12,8 @@ pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::AlarmResource;
 pub use node::{Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold};
 pub use replication::{
-    ClusterSettings, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError, asked_to_join,
+    Caller, ClusterSettings, FormerCluster, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError,
+    asked_to_join,
 };
 pub use runtime::abort_on_panic::before_abort;
 pub use runtime::memory;

@@ -147,6 +147,16 @@ pub enum Fault {
         /// What it had.
         needed: Index,
     },
+    /// The leader lacks an entry that is committed here, or may be. Disks were restored from backups of different ages.
+    #[error(
+        "the log of this node diverges from the cluster's at entry {index}: other nodes were restored from older copies and continued without \
+         entries that this node has. Its data is kept. To keep the cluster's history, start this node with an empty data directory. To keep \
+         this node's history, stop all nodes, restore the others from their backups again, and start this node before them"
+    )]
+    Diverged {
+        /// The first entry that is known to differ.
+        index: Index,
+    },
     /// A committed change of members cannot be read: written by a newer release, or damage.
     #[error("entry {index} names members and cannot be read: a newer release wrote it, or it is damaged")]
     Unreadable {

@@ -98,6 +98,10 @@ impl Session {
                 self.send(number, AMQPClass::Basic(basic::AMQPMethod::GetEmpty(basic::GetEmpty {})));
             }
             (Pending::Get { name, .. }, _) => return Err(self.no_queue(&name, MethodId::BASIC_GET)),
+            (pending @ Pending::Consume { local, .. }, reply @ Reply::Attached { .. }) if self.needs_barrier(local) => {
+                let token = self.pend(number, pending);
+                self.reply_after_barrier(local, token, reply);
+            }
             (Pending::Consume { local, nowait, .. }, Reply::Attached { .. }) => {
                 if let Some(consumer) = self.consumers.get(&local) {
                     self.announce_consumer(consumer, true);

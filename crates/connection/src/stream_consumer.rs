@@ -5,16 +5,17 @@
 //! stream, which wakes it by an event.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
-use std::{fmt, vec};
+use std::{fmt, io, vec};
 
 use amqp::methods::basic::Consume;
 use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
 use amqp10::filter::Filters;
 use bytes::Bytes;
 use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead};
-use queue::{Attempts, ConsumerId, Delivery, Message, Op, Sequence};
+use queue::{Attempts, ConsumerId, Delivery, Message, Op, Reply, Sequence, Token};
 use runtime::{background, clock};
 use shards::convert;
 use stream::{Batch, Entries, Entry, FilterSpec, OffsetSpec, ReadError, Reader};
@@ -72,6 +73,14 @@ impl Credit {
     }
 }
 
+/// The start position of a consumer on a node whose replica may be behind the leader.
+enum Start {
+    /// It is resolved after a read barrier, which is not sent yet.
+    NeedsBarrier(OffsetSpec),
+    /// The flag is set when the barrier has passed.
+    AfterBarrier(OffsetSpec, Arc<AtomicBool>),
+}
+
 /// What a consumer has of a stream.
 pub(crate) struct StreamConsumer {
     name: Arc<str>,
@@ -84,6 +93,8 @@ pub(crate) struct StreamConsumer {
     /// Which messages a client of AMQP 1.0 wants.
     filters: Filters,
     credit: Credit,
+    /// `None`: the reader is at its start position.
+    start: Option<Start>,
     /// The client knows that it consumes.
     is_started: bool,
     /// Of the chunk that was read last: what is left, and its next offset.
@@ -276,6 +287,9 @@ impl Session {
         let filters = self.filters_of_new_link(number).map_err(|error| {
             refused(ReplyCode::PreconditionFailed, format!("{label} cannot be filtered: {}", error.description))
         })?;
+        // A barrier is a log entry, and none is written during a disk alarm.
+        let needs_barrier =
+            self.node.shards().needs_stream_barrier(record, from) && !self.node.alarms().is_disk_short();
         let reader =
             self.node.shards().stream(record).reader(from, filter_of(&consume.arguments)).map_err(|error| {
                 refused(ReplyCode::InternalError, format!("{label} cannot be read at present: {error}"))
@@ -289,6 +303,7 @@ impl Session {
             reader: Some(reader),
             ahead: VecDeque::new(),
             credit,
+            start: needs_barrier.then_some(Start::NeedsBarrier(from)),
             is_started: false,
             chunk: Bytes::new(),
             batch: Vec::new().into_iter(),
@@ -297,12 +312,44 @@ impl Session {
         }))
     }
 
+    /// Whether the consumer reads a stream and must wait for [`Self::reply_after_barrier`] before it is confirmed.
+    pub(crate) fn needs_barrier(&self, local: u32) -> bool {
+        let stream = self.consumers.get(&local).and_then(|consumer| consumer.stream.as_ref());
+        stream.is_some_and(|stream| matches!(stream.start, Some(Start::NeedsBarrier(_))))
+    }
+
+    /// Delivers the shard's reply again when this node's replica has caught up, or the barrier has timed out.
+    pub(crate) fn reply_after_barrier(&mut self, local: u32, token: Token, reply: Reply) {
+        let Some(consumer) = self.consumers.get_mut(&local) else { return };
+        let Some(stream) = &mut consumer.stream else { return };
+        let Some(Start::NeedsBarrier(from)) = stream.start else { return };
+        let has_passed = Arc::new(AtomicBool::new(false));
+        stream.start = Some(Start::AfterBarrier(from, Arc::clone(&has_passed)));
+        let (shards, id) = (Arc::clone(self.node.shards()), self.node.connections().new_id());
+        let (shard, queue, handle) = (consumer.shard, consumer.queue, Arc::downgrade(&self.handle));
+        tokio::spawn(async move {
+            has_passed.store(shards.stream_barrier(id, shard, queue).await, Ordering::Release);
+            if let Some(handle) = handle.upgrade() {
+                handle.mailbox.send(Event::Reply { token, reply });
+            }
+        });
+    }
+
     /// The client knows that it consumes: if it is a stream, messages come from now on.
     pub(crate) fn start_stream(&mut self, local: u32) {
-        if let Some(stream) = self.consumers.get_mut(&local).and_then(|consumer| consumer.stream.as_mut()) {
-            stream.is_started = true;
-            self.read_stream(local);
+        let Some(stream) = self.consumers.get_mut(&local).and_then(|consumer| consumer.stream.as_mut()) else { return };
+        if let (Some(Start::AfterBarrier(from, has_passed)), Some(reader)) = (stream.start.take(), &mut stream.reader) {
+            let sought = match has_passed.load(Ordering::Acquire) {
+                true => reader.seek(from),
+                false => Err(io::Error::other("this node's replica is too far behind its leader")),
+            };
+            stream.next_offset = reader.next_offset();
+            if let Err(error) = sought {
+                return self.cancel_reader(local, &error.into());
+            }
         }
+        stream.is_started = true;
+        self.read_stream(local);
     }
 
     /// Deliveries were settled, however that was: consumers of streams have room for as many more.

@@ -30,17 +30,25 @@ impl Dns {
 
     pub(crate) async fn nodes(&self) -> Result<Vec<Peer>, Error> {
         let found = lookup_host((self.hostname.as_str(), self.port)).await;
-        // A name appears when its first node is ready.
-        let addresses = found.map(Iterator::collect).unwrap_or_else(|error| {
-            tracing::debug!("{}: {error}", self.hostname);
-            Vec::new()
-        });
+        let addresses = addresses(&self.hostname, found.map(Iterator::collect))?;
         let own: Vec<IpAddr> = if_addrs::get_if_addrs()
             .map_err(|error| Error::Settings(format!("the addresses of this machine cannot be read: {error}")))?
             .iter()
             .map(if_addrs::Interface::ip)
             .collect();
         Ok(sorted(addresses, &own))
+    }
+}
+
+/// How glibc, musl and the BSDs report that a name has no address. The standard library passes on only the resolver's text.
+const NO_SUCH_NAME: [&str; 4] = ["not known", "No address associated", "does not resolve", "no usable address"];
+
+/// A name that does not exist has no nodes yet. After any other failure nodes may exist, and this one must not found a cluster.
+fn addresses(hostname: &str, found: std::io::Result<Vec<SocketAddr>>) -> Result<Vec<SocketAddr>, Error> {
+    match found.map_err(|error| error.to_string()) {
+        Ok(addresses) => Ok(addresses),
+        Err(reason) if NO_SUCH_NAME.iter().any(|text| reason.contains(text)) => Ok(Vec::new()),
+        Err(reason) => Err(Error::Unreachable { url: format!("the DNS server for {hostname}"), reason }),
     }
 }
 
@@ -62,6 +70,16 @@ fn sorted(mut addresses: Vec<SocketAddr>, own: &[IpAddr]) -> Vec<Peer> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_lookup_is_not_an_empty_list() {
+        let failed = |text: &str| {
+            addresses("mq", Err(std::io::Error::other(format!("failed to lookup address information: {text}"))))
+        };
+        assert!(failed("Name or service not known").is_ok_and(|addresses| addresses.is_empty()));
+        assert!(failed("Temporary failure in name resolution").is_err());
+        assert!(failed("Try again").is_err());
+    }
 
     #[test]
     fn nodes_have_one_order_for_all() {

@@ -25,6 +25,7 @@ use self::ops::{put_op, read_op};
 use crate::feature_level::FeatureLevel;
 use crate::handle::Event;
 use crate::metadata_input::Progress;
+use crate::run_history::RunHistory;
 
 /// A message with less than this is copied behind what is before it; a larger one is sent as it lies in memory.
 const COPY_BELOW_BYTES: usize = 4096;
@@ -70,8 +71,15 @@ pub enum NodeMessage {
     Changes(Bytes),
     /// How far the sender is in forming a cluster.
     Formation(Bytes),
-    /// The sender's run, resource alarms and feature level, and the levels that it knows of other nodes, by member id.
-    NodeStatus { run: u64, alarms: u8, level: FeatureLevel, others: Vec<(u64, FeatureLevel)> },
+    /// The sender's run, resource alarms and feature level, the levels that it knows of other nodes, and the run histories
+    /// that it knows, both by member id.
+    NodeStatus {
+        run: u64,
+        alarms: u8,
+        level: FeatureLevel,
+        others: Vec<(u64, FeatureLevel)>,
+        histories: Vec<(u64, RunHistory)>,
+    },
     /// A message for the consumer that takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
     /// How far the metadata is, between its leader and the others.
@@ -139,7 +147,7 @@ impl NodeMessage {
                 out.byte(4);
                 out.shared(announcement);
             }
-            Self::NodeStatus { run, alarms, level, others } => {
+            Self::NodeStatus { run, alarms, level, others, histories } => {
                 out.byte(5);
                 out.number(*run);
                 let bits = LEVEL_BITS.iter().filter(|(lowest, _)| level >= lowest);
@@ -151,6 +159,10 @@ impl NodeMessage {
                     for (member, level) in others {
                         out.number(*member);
                         out.byte(level.0);
+                    }
+                    out.number(histories.len() as u64);
+                    for &(member, RunHistory { starts, runs }) in histories {
+                        [member, starts].into_iter().chain(runs).for_each(|number| out.number(number));
                     }
                 }
             }
@@ -275,7 +287,7 @@ fn read_note(input: &mut Reader<'_>) -> Read<NodeMessage> {
 /// Ignores trailing bytes, so that a later release can add fields.
 fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
     let (run, mut alarms) = (input.number()?, input.byte()?);
-    let (mut level, mut others) = (FeatureLevel::BASE, Vec::new());
+    let (mut level, mut others, mut histories) = (FeatureLevel::BASE, Vec::new(), Vec::new());
     for (announced, bit) in LEVEL_BITS {
         if alarms & bit != 0 {
             (level, alarms) = (announced, alarms & !bit);
@@ -286,8 +298,16 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
         for _ in 0..input.as_::<usize>().filter(|count| *count <= MAX_NODES)? {
             others.push((input.number()?, FeatureLevel(input.byte()?)));
         }
+        for _ in 0..input.as_::<usize>().filter(|count| *count <= MAX_NODES)? {
+            let (member, mut history) =
+                (input.number()?, RunHistory { starts: input.number()?, ..RunHistory::default() });
+            for run in &mut history.runs {
+                *run = input.number()?;
+            }
+            histories.push((member, history));
+        }
     }
-    Some(NodeMessage::NodeStatus { run, alarms, level, others })
+    Some(NodeMessage::NodeStatus { run, alarms, level, others, histories })
 }
 
 fn put_memories(out: &mut Writer, state: &ExchangeStates) {

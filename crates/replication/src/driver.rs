@@ -3,6 +3,7 @@
 mod features;
 mod members;
 mod others;
+mod restores;
 mod start;
 mod turns;
 
@@ -26,9 +27,11 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::feature_levels::StoredLevels;
+use crate::invitation::FormerCluster;
 use crate::link::Link;
 use crate::pause_detector::PauseDetector;
-use crate::questions::{Asked, Question};
+use crate::questions::{Asked, Question, StreamQuestions};
+use crate::run_histories::RunHistories;
 use crate::settings::ClusterSettings;
 use crate::stored_formation::StoredFormation;
 
@@ -189,6 +192,9 @@ pub struct Cluster {
     next_session: AtomicU64,
     next_queue: AtomicU32,
     pub(crate) formation: StoredFormation,
+    histories: Arc<RunHistories>,
+    /// Another cluster that lists this node as a member. It is looked for only while there is a subscriber.
+    pub(crate) former_cluster: watch::Sender<Option<FormerCluster>>,
     /// The feature levels of the other nodes.
     levels: Arc<StoredLevels>,
     /// The lowest feature level in the cluster.
@@ -206,6 +212,7 @@ pub struct Cluster {
     is_propagating: AtomicBool,
     /// What other nodes were asked and have not answered.
     pub(crate) asked: Asked,
+    pub(crate) stream_questions: StreamQuestions,
     /// Pauses after which news from other nodes is old.
     pauses: PauseDetector,
     /// Those after which others may lead what this node led.
@@ -235,6 +242,10 @@ impl Cluster {
         // A follower whose link stays open elects nobody within the election timeout after it heard of its leader, which may have been some
         // heartbeats ago.
         let until_replaced = Duration::from_millis(settings.election_timeout_ms) * 3 / 4;
+        let histories = Arc::new(RunHistories::load(MemberId::of(id).raw(), formation.snapshots.clone()));
+        if settings.has_links() {
+            histories.begin(run);
+        }
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             settings,
@@ -259,6 +270,8 @@ impl Cluster {
             hurry: Notify::new(),
             next_session: AtomicU64::new(1),
             next_queue: AtomicU32::new(0),
+            histories,
+            former_cluster: watch::Sender::default(),
             levels: Arc::new(StoredLevels::load(formation.snapshots.clone())),
             common_level: AtomicU8::new(0),
             formation,
@@ -269,6 +282,7 @@ impl Cluster {
             was_relied_on: AtomicBool::new(false),
             is_propagating: AtomicBool::new(false),
             asked: Asked::default(),
+            stream_questions: StreamQuestions::default(),
             pauses: PauseDetector::of(STOPPED),
             long_pauses: PauseDetector::of(until_replaced),
             leaderless: Mutex::default(),

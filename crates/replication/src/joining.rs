@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::link::{Credentials, HANDSHAKE_PATIENCE, NoLink};
+use crate::link::{Credentials, HANDSHAKE_PATIENCE, NoLink, Reader};
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
 use crate::stored_formation::{Contacts, store_joined};
@@ -150,6 +150,18 @@ async fn ask(
     let socket = TcpStream::connect(address).await?;
     // The other direction is kept: closing it would end the link.
     let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
+    *has_hung_up = true;
+    let introduction = read_introduction(&mut reader, established, me).await?;
+    *has_hung_up = false;
+    Ok(introduction)
+}
+
+/// Reads the first messages of a link: the other node's cluster and the nodes that it knows. `None`: it has no cluster.
+pub(crate) async fn read_introduction(
+    reader: &mut Reader,
+    established: Established,
+    me: MemberId,
+) -> Result<Option<(Id, Contacts)>, NoLink> {
     let Established { node, rest, .. } = established;
     let (mut inbox, mut buffer) = (Inbox::default(), vec![0; 4096]);
     inbox.input(&rest);
@@ -167,13 +179,11 @@ async fn ask(
             }
         }
         if let (Some(standing), Some(nodes)) = (&standing, &mut nodes) {
-            *has_hung_up = false;
             return Ok(match standing {
                 Standing::Member(cluster) => Some((*cluster, std::mem::take(nodes))),
                 _ => None,
             });
         }
-        *has_hung_up = true;
         match reader.read(&mut buffer).await? {
             0 => return Err(std::io::Error::other("it hung up").into()),
             count => inbox.input(&buffer[..count]),

@@ -12,6 +12,7 @@ mod link;
 mod link_tls;
 mod pause_detector;
 mod questions;
+mod run_histories;
 mod settings;
 mod start_error;
 pub mod stored_formation;
@@ -21,11 +22,11 @@ pub use driver::{
     MAX_MESSAGE_BYTES, MAX_OTHER_NODES, Payload,
 };
 pub use inboxes::FeatureLevel;
-pub use invitation::asked_to_join;
+pub use invitation::{Caller, FormerCluster, asked_to_join};
 pub use joining::{JoinError, join_cluster, member_among_peers};
 pub use link::Credentials;
 pub use link_tls::{LinkIdentity, LinkTls};
-pub use questions::{MAX_QUESTIONS, Question};
+pub use questions::{MAX_QUESTIONS, Question, STREAM_QUESTION};
 pub use settings::ClusterSettings;
 pub use start_error::StartError;
 pub use stored_formation::{StoredFormation, store_joined};

@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::driver::Cluster;
+use crate::invitation::FormerCluster;
 use crate::link_tls::Tls;
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
@@ -282,8 +283,21 @@ impl Cluster {
         peer: SocketAddr,
         permit: tokio::sync::OwnedSemaphorePermit,
     ) {
-        let local = Local { node: self.id, cluster: self.formation.cluster_id(), name: self.settings.name.clone() };
-        match timeout(HANDSHAKE_PATIENCE, credentials.open(socket, role, local)).await {
+        // The handshake refuses another cluster before it is authenticated, so a node that looks for its former cluster names none.
+        let is_looking =
+            role == Role::Listener && self.former_cluster.receiver_count() > 0 && self.members().len() == 1;
+        let own = self.formation.cluster_id();
+        let local =
+            Local { node: self.id, cluster: if is_looking { [0; 16] } else { own }, name: self.settings.name.clone() };
+        match timeout(HANDSHAKE_PATIENCE, credentials.open(socket, role, local.clone())).await {
+            Ok(Ok((mut reader, _writer, established)))
+                if is_looking && ![own, [0; 16]].contains(&established.cluster) =>
+            {
+                match FormerCluster::of_caller(&mut reader, established, &local).await {
+                    Some(former) => _ = self.former_cluster.send_replace(Some(former)),
+                    None => tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "no link"),
+                }
+            }
             Ok(Ok((reader, writer, established))) => {
                 drop(permit);
                 self.run_link(reader, writer, role, established).await;

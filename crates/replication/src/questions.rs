@@ -10,7 +10,7 @@ use cluster::MemberId;
 use inboxes::NodeMessage;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::Cluster;
 
@@ -23,12 +23,28 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// Questions that wait for their turn. Who asks more gets no answer.
 pub const MAX_QUESTIONS: usize = 256;
 
+/// The first byte of a request for stream chunks. All other questions are JSON.
+pub const STREAM_QUESTION: u8 = 1;
+
+/// Requests for stream chunks that wait for [`Cluster::next_stream_question`].
+pub(crate) struct StreamQuestions {
+    sender: mpsc::Sender<Question>,
+    receiver: tokio::sync::Mutex<mpsc::Receiver<Question>>,
+}
+
+impl Default for StreamQuestions {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(MAX_QUESTIONS);
+        Self { sender, receiver: receiver.into() }
+    }
+}
+
 /// What another node asks.
 #[derive(Debug)]
 pub struct Question {
     pub(crate) from: MemberId,
     pub(crate) number: u64,
-    /// JSON.
+    /// JSON, or a request that starts with [`STREAM_QUESTION`].
     pub question: Bytes,
 }
 
@@ -92,9 +108,16 @@ impl Cluster {
 
     /// Another node asks.
     pub(crate) fn hear_question(&self, question: Question) {
-        if let Err(error) = self.inboxes.questions.try_send(question) {
+        let is_for_streams = question.question.first() == Some(&STREAM_QUESTION);
+        let inbox = if is_for_streams { &self.stream_questions.sender } else { &self.inboxes.questions };
+        if let Err(error) = inbox.try_send(question) {
             tracing::warn!(%error, "a question of another node is not answered");
         }
+    }
+
+    /// Waits for the next request for stream chunks.
+    pub async fn next_stream_question(&self) -> Option<Question> {
+        self.stream_questions.receiver.lock().await.recv().await
     }
 
     /// Answers a question.

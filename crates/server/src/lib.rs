@@ -143,6 +143,8 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
             is_alone = config.cluster.secret_file.is_none();
         }
     }
+    config.cluster.is_own_secret_shared = config.cluster.secret_file.is_none()
+        && erlang_cookie::good_secret_file(&environment, &config.data_dir).is_some();
     let own_secret = match config.cluster.secret_file {
         None => erlang_cookie::own_secret_file(&environment, &config.data_dir).map(Some),
         Some(_) => Ok(None),

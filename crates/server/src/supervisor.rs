@@ -4,12 +4,14 @@
 //! Signals and the control socket live on the thread that calls [`run`]. Each broker has a thread and a runtime of its own, which end with
 //! it, so nothing of it is left when the next one starts.
 
+mod former_cluster;
+
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::{Broker, JoinError};
+use broker::{Broker, Caller, FormerCluster, JoinError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
@@ -105,7 +107,11 @@ pub(crate) async fn run(
         .map_or_else(|_| Names::one(&config.node_name), |settings| Names::of(&settings));
     let supervisor = Arc::new(Supervisor { config, names, files, shutdown: shutdown.clone(), phase, listeners, state });
     let life = async {
-        supervisor.end_reset().await;
+        if broker::is_leaving(&supervisor.config.data_dir) {
+            supervisor.end_reset().await;
+        } else {
+            supervisor.look_for_former_cluster().await?;
+        }
         tokio::try_join!(supervisor.start(), supervisor.open_socket())?;
         // An operator may have stopped it before, and start it again.
         let addresses = supervisor.serving().await;
@@ -142,11 +148,8 @@ impl Supervisor {
         self.phase.borrow().clone()
     }
 
-    /// Goes on with a reset that was interrupted, if there was one.
+    /// Completes a reset that was interrupted.
     async fn end_reset(&self) {
-        if !broker::is_leaving(&self.config.data_dir) {
-            return;
-        }
         match self.leave().await {
             Ok(()) => tracing::warn!("the reset of this node was interrupted, and is done now: it begins anew"),
             Err(error) => tracing::error!("this node was being reset, and cannot leave its cluster yet: {error:#}"),
@@ -195,6 +198,7 @@ impl Supervisor {
                     Some(app) => tokio::select! {
                         reason = app.broker.node().dismissed() => reason,
                         reason = app.broker.node().has_failed() => reason,
+                        reason = self.claimed(&app.broker) => reason,
                     },
                     None => std::future::pending().await,
                 }
@@ -232,7 +236,10 @@ impl Supervisor {
                 _ = phases.wait_for(|phase| !is_serving(phase)) => continue,
             };
             match asked {
-                Ok(node) => {
+                Ok(Caller::FormerCluster(former)) if self.was_founded_on_empty_disk() => {
+                    anyhow::bail!(self.split_brain(&former));
+                }
+                Ok(Caller::Newcomer(node) | Caller::FormerCluster(FormerCluster { node, .. })) => {
                     tracing::info!(
                         node,
                         "another node knows the secret of this one: clients are told to come again, and it becomes a cluster"
@@ -373,6 +380,7 @@ impl Supervisor {
 
     fn erase(&self) -> anyhow::Result<()> {
         let dir = &self.config.data_dir;
+        self.remove_marker();
         broker::erase(dir).with_context(|| format!("cannot empty {}", dir.display()))
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cluster::{Event as GroupEvent, MemberId, SnapshotId};
 use durable::snapshot;
-use inboxes::ShardInput;
+use inboxes::{FeatureLevel, ShardInput};
 use replication::INCOMING_GROUP_OFFSET;
 use storage::{Entry, GroupId, Index, Log, Operation, Placed, Submission, Term, Ticket};
 
@@ -25,6 +25,8 @@ pub(crate) struct Transfers {
     arrived: Option<(SnapshotId, Restored, IncomingStreams)>,
     /// The core wants a state, and there was none to be had.
     is_wanted: bool,
+    /// A snapshot on offer that cannot be sent.
+    failed: Option<SnapshotId>,
     next_ticket: u64,
     /// The last entry beside the shard's.
     last_index: Index,
@@ -97,11 +99,18 @@ impl Replica {
 
     /// Freezes the state for a follower that needs it.
     pub(crate) fn offer(&mut self) {
+        // A receiver resumes a transfer that has the same index, so the replacement needs a later one.
+        if let Some(failed) = self.transfers.failed.take_if(|failed| failed.index.0 < self.applied) {
+            self.cluster.call(|node, _| node.abandon_snapshot(self.group, failed));
+        }
         if !self.transfers.is_wanted {
             return;
         }
         let (streams, ids) = (self.shards.store().streams(), streams_of(&self.shard));
-        let Some(states) = states_of(streams, &ids) else { return };
+        let Some(mut states) = states_of(streams, &ids) else { return };
+        if !self.cluster.all_support(FeatureLevel::NEGOTIATED) {
+            states.iter_mut().for_each(|(_, state)| state.tracking.truncate_for_legacy_node());
+        }
         self.transfers.is_wanted = false;
         let (group, applied) = (self.group, Index(self.applied));
         let offered = self.cluster.call(|node, now| node.offer_snapshot(group, applied, now)).flatten();
@@ -113,7 +122,10 @@ impl Replica {
         let store = self.shards.store();
         match Outgoing::begin(snapshot, store.fs(), store.dir(), state, self.reader.clone(), copies, more) {
             Ok(outgoing) => self.transfers.outgoing = Some(outgoing),
-            Err(error) => tracing::error!(%group, %error, "a replica cannot be prepared for another node"),
+            Err(error) => {
+                tracing::error!(%group, %error, "a replica cannot be prepared for another node");
+                self.transfers.failed = Some(snapshot);
+            }
         }
     }
 
@@ -121,6 +133,7 @@ impl Replica {
     pub(crate) fn send_pieces(&mut self) {
         let Some(outgoing) = &mut self.transfers.outgoing else { return };
         if outgoing.has_failed() {
+            self.transfers.failed = Some(outgoing.snapshot);
             self.transfers.outgoing = None;
             return;
         }

@@ -34,6 +34,8 @@ mod shard_connections;
 mod shards;
 mod staging;
 mod stream_appends;
+mod stream_barrier;
+mod stream_repair;
 mod stream_states;
 mod stream_transfer;
 mod streams;

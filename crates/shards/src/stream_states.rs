@@ -43,8 +43,7 @@ pub(crate) fn put_in_front(states: &StreamStates, shard: Vec<u8>) -> Vec<u8> {
         varint::put(&mut out, queue.0);
         state.encode(&mut out);
     }
-    let length = u32::try_from(out.len() - HEAD_BYTES)
-        .expect("a stream takes a megabyte at most, and a shard has fewer than 4000");
+    let length = u32::try_from(out.len() - HEAD_BYTES).expect("the tracking data of a shard is smaller than 4 GiB");
     out[MAGIC.len()..HEAD_BYTES].copy_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
     out.extend_from_slice(&shard);

@@ -12,11 +12,12 @@ use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
 use inboxes::{ConnectionHandle, MetadataInput, ReplyTo};
 use metadata::Vhost;
 use queue::{QueueId, Token};
-use runtime::{background, clock};
+use runtime::{abort_on_panic, background, clock};
 use stream::{Settings, Status, Stream};
 use topology::{ConnectionId, QueueKind, QueueRecord, StreamSettings};
 
 use crate::shards::Shards;
+use crate::stream_repair::{repair_streams, serve_chunks};
 
 /// How often it is looked whether the oldest messages of streams are to go, if no segment becomes full before.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,6 +79,10 @@ impl Shards {
 /// Lets go of what streams need not keep any more, and writes what waited for the disk. Runs for as long as the node does.
 pub async fn keep_streams(shards: Arc<Shards>) {
     let store = shards.store();
+    if shards.cluster().has_links() {
+        abort_on_panic::spawn(repair_streams(Arc::clone(&shards)));
+        abort_on_panic::spawn(serve_chunks(Arc::clone(&shards)));
+    }
     let mut question = None;
     loop {
         _ = tokio::time::timeout(RETENTION_INTERVAL, shards.retention_is_due.notified()).await;
@@ -85,9 +90,12 @@ pub async fn keep_streams(shards: Arc<Shards>) {
             let Settings { max_bytes, max_age_ms, .. } = stream.settings();
             max_bytes.is_some() || max_age_ms.is_some()
         };
-        let bounded: Vec<_> = store.streams().all().into_iter().filter(is_bounded).collect();
-        // A full disk does not wait for the metadata, which may need room to catch up.
-        if !store.streams().has_unwritten() && (bounded.is_empty() || !knows_policies(&shards, &mut question).await) {
+        let mut bounded: Vec<_> = store.streams().all().into_iter().filter(is_bounded).collect();
+        // Not even a full disk justifies deleting messages under a limit that may have been raised.
+        if !bounded.is_empty() && !knows_policies(&shards, &mut question).await {
+            bounded.clear();
+        }
+        if bounded.is_empty() && !store.streams().has_unwritten() {
             continue;
         }
         let (done, finished) = tokio::sync::oneshot::channel();

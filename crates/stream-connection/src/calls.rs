@@ -160,13 +160,12 @@ impl Connection {
             Call::QueryOffset { reference, stream } => match self.readable(stream).await {
                 Ok(stream) => {
                     let on_its_way = self.client.offset_on_its_way(&stream, reference);
-                    if on_its_way.is_none() {
-                        // An older offset is better than none: messages come again, and none is missed.
-                        self.catch_up(&stream).await;
-                    }
+                    // An older offset only repeats messages. A missing one would make the consumer skip them.
+                    let is_current = on_its_way.is_some() || self.catch_up(&stream).await;
                     match on_its_way.or_else(|| self.node.shards().stream(&stream).stored_offset(reference)) {
                         Some(offset) => number(Code::Ok, offset),
-                        None => number(Code::NoOffset, 0),
+                        None if is_current => number(Code::NoOffset, 0),
+                        None => number(Code::StreamNotAvailable, 0),
                     }
                 }
                 Err(code) => number(code, 0),
@@ -294,6 +293,9 @@ impl Connection {
         if self.subscriptions.all.contains_key(&wanted.number) {
             return Code::SubscriptionIdExists;
         }
+        if !self.can_resolve(&stream, offset_spec(wanted.offset)).await {
+            return Code::StreamNotAvailable;
+        }
         self.subscribe(&stream, wanted)
     }
 
@@ -390,6 +392,9 @@ impl Connection {
 
     async fn resolve(&self, name: &str, offset: OffsetSpec, properties: Pairs<'_>) -> (Code, u64) {
         let stream = match self.readable(name).await {
+            Ok(stream) if !self.can_resolve(&stream, offset_spec(offset)).await => {
+                return (Code::StreamNotAvailable, 0);
+            }
             Ok(stream) => self.node.shards().stream(&stream),
             Err(code) => return (code, 0),
         };

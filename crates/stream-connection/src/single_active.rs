@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use durable::METADATA;
 use inboxes::Notice;
 use node::Node;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use runtime::Mailbox;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -26,6 +26,8 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A node that was silent for so long has no consumers any more, as far as others are concerned.
 const SILENCE: Duration = Duration::from_secs(5);
+/// A node that got no answer for so long deactivates its consumers: after [`SILENCE`] others are activated in their place.
+const LEASE: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
 struct Own {
@@ -45,6 +47,8 @@ struct OwnGroup {
 #[derive(Debug, Default)]
 struct Deciding {
     groups: Groups,
+    /// The metadata term to which all this belongs.
+    term: u64,
     /// Since when this node decides.
     since: Option<Instant>,
     /// When other nodes were heard of.
@@ -56,6 +60,8 @@ struct Deciding {
 pub(crate) struct SingleActive {
     own: Mutex<BTreeMap<GroupKey, OwnGroup>>,
     deciding: Mutex<Deciding>,
+    /// When the last answered question was sent, or this node last decided.
+    confirmed_at: Mutex<Option<Instant>>,
     changed: Notify,
     asks: AtomicBool,
 }
@@ -129,7 +135,7 @@ impl SingleActive {
         let mut own = self.own.lock();
         let Some(group) = own.get_mut(key) else { return };
         let chosen = {
-            let mut deciding = self.deciding.lock();
+            let mut deciding = self.deciding(node);
             let may_begin = deciding.may_begin(node);
             deciding.groups.report(own_number(node), key, group.partition, &group.reports(), may_begin)
         };
@@ -139,24 +145,33 @@ impl SingleActive {
         }
     }
 
-    /// Asks the node that decides about all groups.
-    async fn ask(&self, node: &Node) {
+    /// Asks the node that decides about all groups, and deactivates this node's consumers if it has been unreachable for too long.
+    async fn renew(&self, node: &Node) {
+        let (asked_at, confirmed_at) = (Instant::now(), *self.confirmed_at.lock());
+        let lease_left = || confirmed_at.and_then(|at| LEASE.checked_sub(at.elapsed()));
+        let limit = lease_left().map_or(PATIENCE, |left| left.clamp(ASK_EVERY, PATIENCE));
+        if let Ok(Some(())) = timeout(limit, self.ask(node)).await {
+            *self.confirmed_at.lock() = Some(asked_at);
+        } else if lease_left().is_none() {
+            self.own.lock().values_mut().for_each(|group| group.obey(None));
+        }
+    }
+
+    /// `None`: no node has decided.
+    async fn ask(&self, node: &Node) -> Option<()> {
         let (keys, groups): (Vec<GroupKey>, Vec<Value>) =
             self.own.lock().iter().map(|(key, group)| (key.clone(), question(key, group))).unzip();
         let member = match who_decides(node) {
             Decides::This => {
-                self.forget_silent_nodes();
-                return keys.iter().for_each(|key| self.settle(node, key));
+                keys.iter().for_each(|key| self.settle(node, key));
+                return Some(());
             }
-            Decides::Nobody => return,
+            Decides::Nobody => return None,
             Decides::Other(member) => member,
         };
-        // Who decided once and does not any more begins anew when it does again.
-        *self.deciding.lock() = Deciding::default();
         let question = json!({"about": "stream_consumers", "node": own_number(node), "groups": groups});
-        let answer = timeout(PATIENCE, node.cluster().ask(member, question.to_string().into())).await.ok().flatten();
-        let answer: Option<Value> = answer.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let Some(Value::Array(chosen)) = answer else { return };
+        let answer = node.cluster().ask(member, question.to_string().into()).await?;
+        let chosen: Vec<Value> = serde_json::from_slice(&answer).ok()?;
         let mut own = self.own.lock();
         for (key, chosen) in keys.iter().zip(&chosen) {
             if let Some(group) = own.get_mut(key) {
@@ -164,6 +179,7 @@ impl SingleActive {
             }
         }
         own.retain(|_, group| !group.members.is_empty());
+        Some(())
     }
 
     /// Another node asks this one. Answers who of each group may be active there; nothing, if this node does not decide.
@@ -173,7 +189,7 @@ impl SingleActive {
         else {
             return Value::Null;
         };
-        let mut deciding = self.deciding.lock();
+        let mut deciding = self.deciding(this);
         deciding.heard.insert(node, Instant::now());
         let may_begin = deciding.may_begin(this);
         let named: Vec<Option<GroupKey>> = groups.iter().map(key_of).collect();
@@ -192,14 +208,20 @@ impl SingleActive {
         chosen.collect()
     }
 
-    fn forget_silent_nodes(&self) {
+    /// The state for a decision, without what an earlier term left and without the consumers of silent nodes.
+    fn deciding(&self, node: &Node) -> MutexGuard<'_, Deciding> {
+        let term = node.cluster().view(METADATA).map_or(0, |view| view.term.0);
         let mut deciding = self.deciding.lock();
+        if deciding.term != term {
+            *deciding = Deciding { term, ..Deciding::default() };
+        }
         let silent = |heard: &Instant| heard.elapsed() > SILENCE;
         let gone: Vec<u64> = deciding.heard.iter().filter(|(_, heard)| silent(heard)).map(|(node, _)| *node).collect();
         for node in gone {
             deciding.heard.remove(&node);
             deciding.groups.forget_node(node);
         }
+        deciding
     }
 }
 
@@ -261,7 +283,7 @@ async fn keep_asking(streaming: std::sync::Weak<Streaming>) {
     loop {
         let Some(streaming) = streaming.upgrade() else { return };
         let (this, node) = (&streaming.single_active, &streaming.node);
-        this.ask(node).await;
+        this.renew(node).await;
         let is_idle = this.own.lock().is_empty();
         let _ = timeout(if is_idle { SILENCE } else { ASK_EVERY }, this.changed.notified()).await;
     }

@@ -115,6 +115,15 @@ pub(crate) struct Wanted<'a> {
 }
 
 impl Connection {
+    /// Waits until `from` resolves on this node's replica as it does on the leader. Returns `false` on timeout.
+    pub(crate) async fn can_resolve(&self, stream: &QueueRecord, from: OffsetSpec) -> bool {
+        let shards = self.node.shards();
+        // A barrier is a log entry, and none is written during a disk alarm.
+        !shards.needs_stream_barrier(stream, from)
+            || self.node.alarms().is_disk_short()
+            || shards.stream_barrier(self.node.connections().new_id(), stream.shard, stream.id).await
+    }
+
     /// Begins a subscription to a stream that the user may read. Its number is free.
     pub(crate) fn subscribe(&mut self, stream: &Arc<QueueRecord>, wanted: &Wanted<'_>) -> Code {
         let Wanted { number, offset, credit, properties } = *wanted;
@@ -290,7 +299,7 @@ impl Connection {
     }
 
     /// The client answers: it says where the consumer begins, or that it has stepped down.
-    pub(crate) fn consumer_updated(&mut self, correlation: u32, offset: Option<request::OffsetSpec>) {
+    pub(crate) async fn consumer_updated(&mut self, correlation: u32, offset: Option<request::OffsetSpec>) {
         let Some(Asked { subscription: number, is_active, .. }) = self.subscriptions.asked.remove(&correlation) else {
             tracing::warn!(connection = %self.log_name(), correlation, "an answer to no consumer update");
             return;
@@ -304,13 +313,16 @@ impl Connection {
             return;
         }
         let offset = offset.map_or(subscription.offset, offset_spec);
-        match self.node.shards().stream(&subscription.stream).reader(offset, subscription.filter.clone()) {
-            Ok(reader) => subscription.reader = Some(reader),
-            Err(error) => {
-                tracing::error!(
-                    stream = &*subscription.stream.name,
-                    "a stream cannot be read: {error}: the connection ends"
-                );
+        let (stream, filter) = (Arc::clone(&subscription.stream), subscription.filter.clone());
+        let reader = match self.can_resolve(&stream, offset).await {
+            true => self.node.shards().stream(&stream).reader(offset, filter),
+            false => Err(std::io::Error::other("this node's replica is too far behind its leader")),
+        };
+        match (reader, self.subscriptions.all.get_mut(&number)) {
+            (Ok(reader), Some(subscription)) => subscription.reader = Some(reader),
+            (Ok(_), None) => {}
+            (Err(error), _) => {
+                tracing::error!(stream = &*stream.name, "a stream cannot be read: {error}: the connection ends");
                 self.end();
             }
         }

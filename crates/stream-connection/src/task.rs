@@ -155,6 +155,10 @@ impl Connection {
                             self.store_offset(reference, stream, offset).await;
                             Ok(())
                         }
+                        Ok(Request::ConsumerUpdated { correlation, offset }) => {
+                            self.consumer_updated(correlation, offset).await;
+                            Ok(())
+                        }
                         _ => Ok(()),
                     };
                     if let Err(malformed) = called {
@@ -319,10 +323,8 @@ impl Connection {
             }
             // It may have to ask whether the user may read.
             Ok(Request::StoreOffset { .. }) if is_open => return (used, Some(frame.to_vec())),
-            Ok(Request::ConsumerUpdated { correlation, offset }) if is_open => {
-                self.consumer_updated(correlation, offset);
-                Ok(())
-            }
+            // It may have to wait for this node's replica.
+            Ok(Request::ConsumerUpdated { .. }) if is_open => return (used, Some(frame.to_vec())),
             Ok(_) => Err(Malformed("this command is not due")),
             Err(malformed) => Err(malformed),
         };

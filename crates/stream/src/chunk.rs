@@ -119,6 +119,13 @@ impl Header {
         self.first_offset + u64::from(self.records)
     }
 
+    /// Whether the data of `chunk`, which starts with this header, has the header's checksum.
+    pub(crate) fn matches(&self, chunk: &[u8]) -> bool {
+        chunk
+            .get(HEADER_BYTES + usize::from(self.filter_bytes)..)
+            .is_some_and(|data| crc32fast::hash(data) == self.crc32)
+    }
+
     /// Length of header, filter and data.
     pub(crate) fn chunk_bytes(&self) -> u64 {
         HEADER_BYTES as u64 + u64::from(self.filter_bytes) + u64::from(self.data_bytes)

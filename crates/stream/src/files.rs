@@ -56,9 +56,9 @@ impl Files {
         }
     }
 
-    /// Removes a segment with its index. What stays takes space until the next start.
+    /// Removes a segment and its index. The index goes first: an index without a segment means that the segment was lost.
     pub(crate) fn remove(&self, name: Name) {
-        for path in [self.segment(name), self.index(name)] {
+        for path in [self.index(name), self.segment(name)] {
             match self.fs.remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(path = %path.display(), %error, "a file of a stream that is not needed any more stays");

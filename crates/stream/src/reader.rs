@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use storage::File;
@@ -24,6 +25,10 @@ const MOST_PASSED: usize = 256;
 
 /// So much at the end of a stream is taken for being in the system's memory.
 const IN_MEMORY_BYTES: u64 = 64 * 1024 * 1024;
+
+/// A reader that follows the end of a stream does not verify a large chunk that is younger than this. The chunk is still in the page cache,
+/// and goes to the socket without being read. All other chunks are verified on every read.
+const JUST_WRITTEN: Duration = Duration::from_millis(500);
 
 /// Where a reader begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,12 +120,19 @@ pub struct Reader {
     ahead_bytes: usize,
     /// Since which wake-up it waits, and who is woken.
     waits: Option<(u64, Waker)>,
+    /// The last offset for which it requested a repair. If that offset is still unreadable afterwards, the repair has failed.
+    repair_requested: Option<u64>,
+    awaits_repair: bool,
 }
 
 struct Place {
     segment: Segment,
     file: Arc<dyn File>,
     position: u64,
+    /// When `segment` was copied from the view.
+    refreshed_at: Instant,
+    /// All chunks from `position` on were written after this time.
+    written_after: Option<Instant>,
 }
 
 impl std::fmt::Debug for Reader {
@@ -144,6 +156,8 @@ impl Stream {
             ahead: (0, Bytes::new()),
             ahead_bytes: LEAST_AHEAD,
             waits: None,
+            repair_requested: None,
+            awaits_repair: false,
         })
     }
 
@@ -208,7 +222,7 @@ fn find_time(files: &Files, segments: &[Segment], ms: i64) -> io::Result<Option<
     Ok(found.or(later))
 }
 
-fn first_time(files: &Files, segment: &Segment) -> io::Result<i64> {
+pub(crate) fn first_time(files: &Files, segment: &Segment) -> io::Result<i64> {
     let file = files.fs.open(&files.segment(segment.name))?;
     let mut time = i64::MIN;
     segment::walk(&*file, FIRST_CHUNK, segment.bytes, |_, header| {
@@ -225,19 +239,33 @@ impl Reader {
         &self.stream
     }
 
+    /// Moves to another position.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub fn seek(&mut self, to: OffsetSpec) -> io::Result<()> {
+        (self.next_offset, self.place) = (self.stream.resolve(to)?, None);
+        Ok(())
+    }
+
     /// The offset behind the last chunk that it had, or where it begins.
     #[must_use]
     pub fn next_offset(&self) -> u64 {
         self.next_offset
     }
 
-    /// The next chunk. `None`: it is at the end, or has passed over so much that others should run; [`Reader::poll_readable`] says when to go on. A chunk that is damaged is
-    /// named in the log and passed over. A reader whose place was let go of goes on with the oldest chunk that is left.
+    /// The next chunk. `None`: the reader is at the end, waits for a repair, or yields after skipping many chunks; [`Reader::poll_readable`]
+    /// says when to continue. A corrupt chunk that cannot be repaired is logged and skipped. A reader that is behind retention continues
+    /// with the oldest chunk.
     ///
     /// # Errors
-    /// The stream was deleted, or the disk cannot be read at present.
+    /// The stream was deleted, a segment is missing and cannot be repaired, or the disk cannot be read.
     pub fn next_chunk(&mut self) -> Result<Option<ChunkRef>, ReadError> {
         for _ in 0..MOST_PASSED {
+            self.awaits_repair = self.is_repair_pending();
+            if self.awaits_repair {
+                return Ok(None);
+            }
             let is_within = self.place.as_ref().is_some_and(|place| place.position < place.segment.bytes);
             if !is_within && !self.find_place()? {
                 return Ok(None);
@@ -249,9 +277,24 @@ impl Reader {
         Ok(None)
     }
 
+    fn is_repair_pending(&self) -> bool {
+        self.awaits_repair && self.stream.repairs.is_pending(self.stream.id, self.next_offset)
+    }
+
+    /// The next offset is unreadable. Returns whether the reader waits for a repair and then seeks to it again.
+    fn await_repair(&mut self) -> bool {
+        let is_first_attempt = self.repair_requested.replace(self.next_offset) != Some(self.next_offset);
+        self.awaits_repair = is_first_attempt && self.stream.repairs.report(self.stream.id, self.next_offset);
+        if self.awaits_repair {
+            self.place = None;
+        }
+        self.awaits_repair
+    }
+
     /// Finds where there is more. `false`: nowhere.
     fn find_place(&mut self) -> Result<bool, ReadError> {
         loop {
+            let now = Instant::now();
             let segment = {
                 let view = self.stream.view.lock();
                 if view.is_deleted {
@@ -264,16 +307,26 @@ impl Reader {
             };
             if let Some(place) = self.place.as_mut().filter(|place| place.segment.name == segment.name) {
                 place.segment = segment;
+                place.written_after = Some(std::mem::replace(&mut place.refreshed_at, now));
                 return Ok(true);
             }
-            if segment.first_offset() > self.next_offset {
-                let (stream, wanted, left) = (self.stream.id, self.next_offset, segment.first_offset());
-                tracing::info!(stream, wanted, left, "a reader goes on with the oldest messages that are left");
-            }
-            let file = match self.stream.files.fs.open(&self.stream.files.segment(segment.name)) {
-                // It went just now, and the stream begins with another.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && !self.stream.view.lock().has(&segment) => {
-                    continue;
+            let path = self.stream.files.segment(segment.name);
+            let file = match self.stream.files.fs.open(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    if !self.stream.view.lock().has(segment.name) {
+                        // Retention has just deleted it.
+                        continue;
+                    }
+                    self.next_offset = self.next_offset.max(segment.first_offset());
+                    if self.await_repair() {
+                        return Ok(false);
+                    }
+                    self.repair_requested = None;
+                    let text = format!(
+                        "segment {} is missing. Restore the file, or delete its index file and restart the node to skip its messages",
+                        path.display()
+                    );
+                    return Err(io::Error::new(io::ErrorKind::NotFound, text).into());
                 }
                 opened => opened?,
             };
@@ -284,7 +337,7 @@ impl Reader {
             };
             self.ahead = (0, Bytes::new());
             let is_at_end = position >= segment.bytes;
-            self.place = Some(Place { segment, file, position });
+            self.place = Some(Place { segment, file, position, refreshed_at: now, written_after: None });
             if !is_at_end {
                 return Ok(true);
             }
@@ -307,36 +360,65 @@ impl Reader {
         }
         let found = Header::from_disk(&bytes).filter(|(header, _)| header.chunk_bytes() <= left);
         let Some((header, filter)) = found else {
-            self.pass_over_damage("the header of a chunk is damaged");
+            if !self.await_repair() {
+                self.pass_over_damage("the header of a chunk is damaged");
+            }
             return Ok(None);
         };
-        let end = position + header.chunk_bytes();
         let head = HEADER_BYTES + usize::from(header.filter_bytes);
-        (place.position, self.next_offset) = (end, header.next_offset());
-        if self.filter.as_ref().is_some_and(|wanted| !wanted.may_match(filter)) {
-            return Ok(None);
-        }
-        let data_bytes = header.data_bytes as usize;
-        let is_checked = place.segment.checked.is_good(position, end);
-        let data_at = position + head as u64;
-        let data = if bytes.len() >= head + data_bytes {
+        let (data_at, data_bytes) = (position + head as u64, header.data_bytes as usize);
+        let is_wanted = self.filter.as_ref().is_none_or(|wanted| wanted.may_match(filter));
+        let data = if !is_wanted {
+            None
+        } else if bytes.len() >= head + data_bytes {
             self.ahead_bytes = (self.ahead_bytes * 2).min(MOST_AHEAD);
             Some(bytes.slice(head..head + data_bytes))
+        } else if place.written_after.is_some_and(|at| at.elapsed() < JUST_WRITTEN) {
+            self.ahead_bytes = LEAST_AHEAD;
+            None
         } else {
             self.ahead_bytes = LEAST_AHEAD;
-            if is_checked { None } else { Some(read_exactly(&*place.file, data_at, data_bytes)?) }
+            match read_exactly(&*place.file, data_at, data_bytes) {
+                // A truncated file fails the checksum.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Some(Bytes::new()),
+                read => Some(read?),
+            }
         };
-        if !is_checked {
-            if data.as_ref().is_some_and(|data| crc32fast::hash(data) != header.crc32) {
-                let (stream, offset) = (self.stream.id, header.first_offset);
-                let path = self.stream.files.segment(place.segment.name);
-                let (messages, path) = (header.records, path.display());
-                tracing::error!(stream, offset, messages, %path, position, "a chunk is damaged: readers do not get it here");
+        let (file, name, stream) = (Arc::clone(&place.file), place.segment.name, self.stream.id);
+        if header.first_offset > self.next_offset && !self.skip_to(header.first_offset) {
+            return Ok(None);
+        }
+        let is_corrupt = data.as_ref().is_some_and(|data| crc32fast::hash(data) != header.crc32);
+        if is_corrupt {
+            if self.await_repair() {
                 return Ok(None);
             }
-            place.segment.checked.note(position, end);
+            let (offset, messages, path) = (header.first_offset, header.records, self.stream.files.segment(name));
+            tracing::error!(stream, offset, messages, path = %path.display(), position, "a chunk is damaged: readers do not get it here");
         }
-        Ok(Some(ChunkRef { header, file: Arc::clone(&place.file), position: data_at, data }))
+        self.place.as_mut().expect("it was found").position = position + header.chunk_bytes();
+        self.next_offset = header.next_offset();
+        Ok((is_wanted && !is_corrupt).then_some(ChunkRef { header, file, position: data_at, data }))
+    }
+
+    /// The next chunk starts at a later offset than expected. Returns `false` if the reader waits for a repair instead of skipping the gap.
+    fn skip_to(&mut self, offset: u64) -> bool {
+        let (stream, wanted) = (self.stream.id, self.next_offset);
+        if self.stream.view.lock().first_offset() > wanted {
+            tracing::info!(stream, wanted, left = offset, "a reader goes on with the oldest messages that are left");
+        } else if self.await_repair() {
+            return false;
+        } else {
+            let messages = offset - wanted;
+            tracing::error!(
+                stream,
+                offset = wanted,
+                messages,
+                "stream messages are missing on this node: readers skip them"
+            );
+        }
+        self.next_offset = offset;
+        true
     }
 
     /// Where chunks begin is not known any more: goes on where the index has the next one, or with the next segment.
@@ -356,7 +438,8 @@ impl Reader {
     pub fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut view = self.stream.view.lock();
         let is_within = self.place.as_ref().is_some_and(|place| place.position < place.segment.bytes);
-        if view.is_deleted || is_within || next_segment(&view, self.place.as_ref(), self.next_offset).is_some() {
+        let has_more = is_within || next_segment(&view, self.place.as_ref(), self.next_offset).is_some();
+        if view.is_deleted || has_more && !self.is_repair_pending() {
             return Poll::Ready(());
         }
         let waits =

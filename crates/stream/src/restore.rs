@@ -6,7 +6,7 @@ use std::task::Waker;
 
 use crate::files::{Files, Name};
 use crate::index::{self, PLACE_BYTES};
-use crate::segment::{self, FIRST_CHUNK, Segment};
+use crate::segment::{self, FIRST_CHUNK, LastChunk, Segment};
 use crate::stream::Stream;
 use crate::tracking::State;
 
@@ -21,23 +21,33 @@ impl Stream {
         let counts = |name: &Name| name.generation == generation && name.first_offset < end;
         let (kept, others): (Vec<_>, Vec<_>) = found.iter().partition(|(name, _)| counts(name));
         others.iter().for_each(|(name, _)| self.files.remove(*name));
+        let later = others.iter().filter(|(name, _)| name.generation == generation);
+        let replayed_starts = later.map(|(name, _)| name.first_offset).collect();
+        for (name, _) in kept.iter().filter(|(_, bytes)| *bytes == 0) {
+            let (stream, path) = (self.id, self.files.segment(*name));
+            tracing::error!(stream, offset = name.first_offset, path = %path.display(), "a stream segment is missing or empty");
+            self.repairs.report(stream, name.first_offset);
+        }
         let mut segments: Vec<Segment> = kept.iter().map(|(name, bytes)| Segment::new(*name, *bytes)).collect();
         let (mut last_chunk, mut places, mut indexed_at) = (None, 0, 0);
         if let Some(last) = segments.last_mut() {
             let cut = cut(&self.files, last, next_offset)?;
             (last_chunk, places, indexed_at) = (cut.last_chunk, cut.places, cut.indexed_at);
-            *last = Segment { last_timestamp_ms: cut.last_timestamp_ms, ..Segment::new(last.name, cut.end) };
+            (last.bytes, last.last_chunk) = (cut.end, cut.last_written);
             if next_offset == ALL {
                 next_offset = cut.next_offset;
             } else if cut.next_offset != next_offset {
                 let (stream, missing) = (self.id, next_offset.saturating_sub(cut.next_offset));
                 let path = self.files.segment(last.name);
                 tracing::error!(stream, missing, path = %path.display(), position = cut.end, "the end of a stream is damaged: messages are lost here");
+                last.is_sealed = true;
+                self.repairs.report(stream, cut.next_offset);
             }
         }
         let mut writer = self.writer.lock();
         self.forget_unwritten(&mut writer);
         (writer.active, writer.places, writer.indexed_at) = (None, places, indexed_at);
+        writer.replayed_starts = replayed_starts;
         *self.tracking.lock() = tracking;
         let waiting = {
             let mut view = self.view.lock();
@@ -56,14 +66,19 @@ struct Cut {
     end: u64,
     next_offset: u64,
     last_chunk: Option<u64>,
-    last_timestamp_ms: Option<i64>,
+    last_written: Option<LastChunk>,
     places: u64,
     indexed_at: u64,
 }
 
 /// Cuts off what a segment has from an offset on. Only what is behind the last place that its index has before that is looked at.
 fn cut(files: &Files, last: &Segment, next_offset: u64) -> io::Result<Cut> {
-    let file = files.fs.open(&files.segment(last.name))?;
+    let file = match files.fs.open(&files.segment(last.name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(Cut { end: FIRST_CHUNK, next_offset: last.first_offset(), ..Cut::default() });
+        }
+        opened => opened?,
+    };
     let index = match files.fs.open(&files.index(last.name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => files.create(&files.index(last.name))?,
         opened => opened?,
@@ -74,12 +89,12 @@ fn cut(files: &Files, last: &Segment, next_offset: u64) -> io::Result<Cut> {
     loop {
         let from = places.last().map_or(FIRST_CHUNK, |place| place.position);
         (cut.next_offset, cut.last_chunk) = (last.first_offset(), None);
-        let stopped = segment::walk(&*file, from, last.bytes, |_, header| {
+        let stopped = segment::walk(&*file, from, last.bytes, |position, header| {
             if header.next_offset() > next_offset {
                 return ControlFlow::Break(());
             }
             (cut.next_offset, cut.last_chunk) = (header.next_offset(), Some(header.first_offset));
-            cut.last_timestamp_ms = Some(header.timestamp_ms);
+            cut.last_written = Some(LastChunk { position, timestamp_ms: header.timestamp_ms });
             ControlFlow::Continue(())
         })?;
         cut.end = stopped.position.max(FIRST_CHUNK);

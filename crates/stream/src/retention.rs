@@ -1,85 +1,92 @@
-//! What is too much or too old goes, in whole segments. The one that is written stays.
+//! Retention by size and by age. It deletes whole segments, oldest first, and never the segment that is being written.
 
 use std::io;
 use std::ops::ControlFlow;
 
-use crate::segment::{self, FIRST_CHUNK, Segment};
-use crate::stream::Stream;
+use crate::reader::first_time;
+use crate::segment::{self, FIRST_CHUNK, LastChunk, Segment};
+use crate::stream::{Settings, Stream};
 
 impl Stream {
-    /// Lets go of the oldest segments, as its settings want it. Returns how many went. Reads the disk, and removes files.
+    /// Deletes the segments that exceed the limits, and returns their number. Reads the disk and removes files.
     ///
     /// # Errors
-    /// The disk cannot be read at present.
+    /// The disk cannot be read.
     pub fn retain(&self, now_ms: u64) -> io::Result<usize> {
-        let mut gone = 0;
-        while let Some(oldest) = self.oldest_beyond_size()? {
-            gone += usize::from(self.let_go(&oldest));
+        let mut deleted = 0;
+        while let Some(oldest) = self.oldest_beyond_limits(now_ms)? {
+            deleted += usize::from(self.delete_oldest(&oldest));
         }
-        while let Some(oldest) = self.oldest_beyond_age(now_ms)? {
-            gone += usize::from(self.let_go(&oldest));
-        }
-        Ok(gone)
+        Ok(deleted)
     }
 
-    /// Whether a segment became full since the last call: that is when the oldest may have to go.
+    /// Whether a segment became full since the last call, so that retention is due.
     pub fn take_new_segment(&self) -> bool {
         std::mem::take(&mut self.view.lock().has_new_segment)
     }
 
-    fn oldest_beyond_size(&self) -> io::Result<Option<Segment>> {
-        let view = self.view.lock();
-        let Some(max_bytes) = view.settings.max_bytes.filter(|_| view.may_shrink()) else { return Ok(None) };
-        let bytes: u64 = view.segments.iter().map(|segment| segment.bytes).sum();
-        Ok(view.segments.front().filter(|_| bytes > max_bytes).cloned())
-    }
-
-    fn oldest_beyond_age(&self, now_ms: u64) -> io::Result<Option<Segment>> {
-        let (oldest, max_age_ms) = {
+    fn oldest_beyond_limits(&self, now_ms: u64) -> io::Result<Option<Segment>> {
+        let (oldest, next, bytes, Settings { segment_bytes, max_bytes, max_age_ms, .. }) = {
             let view = self.view.lock();
-            let Some(max_age_ms) = view.settings.max_age_ms.filter(|_| view.may_shrink()) else { return Ok(None) };
-            (view.segments.front().cloned(), max_age_ms)
+            if !view.may_shrink() {
+                return Ok(None);
+            }
+            let bytes: u64 = view.segments.iter().map(|segment| segment.bytes).sum();
+            (view.segments[0].clone(), view.segments[1].clone(), bytes, view.settings)
         };
-        let Some(oldest) = oldest else { return Ok(None) };
-        let last = match oldest.last_timestamp_ms {
+        let exceeded_bytes = max_bytes.filter(|max_bytes| bytes > *max_bytes);
+        if exceeded_bytes.is_none() && max_age_ms.is_none() {
+            return Ok(None);
+        }
+        let last = match oldest.last_chunk {
             Some(last) => last,
-            None => self.look_up_last_time(&oldest)?,
+            None => self.look_up_last_chunk(&oldest, &next)?,
         };
-        let oldest_to_stay = now_ms.saturating_sub(max_age_ms);
-        Ok(Some(oldest).filter(|_| u64::try_from(last).unwrap_or(0) < oldest_to_stay))
+        // A segment that was written before the stream's settings were known can be far larger than they allow. It stays until the
+        // later segments hold as much as retention would have kept with segments of the configured size.
+        let is_oversized = last.position > FIRST_CHUNK && last.position >= segment_bytes;
+        let regular_bytes = segment_bytes.saturating_add(oldest.bytes.saturating_sub(last.position));
+        let rest_suffices = |max_bytes| (bytes - oldest.bytes).saturating_add(regular_bytes) > max_bytes;
+        let is_too_much = exceeded_bytes.is_some_and(|max_bytes| !is_oversized || rest_suffices(max_bytes));
+        let written_ms = u64::try_from(last.timestamp_ms).unwrap_or(0);
+        let is_too_old = max_age_ms.is_some_and(|max_age_ms| written_ms < now_ms.saturating_sub(max_age_ms));
+        Ok((is_too_much || is_too_old).then_some(oldest))
     }
 
-    /// The time of the last chunk of a segment that an earlier run of the node has written.
-    fn look_up_last_time(&self, segment: &Segment) -> io::Result<i64> {
-        let file = self.files.fs.open(&self.files.segment(segment.name))?;
-        let mut last = 0;
-        segment::walk(
-            &*file,
-            segment::look_from(&self.files, segment, |_| true).max(FIRST_CHUNK),
-            segment.bytes,
-            |_, header| {
-                last = header.timestamp_ms;
-                ControlFlow::Continue(())
-            },
-        )?;
+    /// Reads the last chunk of the oldest segment. If that is corrupt or missing, the start of the next segment bounds its age.
+    fn look_up_last_chunk(&self, oldest: &Segment, next: &Segment) -> io::Result<LastChunk> {
+        let last = match self.files.fs.open(&self.files.segment(oldest.name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            opened => {
+                let (from, mut last) = (segment::look_from(&self.files, oldest, |_| true), None);
+                let stopped = segment::walk(&*opened?, from, oldest.bytes, |position, header| {
+                    last = Some(LastChunk { position, timestamp_ms: header.timestamp_ms });
+                    ControlFlow::Continue(())
+                })?;
+                last.filter(|_| !stopped.is_damaged)
+            }
+        };
+        let Some(last) = last else {
+            let next_ms = first_time(&self.files, next).ok().filter(|ms| *ms != i64::MIN);
+            return Ok(LastChunk { position: FIRST_CHUNK, timestamp_ms: next_ms.unwrap_or(i64::MAX) });
+        };
         let mut view = self.view.lock();
-        if let Some(oldest) = view.segments.front_mut().filter(|oldest| oldest.name == segment.name) {
-            oldest.last_timestamp_ms = Some(last);
+        if let Some(first) = view.segments.front_mut().filter(|first| first.name == oldest.name) {
+            first.last_chunk = Some(last);
         }
         Ok(last)
     }
 
-    /// Removes the first segment, if it still is this one.
-    fn let_go(&self, segment: &Segment) -> bool {
-        let is_first = {
+    /// Deletes a segment if it is still the oldest and no transfer has begun meanwhile.
+    fn delete_oldest(&self, segment: &Segment) -> bool {
+        let is_deleted = {
             let mut view = self.view.lock();
-            let first = view.segments.pop_front_if(|first| first.name == segment.name);
-            first.is_some()
+            view.may_shrink() && view.segments.pop_front_if(|first| first.name == segment.name).is_some()
         };
-        if is_first {
+        if is_deleted {
             self.writer.lock().close(segment.name);
             self.files.remove(segment.name);
         }
-        is_first
+        is_deleted
     }
 }

@@ -2,14 +2,13 @@
 
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use storage::File;
 
 use crate::chunk::{HEADER_BYTES, Header};
 use crate::files::{Files, Name};
 use crate::index::{self, Place};
+use crate::repair::MAX_PENDING_REPAIRS;
 
 /// The first bytes of a segment.
 pub(crate) const MAGIC: [u8; 8] = *b"WMQSTRM1";
@@ -26,16 +25,22 @@ pub(crate) struct Segment {
     pub(crate) name: Name,
     /// Up to the end of its last chunk.
     pub(crate) bytes: u64,
-    /// The time of its last chunk, once somebody has looked.
-    pub(crate) last_timestamp_ms: Option<i64>,
-    pub(crate) checked: Arc<Checked>,
+    /// `None` until it was written or looked up in this run.
+    pub(crate) last_chunk: Option<LastChunk>,
+    /// Chunks are missing at its end. Nothing is appended, so a repair can restore them.
+    pub(crate) is_sealed: bool,
+}
+
+/// Where and when the last chunk of a segment was written.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LastChunk {
+    pub(crate) position: u64,
+    pub(crate) timestamp_ms: i64,
 }
 
 impl Segment {
-    /// One of which nobody has looked at anything.
     pub(crate) fn new(name: Name, bytes: u64) -> Self {
-        let checked = Arc::new(Checked { up_to: AtomicU64::new(FIRST_CHUNK), written_from: AtomicU64::new(bytes) });
-        Self { name, bytes, last_timestamp_ms: None, checked }
+        Self { name, bytes: bytes.max(FIRST_CHUNK), last_chunk: None, is_sealed: false }
     }
 
     pub(crate) fn first_offset(&self) -> u64 {
@@ -43,22 +48,39 @@ impl Segment {
     }
 }
 
-/// Which chunks need not be compared with their checksums once more, because this run of the node has written them or looked at them.
-#[derive(Debug)]
-pub(crate) struct Checked {
-    up_to: AtomicU64,
-    written_from: AtomicU64,
+/// Reads whole chunks of a segment through a buffer.
+pub(crate) struct Scanner<'a> {
+    file: &'a dyn File,
+    end: u64,
+    buffer: Vec<u8>,
+    /// The position of the buffer in the file.
+    at: u64,
 }
 
-impl Checked {
-    pub(crate) fn is_good(&self, position: u64, end: u64) -> bool {
-        end <= self.up_to.load(Ordering::Relaxed) || position >= self.written_from.load(Ordering::Relaxed)
+impl<'a> Scanner<'a> {
+    pub(crate) fn new(file: &'a dyn File, end: u64) -> Self {
+        Self { file, end, buffer: Vec::new(), at: 0 }
     }
 
-    /// A chunk is as it was written.
-    pub(crate) fn note(&self, position: u64, end: u64) {
-        // Those who read at the same time say the same.
-        let _ = self.up_to.compare_exchange(position, end, Ordering::Relaxed, Ordering::Relaxed);
+    /// The chunk at a position, with its data unverified. `None`: the header is corrupt or beyond the end.
+    pub(crate) fn chunk(&mut self, position: u64) -> io::Result<Option<(Header, &[u8])>> {
+        let left = self.end.saturating_sub(position);
+        let head = self.read(position, left.min(MAX_HEAD_BYTES as u64))?;
+        let header = Header::from_disk(head).map(|(header, _)| header).filter(|header| header.chunk_bytes() <= left);
+        header.map(|header| Ok((header, self.read(position, header.chunk_bytes())?))).transpose()
+    }
+
+    /// Returns fewer bytes if the file is too short.
+    fn read(&mut self, position: u64, bytes: u64) -> io::Result<&[u8]> {
+        let length = usize::try_from(bytes).map_err(io::Error::other)?;
+        if position < self.at || position + bytes > self.at + self.buffer.len() as u64 {
+            self.buffer.resize(length.max(LOOK_BYTES), 0);
+            let read = self.file.read_at(&mut self.buffer, position)?;
+            self.buffer.truncate(read);
+            self.at = position;
+        }
+        let start = usize::try_from(position - self.at).expect("within the buffer");
+        Ok(&self.buffer[start..self.buffer.len().min(start + length)])
     }
 }
 
@@ -99,19 +121,16 @@ pub(crate) fn walk(
     Ok(Stopped { position, is_damaged: false })
 }
 
-/// The place from which to look for the first chunk that is not `before`: as late as the index knows.
-pub(crate) fn look_from(files: &Files, segment: &Segment, before: impl Fn(&Place) -> bool) -> u64 {
+/// The last place in the index that is `before`.
+pub(crate) fn last_place(files: &Files, segment: &Segment, before: impl Fn(&Place) -> bool) -> Option<Place> {
     let places = files.fs.open(&files.index(segment.name)).and_then(|index| index::read(&*index, segment.bytes));
-    match places {
-        Ok(places) => {
-            let behind = places.partition_point(before);
-            behind.checked_sub(1).map_or(FIRST_CHUNK, |last| places[last].position)
-        }
-        Err(error) => {
-            tracing::debug!(%error, "a segment without an index: all of it is looked at");
-            FIRST_CHUNK
-        }
-    }
+    let places = places.inspect_err(|error| tracing::debug!(%error, "a segment has no index: it is scanned")).ok()?;
+    places.partition_point(before).checked_sub(1).map(|last| places[last])
+}
+
+/// The position from which to search for the first chunk that is not `before`.
+pub(crate) fn look_from(files: &Files, segment: &Segment, before: impl Fn(&Place) -> bool) -> u64 {
+    last_place(files, segment, before).map_or(FIRST_CHUNK, |place| place.position)
 }
 
 /// The chunk with this offset, or the end of the segment.
@@ -123,16 +142,31 @@ pub(crate) fn find_offset(files: &Files, segment: &Segment, file: &dyn File, off
     })
 }
 
-/// Makes the index of a segment that came without one.
-pub(crate) fn build_index(segment: &dyn File, bytes: u64, index: &dyn File) -> io::Result<()> {
-    let (mut places, mut last, mut written) = (0, 0, Ok(()));
-    walk(segment, FIRST_CHUNK, bytes, |position, header| {
-        if places == 0 || position >= last + index::EVERY_BYTES {
-            let place = Place { first_offset: header.first_offset, timestamp_ms: header.timestamp_ms, position };
-            written = place.write(index, places);
-            (places, last) = (places + 1, position);
+/// What [`verify_and_index`] found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Verified {
+    /// The first offsets of corrupt or missing chunks.
+    pub(crate) corrupt: Vec<u64>,
+    /// The offset after the last chunk that has a valid header.
+    pub(crate) next_offset: u64,
+}
+
+/// Verifies the chunks of a segment that came from another node, and writes its index.
+pub(crate) fn verify_and_index(segment: &Segment, file: &dyn File, index: &dyn File) -> io::Result<Verified> {
+    let mut found = Verified { corrupt: Vec::new(), next_offset: segment.first_offset() };
+    let mut scanner = Scanner::new(file, segment.bytes);
+    let (mut position, mut places, mut indexed_at) = (FIRST_CHUNK, 0, 0);
+    while let Some((header, chunk)) = scanner.chunk(position)? {
+        let is_intact = header.first_offset == found.next_offset && header.matches(chunk);
+        if !is_intact && found.corrupt.len() < MAX_PENDING_REPAIRS {
+            found.corrupt.push(found.next_offset);
         }
-        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    written
+        if places == 0 || position >= indexed_at + index::EVERY_BYTES {
+            let place = Place { first_offset: header.first_offset, timestamp_ms: header.timestamp_ms, position };
+            place.write(index, places)?;
+            (places, indexed_at) = (places + 1, position);
+        }
+        (position, found.next_offset) = (position + header.chunk_bytes(), header.next_offset());
+    }
+    Ok(found)
 }

@@ -13,7 +13,8 @@ use crate::chunk::ChunkBuilder;
 use crate::files::{Files, Name};
 use crate::index::{EVERY_BYTES, Place};
 use crate::record::Record;
-use crate::segment::{FIRST_CHUNK, MAGIC, Segment};
+use crate::repair::Repairs;
+use crate::segment::{FIRST_CHUNK, LastChunk, MAGIC, Segment};
 use crate::tracking::{State, Tracking};
 use crate::unwritten::Unwritten;
 
@@ -62,6 +63,7 @@ pub struct Stream {
     pub(crate) files: Files,
     /// What waits for the disk, of all streams of the node.
     pub(crate) unwritten_bytes: Arc<AtomicUsize>,
+    pub(crate) repairs: Arc<Repairs>,
     /// The replica that appends has this, and then for a moment `view`.
     pub(crate) writer: Mutex<Writer>,
     pub(crate) view: Mutex<View>,
@@ -85,6 +87,9 @@ pub(crate) struct Writer {
     unsynced: Vec<(Name, Arc<dyn File>)>,
     /// What the disk did not take yet, the oldest first.
     pub(crate) unwritten: VecDeque<Unwritten>,
+    /// The offsets at which the previous run began segments, ascending. The log is replayed before the stream's settings are known, and
+    /// must produce the same segments.
+    pub(crate) replayed_starts: Vec<u64>,
 }
 
 pub(crate) struct Active {
@@ -121,8 +126,8 @@ impl View {
         self.segments.len() > 1 && self.copies == 0
     }
 
-    pub(crate) fn has(&self, segment: &Segment) -> bool {
-        self.segments.iter().any(|known| known.name == segment.name)
+    pub(crate) fn has(&self, name: Name) -> bool {
+        self.segments.iter().any(|known| known.name == name)
     }
 
     pub(crate) fn take_waiting(&mut self) -> Vec<Waker> {
@@ -136,11 +141,12 @@ impl View {
 }
 
 impl Stream {
-    pub(crate) fn new(id: u64, files: Files, unwritten_bytes: Arc<AtomicUsize>) -> Self {
+    pub(crate) fn new(id: u64, files: Files, unwritten_bytes: Arc<AtomicUsize>, repairs: Arc<Repairs>) -> Self {
         Self {
             id,
             files,
             unwritten_bytes,
+            repairs,
             writer: Mutex::default(),
             view: Mutex::default(),
             tracking: Mutex::default(),
@@ -257,9 +263,13 @@ impl Stream {
             if view.is_deleted {
                 return Ok(());
             }
-            (view.next_offset, view.generation, view.segments.back().map(|segment| (segment.name, segment.bytes)))
+            let last = view.segments.back().filter(|segment| !segment.is_sealed);
+            (view.next_offset, view.generation, last.map(|segment| (segment.name, segment.bytes)))
         };
-        let going_on = last.filter(|(_, bytes)| *bytes < settings.segment_bytes);
+        let began_here = writer.replayed_starts.binary_search(&next_offset).is_ok();
+        let going_on = last.filter(|(name, bytes)| {
+            *bytes < settings.segment_bytes && (!began_here || name.first_offset == next_offset)
+        });
         let (name, position) = match going_on {
             Some((name, position)) => {
                 writer.open(&self.files, name)?;
@@ -283,7 +293,7 @@ impl Stream {
                 view.segments.push_back(Segment::new(name, position));
             }
             let segment = view.segments.back_mut().expect("one is written");
-            (segment.bytes, segment.last_timestamp_ms) = (end, Some(timestamp_ms));
+            (segment.bytes, segment.last_chunk) = (end, Some(LastChunk { position, timestamp_ms }));
             (view.next_offset, view.last_chunk) = (header.next_offset(), Some(next_offset));
             view.take_waiting()
         };

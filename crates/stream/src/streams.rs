@@ -11,11 +11,12 @@ use rustc_hash::FxHashMap;
 use storage::{FileSystem, StorageError};
 
 use crate::files::{Files, Name, index_of, segment_of};
+use crate::repair::Repairs;
 use crate::restore::ALL;
 use crate::stream::Stream;
 use crate::tracking::State;
 
-/// Segments and their sizes.
+/// Segments and their sizes. A missing segment, of which only the index is left, has size 0.
 pub(crate) type Found = Vec<(Name, u64)>;
 
 /// The streams of a node, in one directory.
@@ -25,7 +26,10 @@ pub struct Streams {
     streams: RwLock<FxHashMap<u64, Arc<Stream>>>,
     /// What an earlier run left, until somebody says how far it is.
     found: Mutex<FxHashMap<u64, Found>>,
+    /// Where the previous run began the segments of streams that the log will create again.
+    replayed_starts: Mutex<FxHashMap<u64, Vec<u64>>>,
     unwritten_bytes: Arc<AtomicUsize>,
+    pub(crate) repairs: Arc<Repairs>,
 }
 
 impl std::fmt::Debug for Streams {
@@ -46,12 +50,8 @@ impl Streams {
         for file in &files {
             if let Some((stream, name)) = segment_of(&file.name) {
                 found.entry(stream).or_default().insert(name, file.bytes);
-            }
-        }
-        for file in &files {
-            let is_alone = |(stream, name)| found.get(&stream).is_none_or(|segments| !segments.contains_key(&name));
-            if index_of(&file.name).is_some_and(is_alone) {
-                let _ = fs.remove(&dir.join(&file.name));
+            } else if let Some((stream, name)) = index_of(&file.name) {
+                found.entry(stream).or_default().entry(name).or_insert(0);
             }
         }
         let found = found.into_iter().map(|(stream, segments)| (stream, segments.into_iter().collect())).collect();
@@ -60,7 +60,9 @@ impl Streams {
             dir: dir.into(),
             streams: RwLock::default(),
             found: Mutex::new(found),
+            replayed_starts: Mutex::default(),
             unwritten_bytes: Arc::default(),
+            repairs: Arc::default(),
         })
     }
 
@@ -70,7 +72,12 @@ impl Streams {
         if let Some(found) = self.find(stream) {
             return found;
         }
-        let new = || Arc::new(Stream::new(stream, self.files(stream), Arc::clone(&self.unwritten_bytes)));
+        let new = || {
+            let new =
+                Stream::new(stream, self.files(stream), Arc::clone(&self.unwritten_bytes), Arc::clone(&self.repairs));
+            new.writer.lock().replayed_starts = self.replayed_starts.lock().remove(&stream).unwrap_or_default();
+            Arc::new(new)
+        };
         Arc::clone(self.streams.write().entry(stream).or_insert_with(new))
     }
 
@@ -123,7 +130,14 @@ impl Streams {
         found.into_iter().for_each(|(stream, segments)| self.remove(stream, &segments));
     }
 
+    /// Removes the files of a previous run, and remembers where its segments began.
     fn remove(&self, stream: u64, segments: &Found) {
+        let mut starts: Vec<u64> = segments.iter().map(|(name, _)| name.first_offset).collect();
+        starts.sort_unstable();
+        match self.find(stream) {
+            Some(known) => known.writer.lock().replayed_starts = starts,
+            None => drop(self.replayed_starts.lock().insert(stream, starts)),
+        }
         let files = self.files(stream);
         segments.iter().for_each(|(name, _)| files.remove(*name));
     }

@@ -5,11 +5,68 @@ use storage::varint;
 
 /// Longest reference of a publisher or consumer.
 pub const MAX_REFERENCE_BYTES: usize = 255;
-/// So many publishers and so many consumers are remembered of a stream, a megabyte at most. Of more those go that were not heard of for longest.
-pub const MAX_REFERENCES: usize = 4096;
+/// Memory for the publishers of a stream, and the same again for its stored offsets: about 400,000 references of 20 bytes.
+/// Beyond it the least recently updated references are evicted.
+const MAX_TRACKED_BYTES: usize = 32 * 1024 * 1024;
+/// Approximate memory of an entry without its reference. All replicas must evict alike, so it does not depend on the platform.
+const ENTRY_BYTES: usize = 64;
+/// An eviction sorts all entries, so it frees this much at once.
+const EVICTED_BYTES: usize = MAX_TRACKED_BYTES / 16;
+/// Nodes that do not negotiate a feature level reject a state with more publishers or more offsets.
+const LEGACY_MAX_REFERENCES: usize = 4096;
 
-/// By reference: a number, and when it was set, as something that rises.
-type Known = FxHashMap<Box<[u8]>, (u64, u64)>;
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Known {
+    /// By reference: the value, and the number of the change that set it.
+    entries: FxHashMap<Box<[u8]>, (u64, u64)>,
+    bytes: usize,
+}
+
+impl Known {
+    fn get(&self, reference: &[u8]) -> Option<u64> {
+        self.entries.get(reference).map(|(value, _)| *value)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&[u8], u64)> {
+        self.entries.iter().map(|(reference, (value, _))| (&**reference, *value))
+    }
+
+    fn set(&mut self, reference: &[u8], value: u64, change: u64) {
+        if let Some(entry) = self.entries.get_mut(reference) {
+            *entry = (value, change);
+            return;
+        }
+        self.entries.insert(reference.into(), (value, change));
+        self.bytes += ENTRY_BYTES + reference.len();
+        if self.bytes > MAX_TRACKED_BYTES {
+            let evicted = self.evict_while(|known| known.bytes > MAX_TRACKED_BYTES - EVICTED_BYTES);
+            tracing::warn!(
+                evicted,
+                "a stream has too many publisher or consumer names: the least recently used are forgotten"
+            );
+        }
+    }
+
+    /// Evicts the least recently updated entries, and returns their number. The order is the same on all replicas.
+    fn evict_while(&mut self, is_too_large: impl Fn(&Self) -> bool) -> usize {
+        let before = self.entries.len();
+        let oldest_first: Vec<Box<[u8]>> = self.oldest_first().map(|(reference, _)| reference.into()).collect();
+        for reference in oldest_first {
+            if !is_too_large(self) {
+                break;
+            }
+            self.entries.remove(&reference);
+            self.bytes -= ENTRY_BYTES + reference.len();
+        }
+        before - self.entries.len()
+    }
+
+    fn oldest_first(&self) -> impl Iterator<Item = (&[u8], u64)> {
+        let mut entries: Vec<_> = self.entries.iter().collect();
+        entries.sort_unstable_by_key(|(_, (_, change))| *change);
+        entries.into_iter().map(|(reference, (value, _))| (&**reference, *value))
+    }
+}
 
 /// Last publishing ids, and offsets that consumers had stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,50 +81,44 @@ impl Tracking {
     /// The last id of a publisher.
     #[must_use]
     pub fn publisher(&self, reference: &[u8]) -> Option<u64> {
-        self.publishers.get(reference).map(|(id, _)| *id)
+        self.publishers.get(reference)
     }
 
     /// How far a consumer said that it has read.
     #[must_use]
     pub fn offset(&self, reference: &[u8]) -> Option<u64> {
-        self.offsets.get(reference).map(|(offset, _)| *offset)
+        self.offsets.get(reference)
     }
 
     /// All publishers with their last ids.
     pub fn publishers(&self) -> impl Iterator<Item = (&[u8], u64)> {
-        self.publishers.iter().map(|(reference, (id, _))| (&**reference, *id))
+        self.publishers.iter()
     }
 
     /// All consumers that have said how far they have read, with that.
     pub fn offsets(&self) -> impl Iterator<Item = (&[u8], u64)> {
-        self.offsets.iter().map(|(reference, (offset, _))| (&**reference, *offset))
+        self.offsets.iter()
     }
 
     pub(crate) fn set_publisher(&mut self, reference: &[u8], id: u64) {
         self.changes += 1;
-        set(&mut self.publishers, reference, id, self.changes);
+        self.publishers.set(reference, id, self.changes);
     }
 
     /// A consumer says how far it has read.
     pub fn set_offset(&mut self, reference: &[u8], offset: u64) {
         if reference.len() <= MAX_REFERENCE_BYTES {
             self.changes += 1;
-            set(&mut self.offsets, reference, offset, self.changes);
+            self.offsets.set(reference, offset, self.changes);
         }
     }
-}
 
-fn set(known: &mut Known, reference: &[u8], number: u64, at: u64) {
-    if let Some(entry) = known.get_mut(reference) {
-        *entry = (number, at);
-        return;
+    /// Keeps only as many of the newest references as a node without a negotiated feature level accepts.
+    pub fn truncate_for_legacy_node(&mut self) {
+        for known in [&mut self.publishers, &mut self.offsets] {
+            known.evict_while(|known| known.entries.len() > LEGACY_MAX_REFERENCES);
+        }
     }
-    if known.len() >= MAX_REFERENCES {
-        // All nodes have the same order, so they forget the same.
-        let oldest = known.iter().min_by_key(|(_, (_, at))| *at).map(|(reference, _)| reference.clone());
-        oldest.and_then(|oldest| known.remove(&oldest));
-    }
-    known.insert(reference.into(), (number, at));
 }
 
 /// How far a stream is: what has to be known to go on from there.
@@ -87,13 +138,11 @@ impl State {
         varint::put(out, self.next_offset);
         varint::put(out, self.generation);
         for known in [&self.tracking.publishers, &self.tracking.offsets] {
-            let mut known: Vec<_> = known.iter().collect();
-            known.sort_unstable_by_key(|(_, (_, at))| *at);
-            varint::put(out, known.len() as u64);
-            for (reference, (number, _)) in known {
+            varint::put(out, known.entries.len() as u64);
+            for (reference, number) in known.oldest_first() {
                 varint::put(out, reference.len() as u64);
                 out.extend_from_slice(reference);
-                varint::put(out, *number);
+                varint::put(out, number);
             }
         }
     }
@@ -102,7 +151,7 @@ impl State {
     pub fn decode(input: &mut &[u8]) -> Option<Self> {
         let mut state = Self { next_offset: varint::take(input)?, generation: varint::take(input)?, ..Self::default() };
         for is_publisher in [true, false] {
-            for _ in 0..varint::take_as::<usize>(input).filter(|&count| count <= MAX_REFERENCES)? {
+            for _ in 0..varint::take(input)? {
                 let length: usize = varint::take_as(input)?;
                 let (reference, rest) = input.split_at_checked(length)?;
                 *input = rest;
@@ -134,12 +183,27 @@ mod tests {
     }
 
     #[test]
-    fn those_that_were_silent_for_longest_are_forgotten() {
+    fn the_least_recently_updated_references_are_evicted_only_at_the_memory_limit() {
         let mut tracking = Tracking::default();
-        let name = |number: usize| number.to_string().into_bytes();
-        (0..MAX_REFERENCES).for_each(|number| tracking.set_publisher(&name(number), 1));
+        let name = |number: usize| format!("{number:0192}").into_bytes();
+        let capacity = MAX_TRACKED_BYTES / (ENTRY_BYTES + 192);
+        (0..capacity).for_each(|number| tracking.set_publisher(&name(number), 1));
+        assert_eq!(tracking.publishers().count(), 131_072);
         tracking.set_publisher(&name(0), 2);
         tracking.set_publisher(b"new", 1);
         assert_eq!((tracking.publisher(&name(0)), tracking.publisher(&name(1))), (Some(2), None));
+        assert!(tracking.publishers().count() > capacity * 9 / 10);
+
+        tracking.truncate_for_legacy_node();
+        assert_eq!((tracking.publishers().count(), tracking.publisher(b"new")), (LEGACY_MAX_REFERENCES, Some(1)));
+    }
+
+    #[test]
+    fn a_state_keeps_ten_thousand_offsets() {
+        let mut state = State::default();
+        (0..10_000_u64).for_each(|number| state.tracking.set_offset(&number.to_le_bytes(), number));
+        let mut bytes = Vec::new();
+        state.encode(&mut bytes);
+        assert_eq!(State::decode(&mut &bytes[..]).map(|state| state.tracking.offsets().count()), Some(10_000));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use storage::File;
 
 use crate::files::{Files, Name};
-use crate::segment::{self, Segment};
+use crate::segment::{self, Segment, Verified};
 use crate::stream::Stream;
 use crate::streams::Streams;
 use crate::tracking::State;
@@ -45,17 +45,18 @@ impl StreamCopy {
         self.segments.iter().map(|segment| (segment.first_offset(), segment.bytes))
     }
 
-    /// So many bytes of the segment with this number, from a place on.
+    /// Reads a part of the segment with this number. Missing bytes are sent as zeros: the receiver verifies all chunks, and fetches
+    /// corrupt ones from any node that has them.
     ///
     /// # Errors
     /// The disk cannot be read, or the stream was deleted.
     pub fn read(&self, segment: usize, position: u64, bytes: usize) -> io::Result<Vec<u8>> {
-        let file = self.stream.files.fs.open(&self.stream.files.segment(self.segments[segment].name))?;
-        let mut buffer = vec![0; bytes];
-        match file.read_at(&mut buffer, position)? {
-            read if read == bytes => Ok(buffer),
-            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+        let (name, mut buffer) = (self.segments[segment].name, vec![0; bytes]);
+        match self.stream.files.fs.open(&self.stream.files.segment(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.stream.view.lock().has(name) => {}
+            opened => _ = opened?.read_at(&mut buffer, position)?,
         }
+        Ok(buffer)
     }
 }
 
@@ -69,10 +70,11 @@ pub struct ArrivingSegment {
 }
 
 /// A segment that has come from another node, and counts when a state says so.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrived {
     name: Name,
     bytes: u64,
+    verified: Verified,
 }
 
 impl std::fmt::Debug for ArrivingSegment {
@@ -95,17 +97,17 @@ impl ArrivingSegment {
         Ok(())
     }
 
-    /// All is there: it will last.
+    /// Verifies the complete segment and syncs it.
     ///
     /// # Errors
     /// The disk.
     pub fn finish(mut self) -> io::Result<Arrived> {
         let index = self.files.create(&self.files.index(self.name))?;
-        segment::build_index(&*self.file, self.written, &*index)?;
+        let verified = segment::verify_and_index(&Segment::new(self.name, self.written), &*self.file, &*index)?;
         self.file.sync()?;
         index.sync()?;
         self.is_finished = true;
-        Ok(Arrived { name: self.name, bytes: self.written })
+        Ok(Arrived { name: self.name, bytes: self.written, verified })
     }
 }
 
@@ -137,6 +139,14 @@ impl Streams {
         let old: Vec<Name> = known.view.lock().segments.iter().map(|segment| segment.name).collect();
         let found: Vec<(Name, u64)> = arrived.iter().map(|arrived| (arrived.name, arrived.bytes)).collect();
         known.restore(&found, state)?;
+        for (number, Arrived { verified, .. }) in arrived.iter().enumerate() {
+            // `restore` has checked the end of the last segment.
+            let is_short = arrived.get(number + 1).is_some_and(|next| verified.next_offset < next.name.first_offset);
+            for &offset in verified.corrupt.iter().chain(is_short.then_some(&verified.next_offset)) {
+                tracing::error!(stream, offset, "another node sent a corrupt or incomplete stream segment");
+                self.repairs.report(stream, offset);
+            }
+        }
         old.into_iter()
             .filter(|name| found.iter().all(|(kept, _)| kept != name))
             .for_each(|name| known.files.remove(name));

@@ -1,15 +1,15 @@
 //! What users of streams rely on: offsets that stay, readers that miss nothing, files that go in time.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::Bytes;
 use storage::{FileSystem, SimFs, SimRng};
 use warrenmq_stream::{
-    ChunkBuilder, Entries, Entry, FilterSpec, OffsetSpec, ReadError, Reader, Record, RecordBuilder, Settings, State,
-    Stream, Streams,
+    ChunkBuilder, Entries, Entry, FilterSpec, OffsetSpec, Patched, ReadError, Reader, Record, RecordBuilder, Settings,
+    State, Stream, Streams,
 };
 
 const DIR: &str = "data/streams";
@@ -303,4 +303,180 @@ fn a_copy_on_another_node_has_all_and_readers_there_go_on() {
     assert_eq!(from(&there.of(7), OffsetSpec::First), (0..111).collect::<Vec<_>>());
     drop(copy);
     assert!(here.of(7).retain(0).expect("nothing is wrong") > 0);
+}
+
+fn segment_paths(fs: &SimFs) -> Vec<PathBuf> {
+    let files = fs.list(Path::new(DIR)).expect("the directory can be read").into_iter();
+    let mut paths: Vec<_> = files.map(|file| Path::new(DIR).join(file.name)).collect();
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "segment"));
+    paths.sort();
+    paths
+}
+
+fn flip(fs: &SimFs, path: &Path, position: u64) {
+    fs.open(path).and_then(|file| file.sync()).expect("it exists");
+    assert!(fs.damage(path, position, 1));
+}
+
+/// Flips a bit in the message with this offset.
+fn corrupt(fs: &SimFs, offset: u64) {
+    let wanted = text(offset);
+    let find = |path: PathBuf| Some((fs.contents(&path)?.windows(wanted.len()).position(|it| it == wanted)?, path));
+    let (position, path) = segment_paths(fs).into_iter().find_map(find).expect("the message is on disk");
+    flip(fs, &path, position as u64);
+}
+
+/// A stream of 60 chunks with 10 messages each.
+fn replica(fs: &SimFs, segment_bytes: u64) -> Streams {
+    let streams = open(fs);
+    streams.of(7).configure(Settings { segment_bytes, ..Settings::default() });
+    (0..60).for_each(|_| append(&streams.of(7), 10, 5));
+    streams
+}
+
+fn restart(fs: &SimFs, streams: &Streams) -> Streams {
+    streams.sync([7]).expect("the disk works");
+    let state = streams.of(7).state();
+    fs.kill_process();
+    let streams = open(fs);
+    streams.restore(7, state).expect("the disk works");
+    streams
+}
+
+/// Does the work of the repair task. Returns whether there was any.
+fn repair(streams: &Streams, source: &Streams) -> bool {
+    let mut any = false;
+    while let Poll::Ready((id, offset)) = streams.poll_corrupt(&mut Context::from_waker(Waker::noop())) {
+        let mut defect = streams.of(id).find_defect(offset).expect("the disk works");
+        while let Some(at) = defect {
+            let chunks = source.of(id).intact_chunks(at.offset).expect("the disk works");
+            defect = match streams.of(id).patch(at, &chunks).expect("the disk works") {
+                Patched::UpTo(rest) => Some(rest),
+                Patched::Completely | Patched::Nothing => None,
+            };
+        }
+        streams.end_repair(id, offset);
+        any = true;
+    }
+    any
+}
+
+fn read_with_repairs(streams: &Streams, source: &Streams) -> Vec<u64> {
+    let mut reader = streams.of(7).reader(OffsetSpec::First, None).expect("the disk works");
+    repair(streams, source);
+    let mut offsets = read_all(&mut reader);
+    while repair(streams, source) {
+        offsets.extend(read_all(&mut reader));
+    }
+    offsets
+}
+
+#[test]
+fn a_chunk_is_verified_on_every_read_also_by_the_run_that_wrote_it() {
+    for messages in [10, 10_000] {
+        let fs = SimFs::new(1);
+        let stream = open(&fs).of(7);
+        (0..3).for_each(|_| append(&stream, messages, 5));
+        assert_eq!(from(&stream, OffsetSpec::First).len() as u64, 3 * messages);
+        corrupt(&fs, messages + 5);
+        assert!(from(&stream, OffsetSpec::First).into_iter().eq((0..messages).chain(2 * messages..3 * messages)));
+    }
+}
+
+#[test]
+fn every_kind_of_damage_is_repaired_from_another_replica() {
+    let source = replica(&SimFs::new(2), 700);
+    let damages: [fn(&SimFs, &Path); 5] = [
+        |fs, path| flip(fs, path, 100),
+        |fs, path| flip(fs, path, 30),
+        |fs, path| fs.open(path).and_then(|file| file.truncate(300)).expect("it exists"),
+        |fs, path| fs.remove(path).expect("it exists"),
+        |fs, path| [path, &path.with_extension("index")].iter().for_each(|it| fs.remove(it).expect("it exists")),
+    ];
+    for (kind, damage) in damages.into_iter().enumerate() {
+        for (is_last, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+            let fs = SimFs::new(1);
+            let mut streams = replica(&fs, 2000);
+            let paths = segment_paths(&fs);
+            damage(&fs, &paths[if is_last { paths.len() - 1 } else { 2 }]);
+            if restarts {
+                streams = restart(&fs, &streams);
+            }
+            append(&streams.of(7), 10, 6);
+            // The other replica has applied the same entry.
+            if source.of(7).status().next_offset == 600 {
+                append(&source.of(7), 10, 6);
+            }
+            let case = format!("damage {kind}, last segment: {is_last}, restart: {restarts}");
+            assert_eq!(read_with_repairs(&streams, &source), (0..610).collect::<Vec<_>>(), "{case}");
+            assert_eq!(from(&restart(&fs, &streams).of(7), OffsetSpec::First).len(), 610, "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_chunk_that_is_corrupt_on_all_replicas_is_skipped_after_one_attempt() {
+    let (here, there) = (SimFs::new(1), SimFs::new(2));
+    let (streams, source) = (replica(&here, 2000), replica(&there, 2000));
+    corrupt(&here, 255);
+    corrupt(&there, 255);
+    assert!(read_with_repairs(&streams, &source).into_iter().eq((0..250).chain(260..600)));
+}
+
+#[test]
+fn a_segment_that_is_missing_at_a_start_is_an_error_for_readers() {
+    let fs = SimFs::new(1);
+    let streams = replica(&fs, 2000);
+    fs.remove(&segment_paths(&fs)[0]).expect("it exists");
+    let mut reader = restart(&fs, &streams).of(7).reader(OffsetSpec::First, None).expect("there is a stream");
+    assert!(matches!(reader.next_chunk(), Err(ReadError::Io(error)) if error.to_string().contains("is missing")));
+}
+
+#[test]
+fn a_receiver_repairs_a_corrupt_copy_before_anyone_reads_it() {
+    let fs = SimFs::new(1);
+    let (sender, third, receiver) = (replica(&fs, 2000), replica(&SimFs::new(2), 2000), open(&SimFs::new(3)));
+    corrupt(&fs, 555);
+    fs.remove(&segment_paths(&fs)[1]).expect("it exists");
+    let copy = sender.of(7).copy();
+    let receive = |(number, (first_offset, bytes)): (usize, (u64, u64))| {
+        let mut segment = receiver.receive(7, 9, first_offset).expect("there is space");
+        segment.write(&copy.read(number, 0, bytes as usize).expect("the disk works")).expect("there is space");
+        segment.finish().expect("there is space")
+    };
+    let arrived: Vec<_> = copy.segments().enumerate().map(receive).collect();
+    receiver.install(7, &arrived, State { generation: 9, ..sender.of(7).state() }).expect("there is space");
+    assert!(repair(&receiver, &third));
+    assert_eq!(from(&receiver.of(7), OffsetSpec::First), (0..600).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_replay_without_settings_produces_the_segments_of_the_previous_run() {
+    let settings = Settings { segment_bytes: 700, max_bytes: Some(5000), ..Settings::default() };
+    let fs = SimFs::new(1);
+    let streams = replica(&fs, settings.segment_bytes);
+    streams.of(7).configure(settings);
+    streams.of(7).retain(0).expect("the disk works");
+    let before = streams.of(7).status();
+    assert!(before.first_offset > 0);
+    fs.kill_process();
+
+    let streams = open(&fs);
+    streams.forget_others();
+    (0..60).for_each(|_| append(&streams.of(7), 10, 5));
+    streams.of(7).configure(settings);
+    streams.of(7).retain(0).expect("the disk works");
+    assert_eq!(streams.of(7).status(), before);
+}
+
+#[test]
+fn a_segment_that_was_written_without_settings_stays_until_later_ones_fill_the_limit() {
+    let stream = replica(&SimFs::new(1), Settings::default().segment_bytes).of(7);
+    stream.configure(Settings { segment_bytes: 700, max_bytes: Some(5000), ..Settings::default() });
+    for _ in 0..40 {
+        append(&stream, 10, 5);
+        stream.retain(0).expect("the disk works");
+        assert!(stream.status().bytes > 4000, "{:?}", stream.status());
+    }
+    assert!(stream.status().bytes <= 5000);
 }

@@ -11,6 +11,7 @@ mod maintenance;
 mod management_of_clusters;
 mod members;
 mod messages_of_clusters;
+mod one_history;
 mod other_nodes;
 mod outages;
 mod partitions;

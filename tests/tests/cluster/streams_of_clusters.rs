@@ -1,6 +1,9 @@
 //! Streams of three nodes: the same offsets on all, whoever leads, and whoever was away.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 
 use amq_protocol::protocol::{AMQPClass, basic, confirm, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -162,4 +165,87 @@ fn a_client_that_asks_for_the_leader_during_an_election_is_told_its_result() {
     for _ in 0..200 {
         assert_eq!(code(), Ok(1), "OK");
     }
+}
+
+#[test]
+fn the_first_stream_can_be_declared_after_a_restart_while_a_node_is_down() {
+    let mut cluster = Cluster::start();
+    cluster.stop(2);
+    // Both forget what they had in memory, so neither can tell the other.
+    (0..2).for_each(|number| cluster.kill(number));
+    cluster.begin_to_start(1);
+    (0..2).for_each(|number| cluster.start_one(number));
+    Wire::open(cluster.node(0)).call(stream("s"));
+}
+
+fn segments(node: &Node) -> Vec<PathBuf> {
+    let files = fs::read_dir(node.data_dir().join("streams")).expect("it exists").map(|it| it.expect("a file").path());
+    let mut segments: Vec<_> = files.filter(|path| path.extension().is_some_and(|it| it == "segment")).collect();
+    segments.sort();
+    segments
+}
+
+#[test]
+fn corrupt_and_missing_chunks_are_fetched_from_other_nodes() {
+    let cluster = Cluster::start();
+    Wire::open(cluster.node(0)).call(stream("s"));
+    let confirmed = publish_some(cluster.node(0), "s", &"x".repeat(1000), 600, || ());
+    eventually("all replicas are complete", || cluster.nodes().iter().all(|node| length(node, "s") == 600));
+    // No replica is intact, but each chunk is intact on two of them.
+    for (number, node) in cluster.nodes().into_iter().enumerate() {
+        let segments = segments(node);
+        let file = fs::File::options().write(true).open(&segments[number]).expect("it exists");
+        file.write_all_at(b"corruption", [10, 500, 30_000][number]).expect("it is writable");
+    }
+    fs::remove_file(&segments(cluster.node(0))[3]).expect("it exists");
+    for node in cluster.nodes() {
+        assert!(copy(node, "s", 600).values().eq(&confirmed));
+        assert!(node.log().contains("repaired corrupt or missing stream chunks"), "{}", node.log());
+    }
+}
+
+#[test]
+fn next_is_after_all_confirmed_messages_on_a_node_that_is_behind() {
+    // The slow disk delays when the third node applies an entry. The other two confirm without it.
+    let cluster = Cluster::start_as(WITH_STREAMS, |number, setup| {
+        if number == 2 {
+            setup.config = Some(format!("{WITH_STREAMS}message_log.sync_delay = 100\n"));
+        }
+    });
+    let [mut publisher, mut native] = [0, 2].map(|node| StreamClient::open(cluster.node(node)));
+    publisher.create("s");
+    publisher.publisher(1, "", "s");
+    for round in 0..3 {
+        let mut amqp = Wire::open(cluster.node(2));
+        amqp.call(qos(10));
+        publisher.publish(1, &[(1, "before")]);
+        amqp.call(consume("s", "t"));
+        publisher.publish(1, &[(2, "after")]);
+        assert_eq!(amqp.delivery().text(), "after");
+
+        publisher.publish(1, &[(3, "before")]);
+        native.subscribe(round, "s", OffsetSpec::Next, 1, &[]);
+        publisher.publish(1, &[(4, "after")]);
+        assert_eq!(native.messages(1)[0].0, u64::from(round) * 4 + 3);
+    }
+}
+
+#[test]
+fn a_standby_takes_over_when_the_deciding_node_has_no_consumer() {
+    let mut cluster = Cluster::start_with(WITH_STREAMS);
+    StreamClient::open(cluster.node(0)).create("s");
+    // The node that led the metadata last. Under load another may lead by now; the takeover must work then too.
+    let led_at = |number: &usize| {
+        let log = cluster.node(*number).log();
+        log.lines().rfind(|line| line.contains("leads the metadata")).map(str::to_owned)
+    };
+    let deciding = (0..3).max_by_key(led_at).expect("there are nodes");
+    let [dies, survives] = [1, 2].map(|step| (deciding + step) % 3);
+    let group = [("single-active-consumer", "true"), ("name", "app")];
+    let [mut active, mut standby] = [dies, survives].map(|number| StreamClient::open(cluster.node(number)));
+    active.subscribe(1, "s", OffsetSpec::First, 1, &group);
+    assert_eq!(active.consumer_update(None), (1, true));
+    standby.subscribe(1, "s", OffsetSpec::First, 1, &group);
+    cluster.kill(dies);
+    assert_eq!(standby.consumer_update(None), (1, true));
 }

@@ -135,7 +135,7 @@ impl Group {
         (place(Some(self.me)) + left.len() - place(first)) % left.len().max(1)
     }
 
-    fn draw(&mut self) -> u64 {
+    pub(super) fn draw(&mut self) -> u64 {
         self.draws += 1;
         let mixed = self.config.seed ^ self.me.raw().rotate_left(32) ^ (u64::from(self.id.0) << 48) ^ self.draws;
         SimRng::new(mixed).next_u64()
@@ -157,7 +157,7 @@ impl Group {
 
     /// Whether a request for a vote may be answered.
     pub(super) fn may_vote(&self, request: &Message, now: Duration) -> bool {
-        now >= self.deaf_until || request.context == CAMPAIGN_TRANSFER
+        (now >= self.deaf_until || request.context == CAMPAIGN_TRANSFER) && !self.is_of_other_history(request)
     }
 
     /// Whether a request to take over is the present leader's.

@@ -6,6 +6,7 @@
 
 mod cache;
 mod disk;
+mod divergence;
 mod election;
 mod guard;
 mod hard_state;
@@ -43,6 +44,7 @@ pub use open::{FIRST_INDEX, GroupStart, stored_members};
 pub use replica_log::Fetch;
 pub(crate) use snapshots::{configured_at, make as make_snapshot};
 
+use divergence::Inherited;
 use guard::Verdict;
 use lease::{Lease, Stamp};
 use membership::Desired;
@@ -136,6 +138,7 @@ pub(crate) struct Group {
     ticks_since_commit: u32,
     /// Who should be in the group, if somebody said so.
     desired: Option<Desired>,
+    inherited: Option<Inherited>,
     dirty: bool,
     failed: bool,
 }
@@ -291,6 +294,9 @@ impl Group {
                 return self.fail(Fault::LostLog { last, needed: Index(needed) }, out);
             }
         }
+        if let Err(fault) = self.check_history(&message) {
+            return self.fail(fault, out);
+        }
         match kind {
             MessageType::MsgAppend => {
                 self.counts.appends_received += 1;
@@ -404,6 +410,7 @@ impl Group {
 
     /// To be called after whatever may have changed raft.
     fn after_raft(&mut self) {
+        self.skip_terms();
         let soft = (self.raft.raft.term, self.raft.raft.state, self.raft.raft.leader_id, self.raft.raft.vote);
         if soft != self.last_soft {
             let (_, role, ..) = soft;

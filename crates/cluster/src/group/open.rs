@@ -7,6 +7,7 @@ use storage::{GroupId, Index, Log, Operation, Term};
 
 use super::{
     Disk, Group, GroupCounts, cache,
+    divergence::Inherited,
     hard_state::HardState,
     lease::{Lease, LeaseTerm},
     replica_log::ReplicaLog,
@@ -153,6 +154,7 @@ impl Group {
             commit_written,
             ticks_since_commit: 0,
             desired: None,
+            inherited: (!is_new).then_some(Inherited { last, is_protected: false }),
             dirty: true,
             failed: false,
         };

@@ -62,6 +62,9 @@ impl Group {
             self.counts.terms_written += 1;
             write.operations.push(self.hard_state());
         }
+        if let (Some(inherited), Some(first)) = (&mut self.inherited, ready.entries().first()) {
+            inherited.last = inherited.last.min(first.index - 1);
+        }
         for entry in ready.take_entries() {
             self.append(&entry, &mut write);
         }
@@ -108,6 +111,7 @@ impl Group {
         store.hard.configuration = Configuration::from_raft(metadata.get_conf_state());
         store.hard.configured_at = super::snapshots::configured_at(snapshot);
         store.restart(index, term);
+        self.inherited = None;
         self.pending.clear();
         self.hold = None;
         self.handed = index;

@@ -197,6 +197,16 @@ impl Node {
         self.groups.get(&group).map_or(Duration::ZERO, |group| group.lock().lease_until())
     }
 
+    /// A peer runs on a restored disk. From now on a group stops rather than give up entries that an earlier run of this node wrote.
+    pub fn distrust_leaders(&mut self) {
+        self.each_group(|group, _| group.distrust_leaders());
+    }
+
+    /// Whether everything that an earlier run of this node wrote is known to be part of the cluster's history.
+    pub fn is_history_confirmed(&self) -> bool {
+        self.groups.values().all(|group| group.lock().is_history_confirmed())
+    }
+
     // ---- time ---------------------------------------------------------------------------------------------------------
 
     /// When [`Node::tick`] is to be called next.

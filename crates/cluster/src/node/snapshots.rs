@@ -64,6 +64,24 @@ impl Node {
         self.ask_for_piece(group, to);
     }
 
+    /// The user cannot produce the snapshot on offer. Its transfers end, and [`Event::SnapshotWanted`] asks for a new one.
+    pub fn abandon_snapshot(&mut self, group: GroupId, snapshot: SnapshotId) {
+        if self.transfers.offers.get(&group).is_none_or(|offer| offer.snapshot != snapshot) {
+            return;
+        }
+        self.release_offer(group);
+        let sending = self.transfers.sending.keys().filter(|(of, _)| *of == group);
+        let receivers: Vec<MemberId> = sending.map(|(_, to)| *to).collect();
+        receivers.into_iter().for_each(|to| self.give_up_sending(group, to));
+    }
+
+    fn release_offer(&mut self, group: GroupId) {
+        if let Some(offer) = self.transfers.offers.remove(&group) {
+            self.with_group(group, |group, _| group.withdraw_offer());
+            self.outputs.events.push((group, Event::SnapshotReleased { snapshot: offer.snapshot }));
+        }
+    }
+
     fn ask_for_piece(&mut self, group: GroupId, to: MemberId) {
         let Some(sending) = self.transfers.sending.get_mut(&(group, to)) else { return };
         let full = sending.sent - sending.stored >= WINDOW_BYTES;
@@ -238,6 +256,11 @@ impl Node {
         if !configuration.contains(self.me) {
             return self.say_refuse(group, snapshot);
         }
+        let checked = member.lock().check_snapshot_history(snapshot, term);
+        if let Err(fault) = checked {
+            self.with_group(group, |group, out| group.fail(fault, out));
+            return self.say_refuse(group, snapshot);
+        }
         if !member.lock().wants(snapshot) {
             return self.say_done(group, snapshot);
         }
@@ -331,9 +354,7 @@ impl Node {
         self.poll_receiving(now);
         let unused = self.transfers.offers.iter().filter(|(_, offer)| waited(offer.used_at) > KEEP_OFFER);
         for group in unused.map(|(group, _)| *group).collect::<Vec<_>>() {
-            let offer = self.transfers.offers.remove(&group).expect("just found");
-            self.with_group(group, |group, _| group.withdraw_offer());
-            self.outputs.events.push((group, Event::SnapshotReleased { snapshot: offer.snapshot }));
+            self.release_offer(group);
         }
         self.transfers.wanted.retain(|_, since| waited(*since) <= GIVE_UP);
     }

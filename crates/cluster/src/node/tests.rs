@@ -316,3 +316,54 @@ fn a_group_commits_while_another_is_locked() {
         "{events:?}"
     );
 }
+
+impl Lied {
+    /// The peer, as leader of `term`, sends one entry after the entry `previous` (index and term).
+    fn hear_append(&mut self, term: u64, previous: (u64, u64), commit: u64) {
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgAppend);
+        (message.term, message.index, message.log_term, message.commit) = (term, previous.0, previous.1, commit);
+        let entry = raft_entry(previous.0 + 1, term, EntryType::EntryNormal, Bytes::from_static(b"a payload"));
+        message.set_entries(vec![entry].into());
+        let mut batch = RaftBatch::new(Class::Control);
+        batch.add(GROUP, &message);
+        self.node.receive(MemberId::of([2; 16]), &batch.finish().unwrap().to_bytes(), self.now).unwrap();
+        for _ in 0..3 {
+            self.work();
+            self.write();
+        }
+    }
+
+    /// A follower with the entries 2 and 3 of term 2.
+    fn follower(commit: u64) -> Lied {
+        let mut follower = Lied::new(1);
+        follower.hear_append(2, (1, 1), 1);
+        follower.hear_append(2, (2, 2), commit);
+        assert_eq!((follower.failed, follower.log.term(GROUP, Index(3))), (false, Some(Term(2))));
+        follower
+    }
+}
+
+#[test]
+fn a_member_stops_if_a_leader_lacks_its_committed_entries() {
+    // The new leader's log is shorter, or already longer.
+    for previous in [(2, 2), (3, 3)] {
+        let mut follower = Lied::follower(3);
+        follower.hear_append(3, previous, 2);
+        assert_eq!((follower.failed, follower.log.term(GROUP, Index(3))), (true, Some(Term(2))));
+    }
+}
+
+#[test]
+fn entries_that_may_be_committed_are_replaced_only_if_no_peer_was_restored() {
+    for (is_restored, term) in [(false, 3), (true, 2)] {
+        let mut follower = Lied::follower(2);
+        let start = GroupStart { group: GROUP, applied: Index(0), bootstrap: None, accept_damage: false };
+        follower.node.open_group(&start, follower.now).unwrap();
+        if is_restored {
+            follower.node.distrust_leaders();
+        }
+        follower.hear_append(3, (2, 2), 2);
+        assert_eq!((follower.failed, follower.log.term(GROUP, Index(3))), (is_restored, Some(Term(term))));
+    }
+}

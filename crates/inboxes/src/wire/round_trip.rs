@@ -208,7 +208,7 @@ proptest! {
         let others = [
             NodeMessage::Changes(bytes.clone()),
             NodeMessage::Formation(bytes.clone()),
-            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))] },
+            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, crate::RunHistory::default().with_run(first))] },
             NodeMessage::DirectReply { key, message },
             NodeMessage::Progress(Progress::Applied(first)),
             NodeMessage::Progress(Progress::Question { asked_at_us: first, applied: second }),

@@ -138,12 +138,16 @@ fn how_far_the_metadata_is_arrives() {
 
 #[test]
 fn the_feature_level_is_compatible_with_the_bits_of_older_nodes() {
-    let status = |level, others| NodeMessage::NodeStatus { run: 7, alarms: 1, level, others };
+    let status = |level, others, histories| NodeMessage::NodeStatus { run: 7, alarms: 1, level, others, histories };
+    let history = RunHistory::default().with_run(7);
     let encodings: [(_, &[u8]); 4] = [
-        (status(FeatureLevel::BASE, vec![]), &[5, 7, 0x01]),
-        (status(FeatureLevel::STREAMS, vec![]), &[5, 7, 0x81]),
-        (status(FeatureLevel::ANNOTATIONS, vec![]), &[5, 7, 0xc1]),
-        (status(FeatureLevel(9), vec![(4, FeatureLevel::STREAMS)]), &[5, 7, 0xc1, 9, 1, 4, 1]),
+        (status(FeatureLevel::BASE, vec![], vec![]), &[5, 7, 0x01]),
+        (status(FeatureLevel::STREAMS, vec![], vec![]), &[5, 7, 0x81]),
+        (status(FeatureLevel::ANNOTATIONS, vec![], vec![]), &[5, 7, 0xc1]),
+        (
+            status(FeatureLevel(9), vec![(4, FeatureLevel::STREAMS)], vec![(3, history)]),
+            &[5, 7, 0xc1, 9, 1, 4, 1, 1, 3, 1, 7, 0, 0, 0],
+        ),
     ];
     for (status, bytes) in encodings {
         assert_eq!(status.encode().concat(), bytes);

@@ -162,6 +162,7 @@ impl Cluster {
             alarms: self.alarms.load(Ordering::Acquire),
             level: FeatureLevel::CURRENT,
             others: self.levels.known.read().list(),
+            histories: self.histories.announcement(),
         }
     }
 
@@ -267,12 +268,13 @@ impl Cluster {
                 });
                 return self.formation.heard(id, &announcement);
             }
-            NodeMessage::NodeStatus { run, alarms, level, others } => {
+            NodeMessage::NodeStatus { run, alarms, level, others, histories } => {
                 let before = self.with_peer(from, |peer, _| {
                     peer.alarms = alarms;
                     std::mem::replace(&mut peer.run, run)
                 });
                 self.levels_received(from, level, &others);
+                self.histories_received(from, &histories);
                 if before != 0 && before != run {
                     // It was restarted: what was in its memory is gone.
                     self.inboxes.metadata.send(MetadataInput::IncarnationEnded);

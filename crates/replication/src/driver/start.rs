@@ -35,6 +35,9 @@ impl Cluster {
             // Locked before anything is written: the log's writer reports at once, and has to find the node.
             let mut place = self.node.write();
             let mut node = Node::open(self.me, config, self.log.clone(), starts, self.now())?;
+            if self.histories.has_restored_peer() {
+                node.distrust_leaders();
+            }
             for peer in self.peers.read().iter().filter(|peer| peer.is_up) {
                 node.link_up(peer.member, self.now());
             }

@@ -160,7 +160,7 @@ impl Discovery {
         if nodes > 1 {
             cluster.peers = (self.first..self.first + nodes).map(node).collect();
         }
-        let unsaid = "cluster_formation.target_cluster_size_hint is not set: should this node ever lose its disk, it will not look for the others, and begin anew";
+        let unsaid = "cluster_formation.target_cluster_size_hint is not set: if this node loses its disk while the other nodes cannot reach it, it founds a second cluster";
         Ok((self.size == 0 && own == self.first).then(|| ConfigError::new(place, unsaid)))
     }
 }

@@ -156,6 +156,8 @@ pub(crate) struct ClusterConfig {
     pub peers: Vec<(String, String)>,
     /// The one of them that begins it, if the others are to wait for it.
     pub founder: Option<String>,
+    /// `own_secret_file` holds an Erlang cookie that other nodes may have, not a generated secret.
+    pub is_own_secret_shared: bool,
     /// Where a new node finds the others, if it is not told their names.
     pub discovery: Option<PeerDiscovery>,
     /// A file with the secret that all nodes share.
@@ -509,6 +511,7 @@ impl Default for Config {
                 standby: None,
                 peers: Vec::new(),
                 founder: None,
+                is_own_secret_shared: false,
                 discovery: None,
                 secret_file: None,
                 own_secret_file: None,

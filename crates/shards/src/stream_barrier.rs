@@ -1,0 +1,63 @@
+//! A read barrier for stream consumers.
+//!
+//! A consumer reads the replica of its own node, which can be behind the leader. A start position that is relative to the end of the stream is
+//! resolved only after that replica has applied everything that was confirmed before the subscription.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use durable::shard_group;
+use inboxes::{ConnectionHandle, ShardInput};
+use queue::{Batch, Enqueue, MessageRef, Op, QueueId, Targets};
+use stream::{OffsetSpec, Record};
+use tokio::sync::oneshot;
+use topology::{ConnectionId, QueueRecord};
+
+use crate::shards::Shards;
+
+/// A replica that needs longer is far behind, and the consumer is better served by another node.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Shards {
+    /// Whether `from` could resolve to an earlier offset on this node than on the leader.
+    pub fn needs_stream_barrier(&self, record: &QueueRecord, from: OffsetSpec) -> bool {
+        let depends_on_end = match from {
+            OffsetSpec::First => false,
+            OffsetSpec::Offset(offset) => offset > self.stream(record).status().next_offset,
+            OffsetSpec::Last | OffsetSpec::Next | OffsetSpec::Timestamp(_) => true,
+        };
+        let (cluster, group) = (self.cluster(), shard_group(record.shard - self.durable_shard(0)));
+        // A leader applies an entry before it confirms it, but it can still be applying the entries of its predecessor.
+        let is_current =
+            || cluster.leads_surely(group) && cluster.view(group).is_some_and(|view| view.applied >= view.committed);
+        depends_on_end && cluster.members().len() > 1 && !is_current()
+    }
+
+    /// Sends an empty record through the stream's log and waits until this node has applied it. `id` is an unused connection id.
+    /// Returns `false` on timeout.
+    pub async fn stream_barrier(&self, id: ConnectionId, shard: u32, stream: QueueId) -> bool {
+        let record = Bytes::from(Record::boundary());
+        let len = u32::try_from(record.len()).expect("an empty record has a few bytes");
+        let message = MessageRef { buffer: 0, start: 0, len, envelope_bytes: 0, properties_bytes: 0 };
+        let ops = vec![Op::Enqueue(Enqueue::plain(Targets::One(stream), message))];
+        let batch = Batch { connection: id.0, number: 1, urgent: false, ops, buffers: vec![record] };
+        let (done, applied) = oneshot::channel();
+        self.shard(shard).send(ShardInput::Register(ConnectionHandle::new(id)));
+        let _registration = Registration { shards: self, shard, id };
+        self.shard(shard).send(ShardInput::ReadBarrier(Box::new(batch), done));
+        matches!(tokio::time::timeout(BARRIER_TIMEOUT, applied).await, Ok(Ok(())))
+    }
+}
+
+/// Unregisters the barrier's connection, also when the wait is cancelled.
+struct Registration<'a> {
+    shards: &'a Shards,
+    shard: u32,
+    id: ConnectionId,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.shards.shard(self.shard).send(ShardInput::Unregister(self.id.0));
+    }
+}

@@ -1,0 +1,98 @@
+//! Fetches corrupt or missing stream chunks from other nodes, and serves their requests.
+//!
+//! A request is [`STREAM_QUESTION`], the stream id and the offset (`u64` each, little endian). The answer is chunks in their on-disk form,
+//! or nothing. An older node answers with JSON, which is not a valid chunk.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use replication::STREAM_QUESTION;
+use runtime::background;
+use stream::{Defect, Patched, Stream};
+
+use crate::shards::Shards;
+
+/// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a starting node checks whether it has reached its cluster.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Repairs the corruption that readers, transfers and the start have found. Runs for as long as the node does.
+pub(crate) async fn repair_streams(shards: Arc<Shards>) {
+    let streams = shards.store().streams();
+    loop {
+        let (id, offset) = poll_fn(|context| streams.poll_corrupt(context)).await;
+        while !shards.directory().knows_metadata() {
+            tokio::time::sleep(START_POLL_INTERVAL).await;
+        }
+        if let Some(stream) = streams.find(id)
+            && let Err(error) = repair(&shards, id, &stream, offset).await
+        {
+            tracing::error!(stream = id, offset, %error, "cannot repair a corrupt or missing stream chunk");
+        }
+        streams.end_repair(id, offset);
+    }
+}
+
+async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> io::Result<()> {
+    let Some(mut defect) = blocking(stream, move |stream| stream.find_defect(offset)).await? else { return Ok(()) };
+    let first = defect.offset;
+    while let Some(rest) = patch_from_any_node(shards, id, stream, defect).await? {
+        defect = rest;
+    }
+    tracing::warn!(stream = id, offset = first, "repaired corrupt or missing stream chunks from another node");
+    Ok(())
+}
+
+/// Returns the rest of the defect.
+async fn patch_from_any_node(
+    shards: &Shards,
+    id: u64,
+    stream: &Arc<Stream>,
+    defect: Defect,
+) -> io::Result<Option<Defect>> {
+    let cluster = shards.cluster();
+    let request = Bytes::from([&[STREAM_QUESTION][..], &id.to_le_bytes(), &defect.offset.to_le_bytes()].concat());
+    let members = cluster.members();
+    for member in cluster.connected().into_iter().filter(|member| members.contains(member)) {
+        let answer = tokio::time::timeout(FETCH_TIMEOUT, cluster.ask(member, request.clone())).await;
+        let Ok(Some(chunks)) = answer else { continue };
+        match blocking(stream, move |stream| stream.patch(defect, &chunks)).await? {
+            Patched::Completely => return Ok(None),
+            Patched::UpTo(rest) => return Ok(Some(rest)),
+            Patched::Nothing => {}
+        }
+    }
+    Err(io::Error::other(format!("no connected node has an intact copy of offset {}", defect.offset)))
+}
+
+/// Answers the requests of other nodes. Runs for as long as the node does.
+pub(crate) async fn serve_chunks(shards: Arc<Shards>) {
+    while let Some(request) = shards.cluster().next_stream_question().await {
+        let wanted = decode_request(&request.question);
+        let chunks = match wanted.and_then(|(id, offset)| Some((shards.store().streams().find(id)?, offset))) {
+            Some((stream, offset)) => blocking(&stream, move |stream| stream.intact_chunks(offset)).await,
+            None => Ok(Vec::new()),
+        };
+        let chunks = chunks.inspect_err(|error| tracing::warn!(%error, "cannot read stream chunks for another node"));
+        shards.cluster().answer(&request, chunks.unwrap_or_default().into()).await;
+    }
+}
+
+fn decode_request(request: &[u8]) -> Option<(u64, u64)> {
+    let (id, rest) = request.get(1..)?.split_first_chunk()?;
+    Some((u64::from_le_bytes(*id), u64::from_le_bytes(*rest.first_chunk()?)))
+}
+
+/// Runs disk I/O on a background thread.
+async fn blocking<T: Send + 'static>(
+    stream: &Arc<Stream>,
+    work: impl FnOnce(&Stream) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let (stream, (done, result)) = (Arc::clone(stream), tokio::sync::oneshot::channel());
+    background::run(move || drop(done.send(work(&stream))));
+    result.await.map_err(io::Error::other)?
+}

@@ -1,0 +1,234 @@
+//! Repair of corrupt or missing chunks from another replica.
+//!
+//! All replicas apply the same log entries, so they have the same chunks at the same offsets. The code that finds corruption reports the offset.
+//! A worker takes the report ([`Streams::poll_corrupt`]), locates the defect ([`Stream::find_defect`]), fetches the chunks from another node
+//! ([`Stream::intact_chunks`]) and writes them in place ([`Stream::patch`]). Readers wait for the attempt to end ([`Streams::end_repair`]).
+
+use std::collections::BTreeSet;
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use parking_lot::Mutex;
+use storage::File;
+
+use crate::chunk::Header;
+use crate::files::Name;
+use crate::segment::{self, FIRST_CHUNK, MAGIC, Scanner, Segment};
+use crate::stream::Stream;
+use crate::streams::Streams;
+
+/// Reports that can wait for the worker. Further corruption is reported again when it is read.
+pub(crate) const MAX_PENDING_REPAIRS: usize = 4096;
+/// [`Stream::intact_chunks`] adds no chunk beyond this size, so that other traffic between the nodes is not delayed.
+const FETCH_BYTES: usize = 1024 * 1024;
+
+/// The pending reports of all streams of a node.
+#[derive(Default)]
+pub(crate) struct Repairs(Mutex<Pending>);
+
+#[derive(Default)]
+struct Pending {
+    /// Stream and offset.
+    reports: BTreeSet<(u64, u64)>,
+    /// `None` on a node without peers.
+    worker: Option<Waker>,
+}
+
+impl Repairs {
+    /// Reports an unreadable offset. Returns whether a worker will attempt a repair.
+    pub(crate) fn report(&self, stream: u64, offset: u64) -> bool {
+        let mut pending = self.0.lock();
+        if pending.reports.len() >= MAX_PENDING_REPAIRS {
+            return false;
+        }
+        pending.reports.insert((stream, offset));
+        pending.worker.as_ref().inspect(|worker| worker.wake_by_ref()).is_some()
+    }
+
+    pub(crate) fn is_pending(&self, stream: u64, offset: u64) -> bool {
+        self.0.lock().reports.contains(&(stream, offset))
+    }
+}
+
+/// The place of a corrupt or missing chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Defect {
+    segment: Name,
+    position: u64,
+    /// The first offset of the chunk that belongs there.
+    pub offset: u64,
+}
+
+/// The result of [`Stream::patch`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Patched {
+    /// The defect is repaired.
+    Completely,
+    /// Some chunks were written, and the defect continues here.
+    UpTo(Defect),
+    /// The bytes do not contain a chunk that fits.
+    Nothing,
+}
+
+/// A segment and the offsets that it must contain.
+struct Extent {
+    segment: Segment,
+    end_offset: u64,
+    /// No writer appends to it, so a repair may.
+    is_closed: bool,
+}
+
+impl Streams {
+    /// The stream and offset of a pending report. It stays pending until [`Self::end_repair`]. After the first call, readers wait for repairs.
+    pub fn poll_corrupt(&self, context: &mut Context<'_>) -> Poll<(u64, u64)> {
+        let mut pending = self.repairs.0.lock();
+        pending.worker = Some(context.waker().clone());
+        pending.reports.first().copied().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Ends a repair attempt, successful or not, and wakes the readers that wait for it.
+    pub fn end_repair(&self, stream: u64, offset: u64) {
+        self.repairs.0.lock().reports.remove(&(stream, offset));
+        if let Some(stream) = self.find(stream) {
+            let waiting = stream.view.lock().take_waiting();
+            waiting.into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+impl Stream {
+    fn extent_of(&self, offset: u64) -> Option<Extent> {
+        let view = self.view.lock();
+        let after = view.segments.partition_point(|segment| segment.first_offset() <= offset);
+        let segment = view.segments.get(after.checked_sub(1)?).filter(|_| offset < view.next_offset)?.clone();
+        let next = view.segments.get(after).map(Segment::first_offset);
+        Some(Extent {
+            end_offset: next.unwrap_or(view.next_offset),
+            is_closed: next.is_some() || segment.is_sealed,
+            segment,
+        })
+    }
+
+    /// Verified chunks from `offset` on, in their on-disk form. Empty if this replica has no intact chunk that starts there.
+    ///
+    /// # Errors
+    /// The segment cannot be read.
+    pub fn intact_chunks(&self, mut offset: u64) -> io::Result<Vec<u8>> {
+        let mut chunks = Vec::new();
+        let Some(Extent { segment, .. }) = self.extent_of(offset) else { return Ok(chunks) };
+        let file = self.files.fs.open(&self.files.segment(segment.name))?;
+        let mut position = segment::find_offset(&self.files, &segment, &*file, offset)?.position;
+        let mut scanner = Scanner::new(&*file, segment.bytes);
+        while chunks.len() < FETCH_BYTES
+            && let Some((header, chunk)) = scanner.chunk(position)?
+            && header.first_offset == offset
+            && header.matches(chunk)
+        {
+            chunks.extend_from_slice(chunk);
+            (position, offset) = (position + header.chunk_bytes(), header.next_offset());
+        }
+        Ok(chunks)
+    }
+
+    /// The defect that makes `offset` unreadable, if there is one.
+    ///
+    /// # Errors
+    /// The segment cannot be read.
+    pub fn find_defect(&self, offset: u64) -> io::Result<Option<Defect>> {
+        let Some(Extent { segment, .. }) = self.extent_of(offset) else { return Ok(None) };
+        let mut at = Defect { segment: segment.name, position: FIRST_CHUNK, offset: segment.first_offset() };
+        let file = match self.files.fs.open(&self.files.segment(segment.name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some(at)),
+            opened => opened?,
+        };
+        if let Some(place) = segment::last_place(&self.files, &segment, |place| place.first_offset <= offset) {
+            (at.position, at.offset) = (place.position, place.first_offset);
+        }
+        let mut scanner = Scanner::new(&*file, segment.bytes);
+        while let Some((header, chunk)) = scanner.chunk(at.position)?
+            && header.first_offset == at.offset
+        {
+            if header.next_offset() > offset {
+                return Ok(Some(at).filter(|_| !header.matches(chunk)));
+            }
+            (at.position, at.offset) = (at.position + header.chunk_bytes(), header.next_offset());
+        }
+        Ok(Some(at))
+    }
+
+    /// Overwrites a defect with chunks from another replica, up to the next intact chunk. Each chunk is verified first.
+    ///
+    /// # Errors
+    /// The segment cannot be read or written.
+    pub fn patch(&self, defect: Defect, mut chunks: &[u8]) -> io::Result<Patched> {
+        if take_intact(&mut &chunks[..]).is_none() {
+            return Ok(Patched::Nothing);
+        }
+        let file = self.open_or_recreate(defect.segment)?;
+        let extent = self.extent_of(defect.offset).filter(|extent| extent.segment.name == defect.segment);
+        // Retention has deleted the segment, or a snapshot has replaced it.
+        let (Some(file), Some(Extent { segment, end_offset, is_closed })) = (file, extent) else {
+            return Ok(Patched::Completely);
+        };
+        let filter_bytes = self.settings().filter_bytes;
+        let (mut at, mut scanner) = (defect, Scanner::new(&*file, segment.bytes));
+        let patched = loop {
+            let local = scanner.chunk(at.position)?;
+            let is_intact = |(local, chunk): (Header, &[u8])| local.first_offset == at.offset && local.matches(chunk);
+            if at.offset >= end_offset || local.is_some_and(is_intact) {
+                break Patched::Completely;
+            }
+            // Only the filter size can differ between replicas. A chunk of another length would overwrite its neighbour.
+            let fits = |(header, _): &(Header, &[u8])| {
+                let has_same_length = match local {
+                    Some((local, _)) => (local.first_offset, local.chunk_bytes()) == (at.offset, header.chunk_bytes()),
+                    None => [0, filter_bytes].contains(&header.filter_bytes),
+                };
+                has_same_length
+                    && header.first_offset == at.offset
+                    && header.next_offset() <= end_offset
+                    && (is_closed || at.position + header.chunk_bytes() <= segment.bytes)
+            };
+            let Some((header, chunk)) = take_intact(&mut chunks).filter(fits) else {
+                break if at.offset == defect.offset { Patched::Nothing } else { Patched::UpTo(at) };
+            };
+            file.write_at(&[IoSlice::new(chunk)], at.position)?;
+            (at.position, at.offset) = (at.position + header.chunk_bytes(), header.next_offset());
+        };
+        file.sync()?;
+        let mut view = self.view.lock();
+        if let Some(grown) = view.segments.iter_mut().find(|it| it.name == at.segment && it.bytes < at.position) {
+            (grown.bytes, grown.last_chunk) = (at.position, None);
+        }
+        Ok(patched)
+    }
+
+    /// `None`: the segment is no longer part of the stream.
+    fn open_or_recreate(&self, name: Name) -> io::Result<Option<Arc<dyn File>>> {
+        // Retention takes this lock before it removes a file, so it cannot miss the new one.
+        let mut writer = self.writer.lock();
+        if !self.view.lock().has(name) {
+            return Ok(None);
+        }
+        let path = self.files.segment(name);
+        match self.files.fs.open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let file = self.files.create(&path)?;
+                file.write_at(&[IoSlice::new(&MAGIC)], 0)?;
+                // The writer may still have the removed file open.
+                writer.active = None;
+                Ok(Some(file))
+            }
+            opened => opened.map(Some),
+        }
+    }
+}
+
+/// Takes the first chunk off `chunks` if it is complete and matches its checksums.
+fn take_intact<'a>(chunks: &mut &'a [u8]) -> Option<(Header, &'a [u8])> {
+    let (header, _) = Header::from_disk(chunks)?;
+    let (chunk, rest) = chunks.split_at_checked(usize::try_from(header.chunk_bytes()).ok()?)?;
+    *chunks = rest;
+    header.matches(chunk).then_some((header, chunk))
+}

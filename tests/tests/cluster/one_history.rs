@@ -1,0 +1,144 @@
+//! One cluster has one history, also when a node loses its disk or is restored from an older copy.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use amq_protocol::protocol::confirm;
+use tempfile::TempDir;
+use warrenmq_tests::cluster::{Cluster, free_address};
+use warrenmq_tests::methods::queue_declare;
+use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
+
+fn fill(node: &Node, count: u64) {
+    let mut c = Wire::open(node);
+    c.call(queue_declare("q").with(|m| m.durable = true));
+    c.call(confirm::Select::default());
+    (0..count).for_each(|number| _ = c.publish("", "q", format!("{number}")));
+    c.all_confirmed(1..=count);
+}
+
+fn await_complete(node: &Node, members: usize) {
+    eventually("all members have all data", || {
+        node.ctl_ok(&["cluster_status"]).matches("has all data").count() == members
+    });
+}
+
+/// Starts a node that must stop by itself, before or after it reports that it is ready. Returns what it wrote.
+fn last_words(setup: &Setup) -> String {
+    match Node::try_start(setup.clone()) {
+        Ok(mut node) => {
+            assert_eq!(node.wait().code(), Some(1), "{}", node.log());
+            node.log()
+        }
+        Err(refusal) => refusal.reason().to_owned(),
+    }
+}
+
+/// Three nodes that were joined with `join_cluster` and have no list of peers. They share a secret file, or only an Erlang cookie.
+fn joined_nodes(has_secret_file: bool) -> (TempDir, [Node; 3]) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (secret, secret_file) = ("KQWMZNXBCVLAHSGDFJTY", directory.path().join("secret"));
+    fs::write(&secret_file, secret).expect("the directory is writable");
+    let addresses = [(); 3].map(|()| free_address().to_string());
+    let nodes = [0, 1, 2].map(|number| {
+        let name = format!("node{number}@localhost");
+        let mut setup = Setup::on(&directory.path().join(&name));
+        setup.arguments = ["--node-name", &name, "--cluster-listen", &addresses[number]].map(Into::into).into();
+        if has_secret_file {
+            setup.arguments.extend(["--cluster-secret-file".into(), secret_file.clone().into()]);
+        } else {
+            setup.environment.push(("RABBITMQ_ERLANG_COOKIE".into(), secret.into()));
+        }
+        let node = Node::start_as(setup);
+        if number > 0 {
+            for words in [&["stop_app"][..], &["reset"], &["join_cluster", &addresses[0]], &["start_app"]] {
+                node.ctl_ok(words);
+            }
+        }
+        node
+    });
+    await_complete(&nodes[0], 3);
+    (directory, nodes)
+}
+
+#[test]
+fn a_wiped_node_without_a_list_of_peers_never_serves_beside_its_cluster() {
+    for has_secret_file in [true, false] {
+        let (_directory, [mut a, mut b, mut c]) = joined_nodes(has_secret_file);
+        fill(&a, 20);
+        await_complete(&b, 3);
+
+        // Its peers are down, so it cannot know of them and founds a cluster. It stops when they return.
+        [&mut a, &mut b].into_iter().for_each(Node::kill);
+        c.kill();
+        fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+        let setup = c.setup().clone();
+        let mut c = Node::start_as(setup.clone());
+        fill(&c, 1);
+        let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+        let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+        assert_eq!(c.wait().code(), Some(1));
+        assert!(c.log().contains("lists it as a member"), "{}", c.log());
+        assert!(last_words(&setup).contains("lists it as a member"));
+
+        // With an empty disk it rejoins. On a busy machine the peers can miss its short wait, and it stops as above.
+        let mut rejoined = None;
+        eventually("the node rejoins", || {
+            fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+            rejoined = Node::try_start(setup.clone()).ok().filter(|node| node.log().contains("rejoining"));
+            rejoined.is_some()
+        });
+        await_complete(&a, 3);
+        Wire::open(&rejoined.expect("it has rejoined")).has_ready("q", 20);
+    }
+}
+
+fn data_dir(cluster: &Cluster, number: usize) -> PathBuf {
+    cluster.setup(number).data_dir.clone().expect("each node has its own")
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
+}
+
+#[test]
+fn a_node_that_was_outvoted_by_a_restored_peer_stops_and_keeps_its_messages() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), 1);
+    cluster.is_whole();
+    let backups = tempfile::tempdir().expect("a temporary directory");
+    let backup = |number: usize| backups.path().join(number.to_string());
+    let restore = |cluster: &mut Cluster, number: usize| {
+        cluster.lose_disk(number);
+        copy(&backup(number), &data_dir(cluster, number));
+    };
+    cluster.kill(2);
+    copy(&data_dir(&cluster, 2), &backup(2));
+    cluster.start_missing();
+    cluster.is_whole();
+    cluster.kill(1);
+    copy(&data_dir(&cluster, 1), &backup(1));
+    fill(cluster.node(0), 100);
+    // After a crash the node does not know that its last entries are committed.
+    cluster.kill(0);
+    restore(&mut cluster, 2);
+    cluster.begin_to_start(1);
+    cluster.start_one(2);
+    cluster.start_one(1);
+    fill(cluster.node(1), 1);
+
+    // The second start must find the same: the first one has overwritten nothing.
+    for _ in 0..2 {
+        let said = last_words(cluster.setup(0));
+        assert!(said.contains("diverges") && said.contains("empty data directory"), "{said}");
+    }
+
+    // The other choice in the message: the peers go back to their backups, and the node with the newest data starts first.
+    restore(&mut cluster, 1);
+    restore(&mut cluster, 2);
+    cluster.begin_to_start(0);
+    cluster.start_one(1);
+    cluster.start_one(0);
+    Wire::open(cluster.node(0)).has_ready("q", 101);
+}
