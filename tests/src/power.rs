@@ -53,7 +53,8 @@ fn compile() -> Option<PathBuf> {
 
 /// Says that a test cannot run here; `./test` counts such lines. Past the capture of the test's output.
 pub fn skipped(why: &str) {
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {why}");
+    // One write, so that the output of other tests cannot split the line.
+    let _ = std::io::stderr().write_all(format!("SKIPPED: {why}\n").as_bytes());
 }
 
 /// The environment for a broker whose data directory is `data_dir` and whose power fails so. Files that the shim keeps are in

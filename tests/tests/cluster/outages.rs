@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::load::Books;
 use warrenmq_tests::methods::{channel_close, consume, publish, queue_declare};
-use warrenmq_tests::power::{Failure, environment, shim};
+use warrenmq_tests::power::{Failure, environment, shim, skipped};
 use warrenmq_tests::random::Random;
 use warrenmq_tests::{Wire, With, eventually};
 
@@ -67,7 +67,7 @@ fn a_rolling_restart_loses_nothing_and_clients_of_the_other_nodes_go_on() {
 #[test]
 fn a_cluster_is_upgraded_node_by_node_and_loses_nothing() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
-        return println!("there is no earlier binary: what its nodes say is in wire/version_1.txt");
+        return skipped("no previous release to upgrade from: run `./test night`, or set WARRENMQ_EARLIER_BIN");
     };
     restart_one_by_one(Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into())));
 }

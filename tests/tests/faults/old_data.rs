@@ -8,9 +8,11 @@ use std::path::Path;
 use std::process::Command;
 
 use amq_protocol::types::AMQPValue;
+use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::bytes::Options;
 use warrenmq_tests::cluster::{Cluster, NAMES};
-use warrenmq_tests::methods::{queue_declare, reject};
+use warrenmq_tests::methods::{consume, qos, queue_declare, reject, table, text};
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 /// The releases whose data is tried, oldest first.
@@ -185,4 +187,57 @@ fn a_cluster_that_committed_nested_arguments_starts_again() {
     cluster.nodes().into_iter().for_each(has_all_but_the_nested_queue);
     declare_the_nested_queue(cluster.node(1));
     cluster.nodes().into_iter().for_each(|node| assert_eq!(Wire::open(node).ready("deep"), 0));
+}
+
+/// The streams that 41fb3ac wrote are complete. `events` is partly in a snapshot and partly in the log, and retention had shortened `short`.
+#[track_caller]
+fn has_streams(node: &Node) {
+    let mut c = Wire::open(node);
+    for (stream, offsets, padding) in [("events", 0..110_u32, 50_000), ("short", 35..60, 10_000)] {
+        c.has_ready(stream, offsets.end - offsets.start);
+        let mut reader = Wire::open(node);
+        reader.call(qos(200));
+        reader.call(consume(stream, "t").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+        for offset in offsets {
+            let message = reader.delivery();
+            assert!(message.text() == format!("{offset}{}", ".".repeat(padding)), "{stream} at {offset}");
+        }
+    }
+    c.has_ready("quorum", 10);
+
+    let mut client = StreamClient::open(node);
+    for (reference, offset) in [("early", 7), ("late", 105)] {
+        assert_eq!(client.number(&Call::QueryOffset { reference, stream: "events" }), offset);
+    }
+    assert_eq!(client.number(&Call::QueryPublisherSequence { reference: "p", stream: "native" }), 3);
+}
+
+/// The publisher of 41fb3ac continues, and its repeated message is dropped.
+#[track_caller]
+fn continues_to_publish(node: &Node) {
+    let mut client = StreamClient::open(node);
+    client.publisher(1, "p", "native");
+    client.publish(1, &[(3, "a duplicate"), (4, "new")]);
+    client.subscribe(1, "native", OffsetSpec::First, 10, &[]);
+    let messages = client.messages(4);
+    assert!(messages[2].1.ends_with('3') && messages[3] == (3, "new".to_owned()), "{messages:?}");
+}
+
+#[test]
+fn streams_of_a_single_node_open_complete() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("41fb3ac-streams", "alone", &data);
+    let node = Node::start_as(Setup { config: Some(WITH_STREAMS.to_owned()), ..Setup::on(&data) });
+    has_streams(&node);
+    continues_to_publish(&node);
+}
+
+#[test]
+fn streams_of_three_nodes_open_complete() {
+    let cluster = Cluster::start_as(WITH_STREAMS, |number, setup| {
+        unpack("41fb3ac-streams", NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
+    });
+    cluster.nodes().into_iter().for_each(has_streams);
+    continues_to_publish(cluster.node(1));
 }

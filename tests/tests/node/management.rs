@@ -251,7 +251,7 @@ fn the_api_is_where_the_configuration_says() {
 #[test]
 fn a_client_of_ipv4_has_that_address_in_its_name_on_a_listener_of_ipv6() {
     if TcpListener::bind("[::ffff:127.0.0.1]:0").is_err() {
-        return eprintln!("SKIPPED: no IPv6");
+        return warrenmq_tests::power::skipped("no IPv6");
     }
     let port = warrenmq_tests::cluster::free_address().port();
     let arguments = vec!["--listen".into(), format!("[::ffff:127.0.0.1]:{port}").into()];
