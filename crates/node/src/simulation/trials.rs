@@ -286,6 +286,8 @@ fn an_auto_delete_queue_goes_though_nobody_but_its_leader_knew_that_it_is_to() {
     story.tell(client, |client, _| client.cancel(consumer));
     story.pass(50);
     story.world.crash(leader, true);
+    // Another node must take over. A leader that has just started keeps auto-delete queues for their consumers.
+    story.world.hosts[leader].start_at = story.world.now + 3000;
     story.world.blocked_until[leader][other] = 0;
     story.until_gone(place);
 }
