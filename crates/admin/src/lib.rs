@@ -1,9 +1,10 @@
-//! What an operator can ask of a node and change: the one place behind `warrenmq ctl`, definitions and every other interface for administration.
+//! Administration operations, shared by `warrenmq ctl`, the HTTP API and definition imports.
 //!
-//! An [`Admin`] is a client of the node without a socket. Changes go the way of all changes, through the metadata's log, and
-//! are on disk when a method returns; counts of queues are asked of their shards, and what is open on connections of the connections, in
-//! portions, so that a listing of any length takes bounded room in mailboxes. Listings are JSON objects with the names of RabbitMQ's tools.
-//! Who may ask is the caller's to decide.
+//! An [`Admin`] is a client of the node without a socket. Its changes go through the metadata log and are on disk when
+//! a method returns. Listings query shards and connections in bounded portions, so that a long listing cannot flood a
+//! mailbox. Rows are JSON objects with RabbitMQ's field names.
+//!
+//! The caller is responsible for authorization.
 
 mod actions;
 mod administration;

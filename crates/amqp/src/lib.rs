@@ -1,40 +1,38 @@
-//! AMQP 0-9-1 on the wire, without I/O.
+//! The AMQP 0-9-1 codec, without I/O.
 //!
-//! # The protocol in one page
+//! # Protocol overview
 //!
-//! A client connects and sends eight bytes, [`PROTOCOL_HEADER`]. From then on both sides send *frames*: a kind, a
-//! channel number, a payload with its length in front and the byte 0xCE behind ([`FrameDecoder`]). One connection
-//! carries many *channels*, each a conversation of its own; channel 0 is the connection itself.
+//! A client connects and sends the eight bytes of [`PROTOCOL_HEADER`]. Both sides then exchange *frames*: a type, a
+//! channel number, a length-prefixed payload and the end byte 0xCE ([`FrameDecoder`]). A connection multiplexes many
+//! *channels*. Channel 0 controls the connection itself.
 //!
-//! A *method* frame is a call or the answer to one: `queue.declare` is answered by `queue.declare-ok`. A method has the
-//! number of its class and its own within the class ([`MethodId`]), then arguments: integers in network order, bits
-//! that share an octet, short strings (one octet of length, UTF-8), long strings (four octets), and *field tables* with
-//! names and typed values ([`table`]). First the server asks who is there (`connection.start`), both agree on limits
-//! (`connection.tune`), the client names a virtual host (`connection.open`) and opens channels.
+//! A *method* frame is a request or a reply, such as `queue.declare` and `queue.declare-ok`. It has a class and method
+//! number ([`MethodId`]) and arguments: big-endian integers, packed bits, short and long strings, and *field tables*
+//! ([`table`]). The handshake authenticates the client (`connection.start`), negotiates limits (`connection.tune`) and
+//! selects a virtual host (`connection.open`).
 //!
-//! A message is a method with *content*: `basic.publish` on its way in, `basic.deliver`, `basic.get-ok` or
-//! `basic.return` on its way out. Behind the method frame comes one header frame with the size of the body and the
-//! message's [`Properties`], then the body in as many frames as it takes, none larger than the agreed frame-max
-//! ([`Assembler`]). Frames of other channels may come in between, other frames of the same channel may not.
+//! A message is a method with *content*: `basic.publish`, `basic.deliver`, `basic.get-ok` or `basic.return`. The method
+//! frame is followed by a header frame with the body size and the [`Properties`], and then by body frames of at most
+//! the negotiated size ([`Assembler`]). Frames of other channels may be interleaved, but not other frames of the same
+//! channel.
 //!
-//! Who breaks the rules gets an [`Exception`]: `channel.close` or `connection.close` with a [`ReplyCode`], a text and
-//! the id of the method that failed. Codes and texts are RabbitMQ's, because clients look at them.
+//! A protocol error is an [`Exception`]: `channel.close` or `connection.close` with a [`ReplyCode`], a text and the ID
+//! of the failed method. Codes and texts match RabbitMQ's, because clients depend on them.
 //!
-//! # Why everything is borrowed
+//! # Borrowing
 //!
-//! A decoded frame, publish, header or property is a view of the reader's buffer and allocates nothing. The reader's
-//! buffer is used again for the next frames, so what is to live longer is copied, and a body exactly once: from the
-//! reader's buffer into the batch that goes to the queues and the log. A body that shared the reader's buffer would keep
-//! all of it alive for as long as one message waits in a queue. On its way out a small body is copied into the
-//! [`Outbox`], a large one is a slice of its batch.
+//! Decoded frames, headers and properties borrow from the read buffer and do not allocate. The buffer is reused, so
+//! anything that lives longer is copied. A body is copied once, into the batch for the queues and the log; otherwise
+//! one queued message would pin the whole read buffer. On output, small bodies are copied into the [`Outbox`] and large
+//! ones are referenced.
 //!
-//! # What a peer can do to us
+//! # Untrusted input
 //!
-//! Nothing by size: frames are limited before they are read, announced body sizes and lengths in tables are compared and
-//! never allocated. Nothing by nesting: tables are checked without recursion, and refused when deeper than
-//! [`table::MAX_TABLE_DEPTH`], before anything recursive sees them. The targets in `fuzz/` look for what this overlooks.
+//! Frame sizes are checked before the frames are read. Declared lengths are validated and never used to allocate.
+//! Tables are validated without recursion and rejected beyond [`table::MAX_TABLE_DEPTH`], before any recursive code
+//! sees them. The targets in `fuzz/` test these properties.
 //!
-//! The crate knows no socket and no clock, no channel numbers in use, no vhosts; `broker` does.
+//! This crate has no sockets, clock, channel state or virtual hosts; `connection` has them.
 
 #![forbid(unsafe_code)]
 

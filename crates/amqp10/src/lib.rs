@@ -1,26 +1,29 @@
-//! AMQP 1.0 on the wire, without I/O.
+//! The AMQP 1.0 codec and its session and link state machines, without I/O.
 //!
-//! # The protocol in one page
+//! # Protocol overview
 //!
-//! A client opens with eight bytes and logs in ([`opening`]); then both sides say what they take, with `open`. All that follows is *frames* ([`frame`]): a size, the
-//! number of a session, and a *performative* ([`performative`]), perhaps with a part of a message behind it. On a connection are *sessions*, on a session
-//! *links*, each for messages in one direction, from a *source* to a *target* that have addresses ([`address`]). [`session`] tells how both sides hold messages
-//! back, and say what became of them.
+//! A client sends a protocol header and authenticates ([`opening`]). Both sides then announce their limits with `open`.
+//! All further traffic consists of *frames* ([`frame`]): a size, a session number, a *performative* ([`performative`])
+//! and possibly part of a message.
 //!
-//! Everything is built of *values* that say their type ([`value`]). A message is a few of them, its sections ([`message`]).
+//! A connection has *sessions*, and a session has *links*. A link carries messages in one direction, from a *source* to
+//! a *target* ([`address`]). [`session`] implements flow control and settlement. Everything is encoded as
+//! self-describing *values* ([`value`]), and a message is a sequence of sections ([`message`]).
 //!
-//! # Two versions of AMQP, one kind of message
+//! # Message conversion
 //!
-//! The server keeps messages as AMQP 0-9-1 has them. [`convert`] says what becomes of each field, and how nothing gets lost that only 1.0 knows.
+//! The broker stores messages in AMQP 0-9-1 form. [`convert`] maps each field and preserves those that exist only in
+//! AMQP 1.0.
 //!
-//! # What a peer can do to us
+//! # Untrusted input
 //!
-//! Nothing by size: frames are limited before they are read, and lengths and counts in values are compared and never allocated. Nothing by nesting: values are
-//! read in place, one level at a time, and what is kept is refused when it is deeper than [`value::MAX_DEPTH`]. The targets `amqp10_*` in `fuzz/` look for what
-//! this overlooks.
+//! Frame sizes are checked before the frames are read. Declared lengths and counts are validated and never used to
+//! allocate. Values are read in place, one level at a time, and stored values are rejected beyond [`value::MAX_DEPTH`].
+//! The `amqp10_*` targets in `fuzz/` test these properties.
 //!
-//! The crate knows no socket and no clock, no users, queues or exchanges; `connection` does. The specification is "OASIS Advanced Message Queuing Protocol (AMQP)
-//! Version 1.0"; sections that are named here are of its part 1 (types), 2 (transport), 3 (messaging) or 5 (security).
+//! This crate has no sockets, clock, users, queues or exchanges; `connection` has them. Section numbers refer to "OASIS
+//! Advanced Message Queuing Protocol (AMQP) Version 1.0", parts 1 (types), 2 (transport), 3 (messaging) and 5
+//! (security).
 
 #![forbid(unsafe_code)]
 

@@ -1,13 +1,14 @@
-//! Who may log in and who may do what, where other servers know it: those that RabbitMQ's plugins ask over HTTP and LDAP, and those that give out
-//! tokens of OAuth 2.
+//! External authentication and authorization backends: HTTP, LDAP and OAuth 2.
 //!
-//! The broker hands an [`Attempt`] to [`Backends::log_in`], which asks one [`Link`] of the chain after the other, and gets a [`Login`]. Where the
-//! node's own permissions do not count for it, there is an [`Identity`] in it, and each [`Question`] about vhosts, queues, exchanges and topics goes to
-//! [`Backends::ask`]. Both wait for other servers, so the caller is a task of its own. What the node knows itself is behind the trait
-//! [`Internal`]: this crate has no users, no AMQP and no connections.
+//! The broker passes an [`Attempt`] to [`Backends::log_in`], which tries each [`Link`] of the chain in order and
+//! returns a [`Login`]. If an external backend authorizes the user, the login has an [`Identity`], and each permission
+//! check is a [`Question`] for [`Backends::ask`]. Both calls wait for remote servers, so the caller runs them in a
+//! separate task.
 //!
-//! Rules, parameters and defaults are those of RabbitMQ's guides "Authentication, Authorisation, Access Control", "OAuth 2" and "LDAP", and of the README
-//! of its HTTP backend.
+//! The internal user database is behind the [`Internal`] trait. This crate has no users, AMQP or connections.
+//!
+//! Behaviour and defaults follow RabbitMQ's guides on access control, OAuth 2 and LDAP, and the README of its HTTP
+//! backend.
 
 mod cache;
 mod chain;

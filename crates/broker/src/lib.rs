@@ -1,6 +1,7 @@
-//! Puts a node, its protocols and its administration together, and names what the binary needs of the crates below.
+//! Assembles a node, its protocols and its administration, and re-exports what the binary needs.
 //!
-//! A [`Broker`] is held by the program that starts and stops it. Nothing below knows it: each part is given what it uses.
+//! The program that starts and stops a [`Broker`] owns it. Lower crates do not know this type; each receives only the
+//! parts that it uses.
 
 mod broker;
 

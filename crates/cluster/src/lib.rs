@@ -1,59 +1,57 @@
-//! How nodes agree: Raft groups over the node's log, the links between nodes, and who takes part.
+//! Consensus: Raft groups over the node's write-ahead log, the inter-node protocol, and membership.
 //!
-//! It knows groups, entries and peers, but neither queues nor AMQP, and no runtime: everything here is a plain object that
-//! takes what happened and says what is to be done. A driver (a thread of the broker, or the simulator) owns the sockets, the
-//! clock and the log's writer. The consensus core itself is the crate `raft`; what it leaves to its user is in `group/`.
+//! This crate knows groups, entries and peers, but not queues, AMQP or a runtime. Its types are state machines that
+//! take events and return actions. A driver (the broker or the simulator) owns the sockets, the clock and the log
+//! writer. The Raft algorithm comes from the `raft` crate, and `group/` adds what that crate leaves to its user.
 //!
-//! # The idea
+//! # Groups
 //!
-//! A node is a member of a few groups: the metadata's (0) and one for each replicated shard. A group is a log that its
-//! members agree on, entry by entry. One member leads: only there an entry can be proposed ([`Node::propose`]). It goes to
-//! the followers and to the local disk at the same time, and is *committed* when it is on a majority of disks. Then every
-//! member hands it to its user, in the same order ([`Event::Committed`]), with the place where it lies on the local disk.
-//! So users that start alike and do the same with each entry stay alike: they are replicas.
+//! A node is a member of the metadata group (0) and of one group per durable shard. Only a group's leader accepts
+//! proposals ([`Node::propose`]). It sends an entry to its followers and its own disk in parallel. The entry is
+//! *committed* when a majority has synced it. Every member then passes it to the application in log order, with its
+//! location on disk ([`Event::Committed`]).
 //!
-//! A leader may *deliver*, which costs no round, while it has the lease ([`LeaseTerm`], [`Node::lease_until`]): for so long
-//! nobody else leads. `group/lease.rs` says why that is so.
+//! A leader may deliver messages without a round trip while it holds the lease ([`LeaseTerm`], [`Node::lease_until`]).
+//! `group/lease.rs` explains why no other leader can act meanwhile.
 //!
 //! # The driver
 //!
-//! One thread (or task) owns the [`Node`]. It takes all that has come up, calls a method for each, then calls
-//! [`Node::turn`] once, and carries out what comes back:
+//! The driver owns the [`Node`]. It calls a method for each pending input, calls [`Node::turn`] once, and performs the
+//! returned actions.
 //!
-//! | what happened | call |
+//! | Input | Call |
 //! |---|---|
 //! | [`Node::deadline`] is reached | [`Node::tick`] |
-//! | a link is up, is gone, brought a message | [`Node::link_up`], [`Node::link_down`], [`Node::receive`] |
-//! | the log's [`storage::Completion`] | [`Node::written`], [`Node::write_failed`] |
-//! | entries of a [`Fetch`] were read, on another thread | [`Node::fetched`] |
-//! | the user: an entry, applied up to, a snapshot is stored | [`Node::propose`], [`Node::applied`], [`Node::compact`] |
+//! | A peer connects, disconnects or sends a message | [`Node::link_up`], [`Node::link_down`], [`Node::receive`] |
+//! | The log reports a [`storage::Completion`] | [`Node::written`], [`Node::write_failed`] |
+//! | The entries of a [`Fetch`] have been read | [`Node::fetched`] |
+//! | The application proposes, applies or stores a snapshot | [`Node::propose`], [`Node::applied`], [`Node::compact`] |
 //!
-//! | in [`Outputs`] | what to do |
+//! | Field of [`Outputs`] | Action |
 //! |---|---|
-//! | `sends` | into the peer's [`link::Outbox`], in order; what does not fit is dropped |
-//! | `events` | to the users of the groups, in order |
-//! | `fetches` | [`storage::Log::entries`] on another thread, then [`Node::fetched`] |
-//! | `user` | what a peer sent by [`Node::send_user`] |
+//! | `sends` | Queue in the peer's [`link::Outbox`], in order; drop what does not fit |
+//! | `events` | Pass to the groups' applications, in order |
+//! | `fetches` | Call [`storage::Log::entries`] on another thread, then [`Node::fetched`] |
+//! | `user` | Handle what a peer sent with [`Node::send_user`] |
 //!
-//! Writes need nothing: the node submits them to the log itself. Time is a `Duration` on a clock that never goes back; the same
-//! one for all calls, and for comparing with a lease.
+//! The node submits log writes itself. Time is a `Duration` on one monotonic clock, which is also used for leases.
 //!
-//! # The user of a group
+//! # The application
 //!
-//! `crates/simulator/src/process.rs` is a complete small one. Its life:
+//! `crates/simulator/src/process.rs` is a small, complete example.
 //!
-//! 1. It loads its state, which is that of index `applied`, and opens the group ([`GroupStart`]). A group of one elects itself at
-//!    once.
-//! 2. [`Event::Committed`]: apply, then [`Node::applied`]. After a start the entries behind its state come again this way, so there
-//!    is no replay of its own.
-//! 3. [`Event::Leading`]: everything of earlier terms was handed out before. From now on it decides: it takes proposals, and
-//!    delivers while there is a lease. [`Event::Following`]: it stops both, and what it proposed and did not see committed is
-//!    somebody else's to decide: clients' batches are sent again to the next leader, and their numbers make them count once.
-//! 4. Now and then it stores its state, and lets the log forget ([`Node::compact`]); some entries fewer, so that a
-//!    follower that was away for a moment still finds what it missed.
-//! 5. [`Event::SnapshotWanted`] and what follows: a follower too far behind gets the state itself, in pieces. The receiver stores
-//!    it *beside* its own, and takes it into use at [`Event::SnapshotInstalled`]. After a crash between the two the log begins
-//!    after the index of what was stored beside: then that is the state to open the group with.
+//! 1. Load the snapshot at index `applied` and open the group ([`GroupStart`]). A group of one elects itself
+//!    immediately.
+//! 2. On [`Event::Committed`], apply the entries and call [`Node::applied`]. After a restart, the entries that follow
+//!    the snapshot arrive in the same way.
+//! 3. On [`Event::Leading`], all entries of earlier terms have been passed on. Start proposing, and deliver while the
+//!    lease holds. On [`Event::Following`], stop both. Clients resend uncommitted batches to the next leader, which
+//!    deduplicates them by number.
+//! 4. Periodically store a snapshot and call [`Node::compact`]. Keep some earlier entries, so that a follower can catch
+//!    up after a short absence.
+//! 5. On [`Event::SnapshotWanted`], send the snapshot in pieces. The receiver stores it next to its own and switches at
+//!    [`Event::SnapshotInstalled`]. If it crashes in between, its log starts after the received snapshot, and it must
+//!    open the group with that one.
 //!
 //! ```
 //! use std::{path::Path, sync::{Arc, Mutex}, time::Duration};
@@ -61,7 +59,7 @@
 //! use storage::{Completion, GroupId, Index, Log, LogOptions, Placed, SimFs, StorageError, Ticket, Written};
 //! # use warrenmq_cluster as cluster;
 //!
-//! /// The log's writer reports here; the driver passes it on.
+//! /// Collects the log writer's reports for the driver.
 //! #[derive(Default)]
 //! struct Reports(Mutex<Vec<(GroupId, Ticket, Vec<Placed>)>>);
 //! impl Completion for Reports {
@@ -79,7 +77,7 @@
 //! let disk = Arc::new(SimFs::new(1));
 //! let (log, mut writer, _) = Log::open(disk, Path::new("log"), identity, LogOptions::default(), completion)?;
 //!
-//! // A node that is alone: a group of one.
+//! // A single node is a group of one.
 //! let (me, group, mut now) = (MemberId::of(identity.node), GroupId(0), Duration::ZERO);
 //! let bootstrap = Some(Configuration::of_voters([me]));
 //! let start = GroupStart { group, applied: Index(0), bootstrap, accept_damage: false };
@@ -99,7 +97,7 @@
 //!             _ => {}
 //!         }
 //!     }
-//!     // In the product a thread of its own.
+//!     // In the broker, the writer has its own thread.
 //!     writer.turn();
 //!     for (group, up_to, placed) in std::mem::take(&mut *reports.0.lock().unwrap()) {
 //!         node.written(group, up_to, &placed, now);
@@ -109,17 +107,17 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Who takes part
+//! # Membership
 //!
-//! A member is a data directory: its id comes from the UUID in there ([`MemberId::of`]). A node that lost its disk is somebody
-//! else. [`Node::set_members`] says who should vote in a group; the group's leader makes it so, new members learning first. A
-//! member whose log lost what it had acknowledged is found out ([`ClusterError::LogShortened`], [`Fault::LostLog`]) and must not
-//! go on: it comes back empty, as a new member.
+//! A member is a data directory, and its ID comes from the directory's UUID ([`MemberId::of`]). A node that loses its
+//! disk is therefore a new member. [`Node::set_members`] sets the desired voters, and the leader adds new members as
+//! learners first. A member whose log has lost acknowledged entries is detected ([`ClusterError::LogShortened`],
+//! [`Fault::LostLog`]). It must stop and rejoin empty, as a new member.
 //!
-//! # What is not here
+//! # Out of scope
 //!
-//! Sockets and tasks; which group a queue belongs to; how batches are forwarded to a leader (`user` messages are the way); the
-//! contents of snapshots.
+//! Sockets and tasks, the assignment of queues to groups, the forwarding of batches (which uses `user` messages), and
+//! the contents of snapshots.
 
 mod config;
 mod error;

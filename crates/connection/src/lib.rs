@@ -1,18 +1,19 @@
-//! Client connections: from bytes on a socket to ops for the shards, and back.
+//! AMQP client connections: from bytes on a socket to ops for the shards, and back.
 //!
-//! `Session` is the rules: it is given bytes, events and the time, and fills an outbox and batches of ops. It knows no socket.
-//! The task around it (`task.rs`) owns the socket, reads when the session can take more, and writes the outbox. It begins at the [`Acceptor`].
+//! `Session` holds the protocol logic. It takes bytes, events and the time, and fills an outbox and batches of ops. The
+//! task in `task.rs` owns the socket, reads when the session has capacity, and writes the outbox. Connections start at
+//! the [`Acceptor`].
 //!
-//! The way of a publish: `Session::input` decodes frames; `publish.rs` copies envelope, properties and body into the turn's buffer
-//! (`shards::Staging`), routes, and stages an op per shard; at the end of the turn the batches go to the shards.
-//! A shard's answer comes as an `Event`: deliveries are encoded at once (`consume.rs`), the end of a batch becomes
-//! publisher confirms (`confirms.rs`).
+//! `Session::input` decodes frames. For a publish, `publish.rs` copies the message into the turn's buffer
+//! (`shards::Staging`), routes it and stages one op per shard. The batches are sent at the end of the turn. Shards
+//! respond with events: `consume.rs` encodes deliveries, and `confirms.rs` turns completed batches into publisher
+//! confirms.
 //!
-//! Clients of AMQP 1.0 use the same session through `amqp10/`, which says in their words what handlers answer. Those of the stream protocol have a connection of their own
-//! kind, in the crate `stream-connection`.
+//! AMQP 1.0 clients use the same session through the adapter in `amqp10/`. The stream protocol has its own crate,
+//! `stream-connection`.
 //!
-//! Nothing here waits. A method whose answer comes from a shard leaves a `channel::Pending` behind, and the channel takes nothing
-//! more from the socket until the answer is there; publishes and acks are never answered and so never wait.
+//! The session never blocks. A method that needs a shard's reply leaves a `channel::Pending`, and the channel processes
+//! no more frames until the reply arrives. Publishes and acknowledgements never wait for a reply.
 
 mod acceptor;
 mod alarms;

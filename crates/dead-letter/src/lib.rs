@@ -1,6 +1,6 @@
-//! Messages that the node publishes by itself: dead letters and delayed messages.
+//! Publishes dead-lettered and delayed messages.
 //!
-//! [`DeadLetterPublisher`] is the task; it routes through an [`Outlet`], as messages do that an operator moves.
+//! [`DeadLetterPublisher`] is the task. It routes through an [`Outlet`], which message actions also use.
 
 mod counts;
 pub mod death;

@@ -1,10 +1,10 @@
-//! Finds the other nodes of a cluster, for a node whose configuration does not name them.
+//! Peer discovery through DNS, Consul and etcd.
 //!
-//! A [`Registry`] is a place where nodes stand: the addresses of a name in DNS, the services of Consul, keys in etcd. In the last two a node registers itself, and
-//! says as long as it runs that it does. What RabbitMQ's nodes write there, and under which names, these do, too: who watches Consul sees the same.
+//! A [`Registry`] is a discovery backend. With Consul and etcd, a node registers itself and keeps renewing the
+//! registration, using the same names and data as RabbitMQ.
 //!
-//! Nodes are listed in the order in which they came, and each list is the same for all who ask, so a new cluster has one first node. The lock keeps two nodes from
-//! deciding at the same time. Whether to join or to begin is decided by the caller.
+//! All nodes see the same list in registration order, so a new cluster has exactly one first node. A lock prevents two
+//! nodes from deciding concurrently. The caller decides whether to join a cluster or create one.
 
 mod consul;
 mod dns;

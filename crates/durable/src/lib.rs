@@ -1,10 +1,10 @@
-//! What durable queues have on disk: log entries, snapshots and segments.
+//! The on-disk representation of durable queues: log entries, snapshots and segments.
 //!
-//! What changes a queue for good is an *entry*: the messages of a batch with the queues they go to, or the removals of a turn. A replica (crate `shards`)
-//! applies it when it is committed.
+//! Every durable change to a queue is an *entry*: a batch's messages with their target queues, or a turn's removals. A
+//! replica in the `shards` crate applies the entry when it is committed.
 //!
-//! [`Store`] is the open data directory, [`entry`] the format of entries, [`snapshot`] that of the state which lets the log forget them. `recovery` is what
-//! happens at a start, [`moving`] how messages leave old files, and `salvage` what becomes of damage.
+//! [`Store`] is the open data directory. [`entry`] and [`snapshot`] define the formats. `recovery` runs at startup,
+//! [`moving`] copies live messages out of old log files, and `salvage` handles corruption.
 
 mod annotations;
 mod aside;

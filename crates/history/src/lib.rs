@@ -1,13 +1,14 @@
-//! What was counted of things, at the moments before: for rates and charts.
+//! Time series for rates and charts.
 //!
-//! The sampler looks at everything now and then ([`History::look`]) and notes the numbers of each thing. Of what has changed there are points at several resolutions
-//! ([`LEVELS`]): close together for the last minutes, and further apart for the days before. All points are in memory (`series`, `chunk`), within a budget, so that
-//! questions never wait for a disk. With an [`Archive`] they are written now and then, too, and are there again after a restart.
+//! A sampler periodically records the counters of every object ([`History::look`]). Changes are kept at several
+//! resolutions ([`LEVELS`]), from seconds for the last minutes to hours for the last month. All samples are in memory
+//! (`series`, `chunk`), so queries never wait for a disk. An [`Archive`] saves them periodically and restores them
+//! after a restart.
 //!
-//! What is too much goes in one order, whatever there is much of: of things of which there can be very many first the month, then the day, the hour and the last
-//! minutes; then the same of all others. Their numbers at the last look stay, which is enough for rates.
+//! When the memory budget is exceeded, the longest retention period is dropped first. Numerous kinds of objects lose
+//! their history before the others do. The latest values always remain, which is enough to compute rates.
 //!
-//! The crate knows nothing of queues: a thing is a kind, a name and a list of numbers.
+//! This crate does not know about queues. An object is a kind, a name and a list of numbers.
 
 mod archive;
 mod chunk;

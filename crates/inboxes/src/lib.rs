@@ -1,7 +1,8 @@
-//! What tasks and nodes say to each other, and where.
+//! The messages that tasks and nodes exchange, and their mailboxes.
 //!
-//! A shard is sent [`ShardInput`], the metadata [`MetadataInput`], a connection an [`Event`] through its [`ConnectionHandle`], and another node a
-//! [`NodeMessage`]. Senders depend on this crate and not on the receivers, so tasks that talk both ways need not know each other.
+//! A shard receives [`ShardInput`], the metadata task [`MetadataInput`], a connection an [`Event`] through its
+//! [`ConnectionHandle`], and another node a [`NodeMessage`]. Senders depend on this crate instead of on the receivers,
+//! which avoids dependency cycles.
 
 mod connection_facts;
 mod connections;

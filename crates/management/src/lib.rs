@@ -1,9 +1,11 @@
-//! The management HTTP API, as RabbitMQ has it: what tools and people ask of a node on port 15672.
+//! The RabbitMQ-compatible HTTP API, the Prometheus metrics and the management UI.
 //!
-//! [`serve`] lets clients in (`server.rs`). Each path is a line of the table in `routes.rs`: who may use it, and a function for each method. `rest.rs` does what all
-//! have in common: methods that are not there, logins, rights, bodies, errors. The functions are in `resources/`; they ask
-//! [`admin::Admin`], which the command line asks, too, and bring its rows into the form that the API has. `listing.rs` picks columns, sorts and cuts
-//! into pages. What a user does to queues, exchanges and messages goes the way of AMQP methods, in the user's name ([`admin::Client`]).
+//! [`serve`] accepts connections (`server.rs`). The table in `routes.rs` gives each path its access rule and handlers.
+//! `rest.rs` implements what they share: method checks, authentication, authorization, bodies and errors. The handlers
+//! in `resources/` call [`admin::Admin`], as the CLI does, and convert its rows. `listing.rs` selects columns, sorts
+//! and paginates.
+//!
+//! Operations on queues, exchanges and messages run as AMQP methods on behalf of the user ([`admin::Client`]).
 
 mod access;
 mod bert;

@@ -1,9 +1,10 @@
-//! What is declared: virtual hosts, exchanges, queues, bindings, users, permissions and parameters.
+//! The metadata state machine: virtual hosts, exchanges, queues, bindings, users, permissions and parameters.
 //!
-//! A state machine without a task. The [`Directory`] is its state, a [`Change`] its input: the same changes in the same order give the same state, on
-//! every node and after a restart. The task that has changes replicated and applies them is in the crate `node`.
+//! The [`Directory`] is the state, and a [`Change`] is the input. The same changes in the same order produce the same
+//! state on every node and after every restart. The task that replicates and applies changes is in the `node` crate.
 //!
-//! [`snapshot`] writes the state as changes, which lets the log forget entries. `recovery` reads what releases wrote for which a lone node was no cluster.
+//! [`snapshot`] encodes the state as a list of changes, so that the log can be compacted. `recovery` reads the
+//! single-node format of earlier releases.
 
 pub mod admin;
 mod admin_op;

@@ -1,10 +1,11 @@
-//! `warrenmq migrate`: moves a running RabbitMQ to a WarrenMQ, and back, while clients change over at their own pace.
+//! `warrenmq migrate`: moves a running RabbitMQ to WarrenMQ, or back, while clients switch at their own pace.
 //!
-//! It looks at both brokers over their management APIs and says what will come (`plan.rs`), copies what is declared (`definitions.rs`), and then moves messages in rounds: for each
-//! queue it is decided where its consumers are (`way.rs`), and lanes ([`shovel::Lanes`]) take messages there (`vhost.rs`). Nothing is kept on disk. What is left to
-//! do is what the old broker still has, so the command can be killed and started again.
+//! The command inspects both brokers through their HTTP APIs and prints a plan (`plan.rs`). It copies the definitions
+//! (`definitions.rs`) and then moves messages in rounds. Each round determines where a queue's consumers are (`way.rs`)
+//! and moves its messages there with [`shovel::Lanes`] (`vhost.rs`). The command keeps no state on disk, so it can be
+//! killed and restarted.
 //!
-//! "Old" is where messages come from, and "new" where they go; with `--back` the RabbitMQ is the new one.
+//! "Old" means the source and "new" the target. With `--back`, RabbitMQ is the new broker.
 
 #![forbid(unsafe_code)]
 

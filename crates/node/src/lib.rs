@@ -1,7 +1,7 @@
-//! A node without its protocols: settings, start, replicated metadata, alarms and limits.
+//! A node without its client protocols: settings, startup, replicated metadata, alarms and limits.
 //!
-//! [`Node`] puts store, directory, cluster and shards together, and is what connections and the administration stand on. The tests in `simulation` run
-//! whole clusters of it on one thread.
+//! [`Node`] combines the store, the directory, the cluster and the shards. Connections and administration build on it.
+//! The tests in `simulation` run whole clusters of nodes on one thread.
 
 mod alarms;
 mod cluster_limits;

@@ -1,15 +1,14 @@
-//! `warrenmq perf`: a load tool for brokers of AMQP 0-9-1 and 1.0 and of RabbitMQ's stream protocol, ours or any other.
+//! `warrenmq perf`: a load generator for any broker that supports AMQP 0-9-1, AMQP 1.0 or the stream protocol.
 //!
-//! It publishes and consumes as hard as it is told, and *checks* what comes back: every message carries the number of the
-//! run, its publisher, a sequence number and the time (`message`), so that lost, doubled and reordered messages are
-//! counted and times from publish to delivery are known. Besides that it measures answers to requests, connections and
-//! queues that come and go, and idle connections.
+//! Every message carries a run ID, a publisher ID, a sequence number and a timestamp (`message`). The tool uses them to
+//! count lost, duplicated and reordered messages and to measure latency. It also measures RPC, connection churn, queue
+//! churn and idle connections.
 //!
-//! A connection is one task (`drive`) around a `drive::Role`: `publisher` and `consumer` are plain state machines,
-//! frames in and frames out, on the codec of the crate `amqp`. Messages are prepared once and patched, reads and writes
-//! carry hundreds of them, so that the tool takes less of the machine than a broker does.
+//! Each connection is one task (`drive`) around a `drive::Role`. `publisher` and `consumer` are state machines on top
+//! of the `amqp` codec. Messages are encoded once and patched, and reads and writes are batched, so that the tool uses
+//! less CPU than the broker.
 //!
-//! It knows nothing of the broker but its address and, for CPU time and memory, the ids of its processes.
+//! The tool knows only the broker's address and, to measure CPU time and memory, its process IDs.
 
 #![forbid(unsafe_code)]
 

@@ -1,20 +1,21 @@
-//! The queue state machine: ops in, effects out. No I/O, no clock, no randomness, no runtime.
+//! The queue state machine: ops in, effects out. It has no I/O, clock, randomness or runtime.
 //!
-//! A [`Shard`] owns many queues, one [`Machine`] each. It is given [`Op`]s in batches ([`Batch`]) and answers with
-//! [`Effect`]s, which the task that drives it carries out: deliveries, replies, the end of a batch.
+//! A [`Shard`] owns many queues, each a [`Machine`]. It receives a [`Batch`] of [`Op`]s and returns [`Effect`]s, such
+//! as deliveries and replies, for its task to perform.
 //!
-//! What a machine holds falls in two parts, and the split is what makes replication possible:
-//! - *replicated state*: which messages are live, their order, and how often they were handed out. It changes only by
-//!   [`Machine::enqueue`] and [`Machine::remove`], which in a replicated shard run after the op is committed;
-//! - *leader-local state*: consumers, credit, and which live message is ready and which is out with a consumer. It changes at
-//!   once ([`Machine::settle`], [`Machine::attach`], [`Machine::pump`]) and is rebuilt by a new leader.
+//! A machine's state has two parts:
 //!
-//! A message keeps its sequence number for life. Messages that were never handed out lie at and above the *cursor*; those
-//! handed out and given back stand in a line, which goes first: a requeued message takes its old place, whatever the order in which it came
-//! back. Messages with a priority of their own stand there, too (`order.rs`).
+//! - *Replicated state*: the live messages, their order and their delivery counts. Only [`Machine::enqueue`] and
+//!   [`Machine::remove`] change it. In a durable shard they run after the op is committed.
+//! - *Leader-local state*: consumers, credit, and which messages are ready or delivered. It changes immediately
+//!   ([`Machine::settle`], [`Machine::attach`], [`Machine::pump`]), and a new leader rebuilds it.
 //!
-//! Time is an input: the task says what time it is before each turn ([`Shard::set_now`]), and each message of a log has the time at which
-//! it was published. What a queue does because of time or length, in `timers_and_limits.rs`, is decided by its owner and becomes removals.
+//! A message's sequence number never changes. Messages at and above the *cursor* have never been delivered. Requeued
+//! messages are in a separate index that is served first, so they keep their original order. Messages with a
+//! non-default priority are in that index too (`order.rs`).
+//!
+//! Time is an input: the task calls [`Shard::set_now`] before each turn, and each logged message has its publish time.
+//! The leader decides on expiry and length limits (`timers_and_limits.rs`) and records the results as removals.
 
 mod adoption;
 mod annotations;

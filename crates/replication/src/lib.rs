@@ -1,7 +1,8 @@
-//! Drives the consensus core: links between nodes, formation and joining.
+//! Drives the consensus core: inter-node connections, cluster formation and joining.
 //!
-//! [`Cluster`] owns the [`Node`](cluster::Node) and the links, and hands what comes of them to the inboxes of shards and metadata. A call of one of its
-//! methods makes the core's turn on the spot, on the caller's thread: no task has to be woken between a batch and its way to the disks.
+//! [`Cluster`] owns the [`Node`](cluster::Node) and the connections, and forwards their output to the mailboxes of the
+//! shards and the metadata task. Its methods run the core's turn on the caller's thread, so a batch reaches the log
+//! without waking another task.
 
 mod driver;
 mod exchange_state_sync;

@@ -1,6 +1,7 @@
-//! What the tasks of a node stand on: mailboxes, the clock, work in the background, buffers.
+//! Building blocks for a node's tasks: mailboxes, the clock, background work and buffers.
 //!
-//! Knows nothing of AMQP or of queues. A simulation replaces the clock and the background through [`simulated`].
+//! This crate does not know about AMQP or queues. A simulation replaces the clock and the background work through
+//! [`simulated`].
 
 pub mod abort_on_panic;
 pub mod background;

@@ -1,11 +1,14 @@
-//! The program `warrenmq`: reads the command line, the environment and the configuration, runs the node and stops it on a signal
-//! (`supervisor`). What a broker is stands in the crate `broker`; `node` is where this one meets it.
+//! The `warrenmq` program. It reads the command line, the environment and the configuration, runs the node, and stops
+//! it on a signal (`supervisor`). The `node` module connects it to the `broker` crate.
 //!
-//! `warrenmq ctl`, and the binary under the names of RabbitMQ's tools, is the client for operators (`ctl`). Under the name `rabbitmq-server` it is a node, and under others
-//! that begin so it says what it knows.
+//! `warrenmq ctl` is the administration client (`ctl`), also under the names of RabbitMQ's tools. Under the name
+//! `rabbitmq-server`, the binary runs a node.
 //!
-//! Exit codes of a node: 0 after a stop that was asked for, 1 when the node cannot start, cannot go on in its cluster, or was told twice to stop, 2 for a command line that cannot be read.
-//! `warrenmq perf`: 1 when the run failed, 3 when messages were lost or doubled. `warrenmq migrate`: 1 when it cannot go on, 3 when something is still at the old broker.
+//! | Command | Exit codes |
+//! |---|---|
+//! | A node | 0 after a requested shutdown; 1 if it cannot start or continue, or after a second signal; 2 for invalid usage |
+//! | `warrenmq perf` | 1 if the run failed; 3 if messages were lost or duplicated |
+//! | `warrenmq migrate` | 1 if it cannot continue; 3 if something remains on the source |
 
 mod cli;
 mod config;

@@ -1,14 +1,14 @@
-//! The queue engine: the tasks that own queues, in memory or replicated.
+//! The queue engine: the tasks that own in-memory and replicated queues.
 //!
-//! [`Shards`] is how they are reached, [`Staging`] how a publisher gathers batches for them.
+//! [`Shards`] provides access to them, and publishers collect their batches in a [`Staging`].
 //!
-//! A durable shard is a group of replicas. Each node has a `Replica` of it, which applies what is committed. One of them leads, and decides which
-//! consumer gets what. The others are *forwarders* for the clients that they have: they send the clients' batches to the leader, and what the leader says
-//! back to the clients. Queues in memory have one leader for life, the node where they were made; other nodes reach them in the same way
-//! ([`RemoteTransientQueues`]).
+//! A durable shard is a Raft group. Each node has a `Replica`, which applies committed entries. The leader assigns
+//! messages to consumers. The other nodes are *forwarders*: they send their clients' batches to the leader and pass its
+//! events back. An in-memory queue is always led by the node where it was declared, and other nodes reach it in the
+//! same way ([`RemoteTransientQueues`]).
 //!
-//! Batches are numbered within a run of their node, and an entry of the log says which it contains. A batch that is not done when the leader changes is
-//! sent again, and takes effect once.
+//! Batches are numbered within an incarnation of their node, and each log entry names the batches that it contains. A
+//! batch that is pending during a leader change is resent and takes effect once.
 
 mod catching_up;
 pub mod convert;

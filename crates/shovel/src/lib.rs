@@ -1,17 +1,15 @@
-//! Shovels: tasks that take messages from a queue or exchange of one broker to another broker, or to another place on the same.
+//! Shovels and federation links: tasks that move messages between brokers, or within one.
 //!
-//! [`Shovels`] keeps those running that a node is to run. Each run (`run.rs`) is two connections, on which a client logs in (`client.rs`), and a `Transfer` (`transfer.rs`)
-//! between them, which publishes each delivery and acknowledges it when the destination has confirmed it. An end can be the node itself: then the same
-//! frames go through memory.
+//! [`Shovels`] supervises the shovels that a node runs. Each run (`run.rs`) has two client connections (`client.rs`)
+//! and a `Transfer` (`transfer.rs`), which publishes each delivery and acknowledges it after the destination's confirm.
+//! A local endpoint exchanges the same frames in memory. An AMQP 1.0 endpoint is behind a bridge (`bridge/`) that looks
+//! like an AMQP 0-9-1 broker.
 //!
-//! An end that speaks AMQP 1.0 is behind a bridge (`bridge/`), which looks like a broker of 0-9-1.
+//! Federation links (`federation/`) reuse this mechanism with their own rules for rewriting messages and for when to
+//! consume. Migration uses [`Lanes`], which moves many queues over one connection per broker, and [`Inspector`], which
+//! counts their messages.
 //!
-//! A link of federation (`federation/`) is the same with another idea of what becomes of a message, and of when there is something to do.
-//!
-//! Whole brokers move over [`Lanes`], which take many queues over one connection at each end; [`Inspector`] counts what they have.
-//!
-//! What the node has to do with all that is the trait [`Host`]. This crate knows no broker, no cluster and no HTTP: which shovels run where, and who may define them, is decided
-//! outside.
+//! The node is behind the [`Host`] trait. The caller decides which shovels run where, and who may define them.
 
 mod bridge;
 mod check;

@@ -1,9 +1,9 @@
-//! Whole clusters on one thread: the production code of `warrenmq-cluster` and `warrenmq-storage` over simulated disks,
-//! links and clocks, with clients, and with everything that may go wrong. Development only.
+//! Runs whole clusters on one thread, for testing: the production code of `warrenmq-cluster` and `warrenmq-storage`
+//! with simulated disks, networks, clocks and clients.
 //!
-//! [`run`] tells the story of a seed: some seconds of trouble, then calm; it panics if a client was promised something that
-//! is not so, or if the cluster does not come back. The same seed is the same story. What may happen is in `trouble.rs`, what
-//! must hold in `checker.rs`, and what stands for the broker's shards in [`machine`].
+//! [`run`] executes the scenario of one seed: a few seconds of injected faults, then recovery. It panics if a guarantee
+//! is violated or the cluster does not recover. A seed always produces the same run. `trouble.rs` defines the faults,
+//! `checker.rs` the invariants, and [`machine`] a stand-in for the broker's shards.
 
 mod checker;
 mod client;

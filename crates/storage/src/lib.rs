@@ -1,51 +1,34 @@
-//! What a node keeps on disk: its log, segments, state snapshots, and their recovery. It knows groups, indexes and bytes,
-//! but neither AMQP nor raft.
+//! A node's storage: the write-ahead log, segments, snapshots and their recovery. This crate knows groups, indexes and
+//! bytes, but not AMQP or Raft.
 //!
-//! # How it is used
+//! # Usage
 //!
-//! [`Store::open`] locks a data directory, recovers it, and returns the [`Log`] with its [`Writer`], the [`Segments`] and
-//! the [`Snapshots`]. A shard then lives like this (`tests/copy_out_power_loss.rs` is a small complete one):
+//! [`Store::open`] locks and recovers a data directory. It returns the [`Log`] with its [`Writer`], the [`Segments`]
+//! and the [`Snapshots`]. A shard uses them as follows; `tests/copy_out_power_loss.rs` is a small, complete example.
 //!
-//! 1. It submits entries, hard state and so on ([`Log::submit`]). All groups share the writer: one turn writes what has been
-//!    submitted since the last as one frame and one fdatasync, and tells each group what is durable and where
-//!    ([`Completion`]).
-//! 2. It applies an entry, and its queues keep the [`Location`] of a body instead of the body: [`Log::retain`] on enqueue,
+//! 1. Submit entries and hard state with [`Log::submit`]. All groups share the writer. Each of its turns writes all
+//!    pending submissions as one frame, syncs once, and reports the locations to each group ([`Completion`]).
+//! 2. When applying an entry, keep each body's [`Location`] instead of the body. Call [`Log::retain`] on enqueue and
 //!    [`Log::release`] when the message is settled.
-//! 3. Now and then it stores its state ([`Snapshots::store`]) and compacts its log up to there
-//!    ([`Operation::CompactTo`]). Log files without entries or bodies that somebody needs are recycled by themselves.
-//! 4. When [`Log::copy_out_due`] names files, it copies its messages in them into segments ([`Segments::copy_out`]), points its
-//!    queues there, counts ([`Segments::adopt`]), and releases the old places. [`Segments::rewrite_due`] likewise.
-//! 5. After a start it loads the snapshot, replays the entries behind it ([`Log::entries`]), and only then looks where its
-//!    messages are: in the log if the file is not older than [`Log::oldest_file`], else in a segment
-//!    ([`Segments::find`], [`Segments::runs`]). It retains the former, has the latter counted ([`Segments::recount`]); when all
-//!    shards have, [`Log::accounting_complete`] allows files to go. Places in a snapshot may be out of date, queue and
-//!    sequence never are.
+//! 3. Periodically store a snapshot ([`Snapshots::store`]) and compact the log up to it ([`Operation::CompactTo`]). Log
+//!    files that are no longer needed are recycled automatically.
+//! 4. When [`Log::copy_out_due`] returns files, copy their live messages into segments ([`Segments::copy_out`]), update
+//!    the queues, account for the copies ([`Segments::adopt`]) and release the old locations. Handle
+//!    [`Segments::rewrite_due`] in the same way.
+//! 5. At startup, load the snapshot and replay the later entries ([`Log::entries`]). Then locate each message by queue
+//!    and sequence number, because locations in a snapshot can be stale. It is in the log if its file is not older than
+//!    [`Log::oldest_file`], and otherwise in a segment ([`Segments::find`], [`Segments::runs`]). Retain the former and
+//!    count the latter ([`Segments::recount`]). When all shards are done, [`Log::accounting_complete`] allows files to
+//!    be deleted.
 //!
-//! # When the disk is full
+//! # Full disks
 //!
-//! The next log file is prepared ahead, so [`Log::admission`] says [`Admission::CriticalOnly`] while what is in flight still
-//! fits: propose nothing then but what frees space. A submission that does not fit fails as [`StorageError::Full`], and all
-//! later ones of its group, until [`Log::resume`]; a small reserve stays for submissions marked critical. A failed write or
-//! sync stops the log for good.
+//! The next log file is prepared in advance, so [`Log::admission`] returns [`Admission::CriticalOnly`] while the writes
+//! in flight still fit. From then on, propose only what frees space. A submission that does not fit fails with
+//! [`StorageError::Full`], as do all later ones of its group until [`Log::resume`]. A small reserve remains for
+//! critical submissions. A failed write or sync stops the log permanently.
 //!
-//! # What the device rewards
-//!
-//! Measured with `cargo bench -p warrenmq-storage --bench device` (ext4 on a virtual disk, 2 cores, quiet; compare within a
-//! row, medians of one sync):
-//!
-//! | | 1.1 KB | 64 KiB | 1 MiB |
-//! |---|---|---|---|
-//! | growing / allocated / zeroed file, µs | 176 / 133 / 142 | 369 / 395 / 208 | 2389 / 2395 / 1596 |
-//! | 1 / 2 / 4 lanes, MB/s | 4.8 / 7.4 / 8.7 | 249 / 274 / 306 | 559 / 644 / 624 |
-//!
-//! So files are recycled, and new ones are filled with zeros while the log is calm: a sync of 64 KiB then costs half, for there is no
-//! extent to convert. A busy log would wait for the zeros, as they take as much of the disk as its messages. And
-//! one lane is enough: several lanes make more syncs, but hardly more bytes where it counts, and each waits longer; the
-//! same gain comes from larger frames without splitting the order of the log. With eight submitters of 64 KiB each a
-//! group commit took 0.54 ms per batch where a bare write and fdatasync of one took 4.0 ms and one submitter 4.1 ms
-//! (`--bench log`, on a busy machine).
-//!
-//! The formats are drawn in `docs/formats.md`.
+//! `docs/internals/storage.md` explains the design, and `docs/formats.md` specifies the formats.
 
 pub mod aside;
 mod cache;

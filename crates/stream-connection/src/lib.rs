@@ -1,14 +1,14 @@
-//! Clients of the stream protocol, which publish to streams and read them, chunk by chunk.
+//! Client connections of the stream protocol.
 //!
-//! Such a connection has nothing of a `Session` but its socket: streams have no deliveries to settle, and a publisher's entries are not looked into.
-//! What the bytes mean is in the crate `stream_protocol`, what a stream is in `stream`; how it is replicated is behind `StreamClient`.
+//! These connections do not use a `Session`, because streams have no deliveries to settle and published entries are not
+//! parsed. The `stream_protocol` crate has the codec, `stream` has the storage, and `StreamClient` hides replication.
 //!
-//! One task serves a client (`task.rs`). A turn of it takes what was confirmed, reads once, works off the frames, hands on what was published,
-//! and puts chunks for subscriptions into the `Output`, from where they go to the socket without being copied. Commands that have to wait for
-//! somebody (the metadata, a server that knows permissions) are awaited, and the connection does nothing else meanwhile, as with RabbitMQ.
+//! One task serves each client (`task.rs`). A turn collects confirms, reads once, handles the frames, submits the
+//! publishes, and adds chunks to the `Output`, which writes them without copying. A command that waits for the metadata
+//! or an authorization backend pauses the whole connection, as in RabbitMQ.
 //!
-//! What holds a client up: a publisher is not read while more than 4 MiB of what it sent is not confirmed, or the disk alarm is on; a subscription gets as many chunks as
-//! it has credit for, while less than `OUTPUT_HIGH` waits for the socket.
+//! A publisher is not read while it has more than 4 MiB unconfirmed, or during a disk alarm. A subscription receives
+//! chunks while it has credit and less than `OUTPUT_HIGH` is waiting for the socket.
 
 mod accept;
 mod calls;

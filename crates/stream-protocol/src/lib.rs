@@ -1,26 +1,30 @@
-//! The stream protocol of RabbitMQ on the wire, without I/O.
+//! The codec of RabbitMQ's stream protocol, without I/O.
 //!
-//! # The protocol in one page
+//! # Protocol overview
 //!
-//! Both sides send *frames* ([`frame`]): a size, a *key* that says which command it is, and the version of that command. A client says who it is, logs in, is told
-//! how large frames may be and how often to be heard of (`tune`), and opens a virtual host. Then it makes and deletes streams, declares *publishers* and *subscribes*. A
-//! publisher and a subscription are a number of one byte on their connection.
+//! Both sides send *frames* ([`frame`]): a size, a command *key* and the command's version. A client identifies itself,
+//! authenticates, negotiates the frame size and heartbeat (`tune`), and opens a virtual host. It can then create and
+//! delete streams, declare *publishers* and *subscribe*. Publishers and subscriptions have a one-byte ID per
+//! connection.
 //!
-//! What a client publishes ([`publish`]) has a number of its own, by which it is confirmed, and by which a publisher with a *reference* is told apart from itself after
-//! a new start. An *entry* is a message, or many in one piece, which may be compressed. The server writes entries to its *chunks* as they came.
+//! Each published *entry* ([`publish`]) has a publishing ID, which is used for its confirm and, if the publisher has a
+//! *reference*, for deduplication. An entry is a message or a batch, which may be compressed. The server stores entries
+//! in *chunks* unchanged.
 //!
-//! A subscription gets whole chunks ([`chunk`]), as they are on disk, for as long as it has *credit*: one for each chunk. So a client sees messages from before the offset that it asked
-//! for, and leaves them out. Of *single active consumers* with a common name one gets something; a server tells it with `consumer-update`, and it answers where to begin.
+//! A subscription receives whole chunks ([`chunk`]) and spends one *credit* for each. The client skips messages before
+//! its requested offset. Among *single active consumers* with the same name, the server activates one with
+//! `consumer-update`, and that consumer replies with its starting offset.
 //!
-//! [`request`] is what clients say, [`answer`] what servers do. Both are here in both directions, so that the server and our own clients have one codec.
+//! [`request`] has the client's commands and [`answer`] the server's. Both can be encoded and decoded, so the server
+//! and WarrenMQ's own clients share one codec.
 //!
-//! # What a peer can do to us
+//! # Untrusted input
 //!
-//! Nothing by size: frames are limited before they are read, and lengths and counts are compared with what is there and never allocated. Lists and maps are read in
-//! place. The target `stream_protocol` in `fuzz/` looks for what this overlooks.
+//! Frame sizes are checked before the frames are read. Declared lengths and counts are validated and never used to
+//! allocate. Lists and maps are read in place. The `stream_protocol` target in `fuzz/` tests these properties.
 //!
-//! The crate knows no socket and no clock, no users and no streams; `broker` does. The protocol is described in `deps/rabbitmq_stream/docs/PROTOCOL.adoc` of RabbitMQ's
-//! sources.
+//! This crate has no sockets, clock, users or streams; `stream-connection` has them. RabbitMQ specifies the protocol in
+//! `deps/rabbitmq_stream/docs/PROTOCOL.adoc`.
 
 #![forbid(unsafe_code)]
 

@@ -1,22 +1,23 @@
-//! Streams on disk: logs of messages that are read again and again, and end at their beginning.
+//! Stream storage: append-only logs of messages with retention.
 //!
-//! A [`Stream`] is one on this node. The replica that replicates it appends what is committed, in the same order on all nodes ([`ChunkBuilder`],
-//! [`Stream::append`]), so that all have the same offsets. A [`Reader`] goes through it and waits at its end. [`Streams`] has all of a node.
+//! A [`Stream`] is this node's copy of a stream. Its replica appends committed messages in the same order on all nodes
+//! ([`ChunkBuilder`], [`Stream::append`]), so offsets are identical. A [`Reader`] reads sequentially and waits at the
+//! end. [`Streams`] holds all streams of a node.
 //!
 //! ```text
-//! stream = segments, each a file: 8 bytes of magic │ chunk │ chunk │ ...      and beside it a sparse index
-//! chunk  = header (48 bytes) │ filter │ data: entries, one behind the other
-//! entry  = u32 length │ message, as AMQP 1.0 encodes it              or a batch of several messages, compressed perhaps
+//! stream = segment files: 8-byte magic │ chunk │ chunk │ ...      each with a sparse index
+//! chunk  = header (48 bytes) │ filter │ entries
+//! entry  = u32 length │ AMQP 1.0 message                          or a batch, possibly compressed
 //! ```
 //!
-//! A chunk has the form in which subscribers of the stream protocol get it, so it goes to their sockets as it lies there. Nothing of a stream is in
-//! memory: what was just written is in the system's cache.
+//! Chunks are stored in the stream protocol's wire format, so they can be sent unchanged. Streams keep no messages in
+//! memory and rely on the page cache.
 //!
-//! Files are written without a sync of their own. [`Stream::state`] says how far a stream is; before that is stored, so that a log may forget
-//! what it has, [`Streams::sync`] makes the files last. After a crash [`Streams::restore`] cuts off what is behind that point: it comes again from the log, to the
-//! same offsets. The formats are drawn in `docs/formats.md`.
+//! Appends are not synced. [`Stream::state`] returns a stream's position, and [`Streams::sync`] must be called before
+//! that position is stored in a snapshot. After a crash, [`Streams::restore`] truncates the stream to that position,
+//! and the write-ahead log replays the rest at the same offsets. `docs/formats.md` specifies the formats.
 //!
-//! This crate knows no AMQP but for the length of a message, no runtime, and no other node.
+//! This crate does not know about AMQP, the runtime or other nodes.
 
 #![forbid(unsafe_code)]
 

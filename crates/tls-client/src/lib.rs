@@ -1,5 +1,7 @@
-//! What all clients with TLS have in common: the algorithms, and trust in any server that answers, where an operator wants that. Whom else to trust, and as whom to come, is
-//! for each of them to say.
+//! Setup shared by all outgoing TLS connections: the algorithms, and a verifier that accepts any server for
+//! `verify_none`.
+//!
+//! Each caller chooses its own trusted CAs and client certificate.
 
 use std::path::PathBuf;
 use std::sync::Arc;

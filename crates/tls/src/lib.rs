@@ -1,7 +1,7 @@
-//! TLS: what clients, the HTTP API and links between nodes have in common. The protocol itself is rustls.
+//! TLS support shared by client listeners, HTTP listeners and inter-node connections, built on rustls.
 //!
-//! [`TlsSettings`] say what an operator wants. A [`TlsAcceptor`] makes of them what a listener needs, and again when the files change. What is known of a client
-//! that came in so is its `TlsSession`.
+//! [`TlsSettings`] holds the configuration. A [`TlsAcceptor`] builds a listener's state from it and reloads it when the
+//! files change. `TlsSession` describes an established connection.
 
 mod acceptor;
 mod certificate;

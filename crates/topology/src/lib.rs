@@ -1,18 +1,16 @@
-//! What a client declares and what operators say about it: exchanges, queue records, bindings and where a message goes, with [`policy`]
-//! and [`auth`].
+//! Exchanges, queue records, bindings and routing, with policies ([`policy`]) and access control ([`auth`]).
 //!
-//! [`Topology`] is that of one virtual host: a plain data structure without clock, I/O or tasks. Every change is a
-//! function of its inputs, so that nodes which apply the same changes in the same order hold the same topology. Hash
-//! maps keyed by names that peers choose use the standard library's keyed hash (a peer must not be able to make them slow), and nothing that can be
-//! observed depends on the order in which such a map is walked.
+//! A [`Topology`] describes one virtual host. It is a plain data structure without a clock, I/O or tasks. Every change
+//! is deterministic, so nodes that apply the same changes in the same order have the same topology. Maps with keys that
+//! peers choose use a keyed hash, and no observable behaviour depends on their iteration order.
 //!
-//! The connection asks it to check and make declarations, deletions and bindings, and routes each publish with
-//! [`Topology::route`]. Refusals are [`Exception`]s with RabbitMQ's codes, texts and order of checks. Left to the caller:
-//! permissions, limits of the virtual host, names made up by the server, the meaning of the empty queue name ("the last
-//! one declared on the channel"), and the removal of `\r` and `\n` from names before they come here
-//! ([`strip_crlf`]).
+//! Connections use it to validate and apply declarations, deletions and bindings, and route each publish with
+//! [`Topology::route`]. Errors are [`Exception`]s with RabbitMQ's codes, texts and order of checks.
 //!
-//! AMQP 0-9-1 sections 1.6.2 and 1.6.3 (classes exchange and queue), section 3.1 (exchange types).
+//! The caller handles permissions, virtual host limits, server-generated names, the empty queue name (the last queue
+//! declared on the channel), and removing `\r` and `\n` from names ([`strip_crlf`]).
+//!
+//! See AMQP 0-9-1, sections 1.6.2 and 1.6.3 (the exchange and queue classes) and 3.1 (exchange types).
 
 mod argument_checks;
 mod arguments;

@@ -1,9 +1,10 @@
-//! AMQP over WebSocket, for browsers and where only HTTP gets through: what a client says in binary messages comes out as a stream of bytes, and what is
-//! written to that goes back in the same way.
+//! AMQP over WebSocket: adapts a client's binary messages to a byte stream.
 //!
-//! [`accept`] speaks HTTP until the client has asked for a WebSocket with the subprotocol `amqp` (RFC 6455; AMQP WebSocket Binding 1.0), and
-//! [`Client::into_bytes`] goes between from then on. Where frames of AMQP begin and end in messages means nothing. Buffers are bounded on both ways: who does not take what
-//! it gets is not read from the other side either. This crate knows no AMQP and no broker.
+//! [`accept`] performs the HTTP upgrade with the subprotocol `amqp` (RFC 6455; AMQP WebSocket Binding 1.0).
+//! [`Client::into_bytes`] then relays data in both directions. Message boundaries are unrelated to AMQP frame
+//! boundaries. Both directions have bounded buffers, so a slow reader applies backpressure.
+//!
+//! This crate does not know about AMQP or the broker.
 
 mod relay;
 mod request;
