@@ -101,25 +101,18 @@ fn a_new_leader_gives_a_message_to_one_consumer_at_a_time() {
 
 #[test]
 fn a_returning_exclusive_consumer_is_refused_if_another_has_taken_its_place() {
-    struct Admit;
-    impl queue::Admission for Admit {
-        fn admit(&mut self, _: queue::ConsumerId, _: usize) -> bool {
-            true
-        }
-    }
-    let id = queue::QueueId(1);
-    let mut shard = queue::Shard::new();
-    shard.restore(id, queue::Machine::new(id, queue::Settings::default()));
-    let holding = |connection, exclusive| queue::Holding {
-        queue: id,
-        consumer: queue::ConsumerId { connection, local: 1 },
-        spec: Some(queue::ConsumerSpec { exclusive, ..queue::ConsumerSpec::default() }),
+    let mut shard = Shard::new();
+    shard.restore(QUEUE, Machine::new(QUEUE, Settings::default()));
+    let holding = |connection, exclusive| Holding {
+        queue: QUEUE,
+        consumer: ConsumerId { connection, local: 1 },
+        spec: Some(ConsumerSpec { exclusive, ..ConsumerSpec::default() }),
         arrival: connection,
-        held: queue::Intervals::default(),
+        held: Intervals::default(),
     };
-    assert!(shard.adopt(&holding(2, true), &mut Admit));
-    assert!(shard.adopt(&holding(2, true), &mut Admit), "the same consumer in a new session");
-    assert!(!shard.adopt(&holding(1, true), &mut Admit));
-    assert!(!shard.adopt(&holding(3, false), &mut Admit));
-    assert_eq!(shard.queue(id).map(|machine| machine.counts().consumers), Some(1));
+    assert!(shard.adopt(&holding(2, true), &mut Disk));
+    assert!(shard.adopt(&holding(2, true), &mut Disk), "the same consumer in a new session");
+    assert!(!shard.adopt(&holding(1, true), &mut Disk));
+    assert!(!shard.adopt(&holding(3, false), &mut Disk));
+    assert_eq!(shard.queue(QUEUE).map(|machine| machine.counts().consumers), Some(1));
 }
