@@ -11,10 +11,7 @@ use warrenmq_tests::random::number_from;
 const DEFAULT_SECONDS: u64 = 60;
 
 fn run_phases(nodes: usize) {
-    // A known defect would fail the default run at random. A run from a chosen seed still reports it.
-    let detach_only_without_credit = nodes > 1 && number_from("WARRENMQ_MODEL_SEED").is_none();
-    let options = Options { detach_only_without_credit, ..Options::default() };
-    run_seeds(nodes, number_from("WARRENMQ_MODEL_SECONDS").unwrap_or(DEFAULT_SECONDS), options);
+    run_seeds(nodes, number_from("WARRENMQ_MODEL_SECONDS").unwrap_or(DEFAULT_SECONDS), Options::default());
     if let Some(seconds) = number_from("WARRENMQ_MODEL_FAULT_SECONDS") {
         run_seeds(nodes, seconds, Options { faults: true, ..Options::default() });
     }

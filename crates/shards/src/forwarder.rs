@@ -458,6 +458,9 @@ impl Forwarder {
                     // One that comes again was given before the leader changed.
                     if let Some((_, asked)) = self.asked.remove(&(connection, token)) {
                         self.learn(asked, &reply);
+                        if let Asked::Detach(consumer, _, false) = asked {
+                            self.return_late(consumer, peers);
+                        }
                         peers.send(connection, Event::Reply { token, reply });
                     }
                 }
@@ -533,6 +536,30 @@ impl Forwarder {
         } else {
             peers.send(connection, Event::Deliver(delivery));
         }
+    }
+
+    /// Returns deliveries that were in flight when their consumer was cancelled and that exceeded its limit.
+    ///
+    /// The leader considers them unacknowledged, and the connection has not seen them, so nothing else would return them.
+    fn return_late(&mut self, consumer: ConsumerId, peers: &mut ShardConnections) {
+        // A link releases what arrives before its detach is answered. Messages without acknowledgement have left their queue.
+        if peers.share(consumer).is_some_and(|share| share.no_ack || matches!(share.limit, Limit::Link(_))) {
+            self.pass_on(consumer, usize::MAX, peers);
+        } else if let Some(requeue) = self.requeue_beyond(consumer, peers) {
+            let connection = Connections::reserved_id(self.cluster.incarnation());
+            self.keep(Batch { connection, ops: vec![requeue], ..Batch::default() });
+        }
+    }
+
+    /// Removes the deliveries that wait beyond a consumer's limit, and returns the operation that requeues them.
+    fn requeue_beyond(&mut self, consumer: ConsumerId, peers: &ShardConnections) -> Option<Op> {
+        let unseen = self.beyond.remove(&consumer)?;
+        if let Some(handle) = peers.local_handle(consumer.connection) {
+            let cost = unseen.iter().map(|it| it.message.len() + ConnectionHandle::DELIVERY_OVERHEAD).sum();
+            handle.outstanding.fetch_sub(cost, Ordering::SeqCst);
+        }
+        let sequences = unseen.iter().map(|delivery| delivery.sequence).collect();
+        Some(Op::Settle { queue: unseen.front()?.queue, consumer, outcome: Outcome::Requeue, sequences })
     }
 
     /// A channel's limit leaves room again for what waited beyond it: its consumers get that in turn.
@@ -629,11 +656,9 @@ pub(crate) fn return_unseen(forwarder: &mut Forwarder, batch: &mut Batch, peers:
         {
             forwarder.pass_on(*consumer, usize::MAX, peers);
         } else if let Op::Detach { consumer, requeue: false, .. } = &batch.ops[at]
-            && let Some(unseen) = forwarder.beyond.remove(consumer)
+            && let Some(requeue) = forwarder.requeue_beyond(*consumer, peers)
         {
-            let (consumer, queue) = (*consumer, unseen[0].queue);
-            let sequences = unseen.iter().map(|delivery| delivery.sequence).collect();
-            batch.ops.insert(at, Op::Settle { queue, consumer, outcome: Outcome::Requeue, sequences });
+            batch.ops.insert(at, requeue);
             at += 1;
         }
         at += 1;

@@ -50,9 +50,6 @@ pub struct Options {
     pub strict: bool,
     /// Whether to kill, pause and partition nodes. Without it, the only fault is a clean restart.
     pub faults: bool,
-    /// Whether AMQP 1.0 receivers detach only when they have no credit left. This avoids a known defect of clusters:
-    /// deliveries that another node sends while the link detaches stay unacknowledged and never return to their queue.
-    pub detach_only_without_credit: bool,
     /// Whether to avoid the sequences that RabbitMQ 4.3 mishandles:
     ///
     /// - It closes a connection that uses a quorum queue or stream while another one creates or deletes it, or that
@@ -67,13 +64,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Options {
         // Only a failing run waits this long.
-        Options {
-            timeout: Duration::from_secs(90),
-            strict: false,
-            faults: false,
-            detach_only_without_credit: false,
-            rabbitmq: false,
-        }
+        Options { timeout: Duration::from_secs(90), strict: false, faults: false, rabbitmq: false }
     }
 }
 

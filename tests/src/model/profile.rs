@@ -92,8 +92,6 @@ pub(super) struct Profile {
     pub(super) restart: bool,
     /// See [`Options::faults`].
     pub(super) faults: bool,
-    /// See [`Options::detach_only_without_credit`].
-    pub(super) detach_only_without_credit: bool,
     /// See [`Options::rabbitmq`].
     pub(super) rabbitmq: bool,
 }
@@ -126,7 +124,6 @@ impl Profile {
             races: *random.one_of(&[0, 50, 100]),
             restart: random.percent(20),
             faults: options.faults,
-            detach_only_without_credit: options.detach_only_without_credit,
             rabbitmq: options.rabbitmq,
         }
     }

@@ -1,7 +1,7 @@
-//! Links of AMQP 1.0 in a cluster of three whose node that leads the queue is killed: a pause, and no end.
+//! AMQP 1.0 links and other limited consumers whose queue is on another node: failover, credit and cancellation.
 
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{queue_declare, table, text};
+use warrenmq_tests::methods::{cancel, consume, qos, queue_declare, table, text};
 use warrenmq_tests::wire10::{Client, NO, NULL, YES, ZERO, contains, frame, list, node_at, string};
 use warrenmq_tests::{Wire, With};
 
@@ -93,5 +93,48 @@ fn a_link_on_another_node_takes_no_more_than_its_credit() {
         receiver.give_credit();
         (0..10).for_each(|_| _ = receiver.next(TRANSFER));
         assert_eq!(c.ready(queue), 90, "{queue}");
+    }
+}
+
+/// The race needs deliveries in flight between two nodes, so each test repeats it.
+const CANCEL_ROUNDS: usize = 20;
+
+#[test]
+fn deliveries_in_flight_return_when_a_link_on_another_node_detaches() {
+    const DETACH: u8 = 0x16;
+    let cluster = Cluster::start();
+    let mut c = Wire::open(cluster.node(0));
+    for (queue, durable) in [("durable", true), ("transient", false)] {
+        c.call(queue_declare(queue).with(|m| m.durable = durable));
+        (0..4).for_each(|_| _ = c.publish("", queue, "job"));
+        c.has_ready(queue, 4);
+        for round in 0..CANCEL_ROUNDS {
+            let mut receiver = Client::begin(cluster.node(1 + round % 2));
+            receiver.attach_receiver(&format!("/queues/{queue}"));
+            (0..4).for_each(|_| _ = receiver.next(TRANSFER));
+            // The link has credit left, so the queue sends the released messages to it again.
+            receiver.send(&frame(0, &list(DETACH, &[b"\x52\x01", YES])));
+            receiver.next(DETACH);
+            c.has_ready(queue, 4);
+        }
+    }
+}
+
+#[test]
+fn deliveries_beyond_a_channel_limit_return_when_a_consumer_on_another_node_is_cancelled() {
+    let cluster = Cluster::start();
+    let mut c = Wire::open(cluster.node(0));
+    c.call(queue_declare("jobs").with(|m| m.durable = false));
+    c.publish("", "jobs", "first").has_ready("jobs", 1);
+    let mut consumer = Wire::open(cluster.node(1));
+    consumer.call(qos(1).with(|m| m.global = true));
+    // The first message uses up the channel's limit.
+    consumer.call(consume("jobs", "tag"));
+    consumer.delivery();
+    consumer.call(cancel("tag"));
+    for round in 1..=CANCEL_ROUNDS as u32 {
+        consumer.call(consume("jobs", "tag"));
+        consumer.publish("", "jobs", "late").call(cancel("tag"));
+        c.has_ready("jobs", round);
     }
 }

@@ -35,10 +35,7 @@ impl Workload<'_> {
             }
             150..185 => return self.attach(place, queue),
             185..197 => {
-                let any_link = !self.profile.detach_only_without_credit;
-                let (handle, _) = self.link(place, |operation, link| {
-                    any_link || link.credit() == 0 || matches!(operation, Operation::AttachSender(_))
-                })?;
+                let (handle, _) = self.link(place, |_, _| true)?;
                 self.watch(vec![self.clients.amqp10[index].sessions[&number].links[&handle].request]);
                 self.clients.amqp10[index].detach(&mut self.clients.history, number, handle);
             }
