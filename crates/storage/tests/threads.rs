@@ -136,3 +136,54 @@ fn the_next_file_is_at_hand_before_the_last_is_full() {
     }
     threads.close();
 }
+
+/// Owns the log's threads, and closes them from the writer thread.
+struct Closing {
+    threads: Mutex<Option<LogThreads>>,
+    closed: std::sync::mpsc::SyncSender<()>,
+}
+
+impl Completion for Closing {
+    fn written(&self, _: Written<'_>) {
+        if let Some(threads) = self.threads.lock().take() {
+            threads.close();
+            self.closed.send(()).unwrap();
+        }
+    }
+
+    fn failed(&self, group: GroupId, ticket: Ticket, error: &StorageError) {
+        panic!("{group} {ticket}: {error}");
+    }
+}
+
+#[test]
+fn a_completion_may_close_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let (closed, is_closed) = std::sync::mpsc::sync_channel(1);
+    let closing = Arc::new(Closing { threads: Mutex::new(None), closed });
+    let options =
+        LogOptions { file_bytes: 256 << 10, reserve_bytes: 64 << 10, chunk_bytes: 16 << 10, ..LogOptions::default() };
+    let (log, writer, _) = Log::open(Arc::new(DiskFs), dir.path(), IDENTITY, options, closing.clone()).unwrap();
+    *closing.threads.lock() = Some(LogThreads::start(log.clone(), writer, &()).unwrap());
+    log.submit(submission(1, 1, vec![append(1, 1, vec![1; 10])]));
+    is_closed.recv_timeout(PATIENCE).expect("the writer thread closes the log without a panic");
+}
+
+#[test]
+fn a_directory_can_be_listed_while_another_thread_renames_its_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    (0..50).for_each(|number| std::fs::write(path(&format!("stable-{number}")), "").unwrap());
+    std::fs::write(path("0"), "").unwrap();
+    thread::scope(|scope| {
+        let renaming = scope.spawn(|| {
+            for number in 0..5000 {
+                std::fs::rename(path(&number.to_string()), path(&(number + 1).to_string())).unwrap();
+            }
+        });
+        while !renaming.is_finished() {
+            let files = DiskFs.list(dir.path()).expect("a renamed file is not an error");
+            assert_eq!(files.iter().filter(|file| file.name.starts_with("stable-")).count(), 50);
+        }
+    });
+}

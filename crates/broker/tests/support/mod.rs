@@ -24,6 +24,7 @@ pub(crate) fn settings(dir: &Path) -> Settings {
 
 /// Runs a node while `story` lasts, and lets go of its data directory. Nothing is told to the node before it ends, as in a crash.
 pub(crate) fn node<F: Future<Output = ()>>(settings: Settings, story: impl FnOnce(SocketAddr) -> F) {
+    let lock_path = settings.data_dir.join("lock");
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     runtime.block_on(async {
@@ -34,6 +35,9 @@ pub(crate) fn node<F: Future<Output = ()>>(settings: Settings, story: impl FnOnc
         tokio::spawn(accept(listener, broker));
         tokio::time::timeout(PATIENCE, story(address)).await.expect("the story ends");
     });
+    drop(runtime);
+    // The log writer can hold the last reference to the node, and with it the lock on the data directory.
+    std::fs::File::open(lock_path).and_then(|file| file.lock()).expect("the node releases its data directory");
 }
 
 async fn accept(listener: TcpListener, broker: Arc<Broker>) {

@@ -45,7 +45,9 @@ impl LogThreads {
 
     fn end(&mut self) {
         self.log.close();
-        for thread in self.threads.drain(..) {
+        // A completion runs on the writer thread and can drop the last owner of the log. A thread cannot join itself.
+        let current = thread::current().id();
+        for thread in self.threads.drain(..).filter(|thread| thread.thread().id() != current) {
             if thread.join().is_err() {
                 tracing::error!("a thread of the log panicked");
             }
