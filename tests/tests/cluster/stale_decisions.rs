@@ -129,7 +129,7 @@ fn a_publish_to_a_transient_queue_behind_a_broken_connection_is_answered() {
 fn the_api_of_a_node_without_a_majority_does_not_call_a_queue_missing() {
     let mut cluster = Cluster::start_with(WITH_API);
     let http = Http::of(cluster.node(0));
-    let status = || http.ask("GET", "queues/%2F/unknown", "").status;
+    let status = || http.ask("GET", "/api/queues/%2F/unknown", "").status;
     eventually("a node with a majority knows", || status() == 404);
     (1..3).for_each(|other| cluster.kill(other));
     eventually("a node without one does not", || status() == 503);
