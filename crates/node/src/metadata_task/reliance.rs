@@ -34,6 +34,11 @@ impl ReplicatedMetadata {
                 self.compaction.heard(from, Index(index));
                 if self.leads {
                     self.holders.heard(from, Index(index));
+                    // A node that catches up after a partition may have missed the announcement, and its clients wait for it.
+                    if Index(index) <= self.known_to_all {
+                        let known = Progress::KnownToAll(self.known_to_all.0);
+                        self.cluster.tell(from, NodeMessage::Progress(known).encode());
+                    }
                 }
             }
             Progress::Question { asked_at_us, applied } if self.leads => {
