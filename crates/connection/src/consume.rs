@@ -15,7 +15,7 @@ use topology::integer;
 use topology::type_name;
 
 use crate::amqp10::deliver::Delivered;
-use crate::channel::{Consumer, Fault, Pending};
+use crate::channel::{Channel, Consumer, Fault, Pending};
 use crate::direct_reply;
 use crate::session::Session;
 use crate::unacked::Unacked;
@@ -227,7 +227,11 @@ impl Session {
     /// A queue is gone under a consumer: those who asked for it are told.
     pub(crate) fn consumer_cancelled(&mut self, local: u32) {
         // Perhaps it is this connection that deletes the queue: then delete-ok comes first.
-        if self.waits_for_change() {
+        // The consumer can still wait for its consume-ok or attach, which must come first too.
+        let is_unconfirmed =
+            |channel: &Channel| matches!(channel.pending, Some(Pending::Consume { local: it, .. }) if it == local);
+        let channel = self.consumers.get(&local).and_then(|consumer| self.channels.get(&consumer.channel));
+        if self.waits_for_change() || channel.is_some_and(is_unconfirmed) {
             self.held_cancels.push(local);
             return;
         }
