@@ -119,7 +119,6 @@ impl Staging {
     ///
     /// `publish` identifies the message if a queue rejects it; 0 means that a rejection is not reported.
     #[inline]
-    #[inline]
     pub fn enqueue_parts(&mut self, route: &Route, envelope: &[u8], properties: &[u8], body: &[u8], publish: u64) {
         if self.data.capacity() == 0 {
             self.data = pool::take_stage();
@@ -208,7 +207,6 @@ impl Staging {
     }
 
     /// Stages any op.
-    #[inline]
     #[inline]
     pub fn op(&mut self, shard: u32, op: Op) {
         self.staged = true;
