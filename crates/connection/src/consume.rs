@@ -226,6 +226,8 @@ impl Session {
 
     /// A queue is gone under a consumer: those who asked for it are told.
     pub(crate) fn consumer_cancelled(&mut self, local: u32) {
+        // An AMQP 1.0 attach that is waiting to be written must precede the detach.
+        self.take_answers();
         // Perhaps it is this connection that deletes the queue: then delete-ok comes first.
         // The consumer can still wait for its consume-ok or attach, which must come first too.
         let is_unconfirmed =
