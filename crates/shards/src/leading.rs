@@ -93,6 +93,8 @@ pub(crate) struct Leading {
     /// Those whose settlements are in an entry.
     settled: VecDeque<(u64, Vec<Key>)>,
     withheld: FxHashMap<RequestKey, WithheldReply>,
+    /// A withheld reply has no entry to wait for yet. This is not a property of `entry`, which a large message can close in mid-turn.
+    has_unlogged_replies: bool,
     settings: SettingsState,
 }
 
@@ -119,8 +121,14 @@ impl Leading {
             is_urgent: false,
             settled: VecDeque::new(),
             withheld: FxHashMap::default(),
+            has_unlogged_replies: false,
             settings: SettingsState::default(),
         }
+    }
+
+    /// Whether the next entry must be written without delay.
+    fn is_entry_due(&self) -> bool {
+        self.entry.is_pressing || self.is_urgent || self.has_unlogged_replies
     }
 
     /// Drops deleted queues from the log once their records have left the metadata. Until then the log keeps them, marked as deleted,
@@ -178,7 +186,7 @@ impl Replica {
     pub(crate) fn next_timer(&self) -> Option<u64> {
         let Some(leading) = &self.leading else { return None };
         let opens = (!leading.awaited.is_empty()).then_some(leading.open_at);
-        let has_entry = leading.entry.is_pressing.then_some(0);
+        let has_entry = leading.is_entry_due().then_some(0);
         [self.shard.next_timer(), has_entry, opens, leading.retry_at, leading.settle_at].into_iter().flatten().min()
     }
 
@@ -274,7 +282,7 @@ impl Replica {
     /// Whether it is sure that nobody else decides who gets what.
     pub(crate) fn may_serve(&self) -> bool {
         let is_open = |leading: &Leading| leading.awaited.is_empty() && !leading.settings.is_stale;
-        self.leading.as_ref().is_some_and(is_open) && self.cluster.now() < self.lease.until()
+        self.leading.as_ref().is_some_and(is_open) && self.lease.covers(self.cluster.now())
     }
 
     pub(crate) fn serve_own(&mut self) {

@@ -1,8 +1,8 @@
 //! Publisher confirms: every publish on a confirm channel is answered, in the right order with its return.
 
-use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, tx};
+use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, queue, tx};
 use amq_protocol::types::AMQPValue;
-use warrenmq_tests::methods::{publish, queue_declare, table, text};
+use warrenmq_tests::methods::{publish, queue_declare, queue_purge, table, text};
 use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Node, Wire, With};
 
@@ -167,5 +167,25 @@ fn confirmed_messages_survive_a_kill() {
     c.has_ready("q", 200);
     for number in 0..200 {
         assert_eq!(c.take_text("q"), Some(number.to_string()));
+    }
+}
+
+/// A large message closes the log entry in which a purge of the same turn expected its effect.
+#[test]
+fn a_purge_is_answered_when_a_large_publish_follows_it() {
+    const ROUNDS: u64 = 100;
+    let node = Node::start();
+    let (mut purger, mut publisher) = (Wire::open(&node), Wire::open(&node));
+    purger.call(queue_declare("orders").with(|m| m.durable = true));
+    publisher.call(confirm::Select::default());
+    let body = "x".repeat(10_000);
+    for round in 1..=ROUNDS {
+        // The node reads both requests at once when it resumes.
+        node.freeze_while(|| {
+            purger.send(queue_purge("orders"));
+            publisher.publish("", "orders", &body);
+        });
+        purger.expect::<queue::PurgeOk>();
+        publisher.all_confirmed(round..=round);
     }
 }

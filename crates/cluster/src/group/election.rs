@@ -255,11 +255,11 @@ impl Group {
         } else {
             Duration::ZERO
         };
-        if until > now && self.lease_until <= now {
+        let is_awaited = self.lease_term.set(until);
+        if is_awaited || (until > now && self.lease_until <= now) {
             out.events.push(Event::Lease);
         }
         self.lease_until = until;
-        self.lease_term.set(until);
     }
 
     /// Until when this leader may deliver.

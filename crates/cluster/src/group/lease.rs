@@ -21,7 +21,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -35,16 +35,35 @@ const PROMISE_BITS: u32 = 15;
 
 /// Until when a leader may deliver, as it stands at any moment: for its user, who need not be told each time that it is prolonged.
 #[derive(Clone, Debug, Default)]
-pub struct LeaseTerm(Arc<AtomicU64>);
+pub struct LeaseTerm(Arc<SharedLease>);
+
+#[derive(Debug, Default)]
+struct SharedLease {
+    until_micros: AtomicU64,
+    /// A user has found the lease expired and waits for [`crate::Event::Lease`].
+    is_awaited: AtomicBool,
+}
 
 impl LeaseTerm {
     /// On the clock that is given to the node; zero if there is no lease.
     pub fn until(&self) -> Duration {
-        Duration::from_micros(self.0.load(Ordering::Acquire))
+        Duration::from_micros(self.0.until_micros.load(Ordering::SeqCst))
     }
 
-    pub(super) fn set(&self, until: Duration) {
-        self.0.store(micros(until), Ordering::Release);
+    /// Whether the lease is valid at `now`. If it is not, its next extension raises [`crate::Event::Lease`].
+    ///
+    /// The group cannot detect every expiry itself, because the time of its turn can be earlier than the caller's.
+    pub fn covers(&self, now: Duration) -> bool {
+        now < self.until() || {
+            self.0.is_awaited.store(true, Ordering::SeqCst);
+            now < self.until()
+        }
+    }
+
+    /// Sets the end of the lease. Returns whether that extends it for a user who has found it expired.
+    pub(super) fn set(&self, until: Duration) -> bool {
+        let previous = self.0.until_micros.swap(micros(until), Ordering::SeqCst);
+        micros(until) > previous && self.0.is_awaited.swap(false, Ordering::SeqCst)
     }
 }
 
@@ -219,5 +238,17 @@ mod tests {
         let earlier = Stamp::decode(&7_000_000u64.to_le_bytes(), ms(7001));
         assert_eq!(earlier, Some(Stamp { sent: ms(7000), promise: Duration::ZERO, is_beat: false }));
         assert_eq!(Stamp::decode(&8_000_000u64.to_le_bytes(), ms(7001)), None, "from the future");
+    }
+
+    #[test]
+    fn a_user_that_saw_the_lease_expired_is_notified_of_its_extension() {
+        let (term, ms) = (LeaseTerm::default(), Duration::from_millis);
+        assert!(!term.set(ms(100)));
+        assert!(term.covers(ms(99)));
+        assert!(!term.set(ms(110)), "no user waits");
+        assert!(!term.covers(ms(110)));
+        assert!(!term.set(ms(110)), "the lease is unchanged");
+        assert!(term.set(ms(200)));
+        assert!(!term.set(ms(300)), "the user was notified");
     }
 }

@@ -20,12 +20,16 @@ impl Replica {
         let waits = settles || !leading.journals.is_empty();
         let patience = if self.shards.is_log_full() { FULL_LOG_MS } else { SETTLE_MS };
         leading.settle_at = waits.then(|| leading.settle_at.unwrap_or(now + patience));
-        if !leading.entry.is_pressing && !leading.is_urgent && leading.settle_at.is_none_or(|at| at > now) {
+        if !leading.is_entry_due() && leading.settle_at.is_none_or(|at| at > now) {
             return;
         }
         (leading.settle_at, leading.is_urgent) = (None, false);
         for (queue, journal) in std::mem::take(&mut leading.journals) {
             leading.entry.ops().journal(queue, &journal);
+        }
+        if std::mem::take(&mut leading.has_unlogged_replies) {
+            // An entry is written even if nothing changed: its commit proves that this node was the leader.
+            leading.entry.ops();
         }
         leading.close_entry(|bytes| self.shards.memory().hold(bytes));
         // The reply to a connection that has closed is not needed.

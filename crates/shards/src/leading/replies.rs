@@ -40,9 +40,7 @@ impl Replica {
             |effect: &Effect| matches!(effect, Effect::Reply { reply: Reply::Purged(_) | Reply::Deleted(_), .. });
         let Some(at) = self.effects[start..].iter().position(is_success) else { return true };
         leading.withheld.insert(key, WithheldReply { reply: self.effects.remove(start + at), entry: None });
-        // An entry is written even if nothing changed: its commit proves that this node was the leader.
-        leading.entry.ops();
-        leading.entry.is_pressing = true;
+        leading.has_unlogged_replies = true;
         false
     }
 }
