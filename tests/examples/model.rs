@@ -1,7 +1,7 @@
 //! Runs the model-based random test against a binary or against running brokers.
 //!
 //! ```text
-//! model [--nodes 1|3] [--address HOST:PORT]... [--seed FIRST] [--seeds COUNT] [--seconds LIMIT] [--repeat]
+//! model [--nodes 1|3|5] [--address HOST:PORT]... [--seed FIRST] [--seeds COUNT] [--seconds LIMIT] [--repeat]
 //!       [--timeout SECONDS] [--faults] [--strict] [--rabbitmq] [--keep-going] [--histories DIRECTORY]
 //! ```
 //!
@@ -13,7 +13,7 @@
 //! | `--seeds`, `--seconds` | The run ends at the first of these limits. The default is 60 seconds. |
 //! | `--repeat` | Runs the first seed every time, to reproduce a failure that depends on timing. |
 //! | `--timeout` | How long a broker may take to answer or to deliver. The default is 90 seconds. |
-//! | `--faults` | Kills nodes. In a cluster, also pauses nodes and partitions the network. |
+//! | `--faults` | Injects process, network, clock and disk faults, and runs the scenarios. Each seed gets new nodes. |
 //! | `--strict` | Allows redeliveries in a cluster only after a logged election. Needs an idle machine. |
 //! | `--rabbitmq` | Avoids the few sequences that RabbitMQ 4.3 mishandles; `model::Options` lists them. |
 //! | `--keep-going` | Continues after a failing seed, with new nodes. |
@@ -34,7 +34,7 @@ const DEFAULT_SECONDS: u64 = 60;
 
 #[derive(Default)]
 struct Arguments {
-    clustered: bool,
+    nodes: Option<usize>,
     addresses: Vec<SocketAddr>,
     seed: Option<u64>,
     seeds: Option<u64>,
@@ -52,8 +52,8 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
         let number = |text: String| text.parse::<u64>().map_err(|_| format!("{option} needs a number, not '{text}'"));
         match option.as_str() {
             "--nodes" => match number(value()?)? {
-                count @ (1 | 3) => arguments.clustered = count == 3,
-                _ => return Err("--nodes must be 1 or 3".to_owned()),
+                count @ (1 | 3 | 5) => arguments.nodes = Some(count as usize),
+                _ => return Err("--nodes must be 1, 3 or 5".to_owned()),
             },
             "--address" => {
                 let address = value()?.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
@@ -77,19 +77,20 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
 
 /// Runs one seed. Returns the brokers for the next seed if it passed.
 fn run_seed(arguments: &Arguments, brokers: Option<Brokers>, seed: u64) -> Option<Brokers> {
-    let mut brokers = brokers.unwrap_or_else(|| match arguments.addresses.as_slice() {
-        [] => Brokers::start(arguments.clustered, arguments.options),
-        addresses => Brokers::Running(addresses.to_vec()),
-    });
+    let mut brokers =
+        brokers.filter(|_| !arguments.options.faults).unwrap_or_else(|| match arguments.addresses.as_slice() {
+            [] => Brokers::start(arguments.nodes.unwrap_or(1), arguments.options),
+            addresses => Brokers::running(addresses.to_vec()),
+        });
     let started = Instant::now();
     let report = model::run(&mut brokers, seed, arguments.options);
     let history = &report.history;
     if report.violations.is_empty() {
         let (requests, messages, deliveries) =
             (history.requests.len(), history.publishes.len(), history.deliveries.len());
-        let (faults, time) = (history.faults.len(), started.elapsed());
+        let (faults, time) = (Vec::from_iter(history.faults.iter().map(|fault| fault.kind)), started.elapsed());
         let size = format!("{requests} requests, {messages} messages, {deliveries} deliveries");
-        println!("seed {seed}: ok, {size}, {faults} faults, {time:.1?}");
+        println!("seed {seed}: ok, {size}, {} claims, faults {faults:?}, {time:.1?}", report.claims);
         return Some(brokers);
     }
     print!("{}", report.summary());

@@ -32,6 +32,8 @@ pub struct Setup {
     pub config: Option<String>,
     /// Its data directory; by default one that goes with the [`Node`].
     pub data_dir: Option<PathBuf>,
+    /// Its AMQP port. With 0, the system chooses one at each start.
+    pub port: u16,
     /// Further arguments.
     pub arguments: Vec<OsString>,
     /// Variables added to its environment.
@@ -138,6 +140,11 @@ impl Node {
     pub fn kill(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
+    }
+
+    /// Whether the broker's process has exited.
+    pub fn has_exited(&mut self) -> bool {
+        self.process.try_wait().expect("a child can be waited for").is_some()
     }
 
     /// All that the broker wrote to its standard output and standard error so far, in all its runs.
@@ -268,7 +275,7 @@ impl Node {
 
 /// Runs a binary as a client of whoever has the data directory, with words in front of the others.
 #[track_caller]
-fn ctl_in(data_dir: &Path, program: &Path, first: &[&str], words: &[&str]) -> Output {
+pub(crate) fn ctl_in(data_dir: &Path, program: &Path, first: &[&str], words: &[&str]) -> Output {
     let mut command = Command::new(program);
     command.args(first).arg("--data-dir").arg(data_dir).args(words).stdin(Stdio::null());
     command.output().expect("the client runs")
@@ -338,7 +345,9 @@ fn run(directory: &TempDir, setup: &Setup) -> Result<(Child, SocketAddr, String)
         }
     };
     let address = setup.host.as_ref().map_or(Ipv4Addr::LOCALHOST, |host| host.address);
-    command.args(["server", "--listen", &format!("{address}:0"), "--data-dir"]).arg(data_dir(directory, setup));
+    command
+        .args(["server", "--listen", &format!("{address}:{}", setup.port), "--data-dir"])
+        .arg(data_dir(directory, setup));
     if let Some(text) = &setup.config {
         let config = directory.path().join(CONFIG);
         fs::write(&config, text).expect("the configuration is written");

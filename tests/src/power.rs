@@ -36,11 +36,16 @@ fn compile() -> Option<PathBuf> {
         skipped("no C compiler (cc) for the power-failure shim");
         return None;
     }
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("power_failure/shim.c");
+    Some(compile_shim("power_failure/shim.c", "warrenmq-power-failure"))
+}
+
+/// Compiles a C file of this package into a library for `LD_PRELOAD`, and returns the library's path.
+pub(crate) fn compile_shim(source: &str, name: &str) -> PathBuf {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(source);
     // Beside the test's own binary; several of them may do this at the same time.
     let directory = std::env::current_exe().expect("a test has a path").parent().expect("in a directory").to_owned();
-    let (path, unfinished) = ("warrenmq-power-failure.so", format!("warrenmq-power-failure-{}.so", std::process::id()));
-    let (path, unfinished) = (directory.join(path), directory.join(unfinished));
+    let path = directory.join(format!("{name}.so"));
+    let unfinished = directory.join(format!("{name}-{}.so", std::process::id()));
     let output = Command::new("cc")
         .args(["-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-pthread", "-o"])
         .args([&unfinished, &source])
@@ -48,7 +53,7 @@ fn compile() -> Option<PathBuf> {
         .expect("cc runs");
     assert!(output.status.success(), "the shim does not compile: {}", String::from_utf8_lossy(&output.stderr));
     std::fs::rename(&unfinished, &path).expect("the shim has its place");
-    Some(path)
+    path
 }
 
 /// Says that a test cannot run here; `./test` counts such lines. Past the capture of the test's output.

@@ -32,7 +32,12 @@ impl StreamClient {
     /// A connection of somebody, or why there is none.
     #[track_caller]
     pub fn log_in(node: &Node, user: &str, password: &str) -> Result<StreamClient, String> {
-        let socket = TcpStream::connect(StreamClient::address(node)).expect("the node listens");
+        StreamClient::connect(StreamClient::address(node), user, password)
+    }
+
+    /// Like [`StreamClient::log_in`], for a known address.
+    pub fn connect(address: SocketAddr, user: &str, password: &str) -> Result<StreamClient, String> {
+        let socket = TcpStream::connect(address).expect("the node listens");
         socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
         socket.set_nodelay(true).expect("an option");
         Client::open(socket, user, password, "/").map(StreamClient).map_err(|error| error.to_string())

@@ -1,116 +1,108 @@
-//! Starts and controls the brokers under test, and reads their logs.
+//! Starts the brokers under test, applies faults to them, and reads their logs.
 
 use super::Options;
 use super::faults::Injection;
 use super::history::{Fault, FaultKind, History, NEVER, Rule, Violation};
+use super::member::{Endpoint, Knob, Member, Membership, NAMES};
 use super::proxy::Proxies;
-use crate::Node;
-use crate::cluster::{Cluster, NAMES};
+use crate::cluster::free_address;
+use crate::eventually;
+use crate::random::Random;
 use std::net::SocketAddr;
+use std::thread::{self, sleep};
+use tempfile::TempDir;
 
-/// The default of 10 seconds closes connections when an overloaded machine does not schedule the test.
-const CONFIG: &str = "handshake_timeout = 600000\n";
 /// The log field that appears when a node loses its link to a peer.
 const LINK_LOST: &str = "closed_by_peer";
 /// The log field that appears when a node becomes a leader.
 const NEW_LEADER: &str = "term=";
+/// The size of a clock step. It exceeds every TTL and retention period of the workload.
+const CLOCK_STEP_SECONDS: i64 = 2 * 24 * 3600;
+/// The delays of a slow disk: below the lease, above the lease, and close to the election timeout.
+const SYNC_DELAYS_MS: [i64; 3] = [40, 300, 900];
 
 /// One broker or one cluster.
-pub enum Brokers {
-    /// Nodes that are already running and accept the user `guest`. Runs do not restart them or read their logs.
-    Running(Vec<SocketAddr>),
-    /// One node of the binary under test.
-    Single(Box<Node>),
-    /// Three nodes of the binary under test. They reach each other through proxies if runs inject faults.
-    Cluster(Cluster, Option<Proxies>),
+pub struct Brokers {
+    addresses: Vec<SocketAddr>,
+    /// Empty if the test does not control the nodes.
+    members: Vec<Member>,
+    proxies: Proxies,
+    /// Holds the data directories. It is dropped after the nodes.
+    _directory: Option<TempDir>,
 }
 
 impl Brokers {
-    /// Starts one node or, with `clustered`, three.
-    pub fn start(clustered: bool, options: Options) -> Brokers {
-        if !clustered {
-            return Brokers::Single(Box::new(Node::start_with(CONFIG)));
-        }
-        let proxies = options.faults.then(Proxies::start);
-        let cluster = Cluster::start_as(CONFIG, |node, setup| {
-            let Some(proxies) = &proxies else { return };
-            let value_of = |option: &str| {
-                1 + setup.arguments.iter().position(|word| word == option).expect("an option of every node")
-            };
-            let (listen, peers) = (value_of("--cluster-listen"), value_of("--peers"));
-            proxies.set_target(node, setup.arguments[listen].to_string_lossy().parse().expect("a socket address"));
-            setup.arguments[peers] = proxies.peers().into();
-        });
-        Brokers::Cluster(cluster, proxies)
+    /// Nodes that are already running and accept the user `guest`. Runs do not restart them or read their logs.
+    pub fn running(addresses: Vec<SocketAddr>) -> Brokers {
+        Brokers { addresses, members: Vec::new(), proxies: Proxies::direct(Vec::new()), _directory: None }
     }
 
-    fn nodes(&self) -> Vec<&Node> {
-        match self {
-            Brokers::Running(_) => Vec::new(),
-            Brokers::Single(node) => vec![node],
-            Brokers::Cluster(cluster, _) => cluster.nodes().into(),
-        }
+    /// Starts one node, or a cluster of up to five.
+    pub fn start(nodes: usize, options: Options) -> Brokers {
+        let directory = tempfile::Builder::new().prefix("warrenmq-model-").tempdir().expect("a temporary directory");
+        let secret = &directory.path().join("secret");
+        std::fs::write(secret, "the secret of a test cluster").expect("the secret is written");
+        let targets: Vec<_> = (0..nodes).map(|_| free_address()).collect();
+        let proxies = if options.faults { Proxies::start(targets.clone()) } else { Proxies::direct(targets.clone()) };
+        let members: Vec<Member> = thread::scope(|scope| {
+            let starting = targets.into_iter().zip(NAMES).map(|(listen, name)| {
+                let membership = (nodes > 1).then_some(Membership { listen, proxies: &proxies, secret });
+                let directory = directory.path();
+                scope.spawn(move || Member::start(directory, name, membership, options.faults))
+            });
+            starting.collect::<Vec<_>>().into_iter().map(|thread| thread.join().expect("the node starts")).collect()
+        });
+        let addresses = members.iter().map(|member| member.endpoint.amqp).collect();
+        let brokers = Brokers { addresses, members, proxies, _directory: Some(directory) };
+        brokers.await_connected();
+        brokers
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        match self {
-            Brokers::Running(addresses) => addresses.clone(),
-            _ => self.nodes().into_iter().map(Node::addr).collect(),
-        }
+        self.addresses.clone()
+    }
+
+    /// The nodes that the test controls.
+    pub(super) fn endpoints(&self) -> Vec<Endpoint> {
+        self.members.iter().map(|member| member.endpoint.clone()).collect()
     }
 
     /// The log of each node.
     pub fn logs(&self) -> Vec<String> {
-        self.nodes().into_iter().map(Node::log).collect()
+        self.members.iter().map(|member| member.node.log()).collect()
     }
 
-    /// Applies a fault, and ends it after its duration. Panics if a node does not stop cleanly or does not recover.
-    pub(super) fn inject(&mut self, Injection { kind, node: number, duration }: Injection) {
-        let (cluster, proxies) = match self {
-            Brokers::Running(_) => unreachable!("the test does not control these nodes"),
-            Brokers::Single(node) => {
-                if kind == FaultKind::Restart {
-                    node.terminate();
-                    assert!(node.wait().success(), "the node did not stop cleanly");
-                }
-                return node.restart();
-            }
-            Brokers::Cluster(cluster, proxies) => (cluster, proxies.as_ref()),
-        };
-        let partition = |directions| {
-            let proxies = proxies.expect("partitions need a cluster that was started for faults");
-            proxies.block(directions);
-            std::thread::sleep(duration);
-            proxies.block(Vec::new());
-        };
-        match kind {
-            FaultKind::Restart | FaultKind::Kill => {
-                if kind == FaultKind::Kill {
-                    cluster.kill(number)
-                } else {
-                    cluster.stop(number)
-                }
-                std::thread::sleep(duration);
-                cluster.start_one(number);
-            }
-            FaultKind::Pause => cluster.node(number).freeze(duration),
-            FaultKind::Isolation => {
-                partition((0..NAMES.len()).flat_map(|peer| [(number, peer), (peer, number)]).collect())
-            }
-            FaultKind::Partition { peer, one_way: true } => partition(vec![(number, peer)]),
-            FaultKind::Partition { peer, one_way: false } => partition(vec![(number, peer), (peer, number)]),
-            FaultKind::Stall | FaultKind::Election => unreachable!("{kind:?} is observed, not injected"),
-        }
-        if proxies.is_some() {
-            cluster.is_whole();
+    fn await_connected(&self) {
+        let count = self.members.len().to_string();
+        for member in &self.members {
+            eventually("all nodes are connected", || {
+                member.endpoint.ctl(&["await_online_nodes", &count, "--timeout", "1"])
+            });
         }
     }
 
-    /// The panics that the nodes have logged.
-    pub(super) fn panics(&self) -> Vec<Violation> {
+    /// Applies faults to different nodes at the same time, and returns when all have ended and the nodes are connected.
+    /// Panics if a node does not stop cleanly or does not recover.
+    pub(super) fn inject(&mut self, injections: &[Injection]) {
+        let (endpoints, proxies) = (&self.endpoints(), &self.proxies);
+        thread::scope(|scope| {
+            for (number, member) in self.members.iter_mut().enumerate() {
+                if let Some(&injection) = injections.iter().find(|injection| injection.node == number) {
+                    scope.spawn(move || apply(injection, member, endpoints, proxies));
+                }
+            }
+        });
+        self.await_connected();
+    }
+
+    /// The panics that the nodes have logged, and the nodes that have exited.
+    pub(super) fn crashes(&mut self) -> Vec<Violation> {
         let logs = self.logs();
-        let lines = logs.iter().flat_map(|log| log.lines()).filter(|line| line.contains("panicked"));
-        lines.map(|line| Violation { rule: Rule::Crash, text: line.to_owned() }).collect()
+        let panics = logs.iter().flat_map(|log| log.lines()).filter(|line| line.contains("panicked"));
+        let members = self.members.iter_mut().zip(NAMES);
+        let exits =
+            members.filter_map(|(member, name)| member.node.has_exited().then(|| format!("node {name} exited")));
+        panics.map(str::to_owned).chain(exits).map(|text| Violation { rule: Rule::Crash, text }).collect()
     }
 
     /// Records the elections since the logs were `earlier`, and the lost links that no injected fault explains.
@@ -137,5 +129,59 @@ impl Brokers {
                 to: NEVER,
             }));
         }
+    }
+}
+
+/// Applies one fault, and ends it after its duration.
+fn apply(injection: Injection, member: &mut Member, endpoints: &[Endpoint], proxies: &Proxies) {
+    let Injection { kind, node, delay, duration, seed } = injection;
+    let random = &mut Random::new(seed);
+    let partition = |directions: Vec<_>| {
+        proxies.block(&directions);
+        sleep(duration);
+        proxies.unblock(&directions);
+    };
+    let with_knob = |knob, value| {
+        member.set(knob, value);
+        sleep(duration);
+        member.set(knob, 0);
+    };
+    sleep(delay);
+    match kind {
+        FaultKind::Pause => member.node.freeze(duration),
+        FaultKind::Isolation => partition((0..endpoints.len()).flat_map(|peer| [(node, peer), (peer, node)]).collect()),
+        FaultKind::Partition { peer, one_way: true } => partition(vec![(node, peer)]),
+        FaultKind::Partition { peer, one_way: false } => partition(vec![(node, peer), (peer, node)]),
+        FaultKind::Reset { peer } => proxies.reset(node, peer, random.percent(50)),
+        FaultKind::ClockStep => with_knob(Knob::ClockOffsetSeconds, CLOCK_STEP_SECONDS * random.one_of(&[1, 1, -1])),
+        FaultKind::SlowDisk => with_knob(Knob::SyncDelayMs, *random.one_of(&SYNC_DELAYS_MS)),
+        FaultKind::FullDisk => {
+            with_knob(Knob::IsDiskFull, 1);
+            // A node exits if it cannot write what the cluster has committed, and can still be on its way out.
+            member.node.restart();
+        }
+        FaultKind::Drain => {
+            // The command fails if no other node can take over.
+            member.endpoint.ctl(&["drain", "--timeout", "5"]);
+            sleep(duration);
+            eventually("the node leaves maintenance mode", || member.endpoint.ctl(&["revive"]));
+        }
+        FaultKind::Restart | FaultKind::Kill | FaultKind::Wipe | FaultKind::Corruption | FaultKind::Replacement => {
+            match kind {
+                FaultKind::Kill | FaultKind::Wipe => member.node.kill(),
+                FaultKind::Corruption => member.corrupt(random),
+                _ => member.stop(),
+            }
+            if kind == FaultKind::Replacement {
+                let peer = &endpoints[(node + 1) % endpoints.len()];
+                eventually("the node is removed", || peer.ctl(&["forget_cluster_node", NAMES[node], "--timeout", "5"]));
+            }
+            sleep(duration);
+            if kind.destroys_data() {
+                member.wipe();
+            }
+            member.node.restart();
+        }
+        FaultKind::Stall | FaultKind::Election => unreachable!("{kind:?} is observed, not injected"),
     }
 }

@@ -213,10 +213,36 @@ pub enum FaultKind {
         /// Whether the node still receives what the peer sends.
         one_way: bool,
     },
+    /// The connection between the node and one peer is closed, at one end or at both.
+    Reset {
+        /// The peer.
+        peer: usize,
+    },
+    /// The node's system clock is wrong by days.
+    ClockStep,
+    /// Each sync of the node is delayed.
+    SlowDisk,
+    /// The node's disk has no free space. The node is restarted afterwards.
+    FullDisk,
+    /// The node is in maintenance mode.
+    Drain,
+    /// The node is killed and started with an empty disk.
+    Wipe,
+    /// The node is killed and started with flipped bits in its files. It is wiped afterwards.
+    Corruption,
+    /// The node is stopped and removed from the cluster, and a new node joins in its place.
+    Replacement,
     /// The node stopped responding for long enough that its peers noticed. An overloaded machine causes this.
     Stall,
     /// The cluster elected a leader. An overloaded machine causes this, and no node loses its state.
     Election,
+}
+
+impl FaultKind {
+    /// Whether the node loses its copy of the data.
+    pub fn destroys_data(self) -> bool {
+        matches!(self, FaultKind::Wipe | FaultKind::Corruption | FaultKind::Replacement)
+    }
 }
 
 /// A period in which a node was not healthy.
@@ -236,8 +262,8 @@ impl Fault {
     /// Whether the fault can end this node's connections and transient queues.
     pub fn affects(&self, node: usize) -> bool {
         match self.kind {
-            FaultKind::Election => false,
-            FaultKind::Partition { peer, .. } => self.node == node || peer == node,
+            FaultKind::Election | FaultKind::ClockStep => false,
+            FaultKind::Partition { peer, .. } | FaultKind::Reset { peer } => self.node == node || peer == node,
             _ => self.node == node,
         }
     }
@@ -264,6 +290,8 @@ pub enum Rule {
     Unanswered,
     /// An exclusive or auto-delete queue outlived its connection or its last consumer.
     Leaked,
+    /// A queue had two exclusive consumers.
+    Exclusivity,
     /// The broker sent a frame that the protocol does not allow at that point.
     Protocol,
     /// A node panicked, exited or did not start.

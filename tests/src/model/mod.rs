@@ -4,6 +4,9 @@
 //! clients (`client091`, `client10`), which record a [`history`]. The audit (`audit`) then counts and drains every
 //! queue. Finally the [`checker`] decides whether a correct broker can have produced the history.
 //!
+//! A run with faults (`faults`) also runs `scenarios`, which cover policies, deduplication, the stream protocol, the HTTP
+//! API and `ctl`.
+//!
 //! The seed determines the mix of operations and the random choices, but not the timing of the broker's replies. A
 //! failing seed can need several attempts to fail again, so every failure keeps its complete history.
 
@@ -17,24 +20,27 @@ mod codec091;
 mod codec10;
 mod faults;
 pub mod history;
+mod member;
 pub mod message;
 mod profile;
 mod proxy;
+mod scenarios;
 pub mod topology;
 mod transport;
 mod workload;
 
 pub use brokers::Brokers;
 
-use crate::random::{Random, fresh_seed};
+use crate::random::{Random, fresh_seed, number_from};
 use audit::Audit;
 use clients::Clients;
 use faults::Faults;
 use history::{History, Violation};
 use profile::Profile;
+use scenarios::Scenarios;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use workload::Workload;
 
 /// How many violations of one rule a summary lists.
@@ -48,7 +54,8 @@ pub struct Options {
     /// Whether to assume that a cluster fails over only when its logs show an election. An overloaded node can also
     /// requeue its consumers' messages without logging it, so a strict run needs an idle machine.
     pub strict: bool,
-    /// Whether to kill, pause and partition nodes. Without it, the only fault is a clean restart.
+    /// Whether to inject faults and run scenarios. Each run then needs new brokers. Without it, the only fault is a
+    /// clean restart.
     pub faults: bool,
     /// Whether to avoid the sequences that RabbitMQ 4.3 mishandles:
     ///
@@ -77,6 +84,8 @@ pub struct Report {
     pub violations: Vec<Violation>,
     /// Everything that the run recorded.
     pub history: History,
+    /// The number of claims that the scenarios made.
+    pub claims: usize,
     profile: Profile,
 }
 
@@ -116,8 +125,14 @@ pub fn run(brokers: &mut Brokers, seed: u64, options: Options) -> Report {
     history.failover_possible = addresses.len() > 1 && !options.strict;
     let mut clients = Clients::new(history, random.fork(), addresses, options.timeout);
 
+    let mut scenario_random = Random::new(!seed);
+    let endpoints = if options.faults { brokers.endpoints() } else { Vec::new() };
+    let scenarios = Scenarios::new(endpoints, &mut scenario_random);
     let workload = Workload::new(&mut clients, &profile, random);
-    let finished = std::thread::scope(|scope| workload.run(&mut Faults::start(scope, brokers)));
+    let finished = std::thread::scope(|scope| {
+        let _running = scenarios.start(scope, &mut scenario_random);
+        workload.run(&mut Faults::start(scope, brokers))
+    });
     let add_faults = |history: &mut History| brokers.review_logs(&logs, options, history);
     let mut violations = match finished.and_then(|()| Audit::drain(&mut clients, add_faults)) {
         Some(mut audit) => {
@@ -133,7 +148,28 @@ pub fn run(brokers: &mut Brokers, seed: u64, options: Options) -> Report {
             checker::check_incomplete(&clients.history)
         }
     };
-    violations.extend(brokers.panics());
+    let (claims, contradictions) = scenarios.verify(&mut scenario_random, options.timeout);
+    violations.extend(contradictions.into_iter().chain(brokers.crashes()));
     violations.sort_by_key(|violation| violation.rule);
-    Report { seed, violations, history: clients.history, profile }
+    Report { seed, violations, history: clients.history, claims, profile }
+}
+
+/// Consecutive seeds from `WARRENMQ_MODEL_SEED` on, for as many seconds as the environment variable says.
+pub fn seeds(seconds_variable: &str, default_seconds: u64) -> impl Iterator<Item = u64> {
+    let end = Instant::now() + Duration::from_secs(number_from(seconds_variable).unwrap_or(default_seconds));
+    let first = number_from("WARRENMQ_MODEL_SEED").unwrap_or(1);
+    (first..).take_while(move |&seed| seed == first || Instant::now() < end)
+}
+
+/// Runs one seed. If it finds a violation, saves the history in `directory` and panics.
+pub fn assert_passes(brokers: &mut Brokers, seed: u64, options: Options, directory: &Path) {
+    let faults = if options.faults { " --faults" } else { "" };
+    let arguments = format!("--nodes {} --seed {seed}{faults}", brokers.addresses().len());
+    println!("{arguments}");
+    let report = run(brokers, seed, options);
+    if !report.violations.is_empty() {
+        let path = report.save(directory, brokers).expect("the history can be written");
+        let repeat = format!("cargo run -p warrenmq-tests --example model -- {arguments} --repeat");
+        panic!("{}The history is in {}. To repeat the seed:\n{repeat}", report.summary(), path.display());
+    }
 }

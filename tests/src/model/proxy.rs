@@ -3,14 +3,19 @@
 //! Each node advertises its proxy's address to its peers. A partition holds bytes back instead of dropping them, which
 //! is how TCP behaves when packets are lost: the bytes arrive after the partition ends, unless a side has given up.
 
-use crate::cluster::{NAMES, free_port};
+use super::member::NAMES;
+use crate::cluster::free_port;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::thread;
+use std::time::Duration;
 
 /// The size of one read.
 const READ_BYTES: usize = 64 * 1024;
+
+/// How long the far end of a connection that is reset at one end stays open. It exceeds the delivery lease.
+const RESET_DELAY: Duration = Duration::from_millis(500);
 
 /// A direction between two nodes: the sender and the receiver.
 pub(super) type Direction = (usize, usize);
@@ -21,20 +26,28 @@ struct Shared {
     blocked: Mutex<Vec<Direction>>,
     changed: Condvar,
     /// The address at which each node listens for its peers.
-    targets: [OnceLock<SocketAddr>; NAMES.len()],
+    targets: Vec<SocketAddr>,
+    /// Each socket that was opened, with the direction of the bytes that the proxy reads from it.
+    sockets: Mutex<Vec<(Direction, Weak<TcpStream>)>>,
     stopped: OnceLock<()>,
 }
 
 /// One proxy for each node.
-pub struct Proxies {
+pub(super) struct Proxies {
     shared: Arc<Shared>,
     addresses: Vec<SocketAddr>,
 }
 
 impl Proxies {
-    pub(super) fn start() -> Proxies {
-        let (shared, mut addresses) = (Arc::new(Shared::default()), Vec::new());
-        for node in 0..NAMES.len() {
+    /// No proxies: the nodes, which listen at `addresses`, reach each other directly.
+    pub(super) fn direct(addresses: Vec<SocketAddr>) -> Proxies {
+        Proxies { shared: Arc::default(), addresses }
+    }
+
+    /// Starts a proxy for each of the nodes that listen at `targets`.
+    pub(super) fn start(targets: Vec<SocketAddr>) -> Proxies {
+        let (shared, mut addresses) = (Arc::new(Shared { targets, ..Shared::default() }), Vec::new());
+        for node in 0..shared.targets.len() {
             let (listener, shared) = (free_port(), Arc::clone(&shared));
             addresses.push(listener.local_addr().expect("the listener is bound"));
             thread::spawn(move || accept(&listener, node, &shared));
@@ -48,25 +61,46 @@ impl Proxies {
         peers.collect::<Vec<_>>().join(",")
     }
 
-    /// Sets the address at which a node listens for its peers.
-    pub(super) fn set_target(&self, node: usize, address: SocketAddr) {
-        self.shared.targets[node].set(address).expect("a node has one address");
+    /// Blocks these directions until as many calls of [`Proxies::unblock`] have named them.
+    pub(super) fn block(&self, directions: &[Direction]) {
+        lock(&self.shared.blocked).extend(directions);
     }
 
-    /// Blocks exactly these directions.
-    pub(super) fn block(&self, directions: Vec<Direction>) {
-        *self.shared.blocked.lock().expect("no thread panics with the lock") = directions;
+    pub(super) fn unblock(&self, directions: &[Direction]) {
+        let mut blocked = lock(&self.shared.blocked);
+        for direction in directions {
+            let position = blocked.iter().position(|other| other == direction).expect("the direction is blocked");
+            blocked.swap_remove(position);
+        }
         self.shared.changed.notify_all();
+    }
+
+    /// Closes the connection between two nodes. With `one_end`, `peer` notices that only later.
+    pub(super) fn reset(&self, node: usize, peer: usize, one_end: bool) {
+        let delayed = Vec::from_iter(one_end.then_some((node, peer)));
+        self.block(&delayed);
+        let sockets = lock(&self.shared.sockets).clone();
+        let of_node = sockets.iter().filter(|(direction, _)| *direction == (node, peer));
+        for socket in of_node.filter_map(|(_, socket)| socket.upgrade()) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+        thread::sleep(RESET_DELAY);
+        self.unblock(&delayed);
     }
 }
 
 impl Drop for Proxies {
     fn drop(&mut self) {
         let _ = self.shared.stopped.set(());
-        self.block(Vec::new());
+        lock(&self.shared.blocked).clear();
+        self.shared.changed.notify_all();
         // A connection wakes the thread that waits in `accept`.
-        self.addresses.iter().for_each(|address| drop(TcpStream::connect(address)));
+        self.addresses.iter().take(self.shared.targets.len()).for_each(|address| drop(TcpStream::connect(address)));
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no thread panics with the lock")
 }
 
 fn accept(listener: &TcpListener, node: usize, shared: &Arc<Shared>) {
@@ -85,10 +119,12 @@ fn relay(mut client: TcpStream, to: usize, shared: &Shared) -> io::Result<()> {
     client.read_exact(&mut hello[3..])?;
     let from = NAMES.iter().position(|name| hello.ends_with(name.as_bytes())).expect("a hello ends with a node name");
     shared.await_open((from, to));
-    let mut server = TcpStream::connect(shared.targets[to].get().ok_or(io::ErrorKind::NotConnected)?)?;
+    let mut server = TcpStream::connect(shared.targets[to])?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     server.write_all(&hello)?;
+    let (client, server) = (Arc::new(client), Arc::new(server));
+    lock(&shared.sockets).extend([((from, to), Arc::downgrade(&client)), ((to, from), Arc::downgrade(&server))]);
     thread::scope(|scope| {
         scope.spawn(|| shared.copy(&server, &client, (to, from)));
         shared.copy(&client, &server, (from, to));
@@ -98,8 +134,7 @@ fn relay(mut client: TcpStream, to: usize, shared: &Shared) -> io::Result<()> {
 
 impl Shared {
     fn await_open(&self, direction: Direction) {
-        let blocked = self.blocked.lock().expect("no thread panics with the lock");
-        drop(self.changed.wait_while(blocked, |blocked| blocked.contains(&direction)));
+        drop(self.changed.wait_while(lock(&self.blocked), |blocked| blocked.contains(&direction)));
     }
 
     /// Copies bytes until either socket ends. A partition also delays the end of the connection.

@@ -8,7 +8,7 @@ mod amqp10;
 
 use super::client091::Mode;
 use super::clients::Clients;
-use super::faults::{Faults, Injection};
+use super::faults::{self, Faults, Group};
 use super::history::{MILLISECOND, NEVER, Operation, RequestId, Route, Rule, Settlement, Time};
 use super::message::{Content, ID_BYTES, MAX_BODY_BYTES};
 use super::profile::{Action, Profile};
@@ -23,9 +23,7 @@ const AMQP10_CONNECTIONS: usize = 2;
 /// The largest number of queues in a run. It bounds the time for draining and deleting them.
 const MAX_QUEUES: usize = 40;
 
-/// The largest number of faults in a run that injects faults.
-const MAX_FAULTS: u64 = 3;
-/// The time per step while a fault is in progress. The longest fault then takes up about 250 steps.
+/// The time per step while a fault is in progress. The longest fault then takes up about 330 steps.
 const STEP_DURING_FAULT: Time = 30 * MILLISECOND;
 
 /// An action on a particular queue that is due at a particular time.
@@ -67,8 +65,8 @@ impl<'a> Workload<'a> {
             self.connect(faults);
             let burst = 1 + self.random.below(self.profile.burst);
             for _ in 0..burst {
-                if let Some((_, injection)) = schedule.pop_if(|(due, _)| *due <= step && !faults.is_active()) {
-                    faults.inject(&mut self.clients.history, injection);
+                if let Some((_, group)) = schedule.pop_if(|(due, _)| *due <= step && !faults.is_active()) {
+                    faults.inject(&mut self.clients.history, group);
                 }
                 let (action, queue) = (self.profile.action(&mut self.random), self.choose_queue());
                 self.perform(action, queue);
@@ -82,7 +80,7 @@ impl<'a> Workload<'a> {
                 continue;
             }
             // Some requests get no reply until the fault ends, so time paces the workload instead of replies.
-            let is_all_down = self.clients.addresses.len() == 1;
+            let is_all_down = (0..self.clients.addresses.len()).all(|node| faults.is_down(node));
             let until = if is_all_down { NEVER } else { self.clients.history.now() + burst * STEP_DURING_FAULT };
             if faults.await_recovery(self.clients, until) {
                 let (now, queues) = (self.clients.history.now(), DEAD_LETTER_QUEUES..self.clients.history.queues.len());
@@ -94,12 +92,14 @@ impl<'a> Workload<'a> {
     }
 
     /// The faults of the run, each with the step at which it is due, the last one first.
-    fn schedule_faults(&mut self) -> Vec<(u64, Injection)> {
+    fn schedule_faults(&mut self) -> Vec<(u64, Group)> {
         let (random, nodes) = (&mut self.random, self.clients.addresses.len());
-        let count = if self.profile.faults { 1 + random.below(MAX_FAULTS) } else { self.profile.restart.into() };
-        let choose = if self.profile.faults { Injection::random } else { Injection::restart };
+        let groups = match self.profile.faults {
+            true => faults::random_groups(random, nodes),
+            false => Vec::from_iter(self.profile.restart.then(|| faults::restart(random, nodes))),
+        };
         let mut schedule: Vec<_> =
-            (0..count).map(|_| (random.below(self.profile.steps * 3 / 4), choose(random, nodes))).collect();
+            groups.into_iter().map(|group| (random.below(self.profile.steps * 3 / 4), group)).collect();
         schedule.sort_by_key(|(due, _)| std::cmp::Reverse(*due));
         schedule
     }

@@ -1,0 +1,112 @@
+//! Short client scripts that run next to the random workload while faults are injected.
+//!
+//! The random workload's checker must tolerate every order of its concurrent operations, so a purge or a policy would
+//! explain almost any loss there. A scenario uses its own queues sequentially. It therefore knows exactly which
+//! messages must or must not exist, and records that as [claims](claims), which are verified after the last fault.
+//!
+//! Scenarios use the blocking test clients, which panic on any unexpected reply. During a fault, such a panic only ends
+//! the round; the claims made before it remain. After the faults, every scenario must succeed again.
+
+mod claims;
+mod queues;
+mod round;
+mod streams;
+
+use super::history::{Rule, Violation};
+use super::member::Endpoint;
+use crate::random::Random;
+use claims::Claims;
+use round::{Round, attempt};
+use std::sync::OnceLock;
+use std::thread::{self, Scope};
+use std::time::{Duration, Instant};
+
+/// The number of threads that run rounds.
+const WORKERS: usize = 6;
+/// A round that was in progress during a fault may still fail this long after the fault has ended.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(15);
+/// The pause after a failed attempt. It keeps a worker from spinning on a node that is down.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A name and the script of one round.
+type Scenario = (&'static str, fn(&mut Round<'_>));
+
+const SCENARIOS: [Scenario; 12] = [
+    ("conditional-delete", queues::conditional_delete),
+    ("timed-out-command", queues::timed_out_command),
+    ("purge", queues::purge),
+    ("lifted-limit", queues::lifted_limit),
+    ("dead-letter-policy", queues::dead_letter_policy),
+    ("long-ttl", queues::long_ttl),
+    ("deduplicated-retry", queues::deduplicated_retry),
+    ("transaction", queues::transaction),
+    ("exclusive-consumer", queues::exclusive_consumer),
+    ("settled-link", queues::settled_link),
+    ("http", queues::http),
+    ("stream", streams::deduplication_and_offsets),
+];
+
+/// The scenarios of one run.
+pub(super) struct Scenarios {
+    endpoints: Vec<Endpoint>,
+    chosen: Vec<Scenario>,
+    claims: Claims,
+    /// When the last fault ended.
+    healed: OnceLock<Instant>,
+}
+
+impl Scenarios {
+    /// Chooses a few scenarios, so that each has a round in progress whenever a fault begins.
+    pub(super) fn new(endpoints: Vec<Endpoint>, random: &mut Random) -> Scenarios {
+        let mut all = SCENARIOS.to_vec();
+        let count = if endpoints.is_empty() { 0 } else { 2 + random.below(3) };
+        let chosen = (0..count).map(|_| all.swap_remove(random.below(all.len() as u64) as usize)).collect();
+        Scenarios { endpoints, chosen, claims: Claims::default(), healed: OnceLock::new() }
+    }
+
+    /// Starts the workers. They run until the returned guard is dropped, which marks the end of the faults.
+    pub(super) fn start<'scope>(
+        &'scope self,
+        scope: &'scope Scope<'scope, '_>,
+        random: &mut Random,
+    ) -> Running<'scope> {
+        for (worker, &scenario) in self.chosen.iter().cycle().take(WORKERS).enumerate() {
+            let random = random.fork();
+            scope.spawn(move || self.work(worker, scenario, random));
+        }
+        Running(&self.healed)
+    }
+
+    fn work(&self, worker: usize, (name, script): Scenario, mut random: Random) {
+        for number in 0.. {
+            let began_healthy = self.healed.get().is_some();
+            let id = format!("{name}-{worker}-{number}");
+            let mut round = Round::new(id.clone(), &self.endpoints, &self.claims, random.fork());
+            match attempt(|| script(&mut round)) {
+                Ok(()) if began_healthy => return,
+                Ok(()) => {}
+                Err(error) if self.healed.get().is_some_and(|healed| healed.elapsed() > RECOVERY_LIMIT) => {
+                    return self.claims.report(Rule::Unanswered, format!("{id} failed after the recovery: {error}"));
+                }
+                Err(_) => thread::sleep(RETRY_INTERVAL),
+            }
+        }
+    }
+
+    /// Verifies the claims through a random node. Also returns how many there are.
+    pub(super) fn verify(self, random: &mut Random, timeout: Duration) -> (usize, Vec<Violation>) {
+        if self.endpoints.is_empty() {
+            return (0, Vec::new());
+        }
+        self.claims.verify(random.one_of(&self.endpoints), timeout)
+    }
+}
+
+/// Tells the workers to finish when it is dropped, even by a panic.
+pub(super) struct Running<'a>(&'a OnceLock<Instant>);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let _ = self.0.set(Instant::now());
+    }
+}

@@ -1,0 +1,17 @@
+//! The model-based random test with faults. It is a program of its own, so that no other test loads the machine.
+//!
+//! `WARRENMQ_MODEL_SEED` sets the first seed, and `WARRENMQ_MODEL_FAULT_SECONDS` how long the test starts new seeds.
+
+use warrenmq_tests::model::{self, Brokers, Options};
+
+const DEFAULT_SECONDS: u64 = 120;
+/// The cluster sizes, which consecutive seeds use in turn.
+const NODES: [usize; 4] = [3, 1, 5, 3];
+
+#[test]
+fn random_faults_lose_no_confirmed_message() {
+    let options = Options { faults: true, ..Options::default() };
+    for (seed, &nodes) in model::seeds("WARRENMQ_MODEL_FAULT_SECONDS", DEFAULT_SECONDS).zip(NODES.iter().cycle()) {
+        model::assert_passes(&mut Brokers::start(nodes, options), seed, options, env!("CARGO_TARGET_TMPDIR").as_ref());
+    }
+}
