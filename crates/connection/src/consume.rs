@@ -8,7 +8,7 @@ use amqp::methods::basic::{AMQPMethod, Cancel, CancelOk, Consume, Qos, QosOk};
 use amqp::{Exception, FieldTable, MethodId, Properties, PropertiesBuilder, RawValue, ReplyCode, TableWriter, encode};
 use inboxes::{ConnectionHandle, Limit, Limiter, ShardInput, Share, names};
 use metadata::Counted;
-use queue::{Attempts, ConsumerId, ConsumerSpec, Delivery, Op};
+use queue::{Attempts, ConsumerId, ConsumerSpec, Delivery, Op, Outcome, QueueId, Sequence};
 use topology::QueueKind;
 use topology::auth::{Permission, Resource};
 use topology::integer;
@@ -17,7 +17,7 @@ use topology::type_name;
 use crate::amqp10::deliver::Delivered;
 use crate::channel::{Channel, Consumer, Fault, Pending};
 use crate::direct_reply;
-use crate::session::Session;
+use crate::session::{Phase, Session};
 use crate::unacked::Unacked;
 
 impl Session {
@@ -249,12 +249,27 @@ impl Session {
         }
     }
 
-    /// A message for a consumer. One that went meanwhile does not get it: the detach that ended it sends it back.
+    /// Returns a message that was in flight when the broker cancelled its consumer. If the consumer ended with its channel, the queue
+    /// has requeued the message already and ignores this.
+    #[cold]
+    fn requeue_undelivered(&mut self, consumer: ConsumerId, queue: QueueId, sequence: Sequence) {
+        if self.phase != Phase::Running {
+            return;
+        }
+        let shard = self.vhost().read().find_queue_by_id(queue).map(|record| record.shard);
+        if let Some(shard) = shard {
+            self.staging.settle(shard, queue, consumer, Outcome::Requeue, sequence);
+        }
+    }
+
+    /// Sends a message to its consumer.
     pub(crate) fn deliver(&mut self, delivery: Delivery) {
         let Delivery { consumer: id, queue, sequence, redelivered, attempts, message } = delivery;
         let cost = message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
         self.unwritten_deliveries += cost;
-        let Some(consumer) = self.consumers.get(&id.local) else { return };
+        let Some(consumer) = self.consumers.get(&id.local) else {
+            return self.requeue_undelivered(id, queue, sequence);
+        };
         let Some(channel) = self.channels.get_mut(&consumer.channel) else { return };
         let tag = channel.delivery_tag();
         let what = if consumer.no_ack { Counted::DeliverNoAck } else { Counted::Deliver };
