@@ -18,6 +18,11 @@ const LATE_COMMAND_LIMIT: Duration = Duration::from_secs(6);
 /// How long a rival tries to replace an exclusive consumer. The consumer of a silent node is removed after 5 seconds.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(8);
 
+// The descriptors of AMQP 1.0 performatives.
+const ATTACH: u8 = 0x12;
+const FLOW: u8 = 0x13;
+const TRANSFER: u8 = 0x14;
+
 /// Publishes to a queue that another client may be deleting. A publish can race with a deletion and still be
 /// confirmed, so the messages are claimed only if the queue has counted them afterwards.
 fn fill_and_claim(round: &Round<'_>, publisher: &mut Publisher, queue: &str) {
@@ -137,10 +142,16 @@ pub(super) fn transaction(round: &mut Round<'_>) {
     round.claims.absent(&source, bodies);
 }
 
-/// Starts an exclusive consumer on a new connection. Returns `None` if the broker refuses it.
+/// Starts an exclusive consumer. Returns `None` if the broker refuses it.
 fn consume_exclusively(mut wire: Wire, queue: &str) -> Option<Wire> {
     wire.send(consume(queue, "").with(|method| (method.exclusive, method.no_ack) = (true, true)));
     matches!(wire.try_next()?, Next::Method(AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(_)))).then_some(wire)
+}
+
+/// The next delivery or method. Panics if the broker closes the channel or connection.
+fn next(wire: &mut Wire) -> Next {
+    let is_close = |next: &Next| matches!(next, Next::Method(AMQPClass::Connection(_) | AMQPClass::Channel(_)));
+    wire.try_next().filter(|next| !is_close(next)).expect("an open channel")
 }
 
 /// Two exclusive consumers never receive messages in alternation.
@@ -158,12 +169,12 @@ pub(super) fn exclusive_consumer(round: &mut Round<'_>) {
     };
     // The reply shows that the first consumer's node has returned. A cancellation may precede it.
     first.send(queue::Declare { queue: queue.as_str().into(), passive: true, ..Default::default() });
-    while !matches!(first.try_next().expect("an open connection"), Next::Method(AMQPClass::Queue(_))) {}
+    while !matches!(next(&mut first), Next::Method(AMQPClass::Queue(_))) {}
     let bodies = publisher.fill(&queue, 12);
     let mut receivers = vec![None; bodies.len()];
     for (index, mut consumer) in [first, second].into_iter().enumerate() {
         while consumer.comes_within(Duration::from_millis(500)) {
-            if let Next::Delivery(message) = consumer.try_next().expect("an open connection")
+            if let Next::Delivery(message) = next(&mut consumer)
                 && let Some(position) = bodies.iter().position(|body| body == message.text())
             {
                 receivers[position] = Some(index);
@@ -177,11 +188,14 @@ pub(super) fn exclusive_consumer(round: &mut Round<'_>) {
     }
 }
 
+/// The next AMQP 1.0 frame, which must have this descriptor.
+fn expect_performative(link: &mut wire10::Client, code: u8) -> Vec<u8> {
+    let frame = std::iter::repeat_with(|| link.frame()).find(|frame| !frame.starts_with(&[0, 0x53, FLOW]));
+    frame.filter(|frame| frame.starts_with(&[0, 0x53, code])).expect("the link is attached")
+}
+
 /// An AMQP 1.0 link with pre-settled deliveries takes no more messages than its credit.
 pub(super) fn settled_link(round: &mut Round<'_>) {
-    const ATTACH: u8 = 0x12;
-    const FLOW: u8 = 0x13;
-    const TRANSFER: u8 = 0x14;
     const SETTLED: &[u8] = b"\x50\x01";
     const ONE: &[u8] = b"\x52\x01";
     const WINDOW: &[u8] = b"\x52\x64";
@@ -192,10 +206,10 @@ pub(super) fn settled_link(round: &mut Round<'_>) {
     let mut link = wire10::Client::over(socket, "guest", "guest").expect("the login succeeds");
     let source = node_at(0x28, &format!("/queues/{queue}"));
     link.send(&frame(0, &list(ATTACH, &[&string("in"), ZERO, YES, SETTLED, NULL, &source])));
-    link.next(ATTACH);
+    expect_performative(&mut link, ATTACH);
     round.pause();
     link.send(&frame(0, &list(FLOW, &[ZERO, WINDOW, ZERO, WINDOW, ZERO, ZERO, ONE])));
-    let transfer = link.next(TRANSFER);
+    let transfer = expect_performative(&mut link, TRANSFER);
     // Earlier messages can have been lost in a failover, because they needed no acknowledgement.
     let later = bodies.into_iter().skip_while(|body| !wire10::contains(&transfer, body)).skip(1);
     round.claims.present(&[&queue], later);
