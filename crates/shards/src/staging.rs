@@ -118,7 +118,7 @@ impl Staging {
     /// Copies a small message into the turn's buffer and stages it for all queues of a route.
     ///
     /// `publish` identifies the message if a queue rejects it; 0 means that a rejection is not reported.
-    #[inline]
+    #[inline(always)]
     pub fn enqueue_parts(&mut self, route: &Route, envelope: &[u8], properties: &[u8], body: &[u8], publish: u64) {
         if self.data.capacity() == 0 {
             self.data = pool::take_stage();
@@ -207,7 +207,7 @@ impl Staging {
     }
 
     /// Stages any op.
-    #[inline]
+    #[inline(always)]
     pub fn op(&mut self, shard: u32, op: Op) {
         self.staged = true;
         let stage = &mut self.stages[shard as usize];
