@@ -426,7 +426,8 @@ impl Replica {
                 LogOp::Delivered { queue, up_to } => self.shard.note_handed_out(queue, up_to),
                 LogOp::Returned { .. } | LogOp::Annotated { .. } | LogOp::Leaving { .. } | LogOp::Used { .. } => {}
                 LogOp::Create { queue } => {
-                    if self.shard.queue(queue).is_none() {
+                    // The leader may have deleted the queue before its creation was committed.
+                    if self.shard.queue(queue).is_none() && !self.shard.is_ended(queue) {
                         self.shard.restore(queue, Machine::new(queue, follower_settings()));
                     }
                 }

@@ -13,6 +13,7 @@ use storage::GroupId;
 use super::checker::Checker;
 use super::client::{Client, Mood, Place};
 use super::replicas::{self, Replicas};
+use super::scripts::{self, Claims, Round, Step};
 use super::world::{Host, Process, SHARDS, World};
 
 /// How long trouble lasts, in milliseconds.
@@ -28,6 +29,8 @@ pub(super) const SMALL_QUEUE: usize = 1;
 pub(super) const SMALL_QUEUE_LENGTH: i32 = 20;
 /// Clients at a time.
 const CLIENTS: usize = 5;
+/// Scripted rounds at a time.
+const ROUNDS: usize = 3;
 
 /// What becomes of the cluster in a story.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +75,10 @@ pub(super) struct Story {
     pub(super) clients: Vec<Client>,
     pub(super) checker: Checker,
     pub(super) places: Vec<Place>,
+    pub(super) rounds: Vec<Round>,
+    /// The number of the next round's queue.
+    next_round: usize,
+    pub(super) claims: Claims,
     /// An operator has stopped nodes.
     had_restarts: bool,
     trace: Vec<u64>,
@@ -94,6 +101,7 @@ pub(super) fn run(seed: u64) -> Summary {
         Course::RollingRestart => story.restart_each(),
     }
     story.recover();
+    story.verify_claims();
     story.see_off();
     let replicas = story.compare_replicas();
     story.drain(&replicas);
@@ -108,6 +116,9 @@ impl Story {
             clients: Vec::new(),
             checker: Checker::new(queues),
             places: Vec::new(),
+            rounds: Vec::new(),
+            next_round: scripts::FIRST_QUEUE,
+            claims: Claims::new(),
             had_restarts: false,
             trace: Vec::new(),
         };
@@ -127,8 +138,9 @@ impl Story {
 
     /// A millisecond passes, for nodes and clients.
     pub(super) fn step(&mut self) {
-        let Self { world, clients, checker, places, trace, .. } = self;
+        let Self { world, clients, checker, places, trace, rounds, claims, .. } = self;
         world.step();
+        *rounds = std::mem::take(rounds).into_iter().filter_map(|round| round.advance(world, claims)).collect();
         checker.torn_at.clone_from(&world.torn_at);
         let now = world.now;
         clients.retain(|client| {
@@ -203,6 +215,10 @@ impl Story {
     /// A millisecond passes in which clients come and go.
     fn step_busily(&mut self) {
         self.step();
+        if self.rounds.len() < ROUNDS && self.world.rng.one_in(20) {
+            self.rounds.extend(Round::random(&mut self.world, self.next_round));
+            self.next_round += 1;
+        }
         let Self { world, clients, checker, .. } = self;
         let host = world.rng.below(world.hosts.len() as u64) as usize;
         if clients.len() < CLIENTS
@@ -295,12 +311,24 @@ impl Story {
         self.world.become_calm();
         self.clients.iter_mut().for_each(|client| client.mood = Mood::Finishing);
         self.until(RECOVERY_MS, "not well after all that time of calm", |story| {
-            story.clients.iter().all(Client::is_idle) && story.is_well()
+            story.clients.iter().all(Client::is_idle) && story.rounds.is_empty() && story.is_well()
         });
         for client in std::mem::take(&mut self.clients) {
             let host = self.world.process(client.host).expect("it lives");
             host.within(|_| client.end(false, &mut self.checker));
         }
+    }
+
+    /// Each queue of a scripted round has as many messages as the round has claimed.
+    pub(super) fn verify_claims(&mut self) {
+        let claims = std::mem::take(&mut self.claims);
+        for (&queue, range) in &claims {
+            let script = [Step::Count(0, range.clone()), Step::Claim(range.clone())];
+            self.rounds.extend(Round::start(&self.world, [0, 0], queue, &script));
+        }
+        self.until(RECOVERY_MS, "queues are not counted", |story| story.rounds.is_empty());
+        let wrong: Vec<_> = claims.iter().filter(|(queue, _)| !self.claims.contains_key(queue)).collect();
+        assert!(wrong.is_empty(), "these queues do not have the claimed number of messages: {wrong:?}");
     }
 
     /// Queues that go with their last consumer are gone, or go with the next one.

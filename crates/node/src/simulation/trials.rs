@@ -10,6 +10,7 @@ use storage::GroupId;
 use topology::ConnectionId;
 
 use super::client::{Client, Mood, Place};
+use super::scripts::{FIRST_QUEUE, Round, Step};
 use super::story::{SMALL_QUEUE, SMALL_QUEUE_LENGTH, Story, find};
 use super::tests::log_if_wanted;
 use super::wire::Wire;
@@ -362,4 +363,21 @@ fn the_log_forgets_metadata_that_all_nodes_have_and_keeps_what_one_lacks() {
     work(&mut story, 15..29);
     let behind = view(&story, 2).last;
     assert!((0..2).all(|host| view(&story, host).compacted <= behind && behind < view(&story, host).committed));
+}
+
+/// The entry that creates a queue is committed after the leader has deleted the queue. It must not bring the queue back, or the queue
+/// would accept messages that the pending deletion then removes.
+#[test]
+fn a_queue_that_is_deleted_before_its_creation_is_committed_accepts_no_messages() {
+    let script =
+        [Step::Declare(0), Step::DeleteIfEmpty(0), Step::Publish(1), Step::Count(1, 3..=3), Step::Claim(3..=3)];
+    for seed in 0..8 {
+        let mut story = Story::begin(World::new(seed, 1), 0);
+        for queue in FIRST_QUEUE..FIRST_QUEUE + 10 {
+            story.rounds.extend(Round::start(&story.world, [0, 0], queue, &script));
+            story.until(1000, "the round does not end", |story| story.rounds.is_empty());
+        }
+        story.pass(500);
+        story.verify_claims();
+    }
 }

@@ -2,7 +2,7 @@
 
 use durable::shard_group;
 use inboxes::ShardInput;
-use storage::SimRng;
+use storage::{GroupId, SimRng};
 
 use super::wire::Wire;
 use super::world::{Process, SHARDS, World};
@@ -19,6 +19,9 @@ pub(super) struct Trouble {
     pauses: bool,
     slow_disks: bool,
     slow_links: bool,
+    full_disks: bool,
+    /// One of three nodes may still lose its disk. A second one could take a majority with it.
+    wipe: bool,
     /// Nodes come back at once.
     quick_restarts: bool,
 }
@@ -34,13 +37,15 @@ impl Trouble {
             pauses: rng.one_in(3),
             slow_disks: rng.one_in(3),
             slow_links: rng.one_in(3),
+            full_disks: rng.one_in(3),
+            wipe: rng.one_in(3),
             quick_restarts: rng.one_in(2),
         }
     }
 
     /// Whether nodes die in this story.
     pub(super) fn may_kill(&self) -> bool {
-        self.crashes || self.power_cuts
+        self.crashes || self.power_cuts || self.full_disks
     }
 
     pub(super) fn restart_delay(&self, rng: &mut SimRng) -> u64 {
@@ -64,7 +69,7 @@ impl World {
         let count = self.hosts.len() as u64;
         let (host, other) = (self.rng.below(count) as usize, self.rng.below(count) as usize);
         let runs = self.process(host).is_some();
-        match self.rng.below(13) {
+        match self.rng.below(15) {
             0 | 1 if runs && self.trouble.crashes => self.crash(host, false),
             2 if runs && self.trouble.power_cuts => self.crash(host, true),
             3 if runs && self.trouble.power_cuts => {
@@ -86,9 +91,27 @@ impl World {
                 let until = self.now + self.rng.below(2000);
                 self.deafen(host, until);
             }
+            12 if runs && self.trouble.full_disks => {
+                let host = &mut self.hosts[host];
+                host.fs.set_capacity(host.fs.used_bytes());
+                host.full_until = self.now + 1 + self.rng.below(1500);
+            }
+            13 if self.trouble.wipe && self.trouble.power_cuts && self.may_wipe(host, other) => {
+                self.trouble.wipe = false;
+                self.wipe(host, other);
+            }
             _ => self.hand_over(other),
         }
         20 + self.rng.below(self.trouble.interval * 2)
+    }
+
+    /// Whether three nodes are voters of every group, and `other` is there to admit a replacement of `host`.
+    fn may_wipe(&self, host: usize, other: usize) -> bool {
+        let has_all_voters = |process: &Process| {
+            let view = |group| process.cluster.view(GroupId(group));
+            (0..=SHARDS).all(|group| view(group).is_some_and(|view| view.configuration.voters.len() == 3))
+        };
+        self.hosts.len() == 3 && host != other && self.process(other).is_some_and(has_all_voters)
     }
 
     /// A host no longer reaches some of the others, or is no longer reached, or both.
@@ -146,6 +169,7 @@ impl World {
         for host in &mut self.hosts {
             host.fs.clear_faults();
             (host.paused_until, host.stalled_until) = (self.now, self.now);
+            host.full_until = host.full_until.min(self.now + 1);
             host.start_at = host.start_at.min(self.now);
         }
     }

@@ -55,6 +55,8 @@ pub(super) struct Host {
     /// Until then the node is stopped, and its disk does nothing.
     pub(super) paused_until: u64,
     pub(super) stalled_until: u64,
+    /// Until then its disk has no free space.
+    pub(super) full_until: u64,
     write_at: u64,
     pub(super) connect_at: u64,
 }
@@ -69,6 +71,7 @@ impl Host {
             start_at: rng.below(50),
             paused_until: 0,
             stalled_until: 0,
+            full_until: 0,
             write_at: 0,
             connect_at: 0,
         }
@@ -82,7 +85,7 @@ pub(super) struct Process {
     writer: storage::Writer,
     /// It serves clients.
     is_ready: Arc<AtomicBool>,
-    /// It was told to stop, and has.
+    /// It was told to stop and has, or it has failed.
     has_stopped: Arc<AtomicBool>,
     started: (Instant, u64),
     /// Names the node in the log.
@@ -113,10 +116,16 @@ impl Process {
                 Err(error) => tracing::error!(%error, "not ready"),
             }
         });
+        let has_stopped = Arc::new(AtomicBool::new(false));
+        let (failing, failed) = (Arc::clone(&broker), Arc::clone(&has_stopped));
+        runtime.spawn(async move {
+            let reason = failing.shards().failure().wait().await;
+            tracing::error!(reason, "the node exits");
+            failed.store(true, Ordering::Release);
+        });
         simulated::set_clock(None);
         drop((guard, named));
         let cluster = Arc::clone(broker.cluster());
-        let has_stopped = Arc::default();
         Self { broker, cluster, writer, is_ready, has_stopped, started, span, lived_until: now, runtime }
     }
 
@@ -304,7 +313,10 @@ impl World {
     fn live(&mut self, index: usize) {
         let now = self.now;
         let host = &mut self.hosts[index];
-        if host.process.is_none() && host.start_at <= now {
+        if host.full_until == now {
+            host.fs.set_capacity(u64::MAX);
+        }
+        if host.process.is_none() && host.start_at.max(host.full_until) <= now {
             let run = self.rng.next_u64().max(1);
             host.process = Some(Process::start(host, index, run, now - 1));
             (host.write_at, host.connect_at) = (now, now + index as u64 * CONNECT_INTERVAL_MS);
@@ -378,18 +390,29 @@ impl World {
 
     /// There is one more machine, whose node joins the cluster of another one that runs, as an operator has it do.
     pub(super) fn join(&mut self, other: usize) {
-        let member = self.process(other).expect("it runs");
-        let (cluster, contacts) = (member.cluster.id(), vec![(NAMES[other].into(), NAMES[other].into())]);
-        let host = Host { start_at: self.now, ..Host::new(Some(Vec::new()), &mut self.rng) };
-        let options = log_options(&settings(&host, self.hosts.len()));
-        let (store, ..) = Store::open(Arc::new(host.fs.clone()), DATA_DIR.as_ref(), options).expect("its disk is new");
-        store_joined(store.snapshots(), cluster, &contacts).expect("its disk is whole");
-        drop(store);
-        host.fs.kill_process();
+        let host = self.joining_host(self.hosts.len(), other);
         self.hosts.push(host);
         self.torn_at.push(self.now);
         self.blocked_until.iter_mut().for_each(|others| others.push(0));
         self.blocked_until.push(vec![0; self.hosts.len()]);
+    }
+
+    /// A machine dies and loses its disk. A new node with the same name joins the cluster of `other`, which runs.
+    pub(super) fn wipe(&mut self, index: usize, other: usize) {
+        self.crash(index, true);
+        self.hosts[index] = self.joining_host(index, other);
+    }
+
+    fn joining_host(&mut self, index: usize, other: usize) -> Host {
+        let member = self.process(other).expect("it runs");
+        let (cluster, contacts) = (member.cluster.id(), vec![(NAMES[other].into(), NAMES[other].into())]);
+        let host = Host { start_at: self.now, ..Host::new(Some(Vec::new()), &mut self.rng) };
+        let options = log_options(&settings(&host, index));
+        let (store, ..) = Store::open(Arc::new(host.fs.clone()), DATA_DIR.as_ref(), options).expect("its disk is new");
+        store_joined(store.snapshots(), cluster, &contacts).expect("its disk is whole");
+        drop(store);
+        host.fs.kill_process();
+        host
     }
 
     /// A node dies, alone or with its machine. Of the former its peers hear at once.
