@@ -130,7 +130,19 @@ fn a_call_without_anything_runs_a_node_and_says_so() {
     assert_eq!(node.address(), format!("127.0.0.1:{port}"));
     node.signal(Signal::TERM);
     let (code, _, stderr) = node.wait();
-    assert!(code == Some(0) && stderr.contains("`warrenmq help` names others"), "{stderr}");
+    assert!(code == Some(0) && stderr.contains("see `warrenmq help`"), "{stderr}");
+}
+
+#[test]
+fn a_ctl_command_without_ctl_points_to_it() {
+    let run = |word| {
+        let output = Command::new(env!("CARGO_BIN_EXE_warrenmq")).arg(word).output().unwrap();
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let (code, stderr) = run("status");
+    assert!(code == Some(2) && stderr.contains("Did you mean 'warrenmq ctl status'?"), "{stderr}");
+    let (code, stderr) = run("nonsense");
+    assert!(code == Some(2) && !stderr.contains("warrenmq ctl"), "{stderr}");
 }
 
 #[test]
@@ -165,7 +177,7 @@ fn each_port_in_use_is_told_with_its_holder_and_its_key() {
         let node = Node::start(command);
         assert_eq!(node.ready, "", "{key}");
         let (code, _, stderr) = node.wait();
-        let cure = format!("process {}. Stop it, or choose another one with {key}", std::process::id());
+        let cure = format!("process {}. Stop that process, or choose another address with {key}", std::process::id());
         assert!(code == Some(1) && stderr.contains(&cure), "{key}: {stderr}");
     }
 }
@@ -180,7 +192,10 @@ fn a_secret_that_is_missing_or_short_is_told_with_its_file_and_how_to_make_one()
         let node = Node::start(warrenmq(directory.path(), &config, &arguments));
         assert_eq!(node.ready, "", "{file}");
         let (code, _, stderr) = node.wait();
-        assert!(code == Some(1) && stderr.contains(&format!("{file}: ")) && stderr.contains("make one"), "{stderr}");
+        assert!(
+            code == Some(1) && stderr.contains(&format!("{file}: ")) && stderr.contains("head -c 32 /dev/urandom"),
+            "{stderr}"
+        );
     }
 }
 

@@ -225,7 +225,7 @@ impl Admin {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         Err(AdminError::Unavailable(format!(
-            "nobody leads queue '{queue}' at present: see which nodes run with 'rabbitmqctl cluster_status'"
+            "queue '{queue}' has no leader; check which nodes are running with 'rabbitmqctl cluster_status'"
         )))
     }
 

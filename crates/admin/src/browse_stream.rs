@@ -30,7 +30,7 @@ impl Admin {
         match reading.await {
             Ok(Ok(page)) => Ok(page),
             Ok(Err(error)) => Err(AdminError::Unavailable(format!("stream '{}': {error}", record.name))),
-            Err(_) => Err(AdminError::Unavailable("the node stops".to_owned())),
+            Err(_) => Err(AdminError::Unavailable("the node is shutting down".to_owned())),
         }
     }
 }

@@ -355,7 +355,7 @@ impl Admin {
         if self.ask_others(question).await.contains(&true.into()) {
             return Ok(());
         }
-        Err(AdminError::NotFound(format!("no connection {pid_or_name}")))
+        Err(AdminError::NotFound(format!("connection {pid_or_name} not found")))
     }
 
     pub(crate) fn close_own_connection(&self, pid_or_name: &str, reason: &str) -> bool {

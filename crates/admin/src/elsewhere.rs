@@ -40,16 +40,16 @@ pub trait Orders: Debug + Send + Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
     /// Nothing was done: the node is not there, as far as this one knows.
-    #[error("it does not run, or cannot be reached from here")]
+    #[error("the node is down or unreachable")]
     NotThere,
     /// Nothing was done: it would hold up the nodes' other business.
-    #[error("the command is too long to be passed on")]
+    #[error("the command is too long to forward to another node")]
     TooLong,
     /// Nothing was done.
-    #[error("it is of a version that cannot be asked through another node, is not ready yet, or has too much to do")]
+    #[error("the node is still starting, is overloaded, or runs a release that does not accept forwarded commands")]
     NotTaken,
     /// No node knows what was done.
-    #[error("it did not answer: the command may have been carried out, or not")]
+    #[error("the node did not respond; the command may or may not have been executed")]
     NoAnswer,
 }
 

@@ -59,7 +59,7 @@ impl Link {
     /// # Errors
     /// Refused as a client's would be, or the node cannot answer.
     pub(crate) async fn change(&mut self, change: Change) -> Result<Applied, Exception> {
-        self.changes(vec![change]).await.pop().expect("an answer to each change")
+        self.changes(vec![change]).await.pop().expect("every change has a result")
     }
 
     /// Has changes written and applied, in order, many with one sync. Those behind a refused one are made all the same.
@@ -136,7 +136,7 @@ impl Link {
 
     /// The answers to all questions since this token.
     async fn answers(&mut self, first: u64) -> Vec<Option<Answer>> {
-        let number = usize::try_from(self.next_token - first).expect("a portion of questions");
+        let number = usize::try_from(self.next_token - first).expect("the batch size is bounded");
         let mut answers: Vec<Option<Answer>> = (0..number).map(|_| None).collect();
         let mut missing = number;
         let deadline = Instant::now() + ANSWER_PATIENCE;

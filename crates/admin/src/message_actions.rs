@@ -34,17 +34,19 @@ impl Admin {
     pub async fn begin_message_action(&mut self, wanted: NewAction) -> Result<Value, ActionError> {
         let record = self.find_queue(&wanted.vhost, &wanted.queue)?;
         if record.exclusive_owner.is_some() && !wanted.is_trial {
-            let text = format!("queue '{}' is exclusive: its messages are its connection's alone", wanted.queue);
+            let text = format!("queue '{}' is exclusive: only its own connection can use its messages", wanted.queue);
             return Err(AdminError::Refused(text).into());
         }
         if record.kind == QueueKind::Stream && !matches!(wanted.deed, Deed::Copy(..)) {
-            let text = format!("queue '{}' is a stream: its messages stay, and can only be copied", wanted.queue);
+            let text = format!("queue '{}' is a stream: its messages can only be copied", wanted.queue);
             return Err(AdminError::Refused(text).into());
         }
         if let Chosen::Sequences(sequences) = &wanted.chosen
             && sequences.len() > MAX_NAMED_MESSAGES
         {
-            let text = format!("at most {MAX_NAMED_MESSAGES} messages can be named: say with a filter which are meant");
+            let text = format!(
+                "at most {MAX_NAMED_MESSAGES} messages can be selected by sequence number; use a filter instead"
+            );
             return Err(AdminError::Invalid(text).into());
         }
         if let Some(user) = &wanted.user {
@@ -60,7 +62,8 @@ impl Admin {
         }
         let action = self.shared.message_actions.begin(&self.shared, wanted).map_err(|TooMany| {
             let text = format!(
-                "{RUNNING_AT_ONCE} actions on messages run on this node: wait for one of them to end, or stop one (list_message_actions)"
+                "{RUNNING_AT_ONCE} message actions are already running on this node; wait for one to finish, or stop \
+                 one (see list_message_actions)"
             );
             AdminError::Refused(text)
         })?;
@@ -78,11 +81,11 @@ impl Admin {
             Some(found) => found.internal,
         };
         if is_internal {
-            let text = format!("exchange '{exchange}' is internal: nobody can publish to it");
+            let text = format!("cannot publish to internal exchange '{exchange}'");
             return Err(AdminError::Refused(text).into());
         }
         if let Some(key) = key.filter(|key| key.len() > usize::from(u8::MAX)) {
-            let text = format!("a routing key has at most 255 bytes, this one has {}", key.len());
+            let text = format!("routing key of {} bytes exceeds the maximum of 255 bytes", key.len());
             return Err(AdminError::Invalid(text).into());
         }
         // Else each message would say so.

@@ -58,11 +58,13 @@ impl MessageFilter {
             }
             let text = || match value {
                 Value::String(text) => Ok(Some(text.clone())),
-                other => Err(format!("{name}: expected a text, got {other}")),
+                other => Err(format!("{name}: expected a string, got {other}")),
             };
             let time = || {
                 let number = value.as_u64().or_else(|| value.as_str()?.parse().ok());
-                number.map(Some).ok_or_else(|| format!("{name}: expected milliseconds since 1970, got {value}"))
+                number
+                    .map(Some)
+                    .ok_or_else(|| format!("{name}: expected a Unix timestamp in milliseconds, got {value}"))
             };
             match name.as_str() {
                 "state" => {
@@ -88,7 +90,7 @@ impl MessageFilter {
                 "before" => filter.before_ms = time()?,
                 other => {
                     let known = Self::FIELDS.join(", ");
-                    return Err(format!("there is no condition '{other}': there are {known}"));
+                    return Err(format!("unknown condition '{other}'; expected one of {known}"));
                 }
             }
         }

@@ -116,14 +116,17 @@ impl Admin {
         self.node.close_to_clients(true);
         self.node.cluster().drain(DRAIN_PATIENCE).await;
         let closed = self.node.connections().close(MAINTENANCE, |_| true);
-        tracing::warn!(closed, "this node is in maintenance: it leads nothing and serves no clients");
+        tracing::warn!(
+            closed_connections = closed,
+            "node is in maintenance (drain) mode: it leads no queues and accepts no clients"
+        );
     }
 
     /// Ends maintenance.
     pub fn revive(&self) {
         self.node.close_to_clients(false);
         self.node.cluster().revive();
-        tracing::info!("this node serves clients again");
+        tracing::info!("node was revived from maintenance (drain) mode and accepts clients again");
     }
 
     /// What would stop if this node did, because too few others are there: a line for each queue, and for what can be declared. Nothing on a node
@@ -143,7 +146,7 @@ impl Admin {
         let node = &self.node.settings().node_name;
         let mut lines = Vec::new();
         if is_critical(METADATA) {
-            lines.push(format!("nothing could be declared if node {node} is stopped"));
+            lines.push(format!("the metadata store would lose quorum if node {node} is stopped"));
         }
         let critical: Vec<bool> =
             (0..self.node.settings().durable_shards).map(|shard| is_critical(shard_group(shard))).collect();
@@ -168,7 +171,7 @@ impl Admin {
             lines.extend(queues.map(line).take(MAX_NAMED.saturating_sub(lines.len())));
         }
         if lines.is_empty() && critical.contains(&true) {
-            lines.push(format!("new queues could be without a quorum if node {node} is stopped"));
+            lines.push(format!("new queues could lack a quorum if node {node} is stopped"));
         }
         lines
     }
@@ -223,7 +226,8 @@ impl Admin {
         let record =
             found.read().find_queue(queue).cloned().ok_or_else(|| AdminError::NotFound("not_found".to_owned()))?;
         let shard = record.shard.checked_sub(self.node.shards().durable_shard(0)).filter(|_| record.durable);
-        let in_memory = || AdminError::Refused("Cannot get quorum status of a queue in memory".to_owned());
+        let in_memory =
+            || AdminError::Refused("Cannot get quorum status of a non-durable or exclusive queue".to_owned());
         let shard = shard.ok_or_else(in_memory)?;
         Ok(self.replicas_of(shard_group(shard)).await)
     }

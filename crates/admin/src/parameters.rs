@@ -202,14 +202,14 @@ pub(crate) fn set_global_parameter(name: &str, value: &Value) -> Result<AdminOp,
 
 fn checked(component: &str, name: &str, value: &Value) -> Result<AdminOp, AdminError> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        return Err(AdminError::Invalid(format!("the name of a parameter has 1 to {MAX_NAME_BYTES} bytes")));
+        return Err(AdminError::Invalid(format!("a parameter name must be 1 to {MAX_NAME_BYTES} bytes long")));
     }
     if topology::values::is_too_deep(value) {
         return Err(AdminError::Invalid(format!("the value is nested deeper than {MAX_TABLE_DEPTH} levels")));
     }
     let value = value.to_string();
     if value.len() > MAX_VALUE_BYTES {
-        return Err(AdminError::Invalid(format!("the value has more than {MAX_VALUE_BYTES} bytes")));
+        return Err(AdminError::Invalid(format!("the value exceeds {MAX_VALUE_BYTES} bytes")));
     }
     Ok(AdminOp::SetParameter { component: component.into(), name: name.into(), value: value.into() })
 }

@@ -197,7 +197,7 @@ impl Admin {
                 Ok(Some(Counts { ready: stream.map_or(counts.ready, |stream| stream.messages), ..counts }))
             }
             Some(_) => Ok(None),
-            None => Err(AdminError::Unavailable("a shard of queues does not answer".to_owned())),
+            None => Err(AdminError::Unavailable("timed out waiting for the queue's leader".to_owned())),
         };
         replies.into_iter().zip(records).map(count).collect()
     }
@@ -256,7 +256,7 @@ impl Admin {
         match self.link.ask([(record.shard, purge)]).await.pop().flatten() {
             Some(Reply::Purged(messages)) => Ok(messages),
             Some(_) => Err(no_queue(vhost, name)),
-            None => Err(AdminError::Unavailable("a shard of queues does not answer".to_owned())),
+            None => Err(AdminError::Unavailable("timed out waiting for the queue's leader".to_owned())),
         }
     }
 
@@ -273,7 +273,7 @@ impl Admin {
     ) -> Result<u64, AdminError> {
         let record = self.find_queue(vhost, name)?;
         if record.exclusive_owner.is_some() {
-            return Err(AdminError::Refused("Queue is exclusive: it goes with its connection".to_owned()));
+            return Err(AdminError::Refused("Queue is exclusive: it is deleted when its connection closes".to_owned()));
         }
         let queue = record.id;
         let delete = move |token: Token| Op::Delete { queue, if_unused, if_empty, token: Some(token) };
@@ -282,7 +282,7 @@ impl Admin {
             Some(Reply::InUse) => return Err(AdminError::Refused("Queue is in use".to_owned())),
             Some(Reply::NotEmpty) => return Err(AdminError::Refused("Queue is not empty".to_owned())),
             Some(_) => return Err(no_queue(vhost, name)),
-            None => return Err(AdminError::Unavailable("a shard of queues does not answer".to_owned())),
+            None => return Err(AdminError::Unavailable("timed out waiting for the queue's leader".to_owned())),
         };
         self.node.wait_for_metadata().await?;
         Ok(messages)

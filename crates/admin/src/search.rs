@@ -55,7 +55,7 @@ impl Finds {
         let name = names[0];
         let length = name.len();
         if self.best.len() >= self.limit {
-            let worst = self.best.peek().expect("there are as many as may be");
+            let worst = self.best.peek().expect("the result list is full");
             if (distance, length, name) >= (worst.distance, worst.length, worst.name.as_str()) {
                 return;
             }

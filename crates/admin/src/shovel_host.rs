@@ -164,7 +164,7 @@ impl Network for ShovelHost {
         Box::pin(async move {
             let node = self.0.upgrade().map(|shared| Arc::clone(&shared.node));
             let node = node.filter(|node| !node.is_closed_to_clients());
-            let node = node.ok_or_else(|| refused("this node takes no clients now".to_owned()))?;
+            let node = node.ok_or_else(|| refused("this node is not accepting client connections".to_owned()))?;
             let vhost = node.vhost(&uri.vhost).filter(|vhost| !vhost.is_ended());
             let vhost = vhost.ok_or_else(|| refused(format!("vhost {} not found", uri.vhost)))?;
             let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -232,7 +232,7 @@ impl Host for ShovelHost {
             while let Some(shared) = self.0.upgrade() {
                 match Admin::new(&shared).clear_parameter(&vhost, SHOVEL, &name).await {
                     Err(AdminError::Unavailable(reason)) => {
-                        tracing::warn!(shovel = name, vhost, "a shovel that is done cannot be deleted yet: {reason}");
+                        tracing::warn!(shovel = name, vhost, "cannot delete a completed shovel; retrying: {reason}");
                         tokio::time::sleep(DELETE_AGAIN).await;
                     }
                     // Or it was not there any more.

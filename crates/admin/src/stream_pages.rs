@@ -73,8 +73,8 @@ impl Admin {
         match page.await {
             Ok(Ok(page)) => Ok(page),
             Ok(Err(ReadError::Deleted)) => Err(no_queue(vhost, &record.name)),
-            Ok(Err(error)) => Err(AdminError::Unavailable(format!("the stream cannot be read at present: {error}"))),
-            Err(_) => Err(AdminError::Unavailable("the node is stopping".to_owned())),
+            Ok(Err(error)) => Err(AdminError::Unavailable(format!("the stream is temporarily unreadable: {error}"))),
+            Err(_) => Err(AdminError::Unavailable("the node is shutting down".to_owned())),
         }
     }
 }

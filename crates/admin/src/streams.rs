@@ -87,7 +87,7 @@ impl Admin {
         }
         let is_stored = store_offset(&self.node, &record, reference, 0).await;
         is_stored.then_some(()).ok_or_else(|| {
-            AdminError::Unavailable("the offset is reset when the stream can be written again".to_owned())
+            AdminError::Unavailable("the stream is not writable now; the offset will be reset when it is".to_owned())
         })
     }
 
@@ -99,7 +99,7 @@ impl Admin {
         let record = self.restart_own_stream(vhost, name)?;
         self.ask_others(json!({"about": "restart_stream", "vhost": vhost, "stream": name})).await;
         let (leader, _) = self.node.shards().places_of(&record);
-        leader.ok_or_else(|| AdminError::Unavailable(format!("stream {name} has no leader at present")))
+        leader.ok_or_else(|| AdminError::Unavailable(format!("stream {name} has no leader")))
     }
 
     pub(crate) fn restart_own_stream(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, AdminError> {
@@ -118,7 +118,7 @@ impl Admin {
         match answered.await {
             Ok(Ok(timestamp)) => Ok(timestamp.unwrap_or(0)),
             Ok(Err(error)) => Err(AdminError::Unavailable(error.to_string())),
-            Err(_) => Err(AdminError::Unavailable("the node stops".to_owned())),
+            Err(_) => Err(AdminError::Unavailable("the node is shutting down".to_owned())),
         }
     }
 
@@ -265,7 +265,7 @@ impl Admin {
             let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
             let topology = found.read();
             if topology.find_exchange(name).is_none() {
-                return Err(AdminError::NotFound(format!("there is no super stream named {name}")));
+                return Err(AdminError::NotFound(format!("super stream {name} not found")));
             }
             partitions_of(&topology, name).into_iter().map(|(_, partition)| partition).collect()
         };
@@ -276,7 +276,7 @@ impl Admin {
     async fn delete_parts(&mut self, vhost: &str, name: &str, partitions: &[String]) {
         let op = Op::DeleteExchange { name: name.into(), if_unused: false };
         if let Err(error) = self.link.change(Change { vhost: vhost.into(), op }).await {
-            tracing::warn!(exchange = name, "not deleted: {}", error.text);
+            tracing::warn!(exchange = name, "cannot delete the exchange of a super stream: {}", error.text);
         }
         for partition in partitions {
             // One that was not made is not there to be deleted.

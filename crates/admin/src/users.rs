@@ -283,7 +283,9 @@ impl Admin {
 /// The change that puts a user.
 pub(crate) fn put_user(name: &str, password: Option<PasswordHash>, tags: Vec<Tag>) -> Result<AdminOp, AdminError> {
     if tags.len() > MAX_TAGS || tags.iter().any(|tag| tag.as_str().len() > MAX_TAG_BYTES) {
-        return Err(AdminError::Invalid(format!("a user has at most {MAX_TAGS} tags of {MAX_TAG_BYTES} bytes")));
+        return Err(AdminError::Invalid(format!(
+            "a user can have at most {MAX_TAGS} tags of at most {MAX_TAG_BYTES} bytes each"
+        )));
     }
     let mut scratch = AccessControl::new();
     scratch

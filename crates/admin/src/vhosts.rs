@@ -150,11 +150,11 @@ impl Admin {
 
 pub(crate) fn check(name: &str, info: &VhostInfo) -> Result<(), AdminError> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        return Err(AdminError::Invalid(format!("the name of a virtual host has 1 to {MAX_NAME_BYTES} bytes")));
+        return Err(AdminError::Invalid(format!("a virtual host name must be 1 to {MAX_NAME_BYTES} bytes long")));
     }
     let info_bytes = info.description.len() + info.tags.iter().map(|tag| tag.len() + 4).sum::<usize>();
     if info_bytes > MAX_INFO_BYTES {
-        return Err(AdminError::Invalid(format!("description and tags have more than {MAX_INFO_BYTES} bytes")));
+        return Err(AdminError::Invalid(format!("the description and tags exceed {MAX_INFO_BYTES} bytes")));
     }
     match &info.default_queue_type {
         Some(kind) if QueueKind::from_name(kind.as_bytes()).is_none() => {

@@ -157,7 +157,7 @@ fn take<'a>(rest: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
 fn table_error(method: MethodId, error: TableError) -> DecodeError {
     match refused_table(method, error) {
         Some(exception) => DecodeError::Exception(exception),
-        None => DecodeError::Drop { method, reason: "a field table that cannot be parsed".to_owned() },
+        None => DecodeError::Drop { method, reason: "malformed field table".to_owned() },
     }
 }
 
@@ -166,7 +166,7 @@ fn table_error(method: MethodId, error: TableError) -> DecodeError {
 pub(crate) fn refused_table(method: MethodId, error: TableError) -> Option<Exception> {
     let text = match error {
         TableError::TooDeep => LimitError::TooDeep.to_string(),
-        TableError::ImpossibleLength => "length of a field larger than any frame".to_owned(),
+        TableError::ImpossibleLength => "field length exceeds the maximum frame size".to_owned(),
         TableError::Malformed => return None,
     };
     Some(Exception::new(ReplyCode::SyntaxError, text, method))

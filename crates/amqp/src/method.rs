@@ -180,7 +180,7 @@ fn decode_other<'a>(id: MethodId, payload: &[u8], arguments: &[u8]) -> Result<Me
     // The layout is right; what is left is a table with a name that is not UTF-8, which RabbitMQ takes.
     match parse_class(&layout::with_readable_names(id, payload)[..]) {
         Ok(([], class)) => Ok(Method::Other(id, class)),
-        _ => Err(DecodeError::Drop { method: id, reason: "arguments that cannot be read".to_owned() }),
+        _ => Err(DecodeError::Drop { method: id, reason: "malformed method arguments".to_owned() }),
     }
 }
 

@@ -165,7 +165,7 @@ impl Outbox {
     ///
     /// If more was written than waits.
     pub fn advance(&mut self, mut written: usize) {
-        assert!(written <= self.len(), "more was written than was waiting");
+        assert!(written <= self.len(), "wrote more bytes than were pending");
         while let Some(first) = self.queue.front_mut() {
             let bytes = first.as_ref().len();
             if written < bytes {

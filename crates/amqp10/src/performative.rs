@@ -302,7 +302,7 @@ impl<'a> Performative<'a> {
 }
 
 fn unknown(descriptor: Value<'_>) -> Fault {
-    Fault::Connection(Error::new(Condition::DecodeError, format!("no performative has the descriptor {descriptor:?}")))
+    Fault::Connection(Error::new(Condition::DecodeError, format!("unknown performative descriptor {descriptor:?}")))
 }
 
 /// The fields of a composite value, one after the other. Those at the end may be left out.
@@ -381,11 +381,11 @@ impl<'a, I: Iterator<Item = Result<Value<'a>, Malformed>>> Fields<I> {
     }
 
     fn missing(&self, name: &str) -> Error {
-        Error::new(Condition::DecodeError, format!("{} without {name}", self.name()))
+        Error::new(Condition::DecodeError, format!("{} is missing the mandatory field {name}", self.name()))
     }
 
     fn wrong(&self, found: Value<'_>) -> Error {
-        Error::new(Condition::DecodeError, format!("{} has {found:?} in a field of another type", self.name()))
+        Error::new(Condition::DecodeError, format!("{} has a field of the wrong type: {found:?}", self.name()))
     }
 
     fn name(&self) -> &'static str {
@@ -529,13 +529,13 @@ mod tests {
             Err(Fault::Connection(error)) => error.description,
             other => panic!("{other:?}"),
         };
-        assert_eq!(text(&encoded(code::OPEN, |fields| _ = fields.put(Value::Null))), "open without container-id");
-        let body = encoded(code::BEGIN, |fields| _ = fields.put(Value::Null).put(Value::String("0")));
-        assert_eq!(text(&body), "begin has \"0\" in a field of another type");
         assert_eq!(
-            text(&encoded(0x99, |fields| _ = fields.put(Value::Null))),
-            "no performative has the descriptor 153ul"
+            text(&encoded(code::OPEN, |fields| _ = fields.put(Value::Null))),
+            "open is missing the mandatory field container-id"
         );
+        let body = encoded(code::BEGIN, |fields| _ = fields.put(Value::Null).put(Value::String("0")));
+        assert_eq!(text(&body), "begin has a field of the wrong type: \"0\"");
+        assert_eq!(text(&encoded(0x99, |fields| _ = fields.put(Value::Null))), "unknown performative descriptor 153ul");
     }
 
     #[test]

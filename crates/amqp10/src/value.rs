@@ -25,16 +25,16 @@ const MAX_ITEMS: usize = 128 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// They end within a value.
-    #[error("a value is cut off")]
+    #[error("truncated value")]
     CutOff,
     /// A constructor that the specification does not know.
     #[error("unknown type code 0x{0:02x}")]
     UnknownType(u8),
     /// Text that is not UTF-8, or a symbol that is not ASCII.
-    #[error("text is not in its encoding")]
+    #[error("invalid string encoding")]
     Text,
     /// More items than there are bytes for, or a map with a key that has no value.
-    #[error("a count does not fit its items")]
+    #[error("the item count does not match the data")]
     Count,
     /// Nested deeper than [`MAX_DEPTH`].
     #[error("a value is nested deeper than {MAX_DEPTH} levels")]

@@ -84,7 +84,8 @@ impl Backends {
             oauth2,
             logins: Cache::new(settings.cache.clone()),
             answers: Cache::new(settings.cache),
-            secret: secret.map_err(|_| SettingsError("the system gives no random bytes".to_owned()))?,
+            secret: secret
+                .map_err(|_| SettingsError("cannot get random bytes from the operating system".to_owned()))?,
         })
     }
 
@@ -158,13 +159,13 @@ impl Backends {
             Backend::Ldap => self.directory().log_in(attempt).await,
             Backend::OAuth2 => match &attempt.password {
                 Some(token) => self.oauth2().check(token).await,
-                None => Err(No::Refused("a certificate is no token".to_owned())),
+                None => Err(No::Refused("a certificate cannot be used as an OAuth 2 token".to_owned())),
             },
         };
         let (said, is_answer) = match said {
             Ok(found) => (Ok(found), true),
             Err(No::Refused(reason)) => (Err(format!("{backend}: {reason}")), true),
-            Err(No::Unavailable(reason)) => (Err(format!("{backend} cannot be asked: {reason}")), false),
+            Err(No::Unavailable(reason)) => (Err(format!("{backend} backend is unavailable: {reason}")), false),
         };
         if let Some(key) = key.filter(|_| is_answer) {
             self.logins.put(key, said.clone(), said.is_err(), Instant::now());
@@ -188,7 +189,8 @@ impl Backends {
             Proof::Entry(entry) => self.directory().ask(identity, entry, question).await,
             Proof::Name => self.http().ask(identity, question).await,
         };
-        let answer = answer.map_err(|error| Refusal(format!("{} cannot be asked: {error}", identity.backend)))?;
+        let answer =
+            answer.map_err(|error| Refusal(format!("{} backend is unavailable: {error}", identity.backend)))?;
         if let Some(key) = key {
             self.answers.put(key, answer, !answer, Instant::now());
         }
@@ -213,15 +215,15 @@ impl Backends {
     }
 
     fn oauth2(&self) -> &OAuth2 {
-        self.oauth2.as_ref().expect("made for chains that have it")
+        self.oauth2.as_ref().expect("the backend exists if the chain uses it")
     }
 
     fn directory(&self) -> &Directory {
-        self.directory.as_ref().expect("made for chains that have it")
+        self.directory.as_ref().expect("the backend exists if the chain uses it")
     }
 
     fn http(&self) -> &Http {
-        self.http.as_ref().expect("made for chains that have it")
+        self.http.as_ref().expect("the backend exists if the chain uses it")
     }
 
     fn key_of(&self, attempt: &Attempt) -> [u8; 32] {

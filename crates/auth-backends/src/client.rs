@@ -54,7 +54,7 @@ impl Client {
             Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
         };
         let answer = tokio::time::timeout(self.patience, answer).await;
-        answer.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.patience)))
+        answer.unwrap_or_else(|_| Err(format!("timed out after {:?}", self.patience)))
     }
 }
 

@@ -145,7 +145,7 @@ impl Http {
             Answer::Allow(_) => Ok(true),
             Answer::Deny(reason) => {
                 if let Some(reason) = reason {
-                    tracing::info!(user = identity.name, ?question, "denied over HTTP: {reason}");
+                    tracing::info!(user = identity.name, check = ?question, "HTTP backend denied access: {reason}");
                 }
                 Ok(false)
             }
@@ -168,7 +168,7 @@ impl Http {
         if !matches!(status, StatusCode::OK | StatusCode::CREATED) {
             return Err(format!("{path}: status {status}"));
         }
-        parse(&body).ok_or_else(|| format!("{path}: the answer is neither allow nor deny"))
+        parse(&body).ok_or_else(|| format!("{path}: the response is neither allow nor deny"))
     }
 }
 

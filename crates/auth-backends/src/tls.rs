@@ -49,14 +49,15 @@ impl TlsSettings {
         };
         let (Some(certificate), Some(key)) = (&self.certificate, &self.key) else {
             if let Some(alone) = self.certificate.as_ref().or(self.key.as_ref()) {
-                let text = format!("{}: a certificate needs its key, and a key its certificate", alone.display());
+                let text = format!("{}: certfile and keyfile must be set together", alone.display());
                 return Err(SettingsError(text));
             }
             return Ok(builder.with_no_client_auth());
         };
         let chain = certificates(certificate)?;
-        let private = PrivateKeyDer::from_pem_file(key)
-            .map_err(|error| SettingsError(format!("{}: no key that is not encrypted: {error}", key.display())))?;
+        let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
+            SettingsError(format!("no unencrypted private key found in {}: {error}", key.display()))
+        })?;
         builder
             .with_client_auth_cert(chain, private)
             .map_err(|error| SettingsError(format!("{}: {error}", certificate.display())))
@@ -84,7 +85,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, SettingsErr
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let certificates = read.map_err(|error| SettingsError(format!("{}: {error}", file.display())))?;
     if certificates.is_empty() {
-        return Err(SettingsError(format!("{}: there is no certificate in it", file.display())));
+        return Err(SettingsError(format!("no certificate found in {}", file.display())));
     }
     Ok(certificates)
 }

@@ -97,7 +97,7 @@ impl Broker {
             return Err(error);
         }
         let left = tokio::time::timeout(LEAVE_PATIENCE, cluster.dismissed()).await;
-        let needed = "the other nodes are taking over what only this one has. Try again in a while";
+        let needed = "this node's data is still being replicated to the other nodes. Try again later";
         left.map(drop).map_err(|_| AdminError::Unavailable(needed.to_owned()))
     }
 
@@ -116,6 +116,6 @@ impl Broker {
 /// # Panics
 /// Without settings for a cluster.
 pub async fn join_cluster(settings: &Settings, address: &str) -> Result<(), JoinError> {
-    let own = settings.cluster.as_ref().expect("the caller has looked");
+    let own = settings.cluster.as_ref().expect("the caller checked this");
     replication::join_cluster(own, &settings.data_dir, address).await
 }

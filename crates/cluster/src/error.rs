@@ -8,7 +8,9 @@ use storage::{GroupId, Index, StorageError};
 pub enum ClusterError {
     /// The log of a group ends before what was promised from it: entries that were on disk are gone. This replica must not
     /// vote or answer; the node has to leave the cluster and come back as a new member.
-    #[error("group {group} has lost entries: its log ends at {last}, but {needed} was committed here")]
+    #[error(
+        "Raft group {group} has lost entries: its log ends at {last}, but entry {needed} was committed on this node"
+    )]
     LogShortened {
         /// Which group.
         group: GroupId,
@@ -19,7 +21,10 @@ pub enum ClusterError {
     },
     /// The log no longer has what follows the state that the caller gave: the state must come from a received snapshot, or
     /// is lost.
-    #[error("group {group} has its state up to {applied}, but its log begins after {compacted}")]
+    #[error(
+        "Raft group {group} has a gap: its snapshot ends at entry {applied}, but its log starts after entry \
+         {compacted}"
+    )]
     StateMissing {
         /// Which group.
         group: GroupId,
@@ -29,13 +34,13 @@ pub enum ClusterError {
         compacted: Index,
     },
     /// The record of votes and members of a group cannot be read.
-    #[error("the hard state of group {group} cannot be read")]
+    #[error("the stored term, vote and membership of Raft group {group} are unreadable")]
     HardState {
         /// Which group.
         group: GroupId,
     },
     /// No call told the members of a group that has none.
-    #[error("group {group} has no members yet")]
+    #[error("Raft group {group} has no members yet")]
     NotBootstrapped {
         /// Which group.
         group: GroupId,
@@ -62,18 +67,18 @@ pub enum ProposeError {
     #[error("not the leader")]
     NotLeader,
     /// The leadership is being handed over. Keep the proposal for the next leader.
-    #[error("the leadership is being handed over")]
+    #[error("a leadership transfer is in progress")]
     Transferring,
     /// Too much is under way. Propose again after the next commit.
     #[error("too many bytes are uncommitted")]
     Busy,
     /// Larger than [`crate::Config::max_entry_bytes`], or empty.
-    #[error("the payload has no acceptable size")]
+    #[error("the entry is empty or too large")]
     Size,
     /// Another change of members is under way.
-    #[error("another change of members is under way")]
+    #[error("another membership change is in progress")]
     ChangePending,
     /// No such group on this node.
-    #[error("no such group")]
+    #[error("unknown Raft group")]
     NoGroup,
 }

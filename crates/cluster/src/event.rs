@@ -139,7 +139,8 @@ pub enum Fault {
     Disk(StorageError),
     /// Entries that this replica acknowledged are gone. The node must come back as a new member.
     #[error(
-        "the log ends at {last}, but entries up to {needed} were acknowledged: start it with an empty data directory"
+        "the Raft log ends at entry {last}, but entries up to {needed} were acknowledged; restart this node with an \
+         empty data directory"
     )]
     LostLog {
         /// Where its log ends.
@@ -158,7 +159,7 @@ pub enum Fault {
         index: Index,
     },
     /// A committed change of members cannot be read: written by a newer release, or damage.
-    #[error("entry {index} names members and cannot be read: a newer release wrote it, or it is damaged")]
+    #[error("membership entry {index} is unreadable: it is corrupt, or a newer release wrote it")]
     Unreadable {
         /// Which entry.
         index: Index,

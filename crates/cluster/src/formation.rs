@@ -268,7 +268,7 @@ impl Agreement {
     pub fn decode(bytes: &[u8]) -> Result<Agreement, Malformed> {
         let mut input = Input::new(bytes);
         if input.u8()? != VERSION {
-            return Err(Malformed("an unknown version"));
+            return Err(Malformed("unknown version"));
         }
         let agreement = Agreement::get(&mut input)?;
         input.end()?;
@@ -287,7 +287,7 @@ impl Founder {
     fn get(input: &mut Input<'_>) -> Result<Founder, Malformed> {
         let node = input.array()?;
         let length = usize::from(input.u8()?);
-        let name = std::str::from_utf8(input.take(length)?).map_err(|_| Malformed("a name that is not UTF-8"))?;
+        let name = std::str::from_utf8(input.take(length)?).map_err(|_| Malformed("name is not UTF-8"))?;
         Ok(Founder { name: name.to_owned(), node })
     }
 }
@@ -319,7 +319,7 @@ impl Announcement {
     pub fn decode(bytes: &[u8], from: Id) -> Result<Announcement, Malformed> {
         let mut input = Input::new(bytes);
         if input.u8()? != VERSION {
-            return Err(Malformed("an unknown version"));
+            return Err(Malformed("unknown version"));
         }
         let founder = Founder::get(&mut input)?;
         let list = input.array()?;
@@ -327,11 +327,11 @@ impl Announcement {
             0 => Standing::Free,
             1 => Standing::Agreed(Agreement::get(&mut input)?),
             2 => Standing::Member(input.array()?),
-            _ => return Err(Malformed("an unknown standing")),
+            _ => return Err(Malformed("unknown formation state")),
         };
         input.end()?;
         if founder.node != from {
-            return Err(Malformed("an announcement of somebody else"));
+            return Err(Malformed("announcement is for another node"));
         }
         Ok(Announcement { founder, list, standing })
     }

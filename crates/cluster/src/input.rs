@@ -10,7 +10,7 @@ pub struct Malformed(pub &'static str);
 
 impl fmt::Display for Malformed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "malformed: {}", self.0)
+        write!(f, "malformed data: {}", self.0)
     }
 }
 
@@ -30,13 +30,13 @@ impl<'a> Input<'a> {
     }
 
     pub(crate) fn take(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or(Malformed("too short"))?;
+        let (taken, rest) = self.0.split_at_checked(length).ok_or(Malformed("truncated"))?;
         self.0 = rest;
         Ok(taken)
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        Ok(*self.take(N)?.first_chunk().expect("just that many"))
+        Ok(*self.take(N)?.first_chunk().expect("the slice has the requested length"))
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, Malformed> {
@@ -63,6 +63,6 @@ impl<'a> Input<'a> {
 
     /// Nothing may be left.
     pub(crate) fn end(&self) -> Result<(), Malformed> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("bytes after the end")) }
+        if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
     }
 }

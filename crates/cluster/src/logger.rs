@@ -26,7 +26,7 @@ impl Drain for ToTracing {
         let _ = record.kv().serialize(record, &mut line);
         let _ = values.serialize(record, &mut line);
         if critical {
-            tracing::error!(target: "warrenmq_cluster::raft", "{}", line.0);
+            tracing::error!(target: "warrenmq_cluster::raft", "internal error in Raft: {}", line.0);
         } else {
             tracing::debug!(target: "warrenmq_cluster::raft", "{}", line.0);
         }

@@ -157,7 +157,7 @@ impl Configuration {
         };
         let configuration =
             Configuration { voters: list()?, learners: list()?, outgoing: list()?, learners_next: list()? };
-        if configuration.is_valid() { Ok(configuration) } else { Err(Malformed("no valid configuration")) }
+        if configuration.is_valid() { Ok(configuration) } else { Err(Malformed("invalid membership")) }
     }
 }
 
@@ -209,7 +209,7 @@ impl ConfigurationChange {
                 1 => MemberChange::Voter(member),
                 2 => MemberChange::Learner(member),
                 3 => MemberChange::Remove(member),
-                _ => return Err(Malformed("an unknown change")),
+                _ => return Err(Malformed("unknown membership change")),
             });
         }
         input.end()?;

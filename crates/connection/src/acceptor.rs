@@ -49,7 +49,7 @@ impl Acceptor {
                 let task = task::begin(&self.node, Socket::Tls(Box::new(tls)), peer);
                 self.workers.spawn(task::stay(task));
             }
-            Err(error) => tracing::error!(%peer, "cannot begin a connection with TLS: {error}"),
+            Err(error) => tracing::error!(%peer, "cannot set up TLS for a client connection: {error}"),
         }
     }
 

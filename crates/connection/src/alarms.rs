@@ -23,7 +23,7 @@ impl Session {
             if is_notified {
                 self.send(0, AMQPClass::Connection(AMQPMethod::Blocked(connection::Blocked { reason: reason.into() })));
             }
-            tracing::info!(connection = %self.log_name(), reason, "publisher blocked");
+            tracing::info!(connection = %self.log_name(), reason, "publisher blocked by a resource alarm");
         }
         self.blocked.is_some()
     }

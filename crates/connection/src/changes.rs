@@ -119,7 +119,7 @@ impl Session {
             },
             Pending::Retry(method) => self.cold_method(number, MethodId::NONE, *method, &[])?,
             pending => {
-                tracing::error!(?pending, "an answer of the metadata does not fit the question");
+                tracing::error!(?pending, "internal error: unexpected reply from the metadata store");
                 return Err(Exception::new(ReplyCode::InternalError, "", MethodId::NONE).into());
             }
         }

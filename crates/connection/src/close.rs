@@ -43,12 +43,12 @@ impl Session {
             }
             Fault::Exception(exception) => self.channel_exception(channel, &exception),
             Fault::Drop(reason) => {
-                tracing::warn!(connection = %self.log_name(), reason, "cannot decode what the client sent: closed");
+                tracing::warn!(connection = %self.log_name(), reason, "cannot decode a frame from the client; closing the connection");
                 self.release_everything();
                 self.phase = Phase::Gone;
             }
             Fault::Ask(question) => {
-                tracing::error!(?question, "nobody was asked in time whether the user may do that");
+                tracing::error!(check = ?question, "internal error: an authorization result is missing; closing the connection");
                 self.connection_exception(Exception::new(ReplyCode::InternalError, "", MethodId::NONE));
             }
         }
@@ -56,7 +56,7 @@ impl Session {
 
     /// Ends a channel with `channel.close`.
     pub(crate) fn channel_exception(&mut self, number: u16, exception: &Exception) {
-        tracing::warn!(connection = %self.log_name(), channel = number, %exception, "channel exception");
+        tracing::warn!(connection = %self.log_name(), channel = number, %exception, "Channel error on connection: an operation caused a channel exception");
         let is_detaching = self.release_channel(number);
         // A new epoch, so that a late answer to an earlier method is ignored.
         let epoch = self.new_epoch();
@@ -75,7 +75,7 @@ impl Session {
         if self.close_amqp10(&exception) {
             return;
         }
-        tracing::warn!(connection = %self.log_name(), %exception, "connection exception");
+        tracing::warn!(connection = %self.log_name(), %exception, "Error on AMQP connection: an operation caused a connection exception");
         let opened = self.phase == Phase::Running;
         self.release_everything();
         if opened || self.user.is_some() {
@@ -205,7 +205,7 @@ impl Session {
 
     /// The task ends in a panic, and nothing in here can be trusted: the shards find out what the connection held.
     pub(crate) fn abandon(&mut self) {
-        tracing::error!(connection = %self.peer, "a connection ends because of a fault of ours");
+        tracing::error!(connection = %self.peer, "internal error: a connection task panicked; closing the connection");
         self.delete_exclusive_queues();
         self.node.shards().abandon(self.handle.id);
         self.node.connections().unregister(self.handle.id);

@@ -48,7 +48,7 @@ impl Refusal {
     }
 
     fn silence() -> Self {
-        let text = format!("RESOURCE_ERROR - no answer within {PATIENCE:?}; it may still be done");
+        let text = format!("RESOURCE_ERROR - timed out after {PATIENCE:?}; the operation may still take effect");
         Self { code: 506, text }
     }
 }

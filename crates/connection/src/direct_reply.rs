@@ -157,7 +157,7 @@ impl Session {
         let rewritten = PropertiesBuilder::from(Properties::from_raw_trusted(properties))
             .set_reply_to(consumer.address.as_bytes())
             .build();
-        record.properties_bytes = u32::try_from(rewritten.len()).expect("one short string longer than before");
+        record.properties_bytes = u32::try_from(rewritten.len()).expect("the length grows by at most one short string");
         record.bytes.splice(start..end, rewritten);
         Ok(())
     }

@@ -61,7 +61,7 @@ impl Session {
             ProtocolHeader::Amqp08 => self.start(8, 0),
             ProtocolHeader::Amqp10 if *first == SASL_HEADER => self.begin_amqp10(),
             ProtocolHeader::Amqp10 => {
-                tracing::warn!(connection = %self.log_name(), "AMQP 1.0 without a login: answered with its header and closed");
+                tracing::warn!(connection = %self.log_name(), "AMQP 1.0 client did not use SASL, which is required; closing the connection");
                 self.refuse_amqp10();
                 return data.len();
             }
@@ -80,11 +80,11 @@ impl Session {
 
     fn refuse_protocol(&mut self, protocol: ProtocolHeader) {
         let what = match protocol {
-            ProtocolHeader::Tls => "a TLS client hello on a port without TLS",
-            ProtocolHeader::Http => "an HTTP request on the AMQP port",
-            _ => "an unknown protocol",
+            ProtocolHeader::Tls => "received a TLS handshake on a plaintext port",
+            ProtocolHeader::Http => "received an HTTP request on the AMQP port",
+            _ => "received an unknown protocol header",
         };
-        tracing::warn!(connection = %self.log_name(), "{what}: answered with the AMQP 0-9-1 header and closed");
+        tracing::warn!(connection = %self.log_name(), "bad_header: {what}; closing the connection");
         self.outbox.buffer().extend_from_slice(&PROTOCOL_HEADER);
         self.phase = Phase::Gone;
     }
@@ -132,7 +132,7 @@ impl Session {
             }
             (_, other) => {
                 let MethodId { class, method } = other.id();
-                self.drop_later(&format!("method {class},{method} is not due in the handshake"));
+                self.drop_later(&format!("unexpected method {class},{method} during the handshake"));
                 Ok(())
             }
         }
@@ -156,7 +156,7 @@ impl Session {
             }
             Err(SaslError::Certificate(refused)) => self.logged_in("", Err(refused)),
             Err(SaslError::UnsupportedMechanism | SaslError::MalformedResponse) => {
-                let reason = format!("mechanism {mechanism:?} is not offered or its response cannot be parsed");
+                let reason = format!("SASL mechanism {mechanism:?} is not enabled, or its response is malformed");
                 if self.amqp10.is_some() { self.refuse_silently(&reason) } else { self.drop_later(&reason) }
             }
         }
@@ -223,7 +223,7 @@ impl Session {
         {
             let (channel_max, frame_max) = (tune_ok.channel_max, tune_ok.frame_max);
             return self.drop_later(&format!(
-                "tune-ok asks for channel_max {channel_max}, frame_max {frame_max}: not allowed"
+                "the client's channel_max {channel_max} or frame_max {frame_max} is outside the server's limits"
             ));
         }
         self.channel_max = tune_ok.channel_max;

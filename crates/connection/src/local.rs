@@ -40,7 +40,7 @@ impl LocalConnection {
     pub fn open(node: &Arc<Node>, user: Arc<User>, vhost: Arc<Vhost>, name: &str, properties: FieldTable) -> Self {
         let handle = node.connections().register();
         // The port makes the name that tools use one of its own.
-        let port = u16::try_from(handle.id.0 % u64::from(u16::MAX)).expect("less than all ports");
+        let port = u16::try_from(handle.id.0 % u64::from(u16::MAX)).expect("the port number fits 16 bits");
         let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port);
         let mut session = Session::new(Arc::clone(node), Arc::clone(&handle), peer, Instant::now());
         session.decoder.set_frame_max(session.frame_max);

@@ -91,7 +91,7 @@ impl Session {
         let id = method.id();
         match method {
             Method::Other(_, AMQPClass::Connection(AMQPMethod::Close(close))) => {
-                tracing::debug!(connection = %self.log_name(), code = close.reply_code, "client closes the connection");
+                tracing::debug!(connection = %self.log_name(), code = close.reply_code, "client is closing the connection");
                 self.client_closes();
                 Ok(())
             }

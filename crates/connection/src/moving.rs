@@ -29,7 +29,8 @@ impl Session {
         if self.user().has_tag(&Tag::Impersonator) {
             return Ok(true);
         }
-        let text = format!("{MOVES_HERE} needs the tag 'impersonator', which user '{}' has not", self.user().name());
+        let text =
+            format!("{MOVES_HERE} requires the 'impersonator' tag, which user '{}' does not have", self.user().name());
         Err(Exception::new(ReplyCode::AccessRefused, text, MethodId::QUEUE_DECLARE))
     }
 

@@ -268,8 +268,8 @@ impl Session {
         let answers = self.answers.get_or_insert_default();
         let is_allowed = answer.unwrap_or_else(|refusal| {
             let goes_on = answers.allowed.contains_key(&question) && left.is_none_or(|left| !left.is_zero());
-            let then = if goes_on { "what it said last counts on" } else { "refused" };
-            tracing::error!(connection = name, ?question, "{refusal}: {then}");
+            let then = if goes_on { "the previously granted permission still applies" } else { "access refused" };
+            tracing::error!(connection = name, check = ?question, "authorization check failed: {refusal}; {then}");
             goes_on
         });
         if is_allowed {

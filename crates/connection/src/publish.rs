@@ -144,7 +144,7 @@ impl Session {
 
     /// A publish went to so many queues. On a confirm channel it is confirmed when the turn's batches are done.
     pub(crate) fn count_routed(&mut self, number: u16, copies: u64) {
-        let channel = self.channels.get_mut(&number).expect("content is handled on channels that are there");
+        let channel = self.channels.get_mut(&number).expect("the frame's channel exists");
         channel.tally.of_publish(Counted::Route, copies);
         if let Some(confirms) = &mut channel.confirms {
             confirms.published(channel.tally.exchange());
@@ -269,7 +269,7 @@ fn remove_bcc(record: &mut Record) {
     let properties_end = properties_start + record.properties_bytes as usize;
     let properties = Properties::from_raw_trusted(&record.bytes[properties_start..properties_end]);
     let rewritten = without_bcc(properties);
-    record.properties_bytes = u32::try_from(rewritten.len()).expect("smaller than before");
+    record.properties_bytes = u32::try_from(rewritten.len()).expect("the new length is below the validated one");
     record.bytes.splice(properties_start..properties_end, rewritten);
 }
 

@@ -60,7 +60,7 @@ impl Session {
                 self.send(0, AMQPClass::Connection(AMQPMethod::UpdateSecretOk(UpdateSecretOk {})));
             }
             Err(refused) => {
-                tracing::warn!(connection = %self.log_name(), "new secret refused: {refused}");
+                tracing::warn!(connection = %self.log_name(), "secret update refused: {refused}");
                 let text = "New secret was refused by one of the backends";
                 let code = if self.amqp10.is_some() { ReplyCode::AccessRefused } else { ReplyCode::NotAllowed };
                 self.connection_exception(Exception::connection(code, text, MethodId::CONNECTION_UPDATE_SECRET));

@@ -131,7 +131,7 @@ impl Session {
                 }
             }
             (pending, reply) => {
-                tracing::error!(?pending, ?reply, "a shard's answer does not fit the question");
+                tracing::error!(?pending, ?reply, "internal error: unexpected reply from a queue");
                 return Err(Exception::new(ReplyCode::InternalError, "", MethodId::NONE).into());
             }
         }

@@ -423,7 +423,7 @@ impl Session {
             Phase::Header | Phase::Start | Phase::Tune | Phase::Open
                 if self.now >= self.opened_at + self.node.settings().handshake_timeout =>
             {
-                tracing::warn!(connection = %self.log_name(), "handshake not done in time: closed");
+                tracing::warn!(connection = %self.log_name(), "handshake_timeout: the client did not complete the AMQP handshake; closing the connection");
                 self.phase = Phase::Gone;
             }
             Phase::Running => self.beat(),
@@ -590,7 +590,7 @@ impl Session {
     /// A number for a consumer or holder that this connection never used.
     pub(crate) fn new_local(&mut self) -> u32 {
         let local = self.next_local;
-        self.next_local = self.next_local.checked_add(1).expect("four thousand million consumers on one connection");
+        self.next_local = self.next_local.checked_add(1).expect("consumer numbers fit 32 bits");
         local
     }
 
@@ -603,7 +603,7 @@ impl Session {
 
     /// When a socket that is to be dropped in silence goes.
     pub(crate) fn drop_later(&mut self, reason: &str) {
-        tracing::warn!(connection = %self.log_name(), reason, "closing without an answer");
+        tracing::warn!(connection = %self.log_name(), reason, "AMQP handshake failed; closing the connection");
         self.phase = Phase::Lingering { until: self.now + DROP_DELAY };
     }
 

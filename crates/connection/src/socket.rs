@@ -181,15 +181,15 @@ impl TlsSocket {
         if self.session.is_handshaking() {
             match said {
                 [b'A', b'M', b'Q', b'P', ..] => {
-                    tracing::warn!(%peer, "a client without TLS on a port with TLS: closed");
+                    tracing::warn!(%peer, "received plaintext AMQP on a TLS port; closing the connection");
                 }
                 [b'G', b'E', b'T', b' ', ..] => {
-                    tracing::warn!(%peer, "an HTTP request on the AMQP port with TLS: closed");
+                    tracing::warn!(%peer, "received an HTTP request on the AMQP TLS port; closing the connection");
                 }
                 _ => tracing::warn!(%peer, "TLS handshake failed: {error}"),
             }
         } else {
-            tracing::warn!(%peer, "TLS: {error}: closed");
+            tracing::warn!(%peer, "TLS error; closing the connection: {error}");
         }
         let _ = self.flush(&mut AtOnce);
     }

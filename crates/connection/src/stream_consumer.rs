@@ -285,14 +285,14 @@ impl Session {
             refused(ReplyCode::PreconditionFailed, format!("invalid arg '{OFFSET}' for {label}: {reason}"))
         })?;
         let filters = self.filters_of_new_link(number).map_err(|error| {
-            refused(ReplyCode::PreconditionFailed, format!("{label} cannot be filtered: {}", error.description))
+            refused(ReplyCode::PreconditionFailed, format!("invalid filter for {label}: {}", error.description))
         })?;
         // A barrier is a log entry, and none is written during a disk alarm.
         let needs_barrier =
             self.node.shards().needs_stream_barrier(record, from) && !self.node.alarms().is_disk_short();
         let reader =
             self.node.shards().stream(record).reader(from, filter_of(&consume.arguments)).map_err(|error| {
-                refused(ReplyCode::InternalError, format!("{label} cannot be read at present: {error}"))
+                refused(ReplyCode::InternalError, format!("{label} is temporarily unreadable: {error}"))
             })?;
         let signal = Signal { handle: Arc::downgrade(&self.handle), consumer: local };
         Ok(Box::new(StreamConsumer {
@@ -422,7 +422,7 @@ impl Session {
     fn cancel_reader(&mut self, local: u32, error: &ReadError) {
         if let Some(consumer) = self.consumers.get(&local) {
             let (connection, tag) = (self.log_name(), &*consumer.tag);
-            tracing::error!(connection, tag, %error, "a consumer of a stream is cancelled");
+            tracing::error!(connection, tag, %error, "cannot read a stream; cancelled its consumer");
             let id = ConsumerId { connection: self.handle.id.0, local };
             let detach = Op::Detach { queue: consumer.queue, consumer: id, requeue: true, token: None };
             self.staging.op(consumer.shard, detach);

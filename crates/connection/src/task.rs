@@ -96,7 +96,7 @@ pub(crate) async fn visit(task: &SharedTask, place: SemaphorePermit<'_>) -> Visi
 /// Serves a client until it has gone, on the runtime that this runs on from now on.
 pub(crate) async fn stay(task: Arc<SharedTask>) {
     if let Err(error) = task.0.lock().move_here() {
-        tracing::error!(%error, "cannot watch the socket of a client: closed");
+        tracing::error!(%error, "cannot register a client socket for I/O events; closing the connection");
         return;
     }
     poll_fn(|context| task.0.lock().poll(context)).await;

@@ -56,7 +56,7 @@ impl Session {
             })
             .collect();
         for (local, timeout) in timeouts {
-            self.consumers.get_mut(&local).expect("just listed").timeout = timeout;
+            self.consumers.get_mut(&local).expect("the key was listed above").timeout = timeout;
         }
         self.settle_by = Some(self.now);
     }
@@ -116,7 +116,7 @@ impl Session {
         let record = self.vhost().read().find_queue_by_id(late.queue).cloned();
         let queue = record.as_ref().map_or("", |record| &*record.name);
         let connection = self.log_name();
-        tracing::warn!(%connection, channel = number, queue, timeout_ms, "a delivery was not acknowledged in time");
+        tracing::warn!(%connection, channel = number, queue, timeout_ms, "consumer has timed out waiting for delivery acknowledgement");
         // Its messages go back without having failed: the consumer may be stuck on any of them.
         let id = ConsumerId { connection: self.handle.id.0, local: late.consumer };
         let returned = self.open(number).unacked.return_all(late.consumer);

@@ -35,7 +35,7 @@ pub(crate) struct UnackedTable {
 
 impl UnackedTable {
     pub(crate) fn push(&mut self, entry: Unacked) {
-        debug_assert!(self.entries.back().is_none_or(|last| last.tag < entry.tag), "tags rise");
+        debug_assert!(self.entries.back().is_none_or(|last| last.tag < entry.tag), "delivery tags increase");
         self.entries.push_back(entry);
     }
 

@@ -86,7 +86,7 @@ impl Outlet {
         }
         let targets: Vec<Arc<QueueRecord>> = found.iter().filter(|target| !barred(target)).cloned().collect();
         if targets.is_empty() && delayed.is_empty() {
-            tracing::debug!(exchange, "a dead letter goes round: dropped");
+            tracing::debug!(exchange, "dropped a dead-lettered message: dead-letter cycle detected");
             return Reached::Dropped;
         }
         let histories = Route::found(&self.routes, version);

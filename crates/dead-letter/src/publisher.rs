@@ -222,7 +222,7 @@ impl DeadLetterPublisher {
     /// A message that a delayed exchange held back goes on: to the queue where it waits on, or, when it is due, where the exchange has it go.
     fn release(&mut self, vhost: &Vhost, record: &QueueRecord, letter: &Letter, name: u64) -> Reached {
         let Some(delayed) = DelayedMessage::open(&letter.message) else {
-            tracing::error!(exchange = &*record.name, "a delayed message cannot be read: it is lost");
+            tracing::error!(exchange = &*record.name, "delayed message is corrupt; dropped the message");
             return Reached::Dropped;
         };
         let (envelope, now_ms) = (letter.message.envelope(), clock::now_ms());

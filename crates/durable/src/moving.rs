@@ -90,7 +90,7 @@ pub(crate) fn chunk_of(
         file: place.file,
         offset: place.offset,
         length,
-        body_bytes: u32::try_from(message.body_len()).expect("less than the message"),
+        body_bytes: u32::try_from(message.body_len()).expect("the length is within the message"),
         enqueued_at_ms: stamp.enqueued_at_ms,
         marks: stamp.into(),
     }
@@ -133,7 +133,7 @@ pub fn leave(shard: &Shard, reader: &Reader, files: Files, done: impl FnOnce(Opt
     background::run(move || {
         let moved = copy(&reader, files, listed);
         if let Err(error) = &moved {
-            reader.report_failure(error, "messages cannot be copied: they stay where they are");
+            reader.report_failure(error, "cannot copy messages during compaction; they remain in their current file");
         }
         done(moved.ok());
     });
@@ -213,7 +213,7 @@ fn survivors(reader: &Reader, listed: Vec<Listed>) -> Result<Vec<Survivor>, Stor
         let messages = match bytes {
             Ok(bytes) => reader::messages_of(queue, &chunk, &bytes),
             Err(error @ StorageError::Damaged(_)) => {
-                tracing::error!(?queue, ?chunk, %error, "messages cannot be copied: they are lost");
+                tracing::error!(?queue, ?chunk, %error, "stored messages are corrupt and were lost during compaction");
                 None
             }
             Err(error) => return Err(error),
@@ -276,6 +276,6 @@ fn relocate(
 ) {
     let lost = machine.relocate(&|place| moved.files.contains(place.file), runs, releases, alive);
     if lost > 0 {
-        tracing::error!(?queue, lost, files = ?moved.files, "messages are lost: they could not be read");
+        tracing::error!(?queue, lost, files = ?moved.files, "unreadable messages were lost during compaction");
     }
 }

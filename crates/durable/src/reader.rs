@@ -46,7 +46,7 @@ impl Outage {
         if since.is_none() {
             *since = Some(Instant::now());
             self.is_on.store(true, Ordering::Relaxed);
-            tracing::error!(%group, %error, "messages cannot be read at present: they stay on disk, and whoever wants them waits");
+            tracing::error!(%group, %error, "messages are temporarily unreadable; they remain on disk and their delivery is delayed");
         }
     }
 
@@ -56,7 +56,7 @@ impl Outage {
         {
             self.is_on.store(false, Ordering::Relaxed);
             let seconds = since.elapsed().as_secs();
-            tracing::warn!(%group, seconds, "messages can be read again");
+            tracing::warn!(%group, seconds, "messages are readable again");
         }
     }
 }
@@ -89,7 +89,7 @@ impl Reader {
 
     /// Reports what cannot be read. A file that is gone held nothing that is still wanted.
     fn report(&self, queue: QueueId, chunk: &Chunk, error: &StorageError) {
-        tracing::error!(?queue, ?chunk, %error, "messages cannot be read: they are lost on this node");
+        tracing::error!(?queue, ?chunk, %error, "stored messages are unreadable and are lost on this node");
         if !matches!(error, StorageError::Gone { .. }) {
             self.has_lost.store(true, Ordering::Relaxed);
         }
@@ -216,7 +216,7 @@ impl Reader {
                     tracing::error!(
                         ?queue,
                         sequence = message.sequence,
-                        "a message in a segment is too short: it is lost"
+                        "message in a segment is truncated and is lost on this node"
                     );
                     continue;
                 };
@@ -242,7 +242,7 @@ pub(crate) fn messages_of(queue: QueueId, chunk: &Chunk, bytes: &Bytes) -> Optio
         return Some(vec![MessageRef { buffer: 0, start: 0, len: chunk.length, envelope_bytes, properties_bytes }]);
     }
     let Some(decoded) = entry::decode(bytes) else {
-        tracing::error!(?queue, ?chunk, "a log entry cannot be decoded: its messages are lost");
+        tracing::error!(?queue, ?chunk, "write-ahead log entry is corrupt; its messages are lost on this node");
         return None;
     };
     let (skip, count) = (chunk.skip as usize, chunk.count as usize);
@@ -252,7 +252,12 @@ pub(crate) fn messages_of(queue: QueueId, chunk: &Chunk, bytes: &Bytes) -> Optio
     });
     let messages: Vec<MessageRef> = of_queue.skip(skip).take(count).collect();
     if messages.len() < count {
-        tracing::error!(?queue, ?chunk, found = messages.len(), "a log entry has not what the queue has of it");
+        tracing::error!(
+            ?queue,
+            ?chunk,
+            found = messages.len(),
+            "write-ahead log entry has fewer messages than the queue expects"
+        );
         return None;
     }
     Some(messages)

@@ -118,7 +118,8 @@ pub fn replay_replica(
     if !has_state {
         tracing::error!(
             shard = durable_shard,
-            "the state of a durable shard is lost: its queues are put together from their messages, and those that were settled may come back"
+            "shard snapshot is lost; rebuilding its queues from the stored messages, so acknowledged messages may be \
+             redelivered"
         );
         *shard = salvage(store, group, None)?;
     }
@@ -138,7 +139,7 @@ pub fn replay_replica(
 
 fn find_messages(store: &Store, group: GroupId, shard: &mut Shard, losses: &mut Losses) -> Result<(), StorageError> {
     for queue in shard.queues().map(|(queue, _)| queue).collect::<Vec<_>>() {
-        let machine = shard.queue_mut(queue).expect("just listed");
+        let machine = shard.queue_mut(queue).expect("the key was listed above");
         machine.forget_dead_chunks();
         losses.mark_redelivered(machine);
     }
@@ -176,7 +177,7 @@ fn restore(
         None if compacted == 0 => (0, Vec::new()),
         // The log starts later than what is here: the state in between is lost.
         _ => {
-            let what = format!("the state of durable shard {durable_shard} up to entry {compacted}");
+            let what = format!("the snapshot of shard {durable_shard} up to entry {compacted} is missing");
             let damaged = StorageError::damaged(path.clone(), 0, what);
             if !store.accepts_damage() {
                 return Err(damaged);
@@ -188,7 +189,8 @@ fn restore(
             }
             tracing::error!(
                 error = %damaged,
-                "the state is lost: its queues are put together from their messages, and those that were settled may come back"
+                "shard snapshot is lost; rebuilding its queues from the stored messages, so acknowledged messages \
+                 may be redelivered"
             );
             let shard = salvage(store, shard_group(durable_shard), Some(queues))?;
             return Ok(Restored { applied: compacted, shard, losses: Losses::of_all_numbers() });
@@ -252,7 +254,7 @@ fn apply(
     runs: &mut FxHashMap<u64, u64>,
 ) -> Result<(), StorageError> {
     let Some(decoded) = entry::decode(&stored.payload) else {
-        let what = format!("entry {} of a durable shard is of a format that this version does not know", stored.index);
+        let what = format!("shard entry {} has a format that this release does not support", stored.index);
         return Err(StorageError::damaged("log", u64::from(stored.location.offset), what));
     };
     for op in decoded.ops {
@@ -334,11 +336,13 @@ fn locate(store: &Store, group: GroupId, shard: &mut Shard, losses: &mut Losses)
     for queue in wanted.into_keys() {
         let mut runs = found.remove(&queue).unwrap_or_default();
         runs.sort_unstable_by_key(|run| run.first);
-        let machine = shard.queue_mut(QueueId(queue.0)).expect("found above");
+        let machine = shard.queue_mut(QueueId(queue.0)).expect("the entry was found above");
         let lost = machine.relocate(&gone, &runs, &mut Vec::new(), &mut FxHashMap::default());
         if lost > 0 {
             if !store.accepts_damage() {
-                let lost = format!("{lost} messages of queue {queue}: they are neither in the log nor in a segment");
+                let lost = format!(
+                    "{lost} messages of queue {queue} are missing from both the write-ahead log and the segments"
+                );
                 return Err(StorageError::damaged(store.dir().join("segments"), 0, lost));
             }
             *losses.messages.entry(QueueId(queue.0)).or_default() += lost;

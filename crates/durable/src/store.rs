@@ -228,7 +228,7 @@ fn claim(fs: &dyn FileSystem, dir: &Path) -> Result<(Box<dyn Lock>, Identity), S
         Some(identity) => identity,
         // With a new identity what is there would be another node's.
         None if holds_data(fs, dir)? => {
-            let lost = "the file is missing, and with it the identity of the node whose data is here";
+            let lost = "the node identity file is missing, but the directory contains data";
             return Err(StorageError::damaged(dir.join("identity"), 0, lost));
         }
         None => {
@@ -346,7 +346,7 @@ fn sync_parent(fs: &dyn FileSystem, dir: &Path) {
     if let Some(parent) = dir.parent()
         && let Err(error) = fs.sync_dir(parent)
     {
-        tracing::debug!(dir = %parent.display(), %error, "the directory of the data directory cannot be synced");
+        tracing::debug!(dir = %parent.display(), %error, "cannot sync the parent of the data directory");
     }
 }
 

@@ -98,7 +98,7 @@ impl Archive {
                 archive.begin_anew()?;
             }
             Err(error) => {
-                tracing::warn!(%error, directory = %directory.display(), "the history of rates cannot be read: it begins anew");
+                tracing::warn!(%error, directory = %directory.display(), "cannot read the metrics history; starting a new one");
                 archive.begin_anew()?;
             }
         }
@@ -187,7 +187,7 @@ impl Archive {
         let begun = Instant::now();
         store.flush()?;
         if begun.elapsed() > Duration::from_secs(5) {
-            tracing::debug!(elapsed = ?begun.elapsed(), "the disk takes long to write the history of rates");
+            tracing::debug!(elapsed = ?begun.elapsed(), "writing the metrics history is slow");
         }
         Ok(())
     }

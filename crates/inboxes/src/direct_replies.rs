@@ -138,7 +138,11 @@ impl DirectReplies {
         if connection.reserve_reply(message) {
             connection.mailbox.send(Event::DirectReply { channel, key, message: message.clone() });
         } else {
-            tracing::debug!(connection = connection.id.0, channel, "reply dropped: the requester does not read");
+            tracing::debug!(
+                connection = connection.id.0,
+                channel,
+                "dropped a direct reply: the requester is not reading from its connection"
+            );
         }
     }
 }

@@ -114,7 +114,7 @@ pub enum ExchangeStateSync {
 
 /// Why bytes are no note: somebody speaks another version, or means ill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a note of another node cannot be read")]
+#[error("cannot decode a message from another node")]
 pub struct Unreadable;
 
 type Read<T> = Option<T>;

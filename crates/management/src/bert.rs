@@ -50,7 +50,7 @@ fn length(length: usize, out: &mut Vec<u8>) {
 
 fn atom(name: &str, out: &mut Vec<u8>) {
     out.push(ATOM);
-    out.extend(u16::try_from(name.len()).expect("a short name").to_be_bytes());
+    out.extend(u16::try_from(name.len()).expect("the atom name is short").to_be_bytes());
     out.extend(name.as_bytes());
 }
 

@@ -255,7 +255,7 @@ pub(crate) fn boolean(fields: &Map<String, Value>, name: &str, default: bool) ->
 /// # Errors
 /// Anything else.
 pub(crate) fn integer(fields: &Map<String, Value>, name: &str) -> Result<Option<i64>, Failure> {
-    let wrong = |value: &Value| Failure::bad_request(format!("{name}: expected a whole number, got {value}"));
+    let wrong = |value: &Value| Failure::bad_request(format!("{name}: expected an integer, got {value}"));
     match fields.get(name) {
         None => Ok(None),
         Some(value @ Value::String(text)) => text.parse().map(Some).map_err(|_| wrong(value)),
@@ -271,6 +271,6 @@ pub(crate) fn text<'a>(fields: &'a Map<String, Value>, name: &str) -> Result<&'a
     match fields.get(name) {
         None => Ok(""),
         Some(Value::String(text)) => Ok(text),
-        Some(other) => Err(Failure::bad_request(format!("{name}: expected a text, got {other}"))),
+        Some(other) => Err(Failure::bad_request(format!("{name}: expected a string, got {other}"))),
     }
 }

@@ -137,7 +137,10 @@ async fn call(
     };
     if verb.role != Role::Public {
         if is_forged(site, &verb.method, &call.headers) {
-            return Err(Failure::not_authorised("This site may not ask").into());
+            return Err(Failure::not_authorised(
+                "Cross-site request refused: the origin is not listed in management.cors.allow_origins",
+            )
+            .into());
         }
         let user = match login::credentials(&call.headers)? {
             Credentials::None => return Err(Refused::NoCredentials),

@@ -105,7 +105,7 @@ async fn look(site: &Site, admin: &mut Admin, is_thorough: bool) {
             if !lengths.contains_key(vhost) {
                 lengths.insert(vhost.to_owned(), [0; 3]);
             }
-            let of_vhost = lengths.get_mut(vhost).expect("put there above");
+            let of_vhost = lengths.get_mut(vhost).expect("the entry was inserted above");
             of_vhost.iter_mut().zip(queue.lengths).for_each(|(sum, number)| *sum += number);
         })
         .await;

@@ -150,7 +150,7 @@ impl Keeper {
         let opened = Archive::open(&data_dir.join(durable::HISTORY), DISK_BYTES)
             .and_then(|archive| archive.read(&samples.0, now_ms()).map(|()| archive));
         let archive = opened.inspect_err(|error| {
-            tracing::warn!(%error, "the history of rates is in memory only, and goes with the node");
+            tracing::warn!(%error, "cannot open the metrics history; keeping it in memory only, so a restart loses it");
         });
         Self { samples, archive: archive.ok() }
     }
@@ -174,7 +174,7 @@ impl Keeper {
         if let Some(archive) = &mut self.archive
             && let Err(error) = archive.write(&self.samples.0)
         {
-            tracing::warn!(%error, "the history of rates cannot be written: it is in memory only from now on");
+            tracing::warn!(%error, "cannot write the metrics history; keeping it in memory only, so a restart loses it");
             self.archive = None;
         }
     }

@@ -129,8 +129,8 @@ async fn let_in(HttpListener { socket: listener, tls }: HttpListener, router: Ro
             let Some(tls) = tls else { return serve_one(socket, service).await };
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
                 Ok(Ok(socket)) => serve_one(socket, service).await,
-                Ok(Err(error)) => tracing::warn!(peer = %client, "no TLS with an HTTP client: {error}"),
-                Err(_) => tracing::warn!(peer = %client, "TLS handshake of an HTTP client not done in time: closed"),
+                Ok(Err(error)) => tracing::warn!(peer = %client, "TLS handshake failed on an HTTP connection: {error}"),
+                Err(_) => tracing::warn!(peer = %client, "TLS handshake timed out; closing the HTTP connection"),
             }
         };
         connections.spawn(async move {

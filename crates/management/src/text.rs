@@ -28,7 +28,7 @@ pub(crate) fn encoded(text: &str) -> String {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'_' | b'-' => out.push(byte.into()),
             b' ' => out.push('+'),
-            _ => write!(out, "%{byte:02X}").expect("a string takes everything"),
+            _ => write!(out, "%{byte:02X}").expect("writing to a string cannot fail"),
         }
     }
     out

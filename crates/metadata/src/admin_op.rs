@@ -228,14 +228,14 @@ impl AdminOp {
             }
             8 => Self::SetParameter { component: input.text()?, name: input.text()?, value: input.text()? },
             9 => Self::ClearParameter { component: input.text()?, name: input.text()? },
-            _ => return Err(OpError::Unknown { what: "kind of change", value: kind }),
+            _ => return Err(OpError::Unknown { what: "change type", value: kind }),
         })
     }
 }
 
 fn algorithm_number(hash: &PasswordHash) -> u8 {
     let at = ALGORITHMS.iter().position(|known| *known == hash.algorithm()).expect("all algorithms have a number");
-    u8::try_from(at + 1).expect("a handful of algorithms")
+    u8::try_from(at + 1).expect("the algorithm count is small")
 }
 
 fn decode_password(number: u8, hash: &str) -> Result<Option<PasswordHash>, OpError> {

@@ -165,7 +165,7 @@ impl ClusterOp {
             NOTHING => Self::Nothing,
             ADD_NODE => Self::AddNode { member: input.u64()?, node: NodeRecord::decode(input)? },
             REMOVE_NODE => Self::RemoveNode { member: input.u64()? },
-            value => return Err(OpError::Unknown { what: "kind of change", value }),
+            value => return Err(OpError::Unknown { what: "change type", value }),
         })
     }
 }

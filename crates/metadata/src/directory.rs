@@ -169,7 +169,7 @@ impl Directory {
         self.change_access(|access| {
             let names: Vec<String> = access.users().map(|user| user.name().to_owned()).collect();
             for name in names {
-                access.delete_user(&name).expect("just listed");
+                access.delete_user(&name).expect("the key was listed above");
             }
         });
         *self.parameters.write() = Parameters::default();
@@ -186,12 +186,16 @@ impl Directory {
         for vhost in self.vhosts() {
             if let Some(record) = vhost.read().all_queues().find(|record| record.id == queue) {
                 let (vhost, queue) = (vhost.name(), &*record.name);
-                tracing::error!(queue, vhost, messages, "messages are lost in damage that was accepted");
+                tracing::error!(queue, vhost, messages, "messages were lost to corruption (--accept-damage)");
                 return;
             }
         }
         // A node of a cluster reads the newest declarations later. `warrenmq salvage` has the number with each message.
-        tracing::error!(number = queue.0, messages, "messages of a queue are lost in damage that was accepted");
+        tracing::error!(
+            queue_id = queue.0,
+            messages,
+            "messages were lost to corruption (--accept-damage); the queue's name is not known yet"
+        );
     }
 
     // ---- virtual hosts ------------------------------------------------------------------------------------------------

@@ -76,13 +76,13 @@ const KINDS: [ExchangeKind; 11] = [
 #[non_exhaustive]
 pub enum OpError {
     /// Written by a later release.
-    #[error("format {0} is newer than the format {ENTRY_FORMAT} that this release reads")]
+    #[error("format {0} was written by a newer release; this release supports up to format {ENTRY_FORMAT}")]
     Newer(u8),
     /// The bytes end within a field, or go on after the last.
-    #[error("a length does not fit")]
+    #[error("invalid length")]
     Length,
     /// A number that stands for nothing.
-    #[error("an unknown {what}: {value}")]
+    #[error("unknown {what}: {value}")]
     Unknown {
         /// Of what.
         what: &'static str,
@@ -93,7 +93,7 @@ pub enum OpError {
     #[error("a name is not UTF-8")]
     Text,
     /// Arguments that are no field table.
-    #[error("the arguments are no field table")]
+    #[error("the arguments are not a valid field table")]
     Table,
     /// Arguments that exceed the nesting limit.
     #[error("{}", LimitError::TooDeep)]
@@ -321,7 +321,7 @@ impl Op {
                 put_name(name, out);
                 let number = KINDS.iter().position(|known| known == kind).expect("all types have a number");
                 let flags = flag(*auto_delete, AUTO_DELETE) | flag(*internal, INTERNAL);
-                out.extend_from_slice(&[u8::try_from(number).expect("a handful of types"), flags]);
+                out.extend_from_slice(&[u8::try_from(number).expect("the type count is small"), flags]);
                 encode_table(arguments, out);
             }
             Self::DeleteExchange { name, if_unused } => {
@@ -444,7 +444,7 @@ fn decode_change(input: &mut Input<'_>) -> Result<Change, OpError> {
         DECLARE_DELAYS => Op::DeclareDelays { id: QueueId(input.u64()?), shard: input.u32()?, exchange: input.name()? },
         cluster_op::DECLARE_EXCHANGE..=cluster_op::REMOVE_NODE => ClusterOp::decode(kind, input)?.into(),
         admin_op::FIRST_KIND.. => AdminOp::decode(kind, input)?.into(),
-        value => return Err(OpError::Unknown { what: "kind of change", value }),
+        value => return Err(OpError::Unknown { what: "change type", value }),
     };
     Ok(Change { vhost, op })
 }

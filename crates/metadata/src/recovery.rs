@@ -25,8 +25,8 @@ pub enum RecoveryError {
     Storage(#[from] StorageError),
     /// The log begins behind what the snapshots contain: one that is needed is damaged or missing.
     #[error(
-        "exchanges, queues and bindings are lost: {what}, and the log begins at its entry {first}, behind entry {contained} \
-         that the next older snapshot ends with; restore the file from a backup of the data directory"
+        "metadata (exchanges, queues and bindings) is lost: {what}, and the log starts at entry {first}, but the \
+         previous snapshot ends at entry {contained}; restore the file from a backup of the data directory"
     )]
     Gap {
         /// What is damaged or missing.
@@ -37,7 +37,7 @@ pub enum RecoveryError {
         contained: Index,
     },
     /// The bytes are whole, but not what this release writes.
-    #[error("{place} of the exchanges, queues and bindings cannot be read: {source}")]
+    #[error("cannot read {place} of the metadata store: {source}")]
     Unreadable {
         /// Which entry, or the snapshot.
         place: String,
@@ -45,7 +45,7 @@ pub enum RecoveryError {
         source: OpError,
     },
     /// A queue with an identity that is taken, or that does not fit its place.
-    #[error("{place} of the exchanges, queues and bindings makes the queue '{name}' with the impossible id {id}")]
+    #[error("{place} of the metadata store declares queue '{name}' with the invalid ID {id}")]
     QueueId {
         /// Which entry, or the snapshot.
         place: String,
@@ -55,7 +55,7 @@ pub enum RecoveryError {
         id: u64,
     },
     /// The node is set to fewer shards than the data directory was made for.
-    #[error("the queue '{name}' lives on durable shard {shard}, but the node is set to {shards} durable shards")]
+    #[error("queue '{name}' is on shard {shard}, but the node is configured with {shards} durable shards")]
     Shards {
         /// The queue.
         name: Box<str>,
@@ -98,11 +98,11 @@ pub fn recover(
     let mut replay = Replay { directory, local_shards, durable_shards, ids: FxHashSet::default(), lost };
     let loaded = match snapshots.load(snapshot::NAME) {
         Err(StorageError::Damaged(damage)) if compacted == Index(0) => {
-            tracing::error!(%damage, "no snapshot is good, but the log goes back to the beginning");
+            tracing::error!(error = %damage, "all metadata snapshots are corrupt; recovering from the complete write-ahead log");
             None
         }
         Err(StorageError::Damaged(damage)) if accept_damage => {
-            tracing::error!(%damage, "no snapshot is good: started with what the log still has");
+            tracing::error!(error = %damage, "all metadata snapshots are corrupt; recovering what the write-ahead log still contains");
             snapshots.set_aside(snapshot::NAME)?;
             None
         }
@@ -124,7 +124,7 @@ pub fn recover(
         if !accept_damage {
             return Err(error);
         }
-        tracing::error!(%error, "started without what is lost");
+        tracing::error!(%error, "part of the metadata is lost; starting without it");
         newest = compacted;
         replay.lost.up_to = compacted;
     }
@@ -155,7 +155,7 @@ pub fn recover(
 fn missing(loaded: Option<&LoadedSnapshot>) -> String {
     let damaged: Vec<String> =
         loaded.iter().flat_map(|loaded| &loaded.damaged).map(|damage| damage.file.display().to_string()).collect();
-    if damaged.is_empty() { "a snapshot is missing".to_owned() } else { format!("{} is damaged", damaged.join(", ")) }
+    if damaged.is_empty() { "a snapshot is missing".to_owned() } else { format!("{} is corrupt", damaged.join(", ")) }
 }
 
 /// The queues of all virtual hosts by shard.
@@ -205,7 +205,7 @@ pub fn record_for(directory: &Directory, orphan: &Orphan) -> Change {
     tracing::error!(
         queue = name,
         vhost,
-        "the record of a queue is lost: it is there again, without its arguments and bindings"
+        "queue definition is lost; recreated the queue without its arguments and bindings"
     );
     let (id, shard, arguments) = (orphan.id, orphan.durable_shard, FieldTable::default());
     let declare = DeclareQueue { id, shard, name: name.into(), auto_delete: false, arguments };
@@ -243,7 +243,7 @@ impl Replay<'_> {
     /// An entry is lost, and this is left of it, unchecked. The record of a queue is good enough to keep its messages if it has the identity that belongs
     /// there.
     fn pass_over(&mut self, index: Index, left: &[u8]) -> Result<(), RecoveryError> {
-        tracing::error!(entry = %index, "what was declared, or changed by an operator, at one moment is lost: look at exchanges, bindings, users and policies");
+        tracing::error!(entry = %index, "a metadata change was lost to corruption; check exchanges, bindings, users and policies");
         self.lost.between.push(index.0);
         let Some((&version, changes)) = left.split_first() else { return Ok(()) };
         let known = check_format(version).is_ok();

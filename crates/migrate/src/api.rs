@@ -186,7 +186,7 @@ impl Api {
             Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
         };
         let answer = tokio::time::timeout(PATIENCE, answer).await;
-        let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {} s", PATIENCE.as_secs())));
+        let answer = answer.unwrap_or_else(|_| Err(format!("timed out after {} s", PATIENCE.as_secs())));
         let (status, body) = answer.map_err(|reason| ApiError::Unreachable(format!("{}: {reason}", self.base)))?;
         let value = serde_json::from_slice(&body).unwrap_or(Value::Null);
         if status.is_success() {

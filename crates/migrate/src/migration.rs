@@ -56,10 +56,13 @@ pub(crate) async fn run(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<Ve
     let warren = Side::reach("WarrenMQ", &args.to, args.to_api.as_deref(), tls).await?;
     if !warren.facts.is_warren {
         let (product, address) = (&warren.facts.product, warren.api.address());
-        bail!("{product} answers at {address}, where a WarrenMQ should. Name the WarrenMQ with --to and --to-api");
+        bail!("expected WarrenMQ at {address}, but found {product}. Specify the WarrenMQ node with --to and --to-api");
     }
     if rabbit.api.address() == warren.api.address() {
-        bail!("both URIs lead to the same broker, {}. Name the WarrenMQ with --to and --to-api", warren.api.address());
+        bail!(
+            "both URIs refer to the same broker, {}. Specify the WarrenMQ node with --to and --to-api",
+            warren.api.address()
+        );
     }
     let sides = if args.back { [warren, rabbit] } else { [rabbit, warren] };
     let [old, new] = &sides;
@@ -71,7 +74,7 @@ pub(crate) async fn run(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<Ve
     let plan = Plan { sides: &sides, definitions: &definitions, missing: &missing, queues: &queues, clients: &clients };
     println!("{}", plan.text());
     if args.dry_run {
-        println!("Nothing was changed: this was a dry run.");
+        println!("This was a dry run. Nothing was changed.");
         return Ok(Verdict::Done);
     }
     let settles_at = Instant::now() + GRACE.saturating_sub(old.facts.uptime);
@@ -94,12 +97,12 @@ pub(crate) async fn run(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<Ve
 }
 
 fn denied(side: &Side) -> String {
-    format!("{}: its definitions cannot be read, which an administrator may", side.name)
+    format!("{}: cannot export the definitions; the user needs the administrator tag", side.name)
 }
 
 /// What is said of a broker that does not answer.
 fn tried_again(error: &anyhow::Error) -> String {
-    format!("it is tried again: {error:#}")
+    format!("retrying: {error:#}")
 }
 
 /// Returns when somebody wants the process to end.
@@ -127,10 +130,10 @@ impl Migration<'_> {
         let Some(vhost) = vhosts.first() else { return Ok(()) };
         let connected = Inspector::connect(&self.network, &warren.quiet_uris(vhost), CONNECTION_NAME).await;
         let mut lock = connected.with_context(|| {
-            format!("{}: no login over AMQP. --to names it as amqp://USER:PASSWORD@HOST:PORT", warren.name)
+            format!("{}: AMQP login failed. Specify the broker with --to amqp://USER:PASSWORD@HOST:PORT", warren.name)
         })?;
         if !lock.lock(LOCK).await? {
-            bail!("another migration runs at this broker. Stop it first: the process `warrenmq migrate`");
+            bail!("another migration to this broker is running. Stop that `warrenmq migrate` process first");
         }
         self.lock = Some(lock);
         Ok(())
@@ -192,7 +195,7 @@ impl Migration<'_> {
         eprintln!("Copying {} definitions", count(to_bring.iter().count() as u64));
         self.refused = to_bring.bring_to(&self.sides[1].api).await?;
         for Refusal { what, why } in &self.refused {
-            eprintln!("Does not come over: {what}: {why}");
+            eprintln!("Cannot migrate {what}: {why}");
         }
         if is_first {
             let value = json!({"name": COPIED, "value": {"from": self.sides[0].facts.cluster_name}});
@@ -351,7 +354,8 @@ impl Migration<'_> {
         }
         if let Some(error) = trouble {
             eprintln!(
-                "A broker did not answer at the end, so the last messages may come again, with the header x-redelivered: {error:#}"
+                "A broker did not respond during shutdown, so the last messages may be duplicated, with the \
+                 x-redelivered header: {error:#}"
             );
         }
         let [old, new] = &self.sides;
@@ -367,9 +371,7 @@ impl Migration<'_> {
             Report { names, vhosts: self.vhosts.values().collect(), refused: &self.refused, missing: &missing };
         println!("{}", report.text());
         if is_stopped {
-            println!(
-                "Stopped. Nothing is lost: the same command goes on from here, and with --back everything goes back."
-            );
+            println!("Stopped. No messages were lost. Run the same command to resume, or add --back to roll back.");
             return Ok(Verdict::Incomplete);
         }
         let is_complete = report.left() == 0 && self.refused.is_empty();
@@ -385,7 +387,10 @@ impl Migration<'_> {
         for side in &self.sides {
             match side.delete_user().await {
                 Err(error) if !error.is_not_found() => {
-                    eprintln!("{}: the user warrenmq-migrate is still there, delete it: {error}", side.name);
+                    eprintln!(
+                        "{}: cannot delete the temporary user warrenmq-migrate; delete it manually: {error}",
+                        side.name
+                    );
                 }
                 _ => {}
             }

@@ -4,32 +4,35 @@ use clap::Args;
 
 /// `warrenmq migrate`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-The command can be stopped and started again at any time. It ends when the old broker's queues are empty and its clients have left, with a table of all queues.
-Exit codes: 0 all is here; 1 it cannot go on; 3 it was stopped, or something did not come over.")]
+#[command(
+    after_help = "You can interrupt and restart the command at any time. It finishes when the old broker's queues are empty and \
+     its clients have disconnected, and then prints a table of all queues.\n\nExit codes: 0 everything was migrated; \
+     1 the migration failed; 3 it was interrupted, or something was not migrated."
+)]
 pub struct MigrateArgs {
-    /// The RabbitMQ, as amqp://USER:PASSWORD@HOST:PORT (amqps: with TLS); the user must be an administrator
+    /// RabbitMQ URI: amqp://USER:PASSWORD@HOST:PORT, or amqps:// for TLS; the user must be an administrator
     #[arg(value_name = "URI")]
     pub(crate) old: String,
-    /// Its management API [default: http://HOST:15672, with the same user]
+    /// RabbitMQ's management API [default: http://HOST:15672, with the same user]
     #[arg(long, value_name = "URL")]
     pub(crate) api: Option<String>,
-    /// The WarrenMQ
+    /// WarrenMQ URI
     #[arg(long, value_name = "URI", default_value = "amqp://localhost")]
     pub(crate) to: String,
-    /// Its management API [default: http://HOST:15672, with the same user]
+    /// WarrenMQ's management API [default: http://HOST:15672, with the same user]
     #[arg(long, value_name = "URL")]
     pub(crate) to_api: Option<String>,
-    /// Say what will come over, what will not, and how long it takes; change nothing
+    /// Print the migration plan and its estimated duration without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Go back: everything moves from the WarrenMQ to the RabbitMQ
+    /// Roll back: migrate everything from WarrenMQ to RabbitMQ
     #[arg(long)]
     pub(crate) back: bool,
-    /// Do not wait for clients to leave: take their queues' messages, too, and end when all are here
+    /// Do not wait for clients to disconnect: also drain queues that have consumers, and exit when all messages are
+    /// moved
     #[arg(long)]
     pub(crate) finish: bool,
-    /// Only this virtual host; may be given more than once
+    /// Migrate only this virtual host; can be repeated
     #[arg(short = 'p', long = "vhost", value_name = "NAME")]
     pub(crate) vhosts: Vec<String>,
 }

@@ -65,9 +65,9 @@ impl Listed {
     /// Why the messages of a queue stay, if they do.
     pub(crate) fn stays(&self) -> Option<&'static str> {
         if self.is_exclusive {
-            Some("it belongs to one connection")
+            Some("exclusive queues belong to one connection")
         } else if self.is_auto_delete {
-            Some("it is deleted with its last consumer, who declares it again")
+            Some("auto-delete queues are deleted with their last consumer, and clients redeclare them")
         } else {
             None
         }
@@ -109,13 +109,13 @@ impl Plan<'_> {
         let moving: Vec<&Listed> = self.queues.iter().filter(|queue| queue.stays().is_none()).collect();
         let sum = |of: fn(&Listed) -> u64| moving.iter().map(|queue| of(queue)).sum::<u64>();
         let (messages, size) = (sum(|queue| queue.messages), sum(|queue| queue.bytes));
-        let _ = writeln!(out, "\nComes over:");
+        let _ = writeln!(out, "\nTo be migrated:");
         let _ = writeln!(out, "  {}", self.declared());
         let filled = moving.iter().filter(|queue| queue.messages > 0).count();
         let seconds = (messages / RATE).max(size / BYTE_RATE).max(1);
         let _ = writeln!(
             out,
-            "  {} ({}) in {}: about {}, the first queues sooner",
+            "  {} ({}) in {}: about {} in total",
             many(messages, "message"),
             bytes(size),
             many(filled as u64, "queue"),
@@ -123,7 +123,7 @@ impl Plan<'_> {
         );
         let notes = self.notes();
         if !notes.is_empty() {
-            let _ = writeln!(out, "\nDoes not, or differs:");
+            let _ = writeln!(out, "\nNot migrated, or different afterwards:");
             for note in notes {
                 let _ = writeln!(out, "  - {note}");
             }
@@ -132,7 +132,8 @@ impl Plan<'_> {
         if !self.clients.is_empty() {
             let _ = writeln!(
                 out,
-                "\nConnected to {}: {}, from {}. {} with consumers stay with them until they change over.",
+                "\nConnected to {}: {}, from {}. Messages in {} with consumers are not moved until those consumers \
+                 switch.",
                 old.name,
                 many(self.clients.len() as u64, "client"),
                 some(self.clients.iter().map(String::as_str)),
@@ -158,7 +159,7 @@ impl Plan<'_> {
         ];
         let parts: Vec<String> =
             sections.iter().filter_map(|(section, name)| Some(many(*numbers.get(section)?, name))).collect();
-        format!("{}, with passwords and permissions; {} not there yet", parts.join(", "), many(missing, "definition"))
+        format!("{}, with passwords and permissions; {} to be created", parts.join(", "), many(missing, "definition"))
     }
 
     /// What an operator should know, with what to do about it.
@@ -175,12 +176,13 @@ impl Plan<'_> {
             let messages: u64 = queues.iter().map(|queue| queue.messages).sum();
             let names = some(queues.iter().map(|queue| queue.name.as_str()));
             let (queues, messages) = (many(queues.len() as u64, "queue"), many(messages, "message"));
-            notes.push(format!("{queues} with {messages} not emptied ({names}): {why}"));
+            notes.push(format!("{queues} with {messages} will not be drained ({names}): {why}"));
         }
         let streams: Vec<&Listed> = self.queues.iter().filter(|queue| queue.kind == STREAM).collect();
         if !streams.is_empty() {
             notes.push(format!(
-                "{} copied and not emptied ({}): the old broker keeps the messages, too. Readers change over before publishers",
+                "{} will be copied, not drained ({}): the old broker keeps the messages too. Switch consumers before \
+                 publishers",
                 many(streams.len() as u64, "stream"),
                 some(streams.iter().map(|stream| stream.name.as_str()))
             ));
@@ -191,13 +193,15 @@ impl Plan<'_> {
         let delayed = some(delayed);
         if !delayed.is_empty() {
             notes.push(format!(
-                "Messages that exchanges hold back ({delayed}) are seen by nobody before they are due: keep the old broker running until then, and run this again"
+                "Delayed messages in exchanges ({delayed}) cannot be moved before they are due. Keep the old broker \
+                 running until then, and run this command again"
             ));
         }
         let size: u64 = self.queues.iter().filter(|queue| queue.stays().is_none()).map(|queue| queue.bytes).sum();
         if let Some(free) = new.disk_free.filter(|&free| free < size) {
             notes.push(format!(
-                "The disk is too small: {} are free where {} are to come. Make room first: publishers are blocked when it is full",
+                "Not enough disk space: {} is free, and {} is needed. Free up space first, because a full disk \
+                 blocks publishers",
                 bytes(free),
                 bytes(size)
             ));
@@ -213,16 +217,14 @@ impl Plan<'_> {
             .collect();
         if !mirrored.is_empty() && new.is_warren {
             notes.push(format!(
-                "Policies that mirror queues ({}) have no effect: in a cluster all durable queues are on all nodes",
+                "Queue mirroring policies ({}) have no effect: all durable queues are replicated to all cluster nodes",
                 some(mirrored)
             ));
         }
         for (protocol, name) in PLUGINS {
             let speaks = |facts: &Facts| facts.protocols.iter().any(|it| it.trim_end_matches("/ssl") == protocol);
             if speaks(old) && !speaks(new) {
-                notes.push(format!(
-                    "Clients that speak {name} cannot change over: the new broker does not listen for it"
-                ));
+                notes.push(format!("Clients that use {name} cannot switch: the new broker has no listener for it"));
             }
         }
         let of_component = |component: &'static str| {
@@ -231,7 +233,8 @@ impl Plan<'_> {
         let shovels = of_component("shovel");
         if shovels > 0 {
             notes.push(format!(
-                "{} to change over with the last client: two at once would bring messages twice",
+                "{} will be moved after the last client has switched, because running on both brokers would \
+                 duplicate messages",
                 many(shovels, "dynamic shovel")
             ));
         }
@@ -250,7 +253,8 @@ fn exchange_types(definitions: &Definitions, new: &Facts) -> Vec<String> {
     }
     let note = |(kind, names): (&str, Vec<&str>)| {
         format!(
-            "Exchanges of the type {kind} do not come ({}): the new broker does not have it. Declare them there with another type",
+            "Exchanges of type {kind} will not be migrated ({}): the new broker does not support the type. Declare \
+             them there with another type",
             some(names)
         )
     };

@@ -86,12 +86,12 @@ fn line(standing: &Standing, rate: u64) -> String {
     let mut parts = vec![format!("{} moved", count(*moved))];
     if *left > 0 {
         let rest = left.checked_div(rate).map(|seconds| format!(", about {}", duration(seconds.max(1))));
-        parts.push(format!("{} to go at {}/s{}", count(*left), count(rate), rest.unwrap_or_default()));
+        parts.push(format!("{} remaining at {}/s{}", count(*left), count(rate), rest.unwrap_or_default()));
     }
-    parts.push(format!("{} of {} queues are empty there", count(*empty), count(*queues)));
+    parts.push(format!("{} of {} queues drained", count(*empty), count(*queues)));
     if *clients > 0 {
         parts.push(format!(
-            "waits for {} to change over, consuming from {}",
+            "waiting for {} to switch, consuming from {}",
             many(*clients, "client"),
             many(*consumed, "queue")
         ));
@@ -114,17 +114,13 @@ mod tests {
         }
         let rate = progress.rate(start + Duration::from_secs(19));
         assert!((900..=1100).contains(&rate), "{rate}");
-        assert_eq!(
-            line(&standing, 1000),
-            "10,000 moved; 9,000 to go at 1,000/s, about 9 s; 0 of 2 queues are empty there"
-        );
+        assert_eq!(line(&standing, 1000), "10,000 moved; 9,000 remaining at 1,000/s, about 9 s; 0 of 2 queues drained");
     }
 
     #[test]
     fn what_it_waits_for_is_said() {
         let standing = Standing { moved: 5, empty: 2, queues: 2, consumed: 1, clients: 3, ..Standing::default() };
-        let expected =
-            "5 moved; 2 of 2 queues are empty there; waits for 3 clients to change over, consuming from 1 queue";
+        let expected = "5 moved; 2 of 2 queues drained; waiting for 3 clients to switch, consuming from 1 queue";
         assert_eq!(line(&standing, 0), expected);
     }
 }

@@ -32,7 +32,7 @@ fn row(vhost: &str, name: &str, queue: &Queue) -> Row {
     let [old, new] = queue.counts;
     let mut note = queue.trouble.clone().unwrap_or_default();
     if queue.has_old_consumers() {
-        note = "clients are there".to_owned();
+        note = "has consumers".to_owned();
     }
     let columns = [
         queue.kind.clone(),
@@ -90,16 +90,17 @@ impl Report<'_> {
         if again > 0 {
             let _ = writeln!(
                 out,
-                "{} had been delivered before, says {old}: they have the header x-redelivered, and some may be there twice.",
+                "{} had already been delivered by {old}. They have the x-redelivered header, and some may be \
+                 duplicates.",
                 many(again, "message")
             );
         }
         for Refusal { what, why } in self.refused {
-            let _ = writeln!(out, "Did not come over: {what}: {why}");
+            let _ = writeln!(out, "Not migrated: {what}: {why}");
         }
         let is_told = |what: &String| self.refused.iter().any(|refusal| refusal.what == *what);
         for what in self.missing.iter().map(|(key, item)| label(key.section(), item)).filter(|what| !is_told(what)) {
-            let _ = writeln!(out, "Not in {new}: {what}");
+            let _ = writeln!(out, "Missing from {new}: {what}");
         }
         out
     }

@@ -28,7 +28,7 @@ pub(crate) struct Sockets(pub(crate) TlsLoader);
 
 impl Network for Sockets {
     fn connect<'a>(&'a self, uri: &'a Uri, _: &'a str) -> Connecting<'a> {
-        Box::pin(async move { Err(Error::Impossible(format!("{uri} names no host"))) })
+        Box::pin(async move { Err(Error::Impossible(format!("{uri} has no host"))) })
     }
 
     fn tls(&self, options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
@@ -87,7 +87,7 @@ impl Side {
         let uri =
             Uri::parse(&text, "/").map_err(|_| anyhow::anyhow!("{name}: expected amqp://USER:PASSWORD@HOST:PORT"))?;
         if uri.remote.is_none() {
-            bail!("{name}: {uri} names no host");
+            bail!("{name}: {uri} has no host");
         }
         let address = match api {
             Some(text) => Address::parse(text).map_err(anyhow::Error::msg)?,
@@ -137,7 +137,7 @@ impl Side {
         };
         let user = json!({"password": password, "tags": "administrator,impersonator"});
         let made = self.api.put(&format!("users/{OWN_USER}"), &user).await;
-        made.with_context(|| format!("{}: cannot make the user {OWN_USER}", self.name))?;
+        made.with_context(|| format!("{}: cannot create the user {OWN_USER}", self.name))?;
         self.let_in(vhosts).await?;
         let own = self.api.by(OWN_USER, &password);
         match own.get("whoami").await {
@@ -158,7 +158,7 @@ impl Side {
         for vhost in vhosts {
             let path = format!("permissions/{}/{OWN_USER}", part(vhost));
             let given = self.api.put(&path, &all).await;
-            given.with_context(|| format!("{}: no access to vhost {vhost}", self.name))?;
+            given.with_context(|| format!("{}: cannot grant access to vhost {vhost}", self.name))?;
         }
         Ok(())
     }
@@ -207,7 +207,8 @@ impl Side {
 
 fn random_password() -> anyhow::Result<String> {
     let mut random = [0; PASSWORD_BYTES];
-    getrandom::fill(&mut random).map_err(|error| anyhow::anyhow!("no random numbers: {error}"))?;
+    getrandom::fill(&mut random)
+        .map_err(|error| anyhow::anyhow!("cannot get random bytes from the operating system: {error}"))?;
     Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -248,15 +249,17 @@ async fn facts(api: &Api) -> Result<Facts, ApiError> {
 fn cure(error: &ApiError, api: &Api) -> String {
     match error {
         ApiError::Unreachable(_) => format!(
-            "Is {} its management API? Name another with --api or --to-api. On a RabbitMQ `rabbitmq-plugins enable rabbitmq_management` starts it, without a restart",
+            "Check that {} is the broker's management API, or specify it with --api or --to-api. On RabbitMQ, \
+             `rabbitmq-plugins enable rabbitmq_management` enables the API without a restart",
             api.address()
         ),
         ApiError::Refused { status, .. } if status.as_u16() == 401 => {
-            "Name an administrator in the URI: amqp://USER:PASSWORD@HOST. guest is let in from the broker's own machine only. After a migration has begun, the old broker's passwords count at the new one, too"
+            "Specify an administrator in the URI: amqp://USER:PASSWORD@HOST. guest can connect only from localhost. \
+             Once a migration has started, the old broker's passwords also apply to the new broker"
                 .to_owned()
         }
         ApiError::Refused { .. } => {
-            "Is the user an administrator? `rabbitmqctl set_user_tags USER administrator` makes it one".to_owned()
+            "The user needs the administrator tag: `rabbitmqctl set_user_tags USER administrator`".to_owned()
         }
     }
 }

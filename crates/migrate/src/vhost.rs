@@ -159,7 +159,7 @@ impl Vhost {
             .chain(then.into_iter().map(|(name, _)| (name.clone(), false)))
             .collect();
         for (name, is_urgent) in names {
-            let queue = self.queues.get_mut(&name).expect("its name was just taken");
+            let queue = self.queues.get_mut(&name).expect("the queue's name was listed above");
             let [Some(old), Some(new)] = queue.counts else { continue };
             let left = if is_settled { queue.consumed_at.map(|at| at.elapsed()) } else { Some(Duration::ZERO) };
             let wanted = if queue.is_stream() { Some(Way::Over) } else { way(old, new, left, is_last_call) };
@@ -186,7 +186,7 @@ impl Vhost {
                     }
                     busy += messages;
                     let place = self.pair(network, sides, way).await?;
-                    let pair = self.pairs[place].as_mut().expect("just found");
+                    let pair = self.pairs[place].as_mut().expect("the entry was found above");
                     pair.used += 1;
                     match begins_at {
                         Some(offset) => {
@@ -195,7 +195,7 @@ impl Vhost {
                         }
                         None => pair.lanes.open(&name).await,
                     }
-                    let queue = self.queues.get_mut(&name).expect("looked at above");
+                    let queue = self.queues.get_mut(&name).expect("the entry was checked above");
                     queue.lane = Some(Lane { way, pair: place, is_closing: false, moved: 0, again: 0, open: 0 });
                     queue.stream.began();
                 }

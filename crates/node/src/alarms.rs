@@ -216,8 +216,8 @@ impl Alarms {
         let is_on = hangs || others & DISK_HANGS != 0;
         if self.hanging_disk_alarm.swap(is_on, Ordering::AcqRel) != is_on {
             match is_on {
-                true => tracing::warn!(here = hangs, "alarm: a disk does not answer"),
-                false => tracing::info!("alarm cleared: all disks answer"),
+                true => tracing::warn!(local = hangs, "frozen disk alarm set; a disk is not completing its syncs"),
+                false => tracing::info!("frozen disk alarm cleared"),
             }
         }
         hangs

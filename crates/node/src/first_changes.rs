@@ -17,7 +17,7 @@ pub(crate) fn first_changes(
     checked.put_user_hash(name, settings.logins.passwords.hash(password)?, settings.default_user_tags.clone())?;
     let [configure, write, read] = &settings.default_permissions;
     checked.set_permissions(&settings.default_vhost, name, configure, write, read)?;
-    let user = checked.user(name).expect("it was put there");
+    let user = checked.user(name).expect("the entry was inserted above");
     let (mut changes, mut more) = (Vec::new(), Vec::new());
     let mut change = |vhost: &str, op: AdminOp| changes.push(Change { vhost: vhost.into(), op: op.into() });
     change(

@@ -32,13 +32,14 @@ pub(crate) fn prepare(settings: &Settings, wanted: &ClusterSettings, store: &Sto
         formation.is_forming() && has_entries && cluster::stored_members(store.log(), METADATA)?.is_none();
     let is_alone = is_lone_data || formation.is_alone(store.log())?;
     if !is_alone && !formation.is_forming() && !wanted.has_links() {
-        let text = "this node belongs to one, and needs its secret: see cluster.secret_file";
+        let text = "this node is a cluster member and needs the cluster secret; set cluster.secret_file";
         return Err(StartError::Links(text.to_owned()));
     }
     if is_alone && let Some(member) = member_among_peers(wanted, formation.cluster_id())? {
         let text = format!(
-            "the data directory is one of a node that was alone, and {member} is in a cluster already, which has data of its own. Start with an empty one, import \
-             the definitions that `export_definitions` wrote, and move the messages with a client"
+            "this data directory belongs to a standalone node, but {member} is already in a cluster with its own \
+             data. Start this node with an empty data directory, import its definitions (see `export_definitions`), \
+             and move its messages with a client"
         );
         return Err(StartError::Links(text));
     }
@@ -61,7 +62,7 @@ fn convert(settings: &Settings, wanted: &ClusterSettings, store: &Store) -> Resu
     }
     store_replicated(snapshots, &directory, LOCAL_SHARDS, applied)?;
     stored_formation::found_alone(snapshots, &wanted.name, store.node_id())?;
-    tracing::info!("the data has the form of this release from now on: no earlier one can read it");
+    tracing::info!("upgraded the data directory format; older releases can no longer read it");
     // Of no use any more. What cannot be removed now takes some space.
     let old = (0..shards).map(|durable_shard| snapshot::path(store.dir(), durable_shard));
     old.for_each(|path| drop(store.fs().remove(&path)));

@@ -302,7 +302,7 @@ impl ReplicatedMetadata {
             Ok(()) => self.apply_early(&proposed, &made),
             Err(ProposeError::Busy | ProposeError::Transferring) => {}
             Err(error) => {
-                tracing::warn!(%error, "changes are not taken: they are sent again");
+                tracing::warn!(%error, "cannot propose metadata changes; retrying");
                 self.entries.clear();
             }
         }
@@ -324,7 +324,7 @@ impl ReplicatedMetadata {
                 self.tell_leader(Progress::Applied(up_to.0));
             }
             GroupEvent::Leading { term, lease } => {
-                tracing::info!(%term, "this node leads the metadata");
+                tracing::info!(%term, "this node is now the metadata leader");
                 self.cluster.lead_metadata(lease);
                 (self.leads, self.leader, self.leads_since) = (true, None, Instant::now());
                 self.withdraw_conclusions();
@@ -334,7 +334,9 @@ impl ReplicatedMetadata {
                 if self.shards.directory().is_new() && !self.settings.begins_empty {
                     match first_changes(&self.settings, self.shards.directory()) {
                         Ok(changes) => changes.iter().for_each(|change| self.keep(change, None)),
-                        Err(error) => tracing::error!(%error, "the first user cannot be made as configured"),
+                        Err(error) => {
+                            tracing::error!(%error, "cannot create the default user; check default_user, default_pass and default_permissions")
+                        }
                     }
                 }
                 if self.state.nodes.is_empty() {
@@ -376,7 +378,7 @@ impl ReplicatedMetadata {
             // Questions that waited for it are answered in this turn.
             GroupEvent::Lease => {}
             GroupEvent::Failed(fault) => {
-                tracing::debug!(%fault, "the metadata has stopped on this node");
+                tracing::debug!(%fault, "metadata store stopped on this node");
                 self.leads = false;
                 self.shards.failure().give_up(&fault);
             }
@@ -387,11 +389,11 @@ impl ReplicatedMetadata {
     fn apply_entry(&mut self, index: Index, payload: &[u8]) {
         let items = match Items::new(payload) {
             Ok(items) => items,
-            Err(error) => panic!("entry {index} of the metadata cannot be read: {error}"),
+            Err(error) => panic!("cannot decode metadata entry {index}: {error}"),
         };
         for (place, item) in (0..).zip(items) {
             let (run, number, change) =
-                item.unwrap_or_else(|error| panic!("entry {index} of the metadata cannot be read: {error}"));
+                item.unwrap_or_else(|error| panic!("cannot decode metadata entry {index}: {error}"));
             self.declared_queues.applied(&change.vhost, &change.op);
             let last = self.state.runs.entry(run).or_default();
             if !(number == *last + 1 || self.has_gaps && number > *last) {

@@ -127,8 +127,8 @@ impl Node {
     pub async fn dismissed(&self) -> String {
         let (this, other) = (&self.settings.node_name, self.cluster.dismissed().await);
         format!(
-            "Node {this} thinks it's clustered with node {other}, but {other} disagrees: it was taken out of the cluster. Start it with an \
-             empty data directory to have it join as a new node"
+            "Node {this} thinks it's clustered with node {other}, but {other} disagrees: this node was removed from \
+             the cluster. Start it with an empty data directory to rejoin as a new node"
         )
     }
 
@@ -180,7 +180,7 @@ impl Node {
         self.shards.flush().await;
         let node = Arc::clone(self);
         if tokio::task::spawn_blocking(move || node.store.close()).await.is_err() {
-            tracing::error!("the log could not be closed in order");
+            tracing::error!("cannot close the write-ahead log cleanly");
         }
     }
 
@@ -203,8 +203,8 @@ impl Node {
     pub async fn has_failed(&self) -> String {
         let why = self.shards.failure().wait().await;
         match self.cluster.others().is_empty() {
-            false => format!("this node cannot do its part in its cluster: {why}"),
-            true => format!("this node cannot go on: {why}"),
+            false => format!("this cluster node has failed: {why}"),
+            true => format!("this node has failed: {why}"),
         }
     }
 
@@ -245,6 +245,6 @@ impl Node {
 
 /// The error for a change that was not answered within [`ANSWER_PATIENCE`].
 pub fn no_answer() -> Exception {
-    let text = format!("no answer within {ANSWER_PATIENCE:?}; the change may still be made");
+    let text = format!("timed out after {ANSWER_PATIENCE:?}; the change may still take effect");
     Exception::new(ReplyCode::ResourceError, text, MethodId::NONE)
 }

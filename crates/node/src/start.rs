@@ -159,8 +159,8 @@ impl Node {
         if accept_damage {
             let members = cluster::stored_members(self.store.log(), durable::METADATA)?;
             if members.map_or(cluster.founders().len(), |members| members.members().len()) > 1 {
-                let text =
-                    "damage is not accepted where other nodes have what is lost: start it with an empty data directory";
+                let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the lost data; \
+                     start this node with an empty data directory";
                 return Err(StartError::Links(text.to_owned()));
             }
         }
@@ -218,9 +218,11 @@ impl Node {
         cluster.join(groups).await.map_err(|error| StartError::from(error).of_replica())?;
         while let Err(error) = self.wait_for_metadata().await {
             match cluster.slow_disks() {
-                slow if slow.is_empty() => tracing::warn!(%error, "still waiting for a majority of the nodes"),
+                slow if slow.is_empty() => {
+                    tracing::warn!(%error, "still waiting for a majority of the cluster's nodes")
+                }
                 slow => {
-                    tracing::warn!(%error, nodes = slow.join(", "), "still waiting for disks that take long to write")
+                    tracing::warn!(%error, nodes = slow.join(", "), "still waiting for nodes with slow disks")
                 }
             }
         }

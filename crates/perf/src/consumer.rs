@@ -324,7 +324,7 @@ impl Role for Consumer {
                         Incoming::Other(method) => self.method(&method).map(|()| None),
                         Incoming::Heartbeat => Ok(None),
                         Incoming::Ack { .. } | Incoming::Nack { .. } | Incoming::Return => {
-                            Err(Error::Protocol("a confirm or a return to a consumer".to_owned()))
+                            Err(Error::Protocol("unexpected confirm or return on a consumer channel".to_owned()))
                         }
                     },
                     Err(error) => Err(error),

@@ -37,7 +37,7 @@ impl Content {
     #[inline]
     pub(crate) fn begin(&mut self) -> Result<(), Error> {
         if self.state != State::Idle {
-            return Err(out_of_place("a message within a message"));
+            return Err(out_of_place("delivery inside another message"));
         }
         self.state = State::Header;
         self.stamp_bytes = 0;
@@ -54,16 +54,16 @@ impl Content {
                 self.state = State::Body(size);
                 Ok(if size == 0 { Some(self.complete()) } else { None })
             }
-            _ => Err(out_of_place("a content header")),
+            _ => Err(out_of_place("content header")),
         }
     }
 
     /// A piece of the body came. `Some` if it was the last.
     #[inline]
     pub(crate) fn body(&mut self, piece: &[u8]) -> Result<Option<Complete>, Error> {
-        let State::Body(due) = self.state else { return Err(out_of_place("a body")) };
+        let State::Body(due) = self.state else { return Err(out_of_place("content body")) };
         let Some(left) = due.checked_sub(piece.len() as u64) else {
-            return Err(out_of_place("more of a body than was announced"));
+            return Err(out_of_place("body data beyond the announced size"));
         };
         if self.stamp_bytes < STAMP_BYTES {
             let taken = piece.len().min(STAMP_BYTES - self.stamp_bytes);
@@ -84,7 +84,7 @@ impl Content {
 
 #[cold]
 fn out_of_place(what: &str) -> Error {
-    Error::Protocol(format!("{what} came where it has no place"))
+    Error::Protocol(format!("unexpected {what}"))
 }
 
 #[cfg(test)]

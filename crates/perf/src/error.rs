@@ -27,7 +27,7 @@ pub enum Error {
     #[error("protocol error: {0}")]
     Protocol(String),
     /// The broker did not answer in time.
-    #[error("no answer within {0} s")]
+    #[error("timed out after {0} s")]
     Timeout(u64),
     /// The broker cancelled a consumer: its queue is gone.
     #[error("the broker cancelled a consumer")]

@@ -18,8 +18,8 @@ const FIGURES: [(&str, &str); 23] = [
     ("/received", "received"),
     ("/receive_rate", "received per second"),
     ("/lost", "lost"),
-    ("/duplicated", "delivered again"),
-    ("/duplicated_unflagged", "delivered again without saying so"),
+    ("/duplicated", "duplicated"),
+    ("/duplicated_unflagged", "duplicated without the redelivered flag"),
     ("/out_of_order", "out of order"),
     ("/calls", "calls"),
     ("/rate", "per second"),
@@ -28,15 +28,15 @@ const FIGURES: [(&str, &str); 23] = [
     ("/delete/rate", "deletes per second"),
     ("/connections", "connections"),
     ("/rss_bytes_per_connection", "memory per connection, bytes"),
-    ("/server/cpu_s", "broker: seconds of CPU"),
+    ("/server/cpu_s", "broker: CPU seconds"),
     ("/server/messages_per_cpu_s", "broker: messages per CPU second"),
-    ("/server/rss_peak_bytes", "broker: memory at most, bytes"),
+    ("/server/rss_peak_bytes", "broker: peak memory, bytes"),
     ("/server/written_bytes", "broker: written to disk, bytes"),
-    ("/server/written_per_payload_byte", "broker: written per byte of payload"),
+    ("/server/written_per_payload_byte", "broker: bytes written per payload byte"),
 ];
 /// Tables of times in a result.
 const TIMES_OF: [(&str, &str); 6] = [
-    ("/latency_us", "publish to delivery, or request to answer"),
+    ("/latency_us", "publish to delivery, or request to response"),
     ("/confirm_us", "publish to confirm"),
     ("/open_us", "opening a connection"),
     ("/cycle_us", "opening and closing"),
@@ -62,7 +62,7 @@ svg { width: 100%; font-size: 11px } svg text { fill: currentColor }
 /// The page.
 pub(crate) fn page(result: &Value) -> String {
     let mut page = HEAD.to_owned();
-    let label = result["label"].as_str().filter(|label| !label.is_empty()).unwrap_or("A run");
+    let label = result["label"].as_str().filter(|label| !label.is_empty()).unwrap_or("Load test");
     let (label, mode) = (escaped(label), result["mode"].as_str().unwrap_or_default());
     let _ = writeln!(page, "<title>{label}</title><h1>{label}</h1><p>warrenmq perf {mode}</p>");
     for error in result["errors"].as_array().into_iter().flatten().filter_map(Value::as_str) {
@@ -78,7 +78,7 @@ pub(crate) fn page(result: &Value) -> String {
     write_series(&mut page, &result["series"]);
     write_times(&mut page, result);
     let json = escaped(&serde_json::to_string_pretty(result).unwrap_or_default());
-    let _ = writeln!(page, "<details><summary>Everything, as JSON</summary><pre>{json}</pre></details>");
+    let _ = writeln!(page, "<details><summary>Full result as JSON</summary><pre>{json}</pre></details>");
     page
 }
 
@@ -111,8 +111,8 @@ fn write_series(page: &mut String, series: &Value) {
         " µs",
         &[("50 %", "confirm_p50_us"), ("95 %", "confirm_p95_us"), ("99 %", "confirm_p99_us")],
     );
-    write("The broker's processors in use", "", &[("processors", "cpu")]);
-    write("The broker's memory", "B", &[("resident", "rss_bytes")]);
+    write("Broker CPU cores in use", "", &[("processors", "cpu")]);
+    write("Broker memory", "B", &[("resident", "rss_bytes")]);
 }
 
 /// How times are distributed.

@@ -68,7 +68,8 @@ impl Link {
                 Err(error) if Instant::now() >= deadline => {
                     let Uri { host, port, .. } = uri;
                     let text = format!(
-                        "cannot connect to port {port} of {host}: {error}. Start a broker there, or name another with --uri"
+                        "cannot connect to port {port} of {host}: {error}. Start a broker there, or specify another \
+                         with --uri"
                     );
                     return Err(std::io::Error::new(error.kind(), text).into());
                 }

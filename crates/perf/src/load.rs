@@ -265,7 +265,7 @@ impl Load {
             Err(error) => {
                 // A panic: nobody knows which counts it took with it, so the run ends.
                 (self.publishers_left, self.consumers_left) = (0, 0);
-                Err(format!("a task: {error}"))
+                Err(format!("task failed: {error}"))
             }
         };
         if let Err(error) = result {

@@ -28,24 +28,25 @@ pub struct PerfArgs {
 /// What is measured.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Mode {
-    /// Publish and consume, check that nothing is lost (what happens without a mode, too)
+    /// Publish and consume, and check that no message is lost (the default mode)
     Load(Box<LoadArgs>),
-    /// Send requests and wait for answers, by direct reply-to
+    /// Measure RPC round trips with direct reply-to
     Rpc(RpcArgs),
-    /// Open a connection and a channel, close them, again and again
+    /// Repeatedly open and close a connection and a channel
     Churn(ChurnArgs),
     /// Declare many queues
     QueueChurn(QueueChurnArgs),
-    /// Open many connections and hold them
+    /// Open many connections and keep them idle
     Idle(IdleArgs),
-    /// Publish to a stream and read it, over the stream protocol
+    /// Publish to and consume from a stream over the stream protocol
     Stream(Box<StreamArgs>),
 }
 
 /// Where the broker is, and how results are printed.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CommonArgs {
-    /// Broker, as amqp://USER:PASSWORD@HOST:PORT/VHOST (amqps: with TLS, whatever the certificate) or HOST:PORT; several, separated by commas, are used in turn
+    /// Broker URI: amqp://USER:PASSWORD@HOST:PORT/VHOST or HOST:PORT. amqps:// uses TLS without certificate
+    /// verification. Comma-separated URIs are used round-robin
     #[arg(
         long = "uri",
         visible_alias = "uris",
@@ -54,31 +55,31 @@ pub(crate) struct CommonArgs {
         default_value = "amqp://127.0.0.1:5672"
     )]
     pub(crate) uris: Vec<Uri>,
-    /// How long to try again while nobody listens, in seconds
+    /// How long to retry connecting, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 0.0, value_parser = seconds)]
     pub(crate) connect_timeout: f64,
-    /// Heartbeat to ask for, in seconds; 0 for none
+    /// Requested heartbeat timeout in seconds; 0 disables heartbeats
     #[arg(long, short = 'b', value_name = "SECONDS", default_value_t = 0)]
     pub(crate) heartbeat: u16,
-    /// Largest frame to ask for, in bytes; 0 for what the broker proposes
+    /// Requested maximum frame size in bytes; 0 accepts the broker's value
     #[arg(long, short = 'M', value_name = "BYTES", default_value_t = 0)]
     pub(crate) framemax: u32,
-    /// Processes of the broker: report their CPU time, memory and written bytes
+    /// Broker process IDs whose CPU time, memory and disk writes are reported
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub(crate) server_pid: Vec<u32>,
     /// Print one line of JSON on standard output instead of a summary
     #[arg(long)]
     pub(crate) json: bool,
-    /// Write the result to this file, too, as a page with charts
+    /// Also write the result to this file as an HTML page with charts
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
-    /// Copied to the JSON
+    /// Label to include in the result
     #[arg(long, short = 'd', visible_alias = "id", value_name = "TEXT", default_value = "")]
     pub(crate) label: String,
-    /// Seconds between lines of progress on standard error; 0 for none
+    /// Seconds between progress lines on standard error; 0 disables them
     #[arg(long, short = 'i', value_name = "SECONDS", default_value_t = 1.0, value_parser = seconds)]
     pub(crate) interval: f64,
-    /// Threads of this tool [default: half of the processors]
+    /// Worker threads of this tool [default: half of the CPU cores]
     #[arg(long, value_name = "N")]
     pub(crate) threads: Option<usize>,
 }
@@ -101,19 +102,19 @@ impl CommonArgs {
 /// How queues are declared.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct QueueArgs {
-    /// Queues survive a restart
+    /// Declare durable queues
     #[arg(long)]
     pub(crate) durable: bool,
-    /// Queues go with their last consumer
+    /// Declare auto-delete queues
     #[arg(long, short = 'a')]
     pub(crate) auto_delete: bool,
-    /// Type of the queues: classic, quorum or stream
+    /// Queue type: classic, quorum or stream
     #[arg(long, value_name = "TYPE")]
     pub(crate) queue_type: Option<String>,
     /// Durable quorum queues: short for --durable --queue-type quorum
     #[arg(long)]
     pub(crate) quorum_queue: bool,
-    /// Arguments of the queues; numbers and true or false are sent as such
+    /// Queue arguments; numbers and booleans are sent with their own types
     #[arg(long, visible_alias = "queue-arg", value_name = "KEY=VALUE", value_delimiter = ',', value_parser = argument)]
     pub(crate) queue_args: Vec<(String, AMQPValue)>,
 }
@@ -143,34 +144,34 @@ pub(crate) struct LoadArgs {
     pub(crate) common: CommonArgs,
     #[command(flatten)]
     pub(crate) queue_args: QueueArgs,
-    /// What clients speak. Queues and exchange are declared in 0-9-1 in any case
+    /// Protocol of publishers and consumers. Queues and exchanges are always declared over AMQP 0-9-1
     #[arg(long, value_name = "PROTOCOL", default_value = "amqp091")]
     pub(crate) protocol: Protocol,
-    /// Publishing connections of each queue; of all together, when each message goes to all
+    /// Publishing connections per queue, or in total if every message is routed to all queues
     #[arg(long, short = 'x', value_name = "N", default_value_t = 1)]
     pub(crate) producers: usize,
-    /// Consuming connections of each queue
+    /// Consuming connections per queue
     #[arg(long, short = 'y', value_name = "N", default_value_t = 1)]
     pub(crate) consumers: usize,
-    /// Channels of each publishing connection, a publisher on each
+    /// Channels per publishing connection, each with one publisher
     #[arg(long, short = 'X', value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) producer_channel_count: u16,
-    /// Channels of each consuming connection, a consumer on each
+    /// Channels per consuming connection, each with one consumer
     #[arg(long, short = 'Y', value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) consumer_channel_count: u16,
     /// Name of the queue [default: perf-RUN, deleted afterwards]
     #[arg(long, short = 'u', value_name = "NAME", conflicts_with = "queue_pattern")]
     pub(crate) queue: Option<String>,
-    /// How many queues
+    /// Number of queues
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) queues: usize,
-    /// Names of the queues; %d or %i stands for the number
+    /// Queue name pattern; %d or %i is replaced by the queue number
     #[arg(long, value_name = "PATTERN")]
     pub(crate) queue_pattern: Option<String>,
     /// Number of the first queue
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) queue_pattern_from: usize,
-    /// Number of the last queue; goes before --queues
+    /// Number of the last queue; overrides --queues
     #[arg(long, value_name = "N")]
     pub(crate) queue_pattern_to: Option<usize>,
     /// Publish to an exchange of this type, to which all queues are bound [default: the default exchange]
@@ -182,37 +183,37 @@ pub(crate) struct LoadArgs {
     /// Name of the exchange [default: perf.TYPE, deleted afterwards]
     #[arg(long, short = 'e', value_name = "NAME")]
     pub(crate) exchange: Option<String>,
-    /// Key of all messages and bindings [default: of each queue its name]
+    /// Routing key of all messages and bindings [default: each queue's name]
     #[arg(long, short = 'k', value_name = "KEY")]
     pub(crate) routing_key: Option<String>,
-    /// Queues and exchange are there already: declare and bind nothing
+    /// Use existing queues and exchanges; do not declare or bind
     #[arg(long, short = 'p')]
     pub(crate) predeclared: bool,
     /// Purge the queues before the run
     #[arg(long)]
     pub(crate) purge: bool,
-    /// Delete the queues after the run, also those that were named
+    /// Delete the queues after the run, including named ones
     #[arg(long)]
     pub(crate) delete: bool,
-    /// Prefetch: unacknowledged deliveries of each consumer; 0 for no limit
+    /// Prefetch count per consumer; 0 for no limit
     #[arg(long, short = 'q', value_name = "N", default_value_t = 0)]
     pub(crate) qos: u16,
-    /// Deliveries need no acknowledgement
+    /// Use automatic acknowledgement
     #[arg(long)]
     pub(crate) autoack: bool,
-    /// Acknowledge every N-th delivery, with all before it
+    /// Acknowledge every N deliveries with one multiple ack
     #[arg(long, short = 'A', value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) multi_ack_every: u32,
-    /// Consumers keep what they get, up to the prefetch, and acknowledge it only at the end
+    /// Hold deliveries unacknowledged, up to the prefetch count, until the end of the run
     #[arg(long, conflicts_with_all = ["autoack", "multi_ack_every"])]
     pub(crate) hold: bool,
-    /// Publisher confirms, with at most N publishes open
+    /// Enable publisher confirms, with at most N unconfirmed messages
     #[arg(long, short = 'c', value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) confirm: Option<u32>,
-    /// Flags of messages: persistent, mandatory
+    /// Message flags: persistent, mandatory
     #[arg(long, short = 'f', value_name = "FLAG", value_delimiter = ',')]
     pub(crate) flag: Vec<Flag>,
-    /// Messages have the priorities from 0 to N - 1, in turn
+    /// Cycle through message priorities 0 to N - 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     pub(crate) priorities: Option<u8>,
     #[command(flatten)]
@@ -224,7 +225,7 @@ pub(crate) struct LoadArgs {
 pub(crate) enum Protocol {
     /// AMQP 0-9-1
     Amqp091,
-    /// AMQP 1.0: confirms are outcomes, and the prefetch is the credit of a link
+    /// AMQP 1.0: outcomes serve as confirms, and link credit as the prefetch count
     Amqp10,
 }
 
@@ -233,7 +234,7 @@ pub(crate) enum Protocol {
 pub(crate) enum Flag {
     /// Delivery mode 2
     Persistent,
-    /// Return what reaches no queue
+    /// Return unroutable messages
     Mandatory,
 }
 
@@ -256,25 +257,26 @@ impl Exchange {
 /// How much is published and consumed, whatever clients speak.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AmountArgs {
-    /// Bytes of a body, at least 16; or FROM-TO for sizes drawn evenly
+    /// Body size in bytes, at least 16, or FROM-TO for uniformly distributed sizes
     #[arg(long, short = 's', value_name = "BYTES", default_value = "16", value_parser = sizes)]
     pub(crate) size: RangeInclusive<usize>,
-    /// Messages per second of each publisher [default: as fast as it goes]
+    /// Messages per second per publisher [default: unlimited]
     #[arg(long, short = 'r', value_name = "RATE", value_parser = rate)]
     pub(crate) rate: Option<f64>,
-    /// Messages of each publisher [default: until --time]
+    /// Messages per publisher [default: publish until --time]
     #[arg(long, short = 'C', value_name = "N")]
     pub(crate) pmessages: Option<u64>,
-    /// Messages after which each consumer stops
+    /// Stop each consumer after this many messages
     #[arg(long, short = 'D', value_name = "N")]
     pub(crate) cmessages: Option<u64>,
-    /// Publish for this long, in seconds [default: 10 when there is no --pmessages]
+    /// Publishing duration in seconds [default: 10 unless --pmessages is set]
     #[arg(long, short = 'z', value_name = "SECONDS", value_parser = seconds)]
     pub(crate) time: Option<f64>,
-    /// Give up on missing messages when nothing came for this long, in seconds
+    /// Count missing messages as lost after this many seconds without a delivery
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0, value_parser = seconds)]
     pub(crate) drain_timeout: f64,
-    /// Number of the run on the messages: consumers count only those; the same for the two halves of a split run
+    /// Run ID stamped on messages; consumers count only matching ones. Use the same ID for separate publisher and
+    /// consumer processes
     #[arg(long, value_name = "N")]
     pub(crate) run_id: Option<u16>,
 }
@@ -309,16 +311,21 @@ impl LoadArgs {
     pub(crate) fn check(&self) -> Result<(), String> {
         let last = self.queue_pattern_to.unwrap_or(self.queue_pattern_from + self.queues.max(1) - 1);
         if self.queues == 0 || last < self.queue_pattern_from {
-            return Err("no queues".to_owned());
+            return Err(
+                "the queue range is empty; check --queues, --queue-pattern-from and --queue-pattern-to".to_owned()
+            );
         }
         let many = last > self.queue_pattern_from;
         if many && self.queue_pattern.as_deref().is_some_and(|p| !p.contains("%d") && !p.contains("%i")) {
-            return Err("--queue-pattern needs %d or %i where the number is to stand".to_owned());
+            return Err("--queue-pattern must contain %d or %i as a placeholder for the queue number".to_owned());
         }
         if self.protocol == Protocol::Amqp10
             && (self.producer_channel_count > 1 || self.consumer_channel_count > 1 || self.priorities.is_some())
         {
-            return Err("--protocol amqp10 has one session for each connection, and no --priorities".to_owned());
+            return Err(
+                "--protocol amqp10 supports only one session per connection, and does not support --priorities"
+                    .to_owned(),
+            );
         }
         // The highest run number gives the longest generated names.
         let exchange = self.exchange().into_iter().flat_map(|it| [it.name, it.kind].into_iter().chain(it.key));
@@ -329,10 +336,10 @@ impl LoadArgs {
         let connections = if reaches_all { Some(self.producers) } else { self.producers.checked_mul(queues) };
         let publishers = connections.and_then(|n| n.checked_mul(usize::from(self.producer_channel_count)));
         if publishers.is_none_or(|n| n > usize::from(u16::MAX)) {
-            return Err("more than 65,535 publishers".to_owned());
+            return Err("at most 65,535 publishers are supported".to_owned());
         }
         if self.qos > 0 && !self.hold && !self.autoack && self.multi_ack_every > u32::from(self.qos) {
-            return Err("--multi-ack-every larger than --qos: no acknowledgement would ever be sent".to_owned());
+            return Err("--multi-ack-every must not exceed --qos, or no acknowledgement would ever be sent".to_owned());
         }
         Ok(())
     }
@@ -343,16 +350,16 @@ impl LoadArgs {
 pub(crate) struct RpcArgs {
     #[command(flatten)]
     pub(crate) common: CommonArgs,
-    /// Clients, each with one request open
+    /// Number of clients, each with one outstanding request
     #[arg(long, short = 'x', visible_alias = "producers", value_name = "N", default_value_t = 1)]
     pub(crate) clients: usize,
-    /// Servers, all on one queue
+    /// Number of servers, all consuming from one queue
     #[arg(long, short = 'y', visible_alias = "consumers", value_name = "N", default_value_t = 1)]
     pub(crate) servers: usize,
-    /// For how long, in seconds
+    /// Duration in seconds
     #[arg(long, short = 'z', value_name = "SECONDS", default_value_t = 10.0, value_parser = seconds)]
     pub(crate) time: f64,
-    /// Bytes of requests and answers, at least 16
+    /// Request and response size in bytes, at least 16
     #[arg(long, short = 's', value_name = "BYTES", default_value = "16", value_parser = sizes)]
     pub(crate) size: RangeInclusive<usize>,
 }
@@ -362,10 +369,10 @@ pub(crate) struct RpcArgs {
 pub(crate) struct ChurnArgs {
     #[command(flatten)]
     pub(crate) common: CommonArgs,
-    /// Clients that do so at the same time
+    /// Number of concurrent clients
     #[arg(long, short = 'x', value_name = "N", default_value_t = 1)]
     pub(crate) clients: usize,
-    /// For how long, in seconds
+    /// Duration in seconds
     #[arg(long, short = 'z', value_name = "SECONDS", default_value_t = 10.0, value_parser = seconds)]
     pub(crate) time: f64,
 }
@@ -377,16 +384,16 @@ pub(crate) struct QueueChurnArgs {
     pub(crate) common: CommonArgs,
     #[command(flatten)]
     pub(crate) queue_args: QueueArgs,
-    /// How many queues
+    /// Number of queues
     #[arg(long, value_name = "N", default_value_t = 1000)]
     pub(crate) queues: usize,
-    /// Connections that declare them
+    /// Number of declaring connections
     #[arg(long, short = 'x', value_name = "N", default_value_t = 1)]
     pub(crate) clients: usize,
-    /// Names of the queues; %d or %i stands for the number
+    /// Queue name pattern; %d or %i is replaced by the queue number
     #[arg(long, value_name = "PATTERN", default_value = "perf-churn-%d")]
     pub(crate) queue_pattern: String,
-    /// Leave the queues there rather than delete them
+    /// Keep the queues instead of deleting them
     #[arg(long, conflicts_with = "only_delete")]
     pub(crate) keep: bool,
     /// Delete the queues without declaring them first
@@ -399,13 +406,13 @@ pub(crate) struct QueueChurnArgs {
 pub(crate) struct IdleArgs {
     #[command(flatten)]
     pub(crate) common: CommonArgs,
-    /// How many connections, a channel each
+    /// Number of connections, each with one channel
     #[arg(long, value_name = "N", default_value_t = 1000)]
     pub(crate) connections: usize,
-    /// How many are opened at the same time
+    /// Number of connections to open concurrently
     #[arg(long, short = 'x', value_name = "N", default_value_t = 20)]
     pub(crate) clients: usize,
-    /// How long they are held, in seconds
+    /// How long to keep the connections open, in seconds
     #[arg(long, short = 'z', value_name = "SECONDS", default_value_t = 5.0, value_parser = seconds)]
     pub(crate) time: f64,
 }
@@ -436,7 +443,7 @@ fn sizes(text: &str) -> Result<RangeInclusive<usize>, String> {
 fn argument(text: &str) -> Result<(String, AMQPValue), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     if key.is_empty() || key.len() > 255 {
-        return Err("a key has 1 to 255 bytes".to_owned());
+        return Err("a key must be 1 to 255 bytes long".to_owned());
     }
     let value = match (value, value.parse::<i64>()) {
         ("true", _) => AMQPValue::Boolean(true),

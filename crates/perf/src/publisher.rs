@@ -193,12 +193,15 @@ impl Publisher {
         let first = self.sent - self.open.len() as u64 + 1;
         let last = if tag == 0 && multiple { self.sent } else { tag };
         if last < first || last > self.sent {
-            return Err(Error::Protocol(format!("a confirm of {tag}, but {first} to {} are open", self.sent)));
+            return Err(Error::Protocol(format!(
+                "unexpected confirm for {tag}: only {first} to {} are outstanding",
+                self.sent
+            )));
         }
         let index = (last - first) as usize;
         let from = if multiple { 0 } else { index };
         if !multiple && self.open[index].settled {
-            return Err(Error::Protocol(format!("a second confirm of {tag}")));
+            return Err(Error::Protocol(format!("duplicate confirm for {tag}")));
         }
         for (offset, open) in self.open.range_mut(from..=index).enumerate() {
             if std::mem::replace(&mut open.settled, true) {
@@ -313,7 +316,9 @@ impl Role for Publisher {
                                 }
                             }),
                             Incoming::Heartbeat | Incoming::Other(_) => Ok(()),
-                            Incoming::Deliver { .. } => Err(Error::Protocol("a delivery to a publisher".to_owned())),
+                            Incoming::Deliver { .. } => {
+                                Err(Error::Protocol("unexpected delivery on a publisher channel".to_owned()))
+                            }
                         };
                         if result.is_err() {
                             break result;

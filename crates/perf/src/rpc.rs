@@ -102,7 +102,7 @@ impl Role for Client {
                     self.consumption.method(&method);
                     Ok(None)
                 }
-                _ => Err(Error::Protocol("not what a requester gets".to_owned())),
+                _ => Err(Error::Protocol("unexpected frame on an RPC client channel".to_owned())),
             };
             let Some(complete) = complete? else { continue };
             let expected = (self.run, self.number, self.sequence);
@@ -154,7 +154,7 @@ impl Role for Server {
                     self.consumption.method(&method);
                     Ok(None)
                 }
-                _ => Err(Error::Protocol("not what a server gets".to_owned())),
+                _ => Err(Error::Protocol("unexpected frame on an RPC server channel".to_owned())),
             };
             let Some(complete) = complete? else { continue };
             match (complete.stamp, std::str::from_utf8(&self.reply_to)) {
@@ -199,7 +199,7 @@ fn template(args: &RpcArgs, frame_max: u32, key: &str, reply_to: Option<&str>) -
 pub(crate) async fn run(args: RpcArgs) -> Result<Outcome, Error> {
     let args = Arc::new(args);
     if args.clients > usize::from(u16::MAX) {
-        return Err(Error::Internal("more than 65,535 clients"));
+        return Err(Error::Internal("at most 65,535 clients are supported"));
     }
     let (run, options) = (random_run(), args.common.link_options());
     let name = format!("perf-rpc-{run}");
@@ -281,7 +281,7 @@ pub(crate) async fn run(args: RpcArgs) -> Result<Outcome, Error> {
             Ok(Some(Err(error))) => problems.push(error.to_string()),
             Ok(None) => break,
             Err(_) => {
-                problems.push("the last answers did not come".to_owned());
+                problems.push("timed out waiting for the last responses".to_owned());
                 break;
             }
         }

@@ -165,7 +165,7 @@ pub(crate) async fn wait_until_attached(
                 // One that had all it wanted before the others were there.
                 ended => early.push(ended),
             },
-            else => return Err(Error::Internal("a consumer ended before it was attached")),
+            else => return Err(Error::Internal("a consumer exited before it subscribed")),
         }
     }
     Ok(early)

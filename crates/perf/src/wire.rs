@@ -61,7 +61,7 @@ impl<'a> Incoming<'a> {
 #[inline]
 fn decode_method(payload: &[u8]) -> Result<Incoming<'_>, Error> {
     if let Some(arguments) = payload.strip_prefix(&id_bytes(MethodId::BASIC_DELIVER)) {
-        return deliver(arguments).ok_or_else(|| Error::Protocol("basic.deliver that cannot be decoded".to_owned()));
+        return deliver(arguments).ok_or_else(|| Error::Protocol("malformed basic.deliver".to_owned()));
     }
     if payload.starts_with(&id_bytes(MethodId::BASIC_RETURN)) {
         return Ok(Incoming::Return);
@@ -70,7 +70,7 @@ fn decode_method(payload: &[u8]) -> Result<Incoming<'_>, Error> {
         Ok(Method::Ack { delivery_tag, multiple }) => Ok(Incoming::Ack { delivery_tag, multiple }),
         Ok(Method::Nack { delivery_tag, multiple, .. }) => Ok(Incoming::Nack { delivery_tag, multiple }),
         Ok(Method::Other(_, class)) => Ok(Incoming::Other(Box::new(class))),
-        Ok(method) => Err(Error::Protocol(format!("the broker sent {:?}, which is a client's method", method.id()))),
+        Ok(method) => Err(Error::Protocol(format!("the broker sent the client-only method {:?}", method.id()))),
         Err(DecodeError::Exception(exception)) => Err(Error::Protocol(exception.to_string())),
         Err(DecodeError::Drop { method, reason }) => Err(Error::Protocol(format!("{method:?}: {reason}"))),
     }

@@ -87,7 +87,10 @@ impl Shard {
     pub fn holdings(&mut self) -> Vec<Holding> {
         let mut queues: Vec<QueueId> = self.queues().map(|(queue, _)| queue).collect();
         queues.sort_unstable();
-        queues.into_iter().flat_map(|queue| self.queue_mut(queue).expect("just listed").holdings()).collect()
+        queues
+            .into_iter()
+            .flat_map(|queue| self.queue_mut(queue).expect("the key was listed above").holdings())
+            .collect()
     }
 
     /// Takes a consumer over, and reads the messages that it holds back from disk. Returns `false` if the consumer has to be cancelled:
@@ -117,7 +120,7 @@ impl Shard {
             holdings.iter().map(|holding| (holding.queue, holding.consumer)).collect();
         let queues: Vec<QueueId> = self.queues().map(|(queue, _)| queue).collect();
         for queue in queues {
-            let machine = self.queue_mut(queue).expect("just listed");
+            let machine = self.queue_mut(queue).expect("the key was listed above");
             let mut holders = machine.holders(|connection| connections.contains(&connection));
             holders.retain(|&holder| !named.contains(&(queue, holder)));
             for &consumer in &holders {

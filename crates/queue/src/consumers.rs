@@ -145,7 +145,7 @@ impl Consumers {
             }
             None => {
                 self.slots.push(Some(consumer));
-                u32::try_from(self.slots.len() - 1).expect("fewer consumers than four thousand million")
+                u32::try_from(self.slots.len() - 1).expect("the consumer count fits 32 bits")
             }
         };
         self.index.insert(id, slot);
@@ -195,7 +195,7 @@ impl Consumers {
     }
 
     fn leave_line(&mut self, slot: u32) {
-        let consumer = self.slots[slot as usize].as_mut().expect("only consumers that are there leave");
+        let consumer = self.slots[slot as usize].as_mut().expect("a removed consumer exists");
         if std::mem::take(&mut consumer.in_line) {
             let priority = consumer.spec.priority;
             self.line_mut(priority).waiting.retain(|&waiting| waiting != slot);
@@ -242,19 +242,19 @@ impl Consumers {
     }
 
     pub(crate) fn get(&self, slot: u32) -> &Consumer {
-        self.slots[slot as usize].as_ref().expect("lines hold consumers that are there")
+        self.slots[slot as usize].as_ref().expect("queued consumers exist")
     }
 
     /// The consumer whose turn it was took a message: it goes to the end of its line, if it has room for more.
     pub(crate) fn served(&mut self, slot: u32) {
-        let consumer = self.slots[slot as usize].as_mut().expect("lines hold consumers that are there");
+        let consumer = self.slots[slot as usize].as_mut().expect("queued consumers exist");
         if !consumer.spec.no_ack {
             consumer.unacked += 1;
         }
         let (priority, stays) = (consumer.spec.priority, consumer.has_room());
         consumer.in_line = stays;
         let line = self.line_mut(priority);
-        debug_assert_eq!(line.waiting.front(), Some(&slot), "only the first in line is served");
+        debug_assert_eq!(line.waiting.front(), Some(&slot), "consumers are served in order");
         if line.waiting.len() == 1 && stays {
             return;
         }
@@ -266,7 +266,7 @@ impl Consumers {
 
     /// The consumer whose turn it was cannot take more now: out of line until [`Consumers::resume`].
     pub(crate) fn park(&mut self, slot: u32) {
-        let consumer = self.slots[slot as usize].as_mut().expect("lines hold consumers that are there");
+        let consumer = self.slots[slot as usize].as_mut().expect("queued consumers exist");
         consumer.parked = true;
         self.leave_line(slot);
     }
@@ -289,7 +289,7 @@ impl Consumers {
     }
 
     fn line_up(&mut self, slot: u32) {
-        let consumer = self.slots[slot as usize].as_mut().expect("only consumers that are there line up");
+        let consumer = self.slots[slot as usize].as_mut().expect("a queued consumer exists");
         if consumer.in_line || !consumer.has_room() {
             return;
         }

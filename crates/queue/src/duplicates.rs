@@ -31,7 +31,7 @@ impl Machine {
     /// A message has just come, or came back from disk. If an earlier one with its key is there, it goes again.
     pub(crate) fn refuse_duplicate(&mut self, sequence: Sequence) {
         let Some(KeyOf(key_of)) = self.settings.rule(|limits| limits.unique) else { return };
-        let slot = self.live.get(sequence).expect("it has just come");
+        let slot = self.live.get(sequence).expect("the entry was inserted above");
         let (Some(key), is_ready) = (key_of(&slot.message), slot.state == State::Ready) else { return };
         let state_of = |other: Sequence| self.live.get(other).map(|slot| slot.state);
         let earlier = self.timers.as_ref().and_then(|timers| state_of(*timers.keys.get(&key)?));

@@ -61,7 +61,7 @@ impl Line {
             }
         }
         let before = self.others.insert(key, sequence);
-        debug_assert_eq!(before, None, "a message stands in the line once");
+        debug_assert_eq!(before, None, "a message is queued once");
     }
 
     /// Answers whether the message stood there.

@@ -189,7 +189,7 @@ impl Machine {
             self.ready_bytes += slot.message.body_len() as u64;
             return self.live.push(slot);
         }
-        debug_assert!(self.stands_out(&stamp), "what is in memory comes before what is cold");
+        debug_assert!(self.stands_out(&stamp), "in-memory messages precede those on disk");
         let sequence = self.put_last(slot);
         self.line_up(sequence);
         self.refuse_duplicate(sequence);
@@ -332,7 +332,7 @@ impl Machine {
 
     /// A message was out and is ready again.
     pub(crate) fn make_ready(&mut self, sequence: Sequence) {
-        let slot = self.live.get_mut(sequence).expect("what is out is live");
+        let slot = self.live.get_mut(sequence).expect("delivered messages are live");
         slot.state = State::Ready;
         slot.redelivered = true;
         self.line_up(sequence);
@@ -471,7 +471,7 @@ impl Machine {
             self.live.get_mut(sequence).expect("ready messages are live").state = State::Settled;
         }
         while let Some(sequence) = self.live.next_at(self.cursor) {
-            let slot = self.live.get_mut(sequence).expect("just found");
+            let slot = self.live.get_mut(sequence).expect("the entry was found above");
             if slot.state == State::Ready {
                 slot.state = State::Settled;
                 sequences.push(sequence);
@@ -539,7 +539,7 @@ impl Machine {
     }
 
     fn hand_out(&mut self, sequence: Sequence, to: ConsumerId, no_ack: bool) -> (Message, bool) {
-        debug_assert!(self.reservation.covers(sequence), "the log says first what is handed out");
+        debug_assert!(self.reservation.covers(sequence), "a delivery is logged before it is sent");
         if self.timers.is_none() && self.line.is_empty() {
             // The common case: it is the one at the cursor.
             let slot = self.live.get(sequence).expect("ready messages are live");

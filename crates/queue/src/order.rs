@@ -98,9 +98,9 @@ impl Machine {
 
     /// A message has become ready: it gets its place.
     pub(crate) fn line_up(&mut self, sequence: Sequence) {
-        let slot = self.live.get(sequence).expect("what becomes ready is live");
+        let slot = self.live.get(sequence).expect("ready messages are live");
         let (stamp, bytes) = (slot.stamp, slot.message.body_len());
-        debug_assert_eq!(slot.state, State::Ready, "only what is ready gets a place");
+        debug_assert_eq!(slot.state, State::Ready, "only ready messages are queued");
         self.ready += 1;
         self.ready_bytes += bytes as u64;
         if self.is_lined(sequence, &stamp) {
@@ -132,7 +132,7 @@ impl Machine {
     /// A ready message, wherever it stands, is ready no more; its state is still to be changed. Returns whether it stood in the line.
     pub(crate) fn leave_line(&mut self, sequence: Sequence) -> bool {
         let slot = self.live.get(sequence).expect("ready messages are live");
-        debug_assert_eq!(slot.state, State::Ready, "only what is ready is taken");
+        debug_assert_eq!(slot.state, State::Ready, "only ready messages are dequeued");
         let (stamp, bytes) = (slot.stamp, slot.message.body_len());
         self.forget_ready(sequence, &stamp, bytes)
     }
@@ -145,7 +145,7 @@ impl Machine {
         if lined {
             let key = self.key_of(sequence, stamp);
             let was_there = self.line.remove(key, sequence);
-            debug_assert!(was_there, "a message has its place in the line");
+            debug_assert!(was_there, "a ready message is queued");
         }
         lined
     }
@@ -153,7 +153,7 @@ impl Machine {
     /// Puts what the cursor has before and at a message into the line: nobody took them in order.
     pub(crate) fn move_cursor_over(&mut self, sequence: Sequence) {
         while let Some(next) = self.next_fresh().filter(|&next| next <= sequence) {
-            let stamp = self.live.get(next).expect("just found").stamp;
+            let stamp = self.live.get(next).expect("the entry was found above").stamp;
             self.cursor = Sequence(next.0 + 1);
             self.line.insert(self.key_of(next, &stamp), next);
         }
@@ -168,7 +168,7 @@ impl Machine {
             if self.timers.is_none() {
                 return Some(sequence);
             }
-            let slot = self.live.get(sequence).expect("just found");
+            let slot = self.live.get(sequence).expect("the entry was found above");
             if slot.state == State::Ready && !self.is_lined(sequence, &slot.stamp) {
                 return Some(sequence);
             }

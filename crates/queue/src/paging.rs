@@ -131,7 +131,8 @@ impl Machine {
                         }
                         Some(Pick::Settled) => {
                             self.need_upkeep();
-                            self.live.get_mut(Sequence(sequence)).expect("just put there").state = State::Settled;
+                            self.live.get_mut(Sequence(sequence)).expect("the entry was inserted above").state =
+                                State::Settled;
                             continue;
                         }
                     }

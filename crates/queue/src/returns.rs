@@ -83,7 +83,7 @@ impl Returns {
 
     /// A message that came back is held back until then.
     pub(crate) fn hold(&mut self, sequence: Sequence, until_ms: u64) {
-        self.of.get_mut(&sequence.0).expect("only what came back is held back").until_ms = until_ms;
+        self.of.get_mut(&sequence.0).expect("only requeued messages are delayed").until_ms = until_ms;
     }
 
     /// A message is held back no more: it stands behind those that came back meanwhile.
@@ -230,14 +230,14 @@ impl Machine {
                 _ => self.journal.returned.push(Return { failed, until_ms, sequences: Intervals::one(sequence) }),
             }
         }
-        self.live.get_mut(sequence).expect("what is out is live").redelivered = true;
+        self.live.get_mut(sequence).expect("delivered messages are live").redelivered = true;
         self.settle_down(sequence);
     }
 
     /// A message that came back is ready, or held back.
     pub(crate) fn settle_down(&mut self, sequence: Sequence) {
         let until_ms = self.returns.get(sequence).map_or(0, |returned| returned.until_ms);
-        let slot = self.live.get_mut(sequence).expect("what comes back is live");
+        let slot = self.live.get_mut(sequence).expect("requeued messages are live");
         if until_ms == 0 {
             slot.state = State::Ready;
             return self.line_up(sequence);

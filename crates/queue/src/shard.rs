@@ -224,7 +224,11 @@ impl Shard {
         self.set_now(now_ms);
         let queues: Vec<QueueId> = self.queues.keys().copied().collect();
         for queue in queues {
-            self.queues.get_mut(&queue).expect("just listed").machine.begin(self.now, up_since_ms, after_start);
+            self.queues.get_mut(&queue).expect("the key was listed above").machine.begin(
+                self.now,
+                up_since_ms,
+                after_start,
+            );
             self.look_at(queue);
         }
     }
@@ -449,7 +453,7 @@ impl Shard {
             | Op::Pick { queue, token, .. } => (*queue, Some(*token)),
             Op::Resume { queue, .. } | Op::Configure { queue, .. } | Op::DeadLetterDone { queue, .. } => (*queue, None),
             Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Create { .. } | Op::Abandon => {
-                unreachable!("carried out above")
+                unreachable!("the operation was handled above")
             }
         };
         if !self.queues.contains_key(&queue) || !self.look_after(queue, admission, effects) {
@@ -464,7 +468,7 @@ impl Shard {
             self.bring_back(queue, &picked, admission);
         }
         let now = self.now;
-        let entry = self.queues.get_mut(&queue).expect("looked for above");
+        let entry = self.queues.get_mut(&queue).expect("the entry was checked above");
         let machine = &mut entry.machine;
         if machine.settings().durable {
             self.journaled.push(queue);
@@ -556,7 +560,7 @@ impl Shard {
                 }
             }
             Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Create { .. } | Op::Abandon => {
-                unreachable!("carried out above")
+                unreachable!("the operation was handled above")
             }
         }
     }

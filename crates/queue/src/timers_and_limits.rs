@@ -345,7 +345,7 @@ impl Machine {
         if !self.settings.dead_letters() {
             return self.discard(sequence);
         }
-        self.live.get_mut(sequence).expect("only live messages go").state = State::Leaving;
+        self.live.get_mut(sequence).expect("only live messages are removed").state = State::Leaving;
         self.letter(sequence, reason);
     }
 
@@ -435,7 +435,7 @@ impl Machine {
             State::Delayed => self.forget_delayed(sequence),
             State::Out(_) | State::Settled => return false,
         }
-        self.live.get_mut(sequence).expect("just seen").state = State::Settled;
+        self.live.get_mut(sequence).expect("the entry was checked above").state = State::Settled;
         true
     }
 

@@ -36,9 +36,9 @@ impl Cluster {
         others
             .iter()
             .for_each(|&member| self.tell(member, NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask).encode()));
-        let answers = u32::try_from(others.len()).expect("a handful of nodes");
+        let answers = u32::try_from(others.len()).expect("the node count is small");
         if timeout(PATIENCE, self.exchange_states_received.acquire_many(answers)).await.is_err() {
-            tracing::warn!("not all nodes have said which messages their exchanges remember");
+            tracing::warn!("timed out fetching deduplication and recent-history exchange state from other nodes");
         }
     }
 

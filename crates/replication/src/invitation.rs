@@ -104,7 +104,7 @@ async fn identify(socket: TcpStream, peer: SocketAddr, credentials: Credentials,
             Some(former.map_or(Caller::Newcomer(name), Caller::FormerCluster))
         }
         Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "no link");
+            tracing::debug!(%peer, %error, "inter-node handshake failed");
             tokio::time::sleep(REFUSAL_PAUSE).await;
             None
         }

@@ -43,13 +43,13 @@ pub enum JoinError {
         reason: String,
     },
     /// The secrets differ.
-    #[error("{address} knows another secret: cluster.secret_file must be the same on all nodes of a cluster")]
+    #[error("{address} has a different cluster secret; cluster.secret_file must have the same content on all nodes")]
     Secret {
         /// Who was asked.
         address: String,
     },
     /// The node that was asked has none itself.
-    #[error("{address} has no cluster yet: it waits for the other nodes of its configuration")]
+    #[error("{address} has not formed its cluster yet; it is waiting for its configured peers")]
     NoCluster {
         /// Who was asked.
         address: String,
@@ -103,7 +103,8 @@ pub async fn join_cluster(own: &ClusterSettings, data_dir: &Path, address: &str)
 /// This node for others that do not know it yet. They will know it by the id that is in its data directory when it is one of them.
 pub(crate) fn stranger(own: &ClusterSettings) -> Result<Local, StartError> {
     let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|error| StartError::Links(format!("no random bytes: {error}")))?;
+    getrandom::fill(&mut random)
+        .map_err(|error| StartError::Links(format!("cannot get random bytes from the operating system: {error}")))?;
     Ok(Local { node: storage::identity::uuid(random), cluster: [0; 16], name: own.name.clone() })
 }
 
@@ -166,7 +167,7 @@ pub(crate) async fn read_introduction(
     let (mut inbox, mut buffer) = (Inbox::default(), vec![0; 4096]);
     inbox.input(&rest);
     let (mut standing, mut nodes) = (None, None);
-    let unreadable = |_| std::io::Error::other("the answer cannot be read");
+    let unreadable = |_| std::io::Error::other("cannot decode the peer's response");
     loop {
         while let Some((_, bytes)) = inbox.next_message().map_err(unreadable)? {
             let Ok(PeerMessage::User(bytes)) = cluster::wire::decode(&bytes, MemberId::of(node), me) else { continue };
@@ -185,7 +186,7 @@ pub(crate) async fn read_introduction(
             });
         }
         match reader.read(&mut buffer).await? {
-            0 => return Err(std::io::Error::other("it hung up").into()),
+            0 => return Err(std::io::Error::other("the peer closed the connection").into()),
             count => inbox.input(&buffer[..count]),
         }
     }

@@ -105,7 +105,7 @@ impl Link {
             let mut outbox = self.outbox.lock();
             let is_alone = outbox.waiting() == 0;
             if !outbox.push(message) && is_users {
-                tracing::error!("a message for another node is too large: the link is closed");
+                tracing::error!("inter-node message is too large; closing the inter-node connection");
                 self.close();
             }
             is_alone
@@ -216,7 +216,7 @@ impl Cluster {
                     });
                 }
                 Err(error) => {
-                    tracing::error!(%error, "a node cannot be let in");
+                    tracing::error!(%error, "cannot accept an inter-node connection");
                     tokio::time::sleep(CONNECT_INTERVAL).await;
                 }
             }
@@ -265,7 +265,7 @@ impl Cluster {
                     }
                     Ok(Err(error)) if !silent => {
                         silent = true;
-                        tracing::info!(node = &*name, address = &*address, %error, "a node is not there yet: tried again and again");
+                        tracing::info!(node = &*name, address = &*address, %error, "cannot connect to node; retrying");
                     }
                     _ => {}
                 }
@@ -295,7 +295,7 @@ impl Cluster {
             {
                 match FormerCluster::of_caller(&mut reader, established, &local).await {
                     Some(former) => _ = self.former_cluster.send_replace(Some(former)),
-                    None => tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "no link"),
+                    None => tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "inter-node handshake failed"),
                 }
             }
             Ok(Ok((reader, writer, established))) => {
@@ -303,11 +303,11 @@ impl Cluster {
                 self.run_link(reader, writer, role, established).await;
             }
             Ok(Err(error)) => {
-                tracing::warn!(%peer, %error, "no link");
+                tracing::warn!(%peer, %error, "inter-node handshake failed");
                 // A node that is refused is refused again: no hurry.
                 tokio::time::sleep(HANDSHAKE_PATIENCE / 5).await;
             }
-            Err(_) => tracing::warn!(%peer, "no link: the handshake took too long"),
+            Err(_) => tracing::warn!(%peer, "inter-node handshake timed out"),
         }
     }
 
@@ -342,7 +342,10 @@ impl Cluster {
             match self.take_messages(member, &mut inbox) {
                 Ok(()) => {}
                 Err(()) => {
-                    tracing::error!(node = established.name, "a node sent what cannot be read: the link is closed");
+                    tracing::error!(
+                        node = established.name,
+                        "cannot decode an inter-node message; closing the inter-node connection"
+                    );
                     break false;
                 }
             }
@@ -412,7 +415,7 @@ impl Cluster {
 pub(crate) enum NoLink {
     #[error(transparent)]
     Refused(#[from] HandshakeError),
-    #[error("TLS: {0}. All nodes of a cluster have it, with certificates of one authority, or none")]
+    #[error("TLS error: {0}. Either all nodes or none must use inter-node TLS, with certificates from the same CA")]
     Tls(std::io::Error),
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -438,13 +441,14 @@ impl Credentials {
         let file = settings.secret_file.display();
         let secret = std::fs::read(&settings.secret_file).map_err(|error| {
             StartError::Links(format!(
-                "{file}: {error}. It is to hold the secret that all nodes share: copy it from one of them, or make one \
-                 (head -c 32 /dev/urandom | base64), readable by the node's user"
+                "cannot read the cluster secret from {file}: {error}. Copy the file from another node, or generate \
+                 it (head -c 32 /dev/urandom | base64), and make it readable by the node's user"
             ))
         })?;
         if secret.trim_ascii().len() < MIN_SECRET_BYTES {
             return Err(StartError::Links(format!(
-                "{file}: a secret has at least {MIN_SECRET_BYTES} bytes: make one (head -c 32 /dev/urandom | base64) and copy it to all nodes"
+                "{file}: the cluster secret must be at least {MIN_SECRET_BYTES} bytes long. Generate one (head -c 32 \
+                 /dev/urandom | base64) and copy it to all nodes"
             )));
         }
         let tls = settings.tls.as_ref().map(Tls::load).transpose().map_err(StartError::Links)?;
@@ -496,7 +500,7 @@ async fn handshake(
         writer.flush().await?;
         let count = reader.read(&mut buffer).await?;
         if count == 0 {
-            return Err(std::io::Error::other("the other end hung up").into());
+            return Err(std::io::Error::other("the peer closed the connection").into());
         }
         let result = handshake.input(&buffer[..count]);
         while let Some(bytes) = handshake.output() {

@@ -96,7 +96,9 @@ impl Tls {
             ends.0 = Instant::now();
             match read(&self.files) {
                 Ok(new) => ends.1 = new,
-                Err(error) => tracing::error!("certificates are used as they were: {error}"),
+                Err(error) => {
+                    tracing::error!("cannot reload the inter-node TLS certificates; keeping the previous ones: {error}")
+                }
             }
         }
         ends.1.clone()
@@ -113,7 +115,7 @@ impl Tls {
         let stream = match role {
             // Nothing looks at the name.
             Role::Connector => {
-                let name = ServerName::try_from("node").expect("a name");
+                let name = ServerName::try_from("node").expect("the server name is valid");
                 TlsStream::from(connector.connect(name, socket).await?)
             }
             Role::Listener => TlsStream::from(acceptor.accept(socket).await?),
@@ -181,7 +183,7 @@ impl ServerCertVerifier for AnyNode {
         _certificate: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("links speak TLS 1.3".to_owned()))
+        Err(Error::General("inter-node connections require TLS 1.3".to_owned()))
     }
 
     fn verify_tls13_signature(

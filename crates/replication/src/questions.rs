@@ -111,7 +111,7 @@ impl Cluster {
         let is_for_streams = question.question.first() == Some(&STREAM_QUESTION);
         let inbox = if is_for_streams { &self.stream_questions.sender } else { &self.inboxes.questions };
         if let Err(error) = inbox.try_send(question) {
-            tracing::warn!(%error, "a question of another node is not answered");
+            tracing::warn!(%error, "dropped a request from another node: this node is overloaded or shutting down");
         }
     }
 

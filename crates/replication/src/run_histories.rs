@@ -40,7 +40,9 @@ struct State {
 impl RunHistories {
     /// Reads the stored histories.
     pub(crate) fn load(me: u64, snapshots: Snapshots) -> Self {
-        let stored = snapshots.load(NAME).inspect_err(|error| tracing::warn!(%error, "cannot read the run histories"));
+        let stored = snapshots
+            .load(NAME)
+            .inspect_err(|error| tracing::warn!(%error, "cannot read the restart history of the cluster's nodes"));
         let previous = stored.ok().flatten().map(|stored| decode(&stored.contents)).unwrap_or_default();
         Self { me, state: Mutex::new(State { previous, ..State::default() }), snapshots: Mutex::new(snapshots) }
     }
@@ -53,7 +55,8 @@ impl RunHistories {
         match store(&self.snapshots.lock(), &all) {
             Ok(()) => _ = self.state.lock().current.insert(self.me, own),
             Err(error) => {
-                tracing::warn!(%error, "cannot store the run history: peers cannot detect a restore of this node")
+                tracing::warn!(%error, "cannot store this node's restart history; other nodes cannot detect if it is restored from a \
+                     backup")
             }
         }
     }
@@ -118,7 +121,7 @@ impl RunHistories {
             state.previous.iter().chain(&state.current).map(|(&member, &history)| (member, history)).collect()
         };
         if let Err(error) = store(&snapshots, &all) {
-            tracing::debug!(%error, "cannot store the run histories; will retry");
+            tracing::debug!(%error, "cannot store the restart history of the cluster's nodes; will retry");
             self.state.lock().is_unsaved = true;
         }
     }

@@ -13,22 +13,22 @@ pub enum StartError {
     #[error(transparent)]
     Metadata(#[from] metadata::RecoveryError),
     /// The first user cannot be made as configured.
-    #[error("the first user cannot be made as default_user, default_pass and default_permissions say")]
+    #[error("cannot create the default user from default_user, default_pass and default_permissions")]
     FirstUser(#[from] topology::auth::AuthError),
     /// A node of a cluster has lost something, and must not answer for it any more.
     #[error(
-        "{0}. What other nodes of its cluster have, it gets again: start it with an empty data directory. The only node of a cluster goes on without what is \
-         lost: start it once with --accept-damage"
+        "{0}. If the cluster has other nodes, start this node with an empty data directory to resynchronize it. If \
+         it is the only node, start it once with --accept-damage to discard the lost data"
     )]
     Replica(String),
     /// This node cannot take part in its cluster.
-    #[error("the cluster: {0}")]
+    #[error("cluster error: {0}")]
     Cluster(#[from] cluster::ClusterError),
     /// The node cannot be in its cluster as it is set up.
-    #[error("the cluster: {0}")]
+    #[error("cluster configuration: {0}")]
     Links(String),
     /// The address for other nodes cannot be had.
-    #[error("the cluster: cannot listen on {address}: {source}")]
+    #[error("cannot listen on {address} for inter-node connections: {source}")]
     Listen {
         /// As it is configured.
         address: std::net::SocketAddr,

@@ -104,7 +104,7 @@ impl StoredFormation {
         };
         let is_patient = wanted.founder.is_some() && wanted.peers.len() > 1;
         let formation = |agreement| formation(&own, &list, is_patient, agreement);
-        let damaged = || StorageError::damaged("snapshots/cluster", 0, "which cluster this node belongs to");
+        let damaged = || StorageError::damaged("snapshots/cluster", 0, "the cluster membership record is unreadable");
         let state = match snapshots.load(NAME)? {
             None => formation(None),
             Some(loaded) => match loaded.contents.split_first() {
@@ -237,16 +237,16 @@ impl StoredFormation {
             Action::Begin(agreement) => {
                 store(FOUNDED, &agreement.encode())?;
                 let names: Vec<&str> = agreement.founders.iter().map(|founder| founder.name.as_str()).collect();
-                tracing::info!(nodes = names.join(", "), "the cluster is formed");
+                tracing::info!(nodes = names.join(", "), "cluster formed");
                 *self.state.lock() = founded(&agreement);
             }
             Action::Join(cluster) if self.founders_of(cluster).is_some() => {
-                let agreement = self.founders_of(cluster).expect("just found");
+                let agreement = self.founders_of(cluster).expect("the entry was found above");
                 return self.act(Action::Begin(agreement));
             }
             Action::Join(cluster) => {
                 store(JOINED, &cluster)?;
-                tracing::info!("there is a cluster already: this node asks to be let in");
+                tracing::info!("found an existing cluster; requesting to join it");
                 *self.state.lock() = State::Member { cluster, founders: Vec::new(), contacts: Vec::new() };
             }
             Action::StartOver(_) => {

@@ -44,7 +44,7 @@ impl Clone for AbortOnPanic {
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if panicking() && !self.is_cleanup {
-            tracing::error!("a part of this node that it cannot do without has panicked: the process ends");
+            tracing::error!("internal error: a critical task panicked; aborting the process");
             if let Some(last_words) = BEFORE_ABORT.get() {
                 last_words();
             }

@@ -45,7 +45,7 @@ impl<T> Mailbox<T> {
 
     /// Moves all that waits into `items`, which must be empty, in place of the receiver, which may be asleep and stays so.
     pub fn take_over(&self, items: &mut Vec<T>) {
-        debug_assert!(items.is_empty(), "what was taken before is done");
+        debug_assert!(items.is_empty(), "the previous batch was processed");
         std::mem::swap(&mut self.inner.lock().items, items);
     }
 
@@ -95,7 +95,7 @@ impl<T> Mailbox<T> {
     /// Moves all that waits into `items`, which must be empty. The receiver is awake: until it asks to be woken again, by one of the methods
     /// that can be pending, nobody does.
     pub fn take(&self, items: &mut Vec<T>) {
-        debug_assert!(items.is_empty(), "what was taken before is done");
+        debug_assert!(items.is_empty(), "the previous batch was processed");
         let mut inner = self.inner.lock();
         inner.waker = None;
         std::mem::swap(&mut inner.items, items);
@@ -108,7 +108,7 @@ impl<T> Mailbox<T> {
 
     /// Moves all that waits into `items`, which must be empty; pending while nothing does.
     pub fn poll_take(&self, context: &mut Context<'_>, items: &mut Vec<T>) -> Poll<()> {
-        debug_assert!(items.is_empty(), "what was taken before is done");
+        debug_assert!(items.is_empty(), "the previous batch was processed");
         let mut inner = self.inner.lock();
         std::task::ready!(inner.poll_ready(context));
         std::mem::swap(&mut inner.items, items);

@@ -42,7 +42,7 @@ impl Watermark {
 
 /// A text that is no size.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
-#[error("'{0}' is not a size: expected a whole number of bytes, or one with a unit such as 512MiB, 2GB or 64k")]
+#[error("invalid size '{0}': expected a number of bytes, or a number with a unit such as 512MiB, 2GB or 64k")]
 pub struct SizeError(String);
 
 /// A number of bytes as RabbitMQ writes it: `1048576`, `200MB`, `2GiB`, `4Gi`, `64k`. Upper and lower case are the same; `kB`, `MB`, `GB`, `TB`,

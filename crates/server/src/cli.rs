@@ -19,7 +19,7 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node (what happens without a command, too).
+    /// Run a node (the default command).
     Server(ServerArgs),
     /// Administer a running node, with the commands and output of rabbitmqctl (see `warrenmq ctl help`).
     #[command(disable_help_flag = true)]
@@ -28,45 +28,46 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<String>,
     },
-    /// Put load on a broker, this or any other, and measure.
+    /// Run a load test against this or any other broker.
     Perf(Box<perf::PerfArgs>),
-    /// Move a running RabbitMQ to this broker, with its messages, while clients go on at both; and back.
+    /// Migrate definitions and messages from a running RabbitMQ while clients keep working, or roll back.
     Migrate(migrate::MigrateArgs),
-    /// List the messages in files that a node set aside because of damage, or write them as JSON.
+    /// List the messages in corrupt files that a node quarantined, or export them as JSON.
     Salvage(SalvageArgs),
 }
 
 /// How to run a node.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ServerArgs {
-    /// Configuration in the format of rabbitmq.conf; files `conf.d/*.conf` next to it are read after it
+    /// Configuration file in rabbitmq.conf format; `conf.d/*.conf` files next to it are read afterwards
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Where the node keeps its data [default: ./warrenmq-data]
+    /// Data directory [default: ./warrenmq-data]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Start with a damaged data directory, without what is lost: the log says what that is. Not in a cluster, where the others have it
+    /// Start with a corrupt data directory, discarding the unreadable data and logging what was lost. Refused on a node
+    /// that has cluster peers
     #[arg(long)]
     pub accept_damage: bool,
-    /// Where to listen for AMQP; may be given more than once [default: 5672, all interfaces]
+    /// AMQP listener address; can be repeated [default: 5672, all interfaces]
     #[arg(long, value_name = "ADDR:PORT", value_parser = ListenAddress::parse_with_ephemeral)]
     pub listen: Vec<ListenAddress>,
-    /// The node's name, such as rabbit@host
+    /// Node name, such as rabbit@host
     #[arg(long, value_name = "NAME", value_parser = crate::config::parse_node_name)]
     pub node_name: Option<String>,
-    /// Where the other nodes of a cluster reach this one
+    /// Listener address for inter-node connections
     #[arg(long, value_name = "ADDR:PORT")]
     pub cluster_listen: Option<std::net::SocketAddr>,
-    /// The nodes that a cluster begins with, this one among them
+    /// Initial cluster members, including this node
     #[arg(long, value_name = "NAME=ADDR:PORT,...", value_delimiter = ',', value_parser = crate::config::parse_peer)]
     pub peers: Vec<(String, String)>,
-    /// A file with the secret that all nodes of a cluster share
+    /// File with the cluster secret, which must be the same on all nodes
     #[arg(long, value_name = "FILE")]
     pub cluster_secret_file: Option<PathBuf>,
-    /// Least important messages to log: debug, info, warning, error or none [default: info]
+    /// Log level: debug, info, warning, error or none [default: info]
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<LogLevel>,
-    /// How log lines look: text or json [default: text]
+    /// Log format: text or json [default: text]
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
 }

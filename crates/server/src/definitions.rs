@@ -13,25 +13,24 @@ use broker::admin::MAX_DEFINITIONS_BYTES;
 /// # Errors
 /// A file that cannot be read, or that is no definitions.
 pub(crate) async fn load(broker: &Arc<Broker>, path: &Path) -> anyhow::Result<()> {
-    let unreadable = |file: &Path| {
-        format!("load_definitions: cannot read {} (correct the path, or take the key out)", file.display())
-    };
+    let unreadable =
+        |file: &Path| format!("load_definitions: cannot read {} (correct the path, or remove the key)", file.display());
     for file in files(path).with_context(|| unreadable(path))? {
         // Where a disk does not answer the node can still be told to stop.
         let reading = tokio::task::spawn_blocking({
             let file = file.clone();
             move || read(&file)
         });
-        let document = reading.await.context("reading has panicked")?;
+        let document = reading.await.context("the task that reads the file panicked")?;
         let document = document.with_context(|| unreadable(&file))?;
         let imported = broker.admin().import_definitions(&document).await;
         let report = imported.with_context(|| format!("load_definitions: {}", file.display()))?;
         let file = file.display();
         for problem in &report.problems {
-            tracing::error!(%file, "not imported: {problem}");
+            tracing::error!(%file, "definition not imported: {problem}");
         }
         for skipped in &report.skipped {
-            tracing::warn!(%file, "left out: {skipped}");
+            tracing::warn!(%file, "definition left out of the import: {skipped}");
         }
         tracing::info!(%file, imported = report.imported, failed = report.failed, "definitions imported");
     }
@@ -58,7 +57,7 @@ fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
     let limit = MAX_DEFINITIONS_BYTES as u64 + 1;
     std::fs::File::open(file)?.take(limit).read_to_end(&mut document)?;
     if document.len() > MAX_DEFINITIONS_BYTES {
-        bail!("it has more than {MAX_DEFINITIONS_BYTES} bytes");
+        bail!("the file exceeds {MAX_DEFINITIONS_BYTES} bytes");
     }
     Ok(document)
 }

@@ -32,8 +32,8 @@ pub(crate) fn secret_file(environment: &Environment, data_dir: &Path) -> anyhow:
     };
     ensure!(
         cookie.trim().len() >= MIN_BYTES,
-        "RABBITMQ_ERLANG_COOKIE is the secret that the nodes of this cluster share, and has to have {MIN_BYTES} bytes at least: make one \
-         (head -c 32 /dev/urandom | base64), and give it to all of them"
+        "RABBITMQ_ERLANG_COOKIE is used as the cluster secret and must be at least {MIN_BYTES} bytes long. Generate \
+         one (head -c 32 /dev/urandom | base64) and set it on all nodes"
     );
     let file = data_dir.join(FILE);
     keep(&file, cookie.trim())?;
@@ -45,7 +45,7 @@ fn keep(file: &Path, secret: &str) -> anyhow::Result<()> {
     let _ = std::fs::remove_file(file);
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
     let kept = made.and_then(|mut made| made.write_all(secret.as_bytes()).and_then(|()| made.sync_all()));
-    kept.with_context(|| format!("cannot keep the cluster's secret in {}", file.display()))
+    kept.with_context(|| format!("cannot store the cluster secret in {}", file.display()))
 }
 
 /// The secret of a node that was given none, which it makes by itself: Erlang's cookie, if it has one that is good enough, as with RabbitMQ.
@@ -60,7 +60,8 @@ pub(crate) fn own_secret_file(environment: &Environment, data_dir: &Path) -> any
     // One that a crash has cut off is made anew.
     if !is_good(&file) {
         let mut secret = [0; SECRET_BYTES];
-        getrandom::fill(&mut secret).map_err(|error| anyhow::anyhow!("no random bytes: {error}"))?;
+        getrandom::fill(&mut secret)
+            .map_err(|error| anyhow::anyhow!("cannot get random bytes from the operating system: {error}"))?;
         keep(&file, &BASE64_STANDARD.encode(secret))?;
     }
     Ok(file)

@@ -39,6 +39,7 @@ use std::process::{ExitCode, Stdio};
 
 use anyhow::Context as _;
 use clap::Parser as _;
+use clap::error::ErrorKind;
 
 use crate::cli::{Cli, ServerArgs, Task};
 use crate::config::{Config, Environment, Loaded};
@@ -55,19 +56,30 @@ pub fn main() -> ExitCode {
         Some(Called::Unknown) => {
             let known = ctl::known_tools();
             logging::say(&format!(
-                "WarrenMQ has no program {program}. It is there under these names, and as warrenmq: {known}\n"
+                "WarrenMQ does not provide {program}. The binary can be run as warrenmq or as: {known}\n"
             ));
             return ExitCode::from(UNKNOWN_NAME);
         }
         None if words.get(1).is_some_and(|word| word == "ctl") => {
             return ctl::run("warrenmq ctl", Tool::Ctl, &words[2..]);
         }
-        None => Cli::parse(),
+        None => Cli::try_parse().unwrap_or_else(|error| with_ctl_hint(error, &words).exit()),
     };
     if words.len() < 2 {
-        logging::say("warrenmq: starts a node, as always without a command; `warrenmq help` names others\n");
+        logging::say("warrenmq: no command given, starting a node; see `warrenmq help` for other commands\n");
     }
     run(cli)
+}
+
+/// Points to `warrenmq ctl` if the unknown subcommand is one of its commands, as in `warrenmq status`.
+fn with_ctl_hint(error: clap::Error, words: &[String]) -> clap::Error {
+    match words.get(1) {
+        Some(word) if error.kind() == ErrorKind::InvalidSubcommand && ctl::is_command(word) => clap::Error::raw(
+            ErrorKind::InvalidSubcommand,
+            format!("unrecognized subcommand '{word}'\n\nDid you mean 'warrenmq ctl {word}'?\n"),
+        ),
+        _ => error,
+    }
 }
 
 /// Exit code for a name that RabbitMQ may have a program for, and this binary is none: that of a command line that makes no sense.
@@ -154,18 +166,19 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
     };
     logging::start(&config.log)?;
     for file in &files {
-        tracing::info!("configuration from {}", file.display());
+        tracing::info!("loaded configuration from {}", file.display());
     }
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
     match own_secret {
         Ok(file) => config.cluster.own_secret_file = file,
-        Err(error) => tracing::warn!("no other node can join this one: {error:#}"),
+        Err(error) => tracing::warn!("clustering is disabled: {error:#}"),
     }
     if is_alone {
         tracing::warn!(
-            "no other node can join this one: that takes a secret, RABBITMQ_ERLANG_COOKIE with 16 bytes at least"
+            "clustering is disabled: RABBITMQ_ERLANG_COOKIE must be at least 16 bytes long to serve as the cluster \
+             secret"
         );
     }
     let plugins = ctl::enabled_plugins(&environment, &config.data_dir);
@@ -184,7 +197,7 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
     if let Some(file) = environment.pid_file()
         && let Err(error) = write_pid(&file)
     {
-        tracing::warn!("cannot write the process id to {}: {error}", file.display());
+        tracing::warn!("cannot write the PID file {}: {error}", file.display());
     }
     open_files::raise_limit();
     // For signals and operators. The broker has a runtime of its own.
@@ -205,12 +218,12 @@ fn write_pid(file: &Path) -> std::io::Result<()> {
 }
 
 async fn serve(config: Config, files: Vec<PathBuf>) -> anyhow::Result<()> {
-    let shutdown = shutdown::on_signals().context("cannot wait for signals")?;
+    let shutdown = shutdown::on_signals().context("cannot install signal handlers")?;
     let data_dir = config.data_dir.clone();
     let announce = move |addresses: &str| {
         // The service manager, if one wants to know.
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-            tracing::error!(%error, "cannot tell the service manager that the node is ready");
+            tracing::error!(%error, "cannot send the readiness notification to the service manager");
         }
         // Scripts wait for this line. A reader who went away is no reason to stop.
         let version = env!("CARGO_PKG_VERSION");
@@ -223,7 +236,7 @@ async fn serve(config: Config, files: Vec<PathBuf>) -> anyhow::Result<()> {
         };
         // On a thread of its own: nobody may read, and this one hears signals.
         if let Err(error) = std::thread::Builder::new().name("ready-line".into()).spawn(write) {
-            tracing::error!(%error, "cannot say that the node is ready");
+            tracing::error!(%error, "cannot print the ready line");
         }
     };
     supervisor::run(config, files, shutdown, announce).await

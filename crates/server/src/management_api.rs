@@ -68,7 +68,7 @@ pub(crate) fn bind(at: HttpAddress, with_tls: Option<&HttpsConfig>, purpose: Pur
             Ok(bound) => addresses.push(Address { bound, is_optional: at.is_optional, tls: None }),
             Err(error) if at.is_optional => {
                 tracing::warn!(
-                    "started without {name}: cannot listen on {address}: {error}. {key} chooses another one"
+                    "started without {name}: cannot listen on {address}: {error}. Set {key} to use another port"
                 );
             }
             Err(error) => return Err(cannot_listen_for(name, key, address, &error)),
@@ -98,9 +98,9 @@ impl Taken {
                 }
                 Err(error) => return Err(error).with_context(|| format!("cannot listen for {name}")),
             };
-            let address = socket.local_addr().with_context(|| format!("{name}: there is no address"))?;
+            let address = socket.local_addr().with_context(|| format!("{name}: cannot get the listener's address"))?;
             let way = usize::from(tls.is_some());
-            tracing::info!(%address, "{}{}", name.trim_start_matches("the "), ["", " with TLS"][way]);
+            tracing::info!(%address, "listener started: {}{}", name.trim_start_matches("the "), ["", " with TLS"][way]);
             app.facts.also_listens(Listener {
                 protocol: protocols[way],
                 purpose: in_words[way],
@@ -150,7 +150,7 @@ pub(crate) fn serve(
     }
     let issuers = management.sign_ins.issuers.iter().cloned().map(|settings| Ok(Arc::new(SignIn::new(settings)?)));
     let sign_ins: Vec<Arc<SignIn>> =
-        issuers.collect::<Result<_, SettingsError>>().context("nobody could log in to the management page")?;
+        issuers.collect::<Result<_, SettingsError>>().context("invalid OAuth 2 configuration for the management UI")?;
     let settings = Settings {
         version: config.product_version.clone(),
         sign_ins,

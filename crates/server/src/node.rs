@@ -135,7 +135,7 @@ pub(crate) async fn run(
         place.clean_up(wanted, &broker);
     }
     let get_ready = async {
-        broker.ready().await.context("the node cannot take part in its cluster")?;
+        broker.ready().await.context("the node cannot join its cluster")?;
         if let Some(path) = &config.load_definitions {
             phase.send_replace(Phase::Waiting(Arc::clone(&broker), Need::Definitions(path.clone())));
             definitions::load(&broker, path).await?;
@@ -161,7 +161,7 @@ pub(crate) async fn run(
                 start_without_streams(address, &error);
                 continue;
             }
-            listener => listener.map_err(|error| cannot_listen("the key that names it", address, &error))?,
+            listener => listener.map_err(|error| cannot_listen("the listener's configuration key", address, &error))?,
         };
         let proxies = config.proxy_protocol.then_some(config.handshake_timeout);
         let rate = rate.clone();
@@ -190,12 +190,20 @@ pub(crate) async fn run(
     let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
     for one in entrances {
         match (&one.language, &one.tls) {
-            (Language::Amqp, None) => {}
-            (Language::Amqp, Some(_)) => tracing::info!(address = %one.address, "AMQP with TLS"),
-            (Language::WebSocket(_), None) => tracing::info!(address = %one.address, "AMQP over WebSocket"),
-            (Language::WebSocket(_), Some(_)) => tracing::info!(address = %one.address, "AMQP over WebSocket with TLS"),
-            (Language::Stream, None) => tracing::info!(address = %one.address, "stream protocol"),
-            (Language::Stream, Some(_)) => tracing::info!(address = %one.address, "stream protocol with TLS"),
+            (Language::Amqp, None) => tracing::info!(address = %one.address, "started TCP listener for AMQP"),
+            (Language::Amqp, Some(_)) => tracing::info!(address = %one.address, "started TLS (SSL) listener for AMQP"),
+            (Language::WebSocket(_), None) => {
+                tracing::info!(address = %one.address, "listener started: AMQP over WebSocket")
+            }
+            (Language::WebSocket(_), Some(_)) => {
+                tracing::info!(address = %one.address, "listener started: AMQP over WebSocket with TLS")
+            }
+            (Language::Stream, None) => {
+                tracing::info!(address = %one.address, "listener started: stream protocol")
+            }
+            (Language::Stream, Some(_)) => {
+                tracing::info!(address = %one.address, "listener started: stream protocol with TLS")
+            }
         }
         let handlers = Handlers {
             acceptor: Arc::clone(&acceptor),
@@ -218,7 +226,10 @@ pub(crate) async fn run(
     broker.administration().take_orders(orders);
     phase.send_replace(Phase::Serving(app));
     shutdown.requested().await;
-    tracing::info!(connections = broker.node().connections().count(), "stopping: no new connections, clients are told");
+    tracing::info!(
+        connections = broker.node().connections().count(),
+        "stopping: closing listeners and client connections"
+    );
     acceptors.shutdown().await;
     if let Some(place) = place {
         place.leave().await;
@@ -227,7 +238,7 @@ pub(crate) async fn run(
     // The history of rates is written.
     http_api.shutdown().await;
     broker.node().close().await;
-    tracing::info!("stopped");
+    tracing::info!("node stopped");
     Ok(())
 }
 
@@ -239,7 +250,7 @@ pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<()> {
     let broker = Broker::start(settings(config)?)?;
     let left = async {
         tokio::select! {
-            ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.context("there is no majority of its nodes")??,
+            ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.context("a majority of the cluster's nodes is not reachable")??,
             // Others have forgotten it already.
             _ = broker.node().dismissed() => return Ok(()),
         }
@@ -273,7 +284,8 @@ fn bind_for_streams(config: &Config, tls: Option<&Arc<TlsAcceptor>>) -> anyhow::
 
 fn start_without_streams(address: ListenAddress, error: &io::Error) {
     tracing::warn!(
-        "started without the stream protocol: cannot listen on {address}: {error}. stream.listeners.tcp.default chooses another address"
+        "started without the stream protocol: cannot listen on {address}: {error}. Set stream.listeners.tcp.default \
+         to use another address"
     );
 }
 
@@ -295,7 +307,7 @@ async fn accept(
             match listeners::bind(address).and_then(Bound::listen) {
                 Ok(bound) => listener = Some(bound),
                 Err(error) => {
-                    tracing::error!(%address, "cannot listen again: {error}");
+                    tracing::error!(%address, "cannot resume a listener: {error}");
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -328,7 +340,7 @@ async fn accept(
             // Without this the log would have no descriptor for its next file. A closed socket tells a client at once.
             Ok((_, peer)) if connections() >= room => {
                 if !std::mem::replace(&mut is_told, true) {
-                    tracing::error!(%peer, connections = room, "the limit of open files leaves no room for more connections: new ones are closed");
+                    tracing::error!(%peer, connections = room, "file descriptor limit reached; refusing new connections");
                 }
             }
             Ok((socket, peer)) => {
@@ -338,7 +350,7 @@ async fn accept(
                     Some(tls) => match tls.current().await {
                         Ok(config) => Some(config),
                         Err(problem) => {
-                            tracing::error!(%peer, "a client with TLS is closed: {problem}");
+                            tracing::error!(%peer, "TLS is misconfigured; closing the connection: {problem}");
                             continue;
                         }
                     },
@@ -392,10 +404,11 @@ async fn accept_announced(
         // A client that only looks whether somebody listens.
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
         Ok(Err(error)) => {
-            tracing::warn!(peer = %proxy, "a connection is closed: {error}. With proxy_protocol = true clients have to come through a proxy that sends one");
+            tracing::warn!(peer = %proxy, "invalid PROXY protocol header; closing the connection: {error}. With proxy_protocol = true, all \
+                 clients must connect through the proxy");
         }
         Err(_) => {
-            tracing::warn!(peer = %proxy, "a connection is closed: no PROXY header came within the time for a handshake")
+            tracing::warn!(peer = %proxy, "timed out waiting for the PROXY protocol header; closing the connection")
         }
     }
 }

@@ -73,7 +73,7 @@ fn auth_backends(config: &Config) -> anyhow::Result<Option<Arc<Backends>>> {
     if settings.are_internal() {
         return Ok(None);
     }
-    let backends = Backends::new(settings.clone()).context("nobody could log in with this configuration")?;
+    let backends = Backends::new(settings.clone()).context("invalid authentication backend configuration")?;
     Ok(Some(Arc::new(backends)))
 }
 
@@ -84,8 +84,8 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         Some(file) => file.clone(),
         None if cluster.peers.is_empty() => return Ok(None),
         None => anyhow::bail!(
-            "a cluster needs a secret that all its nodes share: make one (head -c 32 /dev/urandom | base64 > FILE), copy it to all \
-             nodes, and name it in cluster.secret_file"
+            "a cluster requires a shared secret. Generate one (head -c 32 /dev/urandom | base64 > FILE), copy it to \
+             all nodes, and set cluster.secret_file"
         ),
     };
     // With RabbitMQ's keys nodes are named in full, with our own argument as they like.
@@ -98,8 +98,8 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         None if !cluster.peers.is_empty() => {
             let nodes: Vec<&str> = cluster.peers.iter().map(|(name, _)| name.as_str()).collect();
             anyhow::bail!(
-                "this node, {}, is not among the cluster's nodes, {}: name it in cluster_formation.classic_config.nodes, or call it as \
-                 it is there (RABBITMQ_NODENAME or --node-name)",
+                "this node, {}, is not among the cluster's nodes ({}). Add it to \
+                 cluster_formation.classic_config.nodes, or set RABBITMQ_NODENAME or --node-name to a listed name",
                 config.node_name,
                 nodes.join(", ")
             )
@@ -114,9 +114,9 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
             Some(LinkTls { server: identity.clone(), client: identity })
         }
         (None, None, None) => from_erlang,
-        _ => anyhow::bail!("TLS between nodes needs cluster.ssl_options.cacertfile, .certfile and .keyfile"),
+        _ => anyhow::bail!("inter-node TLS requires cluster.ssl_options.cacertfile, .certfile and .keyfile"),
     };
-    anyhow::ensure!(address.len() <= broker::MAX_ADDRESS_BYTES, "{address} is too long for the address of a node");
+    anyhow::ensure!(address.len() <= broker::MAX_ADDRESS_BYTES, "node address {address} is too long");
     Ok(Some(ClusterSettings {
         name,
         listen: Some(listen),
@@ -133,7 +133,8 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
 
 /// What is in force, whichever of files, environment and command line it came from.
 pub(crate) fn log_settings(config: &Config) {
-    tracing::info!(node = config.node_name, cluster = config.cluster_name, "starting");
+    let version = env!("CARGO_PKG_VERSION");
+    tracing::info!(node = config.node_name, cluster = config.cluster_name, "starting WarrenMQ {version}");
     tracing::debug!(
         first_start = ?config.first_start,
         password = if config.first_start.password.is_empty() { "none" } else { "set" },

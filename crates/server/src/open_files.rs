@@ -18,7 +18,7 @@ pub(crate) fn for_clients() -> usize {
 
 /// How many connections the HTTP API may have.
 pub(crate) fn for_http() -> usize {
-    usize::try_from(FOR_HTTP.min(limit() / 16)).expect("a few hundred")
+    usize::try_from(FOR_HTTP.min(limit() / 16)).expect("the reserve is small")
 }
 
 fn limit() -> u64 {
@@ -33,7 +33,7 @@ pub(crate) fn raise_limit() {
         return;
     }
     match setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }) {
-        Ok(()) => tracing::debug!(from = ?limit.current, to = ?limit.maximum, "limit of open files raised"),
-        Err(error) => tracing::warn!(limit = ?limit.current, "cannot raise the limit of open files: {error}"),
+        Ok(()) => tracing::debug!(from = ?limit.current, to = ?limit.maximum, "raised the file descriptor limit"),
+        Err(error) => tracing::warn!(limit = ?limit.current, "cannot raise the file descriptor limit: {error}"),
     }
 }

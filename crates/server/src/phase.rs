@@ -60,7 +60,7 @@ impl Phase {
     pub(crate) fn awaited(&self) -> Option<String> {
         match self {
             Self::Stopped | Self::Serving(_) => None,
-            Self::Beginning | Self::Reading => Some("its data directory to be read".to_owned()),
+            Self::Beginning | Self::Reading => Some("its data directory to be loaded".to_owned()),
             Self::Waiting(_, Need::Definitions(path)) => {
                 Some(format!("definitions to be imported from {}", path.display()))
             }
@@ -69,8 +69,8 @@ impl Phase {
                 let away = nodes.iter().filter(|node| node["running"] == false);
                 let away: Vec<&str> = away.filter_map(|node| node["name"].as_str()).collect();
                 Some(match away.as_slice() {
-                    [] => "a majority of its cluster to agree with it".to_owned(),
-                    away => format!("a majority of its cluster: there is no link to {}", away.join(", ")),
+                    [] => "a majority of its cluster to elect leaders".to_owned(),
+                    away => format!("a majority of its cluster: it is not connected to {}", away.join(", ")),
                 })
             }
         }

@@ -30,7 +30,7 @@ pub(crate) async fn read_source(from: &mut (impl AsyncRead + Unpin)) -> io::Resu
     } else if start.starts_with(b"PROXY ") {
         read_version_1(from, &start).await
     } else {
-        Err(invalid("it does not begin with a PROXY header"))
+        Err(invalid("the PROXY header is missing"))
     }
 }
 
@@ -38,21 +38,21 @@ async fn read_version_1(from: &mut (impl AsyncRead + Unpin), start: &[u8]) -> io
     let mut line = start.to_vec();
     while !line.ends_with(b"\r\n") {
         if line.len() == MAX_LINE_BYTES {
-            return Err(invalid("its PROXY header does not end"));
+            return Err(invalid("the PROXY header is too long"));
         }
         line.push(from.read_u8().await?);
     }
-    let line = str::from_utf8(&line).map_err(|_| invalid("its PROXY header is not text"))?;
+    let line = str::from_utf8(&line).map_err(|_| invalid("the PROXY header is not valid text"))?;
     match line.trim_end().split(' ').collect::<Vec<_>>().as_slice() {
         [_, "UNKNOWN", ..] => Ok(None),
         [_, family @ ("TCP4" | "TCP6"), source, _, port, _] => {
             let address = source.parse::<IpAddr>().ok().filter(|ip| ip.is_ipv4() == (*family == "TCP4"));
             let (Some(ip), Ok(port)) = (address, port.parse()) else {
-                return Err(invalid("its PROXY header has no address"));
+                return Err(invalid("the PROXY header has no valid address"));
             };
             Ok(Some(SocketAddr::new(ip, port)))
         }
-        _ => Err(invalid("its PROXY header makes no sense")),
+        _ => Err(invalid("the PROXY header is malformed")),
     }
 }
 
@@ -60,14 +60,14 @@ async fn read_version_2(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Optio
     let mut rest = [0; SIGNATURE.len() - START_BYTES];
     from.read_exact(&mut rest).await?;
     if !SIGNATURE.ends_with(&rest) {
-        return Err(invalid("its PROXY header makes no sense"));
+        return Err(invalid("the PROXY header is malformed"));
     }
     let (command, family) = (from.read_u8().await?, from.read_u8().await?);
     let mut left = usize::from(from.read_u16().await?);
     let is_for_itself = match command {
         0x20 => true,
         0x21 => false,
-        _ => return Err(invalid("its PROXY header is of no known version")),
+        _ => return Err(invalid("the PROXY header has an unsupported version or command")),
     };
     let source = match family {
         _ if is_for_itself => None,
@@ -95,7 +95,7 @@ async fn read_version_2(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Optio
 
 /// Reads a field, of the `left` bytes that there are.
 async fn read<const SIZE: usize>(from: &mut (impl AsyncRead + Unpin), left: &mut usize) -> io::Result<[u8; SIZE]> {
-    *left = left.checked_sub(SIZE).ok_or_else(|| invalid("its PROXY header is too short for an address"))?;
+    *left = left.checked_sub(SIZE).ok_or_else(|| invalid("the PROXY header's address is truncated"))?;
     let mut field = [0; SIZE];
     from.read_exact(&mut field).await?;
     Ok(field)
@@ -144,16 +144,16 @@ mod tests {
     async fn what_is_no_header_is_refused_with_the_reason() {
         let endless = [&b"PROXY TCP4 "[..], &[b'1'; 200]].concat();
         for (bytes, reason) in [
-            (b"AMQP\0\0\x09\x01".to_vec(), "does not begin with"),
-            (endless, "does not end"),
-            (b"PROXY TCP4 ::1 ::1 1 2\r\n".to_vec(), "no address"),
-            (b"PROXY TCP4 192.0.2.7 10.0.0.1 65536 2\r\n".to_vec(), "no address"),
-            (b"PROXY TCP5 a b\r\n".to_vec(), "no sense"),
-            (b"PROXY \xFF\xFF\r\n".to_vec(), "not text"),
-            (b"\r\n\r\n\0\r\nQUIP\n...........".to_vec(), "no sense"),
-            (version_2(0x11, TCP4, &[0; 12]), "no known version"),
-            (version_2(0x21, TCP4, &[0; 9]), "too short"),
-            (version_2(0x21, TCP6, &[0; 12]), "too short"),
+            (b"AMQP\0\0\x09\x01".to_vec(), "is missing"),
+            (endless, "too long"),
+            (b"PROXY TCP4 ::1 ::1 1 2\r\n".to_vec(), "no valid address"),
+            (b"PROXY TCP4 192.0.2.7 10.0.0.1 65536 2\r\n".to_vec(), "no valid address"),
+            (b"PROXY TCP5 a b\r\n".to_vec(), "malformed"),
+            (b"PROXY \xFF\xFF\r\n".to_vec(), "not valid text"),
+            (b"\r\n\r\n\0\r\nQUIP\n...........".to_vec(), "malformed"),
+            (version_2(0x11, TCP4, &[0; 12]), "unsupported version"),
+            (version_2(0x21, TCP4, &[0; 9]), "truncated"),
+            (version_2(0x21, TCP6, &[0; 12]), "truncated"),
         ] {
             let refused = read_all(&bytes).await.expect_err("no header");
             assert!(refused.contains(reason), "{}: {refused}", bytes.escape_ascii());

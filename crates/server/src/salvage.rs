@@ -13,13 +13,13 @@ use serde_json::{Map, Value, json};
 /// What to read, and how to show it.
 #[derive(Debug, Args)]
 pub(crate) struct SalvageArgs {
-    /// Write each message as a line of JSON, with properties and body, as RabbitMQ's HTTP API has them
+    /// Print each message as a line of JSON, with properties and body in the format of RabbitMQ's HTTP API
     #[arg(long)]
     json: bool,
-    /// Only messages of the queue with this number
+    /// Show only the messages of the queue with this ID
     #[arg(long, value_name = "NUMBER")]
     queue: Option<u64>,
-    /// Files of the log (*.log, *.log.lost) or segments (*.segment, *.damaged)
+    /// Write-ahead log files (*.log, *.log.lost) or segment files (*.segment, *.damaged)
     #[arg(required = true)]
     files: Vec<PathBuf>,
 }

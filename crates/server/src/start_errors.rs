@@ -23,7 +23,7 @@ pub(crate) fn prepare(data_dir: &Path, log_file: Option<&Path>) -> anyhow::Resul
         let _ = std::fs::set_permissions(data_dir, std::fs::Permissions::from_mode(0o700));
     }
     match log_file.and_then(Path::parent) {
-        Some(folder) => prepare_directory(folder, "the folder of the log", "log.file"),
+        Some(folder) => prepare_directory(folder, "the log directory", "log.file"),
         None => Ok(()),
     }
 }
@@ -31,12 +31,15 @@ pub(crate) fn prepare(data_dir: &Path, log_file: Option<&Path>) -> anyhow::Resul
 fn prepare_directory(directory: &Path, what: &str, key: &str) -> anyhow::Result<()> {
     let shown = directory.display();
     std::fs::create_dir_all(directory).map_err(|error| {
-        anyhow!("cannot create {what} {shown}: {error}. Make it for the user of the node, or choose another with {key}")
+        anyhow!(
+            "cannot create {what} {shown}: {error}. Create it and make the node's user its owner, or choose another \
+             with {key}"
+        )
     })?;
     match access(directory, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
         Ok(()) => return Ok(()),
         Err(Errno::ROFS) => {
-            anyhow::bail!("{what} {shown} is on a disk that is mounted read-only: choose another with {key}")
+            anyhow::bail!("{what} {shown} is on a read-only file system; choose another with {key}")
         }
         Err(_) => {}
     }
@@ -44,8 +47,8 @@ fn prepare_directory(directory: &Path, what: &str, key: &str) -> anyhow::Result<
     let found = std::fs::metadata(directory).with_context(|| format!("cannot read {what} {shown}"))?;
     let (owner, mode) = (found.uid(), found.permissions().mode() & 0o777);
     Err(anyhow!(
-        "{what} {shown} belongs to user {owner} (mode {mode:o}), and this node runs as user {own}, who may not write there. \
-         Give it to the node (chown -R {own} {shown}), run the node as user {owner}, or choose another with {key}"
+        "{what} {shown} belongs to user {owner} (mode {mode:o}) and is not writable by user {own}, who runs this \
+         node. Change its owner (chown -R {own} {shown}), run the node as user {owner}, or choose another with {key}"
     ))
 }
 
@@ -58,22 +61,25 @@ pub(crate) fn in_one_line(error: &anyhow::Error) -> String {
 /// Why the broker does not start, with the process that has its port for other nodes, if that is why.
 pub(crate) fn of_broker(error: StartError) -> anyhow::Error {
     match error {
-        StartError::Listen { address, source } => {
-            cannot_listen_for("other nodes", "cluster.listen or --cluster-listen", ListenAddress::Ip(address), &source)
-        }
+        StartError::Listen { address, source } => cannot_listen_for(
+            "inter-node connections",
+            "cluster.listen or --cluster-listen",
+            ListenAddress::Ip(address),
+            &source,
+        ),
         other => other.into(),
     }
 }
 
 /// Why an address for AMQP cannot be listened on. `key` chooses it.
 pub(crate) fn cannot_listen(key: &str, address: ListenAddress, error: &io::Error) -> anyhow::Error {
-    anyhow!("cannot listen on {address}: {}, or choose another one with {key}", cause_and_cure(address, error))
+    anyhow!("cannot listen on {address}: {}, or choose another address with {key}", cause_and_cure(address, error))
 }
 
 /// The same of an address with another purpose.
 pub(crate) fn cannot_listen_for(purpose: &str, key: &str, address: ListenAddress, error: &io::Error) -> anyhow::Error {
     anyhow!(
-        "cannot listen on {address} for {purpose}: {}, or choose another one with {key}",
+        "cannot listen on {address} for {purpose}: {}, or choose another address with {key}",
         cause_and_cure(address, error)
     )
 }
@@ -81,12 +87,12 @@ pub(crate) fn cannot_listen_for(purpose: &str, key: &str, address: ListenAddress
 fn cause_and_cure(address: ListenAddress, error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::AddrInUse => match holder(address.port()) {
-            Some((pid, name)) => format!("{name} has the port, process {pid}. Stop it"),
-            None => "another program has the port. Stop it (`ss -ltnp` says which)".to_owned(),
+            Some((pid, name)) => format!("the port is in use by {name}, process {pid}. Stop that process"),
+            None => "the port is in use by another process. Stop that process (`ss -ltnp` shows it)".to_owned(),
         },
-        ErrorKind::PermissionDenied => "ports below 1024 are for root. Run the node as root".to_owned(),
+        ErrorKind::PermissionDenied => "ports below 1024 require root privileges. Run the node as root".to_owned(),
         ErrorKind::AddrNotAvailable => {
-            "this machine does not have the address. `ip address` shows those it has".to_owned()
+            "this host does not have that address. Check its addresses with `ip address`".to_owned()
         }
         _ => error.to_string(),
     }
@@ -123,7 +129,7 @@ mod tests {
         let error = crate::listeners::bind(address).expect_err("in use");
         let text = format!("{:#}", cannot_listen("listeners.tcp.default", address, &error));
         assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
-        assert!(text.contains("choose another one with listeners.tcp.default"), "{text}");
+        assert!(text.contains("choose another address with listeners.tcp.default"), "{text}");
     }
 
     #[test]

@@ -17,23 +17,24 @@ pub(crate) fn for_clients(config: &Config) -> anyhow::Result<Option<Arc<TlsAccep
     }
     let acceptor = config.tls.options.clone().map(TlsAcceptor::new);
     let problem = match &acceptor {
-        None => Some("ssl_options.certfile and ssl_options.keyfile name no certificate".to_owned()),
+        None => Some("ssl_options.certfile and ssl_options.keyfile are not set".to_owned()),
         Some(acceptor) => acceptor.problem(),
     };
     if let Some(problem) = problem {
         anyhow::ensure!(
             !config.listeners.is_empty(),
-            "there are listeners with TLS alone, and no client could use them: {problem}"
+            "all client listeners use TLS, but TLS is misconfigured, so no client could connect: {problem}"
         );
-        let then = if acceptor.is_some() { ". Those who come when it is mended are let in" } else { "" };
+        let then = if acceptor.is_some() { ". TLS clients will be accepted once the files are fixed" } else { "" };
         tracing::error!(
-            "listeners.ssl.default and others like it have no effect, only clients without TLS are served: {problem}{then}"
+            "TLS is misconfigured, so listeners.ssl.* have no effect and only plaintext clients are served: \
+             {problem}{then}"
         );
     }
     let asks_clients = config.tls.options.as_ref().is_some_and(|tls| tls.clients != ClientCertificates::Ignored);
     if config.logins.mechanisms.contains(&Mechanism::External) && !asks_clients {
         tracing::warn!(
-            "nobody can log in by EXTERNAL: it needs certificates of clients, which ssl_options.verify = verify_peer asks for"
+            "EXTERNAL authentication cannot succeed without client certificates; set ssl_options.verify = verify_peer"
         );
     }
     Ok(acceptor.map(Arc::new))
@@ -47,6 +48,6 @@ pub(crate) fn for_http(config: &HttpsConfig, name: &str) -> anyhow::Result<Arc<T
     let acceptor = TlsAcceptor::new(config.options.clone());
     match acceptor.problem() {
         None => Ok(Arc::new(acceptor)),
-        Some(problem) => anyhow::bail!("no TLS for {name}: {problem}"),
+        Some(problem) => anyhow::bail!("TLS is misconfigured for {name}: {problem}"),
     }
 }

@@ -57,11 +57,11 @@ pub(crate) async fn accept(
         let socket = TcpStream::from_std(socket.into_std()?)?;
         let Some(config) = config else { return anyhow::Ok((websocket::accept(socket, &settings).await?, None)) };
         let shaken = timeout(settings.patience, tls::accept(socket, config)).await;
-        let (socket, session) = shaken.context("TLS handshake not done in time")??;
+        let (socket, session) = shaken.context("TLS handshake timed out")??;
         anyhow::Ok((websocket::accept(socket, &settings).await?, Some(session)))
     };
     match opened.await {
         Ok((client, tls)) => acceptor.accept_piped(Pipe { bytes: client.into_bytes(), local, tls }, peer),
-        Err(error) => tracing::info!(%peer, "no AMQP over WebSocket with a client: {error:#}"),
+        Err(error) => tracing::info!(%peer, "WebSocket handshake failed: {error:#}"),
     }
 }

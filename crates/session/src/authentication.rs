@@ -48,7 +48,8 @@ pub fn is_renewable(user: &User) -> bool {
 /// The reason for the refusal. It is meant for the log, not for the client.
 pub async fn renew(node: &Node, user: &User, vhost: &str, peer: IpAddr, token: &[u8]) -> Result<Arc<User>, LoginError> {
     let backends = node.settings().auth_backends.as_ref();
-    let backends = backends.ok_or_else(|| LoginError::Elsewhere("no backend accepts tokens".to_owned()))?;
+    let backends =
+        backends.ok_or_else(|| LoginError::Elsewhere("no authentication backend accepts tokens".to_owned()))?;
     let login = backends.renew(user.name(), token, &InternalUsers(node.directory())).await;
     let renewed = user_of(login.map_err(|refusal| LoginError::Elsewhere(refusal.to_string()))?, backends);
     let allowed = authorize(node, &renewed, vhost, Access::Vhost(peer)).await;

@@ -72,7 +72,7 @@ pub async fn authorize(node: &Node, user: &User, vhost: &str, access: Access<'_>
         Decision::Allowed => true,
         Decision::Refused => false,
         Decision::Ask(question) => ask(user, &question).await.unwrap_or_else(|refusal| {
-            tracing::error!(user = user.name(), ?question, "access refused: {refusal}");
+            tracing::error!(user = user.name(), check = ?question, "authorization check failed: {refusal}; access refused");
             false
         }),
     };

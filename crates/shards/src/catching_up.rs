@@ -74,7 +74,7 @@ impl Replica {
                 }
             }
             GroupEvent::SnapshotOffered { snapshot } => {
-                tracing::info!(group = %self.group, index = %snapshot.index, "another node sends what is missing here");
+                tracing::info!(group = %self.group, index = %snapshot.index, "receiving a snapshot from the leader");
                 self.transfers.incoming = Some(Incoming::new(snapshot));
                 let (cluster, group) = (&self.cluster, self.group);
                 cluster.call(|node, now| node.accept_snapshot(group, snapshot, 0, HAVE_NOTHING, now));
@@ -91,7 +91,7 @@ impl Replica {
                 self.forget_incoming();
             }
             GroupEvent::SnapshotInstalled { index, .. } => self.install(index),
-            other => tracing::debug!(group = %self.group, event = ?other, "nothing to do"),
+            other => tracing::debug!(group = %self.group, event = ?other, "ignored a Raft event"),
         }
     }
 
@@ -123,7 +123,7 @@ impl Replica {
         match Outgoing::begin(snapshot, store.fs(), store.dir(), state, self.reader.clone(), copies, more) {
             Ok(outgoing) => self.transfers.outgoing = Some(outgoing),
             Err(error) => {
-                tracing::error!(%group, %error, "a replica cannot be prepared for another node");
+                tracing::error!(%group, %error, "cannot prepare a snapshot for another node");
                 self.transfers.failed = Some(snapshot);
             }
         }
@@ -168,7 +168,7 @@ impl Replica {
             *last_index
         };
         if let Err(error) = incoming.take(piece, last, self.shards.store().streams(), submit) {
-            tracing::error!(group = %self.group, %error, "the transfer is given up");
+            tracing::error!(group = %self.group, %error, "snapshot transfer aborted");
             self.transfers.incoming = None;
             return;
         }
@@ -189,7 +189,7 @@ impl Replica {
 
     /// The log had no space for them: the sender tries again later.
     pub(crate) fn incoming_refused(&mut self, error: &storage::StorageError) {
-        tracing::error!(group = %self.group, %error, "what another node sends cannot be stored");
+        tracing::error!(group = %self.group, %error, "cannot store the snapshot received from another node");
         self.transfers.incoming = None;
         let group = beside(self.group);
         self.transfers.last_index = self.log.status(group).map_or(Index(0), |status| status.last);
@@ -210,7 +210,7 @@ impl Replica {
         let (snapshot, received) = (incoming.snapshot, incoming.received);
         let (restored, streams) = match incoming.finish() {
             Ok(restored) => restored,
-            Err(error) => return tracing::error!(group = %self.group, %error, "the transfer is given up"),
+            Err(error) => return tracing::error!(group = %self.group, %error, "snapshot transfer aborted"),
         };
         let Some(id) = snapshot else { return };
         let bytes = replica_snapshot::encode(&restored.shard, &restored.runs, &restored.streams, id.index.0);
@@ -218,7 +218,7 @@ impl Replica {
         let path = replica_snapshot::incoming_path(store.dir(), self.durable_shard);
         // Rare, and nobody is served by this replica meanwhile.
         if let Err(error) = snapshot::store_at(&**store.fs(), store.dir(), &path, &bytes) {
-            return tracing::error!(group = %self.group, %error, "what another node sent cannot be stored");
+            return tracing::error!(group = %self.group, %error, "cannot store the snapshot received from another node");
         }
         self.transfers.arrived = Some((id, restored, streams));
         self.tell_stored(snapshot, received);
@@ -235,8 +235,8 @@ impl Replica {
     fn install(&mut self, index: Index) {
         let arrived = self.transfers.arrived.take_if(|(snapshot, ..)| snapshot.index == index);
         let (_, Restored { shard, runs, streams: states, .. }, streams) =
-            arrived.expect("only what is stored here is installed");
-        tracing::info!(group = %self.group, %index, queues = shard.len(), "this replica is whole again");
+            arrived.expect("an installed snapshot is stored locally");
+        tracing::info!(group = %self.group, %index, queues = shard.len(), "installed a snapshot; the replica is in sync");
         self.step_down();
         let old = self.replace_shard(shard);
         for gone in streams_of(&old).into_iter().filter(|stream| self.shard.queue(*stream).is_none()) {
@@ -247,10 +247,10 @@ impl Replica {
         (self.runs, self.applied) = (runs, index.0);
         let store = self.shards.store();
         if let Err(error) = streams.install(store.streams(), &states) {
-            self.shards.failure().give_up(&format!("the streams that came from another node cannot be read: {error}"));
+            self.shards.failure().give_up(&format!("cannot read the streams received from another node: {error}"));
         }
         if let Err(error) = replica_snapshot::take_over(&**store.fs(), store.dir(), self.durable_shard) {
-            tracing::error!(group = %self.group, %error, "the state cannot be taken over: it is found at the next start");
+            tracing::error!(group = %self.group, %error, "cannot install the received snapshot on disk; the next start will complete this");
         }
         self.saved_as(index.0);
         self.forget_incoming();

@@ -148,7 +148,7 @@ pub(crate) fn take(
     effects: &mut Vec<Effect>,
 ) -> Option<ForwardedBatch> {
     if let Request::Hello { run, holdings, credits } = request {
-        tracing::debug!(?from, session, holdings = holdings.len(), "guest");
+        tracing::debug!(?from, session, holdings = holdings.len(), "forwarding session opened by another node");
         let forwarder = peers.forwarders.0.entry(from).or_default();
         if forwarder.run == run && session < forwarder.session {
             // It was on its way over a link that another has replaced.
@@ -217,7 +217,7 @@ pub(crate) fn take(
                 shard.execute(connection, resume, peers, effects);
             }
         }
-        Request::Hello { .. } => unreachable!("taken above"),
+        Request::Hello { .. } => unreachable!("the request was handled above"),
     }
     None
 }

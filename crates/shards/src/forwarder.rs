@@ -227,7 +227,13 @@ impl Forwarder {
         self.leader = leader;
         (self.session, self.since) = (self.cluster.next_session(), self.cluster.now());
         self.taken.clear();
-        tracing::debug!(shard = self.address, ?leader, session = self.session, kept = self.kept.len(), "leader");
+        tracing::debug!(
+            shard = self.address,
+            ?leader,
+            session = self.session,
+            kept = self.kept.len(),
+            "shard leader changed"
+        );
         self.forget_returns();
         self.withdraw_abandoned(peers);
         let Some(leader) = leader else { return };
@@ -433,7 +439,7 @@ impl Forwarder {
         peers: &mut ShardConnections,
     ) {
         if self.leader != Some(from) || self.session != session {
-            tracing::debug!(shard = self.address, ?from, session, "news of an earlier session");
+            tracing::debug!(shard = self.address, ?from, session, "ignored events from an earlier forwarding session");
             if self.leader == Some(from) {
                 self.deliver_settled(events, peers);
             }

@@ -57,11 +57,11 @@ impl Replica {
         if bytes <= file_bytes || store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= bytes + file_bytes) {
             return batch;
         }
-        tracing::error!(shard = self.index, bytes, "the log has no place for a message: it is refused");
+        tracing::error!(shard = self.index, bytes, "not enough disk space for a message; rejected the message");
         let Batch { connection, number, urgent, ref ops, ref buffers } = *batch;
         match from {
             None => {
-                let text = format!("the disk has no room for a message of {bytes} bytes");
+                let text = format!("not enough disk space for a message of {bytes} bytes");
                 self.peers.send(connection, Event::Close(text.into()));
             }
             Some(_) => {

@@ -92,12 +92,12 @@ impl LogKeeper {
         self.shorten(rests);
         if rests && !self.at_rest {
             self.at_rest = true;
-            self.in_background("free files of the log cannot be given up", |shards| {
+            self.in_background("cannot delete spare write-ahead log files", |shards| {
                 shards.store().log().release_free_files()
             });
         } else if now >= self.trimmed + UNUSED_AFTER {
             self.trimmed = now;
-            self.in_background("unused files of the log cannot be given up", |shards| {
+            self.in_background("cannot delete unused write-ahead log files", |shards| {
                 shards.store().log().release_unused_files()
             });
         }
@@ -106,7 +106,7 @@ impl LogKeeper {
     fn delete_dead(&mut self) -> bool {
         let dead = self.shards.store().segments().has_dead();
         if dead {
-            self.in_background("dead segments cannot be deleted", |shards| {
+            self.in_background("cannot delete obsolete segments", |shards| {
                 shards.store().segments().delete_dead().map(drop)
             });
         }

@@ -202,7 +202,7 @@ impl Replica {
             .collect();
         for queue in gone {
             // A client deleted it, and the last leader had no time to say so.
-            tracing::debug!(?queue, "a queue without a record");
+            tracing::debug!(?queue, "deleting a queue that is no longer in the metadata");
             self.shard.drop_logged(queue);
             leading.entry.drop_queue(queue);
         }
@@ -233,7 +233,7 @@ impl Replica {
     /// have theirs.
     pub(crate) fn step_down(&mut self) {
         let Some(next_own) = self.leading.as_ref().map(|leading| leading.next_own) else { return };
-        tracing::info!(shard = self.durable_shard, "this node leads a durable shard no more");
+        tracing::debug!(shard = self.durable_shard, "this node is no longer the leader of a shard");
         self.dispatch();
         self.leading = None;
         self.shard.revive_ended();
@@ -386,7 +386,7 @@ impl Replica {
             number,
             has_messages,
             settles,
-            "serves"
+            "processing a batch"
         );
         let connection = batch.connection;
         let has_to_follow = |leading: &Leading| leading.in_line.contains_key(&connection);
@@ -501,7 +501,7 @@ impl Replica {
 
     pub(crate) fn open(&mut self, key: Key) -> &mut Open {
         let open = self.leading.as_mut().and_then(|leading| leading.open.get_mut(&key));
-        open.expect("what is in line is open")
+        open.expect("a queued batch is open")
     }
 
     /// A batch is carried out when those before it are, and when its messages are committed, if an entry has some.
@@ -525,7 +525,7 @@ impl Replica {
     fn leave_line(&mut self, connection: u64) {
         let Some(leading) = &mut self.leading else { return };
         leading.line.pop_front();
-        let count = leading.in_line.get_mut(&connection).expect("what is in line is counted");
+        let count = leading.in_line.get_mut(&connection).expect("a queued batch is counted");
         *count -= 1;
         if *count == 0 {
             leading.in_line.remove(&connection);
@@ -534,10 +534,10 @@ impl Replica {
 
     fn finish_part(&mut self, key: Key) {
         let Some(leading) = &mut self.leading else { return };
-        let open = leading.open.get_mut(&key).expect("it has a part that is not finished");
+        let open = leading.open.get_mut(&key).expect("the batch has an unfinished part");
         open.parts -= 1;
         if open.parts == 0 {
-            let Open { from, number, batch, .. } = leading.open.remove(&key).expect("just seen");
+            let Open { from, number, batch, .. } = leading.open.remove(&key).expect("the entry was checked above");
             self.done(from, key.0, number, batch.connection);
         }
     }

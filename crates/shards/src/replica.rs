@@ -165,13 +165,12 @@ impl Replica {
             self.forwarder.go_on(&mut self.peers);
         }
         if self.is_damaged() {
-            self.shards
-                .failure()
-                .give_up(&"messages cannot be read that others have: start it with an empty data directory");
+            self.shards.failure().give_up(
+                &"stored messages are unreadable, but other nodes have them; start this node with an empty data \
+                     directory",
+            );
         } else if self.reader.is_cut_off() && self.has_others() {
-            self.shards
-                .failure()
-                .give_up(&"its disk has not been readable for a minute, and others have what is there");
+            self.shards.failure().give_up(&"the disk has been unreadable for a minute; other nodes have its data");
         }
         self.report_usage();
         self.dispatch();
@@ -319,7 +318,7 @@ impl Replica {
                 self.unreported = Some(up_to);
             }
             GroupEvent::Leading { term, lease } => {
-                tracing::info!(shard = self.durable_shard, %term, "this node leads a durable shard");
+                tracing::debug!(shard = self.durable_shard, %term, "this node is now the leader of a shard");
                 (self.was_elected, self.lease) = (true, lease);
                 self.lead_if_ready();
             }
@@ -337,7 +336,7 @@ impl Replica {
             // What had to wait for it is done in this turn.
             GroupEvent::Lease => {}
             GroupEvent::Failed(fault) => {
-                tracing::debug!(shard = self.durable_shard, %fault, "a durable shard has stopped on this node");
+                tracing::debug!(shard = self.durable_shard, %fault, "shard stopped on this node");
                 self.was_elected = false;
                 self.step_down();
                 self.connect(None);
@@ -361,8 +360,8 @@ impl Replica {
         self.saving.bytes += (payload.len() + tail.len()) as u64;
         let Some(decoded) = entry::decode_committed(committed) else {
             // It was checked by the leader's release, which is newer than this one, or the memory is not to be trusted.
-            tracing::error!(shard = self.durable_shard, %index, "an entry cannot be read: this node must not go on");
-            panic!("entry {index} of durable shard {} cannot be read", self.durable_shard);
+            tracing::error!(shard = self.durable_shard, %index, "cannot decode a committed Raft entry; aborting the process");
+            panic!("cannot decode entry {index} of shard {}", self.durable_shard);
         };
         let leads = self.leading.is_some();
         let hot = leads && self.shards.has_room_for_bodies();
@@ -459,7 +458,7 @@ impl Replica {
                 continue;
             }
             if let Err(error) = self.stream_appends.add(self.shards.store().streams(), queue, message, now_ms) {
-                self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
+                self.shards.failure().give_up(&format!("cannot write stream messages to disk: {error}"));
             }
         }
         *targets = Targets::Many(others.into());
@@ -470,9 +469,7 @@ impl Replica {
         match self.stream_appends.finish(now_ms) {
             Ok(false) => {}
             Ok(true) => self.shards.retention_is_due.notify_one(),
-            Err(error) => {
-                self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"))
-            }
+            Err(error) => self.shards.failure().give_up(&format!("cannot write stream messages to disk: {error}")),
         }
     }
 
@@ -541,7 +538,7 @@ impl Replica {
             let path = replica_snapshot::path(store.dir(), durable_shard);
             let stored = store.write_to_shorten(|| snapshot::store_at(&**store.fs(), store.dir(), &path, &bytes));
             if let Err(error) = &stored {
-                tracing::error!(shard = durable_shard, %error, "the state could not be stored: the log keeps its entries");
+                tracing::error!(shard = durable_shard, %error, "cannot write a shard snapshot; the write-ahead log keeps the entries");
             }
             inbox.send(ShardInput::SnapshotStored { applied: stored.is_ok().then_some(applied) });
         });

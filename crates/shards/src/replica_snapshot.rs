@@ -66,7 +66,7 @@ pub(crate) fn take_over(fs: &dyn FileSystem, dir: &Path, durable_shard: u32) -> 
 /// The state after the entry `applied`.
 pub fn encode(shard: &Shard, runs: &Runs, streams: &StreamStates, applied: u64) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&u32::try_from(runs.len()).expect("a run takes seconds").to_le_bytes());
+    out.extend_from_slice(&u32::try_from(runs.len()).expect("the duration is small").to_le_bytes());
     for (run, last) in runs {
         out.extend_from_slice(&run.to_le_bytes());
         out.extend_from_slice(&last.to_le_bytes());
@@ -100,7 +100,7 @@ pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Re
 /// The same shard without consumers, with all messages where they lie on disk, and with these settings.
 pub(crate) fn rebuild(shard: &Shard, settings: impl Fn(QueueId) -> Settings) -> Shard {
     let bytes = snapshot::encode(shard, 0);
-    let (_, saved) = snapshot::decode(&bytes).expect("what was just written can be read");
+    let (_, saved) = snapshot::decode(&bytes).expect("a snapshot that was just encoded is decodable");
     let mut rebuilt = Shard::new();
     for queue in saved {
         let id = queue.id;
@@ -115,8 +115,10 @@ pub(crate) fn rebuild(shard: &Shard, settings: impl Fn(QueueId) -> Settings) -> 
 /// As `restore`, and data on more shards.
 pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<Vec<Restored>, StartError> {
     if store.log().status(shard_group(durable_shards)).is_some() {
-        let text =
-            format!("the data directory has more than the {durable_shards} durable shards that the node is set to");
+        let text = format!(
+            "the data directory has more than the {durable_shards} durable shards that the node is configured \
+                 with"
+        );
         return Err(StartError::Links(text));
     }
     std::thread::scope(|scope| {
@@ -165,7 +167,7 @@ fn restore(store: &Store, durable_shard: u32, is_only_one: bool) -> Result<Resto
         restored = pass_over_damage(store, durable_shard, restored)?;
     } else if is_only_one {
         if restored.applied < compacted && compacted > cluster::FIRST_INDEX.0 {
-            let what = format!("the state of durable shard {durable_shard} up to entry {compacted}");
+            let what = format!("the snapshot of shard {durable_shard} up to entry {compacted} is missing");
             return Err(StorageError::damaged(path(store.dir(), durable_shard), 0, what));
         }
         stream_appends::forget_young(store, durable_shard, restored.applied)?;
@@ -192,7 +194,7 @@ fn pass_over_damage(store: &Store, durable_shard: u32, restored: Restored) -> Re
     let states = states_of(store.streams(), &ids).ok_or_else(|| StorageError::Full { dir: store.dir().to_owned() })?;
     let state = encode(&shard, &runs, &states, last);
     snapshot::store_at(&**store.fs(), store.dir(), &path(store.dir(), durable_shard), &state)?;
-    let stored = decode(&state, |_| follower_settings()).expect("what was just written can be read");
+    let stored = decode(&state, |_| follower_settings()).expect("a snapshot that was just encoded is decodable");
     Ok(Restored { lost, ..stored })
 }
 
@@ -202,7 +204,7 @@ fn read_or_accept(store: &Store, path: &Path, durable_shard: u32) -> Result<Rest
         Err(StorageError::Damaged(damage)) if store.accepts_damage() => {
             let aside = storage::fs::free_name(&**store.fs(), path, "damaged")?;
             store.fs().rename(path, &aside).map_err(StorageError::io("rename", path))?;
-            tracing::error!(%damage, aside = %aside.display(), "started without the state of a durable shard");
+            tracing::error!(error = %damage, file = %aside.display(), "shard snapshot is corrupt; quarantined it and started without it");
             Ok(Restored::default())
         }
         restored => restored,
@@ -226,7 +228,7 @@ fn read(store: &Store, path: &Path, durable_shard: u32) -> Result<Restored, Stor
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Restored::default()),
         Err(error) => return Err(StorageError::Io { action: "read", path: path.into(), source: Arc::new(error) }),
     };
-    let what = format!("the replica of durable shard {durable_shard}");
+    let what = format!("the snapshot of shard {durable_shard} is unreadable");
     decode(&bytes, |_| follower_settings()).ok_or_else(|| StorageError::damaged(path, 0, what))
 }
 

@@ -164,7 +164,7 @@ impl Shards {
 
     /// How many shards there are, of all kinds.
     pub fn shard_count(&self) -> u32 {
-        u32::try_from(self.inboxes.len()).expect("a handful of shards")
+        u32::try_from(self.inboxes.len()).expect("the shard count is small")
     }
 
     /// The inbox of a shard.
@@ -200,7 +200,7 @@ impl Shards {
             vhost,
             queue,
             messages,
-            "dropped what failed more often than the delivery limit: no dead-letter exchange"
+            "dropped messages: delivery limit exceeded, and the queue has no dead-letter exchange"
         );
     }
 
@@ -221,7 +221,7 @@ impl Shards {
 
     /// Shards of queues in memory; they come first among all shards.
     pub fn local_shard_count(&self) -> u32 {
-        u32::try_from(self.local_shards.len()).expect("a handful of shards")
+        u32::try_from(self.local_shards.len()).expect("the shard count is small")
     }
 
     /// The queues of one of them. The holder of this lock may take that of a topology, not the other way round.

@@ -252,7 +252,7 @@ impl Staging {
             if self.stages[shard].ops.is_empty() {
                 continue;
             }
-            let index = u32::try_from(shard).expect("a handful of shards");
+            let index = u32::try_from(shard).expect("the shard count is small");
             self.register(index, shards, handle);
             let stage = &mut self.stages[shard];
             let ops = std::mem::take(&mut stage.ops);
@@ -296,7 +296,7 @@ impl Staging {
     pub fn unregister(&mut self, shards: &Shards) {
         for (shard, stage) in self.stages.iter_mut().enumerate() {
             if std::mem::take(&mut stage.registered) {
-                let shard = u32::try_from(shard).expect("a handful of shards");
+                let shard = u32::try_from(shard).expect("the shard count is small");
                 shards.shard(shard).send(ShardInput::Unregister(self.connection));
             }
         }

@@ -43,7 +43,7 @@ impl StreamAppends {
             return match Record::decode(data, said) {
                 Some(record) => stream.take(record, chunk, time),
                 None => {
-                    tracing::error!(?stream, "a record that a newer release has written is passed over");
+                    tracing::error!(?stream, "skipped a stream record written by a newer release");
                     Ok(())
                 }
             };

@@ -38,7 +38,7 @@ impl Shards {
     /// The log of a stream on this node.
     #[must_use]
     pub fn stream(&self, record: &QueueRecord) -> Arc<Stream> {
-        debug_assert!(record.kind == QueueKind::Stream, "only streams have one");
+        debug_assert!(record.kind == QueueKind::Stream, "the queue is a stream");
         self.store().streams().of(record.id.0)
     }
 
@@ -58,8 +58,10 @@ impl Shards {
         if self.directory().vhosts().iter().any(has_stream) {
             return Ok(());
         }
-        let text =
-            format!("cannot declare stream '{name}': node {node} is of a release without streams, or was not seen yet");
+        let text = format!(
+            "cannot declare stream '{name}': node {node} runs a release without stream support, or has not \
+                 connected yet"
+        );
         Err(Exception::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE))
     }
 
@@ -104,9 +106,9 @@ pub async fn keep_streams(shards: Arc<Shards>) {
             for stream in bounded {
                 match stream.retain(clock::now_ms()) {
                     Ok(0) => {}
-                    Ok(segments) => tracing::debug!(?stream, segments, "the oldest messages of a stream are gone"),
+                    Ok(segments) => tracing::debug!(?stream, segments, "stream retention deleted the oldest segments"),
                     Err(error) => {
-                        tracing::warn!(?stream, %error, "it cannot be seen how old the messages of a stream are")
+                        tracing::warn!(?stream, %error, "cannot apply stream retention: the age of the messages is unreadable")
                     }
                 }
             }
@@ -143,9 +145,9 @@ fn write_unwritten(shards: &Shards) {
         return;
     }
     if let Err(error) = streams.all().iter().try_for_each(|stream| stream.write_unwritten()) {
-        shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
+        shards.failure().give_up(&format!("cannot write stream messages to disk: {error}"));
     } else if !streams.has_unwritten() {
-        tracing::info!("streams take messages again");
+        tracing::info!("streams accept messages again");
         shards.wake_replicas();
     }
 }

@@ -81,7 +81,7 @@ impl Outgoing {
         let (target, shared) = (Arc::clone(&file), Arc::clone(&progress));
         background::run(move || {
             if let Err(error) = write(&*target, &state, &reader, &shared, &more) {
-                tracing::error!(%error, "a replica cannot be prepared for another node");
+                tracing::error!(%error, "cannot prepare a snapshot for another node");
                 shared.has_failed.store(true, Ordering::Release);
             }
             more();
@@ -98,7 +98,7 @@ impl Outgoing {
             return match self.streams.piece(offset - written, max_bytes) {
                 Ok(piece) => Some(piece),
                 Err(error) => {
-                    tracing::warn!(%error, "a stream cannot be sent to another node: it was deleted, or the disk cannot be read");
+                    tracing::warn!(%error, "cannot send a stream to another node: it was deleted, or the disk is unreadable");
                     self.progress.has_failed.store(true, Ordering::Release);
                     None
                 }
@@ -124,7 +124,7 @@ impl Drop for Outgoing {
     fn drop(&mut self) {
         self.progress.is_unwanted.store(true, Ordering::Release);
         if let Err(error) = self.fs.remove(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "a file that is not needed any more stays");
+            tracing::warn!(path = %self.path.display(), %error, "cannot delete a temporary snapshot file");
         }
     }
 }
@@ -144,7 +144,7 @@ fn write(
     more: &dyn Fn(),
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let Restored { shard, .. } =
-        replica_snapshot::decode(state, |_| follower_settings()).ok_or("the state cannot be read back")?;
+        replica_snapshot::decode(state, |_| follower_settings()).ok_or("cannot decode the snapshot")?;
     let mut written = 0;
     let mut put = |part: &[&[u8]]| -> io::Result<()> {
         let length: usize = part.iter().map(|bytes| bytes.len()).sum();
@@ -168,7 +168,7 @@ fn write(
                 continue;
             }
             // Who wants the state asks again.
-            let messages = reader.read_chunk(queue, chunk).ok_or("messages cannot be read at present")?;
+            let messages = reader.read_chunk(queue, chunk).ok_or("messages are temporarily unreadable")?;
             let alive = machine.cold_alive(chunk).into_iter().flat_map(|(first, last)| first..=last);
             for sequence in alive {
                 let place = usize::try_from(sequence - chunk.first).expect("a chunk is in memory as a whole");
@@ -213,7 +213,7 @@ impl Builder {
         self.messages.extend_from_slice(message.properties());
         self.messages.extend_from_slice(message.body_bytes());
         let bytes = u32::try_from(message.len()).expect("messages are limited to less than 4 GiB");
-        let body_bytes = u32::try_from(message.body_len()).expect("less than the message");
+        let body_bytes = u32::try_from(message.body_len()).expect("the length is within the message");
         let marks = Marks::from(stamp);
         let place = MessageRef {
             buffer: 0,
@@ -287,7 +287,7 @@ pub(crate) struct Incoming {
 
 /// What a peer sent is no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("what another node sent of a replica cannot be read")]
+#[error("cannot decode the snapshot received from another node")]
 pub(crate) struct Unreadable;
 
 impl Incoming {
@@ -309,7 +309,7 @@ impl Incoming {
         loop {
             if self.streams.is_within() || self.input.starts_with(&MARK) {
                 let goes_on = self.streams.take(streams, &mut self.input).map_err(|error| {
-                    tracing::error!(%error, "a stream that comes from another node cannot be stored");
+                    tracing::error!(%error, "cannot store a stream received from another node");
                     Unreadable
                 })?;
                 if goes_on { continue } else { break }
@@ -366,7 +366,7 @@ impl Incoming {
         let queues: Vec<QueueId> = restored.shard.queues().map(|(queue, _)| queue).collect();
         for queue in queues {
             let runs = self.chunks.get(&queue).map_or(&[][..], Vec::as_slice);
-            let machine = restored.shard.queue_mut(queue).expect("just listed");
+            let machine = restored.shard.queue_mut(queue).expect("the key was listed above");
             machine.relocate(&|_| true, runs, &mut Vec::new(), &mut FxHashMap::default());
         }
         self.streams.name_files(&mut restored.streams);

@@ -386,7 +386,7 @@ fn credentials(uri: &Uri, offered: &str) -> Result<(&'static str, Vec<u8>), Erro
         };
         return Ok((name, response));
     }
-    Err(Error::Impossible(format!("the broker offers only these ways to log in: {offered}")))
+    Err(Error::Impossible(format!("no usable SASL mechanism; the broker offers: {offered}")))
 }
 
 /// What a client can do and who it is.

@@ -205,12 +205,15 @@ pub fn check_shovel(name: &str, value: &Value) -> Result<(), String> {
     for end in ["src", "dest"] {
         match (is_amqp10(value, end), has(&format!("{end}-address"))) {
             (true, false) => wrong.push(format!("Key \"{end}-address\" not found in {name}")),
-            (false, true) => wrong.push(format!("'{end}-address' needs '{end}-protocol' amqp10")),
+            (false, true) => wrong.push(format!("'{end}-address' requires '{end}-protocol' to be amqp10")),
             _ => {}
         }
     }
     if is_amqp10(value, "src") && after.is_some_and(|after| after == "queue-length") {
-        wrong.push("AMQP 1.0 does not tell a queue's length: 'src-delete-after' is a number or \"never\"".to_owned());
+        wrong.push(
+            "an AMQP 1.0 source does not report its queue length; 'src-delete-after' must be a number or \"never\""
+                .to_owned(),
+        );
     }
     wrong.extend(wrong_amendments(value));
     wrong.extend(check(name, KEYS, fields));

@@ -25,7 +25,7 @@ pub enum Error {
     #[error("heartbeat timeout")]
     Silence,
     /// The broker took too long.
-    #[error("no answer within {0:?}")]
+    #[error("timed out after {0:?}")]
     Timeout(Duration),
     /// Something that no broker says.
     #[error("{0}")]
@@ -34,7 +34,7 @@ pub enum Error {
     #[error("{0}")]
     Impossible(String),
     /// None of several brokers can be used.
-    #[error("none of the URIs can be used: {0}")]
+    #[error("cannot connect to any of the URIs: {0}")]
     Unreachable(String),
 }
 

@@ -82,7 +82,7 @@ pub(crate) async fn run(
         vhost = key.vhost,
         source = source.uri,
         destination = destination.uri,
-        "shovel runs"
+        "shovel connected"
     );
     let consume = basic::Consume {
         queue: short_string(&queue)?,

@@ -81,7 +81,7 @@ impl Status {
             }
             State::Terminated(reason) => json!({"status": "error", "error": reason}),
         };
-        let mut fields = fields.as_object().expect("written above").clone();
+        let mut fields = fields.as_object().expect("the JSON object was built above").clone();
         fields.insert("timestamp".to_owned(), date(since_ms).into());
         fields
     }
@@ -114,12 +114,12 @@ impl Status {
                     "src_protocol": "amqp091",
                     "dest_protocol": "amqp091",
                 });
-                more.as_object_mut().expect("written above").extend(ends.clone());
+                more.as_object_mut().expect("the JSON object was built above").extend(ends.clone());
                 more
             }
         };
-        let fields = fields.as_object_mut().expect("written above");
-        fields.extend(more.as_object().expect("written above").clone());
+        let fields = fields.as_object_mut().expect("the JSON object was built above");
+        fields.extend(more.as_object().expect("the JSON object was built above").clone());
         std::mem::take(fields)
     }
 }

@@ -133,7 +133,7 @@ impl Shovels {
                 tracing::warn!(
                     name,
                     upstream,
-                    "what a link of federation needed at its upstream is still there: {error}"
+                    "cannot delete a federation link's queue and exchanges on its upstream: {error}"
                 );
             }
         });
@@ -275,7 +275,7 @@ async fn keep_running(host: &Arc<dyn Host>, key: &Key, job: &Job, status: &Statu
         match outcome {
             Ok(Outcome::Stopped) => return,
             Ok(Outcome::Finished) => {
-                tracing::info!(shovel = key.name, vhost = key.vhost, "shovel has moved all that it was to move");
+                tracing::info!(shovel = key.name, vhost = key.vhost, "shovel transfer is completed");
                 if let Some(vhost) = &key.vhost {
                     host.delete(vhost, &key.name).await;
                 }

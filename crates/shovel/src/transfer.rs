@@ -217,8 +217,7 @@ impl Transfer {
                 FrameKind::Method if MethodId::of(frame.payload) == Some(MethodId::BASIC_DELIVER) => {
                     self.assembler.method()?;
                     let delivery = Delivery::decode(&frame.payload[4..]);
-                    let delivery =
-                        delivery.ok_or_else(|| Error::Protocol("a delivery that cannot be read".to_owned()))?;
+                    let delivery = delivery.ok_or_else(|| Error::Protocol("malformed delivery".to_owned()))?;
                     self.assembler.publish_started();
                     self.is_sent = self.to_send != Some(0);
                     if !self.is_sent {
@@ -227,7 +226,7 @@ impl Transfer {
                     }
                     if delivery.delivery_tag != self.window.next() {
                         let (tag, next) = (delivery.delivery_tag, self.window.next());
-                        return Err(Error::Protocol(format!("delivery {tag} came where {next} was due")));
+                        return Err(Error::Protocol(format!("expected delivery tag {next}, got {tag}")));
                     }
                     self.envelope.clear();
                     self.envelope.extend_from_slice(delivery.envelope);
@@ -289,7 +288,7 @@ impl Transfer {
                 Ok(Method::Nack { delivery_tag, multiple, .. }) => confirms.push((delivery_tag, multiple, true)),
                 Ok(Method::Other(_, AMQPClass::Basic(basic::AMQPMethod::Return(returned)))) => {
                     // Its confirm comes behind this, and must not count.
-                    let text = format!("the destination queue is gone ({})", returned.reply_text);
+                    let text = format!("the destination queue no longer exists ({})", returned.reply_text);
                     return Err(Error::Refused { code: returned.reply_code, text });
                 }
                 Ok(Method::Other(_, method)) => {
@@ -301,7 +300,7 @@ impl Transfer {
                         _ => {}
                     }
                 }
-                _ => return Err(Error::Protocol("the destination sent what only clients do".to_owned())),
+                _ => return Err(Error::Protocol("the destination sent a client-only method".to_owned())),
             }
         }
         self.destination.input.advance(used);
@@ -340,7 +339,7 @@ fn take_notice(payload: &[u8], is_cancelled: &mut bool) -> Result<(), Error> {
     check_close(&method)?;
     match method {
         AMQPClass::Basic(basic::AMQPMethod::Cancel(_)) => {
-            Err(Error::Impossible("the source queue is gone, or has moved: consumer cancelled".to_owned()))
+            Err(Error::Impossible("consumer cancelled: the source queue was deleted or has moved".to_owned()))
         }
         AMQPClass::Basic(basic::AMQPMethod::CancelOk(_)) => {
             *is_cancelled = true;

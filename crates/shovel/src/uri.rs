@@ -120,14 +120,14 @@ impl<'a> Parts<'a> {
 /// A URI as it may be shown, whether it makes sense or not.
 #[must_use]
 pub fn without_secrets(text: &str) -> String {
-    Parts::of(text).map_or_else(|| "(no URI)".to_owned(), |parts| parts.shown())
+    Parts::of(text).map_or_else(|| "(invalid URI)".to_owned(), |parts| parts.shown())
 }
 
 impl Uri {
     /// This node, as itself.
     #[must_use]
     pub fn local(vhost: &str) -> Self {
-        let uri = Self::parse("amqp://", "").expect("a URI");
+        let uri = Self::parse("amqp://", "").expect("the value is a valid URI");
         Self { shown: format!("amqp:///{vhost}"), vhost: vhost.to_owned(), ..uri }
     }
 

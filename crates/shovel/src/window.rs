@@ -67,7 +67,7 @@ impl Window {
     pub(crate) fn confirm(&mut self, number: u64, is_multiple: bool, is_refused: bool) -> Result<u64, Error> {
         let last = if number == 0 && is_multiple { self.next() - 1 } else { number };
         if last >= self.next() {
-            return Err(Error::Protocol(format!("a confirm of {number}, which was never published")));
+            return Err(Error::Protocol(format!("unexpected confirm for {number}, which was never published")));
         }
         let Some(end) = last.checked_sub(self.before).and_then(|end| usize::try_from(end).ok()).filter(|&end| end > 0)
         else {

@@ -62,7 +62,7 @@ pub fn read(path: &Path, each: &mut dyn FnMut(Found)) -> Result<(), StorageError
         log::aside::read(&*file, path, each)?
     };
     if found == 0 {
-        return Err(StorageError::damaged(path, 0, "nothing of a log or a segment is in it"));
+        return Err(StorageError::damaged(path, 0, "the file contains no write-ahead log or segment data"));
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ pub enum StorageError {
     },
     /// The system refuses to make a file, for another reason than space: no file descriptor is left, say. Nothing of the submission was written, and all that is
     /// said of [`StorageError::Full`] holds.
-    #[error("no file can be made in {}: {source}", dir.display())]
+    #[error("cannot create a file in {}: {source}", dir.display())]
     NoFile {
         /// The directory.
         dir: PathBuf,
@@ -26,7 +26,7 @@ pub enum StorageError {
     },
     /// The log takes no more writes until the process restarts: a write or a sync failed, and what the device holds of
     /// it is unknown. Trying again would prove nothing.
-    #[error("the log is stopped: {reason}")]
+    #[error("the write-ahead log has stopped: {reason}")]
     Stopped {
         /// What failed, with the file.
         reason: Arc<str>,
@@ -36,13 +36,13 @@ pub enum StorageError {
     #[error("{0}")]
     Damaged(Arc<Damage>),
     /// The file that the location names was recycled or deleted: look the message up in the segments.
-    #[error("{} is gone", what)]
+    #[error("{} no longer exists", what)]
     Gone {
         /// Which file, and why it was wanted.
         what: String,
     },
     /// A submission that does not continue its group's log: a bug of the caller. Nothing of it was written.
-    #[error("group {group}: index {got} does not continue the log, which ends at {last}")]
+    #[error("Raft group {group}: entry {got} does not follow the last entry, {last}")]
     OutOfOrder {
         /// Whose.
         group: GroupId,
@@ -52,7 +52,7 @@ pub enum StorageError {
         last: Index,
     },
     /// A submission that no file can hold. Nothing of it was written.
-    #[error("a submission of {bytes} bytes is larger than a log file holds ({limit})")]
+    #[error("a write of {bytes} bytes exceeds the capacity of a write-ahead log file ({limit})")]
     TooLarge {
         /// Its size.
         bytes: u64,
@@ -74,7 +74,8 @@ pub enum StorageError {
         source: Arc<io::Error>,
     },
     /// Written by a newer release: upgrade, or restore from a backup.
-    #[error("{} has format {found}; this release reads formats up to {supported}", file.display())]
+    #[error("{} has format {found}, but this release reads formats up to {supported}; upgrade the node, or restore a \
+         backup", file.display())]
     NewerFormat {
         /// The file.
         file: PathBuf,
@@ -114,7 +115,7 @@ pub struct Damage {
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is damaged at offset {}: {}", self.file.display(), self.offset, self.lost)
+        write!(f, "{} is corrupt at offset {}: {}", self.file.display(), self.offset, self.lost)
     }
 }
 

@@ -95,7 +95,7 @@ impl Identity {
             Err(IdentityFault::Newer(found)) => {
                 Err(StorageError::NewerFormat { file: path, found, supported: DIRECTORY_FORMAT })
             }
-            Err(IdentityFault::Damaged) => Err(StorageError::damaged(path, 0, "the identity of the node")),
+            Err(IdentityFault::Damaged) => Err(StorageError::damaged(path, 0, "the node identity is unreadable")),
         }
     }
 

@@ -208,14 +208,14 @@ impl Snapshots {
                     if header.generation == generation && header.name_crc == crc32c::crc32c(name.as_bytes()) =>
                 {
                     for Damage { file, .. } in &damaged {
-                        tracing::error!(file = %file.display(), using = %path.display(), "a state snapshot is damaged");
+                        tracing::error!(file = %file.display(), using = %path.display(), "snapshot is corrupt; using an older one");
                     }
                     return Ok(Some(LoadedSnapshot { contents: bytes.slice_ref(contents), generation, damaged }));
                 }
                 Err(SnapshotFault::Newer(found)) => {
                     return Err(StorageError::NewerFormat { file: path, found, supported: SNAPSHOT_FORMAT });
                 }
-                _ => damaged.push(Damage { file: path, offset: 0, lost: "a state snapshot".into() }),
+                _ => damaged.push(Damage { file: path, offset: 0, lost: "the snapshot is unreadable".into() }),
             }
         }
         match damaged.into_iter().next() {
@@ -254,7 +254,7 @@ impl Snapshots {
         if read == header.crc {
             Ok(())
         } else {
-            Err(StorageError::damaged(path, 0, "it does not read back as written"))
+            Err(StorageError::damaged(path, 0, "the file failed verification after it was written"))
         }
     }
 

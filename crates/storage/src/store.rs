@@ -83,11 +83,7 @@ impl Store {
         let identity = match Identity::load(&*fs, dir)? {
             Some(identity) => identity,
             None if holds_files(&*fs, &log_dir)? => {
-                return Err(StorageError::damaged(
-                    dir.join("identity"),
-                    0,
-                    "the identity of the node: the file is missing",
-                ));
+                return Err(StorageError::damaged(dir.join("identity"), 0, "the node identity file is missing"));
             }
             None => Identity::create(&*fs, dir).map_err(|error| match error {
                 StorageError::Io { source, .. } if is_read_only(&source) => {
@@ -124,7 +120,7 @@ impl Store {
 
     /// Bytes that may still be allocated on the file system of the data directory.
     pub fn free_bytes(&self) -> Result<u64, StorageError> {
-        self.fs.free_bytes(&self.dir).map_err(StorageError::io("look at", &self.dir))
+        self.fs.free_bytes(&self.dir).map_err(StorageError::io("get the free disk space of", &self.dir))
     }
 }
 

@@ -25,8 +25,8 @@ impl Streaming {
         workers.spawn(async move {
             match timeout(streaming.node.settings().handshake_timeout, Socket::open(stream, tls)).await {
                 Ok(Ok(socket)) => Connection::new(streaming, socket, peer).serve().await,
-                Ok(Err(error)) => tracing::warn!(%peer, "no stream connection with a client: {error}"),
-                Err(_) => tracing::warn!(%peer, "TLS handshake not done in time: closed"),
+                Ok(Err(error)) => tracing::warn!(%peer, "cannot open a stream connection: {error}"),
+                Err(_) => tracing::warn!(%peer, "TLS handshake timed out; closing the stream connection"),
             }
         });
     }

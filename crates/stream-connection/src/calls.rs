@@ -117,12 +117,12 @@ impl Connection {
                 return Ok(());
             }
             Call::Close { code, reason } => {
-                tracing::debug!(connection = %self.log_name(), code, reason, "client closes the stream connection");
+                tracing::debug!(connection = %self.log_name(), code, reason, "client is closing the stream connection");
                 self.end();
                 Code::Ok
             }
             Call::PeerProperties(_) | Call::SaslHandshake | Call::Open { .. } => {
-                return Err(Malformed("this command is due before the connection is open"));
+                return Err(Malformed("this command is valid only before the connection is open"));
             }
             question => {
                 self.question(correlation, question).await;
@@ -260,7 +260,7 @@ impl Connection {
     async fn declare_publisher(&mut self, number: u8, reference: &str, stream: &str) -> Code {
         self.forget_if_deleted(self.publishers.all.get(&number).map(|publisher| publisher.stream.id));
         if self.node.alarms().is_disk_short() {
-            tracing::info!(connection = %self.log_name(), stream, "no new publishers while the disk alarm is on");
+            tracing::info!(connection = %self.log_name(), stream, "refused a stream publisher: the disk alarm is set");
             return Code::PreconditionFailed;
         }
         let found = match self.allowed(stream, Permission::Write).await {
@@ -314,10 +314,10 @@ impl Connection {
                 self.client.store_offset(&stream, reference, offset)
             }
             Ok(_) => {
-                tracing::warn!(connection = %self.log_name(), stream, "an offset is not kept: its name is too long")
+                tracing::warn!(connection = %self.log_name(), stream, "cannot store a consumer offset: the reference is too long")
             }
             Err(code) => {
-                tracing::warn!(connection = %self.log_name(), stream, "an offset is not kept: {}", code.text());
+                tracing::warn!(connection = %self.log_name(), stream, "cannot store a consumer offset: {}", code.text());
             }
         }
     }
@@ -345,7 +345,7 @@ impl Connection {
         let mut amqp = self.amqp()?;
         let new = NewQueue { name: name.to_owned(), durable: true, auto_delete: false, arguments };
         amqp.declare_queue(new).await.map_err(|refusal| {
-            tracing::warn!(connection = %self.log_name(), stream = name, "a stream is not made: {refusal}");
+            tracing::warn!(connection = %self.log_name(), stream = name, "cannot create a stream: {refusal}");
             code_of(&refusal)
         })
     }
@@ -362,7 +362,7 @@ impl Connection {
         match amqp.delete_queue(&name, false, false).await {
             Ok(()) => Code::Ok,
             Err(refusal) => {
-                tracing::warn!(connection = %self.log_name(), stream = name, "a stream is not deleted: {refusal}");
+                tracing::warn!(connection = %self.log_name(), stream = name, "cannot delete a stream: {refusal}");
                 code_of(&refusal)
             }
         }

@@ -29,7 +29,7 @@ impl Input {
     /// The first so many are done with.
     pub(crate) fn advance(&mut self, bytes: usize) {
         self.start += bytes;
-        debug_assert!(self.start <= self.end, "no more than there are");
+        debug_assert!(self.start <= self.end, "the length is within the buffer");
     }
 
     /// Reads once. `needed`: so many bytes the frame at the front has, if that is known. Returns how many came; none is the end.

@@ -91,7 +91,7 @@ impl Connection {
                 self.open(correlation, vhost).await;
                 return Ok(());
             }
-            _ => return Err(Malformed("this command is not due before the connection is open")),
+            _ => return Err(Malformed("unexpected command during the handshake")),
         };
         match is_due {
             true => self.phase = Phase::Opening(next),
@@ -217,7 +217,11 @@ impl Connection {
         }
         let vhost = admission::enter(&self.node, user, self.handle.info.get().expect("set by the reservation"))?;
         if self.node.is_closed_to_clients() {
-            return Err(Exception::new(ReplyCode::NotAllowed, "the node accepts no clients", MethodId::NONE));
+            return Err(Exception::new(
+                ReplyCode::NotAllowed,
+                "the node is not accepting client connections",
+                MethodId::NONE,
+            ));
         }
         self.vhost = Some(vhost);
         Ok(())

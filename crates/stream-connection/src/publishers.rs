@@ -118,7 +118,7 @@ impl Connection {
                     }
                     Err(problem) => {
                         let stream = &*publisher.stream.name;
-                        tracing::warn!(peer = %self.peer, stream, id = entry.id, "messages of a stream client are refused: {problem}");
+                        tracing::warn!(peer = %self.peer, stream, id = entry.id, "rejected messages from a stream publisher: {problem}");
                         refused.push(entry.id);
                     }
                 },
@@ -148,7 +148,7 @@ impl Connection {
             // As with other protocols, the first publish during an alarm is the last.
             self.is_blocked = true;
             let reason = self.node.alarms().reason().unwrap_or_default();
-            tracing::info!(connection = %self.log_name(), reason, "stream publisher blocked");
+            tracing::info!(connection = %self.log_name(), reason, "stream publisher blocked by a resource alarm");
         }
         if !refused.is_empty() {
             self.refuse_entries(number, Code::PreconditionFailed, refused);

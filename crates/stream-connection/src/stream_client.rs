@@ -150,7 +150,7 @@ impl StreamClient {
             start: 0,
             len: u32::try_from(record.len()).expect("frames are smaller than 4 GiB"),
             envelope_bytes: 0,
-            properties_bytes: u32::try_from(data_bytes).expect("less than the record"),
+            properties_bytes: u32::try_from(data_bytes).expect("the length is within the record"),
         };
         staged.bytes += record.len();
         staged.buffers.push(self.shards.memory().hold(record));

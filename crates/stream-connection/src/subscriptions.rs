@@ -131,7 +131,7 @@ impl Connection {
         let group = match (is_single_active, properties.get("name")) {
             (false, _) => None,
             (true, None | Some("")) => {
-                tracing::warn!(connection = %self.log_name(), "a single active consumer needs a name: refused");
+                tracing::warn!(connection = %self.log_name(), "refused a subscription: a single active consumer requires a name");
                 return Code::PreconditionFailed;
             }
             (true, Some(name)) => {
@@ -156,7 +156,7 @@ impl Connection {
             match self.node.shards().stream(stream).reader(subscription.offset, subscription.filter.clone()) {
                 Ok(reader) => subscription.reader = Some(reader),
                 Err(error) => {
-                    tracing::error!(stream = &*stream.name, "a stream cannot be read: {error}");
+                    tracing::error!(stream = &*stream.name, "cannot read a stream: {error}");
                     return Code::StreamNotAvailable;
                 }
             }
@@ -254,7 +254,7 @@ impl Connection {
             // All that use the stream hear of that, and this one with them.
             Err(ReadError::Deleted) => return false,
             Err(error) => {
-                tracing::error!(stream = &*subscription.stream.name, "{error}: it is tried again");
+                tracing::error!(stream = &*subscription.stream.name, "cannot read a stream; retrying: {error}");
                 subscription.retry_at = Some(self.now + READ_RETRY);
                 return false;
             }
@@ -301,7 +301,7 @@ impl Connection {
     /// The client answers: it says where the consumer begins, or that it has stepped down.
     pub(crate) async fn consumer_updated(&mut self, correlation: u32, offset: Option<request::OffsetSpec>) {
         let Some(Asked { subscription: number, is_active, .. }) = self.subscriptions.asked.remove(&correlation) else {
-            tracing::warn!(connection = %self.log_name(), correlation, "an answer to no consumer update");
+            tracing::warn!(connection = %self.log_name(), correlation, "ignored an unsolicited consumer update response");
             return;
         };
         let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return };
@@ -322,7 +322,7 @@ impl Connection {
             (Ok(reader), Some(subscription)) => subscription.reader = Some(reader),
             (Ok(_), None) => {}
             (Err(error), _) => {
-                tracing::error!(stream = &*stream.name, "a stream cannot be read: {error}: the connection ends");
+                tracing::error!(stream = &*stream.name, "cannot read a stream; closing the connection: {error}");
                 self.end();
             }
         }

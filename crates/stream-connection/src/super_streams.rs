@@ -103,7 +103,7 @@ impl Connection {
         };
         made.map_or_else(
             |refusal| {
-                tracing::warn!(connection = %self.log_name(), super_stream = name, "a super stream is not made: {refusal}");
+                tracing::warn!(connection = %self.log_name(), super_stream = name, "cannot create a super stream: {refusal}");
                 code_of(&refusal)
             },
             |()| Code::Ok,
@@ -132,7 +132,7 @@ impl Connection {
         if let Ok(mut amqp) = self.amqp()
             && let Err(refusal) = amqp.delete_exchange(name, false).await
         {
-            tracing::warn!(connection = %self.log_name(), exchange = name, "not deleted: {refusal}");
+            tracing::warn!(connection = %self.log_name(), exchange = name, "cannot delete the exchange of a super stream: {refusal}");
         }
         for partition in partitions {
             // One that was not made is not there to be deleted.

@@ -325,7 +325,7 @@ impl Connection {
             Ok(Request::StoreOffset { .. }) if is_open => return (used, Some(frame.to_vec())),
             // It may have to wait for this node's replica.
             Ok(Request::ConsumerUpdated { .. }) if is_open => return (used, Some(frame.to_vec())),
-            Ok(_) => Err(Malformed("this command is not due")),
+            Ok(_) => Err(Malformed("unexpected command")),
             Err(malformed) => Err(malformed),
         };
         if let Err(malformed) = handled {
@@ -336,13 +336,13 @@ impl Connection {
 
     /// A frame that makes no sense ends the connection: with a word, if it is open.
     pub(crate) fn refuse(&mut self, malformed: Malformed) {
-        tracing::warn!(connection = %self.log_name(), "a frame of the stream protocol is refused: {malformed}");
+        tracing::warn!(connection = %self.log_name(), "invalid stream protocol frame; closing the connection: {malformed}");
         self.close(Code::UnknownFrame, "unknown frame");
     }
 
     fn refuse_large(&mut self, too_large: TooLarge) {
         if !matches!(self.phase, Phase::Closing { .. }) {
-            tracing::warn!(connection = %self.log_name(), "refused: {too_large}");
+            tracing::warn!(connection = %self.log_name(), "stream protocol frame is too large; closing the connection: {too_large}");
             self.close(Code::FrameTooLarge, "frame too large");
         }
     }
@@ -423,14 +423,15 @@ impl Connection {
         }
         match self.phase {
             Phase::Opening(_) if self.now >= self.opened_at + self.node.settings().handshake_timeout => {
-                tracing::warn!(connection = %self.log_name(), "stream connection not opened in time: closed");
+                tracing::warn!(connection = %self.log_name(), "handshake_timeout: the client did not complete the stream protocol handshake; closing the \
+                     connection");
                 self.end();
             }
             Phase::Closing { until } if self.now >= until => self.end(),
             Phase::Open => {
                 self.beat();
                 if self.subscriptions.is_overdue(self.now) {
-                    tracing::warn!(connection = %self.log_name(), "no answer to a consumer update: closed");
+                    tracing::warn!(connection = %self.log_name(), "timed out waiting for a consumer update response; closing the connection");
                     self.end();
                 } else if self.time_to_expiry().is_some_and(|left| left.is_zero()) {
                     tracing::warn!(connection = %self.log_name(), "credential expired; closing the stream connection");

@@ -250,7 +250,7 @@ impl<'a> Answer<'a> {
                 let (correlation, code) = (r.u32()?, r.code()?);
                 Self::Response { key, correlation, code, fields: r }
             }
-            (_, false) => return Err(Malformed("servers do not say this")),
+            (_, false) => return Err(Malformed("unexpected command from a server")),
         })
     }
 }

@@ -38,7 +38,7 @@ impl<'a> Chunk<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != MAGIC {
-            return Err(Malformed("this is no chunk"));
+            return Err(Malformed("invalid chunk header"));
         }
         reader.u8()?;
         let (entries, messages, time_ms) = (reader.u16()?, reader.u32()?, reader.i64()?);

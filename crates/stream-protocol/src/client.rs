@@ -23,7 +23,7 @@ pub enum ClientError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The server says something that makes no sense.
-    #[error("the server sent a frame that cannot be read: {0}")]
+    #[error("the server sent a malformed frame: {0}")]
     Malformed(#[from] Malformed),
     /// The server does not do it.
     #[error("{0}")]
@@ -135,7 +135,7 @@ impl<S: Read + Write> Client<S> {
                     return Ok(Reply { code, fields: fields.rest().to_vec() });
                 }
                 Answer::Close { code, reason } => {
-                    return Err(ClientError::Refused(format!("the server closes the connection: {code:?} {reason}")));
+                    return Err(ClientError::Refused(format!("the server closed the connection: {code:?} {reason}")));
                 }
                 _ => self.kept.push_back(frame),
             }
@@ -224,7 +224,7 @@ impl<S: Read + Write> Client<S> {
                     false
                 }
                 Answer::PublishError { id, code, .. } => {
-                    return Err(ClientError::Refused(format!("message {id} is refused: {code:?}")));
+                    return Err(ClientError::Refused(format!("message {id} was rejected: {code:?}")));
                 }
                 _ => true,
             };
@@ -327,9 +327,9 @@ fn body(write: impl FnOnce(Writer<'_>) -> Writer<'_>) -> BytesMut {
 }
 
 fn pairs(bytes: &BytesMut) -> Pairs<'_> {
-    Reader::new(bytes).pairs().expect("written here")
+    Reader::new(bytes).pairs().expect("the data was encoded above")
 }
 
 fn strings(bytes: &BytesMut) -> Strings<'_> {
-    Reader::new(bytes).strings().expect("written here")
+    Reader::new(bytes).strings().expect("the data was encoded above")
 }

@@ -119,7 +119,7 @@ keys! {
 
 /// A frame that is larger than it may be. Nothing behind it can be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a frame of {bytes} bytes, where {max} are the limit")]
+#[error("frame of {bytes} bytes exceeds the maximum of {max} bytes")]
 pub struct TooLarge {
     /// Its size.
     pub bytes: u32,
@@ -148,7 +148,7 @@ impl<'a> Frame<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let (key, version) = (reader.u16()?, reader.u16()?);
-        let known = Key::from_number(key & !RESPONSE).ok_or(Malformed("there is no command with this key"))?;
+        let known = Key::from_number(key & !RESPONSE).ok_or(Malformed("unknown command key"))?;
         Ok(Self { key: known, is_response: key & RESPONSE != 0, version, body: reader.rest() })
     }
 }

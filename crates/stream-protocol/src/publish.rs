@@ -38,17 +38,14 @@ impl Batch {
     /// Why not.
     pub fn check(&self, data: &[u8], max_uncompressed_bytes: u32) -> Result<(), Malformed> {
         let is_wrong = [
-            (
-                self.uncompressed_bytes > max_uncompressed_bytes,
-                "a batch is larger than the limit when it is uncompressed",
-            ),
-            (self.messages == 0, "a batch without messages"),
+            (self.uncompressed_bytes > max_uncompressed_bytes, "the uncompressed batch exceeds the size limit"),
+            (self.messages == 0, "the batch has no messages"),
             (
                 u32::from(self.messages) * SIZE_BYTES as u32 > self.uncompressed_bytes,
-                "a batch of more messages than it has room for",
+                "the batch's message count exceeds its size",
             ),
-            (self.compression >= COMPRESSIONS, "a batch is compressed in an unknown way"),
-            (self.compression != 0 && data.is_empty(), "a compressed batch of nothing"),
+            (self.compression >= COMPRESSIONS, "unknown compression type"),
+            (self.compression != 0 && data.is_empty(), "the compressed batch is empty"),
         ];
         is_wrong.into_iter().find(|(is_wrong, _)| *is_wrong).map_or(Ok(()), |(_, text)| Err(Malformed(text)))
     }

@@ -9,7 +9,7 @@ use crate::code::Code;
 #[error("{0}")]
 pub struct Malformed(pub &'static str);
 
-const SHORT: Malformed = Malformed("a field is longer than what there is");
+const SHORT: Malformed = Malformed("truncated field");
 
 /// Reads one field after the other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl<'a> Reader<'a> {
     /// It is not all there, or not UTF-8.
     pub fn string(&mut self) -> Result<&'a str, Malformed> {
         let bytes = self.short_data()?.unwrap_or_default();
-        std::str::from_utf8(bytes).map_err(|_| Malformed("a text that is not UTF-8"))
+        std::str::from_utf8(bytes).map_err(|_| Malformed("string is not UTF-8"))
     }
 
     /// A code, or the number of one that is not known.
@@ -140,7 +140,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Something does.
     pub fn end(&self) -> Result<(), Malformed> {
-        if self.is_empty() { Ok(()) } else { Err(Malformed("more bytes than the command has fields")) }
+        if self.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes after the command")) }
     }
 }
 
@@ -156,7 +156,7 @@ impl<'a> Iterator for Strings<'a> {
 
     fn next(&mut self) -> Option<&'a str> {
         self.left = self.left.checked_sub(1)?;
-        Some(self.reader.string().expect("looked at when the list was read"))
+        Some(self.reader.string().expect("the list was validated when it was decoded"))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -201,7 +201,7 @@ impl<'a> Iterator for Pairs<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         self.left = self.left.checked_sub(1)?;
-        let mut text = || self.reader.string().expect("looked at when the map was read");
+        let mut text = || self.reader.string().expect("the map was validated when it was decoded");
         Some((text(), text()))
     }
 

@@ -32,12 +32,12 @@ impl OffsetSpec {
             3 => Self::Next,
             4 => Self::Offset(reader.u64()?),
             5 => Self::Timestamp(reader.i64()?),
-            _ => return Err(Malformed("there is no such kind of offset")),
+            _ => return Err(Malformed("unknown offset type")),
         }))
     }
 
     fn read_some(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        Self::read(reader)?.ok_or(Malformed("an offset is due"))
+        Self::read(reader)?.ok_or(Malformed("the offset is missing"))
     }
 
     fn write<'a>(spec: Option<Self>, writer: Writer<'a>) -> Writer<'a> {
@@ -255,7 +255,7 @@ impl<'a> Request<'a> {
         let mut reader = Reader::new(frame.body);
         let r = &mut reader;
         if frame.version == 0 || frame.version > frame.key.max_version().unwrap_or(1) {
-            return Err(Malformed("this version of the command is not known"));
+            return Err(Malformed("unsupported command version"));
         }
         let request = match (frame.key, frame.is_response) {
             (Key::Publish, false) => {
@@ -283,7 +283,7 @@ impl<'a> Request<'a> {
                 r.code()?.ok();
                 Self::Closed
             }
-            (_, true) => return Err(Malformed("an answer to nothing that was asked")),
+            (_, true) => return Err(Malformed("unsolicited response")),
             (key, false) => Self::Call(r.u32()?, Call::decode(key, r)?),
         };
         reader.end()?;
@@ -400,7 +400,7 @@ impl<'a> Call<'a> {
             | Key::MetadataUpdate
             | Key::Tune
             | Key::Heartbeat
-            | Key::ConsumerUpdate => return Err(Malformed("only servers say this")),
+            | Key::ConsumerUpdate => return Err(Malformed("unexpected server-only command")),
         })
     }
 

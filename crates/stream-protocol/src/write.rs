@@ -77,7 +77,7 @@ impl<'a> Writer<'a> {
     #[must_use]
     pub fn string(self, text: &str) -> Self {
         let longest = text.floor_char_boundary(usize::from(u16::MAX) - 1);
-        let length = u16::try_from(longest).expect("as long as a length can say");
+        let length = u16::try_from(longest).expect("the length fits its field");
         self.out.put_u16(length);
         self.out.put_slice(&text.as_bytes()[..longest]);
         self

@@ -10,6 +10,6 @@ pub enum ReadError {
     #[error("the stream was deleted")]
     Deleted,
     /// The disk cannot be read at present.
-    #[error("the stream cannot be read: {0}")]
+    #[error("cannot read the stream: {0}")]
     Io(#[from] io::Error),
 }

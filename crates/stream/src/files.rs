@@ -61,7 +61,7 @@ impl Files {
         for path in [self.index(name), self.segment(name)] {
             match self.fs.remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "a file of a stream that is not needed any more stays");
+                    tracing::warn!(path = %path.display(), %error, "cannot delete an obsolete stream file");
                 }
                 _ => {}
             }

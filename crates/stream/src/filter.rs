@@ -45,7 +45,8 @@ fn bits_of(value: &[u8], bytes: usize) -> [usize; 2] {
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     let hash = value.iter().fold(0xcbf2_9ce4_8422_2325, mix);
     let others = bytes as u64 * 8 - 1;
-    [hash >> 32, hash & u64::from(u32::MAX)].map(|half| usize::try_from(half % others).expect("less than 2040") + 1)
+    [hash >> 32, hash & u64::from(u32::MAX)]
+        .map(|half| usize::try_from(half % others).expect("the bit index is within the filter") + 1)
 }
 
 #[cfg(test)]

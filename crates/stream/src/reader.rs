@@ -346,7 +346,7 @@ impl Reader {
 
     /// The chunk at this place. `None`: it is passed over.
     fn look(&mut self) -> Result<Option<ChunkRef>, ReadError> {
-        let place = self.place.as_mut().expect("it was found");
+        let place = self.place.as_mut().expect("the segment was located earlier");
         let (position, left) = (place.position, place.segment.bytes - place.position);
         let head_bytes = usize::try_from(left).map_or(MAX_HEAD_BYTES, |left| left.min(MAX_HEAD_BYTES));
         let mut bytes = slice_at(&self.ahead, position);
@@ -361,7 +361,7 @@ impl Reader {
         let found = Header::from_disk(&bytes).filter(|(header, _)| header.chunk_bytes() <= left);
         let Some((header, filter)) = found else {
             if !self.await_repair() {
-                self.pass_over_damage("the header of a chunk is damaged");
+                self.pass_over_damage("stream chunk header is corrupt");
             }
             return Ok(None);
         };
@@ -394,9 +394,9 @@ impl Reader {
                 return Ok(None);
             }
             let (offset, messages, path) = (header.first_offset, header.records, self.stream.files.segment(name));
-            tracing::error!(stream, offset, messages, path = %path.display(), position, "a chunk is damaged: readers do not get it here");
+            tracing::error!(stream, offset, messages, path = %path.display(), position, "stream chunk is corrupt; consumers on this node skip it");
         }
-        self.place.as_mut().expect("it was found").position = position + header.chunk_bytes();
+        self.place.as_mut().expect("the segment was located earlier").position = position + header.chunk_bytes();
         self.next_offset = header.next_offset();
         Ok((is_wanted && !is_corrupt).then_some(ChunkRef { header, file, position: data_at, data }))
     }
@@ -405,7 +405,12 @@ impl Reader {
     fn skip_to(&mut self, offset: u64) -> bool {
         let (stream, wanted) = (self.stream.id, self.next_offset);
         if self.stream.view.lock().first_offset() > wanted {
-            tracing::info!(stream, wanted, left = offset, "a reader goes on with the oldest messages that are left");
+            tracing::info!(
+                stream,
+                requested_offset = wanted,
+                offset,
+                "stream consumer fell behind retention; resuming at the oldest retained message"
+            );
         } else if self.await_repair() {
             return false;
         } else {
@@ -414,7 +419,7 @@ impl Reader {
                 stream,
                 offset = wanted,
                 messages,
-                "stream messages are missing on this node: readers skip them"
+                "stream messages are missing on this node; consumers skip them"
             );
         }
         self.next_offset = offset;
@@ -424,14 +429,14 @@ impl Reader {
     /// Where chunks begin is not known any more: goes on where the index has the next one, or with the next segment.
     fn pass_over_damage(&mut self, what: &str) {
         let files = &self.stream.files;
-        let place = self.place.as_mut().expect("it has read there");
+        let place = self.place.as_mut().expect("the reader has a position");
         let (position, end) = (place.position, place.segment.bytes);
         let path = files.segment(place.segment.name);
         let known = files.fs.open(&files.index(place.segment.name)).and_then(|index| index::read(&*index, end));
         let next = known.unwrap_or_default().into_iter().find(|next| next.position > position);
         place.position = next.map_or(end, |next| next.position);
         let (stream, bytes) = (self.stream.id, place.position - position);
-        tracing::error!(stream, path = %path.display(), position, bytes, "{what}: readers do not get what is there");
+        tracing::error!(stream, path = %path.display(), position, bytes, "{what}; consumers on this node skip the unreadable data");
     }
 
     /// Ready when there is more to read, or the stream was deleted.

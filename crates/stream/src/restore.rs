@@ -39,7 +39,7 @@ impl Stream {
             } else if cut.next_offset != next_offset {
                 let (stream, missing) = (self.id, next_offset.saturating_sub(cut.next_offset));
                 let path = self.files.segment(last.name);
-                tracing::error!(stream, missing, path = %path.display(), position = cut.end, "the end of a stream is damaged: messages are lost here");
+                tracing::error!(stream, missing, path = %path.display(), position = cut.end, "end of a stream is corrupt; its messages are lost on this node");
                 last.is_sealed = true;
                 self.repairs.report(stream, cut.next_offset);
             }

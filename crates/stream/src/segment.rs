@@ -124,7 +124,9 @@ pub(crate) fn walk(
 /// The last place in the index that is `before`.
 pub(crate) fn last_place(files: &Files, segment: &Segment, before: impl Fn(&Place) -> bool) -> Option<Place> {
     let places = files.fs.open(&files.index(segment.name)).and_then(|index| index::read(&*index, segment.bytes));
-    let places = places.inspect_err(|error| tracing::debug!(%error, "a segment has no index: it is scanned")).ok()?;
+    let places = places
+        .inspect_err(|error| tracing::debug!(%error, "stream segment has no readable index; scanning the segment"))
+        .ok()?;
     places.partition_point(before).checked_sub(1).map(|last| places[last])
 }
 

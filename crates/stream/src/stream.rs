@@ -292,7 +292,7 @@ impl Stream {
                 view.has_new_segment |= !view.segments.is_empty();
                 view.segments.push_back(Segment::new(name, position));
             }
-            let segment = view.segments.back_mut().expect("one is written");
+            let segment = view.segments.back_mut().expect("the stream has an active segment");
             (segment.bytes, segment.last_chunk) = (end, Some(LastChunk { position, timestamp_ms }));
             (view.next_offset, view.last_chunk) = (header.next_offset(), Some(next_offset));
             view.take_waiting()

@@ -42,7 +42,7 @@ impl Known {
             let evicted = self.evict_while(|known| known.bytes > MAX_TRACKED_BYTES - EVICTED_BYTES);
             tracing::warn!(
                 evicted,
-                "a stream has too many publisher or consumer names: the least recently used are forgotten"
+                "a stream has too many publisher or consumer names; evicted the least recently used"
             );
         }
     }

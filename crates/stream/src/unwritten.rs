@@ -48,7 +48,7 @@ impl Stream {
         let before = self.unwritten_bytes.fetch_add(bytes, Ordering::Relaxed);
         match written {
             Err(error) if !is_shortage(&error) => return Err(error),
-            Err(error) => tracing::warn!(stream = self.id, %error, "a stream cannot grow at present: messages wait"),
+            Err(error) => tracing::warn!(stream = self.id, %error, "stream cannot grow; publishers wait until it can"),
             Ok(_) => {}
         }
         if before > MAX_UNWRITTEN_BYTES { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }

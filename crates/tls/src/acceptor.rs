@@ -102,14 +102,12 @@ impl TlsAcceptor {
         state.versions = versions;
         match read {
             Ok(config) => {
-                tracing::info!(certificate = %self.settings.certificate.display(), "certificates have changed: new connections get the new ones");
+                tracing::info!(certificate = %self.settings.certificate.display(), "reloaded the TLS certificates; new connections use them");
                 state.config = Ok(config);
             }
             // It may be that only one of the files is there yet.
             Err(error) if state.config.is_ok() => {
-                tracing::error!(
-                    "certificates have changed and cannot be used; new connections get the old ones: {error}"
-                );
+                tracing::error!("cannot reload the TLS certificates; keeping the previous ones: {error}");
             }
             Err(error) => state.config = Err(error),
         }
@@ -203,7 +201,8 @@ fn read(settings: &TlsSettings) -> Result<Arc<ServerConfig>, String> {
     let versions: Vec<_> =
         [settings.has_tls13.then_some(&TLS13), settings.has_tls12.then_some(&TLS12)].into_iter().flatten().collect();
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions);
-    let builder = builder.map_err(|error| format!("the ciphers are of no version of TLS that is spoken: {error}"))?;
+    let builder =
+        builder.map_err(|error| format!("no configured cipher works with the enabled TLS versions: {error}"))?;
     let builder = match clients(settings, provider)? {
         Some(clients) => builder.with_client_cert_verifier(clients),
         None => builder.with_no_client_auth(),
@@ -223,7 +222,10 @@ fn read(settings: &TlsSettings) -> Result<Arc<ServerConfig>, String> {
 fn warn_of_end(settings: &TlsSettings, chain: &[CertificateDer<'_>]) {
     let lifetime = chain.first().and_then(certificate::Lifetime::of);
     if lifetime.is_some_and(|lifetime| now_s() < lifetime.begins_s || now_s() > lifetime.ends_s) {
-        tracing::warn!("{}: the certificate is not valid now: clients will refuse it", settings.certificate.display());
+        tracing::warn!(
+            "{}: the certificate has expired or is not valid yet; clients will reject it",
+            settings.certificate.display()
+        );
     }
 }
 
@@ -235,14 +237,15 @@ fn clients(
     if settings.clients == ClientCertificates::Ignored {
         return Ok(None);
     }
-    let path = settings.authorities.as_ref().ok_or("there are no authorities to check certificates of clients with")?;
+    let path =
+        settings.authorities.as_ref().ok_or("no CA bundle (cacertfile) is configured to verify client certificates")?;
     let mut authorities = RootCertStore::empty();
     let (added, ignored) = authorities.add_parsable_certificates(files::certificates(path)?);
     if added == 0 {
-        return Err(format!("{}: none of its certificates can be used", path.display()));
+        return Err(format!("{}: no usable CA certificate found", path.display()));
     }
     if ignored > 0 {
-        tracing::warn!("{}: {ignored} of its certificates cannot be used", path.display());
+        tracing::warn!("{}: ignored {ignored} unusable CA certificates", path.display());
     }
     let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), provider);
     if settings.clients == ClientCertificates::Optional {

@@ -26,10 +26,9 @@ pub fn client_config(options: &TlsOptions) -> Result<Arc<ClientConfig>, String> 
             None => drop(roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs)),
         }
         if roots.is_empty() {
-            return Err(
-                "the machine trusts no authority: name one with cacertfile, or trust anybody with verify=verify_none"
-                    .to_owned(),
-            );
+            return Err("the system has no trusted CA certificates; set cacertfile, or disable verification with \
+                 verify=verify_none"
+                .to_owned());
         }
         builder.with_root_certificates(roots)
     };

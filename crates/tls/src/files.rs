@@ -24,7 +24,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String>
     let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|error| format!("{}: {error}", path.display()))?;
     if found.is_empty() {
-        return Err(format!("{}: there is no certificate in it, as a PEM block", path.display()));
+        return Err(format!("{}: no PEM certificate found", path.display()));
     }
     Ok(found)
 }
@@ -38,26 +38,26 @@ pub fn private_key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<
     let text = read(path)?;
     if text.contains(OLD_ENCRYPTION) {
         return Err(format!(
-            "{file}: the key is encrypted in a way that is not supported; `openssl pkcs8 -topk8 -in {file} -out NEW` writes it as PKCS #8, \
-             which is"
+            "{file}: the key's encryption format is not supported; convert it to PKCS #8 with `openssl pkcs8 -topk8 \
+             -in {file} -out NEW`"
         ));
     }
     if !text.contains(ENCRYPTED_KEY) {
         return PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
-            Error::NoItemsFound => format!("{file}: there is no private key in it, as a PEM block"),
+            Error::NoItemsFound => format!("{file}: no PEM private key found"),
             error => format!("{file}: {error}"),
         });
     }
     let Some(password) = password else {
-        return Err(format!("{file}: the key is encrypted, and there is no password for it"));
+        return Err(format!("{file}: the key is encrypted, but no password is configured"));
     };
     // The reader knows no encrypted keys. Theirs is the same block with another name.
     let block = text.replace(ENCRYPTED_KEY, "PRIVATE KEY-----");
     let encrypted = PrivatePkcs8KeyDer::from_pem_slice(block.as_bytes()).map_err(|error| format!("{file}: {error}"))?;
     let encrypted = EncryptedPrivateKeyInfo::try_from(encrypted.secret_pkcs8_der())
-        .map_err(|error| format!("{file}: no encrypted key in a form that is supported: {error}"))?;
+        .map_err(|error| format!("{file}: unsupported encrypted key format: {error}"))?;
     let key = encrypted.decrypt(password).map_err(|error| {
-        format!("{file}: the key cannot be decrypted: the password is not the right one, or the cipher is not supported ({error})")
+        format!("{file}: cannot decrypt the key: the password is wrong, or the cipher is not supported ({error})")
     })?;
     Ok(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
 }
@@ -69,7 +69,7 @@ fn read(path: &Path) -> Result<String, String> {
     let file = File::open(path).map_err(cannot_read)?;
     file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(format!("{}: larger than {MAX_FILE_BYTES} bytes: not a PEM file", path.display()));
+        return Err(format!("{}: the file exceeds the {MAX_FILE_BYTES}-byte limit for PEM files", path.display()));
     }
     Ok(text(&bytes))
 }
@@ -121,10 +121,10 @@ mod tests {
     #[test]
     fn a_key_that_cannot_be_read_is_refused_with_the_cure() {
         for (name, password, cure) in [
-            ("pkcs8_encrypted.pem", None, "there is no password for it"),
-            ("pkcs8_encrypted.pem", Some("wrong"), "the password is not the right one"),
+            ("pkcs8_encrypted.pem", None, "no password is configured"),
+            ("pkcs8_encrypted.pem", Some("wrong"), "the password is wrong"),
             ("old_encrypted.pem", Some("secret"), "openssl pkcs8 -topk8 -in"),
-            ("certificate.pem", None, "there is no private key in it"),
+            ("certificate.pem", None, "no PEM private key found"),
             ("missing.pem", None, "cannot read"),
         ] {
             let error = key(name, password).expect_err(name);

@@ -53,13 +53,13 @@ pub(crate) fn apply(
     let is_strict = revocation.check != RevocationCheck::BestEffort;
     if lists.is_empty() {
         let place = revocation.lists.as_ref().map_or_else(
-            || "no directory is named".to_owned(),
-            |directory| format!("{} has none", directory.display()),
+            || "no CRL directory is configured".to_owned(),
+            |directory| format!("{} contains none", directory.display()),
         );
         if is_strict {
-            return Err(format!("there are no revocation lists, without which nobody is let in: {place}"));
+            return Err(format!("no revocation lists found, so every client would be rejected: {place}"));
         }
-        tracing::warn!("clients with revoked certificates are let in, because there are no revocation lists: {place}");
+        tracing::warn!("no revocation lists found, so revoked client certificates are accepted: {place}");
         return Ok(builder);
     }
     let builder = builder.with_crls(lists);
@@ -87,9 +87,9 @@ fn read(directory: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, 
         let cannot_read = |error| format!("cannot read {}: {error}", path.display());
         let mut bytes = Vec::new();
         File::open(&path).map_err(cannot_read)?.take(room + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
-        room = room.checked_sub(bytes.len() as u64).ok_or_else(|| {
-            format!("{}: the files have more than {MAX_BYTES} bytes: not revocation lists", directory.display())
-        })?;
+        room = room
+            .checked_sub(bytes.len() as u64)
+            .ok_or_else(|| format!("{}: the revocation lists exceed {MAX_BYTES} bytes", directory.display()))?;
         for list in lists(&bytes).map_err(|error| format!("{}: {error}", path.display()))? {
             let (number, ends_s) = check(&list).map_err(|error| format!("{}: {error}", path.display()))?;
             // Links by hash are beside the files that they name.
@@ -97,7 +97,10 @@ fn read(directory: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, 
                 continue;
             }
             if ends_s.is_some_and(|end| end < now_s()) {
-                tracing::warn!("{}: the revocation list is out of date; its authority has a newer one", path.display());
+                tracing::warn!(
+                    "{}: the revocation list has expired; download a current one from the CA",
+                    path.display()
+                );
             }
             found.push((number, list));
         }
@@ -113,7 +116,7 @@ fn lists(bytes: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, Str
     if bytes.first() != Some(&SEQUENCE) {
         let text = crate::files::text(bytes);
         let found = CertificateRevocationListDer::pem_slice_iter(text.as_bytes()).collect::<Result<_, _>>();
-        return found.map_err(|error| format!("cannot be read as PEM: {error}"));
+        return found.map_err(|error| format!("invalid PEM: {error}"));
     }
     if X509Certificate::from_der(bytes).is_ok() {
         return Ok(Vec::new());
@@ -124,13 +127,11 @@ fn lists(bytes: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, Str
 /// From when and until when a list is valid, in seconds since 1970.
 fn check(list: &CertificateRevocationListDer<'_>) -> Result<(i64, Option<i64>), String> {
     let (_, parsed) =
-        CertificateRevocationList::from_der(list).map_err(|error| format!("no revocation list: {error}"))?;
+        CertificateRevocationList::from_der(list).map_err(|error| format!("invalid revocation list: {error}"))?;
     if parsed.version() != Some(X509Version::V2) {
-        return Err(
-            "the revocation list is of version 1, which is not supported: with a `crlnumber` in its configuration \
-                    `openssl ca -gencrl` writes version 2"
-                .to_owned(),
-        );
+        return Err("version 1 revocation lists are not supported; `openssl ca -gencrl` writes version 2 if its \
+             configuration has a `crlnumber`"
+            .to_owned());
     }
     Ok((parsed.last_update().timestamp(), parsed.next_update().map(|time| time.timestamp())))
 }
@@ -182,6 +183,6 @@ mod tests {
         assert_eq!(read(directory.path()), Ok(vec![new.der().clone(), old.der().clone()]));
         write("broken.crl", &new.der()[..40]);
         let error = read(directory.path()).expect_err("broken");
-        assert!(error.contains("broken.crl: no revocation list"), "{error}");
+        assert!(error.contains("broken.crl: invalid revocation list"), "{error}");
     }
 }

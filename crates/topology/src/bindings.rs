@@ -105,7 +105,7 @@ impl Bindings {
 
     /// Forgets a binding. The source's routing table is not touched.
     pub(super) fn remove(&mut self, id: BindingId) -> Binding {
-        let binding = self.all.remove(&id).expect("a binding that is removed is there");
+        let binding = self.all.remove(&id).expect("a removed binding exists");
         self.by_key.remove(&BindingKey {
             source: binding.source,
             destination: binding.destination,

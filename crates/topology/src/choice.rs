@@ -27,7 +27,7 @@ impl Dice {
 }
 
 fn remainder(number: u64, count: usize) -> usize {
-    usize::try_from(number % count as u64).expect("less than a count")
+    usize::try_from(number % count as u64).expect("the index is below the count")
 }
 
 /// What a [`Choice`] goes by.
@@ -59,7 +59,7 @@ impl Choice {
     }
 
     pub(super) fn remove(&mut self, id: BindingId) {
-        let at = self.bindings.binary_search_by_key(&id, |(id, _)| *id).expect("a binding that is removed is there");
+        let at = self.bindings.binary_search_by_key(&id, |(id, _)| *id).expect("a removed binding exists");
         self.bindings.remove(at);
     }
 
@@ -76,7 +76,7 @@ impl Choice {
         let target = match self.by {
             By::Chance => &self.bindings[dice.below(count)].1,
             By::ChanceNearby => {
-                self.nearby(found.elsewhere_from).nth(dice.below(count)).expect("one of those that were counted")
+                self.nearby(found.elsewhere_from).nth(dice.below(count)).expect("the index is below the count")
             }
             By::RoutingKey => &self.bindings[remainder(stable_hash(keys[0].as_bytes()), count)].1,
         };

@@ -140,7 +140,7 @@ impl Shares {
     }
 
     pub(super) fn remove(&mut self, id: BindingId, to: Destination) {
-        let member = self.members.get_mut(&to).expect("a binding that is removed is there");
+        let member = self.members.get_mut(&to).expect("a removed binding exists");
         member.weights.remove(&id);
         member.weigh();
         if member.weights.is_empty() {

@@ -116,7 +116,7 @@ impl Keys {
             if counts && !too_many(self) {
                 return;
             }
-            let (key, number) = self.order.pop_front().expect("just looked at");
+            let (key, number) = self.order.pop_front().expect("the entry was checked above");
             if self.live.get(&key).is_some_and(|seen| seen.number == number) {
                 self.remove(&key);
             }

@@ -187,7 +187,7 @@ impl Exchanges {
     }
 
     fn remove(&mut self, id: ExchangeId) {
-        let exchange = self.places[id.0 as usize].take().expect("a removed exchange was there");
+        let exchange = self.places[id.0 as usize].take().expect("a removed exchange exists");
         self.by_name.remove(&exchange.name);
         self.free.push(id);
     }
@@ -284,7 +284,7 @@ impl Topology {
 
     /// Makes an exchange whose declare was checked and found [`Presence::Missing`].
     pub fn create_exchange(&mut self, kind: ExchangeKind, d: &ExchangeDeclare<'_>) {
-        debug_assert!(self.find_exchange(d.name).is_none(), "the exchange is not there");
+        debug_assert!(self.find_exchange(d.name).is_none(), "the exchange does not exist");
         let policies = self.policies_for_exchange(kind, d.name);
         self.exchanges.insert(Exchange::new(d.name, kind, d, policies, self.clock));
         self.note_exchange(d.name);
@@ -298,7 +298,7 @@ impl Topology {
     /// The default exchange and names that start with `amq.` (403); bindings from it when it is to be unused (406).
     pub fn delete_exchange(&mut self, name: &str, if_unused: bool) -> Result<(), Exception> {
         if let Presence::There = self.check_delete_exchange(name, if_unused)? {
-            let id = self.exchanges.find(name).expect("the exchange is there");
+            let id = self.exchanges.find(name).expect("the exchange exists");
             self.drop_exchanges(vec![id]);
         }
         Ok(())

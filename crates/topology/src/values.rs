@@ -157,7 +157,7 @@ pub fn wire_properties(fields: &Map<String, Value>) -> Result<Vec<u8>, String> {
         let wrong = |expected: &str| format!("property {name}: expected {expected}, got {value}");
         let text = || match value {
             Value::String(text) if text.len() <= usize::from(u8::MAX) => Ok(text.as_bytes()),
-            _ => Err(wrong("a text of at most 255 bytes")),
+            _ => Err(wrong("a string of at most 255 bytes")),
         };
         let octet = || value.as_u64().and_then(|value| u8::try_from(value).ok()).ok_or_else(|| wrong("0 to 255"));
         builder = match name.as_str() {

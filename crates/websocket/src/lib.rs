@@ -41,10 +41,10 @@ pub struct Settings {
 #[non_exhaustive]
 pub enum Error {
     /// The client went away, or has asked for something else.
-    #[error("it did not ask for a WebSocket")]
+    #[error("the client did not request a WebSocket upgrade")]
     NotAsked,
     /// It took too long.
-    #[error("it did not ask for a WebSocket in time")]
+    #[error("timed out waiting for the WebSocket upgrade request")]
     Late,
     /// What it sent is no HTTP.
     #[error("{0}")]

@@ -31,17 +31,19 @@ where
                 match message {
                     // After the server has closed the connection, input is discarded while its last output is sent.
                     Ok(Message::Binary(bytes)) => _ = to_server.lock().await.write_all(&bytes).await,
-                    Ok(Message::Text(_)) => return Some((CloseCode::Unsupported, "AMQP is sent in binary messages")),
+                    Ok(Message::Text(_)) => {
+                        return Some((CloseCode::Unsupported, "AMQP requires binary WebSocket messages"));
+                    }
                     Ok(Message::Close(_)) => return None,
                     // The library has queued a pong. Nothing more is read until the socket has taken it.
                     Ok(Message::Ping(_)) => sink.lock().await.flush().await.ok()?,
                     Ok(Message::Pong(_) | Message::Frame(_)) => {}
                     Err(Error::Capacity(error)) => {
-                        tracing::warn!("a WebSocket is closed: {error}");
+                        tracing::warn!("WebSocket message is too large; closing the connection: {error}");
                         return Some((CloseCode::Size, "the message is too long"));
                     }
                     Err(error) => {
-                        tracing::debug!("a WebSocket has ended: {error}");
+                        tracing::debug!("WebSocket connection closed: {error}");
                         return None;
                     }
                 }

@@ -21,11 +21,11 @@ pub(crate) fn answer<B>(request: &Request<B>, settings: &Settings) -> Response<F
         && !settings.allow_origins.is_empty()
         && !settings.allow_origins.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes())
     {
-        tracing::warn!(?origin, "a WebSocket is refused: web_amqp.allow_origins does not name the site");
-        return refusal(StatusCode::FORBIDDEN, "pages of this site may not connect\n".to_owned());
+        tracing::warn!(?origin, "refused a WebSocket connection: its origin is not in web_amqp.allow_origins");
+        return refusal(StatusCode::FORBIDDEN, "this origin is not allowed to connect\n".to_owned());
     }
     let Some(subprotocol) = subprotocol(request.headers()) else {
-        let text = format!("the only subprotocol is {SUBPROTOCOL}\n");
+        let text = format!("the only supported subprotocol is {SUBPROTOCOL}\n");
         return refusal(StatusCode::BAD_REQUEST, text);
     };
     match create_response_with_body(request, Full::default) {
@@ -35,7 +35,9 @@ pub(crate) fn answer<B>(request: &Request<B>, settings: &Settings) -> Response<F
             }
             response
         }
-        Err(error) => refusal(StatusCode::UPGRADE_REQUIRED, format!("this address speaks WebSocket: {error}\n")),
+        Err(error) => {
+            refusal(StatusCode::UPGRADE_REQUIRED, format!("this endpoint requires a WebSocket upgrade: {error}\n"))
+        }
     }
 }
 

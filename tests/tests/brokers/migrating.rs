@@ -290,12 +290,12 @@ fn shovels_change_over_with_their_queues() {
 fn a_command_that_cannot_begin_says_what_to_do() {
     let [old, new] = two();
     let error = run(&old, &old, &[], 1);
-    assert!(error.contains("both URIs lead to the same broker") && error.contains("--to"), "{error}");
+    assert!(error.contains("both URIs refer to the same broker") && error.contains("--to"), "{error}");
     let wrong = format!("amqp://guest:wrong@{}", old.addr());
     let api = format!("http://{}", Http::of(&old).address);
     let output = Command::new(binary()).args(["migrate", &wrong, "--api", &api]).output().expect("it runs");
     assert!(
-        output.status.code() == Some(1) && said(&output).contains("Name an administrator in the URI"),
+        output.status.code() == Some(1) && said(&output).contains("Specify an administrator in the URI"),
         "{}",
         said(&output)
     );
@@ -306,6 +306,6 @@ fn a_command_that_cannot_begin_says_what_to_do() {
         m.passive = true;
         m.arguments = table([("x-moves-here", AMQPValue::Boolean(true))]);
     }));
-    let refused = "ACCESS_REFUSED - x-moves-here needs the tag 'impersonator', which user 'guest' has not";
+    let refused = "ACCESS_REFUSED - x-moves-here requires the 'impersonator' tag, which user 'guest' does not have";
     c.fails_with(403, refused, (50, 10));
 }

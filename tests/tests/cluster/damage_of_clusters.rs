@@ -84,7 +84,7 @@ fn a_node_with_damage_refuses_to_start_and_gets_everything_from_the_others() {
         };
         assert!(said.contains("with an empty data directory"), "{said}");
         // Damage in what was written last looks like a write that was cut off: then the node knows that something is missing, not where.
-        let names_it = said.contains(newest.to_str().expect("ASCII")) || said.contains("the log ends at");
+        let names_it = said.contains(newest.to_str().expect("ASCII")) || said.contains("log ends at");
         assert!(attempt > 0 || names_it, "{said}");
     }
     cluster.lose_disk(2);
@@ -105,7 +105,7 @@ fn what_a_leader_cannot_read_any_more_comes_from_the_others() {
     }
     has_everything(cluster.node(1));
     let said = cluster.gives_up(0);
-    assert!(said.contains("messages cannot be read that others have"), "{said}");
+    assert!(said.contains("messages are unreadable, but other nodes have them"), "{said}");
     cluster.lose_disk(0);
     cluster.start_missing();
     cluster.is_whole();

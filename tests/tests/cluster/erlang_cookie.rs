@@ -20,5 +20,5 @@ fn nodes_with_the_same_cookie_are_a_cluster() {
     let environment = vec![("RABBITMQ_ERLANG_COOKIE".into(), "short".into())];
     let setup = Setup { environment, data_dir: None, ..cluster.setup(0).clone() };
     let refusal = Node::try_start(setup).err().expect("it does not start");
-    assert!(refusal.reason().contains("has to have 16 bytes at least"), "{}", refusal.reason());
+    assert!(refusal.reason().contains("must be at least 16 bytes long"), "{}", refusal.reason());
 }

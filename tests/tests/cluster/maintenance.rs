@@ -138,7 +138,7 @@ fn a_node_that_does_not_answer_is_named_in_a_listing() {
     let lines = String::from_utf8(listed.stdout).expect("text");
     assert_eq!(lines.lines().skip(2).count(), 2, "{lines}");
     let said = String::from_utf8(listed.stderr).expect("text");
-    assert_eq!(said, "Node c did not answer: what it has is missing\n");
+    assert_eq!(said, "Node c did not respond, so the output is incomplete\n");
     drop(clients);
 }
 

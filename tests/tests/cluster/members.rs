@@ -293,7 +293,7 @@ fn what_cannot_join_is_told_why() {
     let secret = node.setup().arguments.last().expect("the secret's file");
     let known = fs::read(secret).expect("a secret");
     fs::write(secret, "this is another one").expect("written");
-    fails(&["join_cluster", address], 69, "knows another secret");
+    fails(&["join_cluster", address], 69, "has a different cluster secret");
     fs::write(secret, known).expect("written");
     node.ctl_ok(&["join_cluster", address]);
     node.ctl_ok(&["start_app"]);
@@ -316,7 +316,7 @@ fn a_forgotten_node_that_comes_back_is_told_so_and_can_begin_anew() {
     eventually("the others miss it", || cluster.node(0).ctl(&["forget_cluster_node", "c"]).status.success());
     are_complete(cluster.node(0), &["a", "b"]);
     let refusal = Node::try_start(cluster.setup(2).clone()).err().expect("it is not let in");
-    assert!(refusal.reason().contains("disagrees: it was taken out of the cluster"), "{}", refusal.reason());
+    assert!(refusal.reason().contains("disagrees: this node was removed from the cluster"), "{}", refusal.reason());
     fill(cluster.node(1), "q", 10);
     let data = cluster.setup(2).data_dir.clone().expect("each has its own");
     fs::remove_dir_all(data).expect("the data directory goes");

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::queue_declare;
-use warrenmq_tests::{Node, Wire, With, eventually, node};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually, node};
 
 /// Commands that ask no node.
 const WITHOUT_NODE: [&str; 15] = [
@@ -31,6 +31,16 @@ fn on(node: &Node, name: &str, words: &[&str]) -> (i32, String) {
     let output = node.ctl(&[&["-q", "-n", name], words].concat());
     let said = [output.stdout, output.stderr].concat();
     (output.status.code().expect("it ends by itself"), String::from_utf8(said).expect("text"))
+}
+
+/// The CLI does not see the `--node-name` that the node was started with.
+#[test]
+fn the_cli_uses_the_name_that_the_node_reports() {
+    let node = Node::start_as(Setup { arguments: vec!["--node-name".into(), "one".into()], ..Setup::default() });
+    let output = |words| String::from_utf8(node.ctl(words).stdout).expect("text");
+    assert!(output(&["status"]).starts_with("Status of node one ..."));
+    node.ctl_ok(&["stop_app"]);
+    assert!(output(&["start_app"]).starts_with("Starting node one ..."));
 }
 
 /// `purge_queue -n rabbit@staging` emptied the queue of the machine that it was typed on.
@@ -105,12 +115,12 @@ fn another_node_of_the_cluster_does_what_it_is_told() {
     assert_eq!(on(here, "c", &["list_vhosts"]), (0, "name\n/\n".to_owned()));
 
     for (name, words, why) in [
-        ("b", &["stop_app"][..], "run it there"),
-        ("b", &["reset"], "run it there"),
-        ("b", &["shutdown"], "run it there"),
-        ("b", &["check_port_connectivity"], "run it there"),
-        ("b@elsewhere", &["purge_queue", "q"], "Nothing was done"),
-        ("d", &["ping"], "only a, b, c"),
+        ("b", &["stop_app"][..], "must be run on the node's own host"),
+        ("b", &["reset"], "must be run on the node's own host"),
+        ("b", &["shutdown"], "must be run on the node's own host"),
+        ("b", &["check_port_connectivity"], "must be run on the node's own host"),
+        ("b@elsewhere", &["purge_queue", "q"], "The command was not executed"),
+        ("d", &["ping"], "its nodes are a, b, c"),
     ] {
         let (code, said) = on(here, name, words);
         assert!(code == 69 && said.contains(why), "{name} {words:?}: {code} {said}");

@@ -173,7 +173,7 @@ fn a_node_whose_disk_fails_ends_and_the_others_go_on() {
     publish_to(&mut c, &["followed", "led"], 20);
     assert_eq!(lost.connection_close().reply_code, 320);
     let said = cluster.gives_up(0);
-    assert!(said.contains("warrenmq: this node cannot do its part in its cluster: the log is stopped"), "{said}");
+    assert!(said.contains("warrenmq: this cluster node has failed: the write-ahead log has stopped"), "{said}");
     publish_to(&mut c, &["followed", "led"], 20);
     fs::remove_file(&failing).expect("the test's own file");
     cluster.start_missing();

@@ -237,7 +237,7 @@ fn a_standby_takes_over_when_the_deciding_node_has_no_consumer() {
     // The node that led the metadata last. Under load another may lead by now; the takeover must work then too.
     let led_at = |number: &usize| {
         let log = cluster.node(*number).log();
-        log.lines().rfind(|line| line.contains("leads the metadata")).map(str::to_owned)
+        log.lines().rfind(|line| line.contains("is now the metadata leader")).map(str::to_owned)
     };
     let deciding = (0..3).max_by_key(led_at).expect("there are nodes");
     let [dies, survives] = [1, 2].map(|step| (deciding + step) % 3);

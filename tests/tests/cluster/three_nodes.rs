@@ -296,9 +296,9 @@ fn a_node_without_its_disk_does_not_make_a_majority() {
     a.all_confirmed(1..=200);
     cluster.kill(1);
     fs::remove_dir_all(cluster.setup(2).data_dir.as_ref().expect("each has its own")).expect("it is gone");
-    let before = cluster.node(0).log().matches("linked node=\"c\"").count();
+    let before = cluster.node(0).log().matches("connection established node=\"c\"").count();
     cluster.begin_to_start(2);
-    eventually("it is there", || cluster.node(0).log().matches("linked node=\"c\"").count() > before);
+    eventually("it is there", || cluster.node(0).log().matches("connection established node=\"c\"").count() > before);
     a.publish_with(publish("", "q"), persistent(), "201");
     a.stays_silent(Duration::from_millis(1500));
     cluster.start_missing();
@@ -410,11 +410,11 @@ fn data_of_a_cluster_is_refused_by_a_node_alone_and_the_other_way_round() {
     cluster.kill(0);
     let refusal = |setup: Setup| Node::try_start(setup).err().expect("it does not start").reason().to_owned();
     let reason = refusal(Setup { arguments: Vec::new(), ..cluster.setup(0).clone() });
-    assert!(reason.contains("this node belongs to one"), "{reason}");
+    assert!(reason.contains("this node is a cluster member"), "{reason}");
 
     let mut alone = Node::start();
     Wire::open(&alone).call(queue_declare("q").with(|m| m.durable = true));
     alone.kill();
     let reason = refusal(Setup { data_dir: Some(alone.data_dir()), ..cluster.setup(0).clone() });
-    assert!(reason.contains("one of a node that was alone"), "{reason}");
+    assert!(reason.contains("belongs to a standalone node"), "{reason}");
 }

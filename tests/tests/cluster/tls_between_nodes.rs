@@ -79,10 +79,10 @@ fn a_node_says_which_certificate_it_cannot_use() {
     fs::write(authority.directory.path().join("a.pem"), "none").expect("written");
     let mut cluster = Cluster::empty();
     let refusal = cluster.refuses_to_start("a@one", &config);
-    assert!(refusal.contains("a.pem: there is no certificate in it"), "{refusal}");
+    assert!(refusal.contains("a.pem: no PEM certificate found"), "{refusal}");
     let half: String = config.lines().take(2).map(|line| format!("{line}\n")).collect();
     let refusal = cluster.refuses_to_start("b@two", &half);
-    assert!(refusal.contains("needs cluster.ssl_options.cacertfile, .certfile and .keyfile"), "{refusal}");
+    assert!(refusal.contains("requires cluster.ssl_options.cacertfile, .certfile and .keyfile"), "{refusal}");
 }
 
 #[test]

@@ -103,7 +103,7 @@ fn is_unknown(key: &str) -> bool {
     command.args(["server", "--listen", &address, "--config", "test.conf"]).current_dir(&directory);
     let output = command.output().expect("the binary runs");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ["no such key", "does not know", "is no key"].iter().any(|phrase| stderr.contains(phrase))
+    ["unknown key", "this RabbitMQ setting is not supported"].iter().any(|phrase| stderr.contains(phrase))
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn regular_expressions_cost_linear_time_or_end_after_so_many_steps() {
     }
     let costly = r"^(?:(?:(?:(?=(\1a|a))|b){60000}){60000}){60000}";
     let (_, text) = node.ctl_fails(&["set_policy", "costly", costly, r#"{"max-length": 1}"#]);
-    assert!(text.contains("it repeats too much"), "{text}");
+    assert!(text.contains("repetition count"), "{text}");
 }
 
 /// A `#` stands for any number of words, so a key can match in very many ways.

@@ -185,7 +185,7 @@ fn case_and_after(file: &Path, damage: Damage, after: bool) -> Outcome {
         Err(refusal) => {
             let reason = refusal.reason().to_owned();
             assert!(reason.contains(directory.path().to_str().expect("ASCII")), "{what}: no file is named: {reason}");
-            assert!(reason.contains("offset") || reason.contains("begins at its entry"), "{what}: no place: {reason}");
+            assert!(reason.contains("offset") || reason.contains("starts at entry"), "{what}: no place: {reason}");
             refused = Some(reason);
             let setup = Setup { arguments: vec!["--accept-damage".into()], ..setup.clone() };
             Node::try_start(setup).unwrap_or_else(|refusal| panic!("{what}: damage is not accepted: {refusal:?}"))
@@ -194,7 +194,7 @@ fn case_and_after(file: &Path, damage: Damage, after: bool) -> Outcome {
     let missing = missing(&node, &what, refused.is_some());
     let log = node.log();
     assert!(!log.contains("panicked"), "{what}:\n{log}");
-    let said = log.contains("lost") || log.contains("missing") || log.contains("cut off a torn tail");
+    let said = log.contains("lost") || log.contains("missing") || log.contains("truncated an incomplete write");
     assert!(missing == 0 || said, "{what}: {missing} messages are lost without a word:\n{log}");
     if refused.is_some() {
         assert!(log.contains("ERROR") && said, "{what}: what is lost is not in the log:\n{log}");
@@ -311,7 +311,7 @@ fn damaged_identity_is_refused() {
             let refusal = Node::try_start(Setup { arguments, ..setup.clone() }).err().expect("a refusal");
             let file = directory.path().join("identity");
             let reason = refusal.reason();
-            assert!(reason.contains(&format!("{} is damaged at offset 0", file.display())), "{reason}");
+            assert!(reason.contains(&format!("{} is corrupt at offset 0", file.display())), "{reason}");
         }
     }
 }
@@ -387,7 +387,7 @@ fn a_flipped_bit_in_the_log_costs_its_frame_and_the_log_names_queue_and_number()
     let (node, missing, path) = accepted(1, Damage::Flipped(2_000_000));
     assert!((1..=FRAME_MESSAGES).contains(&missing), "{missing} messages are missing");
     let log = node.log();
-    let said = log.lines().find(|line| line.contains("messages are lost in damage that was accepted"));
+    let said = log.lines().find(|line| line.contains("messages were lost to corruption"));
     let said = said.unwrap_or_else(|| panic!("nothing is said:\n{log}"));
     assert!(said.contains(r#"queue="orders""#) && said.contains(&format!("messages={missing}")), "{said}");
     assert!(path.exists(), "nothing is written over it");

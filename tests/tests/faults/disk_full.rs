@@ -50,7 +50,7 @@ fn a_message_for_which_the_disk_has_no_room_is_refused_and_others_are_taken() {
     c.publish_with(publish("", "q"), persistent(), "x".repeat(80 << 20));
     let close = c.connection_close();
     assert_eq!(close.reply_code, 320);
-    assert!(close.reply_text.as_str().contains("the disk has no room for a message of 8388"), "{close:?}");
+    assert!(close.reply_text.as_str().contains("not enough disk space for a message of 8388"), "{close:?}");
     other.publish_with(publish("", "q"), persistent(), "small");
     other.expect::<basic::Ack>();
     assert_eq!(other.take_text("q").as_deref(), Some("small"));
@@ -324,7 +324,7 @@ fn a_stream_waits_for_a_disk_that_is_full_to_the_last_byte_and_keeps_every_offse
         disk.fill(0);
         publisher.publish_until_blocked(1000);
         publisher.stays_blocked();
-        assert!(node.log().contains("a stream cannot grow at present"), "{}", node.log());
+        assert!(node.log().contains("stream cannot grow"), "{}", node.log());
         read_stream(&node, 10);
         if is_killed {
             node.kill();

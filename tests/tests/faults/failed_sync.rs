@@ -50,8 +50,8 @@ fn a_node_ends_with_an_error_when_a_sync_fails_and_has_everything_that_it_confir
     assert_eq!(node.wait().code(), Some(1));
     let log = node.log();
     let said = |text: &str| log.lines().filter(|line| line.contains(text)).count();
-    assert_eq!(said("the log takes no more writes"), 1, "once:\n{log}");
-    assert_eq!(said("warrenmq: this node cannot go on: the log is stopped: cannot sync"), 1, "{log}");
+    assert_eq!(said("accepts no more writes"), 1, "once:\n{log}");
+    assert_eq!(said("warrenmq: this node has failed: the write-ahead log has stopped: cannot sync"), 1, "{log}");
 
     node.restart_as(Setup::default()).expect("a sound data directory");
     let mut c = Wire::open(&node);

@@ -51,8 +51,10 @@ fn data_directory_of_a_newer_format_is_refused() {
     bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&identity, &bytes).expect("the test's own file");
     let refusal = refusal(Setup::on(directory.path()));
-    let expected =
-        format!("the node cannot start: {} has format 7; this release reads formats up to 1", identity.display());
+    let expected = format!(
+        "the node cannot start: {} has format 7, but this release reads formats up to 1; upgrade the node, or restore a backup",
+        identity.display()
+    );
     assert_eq!(refusal.reason(), expected);
     assert_eq!(fs::read(&identity).expect("still there"), bytes, "it was not touched");
 }
@@ -78,7 +80,7 @@ fn data_without_the_identity_of_its_node_is_refused() {
     let reason = refusal(Setup::on(directory.path()));
     let reason = reason.reason();
     assert!(
-        reason.contains(&format!("{} is damaged at offset 0: the file is missing", identity.display())),
+        reason.contains(&format!("{} is corrupt at offset 0: the node identity file is missing", identity.display())),
         "{reason}"
     );
     assert!(!identity.exists(), "no new identity was made");

@@ -59,7 +59,7 @@ fn everything_is_there(node: &mut Node, mut c: Wire, queue: &str, first: u64) {
     assert!(node.wait().success());
     node.restart();
     Wire::open(node).has_ready(queue, u32::try_from(MESSAGES / 2).expect("a few"));
-    assert_eq!(node.log().matches("are lost").count(), 0, "{}", node.log());
+    assert_eq!(node.log().matches(" lost").count(), 0, "{}", node.log());
 }
 
 /// A broker that cannot read messages while a file is there, and that file's path. `None`: no shim can be made here.
@@ -104,8 +104,8 @@ fn messages_wait_on_a_disk_that_cannot_be_read_for_a_while() {
         let log = node.log();
         let told = |what: &str| log.lines().filter(|line| line.contains(what)).count();
         // Once for each shard that wants something.
-        assert!((1..=2).contains(&told("cannot be read at present")), "{log}");
-        assert!(told("can be read again") > 0, "{log}");
+        assert!((1..=2).contains(&told("temporarily unreadable")), "{log}");
+        assert!(told("readable again") > 0, "{log}");
     }
 }
 
@@ -175,13 +175,13 @@ fn publishers_go_on_when_the_log_can_make_a_file_again() {
     c.all_confirmed(1..=10);
     node.without_descriptors(|| {
         publish_numbers(&mut c, "q", 500);
-        eventually("the log to say that it waits", || node.log().contains("the log cannot grow at present"));
+        eventually("the log to say that it waits", || node.log().contains("write-ahead log cannot grow"));
     });
     is_confirmed(&mut c, 510);
     publish_numbers(&mut c, "q", 1);
     is_confirmed(&mut c, 511);
     let log = node.log();
-    assert!(log.contains("Too many open files") && log.contains("the log takes messages again"), "{log}");
+    assert!(log.contains("Too many open files") && log.contains("write-ahead log accepts messages again"), "{log}");
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn clients_cannot_take_the_descriptors_that_the_log_needs() {
     c.call(queue_declare("q").with(|m| m.durable = true));
     c.call(confirm::Select::default());
     let others: Vec<TcpStream> = (0..LIMIT).map_while(|_| TcpStream::connect(node.addr()).ok()).collect();
-    eventually("the broker to say that it has no room", || node.log().contains("leaves no room for more connections"));
+    eventually("the broker to say that it has no room", || node.log().contains("file descriptor limit reached"));
     assert!(node.open_files() < LIMIT);
     publish_numbers(&mut c, "q", 1000);
     c.all_confirmed(1..=1000);

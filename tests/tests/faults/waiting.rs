@@ -20,7 +20,7 @@ fn a_node_without_a_majority_is_alive_but_not_ready() {
     (0..3).for_each(|number| cluster.kill(number));
     let address = free_address().to_string();
     let node = alone(&cluster, &address);
-    let reason = "a majority of its cluster: there is no link to b, c";
+    let reason = "a majority of its cluster: it is not connected to b, c";
     eventually("it answers", || node.ctl(&["ping"]).1.contains(reason));
     for (words, code, said) in [
         (&["ping"][..], 0, "Ping succeeded"),

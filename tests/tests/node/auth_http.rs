@@ -117,7 +117,7 @@ fn without_the_server_nobody_new_comes_in_and_others_go_on() {
     c.publish("", "q", "after");
     assert_eq!(c.call(queue_declare("q")).message_count, 2, "what was said before counts on");
     assert!(refusal(&node, &ANNA).is_some());
-    let url = format!("http cannot be asked: http://{}/user: ", server.address);
+    let url = format!("http backend is unavailable: http://{}/user: ", server.address);
     eventually("the log says which and why", || node.log().contains(&url));
     // The next backend is asked.
     drop(Wire::open(&node));

@@ -39,7 +39,7 @@ management.tcp.port = 0
     let mut wrong = Wire::greeted(&node);
     wrong.send_on(0, warrenmq_tests::bytes::start_ok(&user("anna", "bert")));
     eventually("the log says why", || {
-        node.log().contains("invalid credentials of cn=Anna Arendt,ou=people,dc=example")
+        node.log().contains("invalid credentials for cn=Anna Arendt,ou=people,dc=example")
     });
 
     let http = Http::of(&node);
@@ -69,6 +69,6 @@ fn name_of_an_entry_can_be_made_of_the_users() {
     eventually("the log says who does not answer", || {
         let mut late = Wire::greeted(&node);
         late.send_on(0, warrenmq_tests::bytes::start_ok(&user("Bert Berg", "bert")));
-        node.log().contains("ldap cannot be asked: ldap://127.0.0.1:")
+        node.log().contains("ldap backend is unavailable: ldap://127.0.0.1:")
     });
 }

@@ -195,7 +195,7 @@ fn a_login_with_a_known_key_does_not_wait_for_a_pending_key_fetch() {
         issuer.server.asked().len() > requests
     });
     assert!(is_let_in(&node, token));
-    assert!(!node.log().contains("oauth2 cannot be asked"), "the login waited until the fetch had failed");
+    assert!(!node.log().contains("oauth2 backend is unavailable"), "the login waited until the fetch had failed");
 }
 
 #[test]

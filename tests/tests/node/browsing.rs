@@ -131,9 +131,9 @@ fn who_may_not_read_a_queue_does_not_see_its_messages() {
     assert_eq!((refused.status, refused.reason().as_str()), (401, reason));
     assert_eq!(http.ask("GET", "/api/queues/%2F/none/messages", "").status, 404);
     for (query, reason) in [
-        ("count=many", "count: expected a whole number, got many"),
+        ("count=many", "count: expected an integer, got many"),
         ("state=new", "state: expected ready, unacked or all, got \"new\""),
-        ("after=today", "after: expected milliseconds since 1970, got \"today\""),
+        ("after=today", "after: expected a Unix timestamp in milliseconds, got \"today\""),
     ] {
         let wrong = http.ask("GET", &format!("/api/queues/%2F/q/messages?{query}"), "");
         assert_eq!((wrong.status, wrong.reason().as_str()), (400, reason));
@@ -173,7 +173,7 @@ fn a_stream_is_browsed_from_any_offset_and_time_and_says_who_is_behind() {
 
     let actions = "/api/queues/%2F/s/messages/actions";
     let refused = http.ask("POST", actions, r#"{"action": "delete", "filter": {}}"#);
-    assert_eq!(refused.reason(), "queue 's' is a stream: its messages stay, and can only be copied");
+    assert_eq!(refused.reason(), "queue 's' is a stream: its messages can only be copied");
     http.done("PUT", "/api/queues/%2F/q", r#"{"durable": true}"#);
     let copy = r#"{"action": "copy", "sequences": [3, 4], "to": {"exchange": "", "routing_key": "q"}}"#;
     assert_eq!(http.ask("POST", actions, copy).json()["done"], 2);

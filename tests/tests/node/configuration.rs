@@ -104,9 +104,9 @@ fn what_is_not_taken_over_has_a_line_in_the_log() {
     let log = std::fs::read_to_string(log).expect("the folder was made");
     for line in [
         "warrenmq.conf:2: mqtt.vhost has no effect",
-        "warrenmq.conf:3: there is no key hartbeat. Did you mean heartbeat?",
+        "warrenmq.conf:3: unknown key hartbeat. Did you mean heartbeat?",
         "advanced.config:2: rabbitmq_mqtt has no effect",
-        "enabled_plugins: this version does not have rabbitmq_mqtt",
+        "enabled_plugins: unsupported plugins are ignored: rabbitmq_mqtt",
         "RABBITMQ_MOTD_FILE: has no effect",
         "+P has no effect",
     ] {
@@ -150,5 +150,5 @@ fn a_single_pod_needs_no_secret() {
     let variables = [("RABBITMQ_NODENAME", "rabbit@server-0.nodes.mq"), ("RABBITMQ_ERLANG_COOKIE", "short")];
     let node = Node::start_as(with_environment(Setup::config(config), &variables));
     Wire::open(&node).call(queue_declare("q"));
-    assert!(node.log().contains("no other node can join this one"));
+    assert!(node.log().contains("clustering is disabled"));
 }

@@ -185,7 +185,7 @@ fn what_is_no_document_changes_nothing() {
     for bad in ["[]", "{\"users\": 3}", "{", &"[".repeat(100_000)] {
         std::fs::write(&file, bad).expect("written");
         let (code, text) = node.ctl_fails(&["import_definitions", file.to_str().expect("text")]);
-        assert!(code == 65 && text.contains("no definitions"), "{text}");
+        assert!(code == 65 && text.contains("invalid definitions"), "{text}");
     }
     assert_eq!(node.ctl_fails(&["import_definitions", "/nowhere/x.json"]).0, 65);
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::Signal;
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{get, queue_declare};
-use warrenmq_tests::{Http, Node, Options, Setup, Wire, bytes, eventually, node};
+use warrenmq_tests::{Http, Node, Options, Setup, Wire, With, bytes, eventually, node};
 
 /// A program that is the broker, with what this line of shell does before: `"$@"` are its arguments.
 fn wrapped(directory: &Path, line: &str) -> PathBuf {
@@ -97,4 +97,13 @@ fn connections_and_failed_logins_are_logged_with_rabbitmqs_phrases() {
     ] {
         eventually(phrase, || node.log().contains(phrase));
     }
+}
+
+#[test]
+fn a_start_does_not_log_a_line_per_shard() {
+    let node = Node::start();
+    Wire::open(&node).call(queue_declare("q").with(|m| m.durable = true));
+    eventually("the connection is logged", || node.log().contains("accepting AMQP connection"));
+    let log = node.log();
+    assert!(log.contains("started TCP listener") && !log.contains("shard="), "{log}");
 }

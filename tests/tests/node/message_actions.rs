@@ -89,7 +89,10 @@ fn what_cannot_arrive_stays_where_it_was_and_unmarked() {
     let moved =
         act(&http, "from", &json!({"action": "move", "filter": {}, "to": {"exchange": "", "routing_key": "full"}}));
     assert_eq!((&moved["done"], &moved["failed_count"]), (&json!(1), &json!(2)));
-    assert_eq!(moved["failed"][0], json!({"sequence": 1, "reason": "a queue refused it: it is full"}));
+    assert_eq!(
+        moved["failed"][0],
+        json!({"sequence": 1, "reason": "a destination queue is full and rejected the message"})
+    );
     let nowhere = act(
         &http,
         "from",
@@ -99,9 +102,9 @@ fn what_cannot_arrive_stays_where_it_was_and_unmarked() {
     assert_eq!(take_all(&mut client, "from"), fresh(&["two", "three"]));
     let wrong =
         http.ask("POST", "/api/queues/%2F/from/messages/actions", r#"{"action": "delete", "filter": {"txt": "a"}}"#);
-    assert!(wrong.status == 400 && wrong.reason().starts_with("there is no condition 'txt'"), "{wrong:?}");
+    assert!(wrong.status == 400 && wrong.reason().starts_with("unknown condition 'txt'"), "{wrong:?}");
     let (code, error) = node.ctl_fails(&["delete_messages", "from"]);
-    assert!(code == 64 && error.contains("purge_queue deletes all"), "{code} {error}");
+    assert!(code == 64 && error.contains("use purge_queue to delete all"), "{code} {error}");
 }
 
 #[test]
@@ -132,7 +135,7 @@ fn dead_letters_go_back_to_where_they_died_first() {
     client.send(reject(back.method.delivery_tag, false));
     client.has_ready("graveyard", 3);
     let listed = node.ctl_ok(&["-q", "return_messages", "graveyard"]);
-    assert!(listed.contains("\t3\t2\t1\t") && listed.contains("it is no dead letter"), "{listed}");
+    assert!(listed.contains("\t3\t2\t1\t") && listed.contains("was not dead-lettered"), "{listed}");
     assert_eq!(client.ready("orders"), 2);
 }
 

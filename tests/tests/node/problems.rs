@@ -18,6 +18,8 @@ fn problems_name_their_cause_and_the_next_step_and_go_with_it() {
     let node = Node::start_with(WITH_API);
     let http = Http::of(&node);
     assert_eq!(http.get("/api/problems"), json!([]));
+    assert!(String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).ends_with("\nNo problems found\n"));
+    assert_eq!(node.ctl_ok(&["problems"]), "", "scripts test for empty output");
     let mut client = Wire::open(&node);
     let arguments = table([
         ("x-max-length", AMQPValue::LongInt(2)),
@@ -33,11 +35,14 @@ fn problems_name_their_cause_and_the_next_step_and_go_with_it() {
     let backlog = find(&http, "no_consumers", "q").expect("nobody consumes");
     assert_eq!(
         (&backlog["severity"], &backlog["title"]),
-        (&json!("warning"), &json!("Queue 'q' has 2 messages and no consumer"))
+        (&json!("warning"), &json!("Queue 'q' has 2 messages and no consumers"))
     );
     assert!(backlog["next_step"].as_str().is_some_and(|step| step.contains("rabbitmqctl purge_queue 'q'")));
     let full = find(&http, "queue_full", "q").expect("it is full");
-    assert_eq!((&full["severity"], &full["cause"]), (&json!("critical"), &json!("It may have 2 messages, and has 2")));
+    assert_eq!(
+        (&full["severity"], &full["cause"]),
+        (&json!("critical"), &json!("Its length limit is 2 messages, and it holds 2"))
+    );
     let lost = find(&http, "missing_dead_letter_exchange", "q").expect("there is none");
     assert_eq!(lost["cause"], "Its dead-letter exchange 'nowhere' does not exist");
     assert!(

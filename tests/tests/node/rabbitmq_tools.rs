@@ -106,7 +106,7 @@ fn limits_of_memory_and_disk_change_while_the_node_runs() {
 #[test]
 fn the_log_has_other_lines_after_set_log_level() {
     let node = Node::start();
-    let words = "asked over the control socket";
+    let words = "received a CLI command";
     node.ctl_ok(&["ping"]);
     assert!(!node.log().contains(words));
     node.ctl_ok(&["set_log_level", "debug"]);
@@ -187,7 +187,7 @@ fn a_report_has_all_parts() {
 fn what_is_not_there_says_why_and_the_help_what_is() {
     let node = Node::start();
     let (code, _, err) = tool(&node, "rabbitmqctl", &["peek"]);
-    assert!(code == 64 && err.contains("browse_messages shows messages"), "{err}");
+    assert!(code == 64 && err.contains("use browse_messages"), "{err}");
     let (code, help, _) = tool(&node, "rabbitmqctl", &["help"]);
     assert!(code == 0 && help.contains("\nUsers:\n\n   add_user "), "{help}");
     let (code, help, _) = tool(&node, "rabbitmqctl", &["list_exchanges", "--help"]);

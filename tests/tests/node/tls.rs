@@ -298,7 +298,9 @@ fn a_renewed_certificate_is_used_for_new_connections() {
     assert!(by_new.open().is_none());
     new.certify("node");
     fs::copy(new.file("node.pem"), old.file("node.pem")).expect("copied");
-    eventually("the files were looked at", || by_old.open().is_some() && node.log().contains("cannot be used"));
+    eventually("the files were looked at", || {
+        by_old.open().is_some() && node.log().contains("cannot reload the TLS certificates")
+    });
     fs::copy(new.file("node.key"), old.file("node.key")).expect("copied");
     eventually("the new certificate is shown", || by_new.open().is_some());
     assert!(by_old.open().is_none());
@@ -313,9 +315,9 @@ fn who_takes_the_wrong_port_is_named_in_the_log() {
     plain.send_bytes(PROTOCOL_HEADER);
     // An alert of TLS.
     assert_eq!(plain.bytes(2), [21, 3]);
-    eventually("the log says so", || node.log().contains("a client without TLS on a port with TLS"));
+    eventually("the log says so", || node.log().contains("plaintext AMQP on a TLS port"));
     assert!(Tunnel::to(node.addr(), authority.client(None)).open().is_none());
-    eventually("the log says so", || node.log().contains("a TLS client hello on a port without TLS"));
+    eventually("the log says so", || node.log().contains("a TLS handshake on a plaintext port"));
 }
 
 #[test]
@@ -330,12 +332,12 @@ fn a_node_with_tls_alone_needs_a_certificate() {
     };
     fs::write(authority.file("node.pem"), "none").expect("written");
     for (text, reason) in [
-        (config.as_str(), "node.pem: there is no certificate in it"),
+        (config.as_str(), "node.pem: no PEM certificate found"),
         (
             "listeners.tcp = none\nlisteners.ssl.1 = 127.0.0.1:0\n",
-            "ssl_options.certfile and ssl_options.keyfile name no certificate",
+            "ssl_options.certfile and ssl_options.keyfile are not set",
         ),
-        (&config.replace("cacertfile", "verify = verify_peer #"), "ssl_options.cacertfile names their authorities"),
+        (&config.replace("cacertfile", "verify = verify_peer #"), "set ssl_options.cacertfile"),
     ] {
         fs::write(&file, text).expect("written");
         let ended = start();

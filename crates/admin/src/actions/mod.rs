@@ -176,7 +176,7 @@ impl Action {
         progress.ended_at_ms = Some(clock::now_ms());
         let NewAction { vhost, queue, deed, .. } = &self.wanted;
         let Progress { done, failed, reason, .. } = &*progress;
-        tracing::info!(action = deed.name(), vhost, queue, done, failed, reason, "an action on messages has ended");
+        tracing::info!(action = deed.name(), vhost, queue, done, failed, reason, "message action finished");
         drop(progress);
         self.ended.send_replace(true);
     }
@@ -282,7 +282,7 @@ impl MessageActions {
         tokio::spawn(async move {
             // A task of its own, so that an action ends in the list also if something in it panics.
             let outcome = tokio::spawn(run::run(node, Arc::clone(&running))).await;
-            running.end(outcome.unwrap_or_else(|_| Err("an error of the server: see its log".to_owned())));
+            running.end(outcome.unwrap_or_else(|_| Err("internal error; see the node's log".to_owned())));
         });
         Ok(action)
     }

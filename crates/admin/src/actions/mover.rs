@@ -80,9 +80,9 @@ impl Mover {
         record: &QueueRecord,
         wanted: &[Sequence],
     ) -> Result<Option<Vec<Sequence>>, String> {
-        debug_assert!(self.held.is_none(), "what was taken before is settled");
+        debug_assert!(self.held.is_none(), "the previous batch is settled");
         if let Some(node) = self.node.cluster().earlier_node() {
-            return Err(format!("node {node} is of an earlier release, which cannot move messages: update it first"));
+            return Err(format!("node {node} runs an older release that cannot move messages; upgrade it first"));
         }
         let (queue, token) = (record.id, self.next_token);
         self.next_token += 1;
@@ -120,7 +120,7 @@ impl Mover {
         let mut keys: Vec<Vec<Kept>> = Vec::with_capacity(parcels.len());
         for (name, (parcel, outcome)) in (1..).zip(parcels.iter().zip(&mut outcomes)) {
             if self.send(vhost, parcel, name) != Reached::Somebody {
-                *outcome = Err("no queue gets it: nothing is bound for its routing key");
+                *outcome = Err("the message is unroutable: no binding matches its routing key");
             }
             keys.push(std::mem::take(&mut self.outlet.keys));
         }
@@ -130,7 +130,7 @@ impl Mover {
             let is_refused = refused.contains(&name);
             self.outlet.look_after_keys(keys, Some(vhost), is_refused);
             if is_refused {
-                *outcome = Err("a queue refused it: it is full");
+                *outcome = Err("a destination queue is full and rejected the message");
             }
         }
         Ok(outcomes)
@@ -177,7 +177,8 @@ impl Mover {
                 let staged = Record {
                     bytes: [&envelope, properties, parcel.body].concat(),
                     envelope_bytes: u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes"),
-                    properties_bytes: u32::try_from(properties.len()).expect("they were in a queue before"),
+                    properties_bytes: u32::try_from(properties.len())
+                        .expect("the message's size was validated when it was published"),
                 };
                 self.outlet.stage(&Route::to(std::slice::from_ref(record)), staged, name);
                 Reached::Somebody
@@ -216,7 +217,8 @@ impl Mover {
         tokio::select! {
             () = poll_fn(|context| self.handle.mailbox.poll_take(context, &mut events)) => {}
             () = self.stop.is_final() => {
-                return Err("it was stopped while it waited for confirms: what it was moving then may be in both places".to_owned());
+                return Err("the action was stopped while waiting for confirms; messages in flight may be in both the source \
+                     and the destination".to_owned());
             }
         }
         for event in events {

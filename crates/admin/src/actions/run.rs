@@ -76,7 +76,7 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
     let mut end = None;
     while let Some((first, last)) = walk.ranges.pop() {
         if action.stop.is_asked() {
-            return Err("it was stopped".to_owned());
+            return Err("the action was stopped".to_owned());
         }
         if action.progress.lock().failed >= MAX_FAILURES {
             return Err(format!("{MAX_FAILURES} messages could not be moved"));
@@ -112,7 +112,7 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
             // Others may be on the next page.
             let is_seen = |sequence: u64| page.next.is_none_or(|next| sequence < next);
             for sequence in (first..=last).take_while(|&it| is_seen(it)).filter(|&it| !found(it)) {
-                action.fail(sequence, "it is not there any more, or a consumer has it");
+                action.fail(sequence, "the message is no longer in the queue, or was delivered to a consumer");
             }
         }
         action.progress.lock().matched += page.messages.len() as u64;
@@ -135,7 +135,7 @@ async fn carry_out(
     mut messages: Vec<Browsed>,
 ) -> Result<(), String> {
     let NewAction { vhost, queue, deed, .. } = &action.wanted;
-    let gone = || format!("queue '{queue}' is gone");
+    let gone = || format!("queue '{queue}' was deleted");
     let vhost = node.vhost(vhost).ok_or_else(gone)?;
     let record = vhost.read().find_queue(queue).cloned().ok_or_else(gone)?;
     let is_copy = matches!(deed, Deed::Copy(..));
@@ -237,11 +237,11 @@ fn address<'a>(
             let key = key.clone().unwrap_or_else(|| message.routing_key.clone());
             (exchange.clone(), vec![key], None)
         }
-        Deed::Delete => unreachable!("what is deleted goes nowhere"),
+        Deed::Delete => unreachable!("a delete action has no destination"),
         Deed::Return => {
-            let origin = origin.ok_or("it is no dead letter: it has no header x-death")?;
+            let origin = origin.ok_or("the message was not dead-lettered: it has no x-death header")?;
             if origin.queue == action.wanted.queue {
-                return Err("it died in this queue".to_owned());
+                return Err("the message was dead-lettered from this same queue".to_owned());
             }
             let record = vhost.read().find_queue(&origin.queue).cloned();
             match record {
@@ -249,7 +249,7 @@ fn address<'a>(
                 None if vhost.read().find_exchange(&origin.exchange).is_some() && !origin.exchange.is_empty() => {
                     (origin.exchange.clone(), origin.routing_keys.clone(), None)
                 }
-                None => return Err(format!("the queue that it came from is gone: '{}'", origin.queue)),
+                None => return Err(format!("the original queue '{}' no longer exists", origin.queue)),
             }
         }
     };

@@ -132,5 +132,5 @@ fn export_bindings(topology: &Topology, out: &mut Vec<Value>) {
 
 /// An error that names the document.
 pub(super) fn not_definitions(what: impl std::fmt::Display) -> AdminError {
-    AdminError::Invalid(format!("no definitions: {what}"))
+    AdminError::Invalid(format!("invalid definitions: {what}"))
 }

@@ -46,12 +46,14 @@ impl Admin {
     /// It is no document, or the log has stopped. Items that cannot be are in the report.
     pub async fn import_definitions(&mut self, document: &[u8]) -> Result<ImportReport, AdminError> {
         if document.len() > MAX_DEFINITIONS_BYTES {
-            return Err(not_definitions(format_args!("more than {MAX_DEFINITIONS_BYTES} bytes")));
+            return Err(not_definitions(format_args!("the document exceeds {MAX_DEFINITIONS_BYTES} bytes")));
         }
         // Some editors put a byte order mark in front.
         let text = document.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(document);
         let document: Value = serde_json::from_slice(text).map_err(not_definitions)?;
-        let Value::Object(mut document) = document else { return Err(not_definitions("it is no JSON object")) };
+        let Value::Object(mut document) = document else {
+            return Err(not_definitions("the document is not a JSON object"));
+        };
         let mut report = ImportReport::default();
         // Shovels and federation links start at once, and declare what they miss: they come when the document's own queues are there.
         let links: Vec<Value> = match document.get_mut("parameters") {
@@ -76,7 +78,7 @@ impl Admin {
             match document.get(name) {
                 None | Some(Value::Null) => {}
                 Some(Value::Array(items)) => self.import_section(name, items, import, &mut report).await,
-                Some(_) => return Err(not_definitions(format_args!("'{name}' is no list"))),
+                Some(_) => return Err(not_definitions(format_args!("'{name}' is not a list"))),
             }
         }
         if !links.is_empty() {
@@ -107,7 +109,7 @@ impl Admin {
             let label = label(section, item);
             let steps = match item {
                 Value::Object(item) => import(self, item),
-                _ => Err(AdminError::Invalid("it is no object".to_owned())),
+                _ => Err(AdminError::Invalid("the entry is not a JSON object".to_owned())),
             };
             match steps {
                 Err(error) => report.failed(&label, error),
@@ -140,7 +142,7 @@ impl Admin {
             None | Some(Value::Null) => None,
             Some(value) => {
                 let algorithm = HashAlgorithm::from_module_name(value.as_str().unwrap_or_default());
-                Some(algorithm.ok_or_else(|| AdminError::Invalid(format!("hashing algorithm {value} is not known")))?)
+                Some(algorithm.ok_or_else(|| AdminError::Invalid(format!("unknown hashing algorithm {value}")))?)
             }
         };
         let password = match (item.get("password_hash"), item.get("password")) {
@@ -159,7 +161,7 @@ impl Admin {
             Some(Value::String(tags)) => {
                 tags.split(',').map(str::trim).filter(|tag| !tag.is_empty()).map(Tag::from).collect()
             }
-            Some(_) => return Err(AdminError::Invalid("'tags' is neither list nor text".to_owned())),
+            Some(_) => return Err(AdminError::Invalid("'tags' must be a list or a string".to_owned())),
         };
         let put = users::put_user(name, self.hash(password)?, tags)?;
         let mut steps = vec![change("", put)];
@@ -363,7 +365,7 @@ impl Admin {
             let mut exchanges = std::iter::once(&source).chain((!to_queue).then_some(&destination));
             if let Some(missing) = exchanges.find(|name| topology.find_exchange(name).is_none()) {
                 // RabbitMQ exports bindings of internal exchanges, and not these, and passes such bindings over.
-                return Ok(vec![Step::Skip(format!("there is no exchange {missing}"))]);
+                return Ok(vec![Step::Skip(format!("exchange {missing} does not exist"))]);
             }
             if to_queue {
                 topology.check_bind_queue(&destination, &source, key, &arguments, NOBODY)?
@@ -397,7 +399,7 @@ fn text<'a>(item: &'a Item, field: &str) -> Result<&'a str, AdminError> {
             Err(AdminError::Invalid(format!("'{field}' is longer than 255 bytes")))
         }
         Some(Value::String(text)) => Ok(text),
-        _ => Err(AdminError::Invalid(format!("'{field}' is no text"))),
+        _ => Err(AdminError::Invalid(format!("'{field}' must be a string"))),
     }
 }
 
@@ -425,7 +427,7 @@ fn arguments(item: &Item) -> Result<FieldTable, AdminError> {
             .map_err(|error| AdminError::Invalid(format!("'arguments': {error}"))),
         // An empty list is what some tools write for no arguments.
         Some(Value::Array(arguments)) if arguments.is_empty() => Ok(FieldTable::default()),
-        Some(_) => Err(AdminError::Invalid("'arguments' is no object".to_owned())),
+        Some(_) => Err(AdminError::Invalid("'arguments' must be an object".to_owned())),
     }
 }
 

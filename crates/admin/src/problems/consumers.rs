@@ -32,13 +32,14 @@ impl Admin {
                     kind: "stuck_consumer",
                     severity: if is_long { Severity::Warning } else { Severity::Note },
                     object: ("queue", Some(info.vhost.to_string()), name.to_string()),
-                    title: format!("A consumer of queue '{name}' has acknowledged nothing for {seconds} s"),
+                    title: format!("A consumer of queue '{name}' has not acknowledged a message for {seconds} s"),
                     cause: format!(
-                        "Consumer '{}' of user '{}' on connection {connection} holds {} messages, which is its whole prefetch: it works on them, or is stuck",
+                        "Consumer '{}' of user '{}' on connection {connection} has reached its prefetch limit with \
+                         {} unacknowledged messages. It is slow or stuck",
                         consumer.tag, info.user, consumer.unacked
                     ),
                     next_step: format!(
-                        "See what it has: rabbitmqctl browse_messages {} --state unacked. To give its messages to others: \
+                        "Inspect the messages: rabbitmqctl browse_messages {} --state unacked. To requeue them: \
                          rabbitmqctl close_connection '{connection}' 'stuck consumer'",
                         arguments(&info.vhost, name)
                     ),

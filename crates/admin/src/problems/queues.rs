@@ -104,16 +104,20 @@ impl About<'_> {
     fn no_consumers(&self, more: u64, since_ms: Option<u64>) -> Problem {
         let (name, ready) = (&self.record.name, self.figures.counts.ready);
         let is_much = more > 0 || ready >= MANY_MESSAGES;
-        let growth =
-            if more > 0 { format!(", and {more} have come since it was first seen so") } else { String::new() };
+        let growth = if more > 0 {
+            format!(", and it has grown by {more} messages since the problem was detected")
+        } else {
+            String::new()
+        };
         let arguments = arguments(self.vhost, name);
         let problem = self.problem(
             "no_consumers",
             if is_much { Severity::Warning } else { Severity::Note },
-            format!("Queue '{name}' has {ready} messages and no consumer"),
-            format!("Nobody consumes from it{growth}"),
+            format!("Queue '{name}' has {ready} messages and no consumers"),
+            format!("No application is consuming from the queue{growth}"),
             format!(
-                "Start the application that consumes from it. If nobody needs the messages: rabbitmqctl purge_queue {arguments}, or delete_queue {arguments}"
+                "Start the consuming application. If the messages are not needed: rabbitmqctl purge_queue \
+                 {arguments}, or delete_queue {arguments}"
             ),
         );
         Problem { since_ms, ..problem }
@@ -125,13 +129,17 @@ impl About<'_> {
         let problem = self.problem(
             "dead_letters",
             if more > 0 { Severity::Warning } else { Severity::Note },
-            format!("{ready} dead letters lie in queue '{name}'"),
+            format!("Queue '{name}' holds {ready} dead-lettered messages"),
             match more {
-                0 => "Consumers refused these messages, or they expired, or did not fit into their queues".to_owned(),
-                more => format!("Messages are refused, expire or do not fit into their queues: {more} more since they were first seen"),
+                0 => "The messages were rejected by consumers, expired, or exceeded a queue length limit".to_owned(),
+                more => format!(
+                    "Messages are being rejected, are expiring or exceed a queue length limit: {more} more since the \
+                     problem was detected"
+                ),
             },
             format!(
-                "See why: rabbitmqctl browse_messages {arguments} properties payload. When the cause is gone, send them back: rabbitmqctl return_messages {arguments}"
+                "Inspect the reasons: rabbitmqctl browse_messages {arguments} properties payload. After fixing the \
+                 cause, return the messages to their queues: rabbitmqctl return_messages {arguments}"
             ),
         );
         Problem { since_ms, ..problem }
@@ -149,20 +157,18 @@ impl About<'_> {
         }
         let name = &self.record.name;
         let limit = match (is_long, limits.max_length, limits.max_length_bytes) {
-            (true, Some(max), _) => format!("It may have {max} messages, and has {}", counts.ready),
+            (true, Some(max), _) => format!("Its length limit is {max} messages, and it holds {}", counts.ready),
             (_, _, max) => {
-                format!("It may have {} of messages, and has {}", size(max.unwrap_or(0)), size(*ready_bytes))
+                format!("Its size limit is {}, and it holds {}", size(max.unwrap_or(0)), size(*ready_bytes))
             }
         };
         let (severity, title) = match self.record.settings.overflow {
-            Overflow::DropHead => (Severity::Warning, format!("Queue '{name}' is full: its oldest messages go")),
-            _ => (Severity::Critical, format!("Queue '{name}' is full and refuses what is published")),
+            Overflow::DropHead => (Severity::Warning, format!("Queue '{name}' is full and drops its oldest messages")),
+            _ => (Severity::Critical, format!("Queue '{name}' is full and rejects publishes")),
         };
         let next_step = match counts.consumers {
             0 => "Start a consumer, or raise max-length or max-length-bytes in its policy".to_owned(),
-            some => format!(
-                "Start more consumers than the {some} that there are, or raise max-length or max-length-bytes in its policy"
-            ),
+            some => format!("Add consumers (currently {some}), or raise max-length or max-length-bytes in its policy"),
         };
         Some(self.problem("queue_full", severity, title, limit, next_step))
     }
@@ -177,10 +183,11 @@ impl About<'_> {
         Some(self.problem(
             "missing_dead_letter_exchange",
             Severity::Warning,
-            format!("The dead letters of queue '{name}' are lost"),
+            format!("Messages dead-lettered from queue '{name}' are dropped"),
             format!("Its dead-letter exchange '{exchange}' does not exist"),
             format!(
-                "Declare exchange '{exchange}', with a queue bound to it, or name another one in the queue's policy"
+                "Declare exchange '{exchange}' and bind a queue to it, or set another dead-letter exchange in the \
+                 queue's policy"
             ),
         ))
     }

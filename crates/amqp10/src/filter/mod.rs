@@ -63,7 +63,7 @@ impl Filters {
         if name == SQL_NAME {
             let (Value::String(text), true, None) = (value, is(SQL), &self.wanted) else { return Ok(false) };
             let parsed = sql::parse(text).map_err(|problem| {
-                Error::new(Condition::InvalidField, format!("the filter {SQL_NAME} makes no sense: {problem}"))
+                Error::new(Condition::InvalidField, format!("invalid {SQL_NAME} filter: {problem}"))
             })?;
             self.wanted = Some(Wanted::Sql(Box::new(parsed)));
             return Ok(true);
@@ -223,9 +223,9 @@ mod tests {
     #[test]
     fn a_fault_in_sql_is_named_with_its_place() {
         for (text, fault) in [
-            ("n = 'größe' TRUE", "at character 13, there is TRUE where the end is due"),
-            ("  n = ?", "at character 7, \"?\" is not understood"),
-            ("3 IS NULL", "at character 3, IS NULL is for names"),
+            ("n = 'größe' TRUE", "at character 13, expected the end of the expression, found TRUE"),
+            ("  n = ?", "at character 7, unexpected \"?\""),
+            ("3 IS NULL", "at character 3, IS NULL requires a field or property name"),
         ] {
             let error = sql(text).expect_err(text).to_string();
             assert!(error.contains(fault), "{error}");

@@ -67,13 +67,13 @@ const WORDS: [&str; 10] = ["AND", "OR", "NOT", "LIKE", "IN", "IS", "NULL", "ESCA
 /// What is wrong with it, in words.
 pub(super) fn parse(text: &str) -> Result<Expression, String> {
     if text.chars().count() > MAX_LENGTH {
-        return Err(format!("it is longer than {MAX_LENGTH} characters"));
+        return Err(format!("the expression is longer than {MAX_LENGTH} characters"));
     }
     let mut parser = Parser { text, tokens: tokens(text)?, next: 0, depth: 0 };
     let expression = parser.or()?;
     match parser.peek() {
         None => Ok(expression),
-        Some(_) => Err(parser.unexpected("the end")),
+        Some(_) => Err(parser.unexpected("the end of the expression")),
     }
 }
 
@@ -88,7 +88,7 @@ fn tokens(text: &str) -> Result<Vec<(Token, Range<usize>)>, String> {
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         if tokens.len() == MAX_TOKENS {
-            return Err(format!("it has more than {MAX_TOKENS} words"));
+            return Err(format!("the expression has more than {MAX_TOKENS} tokens"));
         }
         let at = text.len() - rest.len();
         let (token, bytes) = match first {
@@ -98,9 +98,7 @@ fn tokens(text: &str) -> Result<Vec<(Token, Range<usize>)>, String> {
             'a'..='z' | 'A'..='Z' => word(rest),
             _ => SIGNS.iter().find(|sign| rest.starts_with(**sign)).map(|sign| (Token::Sign(sign), sign.len())),
         }
-        .ok_or_else(|| {
-            placed(text, at, &format!("{:?} is not understood", rest.chars().take(20).collect::<String>()))
-        })?;
+        .ok_or_else(|| placed(text, at, &format!("unexpected {:?}", rest.chars().take(20).collect::<String>())))?;
         tokens.push((token, at..at + bytes));
         rest = rest[bytes..].trim_start();
     }
@@ -200,12 +198,14 @@ impl Parser<'_> {
     }
 
     fn unexpected(&self, wanted: &str) -> String {
-        let Some((_, bytes)) = self.tokens.get(self.next) else { return format!("it ends where {wanted} is due") };
-        placed(self.text, bytes.start, &format!("there is {} where {wanted} is due", &self.text[bytes.clone()]))
+        let Some((_, bytes)) = self.tokens.get(self.next) else {
+            return format!("expected {wanted}, found the end of the expression");
+        };
+        placed(self.text, bytes.start, &format!("expected {wanted}, found {}", &self.text[bytes.clone()]))
     }
 
     fn text(&mut self) -> Result<String, String> {
-        let Some(Token::Text(text)) = self.peek() else { return Err(self.unexpected("text in quotes")) };
+        let Some(Token::Text(text)) = self.peek() else { return Err(self.unexpected("a quoted string")) };
         let text = text.clone();
         self.next += 1;
         Ok(text)
@@ -215,7 +215,7 @@ impl Parser<'_> {
     fn within(&mut self, parse: impl FnOnce(&mut Self) -> Parsed) -> Parsed {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(format!("it is nested deeper than {MAX_DEPTH} levels"));
+            return Err(format!("the expression is nested deeper than {MAX_DEPTH} levels"));
         }
         let parsed = parse(self);
         self.depth -= 1;
@@ -260,7 +260,11 @@ impl Parser<'_> {
         }
         if self.take(&["IS"]).is_some() {
             if !matches!(first, Expression::Priority | Expression::Field(_) | Expression::Property(_)) {
-                return Err(placed(self.text, self.tokens[self.next - 1].1.start, "IS NULL is for names"));
+                return Err(placed(
+                    self.text,
+                    self.tokens[self.next - 1].1.start,
+                    "IS NULL requires a field or property name",
+                ));
             }
             let is_negated = self.take(&["NOT"]).is_some();
             self.expect("NULL")?;

@@ -91,7 +91,7 @@ impl Links {
         let place = tokio::time::timeout(self.timeout, Arc::clone(&self.places).acquire_owned()).await;
         let Ok(Ok(place)) = place else {
             return Err(NoLink::Unavailable(
-                "all connections are in use: see auth_ldap.connection_pool_size".to_owned(),
+                "all LDAP connections are in use; raise auth_ldap.connection_pool_size".to_owned(),
             ));
         };
         while let Some(mut ldap) = self.take_idle() {
@@ -111,8 +111,10 @@ impl Links {
         let bound = ldap.with_timeout(self.timeout).simple_bind(&bind.dn, &bind.password).await;
         match bound.map(|result| (result.rc, result.text)) {
             Ok((0, _)) => Ok(()),
-            Ok((INVALID_CREDENTIALS, _)) => Err(NoLink::Refused(format!("invalid credentials of {}", bind.dn))),
-            Ok((code, text)) => Err(NoLink::Unavailable(format!("{} is not let in: code {code} {text}", bind.dn))),
+            Ok((INVALID_CREDENTIALS, _)) => Err(NoLink::Refused(format!("invalid credentials for {}", bind.dn))),
+            Ok((code, text)) => {
+                Err(NoLink::Unavailable(format!("LDAP bind as {} failed: code {code} {text}", bind.dn)))
+            }
             Err(error) => Err(NoLink::Unavailable(error.to_string())),
         }
     }
@@ -129,7 +131,7 @@ impl Links {
                     let server = server.clone();
                     tokio::spawn(async move {
                         if let Err(error) = connection.drive().await {
-                            tracing::debug!(server, "the connection to a directory ended: {error}");
+                            tracing::debug!(server, "LDAP connection closed: {error}");
                         }
                     });
                     return Ok(ldap);

@@ -150,12 +150,11 @@ impl From<NoLink> for No {
 impl Directory {
     pub(crate) fn new(settings: LdapSettings) -> Result<Self, SettingsError> {
         if settings.servers.is_empty() {
-            let text = "auth_backends names ldap, but no server is known: set auth_ldap.servers.1";
+            let text = "auth_backends includes ldap, but no server is configured; set auth_ldap.servers.1";
             return Err(SettingsError(text.to_owned()));
         }
         if settings.dn_lookup_attribute.is_some() && settings.dn_lookup_base.is_none() {
-            let text =
-                "auth_ldap.dn_lookup_attribute says how users are found, but not where: set auth_ldap.dn_lookup_base";
+            let text = "auth_ldap.dn_lookup_attribute requires auth_ldap.dn_lookup_base";
             return Err(SettingsError(text.to_owned()));
         }
         Ok(Self { links: Links::new(&settings)?, settings })
@@ -168,10 +167,10 @@ impl Directory {
         let pattern = variables.fill_dn(&settings.user_dn_pattern);
         let (mut link, entry) = match &attempt.password {
             // A directory lets everybody in without a password, as nobody (RFC 4513, section 5.1.2).
-            Some(password) if password.is_empty() => return Err(No::Refused("an empty password is none".to_owned())),
+            Some(password) if password.is_empty() => return Err(No::Refused("the password is empty".to_owned())),
             Some(password) => {
                 let password = String::from_utf8(password.clone());
-                let password = password.map_err(|_| No::Refused("the password is no text".to_owned()))?;
+                let password = password.map_err(|_| No::Refused("the password is not valid UTF-8".to_owned()))?;
                 let found_before = match self.bind_of(&settings.dn_lookup_bind, None) {
                     Some(lookup) if settings.dn_lookup_attribute.is_some() => {
                         let mut link = self.links.bind(&lookup).await.map_err(unavailable)?;
@@ -196,7 +195,7 @@ impl Directory {
             }
             None => {
                 let bind = self.bind_of(&settings.other_bind, None).ok_or_else(|| {
-                    let text = "users without a password need somebody who looks for them: auth_ldap.other_bind";
+                    let text = "authenticating a user without a password requires auth_ldap.other_bind";
                     No::Refused(text.to_owned())
                 })?;
                 let mut link = self.links.bind(&bind).await.map_err(unavailable)?;
@@ -217,7 +216,7 @@ impl Directory {
         }
         self.links.keep(link);
         if settings.logs {
-            tracing::info!(user = attempt.user, dn = entry.dn, ?tags, "LDAP: let in");
+            tracing::info!(user = attempt.user, dn = entry.dn, ?tags, "LDAP authentication succeeded");
         }
         Ok(Found { name: attempt.user.clone(), tags, expires_at: None, proof: Proof::Entry(entry) })
     }
@@ -252,15 +251,14 @@ impl Directory {
             *answer
         } else {
             let bind = self.bind_of(&self.settings.other_bind, entry.bind.as_ref());
-            let bind =
-                bind.ok_or("a user without a password cannot be asked about as itself: see auth_ldap.other_bind")?;
+            let bind = bind.ok_or("cannot bind as a user who has no password; set auth_ldap.other_bind")?;
             let mut link = self.links.bind(&bind).await.map_err(|no| No::from(no).reason())?;
             let answer = query.ask(&mut link, &self.context(&variables)).await?;
             self.links.keep(link);
             answer
         };
         if self.settings.logs {
-            tracing::info!(user = identity.name, ?question, answer, "LDAP");
+            tracing::info!(user = identity.name, check = ?question, allowed = answer, "LDAP authorization result");
         }
         Ok(answer)
     }
@@ -281,8 +279,8 @@ impl Directory {
         let found = link.find(base, Scope::Subtree, &filter).await.map_err(No::Unavailable)?;
         match found.as_slice() {
             [dn] => Ok(dn.clone()),
-            [] => Err(No::Refused(format!("nobody fits {filter} below {base}"))),
-            several => Err(No::Refused(format!("{} entries fit {filter} below {base}", several.len()))),
+            [] => Err(No::Refused(format!("no entry matches {filter} under {base}"))),
+            several => Err(No::Refused(format!("{} entries match {filter} under {base}", several.len()))),
         }
     }
 

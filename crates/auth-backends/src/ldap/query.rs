@@ -100,7 +100,7 @@ impl Query {
                 Self::For(cases) => {
                     let case = cases.iter().find(|(name, value, _)| variables.get(name) == Some(value));
                     let names: BTreeSet<&str> = cases.iter().map(|(name, ..)| name.as_str()).collect();
-                    let missing = || format!("no case of the query 'for' fits this {names:?}");
+                    let missing = || format!("no clause of the 'for' query matches {names:?}");
                     case.ok_or_else(missing)?.2.ask(link, context).await?
                 }
                 Self::Equals(one, other) => {
@@ -112,7 +112,7 @@ impl Query {
                     let mut is_matched = false;
                     for pattern in patterns {
                         let regex = RegexBuilder::new(&pattern).backtrack_limit(BACKTRACK_LIMIT).build();
-                        let regex = regex.map_err(|error| format!("the regular expression {pattern}: {error}"))?;
+                        let regex = regex.map_err(|error| format!("invalid regular expression {pattern}: {error}"))?;
                         is_matched |= texts.iter().any(|text| regex.is_match(text).unwrap_or(false));
                     }
                     is_matched

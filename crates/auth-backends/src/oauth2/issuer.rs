@@ -141,8 +141,8 @@ impl Issuer {
         }
         let unknown = || {
             No::Refused(match name {
-                Some(name) => format!("the issuer has no key '{name}', with which the token says to be signed"),
-                None => "the token does not name its key, and auth_oauth2.default_key is not set".to_owned(),
+                Some(name) => format!("the token's signing key '{name}' is not among the issuer's keys"),
+                None => "the token has no key ID (kid), and auth_oauth2.default_key is not set".to_owned(),
             })
         };
         if self.settings.issuer.is_none() && self.settings.jwks_uri.is_none() {
@@ -171,19 +171,21 @@ impl Issuer {
             (Some(address), _) => address.clone(),
             (None, _) => {
                 let (address, said) = self.settings.discover(&self.client).await?;
-                let found = said["jwks_uri"].as_str().ok_or_else(|| format!("{address}: there is no jwks_uri"))?;
+                let found = said["jwks_uri"]
+                    .as_str()
+                    .ok_or_else(|| format!("{address}: the discovery document has no jwks_uri"))?;
                 check_address(found)?;
                 found.to_owned()
             }
         };
         let set = get(&self.client, &address).await?;
-        let keys = set["keys"].as_array().ok_or_else(|| format!("{address}: there are no keys"))?;
+        let keys = set["keys"].as_array().ok_or_else(|| format!("{address}: the key set has no keys"))?;
         let mut known = BTreeMap::new();
         for jwk in keys.iter().take(MAX_KEYS).filter(|jwk| jwk["use"] != "enc") {
             let name = jwk["kid"].as_str().unwrap_or_default();
             match Key::from_jwk(jwk) {
                 Ok(key) => _ = known.insert(name.to_owned(), key),
-                Err(reason) => tracing::warn!(key = name, address, "a key of an issuer cannot be used: {reason}"),
+                Err(reason) => tracing::warn!(key = name, address, "ignored an unusable OAuth 2 signing key: {reason}"),
             }
         }
         Ok(known)
@@ -197,7 +199,7 @@ pub(super) async fn get(client: &Client, address: &str) -> Result<Value, String>
     if status != StatusCode::OK {
         return Err(format!("{address}: status {status}"));
     }
-    serde_json::from_slice(&body).map_err(|_| format!("{address}: the answer is no JSON"))
+    serde_json::from_slice(&body).map_err(|_| format!("{address}: the response is not JSON"))
 }
 
 /// The key of a name; without one the only key that there is.
@@ -216,7 +218,7 @@ pub(super) fn check_address(address: &str) -> Result<(), String> {
     match uri.as_ref().and_then(Uri::scheme_str) {
         Some("https") if !host.is_empty() => Ok(()),
         Some("http") if is_local => Ok(()),
-        _ => Err(format!("{address}: expected https://HOST/PATH; without TLS only on this machine")),
+        _ => Err(format!("{address}: expected https://HOST/PATH; http is allowed only for localhost")),
     }
 }
 

@@ -33,16 +33,16 @@ impl Key {
     /// Reads a key, a certificate or a JWK from a file's content.
     pub(super) fn from_file(content: &[u8]) -> Result<Self, String> {
         if content.trim_ascii_start().starts_with(b"{") {
-            let jwk = serde_json::from_slice(content).map_err(|error| format!("no JSON: {error}"))?;
+            let jwk = serde_json::from_slice(content).map_err(|error| format!("invalid JSON: {error}"))?;
             return Self::from_jwk(&jwk);
         }
         Self::from_pem(content)
     }
 
     fn from_pem(content: &[u8]) -> Result<Self, String> {
-        let pem = Pem::iter_from_buffer(content).next().ok_or("neither PEM nor a JWK")?;
-        let pem = pem.map_err(|error| format!("no PEM: {error}"))?;
-        let unreadable = |_| "the key cannot be read".to_owned();
+        let pem = Pem::iter_from_buffer(content).next().ok_or("expected a PEM key or a JWK")?;
+        let pem = pem.map_err(|error| format!("invalid PEM: {error}"))?;
+        let unreadable = |_| "the key is malformed".to_owned();
         match pem.label.as_str() {
             "CERTIFICATE" => {
                 let (_, certificate) = X509Certificate::from_der(&pem.contents).map_err(unreadable)?;
@@ -66,16 +66,16 @@ impl Key {
             Ok(PublicKey::EC(point)) => Self::ec(point.data().to_vec()),
             _ if info.algorithm.algorithm.to_id_string() == ED25519 => {
                 let bytes = info.subject_public_key.data.as_ref().try_into();
-                bytes.map(Self::Ed25519).map_err(|_| "an Ed25519 key has 32 bytes".to_owned())
+                bytes.map(Self::Ed25519).map_err(|_| "an Ed25519 key must be 32 bytes long".to_owned())
             }
-            _ => Err("keys may be RSA, EC with P-256 or P-384, or Ed25519".to_owned()),
+            _ => Err("unsupported key type; use RSA, EC (P-256 or P-384) or Ed25519".to_owned()),
         }
     }
 
     /// Reads a key of a set (RFC 7517).
     pub(super) fn from_jwk(jwk: &Value) -> Result<Self, String> {
         let bytes = |name: &str| {
-            let text = jwk[name].as_str().ok_or_else(|| format!("there is no {name}"))?;
+            let text = jwk[name].as_str().ok_or_else(|| format!("the key has no field {name}"))?;
             URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|error| format!("{name}: {error}"))
         };
         match (jwk["kty"].as_str(), jwk["crv"].as_str()) {
@@ -85,20 +85,18 @@ impl Key {
             }
             (Some("MAC"), _) => {
                 let secret = jwk["value"].as_str().filter(|secret| !secret.is_empty());
-                secret.map(|secret| Self::Secret(secret.into())).ok_or_else(|| "there is no value".to_owned())
+                secret.map(|secret| Self::Secret(secret.into())).ok_or_else(|| "the key has no value".to_owned())
             }
             (Some("RSA"), _) => Ok(Self::rsa(&bytes("n")?, &bytes("e")?)),
             (Some("EC"), Some("P-256" | "P-384")) => Self::ec([vec![4], bytes("x")?, bytes("y")?].concat()),
             (Some("OKP"), Some("Ed25519")) => {
-                bytes("x")?.try_into().map(Self::Ed25519).map_err(|_| "an Ed25519 key has 32 bytes".to_owned())
+                bytes("x")?.try_into().map(Self::Ed25519).map_err(|_| "an Ed25519 key must be 32 bytes long".to_owned())
             }
             (Some("oct"), _) => {
                 let secret = Some(bytes("k")?).filter(|secret| !secret.is_empty());
                 secret.map(Self::Secret).ok_or_else(|| "the secret is empty".to_owned())
             }
-            (kind, curve) => {
-                Err(format!("keys of type {} {} are not there", kind.unwrap_or("?"), curve.unwrap_or_default()))
-            }
+            (kind, curve) => Err(format!("unsupported key type {} {}", kind.unwrap_or("?"), curve.unwrap_or_default())),
         }
     }
 
@@ -110,7 +108,7 @@ impl Key {
     fn ec(point: Vec<u8>) -> Result<Self, String> {
         match point.len() {
             65 | 97 => Ok(Self::Ec { point }),
-            _ => Err("EC keys may have the curve P-256 or P-384".to_owned()),
+            _ => Err("unsupported EC curve; use P-256 or P-384".to_owned()),
         }
     }
 
@@ -153,5 +151,5 @@ impl Key {
 }
 
 fn unsuitable(algorithm: &str) -> String {
-    format!("the algorithm {algorithm} does not go with the key, or is not there")
+    format!("algorithm {algorithm} is unsupported or does not match the key")
 }

@@ -90,7 +90,8 @@ impl OAuth2 {
     pub(crate) fn new(settings: OAuth2Settings) -> Result<Self, SettingsError> {
         let OAuth2Settings { resource_servers: servers, issuers } = settings;
         if servers.is_empty() {
-            let text = "auth_backends names oauth2, but nothing says for whom tokens are to be: set auth_oauth2.resource_server_id";
+            let text = "auth_backends includes oauth2, but no token audience is configured; set \
+                 auth_oauth2.resource_server_id";
             return Err(SettingsError(text.to_owned()));
         }
         for server in &servers {
@@ -100,7 +101,7 @@ impl OAuth2 {
             if !issuers.get(&server.issuer).is_some_and(has_keys) {
                 let whose = if server.issuer.is_empty() { "auth_oauth2" } else { &server.issuer };
                 return Err(SettingsError(format!(
-                    "nobody's tokens could be checked for {}: {whose} has neither issuer nor jwks_uri nor signing_keys",
+                    "cannot verify tokens for {}: {whose} has no issuer, jwks_uri or signing_keys",
                     server.id
                 )));
             }
@@ -135,13 +136,15 @@ impl OAuth2 {
         let mut named = self.servers.iter().filter(|server| audience.contains(&server.id.as_str()));
         match (named.next(), named.next()) {
             (Some(server), None) => return Ok(server),
-            (Some(_), Some(_)) => return Err("the token is for several of the resource servers here".to_owned()),
+            (Some(_), Some(_)) => {
+                return Err("the token's audience matches more than one configured resource server".to_owned());
+            }
             (None, _) => {}
         }
         let mut others = self.servers.iter().filter(|server| !server.verify_aud);
         match (others.next(), others.next()) {
             (Some(server), None) => Ok(server),
-            _ => Err(format!("the token is for {audience:?}, and for no resource server here")),
+            _ => Err(format!("the token's audience {audience:?} matches no configured resource server")),
         }
     }
 }

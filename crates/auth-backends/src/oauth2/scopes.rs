@@ -154,8 +154,8 @@ impl Pattern {
         for piece in &self.0 {
             match piece {
                 Piece::Any => parts.push(String::new()),
-                Piece::Text(piece) => parts.last_mut().expect("one at least").push_str(piece),
-                Piece::Vhost => parts.last_mut().expect("one at least").push_str(vhost),
+                Piece::Text(piece) => parts.last_mut().expect("the collection is not empty").push_str(piece),
+                Piece::Vhost => parts.last_mut().expect("the collection is not empty").push_str(vhost),
             }
         }
         let [first, middle @ .., last] = parts.as_slice() else { return parts[0] == text };

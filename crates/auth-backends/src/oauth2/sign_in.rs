@@ -189,7 +189,7 @@ impl SignIn {
         let Some(access) = text("access_token").filter(|_| status == StatusCode::OK) else {
             let reason = text("error_description").or_else(|| text("error")).unwrap_or_else(|| status.to_string());
             let end = reason.floor_char_boundary(MAX_REASON_BYTES);
-            return Err(Refusal(format!("{} gives no token: {}", self.name(), &reason[..end])));
+            return Err(Refusal(format!("{} did not issue a token: {}", self.name(), &reason[..end])));
         };
         let end = end_session.map(|address| {
             let mut query = Serializer::new(String::new());
@@ -241,7 +241,8 @@ impl SignIn {
         let said = said.map_err(Refusal)?;
         let find = |own: &Option<String>, name: &str| own.clone().or_else(|| said[name].as_str().map(str::to_owned));
         let needed = |own: &Option<String>, name: &str| {
-            let found = find(own, name).ok_or_else(|| format!("{} says no {name}", self.name()));
+            let found =
+                find(own, name).ok_or_else(|| format!("the discovery document of {} has no {name}", self.name()));
             found.and_then(|address| issuer::check_address(&address).map(|()| address)).map_err(Refusal)
         };
         let endpoints = Endpoints {
@@ -258,7 +259,7 @@ impl SignIn {
 fn secret() -> Result<String, Refusal> {
     let mut bytes = [0; SECRET_BYTES];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Refusal("the system has no random numbers".to_owned()))?;
+    filled.map_err(|_| Refusal("cannot get random bytes from the operating system".to_owned()))?;
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 

@@ -33,7 +33,7 @@ pub(super) struct UnverifiedToken<'a> {
 
 impl<'a> UnverifiedToken<'a> {
     pub(super) fn parse(token: &'a [u8]) -> Result<Self, String> {
-        let malformed = || "the password is no token".to_owned();
+        let malformed = || "the password is not a valid JWT".to_owned();
         let text =
             std::str::from_utf8(token).ok().filter(|text| text.len() <= MAX_TOKEN_BYTES).ok_or_else(malformed)?;
         let (message, signature) = text.rsplit_once('.').ok_or_else(malformed)?;
@@ -49,7 +49,7 @@ impl<'a> UnverifiedToken<'a> {
         let header = object(header)?;
         let text = |name: &str| header.get(name).and_then(Value::as_str).map(str::to_owned);
         if header.contains_key("crit") {
-            return Err("the token has extensions that nobody here understands".to_owned());
+            return Err("the token has unsupported critical extensions (crit)".to_owned());
         }
         Ok(Self {
             message,
@@ -73,7 +73,7 @@ impl<'a> UnverifiedToken<'a> {
         now: SystemTime,
     ) -> Result<(Claims, Option<SystemTime>), String> {
         if !algorithms.is_empty() && !algorithms.contains(&self.algorithm) {
-            return Err(format!("the algorithm {} is not among auth_oauth2.algorithms", self.algorithm));
+            return Err(format!("algorithm {} is not listed in auth_oauth2.algorithms", self.algorithm));
         }
         key.verify(&self.algorithm, self.message.as_bytes(), &self.signature)?;
         let expires_at = time(&self.claims, "exp")?;
@@ -81,7 +81,7 @@ impl<'a> UnverifiedToken<'a> {
             return Err("the token has expired".to_owned());
         }
         if time(&self.claims, "nbf")?.is_some_and(|begins_at| begins_at > now + CLOCK_SKEW) {
-            return Err("the token does not count yet".to_owned());
+            return Err("the token is not valid yet (nbf)".to_owned());
         }
         Ok((self.claims, expires_at))
     }
@@ -100,6 +100,6 @@ fn audience(claims: &Claims) -> Vec<&str> {
 fn time(claims: &Claims, name: &str) -> Result<Option<SystemTime>, String> {
     let Some(value) = claims.get(name) else { return Ok(None) };
     let seconds = value.as_f64().filter(|seconds| (0.0..1e12).contains(seconds));
-    let seconds = seconds.ok_or_else(|| format!("the token's {name} is no time"))?;
+    let seconds = seconds.ok_or_else(|| format!("the token's {name} claim is not a timestamp"))?;
     Ok(Some(UNIX_EPOCH + Duration::from_secs(seconds as u64)))
 }

@@ -43,7 +43,7 @@ impl Group {
         }
         let log = self.log();
         if !admits(&log) {
-            let error = log.stopped().expect("it takes nothing because it stopped");
+            let error = log.stopped().expect("a stopped group accepts no input");
             return self.fail(Fault::Disk(error), out);
         }
         self.writes.retry(&log);

@@ -31,17 +31,17 @@ use Verdict::{Drop, LostLog, Step};
 /// Looks at a message of an authenticated peer. May take out of it what is stale.
 pub(crate) fn check(raft: &RawNode<ReplicaLog>, message: &mut Message) -> Verdict {
     if message.to != raft.raft.id || message.from == raft.raft.id || message.from == 0 {
-        return Drop("not for this member");
+        return Drop("addressed to another member");
     }
     if message.term == 0 {
-        return Drop("without a term");
+        return Drop("term is missing");
     }
     let numbers = [message.term, message.log_term, message.index, message.commit, message.commit_term];
     if numbers.iter().any(|number| *number > MAX_NUMBER) || message.reject_hint > MAX_NUMBER {
-        return Drop("a number out of range");
+        return Drop("number out of range");
     }
     if message.priority != 0 || message.deprecated_priority != 0 || message.request_snapshot != 0 {
-        return Drop("fields that nobody sets");
+        return Drop("unsupported field is set");
     }
     match message.get_msg_type() {
         MessageType::MsgAppend => check_append(raft, message),
@@ -52,22 +52,22 @@ pub(crate) fn check(raft: &RawNode<ReplicaLog>, message: &mut Message) -> Verdic
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => Step,
         MessageType::MsgHeartbeatResponse | MessageType::MsgTimeoutNow => Step,
         // Forwarded proposals and reads, and what raft tells itself.
-        _ => Drop("a kind that is never sent"),
+        _ => Drop("unexpected message type"),
     }
 }
 
 fn check_append(raft: &RawNode<ReplicaLog>, message: &Message) -> Verdict {
     if message.log_term > message.term {
-        return Drop("an earlier term above a later one");
+        return Drop("log term exceeds the message term");
     }
     // Raft takes term 0 for that of any entry it does not have.
     if (message.log_term == 0) != (message.index == 0) {
-        return Drop("an entry without a term");
+        return Drop("entry has no term");
     }
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in message.get_entries() {
         if entry.index != index + 1 || entry.term < term || entry.term > message.term || entry.term == 0 {
-            return Drop("entries that do not follow one another");
+            return Drop("entries are not consecutive");
         }
         (index, term) = (entry.index, entry.term);
     }
@@ -93,11 +93,11 @@ fn check_heartbeat(raft: &RawNode<ReplicaLog>, message: &Message) -> Verdict {
 fn check_snapshot(raft: &RawNode<ReplicaLog>, message: &Message) -> Verdict {
     let metadata = message.get_snapshot().get_metadata();
     if metadata.index == 0 || metadata.index > MAX_NUMBER || metadata.term == 0 || metadata.term > message.term {
-        return Drop("a snapshot of nothing");
+        return Drop("invalid snapshot index or term");
     }
     let configuration = Configuration::from_raft(metadata.get_conf_state());
     if configuration.is_empty() || !configuration.is_valid() || metadata.get_conf_state().auto_leave {
-        return Drop("a snapshot without a valid configuration");
+        return Drop("snapshot has an invalid membership");
     }
     if raft.raft.term == message.term && raft.raft.state == StateRole::Leader {
         return Drop("two leaders in one term");
@@ -111,14 +111,14 @@ fn check_append_response(raft: &RawNode<ReplicaLog>, message: &mut Message) -> V
     }
     let last = raft.raft.raft_log.last_index();
     if message.commit > last || !message.reject && message.index > last {
-        return Drop("an acknowledgement of what was never sent");
+        return Drop("acknowledgement for an entry that was never sent");
     }
     if !message.reject {
         return Step;
     }
-    let Some(progress) = raft.raft.prs().get(message.from) else { return Drop("of nobody") };
+    let Some(progress) = raft.raft.prs().get(message.from) else { return Drop("sender is not a member") };
     if message.index <= progress.matched {
-        return Drop("a refusal that was overtaken");
+        return Drop("stale rejection");
     }
     if message.reject_hint < progress.matched {
         // Its log is longer by now: going back further than what matched would resend for nothing, or even ask for a
@@ -131,5 +131,5 @@ fn check_append_response(raft: &RawNode<ReplicaLog>, message: &mut Message) -> V
 fn check_vote(raft: &RawNode<ReplicaLog>) -> Verdict {
     // A candidate asks when all that it has is on disk; an answer before is none.
     let on_disk = raft.raft.raft_log.persisted == raft.raft.raft_log.last_index();
-    if raft.raft.state == StateRole::Candidate && !on_disk { Drop("a vote that was not asked for") } else { Step }
+    if raft.raft.state == StateRole::Candidate && !on_disk { Drop("unsolicited vote") } else { Step }
 }

@@ -43,7 +43,7 @@ impl HardState {
     pub(crate) fn decode(bytes: &[u8]) -> Result<HardState, Malformed> {
         let mut input = Input::new(bytes);
         if input.u8()? != VERSION {
-            return Err(Malformed("an unknown version of the hard state"));
+            return Err(Malformed("unknown hard state version"));
         }
         let state = HardState {
             term: input.u64()?,

@@ -286,7 +286,7 @@ impl Group {
         match guard::check(&self.raft, &mut message) {
             Verdict::Step => {}
             Verdict::Drop(why) => {
-                tracing::debug!(group = %self.id, from = message.from, ?kind, why, "a raft message was dropped");
+                tracing::debug!(group = %self.id, from = message.from, ?kind, reason = why, "dropped a Raft message");
                 return;
             }
             Verdict::LostLog(needed) => {
@@ -344,7 +344,7 @@ impl Group {
         }
         if error.is_full() {
             if !was_scarce {
-                tracing::debug!(group = %self.id, %error, "no space for the log: the group waits");
+                tracing::debug!(group = %self.id, %error, "disk is full; the Raft group waits for free space");
             }
             return;
         }
@@ -392,7 +392,7 @@ impl Group {
         if self.failed {
             return;
         }
-        tracing::error!(group = %self.id, %fault, "the group stops on this node");
+        tracing::error!(group = %self.id, error = %fault, "Raft group stopped on this node");
         if self.raft.raft.state == StateRole::Leader && matches!(fault, Fault::Disk(_)) {
             // To ask another to take over needs no disk.
             if let Some(transferee) = self.transferee(|_| true).filter(|_| self.leading) {

@@ -150,7 +150,7 @@ impl ReplicaLog {
             let budget = max_bytes.map_or(READ_BYTES, |max| max.saturating_sub(used));
             let entries = self.log.entries(self.group, Index(next), budget)?;
             if entries.is_empty() {
-                let lost = format!("entry {next} of group {}", self.group);
+                let lost = format!("entry {next} of Raft group {}", self.group);
                 return Err(StorageError::Gone { what: lost });
             }
             for entry in entries {
@@ -163,7 +163,7 @@ impl ReplicaLog {
                 }
                 used += length;
                 let Some(kind) = cache::kind(entry.tag) else {
-                    return Err(StorageError::Gone { what: format!("entry {next}, whose kind is unknown,") });
+                    return Err(StorageError::Gone { what: format!("entry {next} (unknown entry type)") });
                 };
                 let mut payload = entry.payload;
                 if max_bytes.is_some() {

@@ -216,7 +216,7 @@ impl Group {
         match self.raft.apply_conf_change(&change.to_raft()) {
             Ok(state) => self.raft.mut_store().hard.configuration = Configuration::from_raft(&state),
             // The same on all members: the change is no longer possible.
-            Err(error) => tracing::warn!(group = %self.id, %error, "a change of members came to nothing"),
+            Err(error) => tracing::warn!(group = %self.id, %error, "Raft membership change was not applied"),
         }
         self.raft.mut_store().hard.configured_at = index;
         self.after_raft();

@@ -34,7 +34,7 @@ impl Group {
         anew.writes = Writes::after(&self.writes);
         (anew.desired, anew.counts) = (self.desired.take(), self.counts);
         self.lease_term.set(Duration::ZERO);
-        tracing::debug!(group = %self.id, "a full disk: the group goes on without what it could not write");
+        tracing::debug!(group = %self.id, "disk is full; the Raft group discarded its unwritten entries");
         Ok(Some(anew))
     }
 }

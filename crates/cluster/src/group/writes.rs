@@ -122,7 +122,7 @@ impl Writes {
             if !on_disk {
                 break;
             }
-            let write = self.line.pop_front().expect("looked at");
+            let write = self.line.pop_front().expect("the entry was checked above");
             if write.is_timed() {
                 self.disk.took(now.saturating_sub(write.due));
             }

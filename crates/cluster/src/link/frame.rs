@@ -85,7 +85,7 @@ impl Outbox {
         let Some(class) = self.choose() else { return Vec::new() };
         let lane = &mut self.lanes[class];
         lane.sent = lane.sent.saturating_add(1);
-        let message = lane.messages.front_mut().expect("it was chosen for its message");
+        let message = lane.messages.front_mut().expect("the selected class has a pending message");
         let mut parts = vec![Bytes::new()];
         let mut room = FRAGMENT_BYTES;
         while room > 0
@@ -189,16 +189,16 @@ impl Inbox {
             let Some(header) = self.input.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
             let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
             let (length, rest) = (number(0) as usize, number(4) as usize);
-            let class = Class::from_raw(header[8]).ok_or(Malformed("an unknown class"))?;
+            let class = Class::from_raw(header[8]).ok_or(Malformed("unknown message class"))?;
             if length > FRAGMENT_BYTES || length == 0 || header[9..] != [0; 3] {
-                return Err(Malformed("no fragment"));
+                return Err(Malformed("invalid fragment header"));
             }
             let partial = &mut self.partial[class as usize];
             if partial.rest != 0 && partial.rest != length + rest {
-                return Err(Malformed("a message of another length than was said"));
+                return Err(Malformed("message length does not match its header"));
             }
             if partial.bytes.len() + length + rest > MAX_MESSAGE_BYTES {
-                return Err(Malformed("a message that is too long"));
+                return Err(Malformed("message is too long"));
             }
             self.input.advance(HEADER_BYTES);
             // A buffer of its own, of just the size: what is kept of the message keeps nothing else in memory.

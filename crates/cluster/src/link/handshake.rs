@@ -101,19 +101,22 @@ pub struct Established {
 #[non_exhaustive]
 pub enum HandshakeError {
     /// The other end is no node, or of a release that speaks otherwise.
-    #[error("the other end does not speak the protocol of the nodes: {0}")]
+    #[error("the peer does not use the inter-node protocol: {0}")]
     Protocol(#[from] Malformed),
     /// The secrets differ.
-    #[error("the other end does not know this cluster's secret")]
+    #[error("the peer has a different cluster secret")]
     Secret,
     /// The other end refused this node's proof, or its cluster.
-    #[error("the other end refused this node: other secret, or other cluster")]
+    #[error("the peer rejected this node: its cluster secret or cluster ID differs")]
     Refused,
     /// It belongs to another cluster.
-    #[error("the other end belongs to another cluster")]
+    #[error("the peer belongs to another cluster")]
     OtherCluster,
     /// No common version.
-    #[error("the other end speaks versions {oldest} to {newest}, this node {OLDEST_VERSION} to {WIRE_VERSION}")]
+    #[error(
+        "incompatible inter-node protocol: the peer supports versions {oldest} to {newest}, and this node supports \
+         {OLDEST_VERSION} to {WIRE_VERSION}"
+    )]
     Version {
         /// Its oldest.
         oldest: u16,
@@ -121,7 +124,7 @@ pub enum HandshakeError {
         newest: u16,
     },
     /// This node reached itself.
-    #[error("this is the node itself")]
+    #[error("the address is this node's own")]
     Itself,
 }
 
@@ -179,7 +182,7 @@ impl Handshake {
     /// There will be no link: send what [`Handshake::output`] has, and close the connection.
     pub fn input(&mut self, bytes: &[u8]) -> Result<Option<Established>, HandshakeError> {
         if self.ended {
-            return Err(Malformed("bytes after a failed handshake").into());
+            return Err(Malformed("data after a failed handshake").into());
         }
         let result = self.take(bytes);
         if let Err(error) = &result {
@@ -198,7 +201,7 @@ impl Handshake {
             let length = usize::from(u16::from_le_bytes([head[0], head[1]]));
             let kind = head[2];
             if length > MAX_HANDSHAKE_BYTES {
-                return Err(Malformed("a handshake that is too long").into());
+                return Err(Malformed("handshake is too long").into());
             }
             if self.input.len() < 3 + length {
                 return Ok(None);
@@ -245,7 +248,7 @@ impl Handshake {
                 let rest = std::mem::take(&mut self.input).into();
                 Ok(Some(Established { node, cluster, name, version, rest }))
             }
-            _ => Err(Malformed("a handshake out of order").into()),
+            _ => Err(Malformed("unexpected handshake message").into()),
         }
     }
 
@@ -268,7 +271,7 @@ impl Handshake {
             Role::Connector => (&self.own_hello[..], peer),
             Role::Listener => (peer, &self.own_hello[..]),
         };
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret.0).expect("a key of any length will do");
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret.0).expect("HMAC accepts keys of any length");
         mac.update(b"warrenmq link 1");
         mac.update(&[u8::from(side == Role::Listener)]);
         for hello in [connector, listener] {
@@ -298,7 +301,7 @@ fn encode_hello(local: &Local, nonce: &[u8; NONCE_BYTES]) -> Vec<u8> {
 fn decode_hello(bytes: &[u8]) -> Result<Hello, HandshakeError> {
     let mut input = Input::new(bytes);
     if input.array::<8>()? != MAGIC {
-        return Err(Malformed("not a node").into());
+        return Err(Malformed("not a WarrenMQ node").into());
     }
     let (oldest, newest) = (input.u16()?, input.u16()?);
     let version = newest.min(WIRE_VERSION);
@@ -308,7 +311,7 @@ fn decode_hello(bytes: &[u8]) -> Result<Hello, HandshakeError> {
     let (node, cluster) = (input.array()?, input.array()?);
     input.array::<NONCE_BYTES>()?;
     let length = usize::from(input.u8()?);
-    let name = std::str::from_utf8(input.take(length)?).map_err(|_| Malformed("a name that is not UTF-8"))?;
+    let name = std::str::from_utf8(input.take(length)?).map_err(|_| Malformed("name is not UTF-8"))?;
     // A later version may say more.
     Ok(Hello { node, cluster, name: name.to_owned(), version, bytes: bytes.to_vec() })
 }

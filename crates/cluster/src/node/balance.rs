@@ -71,13 +71,12 @@ impl Node {
                     .max()
                     .unwrap_or_default();
                 tracing::warn!(
-                    ?late_by,
-                    "the disk does not keep up: what this node leads is handed over, if the disk of another does"
+                    write_delay = ?late_by, "disk is slow; transferring leadership to nodes with faster disks, if there are any"
                 );
             }
             self.stalled_at = Some(now);
         } else if self.stalled_at.is_some_and(|at| now.saturating_sub(at) > self.config.recovered_after) {
-            tracing::info!("the disk keeps up again");
+            tracing::info!("disk latency is back to normal");
             self.stalled_at = None;
         }
     }

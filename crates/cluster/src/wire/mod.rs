@@ -136,7 +136,7 @@ pub fn decode(bytes: &Bytes, from: MemberId, to: MemberId) -> Result<PeerMessage
         KIND_RAFT => {
             let count = usize::from(input.u16()?);
             if count > MAX_BATCH || count * raft_message::LEAST_BYTES > input.len() {
-                return Err(Malformed("more messages than bytes"));
+                return Err(Malformed("message count exceeds the data"));
             }
             let messages = (0..count).map(|_| raft_message::decode(&mut input, bytes, from, to));
             PeerMessage::Raft(messages.collect::<Result<_, _>>()?)
@@ -157,7 +157,7 @@ pub fn decode(bytes: &Bytes, from: MemberId, to: MemberId) -> Result<PeerMessage
             let length = input.len();
             PeerMessage::User(input.shared(length, bytes)?)
         }
-        _ => return Err(Malformed("a kind that is not known")),
+        _ => return Err(Malformed("unknown message type")),
     };
     input.end()?;
     Ok(message)

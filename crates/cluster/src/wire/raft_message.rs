@@ -133,7 +133,7 @@ pub(super) fn decode(
             }
         }
         TIMEOUT_NOW => MessageType::MsgTimeoutNow,
-        _ => return Err(Malformed("an unknown raft message")),
+        _ => return Err(Malformed("unknown Raft message type")),
     };
     message.set_msg_type(kind);
     Ok((group, message))
@@ -141,18 +141,18 @@ pub(super) fn decode(
 
 /// A term or an index: never so large that adding to it could overflow.
 fn number(input: &mut Input<'_>) -> Result<u64, Malformed> {
-    input.u64().and_then(|number| if number <= MAX_NUMBER { Ok(number) } else { Err(Malformed("a huge number")) })
+    input.u64().and_then(|number| if number <= MAX_NUMBER { Ok(number) } else { Err(Malformed("number out of range")) })
 }
 
 fn decode_entries(input: &mut Input<'_>, whole: &Bytes, message: &mut Message) -> Result<(), Malformed> {
     let count = input.u32()? as usize;
     if count.checked_mul(ENTRY_BYTES).is_none_or(|bytes| bytes > input.len()) {
-        return Err(Malformed("more entries than bytes"));
+        return Err(Malformed("entry count exceeds the data"));
     }
     let mut heads = Vec::with_capacity(count);
     for _ in 0..count {
         let term = number(input)?;
-        let kind = kind(input.u8()?).ok_or(Malformed("an unknown kind of entry"))?;
+        let kind = kind(input.u8()?).ok_or(Malformed("unknown entry type"))?;
         heads.push((term, kind, input.u32()? as usize));
     }
     let mut entries = Vec::with_capacity(count);

@@ -126,7 +126,7 @@ impl SnapshotMessage {
         let (index, term) = (number(input)?, number(input)?);
         let maker = MemberId::from_raw(input.u64()?).ok_or(Malformed("member 0"))?;
         if matches!(code, OFFER | PIECE) != (maker == from) {
-            return Err(Malformed("a snapshot of somebody else"));
+            return Err(Malformed("snapshot has the wrong sender"));
         }
         let snapshot = SnapshotId { index: Index(index), term: Term(term), maker };
         let message = match code {
@@ -138,7 +138,7 @@ impl SnapshotMessage {
             ACCEPT => {
                 let offset = number(input)?;
                 if input.len() > MAX_HAVE_BYTES {
-                    return Err(Malformed("too much is held"));
+                    return Err(Malformed("snapshot resume data is too large"));
                 }
                 let length = input.len();
                 SnapshotMessage::Accept { snapshot, offset, have: input.shared(length, whole)? }
@@ -150,20 +150,20 @@ impl SnapshotMessage {
                 SnapshotMessage::Piece { snapshot, offset, last, bytes: input.shared(length, whole)? }
             }
             STORED => SnapshotMessage::Stored { snapshot, offset: number(input)?, done: flag(input)? },
-            _ => return Err(Malformed("an unknown message about a snapshot")),
+            _ => return Err(Malformed("unknown snapshot message type")),
         };
         Ok(message)
     }
 }
 
 fn number(input: &mut Input<'_>) -> Result<u64, Malformed> {
-    input.u64().and_then(|number| if number <= MAX_NUMBER { Ok(number) } else { Err(Malformed("a huge number")) })
+    input.u64().and_then(|number| if number <= MAX_NUMBER { Ok(number) } else { Err(Malformed("number out of range")) })
 }
 
 fn flag(input: &mut Input<'_>) -> Result<bool, Malformed> {
     match input.u8()? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(Malformed("neither yes nor no")),
+        _ => Err(Malformed("invalid boolean")),
     }
 }

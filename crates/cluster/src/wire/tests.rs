@@ -81,9 +81,9 @@ fn counts_beyond_the_bytes_are_refused_before_anything_is_allocated() {
     let mut bytes = vec![KIND_RAFT, 1, 0, 1, 0];
     bytes.extend_from_slice(&[0; 4 + 8 + 3 * 8]);
     bytes.extend_from_slice(&u32::MAX.to_le_bytes());
-    assert_eq!(decode(&bytes.into(), member(1), member(2)), Err(Malformed("more entries than bytes")));
+    assert_eq!(decode(&bytes.into(), member(1), member(2)), Err(Malformed("entry count exceeds the data")));
     let bytes = Bytes::from_static(&[KIND_RAFT, 0xff, 0x0f]);
-    assert_eq!(decode(&bytes, member(1), member(2)), Err(Malformed("more messages than bytes")));
+    assert_eq!(decode(&bytes, member(1), member(2)), Err(Malformed("message count exceeds the data")));
 }
 
 #[test]

@@ -142,7 +142,7 @@ impl Session {
     }
 
     fn refuse_link(&mut self, number: u16, link: &LinkRequest, error: &Error) {
-        tracing::warn!(connection = %self.log_name(), channel = number, link = %link.name, %error, "link refused");
+        tracing::warn!(connection = %self.log_name(), channel = number, link = %link.name, %error, "refused to attach an AMQP 1.0 link");
         let (talk, out) = self.talk(number);
         talk.refuse(link, error, out);
     }

@@ -95,7 +95,7 @@ impl Session {
         if others.any(is_same) {
             return Err(refused(
                 Condition::PreconditionFailed,
-                "this half of the management link pair is attached already",
+                "this half of the management link pair is already attached",
             ));
         }
         Ok(())
@@ -225,7 +225,7 @@ fn map_of<'a>(message: &Message<'a>) -> Items<'a> {
 /// A new token for the living connection.
 fn update_secret(message: &Message<'_>) -> Result<(AMQPClass, Then), Answered> {
     let Value::Binary(token) = body_of(message) else {
-        return Err(Answered::Now(Response::text("400", "a token is a value of type binary")));
+        return Err(Answered::Now(Response::text("400", "the token must be a binary value")));
     };
     let new_secret = LongString::from(token.to_vec());
     let update = UpdateSecret { new_secret, reason: ShortString::default() };

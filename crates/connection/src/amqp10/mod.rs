@@ -193,17 +193,17 @@ fn rights<T>(checked: Result<T, Fault>) -> Result<T, Fault10> {
 impl Session {
     /// What only connections of AMQP 1.0 have. Its handlers are called for those only.
     fn amqp10(&mut self) -> &mut Amqp10 {
-        self.amqp10.as_mut().expect("a client of AMQP 1.0")
+        self.amqp10.as_mut().expect("the connection uses AMQP 1.0")
     }
 
     fn conversation(&mut self, number: u16) -> &mut Conversation {
-        self.amqp10().conversations.get_mut(&number).expect("its frames are handled while a session is there")
+        self.amqp10().conversations.get_mut(&number).expect("the frame's session exists")
     }
 
     /// A session and where it writes.
     fn talk(&mut self, number: u16) -> (&mut Talk, &mut BytesMut) {
         let conversation = self.amqp10.as_mut().and_then(|amqp10| amqp10.conversations.get_mut(&number));
-        let conversation = conversation.expect("its frames are handled while a session is there");
+        let conversation = conversation.expect("the frame's session exists");
         (&mut conversation.talk, self.outbox.buffer())
     }
 
@@ -321,7 +321,7 @@ impl Session {
                         Ok(())
                     }
                     _ if phase != Phase::Running => {
-                        self.refuse_silently("no open at the beginning of a connection");
+                        self.refuse_silently("expected an open frame");
                         Ok(())
                     }
                     performative => self.session_frame(frame.channel, performative, payload),
@@ -345,7 +345,7 @@ impl Session {
         let number = channel_of(session);
         if let Performative::Begin(begin) = &performative {
             if self.amqp10().conversations.contains_key(&number) {
-                let text = format!("session {session} has begun already");
+                let text = format!("session {session} has already begun");
                 return Err(Said::Session(Error::new(Condition::IllegalState, text)).into());
             }
             let is_closed = self.node.alarms().block_publishers();
@@ -382,7 +382,7 @@ impl Session {
                 Ok(())
             }
             Performative::Open(_) | Performative::Begin(_) | Performative::Close => {
-                let text = "a second open on a connection";
+                let text = "unexpected second open frame";
                 Err(Said::Connection(Error::new(Condition::IllegalState, text)).into())
             }
         }
@@ -392,7 +392,7 @@ impl Session {
     fn amqp10_fault(&mut self, number: u16, fault: Fault10) {
         match fault {
             Fault10::Said(Said::Link(handle, error)) if self.amqp10().conversations.contains_key(&number) => {
-                tracing::warn!(connection = %self.log_name(), channel = number, handle, %error, "link ended");
+                tracing::warn!(connection = %self.log_name(), channel = number, handle, %error, "detached an AMQP 1.0 link with an error");
                 self.forget_link(number, handle);
                 let (talk, out) = self.talk(number);
                 talk.fail(handle, &error, out);
@@ -402,7 +402,7 @@ impl Session {
             Fault10::Refused(exception) if self.phase != Phase::Running => self.refuse_silently(&exception.to_string()),
             Fault10::Refused(exception) => self.end_session(number, &error_of(&exception)),
             Fault10::Ask(question) => {
-                tracing::error!(?question, "nobody was asked in time whether the user may do that");
+                tracing::error!(check = ?question, "internal error: an authorization result is missing; closing the connection");
                 self.close_with(Error::new(Condition::InternalError, ""));
             }
         }
@@ -410,7 +410,7 @@ impl Session {
 
     /// Ends a session with an error.
     fn end_session(&mut self, number: u16, error: &Error) {
-        tracing::warn!(connection = %self.log_name(), channel = number, %error, "session ended");
+        tracing::warn!(connection = %self.log_name(), channel = number, %error, "ended an AMQP 1.0 session with an error");
         self.end_links(number);
         self.release_channel(number);
         self.forget_channel(number);
@@ -423,7 +423,7 @@ impl Session {
         if self.phase != Phase::Running {
             return self.refuse_silently(&error.to_string());
         }
-        tracing::warn!(connection = %self.log_name(), %error, "connection ended");
+        tracing::warn!(connection = %self.log_name(), %error, "Error on AMQP connection: closing the AMQP 1.0 connection");
         self.release_everything();
         self.amqp10().conversations.clear();
         amqp10::opening::close(self.outbox.buffer(), Some(&error));

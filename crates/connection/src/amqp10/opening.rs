@@ -55,7 +55,7 @@ impl Session {
     /// The frame of a login.
     pub(super) fn sasl_frame(&mut self, body: &[u8]) {
         let Some((mechanism, response)) = login(body) else {
-            return self.refuse_silently("no sasl-init where a login is due");
+            return self.refuse_silently("expected a sasl-init frame");
         };
         self.log_in(mechanism, response);
     }
@@ -80,7 +80,7 @@ impl Session {
             self.amqp10().decoder.kind = FrameKind::Amqp;
             self.phase = Phase::Open;
         } else {
-            self.refuse_silently("no header of AMQP 1.0 behind the login");
+            self.refuse_silently("expected the AMQP 1.0 protocol header after SASL");
         }
         header.len()
     }

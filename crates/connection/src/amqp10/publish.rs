@@ -169,12 +169,12 @@ impl Session {
             return Err(refuse_address(Error::new(Condition::InvalidField, text)));
         }
         if exchange.len() > MAX_NAME_BYTES || key.len() > MAX_NAME_BYTES {
-            let text = format!("exchange and routing key may have {MAX_NAME_BYTES} bytes each");
+            let text = format!("exchange name and routing key must not exceed {MAX_NAME_BYTES} bytes each");
             return Err(refuse_address(Error::new(Condition::InvalidField, text)));
         }
         let mut bytes = Vec::with_capacity(arrived.message.len() + exchange.len() + key.len() + CONVERSION_BYTES);
         for text in [&exchange, &key] {
-            bytes.push(u8::try_from(text.len()).expect("compared above"));
+            bytes.push(u8::try_from(text.len()).expect("the length was checked above"));
             bytes.extend_from_slice(text.as_bytes());
         }
         let envelope_bytes = u16::try_from(bytes.len()).expect("two short strings");
@@ -353,7 +353,7 @@ fn drop_sections(bytes: &mut Vec<u8>, start: usize, properties_bytes: u32) -> u3
     match Properties::from_raw_trusted(&bytes[properties.clone()]).without_sections() {
         None => properties_bytes,
         Some(plain) => {
-            let plain_bytes = u32::try_from(plain.len()).expect("fewer than before");
+            let plain_bytes = u32::try_from(plain.len()).expect("the new length is below the validated one");
             bytes.splice(properties, plain);
             plain_bytes
         }

@@ -306,7 +306,7 @@ impl Session {
     pub(super) fn describe_answer(&self, then: &Then, answer: AMQPClass) -> Response {
         match (then, answer) {
             (Then::Queue { name, is_new, durable }, AMQPClass::Queue(queue::AMQPMethod::DeclareOk(ok))) => {
-                let Some(record) = self.find(name) else { return Response::text("404", "the queue is gone") };
+                let Some(record) = self.find(name) else { return Response::text("404", "the queue was deleted") };
                 let status = if *is_new { "201" } else { "200" };
                 let mut body = BytesMut::new();
                 let counts = (ok.message_count, ok.consumer_count);
@@ -444,7 +444,7 @@ fn binding_in(body: Items<'_>) -> Result<(Bound, FieldTable), Answered> {
         (Some(source), Some(key), Some((kind, destination))) => {
             Ok((Bound { source, kind, destination, key }, arguments))
         }
-        _ => Err(no("400", "a binding has a source, a binding_key, and a destination_queue or destination_exchange")),
+        _ => Err(no("400", "a binding requires source, binding_key, and destination_queue or destination_exchange")),
     }
 }
 

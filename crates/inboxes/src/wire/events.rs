@@ -41,7 +41,7 @@ pub(super) fn put_event(out: &mut Writer, event: &Event) {
             out.flag(*is_active);
             out.number(*ready);
         }
-        other => unreachable!("no shard says this: {other:?}"),
+        other => unreachable!("not a shard event: {other:?}"),
     }
 }
 

@@ -34,36 +34,36 @@ pub(super) const FAMILIES: [&str; 11] = [
 ];
 
 const OF_CONNECTION: &[MetricOf<OwnConnection>] = metrics_of! {
-    CONNECTION Gauge "connection_channels" "Channels on connections" |connection| connection.channels.len() as f64;
-    CONNECTION Counter "connection_incoming_packets_total" "Reads from sockets that brought something" |connection| connection.packets_received as f64;
-    CONNECTION Counter "connection_outgoing_packets_total" "Writes to sockets" |connection| connection.packets_sent as f64;
-    CONNECTION Gauge "connection_pending_packets" "Bytes that wait for sockets" |connection| connection.pending as f64;
+    CONNECTION Gauge "connection_channels" "Open channels" |connection| connection.channels.len() as f64;
+    CONNECTION Counter "connection_incoming_packets_total" "Socket reads that returned data" |connection| connection.packets_received as f64;
+    CONNECTION Counter "connection_outgoing_packets_total" "Socket writes" |connection| connection.packets_sent as f64;
+    CONNECTION Gauge "connection_pending_packets" "Bytes waiting to be written to sockets" |connection| connection.pending as f64;
 };
 
 /// These are summed up with those of connections that have gone, elsewhere.
 const BYTES_OF_CONNECTION: &[MetricOf<OwnConnection>] = metrics_of! {
-    CONNECTION_BYTES Counter "connection_incoming_bytes_total" "Bytes that clients sent" |connection| connection.received as f64;
-    CONNECTION_BYTES Counter "connection_outgoing_bytes_total" "Bytes that clients were sent" |connection| connection.sent as f64;
-    CONNECTION_BYTES Counter "connection_process_reductions_total" "What connections did with messages, in place of reductions: published, got, settled" |connection| connection.channels.iter().map(|channel| work_of(&channel.tally) as f64).sum();
+    CONNECTION_BYTES Counter "connection_incoming_bytes_total" "Bytes received from clients" |connection| connection.received as f64;
+    CONNECTION_BYTES Counter "connection_outgoing_bytes_total" "Bytes sent to clients" |connection| connection.sent as f64;
+    CONNECTION_BYTES Counter "connection_process_reductions_total" "Messages published, fetched or settled on connections (a substitute for Erlang reductions)" |connection| connection.channels.iter().map(|channel| work_of(&channel.tally) as f64).sum();
 };
 
 const OF_CHANNEL: &[MetricOf<OwnChannel>] = metrics_of! {
     CHANNEL Gauge "channel_consumers" "Consumers on channels" |channel| channel.consumers as f64;
-    CHANNEL Gauge "channel_messages_unacked" "Messages that were delivered and not acknowledged" |channel| channel.unacked as f64;
-    CHANNEL Gauge "channel_messages_unconfirmed" "Published messages that are not confirmed" |channel| channel.unconfirmed as f64;
-    CHANNEL Gauge "channel_messages_uncommitted" "Published messages of open transactions" |channel| channel.uncommitted as f64;
-    CHANNEL Gauge "channel_acks_uncommitted" "Acknowledgements of open transactions" |channel| channel.acks_uncommitted as f64;
-    CHANNEL Gauge "consumer_prefetch" "Limit of unacknowledged messages for each consumer" |channel| channel.prefetch as f64;
+    CHANNEL Gauge "channel_messages_unacked" "Delivered messages awaiting acknowledgement" |channel| channel.unacked as f64;
+    CHANNEL Gauge "channel_messages_unconfirmed" "Published messages awaiting a publisher confirm" |channel| channel.unconfirmed as f64;
+    CHANNEL Gauge "channel_messages_uncommitted" "Messages published in uncommitted transactions" |channel| channel.uncommitted as f64;
+    CHANNEL Gauge "channel_acks_uncommitted" "Acknowledgements in uncommitted transactions" |channel| channel.acks_uncommitted as f64;
+    CHANNEL Gauge "consumer_prefetch" "Prefetch limit per consumer" |channel| channel.prefetch as f64;
 };
 
 /// Summed up with those of channels that have gone, elsewhere.
 const WORK_OF_CHANNEL: &[MetricOf<OwnChannel>] = metrics_of! {
-    CHANNEL_WORK Counter "channel_process_reductions_total" "What channels did with messages, in place of reductions: published, got, settled" |channel| work_of(&channel.tally) as f64;
+    CHANNEL_WORK Counter "channel_process_reductions_total" "Messages published, fetched or settled on channels (a substitute for Erlang reductions)" |channel| work_of(&channel.tally) as f64;
 };
 
 /// Only of channels that have one.
 const LIMITS_OF_CHANNEL: &[MetricOf<OwnChannel>] = metrics_of! {
-    CHANNEL Gauge "channel_prefetch" "Limit of unacknowledged messages for all consumers of a channel" |channel| channel.global_prefetch as f64;
+    CHANNEL Gauge "channel_prefetch" "Prefetch limit shared by all consumers of a channel" |channel| channel.global_prefetch as f64;
 };
 
 /// Whatever a client does with messages, each as one. It tells who has the most to do, for which people look at the reductions of RabbitMQ's processes.
@@ -90,31 +90,31 @@ struct OfChannel {
 
 /// Sums of these with those of channels that have gone are added elsewhere.
 const CHANNEL_AND_EXCHANGE: &[MetricOf<OfChannel>] = metrics_of! {
-    CHANNEL_EXCHANGE Counter "channel_messages_published_total" "Messages that clients published" |of| of.tally.get(Counted::Publish) as f64;
+    CHANNEL_EXCHANGE Counter "channel_messages_published_total" "Messages published by clients" |of| of.tally.get(Counted::Publish) as f64;
     CHANNEL_EXCHANGE Counter "channel_messages_confirmed_total" "Messages confirmed to publishers" |of| of.tally.get(Counted::Confirm) as f64;
-    CHANNEL_EXCHANGE Counter "channel_messages_unroutable_returned_total" "Messages returned because no queue wanted them" |of| of.tally.get(Counted::ReturnUnroutable) as f64;
-    CHANNEL_EXCHANGE Counter "channel_messages_unroutable_dropped_total" "Messages dropped because no queue wanted them" |of| of.tally.get(Counted::DropUnroutable) as f64;
+    CHANNEL_EXCHANGE Counter "channel_messages_unroutable_returned_total" "Unroutable messages returned to publishers" |of| of.tally.get(Counted::ReturnUnroutable) as f64;
+    CHANNEL_EXCHANGE Counter "channel_messages_unroutable_dropped_total" "Unroutable messages dropped" |of| of.tally.get(Counted::DropUnroutable) as f64;
 };
 
 const CHANNEL_AND_QUEUE: &[MetricOf<OfChannel>] = metrics_of! {
-    CHANNEL_QUEUE Counter "channel_messages_delivered_ack_total" "Deliveries to consumers that acknowledge" |of| of.tally.get(Counted::Deliver) as f64;
-    CHANNEL_QUEUE Counter "channel_messages_delivered_total" "Deliveries to consumers that do not acknowledge" |of| of.tally.get(Counted::DeliverNoAck) as f64;
-    CHANNEL_QUEUE Counter "channel_get_ack_total" "Messages got with basic.get, to be acknowledged" |of| of.tally.get(Counted::Get) as f64;
-    CHANNEL_QUEUE Counter "channel_get_total" "Messages got with basic.get, without acknowledgement" |of| of.tally.get(Counted::GetNoAck) as f64;
-    CHANNEL_QUEUE Counter "channel_get_empty_total" "Times that basic.get found nothing" |of| of.tally.get(Counted::GetEmpty) as f64;
-    CHANNEL_QUEUE Counter "channel_messages_redelivered_total" "Messages handed out that may have been before" |of| of.tally.get(Counted::Redeliver) as f64;
-    CHANNEL_QUEUE Counter "channel_messages_acked_total" "Messages that clients acknowledged" |of| of.tally.get(Counted::Ack) as f64;
+    CHANNEL_QUEUE Counter "channel_messages_delivered_ack_total" "Messages delivered to consumers with manual acknowledgement" |of| of.tally.get(Counted::Deliver) as f64;
+    CHANNEL_QUEUE Counter "channel_messages_delivered_total" "Messages delivered to consumers with automatic acknowledgement" |of| of.tally.get(Counted::DeliverNoAck) as f64;
+    CHANNEL_QUEUE Counter "channel_get_ack_total" "Messages fetched with basic.get with manual acknowledgement" |of| of.tally.get(Counted::Get) as f64;
+    CHANNEL_QUEUE Counter "channel_get_total" "Messages fetched with basic.get with automatic acknowledgement" |of| of.tally.get(Counted::GetNoAck) as f64;
+    CHANNEL_QUEUE Counter "channel_get_empty_total" "basic.get calls on an empty queue" |of| of.tally.get(Counted::GetEmpty) as f64;
+    CHANNEL_QUEUE Counter "channel_messages_redelivered_total" "Messages redelivered" |of| of.tally.get(Counted::Redeliver) as f64;
+    CHANNEL_QUEUE Counter "channel_messages_acked_total" "Messages acknowledged by consumers" |of| of.tally.get(Counted::Ack) as f64;
 };
 
 const OF_ROUTE: &[MetricOf<OwnRoute>] = metrics_of! {
-    ROUTES Counter "queue_exchange_messages_published_total" "Messages that went from an exchange to a queue" |route| route.messages as f64;
+    ROUTES Counter "queue_exchange_messages_published_total" "Messages routed from an exchange to a queue" |route| route.messages as f64;
 };
 
 const OF_EXCHANGE: &[MetricOf<OwnExchange>] = metrics_of! {
     EXCHANGE Counter "exchange_messages_published_total" "Messages published to exchanges" |exchange| exchange.tally.get(Counted::Publish) as f64;
-    EXCHANGE Counter "exchange_messages_confirmed_total" "Of these, messages confirmed to publishers" |exchange| exchange.tally.get(Counted::Confirm) as f64;
-    EXCHANGE Counter "exchange_messages_unroutable_returned_total" "Messages returned because no queue wanted them" |exchange| exchange.tally.get(Counted::ReturnUnroutable) as f64;
-    EXCHANGE Counter "exchange_messages_unroutable_dropped_total" "Messages dropped because no queue wanted them" |exchange| exchange.tally.get(Counted::DropUnroutable) as f64;
+    EXCHANGE Counter "exchange_messages_confirmed_total" "Messages published to exchanges and confirmed" |exchange| exchange.tally.get(Counted::Confirm) as f64;
+    EXCHANGE Counter "exchange_messages_unroutable_returned_total" "Unroutable messages returned to publishers" |exchange| exchange.tally.get(Counted::ReturnUnroutable) as f64;
+    EXCHANGE Counter "exchange_messages_unroutable_dropped_total" "Unroutable messages dropped" |exchange| exchange.tally.get(Counted::DropUnroutable) as f64;
 };
 
 /// Numbers by the name of an exchange or queue.
@@ -182,7 +182,7 @@ fn add_routes_of_channels(
     if !is_wanted(CHANNEL_ROUTES) {
         return;
     }
-    let (name, help) = ("queue_messages_published_total", "Messages that open channels published to queues");
+    let (name, help) = ("queue_messages_published_total", "Messages published to queues by open channels");
     let routed = channels.iter().flat_map(|channel| channel.routed.iter().map(move |routed| (channel, routed)));
     if is_aggregated {
         let sum: u64 = routed.map(|(_, (.., messages))| messages).sum();
@@ -217,11 +217,11 @@ pub(super) fn add_exchange_list(families: &mut Families, exchanges: &[OwnExchang
     };
     if is_wanted(EXCHANGE_NAMES) {
         let name = "rabbitmq_cluster_exchange_name".to_owned();
-        families.add_whole(name, Kind::Gauge, "Exchanges of the cluster", labelled(|_| 1.0));
+        families.add_whole(name, Kind::Gauge, "Exchanges in the cluster", labelled(|_| 1.0));
     }
     if is_wanted(EXCHANGE_BINDINGS) {
         let name = "rabbitmq_cluster_exchange_bindings".to_owned();
-        families.add_whole(name, Kind::Gauge, "Bindings of exchanges", labelled(|bindings| bindings));
+        families.add_whole(name, Kind::Gauge, "Bindings per exchange", labelled(|bindings| bindings));
     }
 }
 
@@ -230,5 +230,5 @@ pub(super) fn add_publishers(families: &mut Families, connections: &[OwnConnecti
     let publishes = |channel: &&OwnChannel| channel.tally.get(Counted::Publish) > 0;
     let publishers = connections.iter().flat_map(|connection| &connection.channels).filter(publishes).count();
     let value = (vec![("protocol", "amqp091")], publishers as f64);
-    families.add("global_publishers", Kind::Gauge, "Channels on which something was published", [value]);
+    families.add("global_publishers", Kind::Gauge, "Channels that have published a message", [value]);
 }

@@ -15,12 +15,16 @@ pub(super) fn add(families: &mut Families, work: &OwnWork) {
     let bounds = MESSAGE_SIZES.map(|bytes| bytes as f64).to_vec();
     let sum = bytes.first().copied().unwrap_or(0) as f64;
     let classes = Classes { bounds, texts: &SIZE_TEXTS, counts, sum };
-    let help = "Sizes of published messages' bodies";
+    let help = "Body sizes of published messages";
     families.add_histogram("rabbitmq_message_size_bytes", help, vec![("protocol", "amqp091")], &classes);
     for (name, help, LatencyCounts { classes, sum_us, .. }) in [
-        ("warrenmq_log_sync_seconds", "How long syncs of the log took", work.log.activity.syncs),
-        ("warrenmq_publish_confirm_seconds", "From publishes to their confirms, without the network", work.confirms),
-        ("warrenmq_leaderless_seconds", "For how long groups of replicas had no leader", work.elections),
+        ("warrenmq_log_sync_seconds", "Duration of write-ahead log syncs", work.log.activity.syncs),
+        (
+            "warrenmq_publish_confirm_seconds",
+            "Time from publish to confirm, excluding the client's network latency",
+            work.confirms,
+        ),
+        ("warrenmq_leaderless_seconds", "Duration of periods in which a Raft group had no leader", work.elections),
     ] {
         let bounds = LATENCY_BOUNDS_US.map(|us| us as f64 / 1e6).to_vec();
         let classes = Classes { bounds, texts: &[], counts: &classes, sum: sum_us as f64 / 1e6 };

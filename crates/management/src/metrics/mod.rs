@@ -216,13 +216,13 @@ async fn collect(site: &Site, form: &Form) -> Families {
     if !matches!(form, Form::Detailed { .. }) {
         queues::add_global(&mut families, &queues);
         latencies::add(&mut families, &work);
-        let help = "Events and log lines that were published to exchanges, and those that were dropped because too many waited";
+        let help = "Events and log messages published to exchanges, or dropped because the buffer was full";
         for (name, number) in
             ["warrenmq_events_published_total", "warrenmq_events_dropped_total"].into_iter().zip(admin.own_events())
         {
             families.add_whole(name.to_owned(), Kind::Counter, help, [(Vec::new(), number as f64)]);
         }
-        let (name, help) = ("unreachable_cluster_peers_count", "Nodes of the cluster to which there is no link");
+        let (name, help) = ("unreachable_cluster_peers_count", "Cluster nodes that this node is not connected to");
         families.add(name, Kind::Gauge, help, [(Vec::new(), admin.unreachable_nodes() as f64)]);
     }
     if is_aggregated {
@@ -236,7 +236,13 @@ fn add_earlier_answers(families: &mut Families, Answered { count, time_us, bytes
     let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
     let labels = || vec![("registry", "default"), ("content_type", prometheus::TEXT_FORMAT)];
     let (count, seconds) = (read(count), read(time_us) as f64 / 1e6);
-    let help = "Time that questions for metrics took";
+    let help = "Duration of metrics scrapes";
     families.add_summary("telemetry_scrape_duration_seconds", help, labels(), count, seconds);
-    families.add_summary("telemetry_scrape_size_bytes", "Size of their answers", labels(), count, read(bytes) as f64);
+    families.add_summary(
+        "telemetry_scrape_size_bytes",
+        "Size of scrape responses",
+        labels(),
+        count,
+        read(bytes) as f64,
+    );
 }

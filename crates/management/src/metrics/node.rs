@@ -20,62 +20,60 @@ const OTHER: &str = "";
 const SUMS: &str = "sums";
 
 const OF_NODE: &[MetricOf<Row>] = metrics_of! {
-    CHURN Counter "connections_opened_total" "Connections that were opened" |node| number(node, "connection_created");
-    CHURN Counter "connections_closed_total" "Connections that were closed" |node| number(node, "connection_closed");
-    CHURN Counter "channels_opened_total" "Channels that were opened" |node| number(node, "channel_created");
-    CHURN Counter "channels_closed_total" "Channels that were closed" |node| number(node, "channel_closed");
-    CHURN Counter "queues_declared_total" "Times that queues were declared" |node| number(node, "queue_declared");
-    CHURN Counter "queues_created_total" "Queues that were created" |node| number(node, "queue_created");
-    CHURN Counter "queues_deleted_total" "Queues that were deleted" |node| number(node, "queue_deleted");
-    COARSE Gauge "process_open_fds" "Open files, sockets among them" |node| number(node, "fd_used");
-    COARSE Gauge "process_resident_memory_bytes" "Memory in use" |node| number(node, "mem_used");
-    COARSE Gauge "disk_space_available_bytes" "Free space on the disk of the data directory" |node| number(node, "disk_free");
-    METRICS Gauge "process_max_fds" "Files that the process may open" |node| number(node, "fd_total");
-    METRICS Gauge "resident_memory_limit_bytes" "Publishers are blocked above this" |node| number(node, "mem_limit");
-    METRICS Gauge "disk_space_available_limit_bytes" "Publishers are blocked below this" |node| number(node, "disk_free_limit");
+    CHURN Counter "connections_opened_total" "Connections opened" |node| number(node, "connection_created");
+    CHURN Counter "connections_closed_total" "Connections closed" |node| number(node, "connection_closed");
+    CHURN Counter "channels_opened_total" "Channels opened" |node| number(node, "channel_created");
+    CHURN Counter "channels_closed_total" "Channels closed" |node| number(node, "channel_closed");
+    CHURN Counter "queues_declared_total" "Queue declarations" |node| number(node, "queue_declared");
+    CHURN Counter "queues_created_total" "Queues created" |node| number(node, "queue_created");
+    CHURN Counter "queues_deleted_total" "Queues deleted" |node| number(node, "queue_deleted");
+    COARSE Gauge "process_open_fds" "Open file descriptors, including sockets" |node| number(node, "fd_used");
+    COARSE Gauge "process_resident_memory_bytes" "Resident memory in bytes" |node| number(node, "mem_used");
+    COARSE Gauge "disk_space_available_bytes" "Free disk space for the data directory in bytes" |node| number(node, "disk_free");
+    METRICS Gauge "process_max_fds" "File descriptor limit" |node| number(node, "fd_total");
+    METRICS Gauge "resident_memory_limit_bytes" "Memory high watermark in bytes; publishers are blocked above it" |node| number(node, "mem_limit");
+    METRICS Gauge "disk_space_available_limit_bytes" "Free disk space limit in bytes; publishers are blocked below it" |node| number(node, "disk_free_limit");
     METRICS Gauge "erlang_uptime_seconds" "Time since the node started" |node| number(node, "uptime") / 1000.0;
-    PERSISTER Counter "io_read_ops_total" "Reads of files and sockets" |node| number(node, "io_read_count");
+    PERSISTER Counter "io_read_ops_total" "Read operations on files and sockets" |node| number(node, "io_read_count");
     PERSISTER Counter "io_read_bytes_total" "Bytes read from disk" |node| number(node, "io_read_bytes");
-    PERSISTER Counter "io_write_ops_total" "Writes to files and sockets" |node| number(node, "io_write_count");
+    PERSISTER Counter "io_write_ops_total" "Write operations on files and sockets" |node| number(node, "io_write_count");
     PERSISTER Counter "io_write_bytes_total" "Bytes written to disk" |node| number(node, "io_write_bytes");
-    COARSE Gauge "erlang_processes_used" "Threads of the node" |node| number(node, "proc_used");
-    COARSE Counter "erlang_scheduler_context_switches_total" "Times that the node waited for something" |node| number(node, "context_switches");
-    METRICS Gauge "erlang_processes_limit" "Threads that the node may have" |node| number(node, "proc_total");
-    OTHER Gauge "connections" "Connections of clients" |node| of_vhosts(node, &["connections"]);
-    SUMS Counter "connection_incoming_bytes_total" "Bytes that clients sent" |node| of_vhosts(node, &["recv_oct"]);
-    SUMS Counter "connection_outgoing_bytes_total" "Bytes that clients were sent" |node| of_vhosts(node, &["send_oct"]);
-    OTHER Gauge "channels" "Channels of clients" |node| of_vhosts(node, &["channels"]);
-    SUMS Counter "channel_messages_published_total" "Messages that clients published" |node| done(node, "publish");
+    COARSE Gauge "erlang_processes_used" "Threads in use" |node| number(node, "proc_used");
+    COARSE Counter "erlang_scheduler_context_switches_total" "Voluntary context switches" |node| number(node, "context_switches");
+    METRICS Gauge "erlang_processes_limit" "Thread limit" |node| number(node, "proc_total");
+    OTHER Gauge "connections" "Open client connections" |node| of_vhosts(node, &["connections"]);
+    SUMS Counter "connection_incoming_bytes_total" "Bytes received from clients" |node| of_vhosts(node, &["recv_oct"]);
+    SUMS Counter "connection_outgoing_bytes_total" "Bytes sent to clients" |node| of_vhosts(node, &["send_oct"]);
+    OTHER Gauge "channels" "Open client channels" |node| of_vhosts(node, &["channels"]);
+    SUMS Counter "channel_messages_published_total" "Messages published by clients" |node| done(node, "publish");
     SUMS Counter "channel_messages_confirmed_total" "Messages confirmed to publishers" |node| done(node, "confirm");
-    SUMS Counter "channel_messages_unroutable_returned_total" "Messages returned because no queue wanted them" |node| done(node, "return_unroutable");
-    SUMS Counter "channel_messages_unroutable_dropped_total" "Messages dropped because no queue wanted them" |node| done(node, "drop_unroutable");
-    SUMS Counter "channel_messages_delivered_ack_total" "Deliveries to consumers that acknowledge" |node| done(node, "deliver");
-    SUMS Counter "channel_messages_delivered_total" "Deliveries to consumers that do not acknowledge" |node| done(node, "deliver_no_ack");
-    SUMS Counter "channel_get_ack_total" "Messages got with basic.get, to be acknowledged" |node| done(node, "get");
-    SUMS Counter "channel_get_total" "Messages got with basic.get, without acknowledgement" |node| done(node, "get_no_ack");
-    SUMS Counter "channel_get_empty_total" "Times that basic.get found nothing" |node| done(node, "get_empty");
-    SUMS Counter "channel_messages_redelivered_total" "Messages handed out that may have been before" |node| done(node, "redeliver");
-    SUMS Counter "channel_messages_acked_total" "Messages that clients acknowledged" |node| done(node, "ack");
-    SUMS Counter "connection_process_reductions_total" "What connections did with messages, in place of reductions: published, got, settled" work;
-    SUMS Counter "channel_process_reductions_total" "What channels did with messages, in place of reductions: published, got, settled" work;
+    SUMS Counter "channel_messages_unroutable_returned_total" "Unroutable messages returned to publishers" |node| done(node, "return_unroutable");
+    SUMS Counter "channel_messages_unroutable_dropped_total" "Unroutable messages dropped" |node| done(node, "drop_unroutable");
+    SUMS Counter "channel_messages_delivered_ack_total" "Messages delivered to consumers with manual acknowledgement" |node| done(node, "deliver");
+    SUMS Counter "channel_messages_delivered_total" "Messages delivered to consumers with automatic acknowledgement" |node| done(node, "deliver_no_ack");
+    SUMS Counter "channel_get_ack_total" "Messages fetched with basic.get with manual acknowledgement" |node| done(node, "get");
+    SUMS Counter "channel_get_total" "Messages fetched with basic.get with automatic acknowledgement" |node| done(node, "get_no_ack");
+    SUMS Counter "channel_get_empty_total" "basic.get calls on an empty queue" |node| done(node, "get_empty");
+    SUMS Counter "channel_messages_redelivered_total" "Messages redelivered" |node| done(node, "redeliver");
+    SUMS Counter "channel_messages_acked_total" "Messages acknowledged by consumers" |node| done(node, "ack");
+    SUMS Counter "connection_process_reductions_total" "Messages published, fetched or settled on connections (a substitute for Erlang reductions)" work;
+    SUMS Counter "channel_process_reductions_total" "Messages published, fetched or settled on channels (a substitute for Erlang reductions)" work;
 };
 
 /// Name, meaning and value of what RabbitMQ counts by protocol.
 type Global = (&'static str, &'static str, fn(&Row) -> f64);
 
 const GLOBAL: [Global; 6] = [
-    ("received_total", "Messages that clients published", |node| done(node, "publish")),
-    ("received_confirm_total", "Messages that clients published, to be confirmed", |node| {
+    ("received_total", "Messages published by clients", |node| done(node, "publish")),
+    ("received_confirm_total", "Messages published with publisher confirms enabled", |node| {
         of_vhosts(node, &["publish_to_confirm"])
     }),
     ("confirmed_total", "Messages confirmed to publishers", |node| done(node, "confirm")),
-    ("routed_total", "Messages that some queue wanted", |node| {
+    ("routed_total", "Messages routed to at least one queue", |node| {
         done(node, "publish") - done(node, "return_unroutable") - done(node, "drop_unroutable")
     }),
-    ("unroutable_returned_total", "Messages returned because no queue wanted them", |node| {
-        done(node, "return_unroutable")
-    }),
-    ("unroutable_dropped_total", "Messages dropped because no queue wanted them", |node| done(node, "drop_unroutable")),
+    ("unroutable_returned_total", "Unroutable messages returned to publishers", |node| done(node, "return_unroutable")),
+    ("unroutable_dropped_total", "Unroutable messages dropped", |node| done(node, "drop_unroutable")),
 ];
 
 fn number(row: &Row, name: &str) -> f64 {
@@ -120,8 +118,8 @@ pub(super) fn add_identity(families: &mut Families, admin: &Admin, node: &Row, v
         ("product_version", env!("CARGO_PKG_VERSION")),
     ];
     for (name, help, labels) in [
-        ("rabbitmq_identity_info", "Which node of which cluster this is", identity),
-        ("rabbitmq_build_info", "The release, and RabbitMQ's whose interfaces it has", build),
+        ("rabbitmq_identity_info", "Node and cluster identity", identity),
+        ("rabbitmq_build_info", "WarrenMQ version and the RabbitMQ version that it is compatible with", build),
     ] {
         families.add_whole(name.to_owned(), Kind::Untyped, help, [(labels, 1.0)]);
     }
@@ -140,9 +138,9 @@ pub(super) fn add(families: &mut Families, node: &Row, work: &OwnWork, is_wanted
     }
     if is_wanted(LOGINS) {
         for (name, help, places) in [
-            ("auth_attempts_total", "Attempts to log in", &[0, 1][..]),
-            ("auth_attempts_succeeded_total", "Logins", &[0]),
-            ("auth_attempts_failed_total", "Attempts to log in that failed", &[1]),
+            ("auth_attempts_total", "Authentication attempts", &[0, 1][..]),
+            ("auth_attempts_succeeded_total", "Successful authentication attempts", &[0]),
+            ("auth_attempts_failed_total", "Failed authentication attempts", &[1]),
         ] {
             let sum =
                 |protocol: &str| places.iter().filter_map(|&place| node["logins"][protocol][place].as_f64()).sum();
@@ -152,9 +150,9 @@ pub(super) fn add(families: &mut Families, node: &Row, work: &OwnWork, is_wanted
     }
     if is_wanted(LOGINS_BY_SOURCE) && !is_wanted(SUMS) {
         for (name, help) in [
-            ("auth_attempts_detailed_total", "Attempts to log in, by source: not counted"),
-            ("auth_attempts_detailed_succeeded_total", "Logins, by source: not counted"),
-            ("auth_attempts_detailed_failed_total", "Attempts to log in that failed, by source: not counted"),
+            ("auth_attempts_detailed_total", "Authentication attempts by source (not tracked)"),
+            ("auth_attempts_detailed_succeeded_total", "Successful authentication attempts by source (not tracked)"),
+            ("auth_attempts_detailed_failed_total", "Failed authentication attempts by source (not tracked)"),
         ] {
             families.add(name, Kind::Counter, help, []);
         }
@@ -163,8 +161,8 @@ pub(super) fn add(families: &mut Families, node: &Row, work: &OwnWork, is_wanted
         add_dead_letters(families, work);
         let alarm = |name| f64::from(u8::from(node[name] == true));
         for (name, help, field) in [
-            ("alarms_memory_used_watermark", "1 while memory is short", "mem_alarm"),
-            ("alarms_free_disk_space_watermark", "1 while disk space is short", "disk_free_alarm"),
+            ("alarms_memory_used_watermark", "1 while the memory alarm is set", "mem_alarm"),
+            ("alarms_free_disk_space_watermark", "1 while the free disk space alarm is set", "disk_free_alarm"),
         ] {
             families.add(name, Kind::Untyped, help, [(Vec::new(), alarm(field))]);
         }
@@ -173,7 +171,7 @@ pub(super) fn add(families: &mut Families, node: &Row, work: &OwnWork, is_wanted
             families.add(&format!("global_messages_{name}"), Kind::Counter, help, [value]);
         }
         let started_at = (now_ms() as f64 - number(node, "uptime")) / 1000.0;
-        let help = "When the node started, in seconds since 1970";
+        let help = "Node start time as a Unix timestamp in seconds";
         families.add_whole("process_start_time_seconds".to_owned(), Kind::Gauge, help, [(Vec::new(), started_at)]);
     }
 }
@@ -182,9 +180,9 @@ pub(super) fn add(families: &mut Families, node: &Row, work: &OwnWork, is_wanted
 fn add_log(families: &mut Families, work: &OwnWork) {
     let written = &work.log.activity;
     for (name, help, value) in [
-        ("io_sync_ops_total", "Syncs of the log", written.syncs.count() as f64),
-        ("io_sync_time_seconds_total", "Time that they took", written.syncs.sum_us as f64 / 1e6),
-        ("msg_store_write_total", "Entries that were written to the log", written.entries as f64),
+        ("io_sync_ops_total", "Write-ahead log syncs", written.syncs.count() as f64),
+        ("io_sync_time_seconds_total", "Total time spent in write-ahead log syncs", written.syncs.sum_us as f64 / 1e6),
+        ("msg_store_write_total", "Entries written to the write-ahead log", written.entries as f64),
     ] {
         families.add(name, Kind::Counter, help, [(Vec::new(), value)]);
     }
@@ -210,7 +208,12 @@ const NOT_HERE: [(&str, Kind, &str); 13] = [
 /// Adds zeros for what is not here, so that panels and alerts which add it to something else go on working.
 fn add_nothing(families: &mut Families, is_wanted: &dyn Fn(&str) -> bool) {
     for (_, kind, name) in NOT_HERE.into_iter().filter(|(family, ..)| is_wanted(family)) {
-        families.add(name, kind, "Of RabbitMQ: there is nothing of the kind here", [(Vec::new(), 0.0)]);
+        families.add(
+            name,
+            kind,
+            "Not applicable to WarrenMQ; exported for compatibility with RabbitMQ",
+            [(Vec::new(), 0.0)],
+        );
     }
 }
 
@@ -219,7 +222,7 @@ fn add_stream_errors(families: &mut Families, work: &OwnWork) {
     for (name, count) in &work.stream_errors {
         let (name, value) =
             (format!("global_stream_error_{name}_total"), (vec![("protocol", "stream")], *count as f64));
-        families.add(&name, Kind::Counter, "Commands of the stream protocol that were not carried out", [value]);
+        families.add(&name, Kind::Counter, "Stream protocol commands that failed", [value]);
     }
 }
 
@@ -229,11 +232,11 @@ type Reason = (&'static str, &'static str, fn(&DeadLetters) -> u64);
 /// Adds dead letters by RabbitMQ's names.
 fn add_dead_letters(families: &mut Families, work: &OwnWork) {
     let reasons: [Reason; 5] = [
-        ("rejected", "that consumers refused", |letters| letters.rejected),
-        ("expired", "whose time to live was over", |letters| letters.expired),
-        ("maxlen", "of queues that were too long", |letters| letters.max_len),
-        ("delivery_limit", "that came back too often", |letters| letters.delivery_limit),
-        ("confirmed", "that were kept until a queue had them", |letters| {
+        ("rejected", "because a consumer rejected them", |letters| letters.rejected),
+        ("expired", "because their TTL expired", |letters| letters.expired),
+        ("maxlen", "because of a queue length limit", |letters| letters.max_len),
+        ("delivery_limit", "because of the delivery limit", |letters| letters.delivery_limit),
+        ("confirmed", "and confirmed by their target queues", |letters| {
             let all = letters.rejected + letters.expired + letters.max_len + letters.delivery_limit;
             if letters.is_at_least_once { all } else { 0 }
         }),
@@ -243,7 +246,8 @@ fn add_dead_letters(families: &mut Families, work: &OwnWork) {
             let strategy = if letters.is_at_least_once { "at_least_once" } else { "at_most_once" };
             (vec![("queue_type", letters.kind.module()), ("dead_letter_strategy", strategy)], value(letters) as f64)
         });
-        let (name, help) = (format!("global_messages_dead_lettered_{name}_total"), format!("Dead letters {help}"));
+        let (name, help) =
+            (format!("global_messages_dead_lettered_{name}_total"), format!("Messages dead-lettered {help}"));
         families.add(&name, Kind::Counter, &help, values);
     }
 }
@@ -253,7 +257,7 @@ pub(super) fn add_vhosts(families: &mut Families, vhosts: &[String], is_wanted: 
     if is_wanted(VHOSTS) {
         let values = vhosts.iter().map(|vhost| (vec![("vhost", &**vhost)], 1.0));
         let name = "rabbitmq_cluster_vhost_status".to_owned();
-        families.add_whole(name, Kind::Gauge, "1 while a virtual host is there for clients", values);
+        families.add_whole(name, Kind::Gauge, "1 while a virtual host is running", values);
     }
 }
 
@@ -292,7 +296,7 @@ pub(super) fn add_memory(families: &mut Families, node: &Row) {
     let parts = memory_of(node);
     for (name, part) in MEMORY {
         let bytes = parts[part].as_f64().unwrap_or(0.0);
-        let help = format!("Memory that the HTTP API names {part}");
+        let help = format!("Memory in the HTTP API's category {part}");
         families.add(&format!("memory_{name}_bytes"), Kind::Gauge, &help, [(Vec::new(), bytes)]);
     }
 }

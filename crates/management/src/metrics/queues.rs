@@ -18,31 +18,31 @@ pub(super) const FAMILIES: [&str; 6] = [COARSE, CONSUMERS, METRICS, DELIVERY, ST
 
 const OF_QUEUE: &[MetricOf<OwnQueue>] = metrics_of! {
     COARSE Gauge "queue_messages" "Messages in queues, ready and unacknowledged" |queue| all(queue) as f64;
-    COARSE Gauge "queue_messages_ready" "Messages that can be delivered" |queue| ready(queue) as f64;
-    COARSE Gauge "queue_messages_unacked" "Messages that were delivered and not acknowledged" |queue| queue.figures.counts.unacked as f64;
-    COARSE Counter "queue_process_reductions_total" "What queues did with messages, in place of reductions: took, handed out, let go" |queue| work(queue) as f64;
-    METRICS Gauge "queue_messages_bytes" "Bytes in the bodies of messages" |queue| bytes(queue) as f64;
-    METRICS Gauge "queue_messages_ready_bytes" "Bytes in the bodies of messages that can be delivered" |queue| queue.figures.ready_bytes as f64;
-    METRICS Gauge "queue_messages_unacked_bytes" "Bytes in the bodies of unacknowledged messages" |queue| queue.figures.unacked_bytes as f64;
-    METRICS Gauge "queue_messages_ram" "Messages that are in memory" |queue| (all(queue) - on_disk(queue)) as f64;
-    METRICS Gauge "queue_messages_ready_ram" "Messages that can be delivered and are in memory" |queue| (ready(queue) - on_disk(queue)) as f64;
-    METRICS Gauge "queue_messages_unacked_ram" "Unacknowledged messages, which are in memory" |queue| queue.figures.counts.unacked as f64;
-    METRICS Gauge "queue_messages_ram_bytes" "Bytes in the bodies of messages that are in memory" |queue| queue.figures.bodies_in_memory as f64;
-    METRICS Gauge "queue_messages_persistent" "Messages that are on disk" |queue| if queue.durable { all(queue) as f64 } else { 0.0 };
-    METRICS Gauge "queue_messages_persistent_bytes" "Bytes in the bodies of messages that are on disk" |queue| if queue.durable { bytes(queue) as f64 } else { 0.0 };
-    METRICS Gauge "queue_process_memory_bytes" "Memory that queues take, without what is on disk only" |queue| queue.figures.memory_bytes as f64;
-    METRICS Counter "queue_disk_reads_total" "Messages that were brought back from disk" |queue| queue.figures.tally.read as f64;
-    METRICS Counter "queue_disk_writes_total" "Messages that were written to disk" |queue| if queue.durable { queue.figures.tally.published as f64 } else { 0.0 };
-    METRICS Gauge "queue_consumer_capacity" "1 where consumers have taken all there is, 0 where messages wait or nobody consumes" capacity;
-    METRICS Gauge "queue_consumer_utilisation" "The same by its older name" capacity;
-    METRICS Counter "stream_segments" "Files that streams have" |queue| queue.segments as f64;
-    DELIVERY Counter "queue_messages_delivered_ack_total" "Deliveries to consumers that acknowledge" |queue| queue.figures.tally.delivered as f64;
-    DELIVERY Counter "queue_messages_delivered_total" "Deliveries to consumers that do not acknowledge" |queue| queue.figures.tally.delivered_no_ack as f64;
-    DELIVERY Counter "queue_get_ack_total" "Messages got with basic.get, to be acknowledged" |queue| queue.figures.tally.got as f64;
-    DELIVERY Counter "queue_get_total" "Messages got with basic.get, without acknowledgement" |queue| queue.figures.tally.got_no_ack as f64;
-    DELIVERY Counter "queue_get_empty_total" "Times that basic.get found nothing" |queue| queue.figures.tally.got_nothing as f64;
-    DELIVERY Counter "queue_messages_redelivered_total" "Messages that were handed out and may have been before" |queue| queue.figures.tally.redelivered as f64;
-    DELIVERY Counter "queue_messages_acked_total" "Messages that were acknowledged" |queue| queue.figures.tally.acknowledged as f64;
+    COARSE Gauge "queue_messages_ready" "Messages ready for delivery" |queue| ready(queue) as f64;
+    COARSE Gauge "queue_messages_unacked" "Delivered messages awaiting acknowledgement" |queue| queue.figures.counts.unacked as f64;
+    COARSE Counter "queue_process_reductions_total" "Messages enqueued, delivered or removed by queues (a substitute for Erlang reductions)" |queue| work(queue) as f64;
+    METRICS Gauge "queue_messages_bytes" "Body bytes of ready and unacknowledged messages" |queue| bytes(queue) as f64;
+    METRICS Gauge "queue_messages_ready_bytes" "Body bytes of ready messages" |queue| queue.figures.ready_bytes as f64;
+    METRICS Gauge "queue_messages_unacked_bytes" "Body bytes of unacknowledged messages" |queue| queue.figures.unacked_bytes as f64;
+    METRICS Gauge "queue_messages_ram" "Messages in memory" |queue| (all(queue) - on_disk(queue)) as f64;
+    METRICS Gauge "queue_messages_ready_ram" "Ready messages in memory" |queue| (ready(queue) - on_disk(queue)) as f64;
+    METRICS Gauge "queue_messages_unacked_ram" "Unacknowledged messages in memory" |queue| queue.figures.counts.unacked as f64;
+    METRICS Gauge "queue_messages_ram_bytes" "Body bytes of messages in memory" |queue| queue.figures.bodies_in_memory as f64;
+    METRICS Gauge "queue_messages_persistent" "Messages on disk" |queue| if queue.durable { all(queue) as f64 } else { 0.0 };
+    METRICS Gauge "queue_messages_persistent_bytes" "Body bytes of messages on disk" |queue| if queue.durable { bytes(queue) as f64 } else { 0.0 };
+    METRICS Gauge "queue_process_memory_bytes" "Memory used by queues in bytes" |queue| queue.figures.memory_bytes as f64;
+    METRICS Counter "queue_disk_reads_total" "Messages read from disk" |queue| queue.figures.tally.read as f64;
+    METRICS Counter "queue_disk_writes_total" "Messages written to disk" |queue| if queue.durable { queue.figures.tally.published as f64 } else { 0.0 };
+    METRICS Gauge "queue_consumer_capacity" "1 if consumers have received all ready messages; 0 if messages are waiting or the queue has no consumers" capacity;
+    METRICS Gauge "queue_consumer_utilisation" "Older name of queue_consumer_capacity" capacity;
+    METRICS Counter "stream_segments" "Stream segment files" |queue| queue.segments as f64;
+    DELIVERY Counter "queue_messages_delivered_ack_total" "Messages delivered to consumers with manual acknowledgement" |queue| queue.figures.tally.delivered as f64;
+    DELIVERY Counter "queue_messages_delivered_total" "Messages delivered to consumers with automatic acknowledgement" |queue| queue.figures.tally.delivered_no_ack as f64;
+    DELIVERY Counter "queue_get_ack_total" "Messages fetched with basic.get with manual acknowledgement" |queue| queue.figures.tally.got as f64;
+    DELIVERY Counter "queue_get_total" "Messages fetched with basic.get with automatic acknowledgement" |queue| queue.figures.tally.got_no_ack as f64;
+    DELIVERY Counter "queue_get_empty_total" "basic.get calls on an empty queue" |queue| queue.figures.tally.got_nothing as f64;
+    DELIVERY Counter "queue_messages_redelivered_total" "Messages redelivered" |queue| queue.figures.tally.redelivered as f64;
+    DELIVERY Counter "queue_messages_acked_total" "Messages acknowledged by consumers" |queue| queue.figures.tally.acknowledged as f64;
 };
 
 /// Whatever happens to a message, each as one: it tells which queue has the most to do.
@@ -82,7 +82,7 @@ pub(super) fn add(families: &mut Families, queues: &[OwnQueue], is_aggregated: b
     families.add_all(OF_QUEUE, queues, &Shown { is_aggregated, labels, is_wanted });
     // In two groups.
     if is_wanted(CONSUMERS) || is_wanted(METRICS) {
-        let (name, help) = ("queue_consumers", "Consumers of queues");
+        let (name, help) = ("queue_consumers", "Consumers on queues");
         let consumers = |queue: &OwnQueue| f64::from(queue.figures.counts.consumers);
         if is_aggregated {
             families.add(name, Kind::Gauge, help, [(Vec::new(), queues.iter().map(consumers).sum())]);
@@ -93,7 +93,7 @@ pub(super) fn add(families: &mut Families, queues: &[OwnQueue], is_aggregated: b
     if is_wanted(METRICS) {
         let (name, help) = (
             "queue_head_message_timestamp",
-            "Timestamp that the first message names, in seconds since 1970: the lowest of all, NaN without one",
+            "Lowest timestamp property of the queues' head messages, in Unix seconds; NaN if none has one",
         );
         let timestamp = |queue: &OwnQueue| queue.figures.head_timestamp.map_or(f64::NAN, |seconds| seconds as f64);
         if is_aggregated {
@@ -105,17 +105,22 @@ pub(super) fn add(families: &mut Families, queues: &[OwnQueue], is_aggregated: b
     }
     if is_wanted(STORE) {
         let read = queues.iter().map(|queue| queue.figures.tally.read as f64).sum();
-        let help = "Messages that were brought back from disk";
+        let help = "Messages read from disk";
         families.add("msg_store_read_total", Kind::Counter, help, [(Vec::new(), read)]);
     }
     if is_wanted(STREAMS) {
-        families.add("stream_consumer_max_offset_lag", Kind::Gauge, "Of consumers of streams: there are none here", []);
+        families.add(
+            "stream_consumer_max_offset_lag",
+            Kind::Gauge,
+            "Maximum offset lag of stream consumers (not tracked)",
+            [],
+        );
     }
     if !is_aggregated && [COARSE, CONSUMERS, METRICS].into_iter().any(is_wanted) {
         let info =
             |queue| [labels(queue), vec![("queue_type", queue.kind.module()), ("membership", "leader")]].concat();
         let values = queues.iter().map(|queue| (info(queue), 1.0));
-        families.add("queue_info", Kind::Gauge, "Type of a queue, and this node's part in it", values);
+        families.add("queue_info", Kind::Gauge, "Queue type and this node's role for the queue", values);
     }
 }
 
@@ -123,20 +128,24 @@ pub(super) fn add(families: &mut Families, queues: &[OwnQueue], is_aggregated: b
 type Global = (&'static str, &'static str, fn(&OwnQueue) -> u64);
 
 const GLOBAL: [Global; 8] = [
-    ("delivered_total", "Messages handed out", |queue| {
+    ("delivered_total", "Messages delivered to consumers or fetched with basic.get", |queue| {
         let tally = &queue.figures.tally;
         tally.delivered + tally.delivered_no_ack + tally.got + tally.got_no_ack
     }),
-    ("delivered_consume_manual_ack_total", "Deliveries to consumers that acknowledge", |queue| {
+    ("delivered_consume_manual_ack_total", "Messages delivered to consumers with manual acknowledgement", |queue| {
         queue.figures.tally.delivered
     }),
-    ("delivered_consume_auto_ack_total", "Deliveries to consumers that do not acknowledge", |queue| {
+    ("delivered_consume_auto_ack_total", "Messages delivered to consumers with automatic acknowledgement", |queue| {
         queue.figures.tally.delivered_no_ack
     }),
-    ("delivered_get_manual_ack_total", "Messages got, to be acknowledged", |queue| queue.figures.tally.got),
-    ("delivered_get_auto_ack_total", "Messages got, without acknowledgement", |queue| queue.figures.tally.got_no_ack),
-    ("get_empty_total", "Times that basic.get found nothing", |queue| queue.figures.tally.got_nothing),
-    ("redelivered_total", "Messages handed out that may have been before", |queue| queue.figures.tally.redelivered),
+    ("delivered_get_manual_ack_total", "Messages fetched with basic.get with manual acknowledgement", |queue| {
+        queue.figures.tally.got
+    }),
+    ("delivered_get_auto_ack_total", "Messages fetched with basic.get with automatic acknowledgement", |queue| {
+        queue.figures.tally.got_no_ack
+    }),
+    ("get_empty_total", "basic.get calls on an empty queue", |queue| queue.figures.tally.got_nothing),
+    ("redelivered_total", "Messages redelivered", |queue| queue.figures.tally.redelivered),
     ("acknowledged_total", "Messages acknowledged", |queue| queue.figures.tally.acknowledged),
 ];
 
@@ -152,7 +161,7 @@ pub(super) fn add_global(families: &mut Families, queues: &[OwnQueue]) {
     }
     let consumers: u64 = queues.iter().map(|queue| u64::from(queue.figures.counts.consumers)).sum();
     families.add("global_consumers", Kind::Gauge, "Consumers", [(vec![("protocol", "amqp091")], consumers as f64)]);
-    let help = "Queues that are decided about on this node";
+    let help = "Queues whose leader is on this node";
     families.add("queues", Kind::Gauge, help, [(Vec::new(), queues.len() as f64)]);
     families.add("consumers", Kind::Gauge, "Consumers", [(Vec::new(), consumers as f64)]);
 }

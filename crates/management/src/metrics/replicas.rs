@@ -19,30 +19,32 @@ struct Replica<'a> {
 
 /// What `quorum_status` says of replicas: name, kind, meaning and field.
 const STANDING: [(&str, Kind, &str, &str); 8] = [
-    ("raft_term", Kind::Counter, "Terms", "Term"),
-    ("raft_commit_index", Kind::Counter, "Last committed entries", "Commit Index"),
-    ("raft_commands", Kind::Counter, "Entries that were committed", "Commit Index"),
-    ("raft_last_index", Kind::Counter, "Last entries", "Last Written"),
-    ("raft_last_written_index", Kind::Counter, "Last entries on disk", "Last Written"),
-    ("raft_last_applied", Kind::Gauge, "Last applied entries", "Last Applied"),
-    ("raft_snapshot_index", Kind::Counter, "Last entries that the log has let go", "Snapshot Index"),
-    ("raft_effective_machine_version", Kind::Gauge, "Format of entries", "Machine Version"),
+    ("raft_term", Kind::Counter, "Current Raft term", "Term"),
+    ("raft_commit_index", Kind::Counter, "Raft commit index", "Commit Index"),
+    ("raft_commands", Kind::Counter, "Raft entries committed", "Commit Index"),
+    ("raft_last_index", Kind::Counter, "Index of the last Raft entry", "Last Written"),
+    ("raft_last_written_index", Kind::Counter, "Index of the last Raft entry on disk", "Last Written"),
+    ("raft_last_applied", Kind::Gauge, "Index of the last applied Raft entry", "Last Applied"),
+    ("raft_snapshot_index", Kind::Counter, "Index of the last Raft entry removed by compaction", "Snapshot Index"),
+    ("raft_effective_machine_version", Kind::Gauge, "Format version of Raft entries", "Machine Version"),
 ];
 
 /// Name, meaning and value of something that replicas do.
 type Done = (&'static str, &'static str, fn(&GroupCounts) -> u64);
 
 const DONE: [Done; 10] = [
-    ("raft_elections", "Elections in which this node stood", |counts| counts.elections),
-    ("raft_pre_vote_elections", "Times that this node asked whether to stand", |counts| counts.pre_votes),
-    ("raft_aer_received_follower", "Messages with entries from leaders", |counts| counts.appends_received),
-    ("raft_aer_received_follower_empty", "Such messages without an entry", |counts| counts.empty_appends_received),
-    ("raft_aer_replies_success", "Answers of followers that took entries", |counts| counts.appends_taken),
-    ("raft_aer_replies_fail", "Answers of followers that did not", |counts| counts.appends_refused),
-    ("raft_rpcs_sent", "Messages to other nodes' replicas", |counts| counts.messages_sent),
-    ("raft_msgs_sent", "Messages to other nodes' replicas", |counts| counts.messages_sent),
-    ("raft_snapshot_installed", "States that came in place of entries", |counts| counts.snapshots_installed),
-    ("raft_term_and_voted_for_updates", "Terms and votes that were written", |counts| counts.terms_written),
+    ("raft_elections", "Raft elections started by this node", |counts| counts.elections),
+    ("raft_pre_vote_elections", "Raft pre-vote rounds started by this node", |counts| counts.pre_votes),
+    ("raft_aer_received_follower", "Append requests received from leaders", |counts| counts.appends_received),
+    ("raft_aer_received_follower_empty", "Empty append requests received from leaders", |counts| {
+        counts.empty_appends_received
+    }),
+    ("raft_aer_replies_success", "Successful append responses from followers", |counts| counts.appends_taken),
+    ("raft_aer_replies_fail", "Failed append responses from followers", |counts| counts.appends_refused),
+    ("raft_rpcs_sent", "Raft messages sent to other nodes", |counts| counts.messages_sent),
+    ("raft_msgs_sent", "Raft messages sent to other nodes", |counts| counts.messages_sent),
+    ("raft_snapshot_installed", "Raft snapshots installed", |counts| counts.snapshots_installed),
+    ("raft_term_and_voted_for_updates", "Raft term and vote updates written", |counts| counts.terms_written),
 ];
 
 /// What RabbitMQ's replicas have, and these do not.
@@ -81,24 +83,28 @@ const NOT_HERE: [&str; 31] = [
 ];
 
 const OF_LOG: &[MetricOf<OwnWork>] = metrics_of! {
-    REPLICAS Counter "raft_batches" "Writes to the log" |work| work.log.activity.frames as f64;
-    REPLICAS Counter "raft_writes" "Entries that were written to the log" |work| work.log.activity.entries as f64;
-    REPLICAS Counter "raft_entries" "Entries that were written to the log" |work| work.log.activity.entries as f64;
-    REPLICAS Counter "raft_bytes_written" "Bytes that were written to the log" |work| work.log.activity.bytes as f64;
-    REPLICAS Counter "raft_wal_files" "Files of the log that were begun" |work| work.log.activity.files as f64;
-    REPLICAS Gauge "raft_max_file_size" "Size of a file of the log, in bytes" |work| work.log_file_bytes as f64;
-    REPLICAS Gauge "raft_current_file_size" "Size of the log, in bytes" |work| work.log.log_bytes as f64;
-    REPLICAS Counter "raft_segments" "Files of messages that have left the log" |work| work.segments as f64;
+    REPLICAS Counter "raft_batches" "Batches written to the write-ahead log" |work| work.log.activity.frames as f64;
+    REPLICAS Counter "raft_writes" "Entries written to the write-ahead log" |work| work.log.activity.entries as f64;
+    REPLICAS Counter "raft_entries" "Entries written to the write-ahead log" |work| work.log.activity.entries as f64;
+    REPLICAS Counter "raft_bytes_written" "Bytes written to the write-ahead log" |work| work.log.activity.bytes as f64;
+    REPLICAS Counter "raft_wal_files" "Write-ahead log files started" |work| work.log.activity.files as f64;
+    REPLICAS Gauge "raft_max_file_size" "Size of one write-ahead log file in bytes" |work| work.log_file_bytes as f64;
+    REPLICAS Gauge "raft_current_file_size" "Total size of the write-ahead log in bytes" |work| work.log.log_bytes as f64;
+    REPLICAS Counter "raft_segments" "Segment files with messages compacted out of the write-ahead log" |work| work.segments as f64;
 };
 
 /// Of the log, too, but RabbitMQ has them for each queue: name, kind, meaning and value.
 type OfQueue = (&'static str, Kind, &'static str, fn(&OwnWork) -> f64);
 
 const OF_LOG_BY_QUEUE: [OfQueue; 4] = [
-    ("raft_write_ops", Kind::Counter, "Writes to the log", |work| work.log.activity.frames as f64),
-    ("raft_num_segments", Kind::Gauge, "Files of messages that have left the log", |work| work.segments as f64),
-    ("raft_open_segments", Kind::Gauge, "Files of messages that have left the log", |work| work.segments as f64),
-    ("raft_commit_latency_seconds", Kind::Gauge, "Time that the last sync of the log took on this node", |work| {
+    ("raft_write_ops", Kind::Counter, "Batches written to the write-ahead log", |work| work.log.activity.frames as f64),
+    ("raft_num_segments", Kind::Gauge, "Segment files with messages compacted out of the write-ahead log", |work| {
+        work.segments as f64
+    }),
+    ("raft_open_segments", Kind::Gauge, "Segment files with messages compacted out of the write-ahead log", |work| {
+        work.segments as f64
+    }),
+    ("raft_commit_latency_seconds", Kind::Gauge, "Duration of the last write-ahead log sync on this node", |work| {
         seconds(work.log.activity.syncs.last_us)
     }),
 ];
@@ -138,7 +144,7 @@ pub(super) fn add(
             families.add(name, kind, help, shown.iter().map(|shown| (labels(shown), value(shown.replica))));
         } else {
             let sum = shown.iter().map(|shown| value(shown.replica)).sum();
-            families.add(name, kind, &format!("{help}, summed up"), [(SYSTEM.to_vec(), sum)]);
+            families.add(name, kind, &format!("{help} (sum)"), [(SYSTEM.to_vec(), sum)]);
         }
     };
     for (name, kind, help, field) in STANDING {
@@ -148,7 +154,7 @@ pub(super) fn add(
         add(name, Kind::Counter, help, &|replica| value(&replica.counts) as f64);
     }
     for name in NOT_HERE {
-        add(name, Kind::Counter, "Of RabbitMQ's replicas: there is nothing of the kind here", &|_| 0.0);
+        add(name, Kind::Counter, "Not applicable to WarrenMQ; exported for compatibility with RabbitMQ", &|_| 0.0);
     }
     for (name, kind, help, value) in OF_LOG_BY_QUEUE {
         if is_by_queue {
@@ -167,10 +173,14 @@ pub(super) fn add_longest(families: &mut Families, work: &OwnWork) {
     for (name, help, value) in [
         (
             "raft_max_commit_latency_seconds",
-            "Longest time that a sync of the log took on this node",
+            "Duration of the longest write-ahead log sync on this node",
             seconds(syncs.longest_us),
         ),
-        ("raft_max_num_segments", "Files of messages that have left the log", work.segments as f64),
+        (
+            "raft_max_num_segments",
+            "Segment files with messages compacted out of the write-ahead log",
+            work.segments as f64,
+        ),
     ] {
         families.add(name, Kind::Gauge, help, [(vec![SYSTEM[1]], value)]);
     }

@@ -43,14 +43,14 @@ fn find<'a>(call: &'a Call, fields: &Map<String, Value>) -> Result<&'a SignIn, F
 /// A text that has to be there.
 fn needed<'a>(fields: &'a Map<String, Value>, name: &str) -> Result<&'a str, Failure> {
     match text(fields, name)? {
-        "" => Err(Failure::bad_request(format!("{name}: expected a text"))),
-        text if text.len() > MAX_TEXT_BYTES => Err(Failure::bad_request(format!("{name}: it is too long"))),
+        "" => Err(Failure::bad_request(format!("{name}: expected a non-empty string"))),
+        text if text.len() > MAX_TEXT_BYTES => Err(Failure::bad_request(format!("{name}: the value is too long"))),
         text => Ok(text),
     }
 }
 
 fn refused(refusal: Refusal) -> Failure {
-    tracing::warn!("no login to the management page: {refusal}");
+    tracing::warn!("OAuth 2 login to the management UI failed: {refusal}");
     Failure::new(StatusCode::BAD_GATEWAY, "issuer", refusal.to_string())
 }
 

@@ -17,7 +17,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
         return Err(Failure::not_found());
     }
     let whole = |name: &str, text: &str| {
-        text.parse::<u64>().map_err(|_| Failure::bad_request(format!("{name}: expected a whole number, got {text}")))
+        text.parse::<u64>().map_err(|_| Failure::bad_request(format!("{name}: expected an integer, got {text}")))
     };
     let number = |name: &str, default: u64| match call.query.get(name) {
         None | Some("") => Ok(default),

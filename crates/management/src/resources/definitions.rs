@@ -90,7 +90,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
             let boundary = kind.split(';').find_map(|part| part.trim().strip_prefix("boundary="));
             let boundary = boundary.unwrap_or_default().trim_matches('"');
             form_field(&call.body, boundary, "file")
-                .ok_or_else(|| Failure::bad_request("there is no file in the form"))?
+                .ok_or_else(|| Failure::bad_request("the form has no file field"))?
         }
         _ => return Err(Failure::silent(StatusCode::UNSUPPORTED_MEDIA_TYPE)),
     };
@@ -103,7 +103,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
     }
     let report = call.admin.import_definitions(Value::Object(document).to_string().as_bytes()).await?;
     for skipped in &report.skipped {
-        tracing::warn!("definitions: left out: {skipped}");
+        tracing::warn!("definition left out of the import: {skipped}");
     }
     match report.problems.is_empty() {
         true => Ok(Answer::Done),

@@ -17,7 +17,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
     let fields = call.fields_with(&["action"])?;
     let known = ["action", "sequences", "filter", "to", "dry_run", "vhost", "name"];
     if let Some(unknown) = fields.keys().find(|name| !known.contains(&name.as_str())) {
-        return Err(Failure::bad_request(format!("{unknown}: no field of an action")));
+        return Err(Failure::bad_request(format!("{unknown}: unknown field")));
     }
     let wanted = NewAction {
         vhost,
@@ -49,7 +49,7 @@ fn deed(fields: &Map<String, Value>) -> Result<Deed, Failure> {
         };
         if exchange.is_empty() && key.is_none() {
             return Err(Failure::bad_request(
-                "to: the default exchange needs a routing_key, which is the name of a queue",
+                "to: the default exchange requires a routing_key with the name of a queue",
             ));
         }
         Ok((exchange.to_owned(), key))
@@ -68,13 +68,13 @@ fn chosen(fields: &Map<String, Value>) -> Result<Chosen, Failure> {
     match (fields.get("sequences"), fields.get("filter")) {
         (Some(Value::Array(sequences)), None) => {
             let sequences: Option<Vec<u64>> = sequences.iter().map(Value::as_u64).collect();
-            sequences.map(Chosen::Sequences).ok_or_else(|| Failure::bad_request("sequences: expected whole numbers"))
+            sequences.map(Chosen::Sequences).ok_or_else(|| Failure::bad_request("sequences: expected integers"))
         }
         (None, Some(Value::Object(conditions))) => {
             MessageFilter::read(conditions).map(Chosen::Filter).map_err(Failure::bad_request)
         }
         _ => Err(Failure::bad_request(
-            "expected either sequences, a list of numbers, or filter, an object: {} means all",
+            "expected either sequences (a list of numbers) or filter (an object; {} matches all messages)",
         )),
     }
 }

@@ -35,7 +35,7 @@ pub(crate) async fn publish(call: &mut Call) -> Outcome {
     let fields = call.fields_with(&["routing_key", "properties", "payload", "payload_encoding"])?;
     let Value::String(payload) = &fields["payload"] else { return Err(Failure::bad_request("payload_not_string")) };
     let Some(key) = fields["routing_key"].as_str().filter(|key| key.len() <= MAX_KEY_BYTES) else {
-        return Err(Failure::bad_request("routing_key: expected a text of at most 255 bytes"));
+        return Err(Failure::bad_request("routing_key: expected a string of at most 255 bytes"));
     };
     let properties = match &fields["properties"] {
         Value::Object(properties) => values::wire_properties(properties).map_err(Failure::bad_request)?,

@@ -107,7 +107,7 @@ pub(crate) fn facts(site: &Site) -> Row {
         "auth_mechanisms": [
             mechanism(Mechanism::Plain, "SASL PLAIN authentication mechanism"),
             mechanism(Mechanism::AmqPlain, "QPid AMQPLAIN mechanism"),
-            mechanism(Mechanism::External, "The certificate of a client names its user"),
+            mechanism(Mechanism::External, "SASL EXTERNAL authentication with a client certificate"),
         ],
     });
     facts.as_object().cloned().unwrap_or_default()
@@ -174,7 +174,7 @@ fn node(call: &Call, mut row: Row) -> Result<Value, Failure> {
         "erlang_full_version": "none",
         "crypto_lib_version": "none",
     }) else {
-        unreachable!("an object is written above")
+        unreachable!("the JSON object was built above")
     };
     row.extend(more);
     Ok(row.into())
@@ -245,7 +245,9 @@ pub(crate) async fn forget_logins(call: &mut Call) -> Outcome {
         call.admin.forget_logins();
         return Ok(Answer::Done);
     }
-    Err(Failure::bad_request("Only the node itself can forget them"))
+    Err(Failure::bad_request(
+        "Authentication attempt counters can be reset only through the HTTP API of their own node",
+    ))
 }
 
 /// The memory of a node.

@@ -65,7 +65,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         // How far back each resolution goes, in seconds. RabbitMQ has lists of these lengths; here all things have the same.
         "sample_retention_policies": {"global": [600, 3600, DAY, 31 * DAY], "basic": [600, 31 * DAY], "detailed": [31 * DAY]},
     }) else {
-        unreachable!("an object is written above");
+        unreachable!("the JSON object was built above");
     };
     let nodes = call.admin.node_figures().await;
     if is_monitor {

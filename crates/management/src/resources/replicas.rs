@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 
-const EVERYWHERE: &str = "Every node has a replica of every durable queue, for as long as it is in the cluster";
+const EVERYWHERE: &str =
+    "Replicas cannot be changed per queue: every cluster node has a replica of every durable queue";
 
 /// The type of the queue in the path.
 async fn kind(call: &mut Call) -> Result<Value, Failure> {

@@ -62,7 +62,7 @@ fn algorithm(fields: &Map<String, Value>) -> Result<HashAlgorithm, Failure> {
     match text(fields, "hashing_algorithm")? {
         "" => Ok(HashAlgorithm::default()),
         name => HashAlgorithm::from_module_name(name)
-            .ok_or_else(|| Failure::bad_request(format!("hashing_algorithm: {name} is not known"))),
+            .ok_or_else(|| Failure::bad_request(format!("hashing_algorithm: unknown algorithm {name}"))),
     }
 }
 
@@ -74,7 +74,7 @@ fn tags(fields: &Map<String, Value>) -> Result<Vec<Tag>, Failure> {
         Some(Value::Array(words)) if words.iter().all(Value::is_string) => {
             words.iter().filter_map(Value::as_str).collect()
         }
-        Some(other) => return Err(Failure::bad_request(format!("tags: expected a list or a text, got {other}"))),
+        Some(other) => return Err(Failure::bad_request(format!("tags: expected a list or a string, got {other}"))),
     };
     Ok(words.into_iter().filter(|word| !word.is_empty()).map(Tag::from).collect())
 }

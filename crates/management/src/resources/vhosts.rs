@@ -134,7 +134,7 @@ fn words(fields: &Map<String, Value>) -> Result<Vec<Box<str>>, Failure> {
         Some(Value::Array(words)) if words.iter().all(Value::is_string) => {
             words.iter().filter_map(Value::as_str).collect()
         }
-        Some(other) => return Err(Failure::bad_request(format!("tags: expected a list or a text, got {other}"))),
+        Some(other) => return Err(Failure::bad_request(format!("tags: expected a list or a string, got {other}"))),
     };
     Ok(words.into_iter().filter(|word| !word.is_empty()).map(Into::into).collect())
 }
@@ -181,7 +181,9 @@ pub(crate) async fn allow_deletion(call: &mut Call) -> Outcome {
 pub(crate) async fn start(call: &mut Call) -> Outcome {
     let (vhost, node) = (call.part("vhost"), call.part("node"));
     if !call.admin.has_vhost(vhost) {
-        return Err(Failure::bad_request(format!("Request to node {node} failed: there is no virtual host '{vhost}'")));
+        return Err(Failure::bad_request(format!(
+            "Request to node {node} failed: virtual host '{vhost}' does not exist"
+        )));
     }
     if call.admin.nodes().iter().any(|known| known["name"] == node) {
         return Ok(Answer::Done);

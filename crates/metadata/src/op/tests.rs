@@ -205,7 +205,7 @@ fn what_is_not_known_is_refused() {
     let newer = ENTRY_FORMAT + 1;
     assert_eq!(decode_entry(&[newer]), Err(OpError::Newer(newer)));
     let kind = [1, 3, 0, 0, 0, 0, 0, 0];
-    assert_eq!(decode_entry(&kind), Err(OpError::Unknown { what: "kind of change", value: 0 }));
+    assert_eq!(decode_entry(&kind), Err(OpError::Unknown { what: "change type", value: 0 }));
     let exchange_type = [1, 5, 0, 0, 0, 1, 0, 0, 0, 200];
     assert_eq!(decode_entry(&exchange_type), Err(OpError::Unknown { what: "exchange type", value: 200 }));
     let flag = [1, 5, 0, 0, 0, 2, 0, 0, 0, 2];

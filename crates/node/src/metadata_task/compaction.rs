@@ -120,7 +120,9 @@ impl ReplicatedMetadata {
         match result {
             // The one before stays good for a node that was away, and should the newest be damaged.
             Ok(()) => self.cluster.compact(METADATA, std::mem::replace(&mut self.compaction.saved, index)),
-            Err(error) => tracing::error!(%error, "the metadata cannot be stored: the log keeps its entries"),
+            Err(error) => {
+                tracing::error!(%error, "cannot write a metadata snapshot; the write-ahead log keeps the entries")
+            }
         }
     }
 }

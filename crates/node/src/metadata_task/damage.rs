@@ -85,7 +85,7 @@ impl ReplicatedMetadata {
 
     /// An entry is lost, and this is left of it, unchecked. The queues that it declared come back with what can be read of their records.
     fn pass_over(&mut self, index: Index, left: &[u8], orphans: &mut BTreeMap<QueueId, Orphan>) {
-        tracing::error!(entry = %index, "what was declared, or changed by an operator, at one moment is lost: look at exchanges, bindings, users and policies");
+        tracing::error!(entry = %index, "a metadata change was lost to corruption; check exchanges, bindings, users and policies");
         let items = Items::new(left).into_iter().flatten();
         for (place, (.., mut change)) in (0..).zip(items.map_while(Result::ok)) {
             let Op::DeclareQueue(declare) = &mut change.op else { continue };
@@ -100,7 +100,7 @@ impl ReplicatedMetadata {
 
     fn declare(&mut self, change: &Change, id: QueueId) {
         if let Err(error) = self.apply(change, id, metadata::events::Cause::Elsewhere) {
-            tracing::error!(queue = id.0, %error, "a queue that has lost its record cannot be made again");
+            tracing::error!(queue = id.0, %error, "cannot recreate a queue whose definition was lost");
         }
     }
 }

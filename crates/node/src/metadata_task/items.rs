@@ -23,7 +23,11 @@ pub(super) fn item(run: u64, number: u64, change: &EncodedChange) -> Bytes {
 
 /// An item that changes nothing. It takes the place of a refused change, because the changes of a run apply only without gaps in their numbers.
 pub(super) fn placeholder(run: u64, number: u64) -> Bytes {
-    item(run, number, &EncodedChange::new(&of_nobody(ClusterOp::Nothing)).expect("it has no fields"))
+    item(
+        run,
+        number,
+        &EncodedChange::new(&of_nobody(ClusterOp::Nothing)).expect("the operation has no fields to validate"),
+    )
 }
 
 /// The items from another node that may be proposed. An earlier release forwards changes that it cannot decode itself once they are committed.

@@ -55,13 +55,13 @@ impl ReplicatedMetadata {
                     if self.refused.replace(member) != Some(member) {
                         tracing::error!(
                             node = &*node.name,
-                            "a node is not let in: {MAX_MEMBERS} belong to the cluster, which is all it can have"
+                            "refused to add a node: the cluster already has the maximum of {MAX_MEMBERS} nodes"
                         );
                     }
                     continue;
                 }
                 changes.extend(before.map(|(&member, _)| ClusterOp::RemoveNode { member }));
-                tracing::info!(node = &*node.name, replaces = before.is_some(), "a node is let in");
+                tracing::info!(node = &*node.name, replaces = before.is_some(), "node joined the cluster");
             }
             changes.push(ClusterOp::AddNode { member, node });
         }

@@ -83,14 +83,20 @@ pub(crate) fn restore_replicated(shards: &Shards) -> Result<Replicated, StorageE
         }
         let loaded = match shards.store().snapshots().load(name) {
             Err(StorageError::Damaged(damage)) if shards.store().accepts_damage() => {
-                tracing::error!(%damage, "no state of the metadata is good: started with what the log still has");
+                tracing::error!(error = %damage, "all metadata snapshots are corrupt; recovering what the write-ahead log still contains");
                 shards.store().snapshots().set_aside(name)?;
                 None
             }
             loaded => loaded?,
         };
         if let Some(loaded) = loaded {
-            let damaged = || StorageError::damaged(name, 0, "exchanges, queues, bindings and users");
+            let damaged = || {
+                StorageError::damaged(
+                    name,
+                    0,
+                    "the metadata snapshot (exchanges, queues, bindings and users) is unreadable",
+                )
+            };
             shards.directory().clear();
             state = decode(shards, &loaded.contents).ok_or_else(damaged)?;
         }

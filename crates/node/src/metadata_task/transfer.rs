@@ -43,7 +43,7 @@ impl ReplicatedMetadata {
                 if last {
                     let state = Bytes::from(std::mem::take(state));
                     if let Err(error) = self.shards.store().snapshots().store(INCOMING, std::slice::from_ref(&state)) {
-                        return tracing::error!(%error, "the metadata of another node cannot be stored");
+                        return tracing::error!(%error, "cannot store the metadata snapshot received from another node");
                     }
                     *arrived = Some((snapshot, state));
                 }
@@ -51,24 +51,24 @@ impl ReplicatedMetadata {
             }
             GroupEvent::SnapshotDropped { .. } => *incoming = None,
             GroupEvent::SnapshotInstalled { index, .. } => {
-                let (_, state) = arrived.take_if(|(id, _)| id.index == index).expect("it was stored before");
+                let (_, state) = arrived.take_if(|(id, _)| id.index == index).expect("the snapshot was stored earlier");
                 *incoming = None;
                 self.install(index, &state);
             }
-            other => tracing::debug!(event = ?other, "nothing to do"),
+            other => tracing::debug!(event = ?other, "ignored a Raft event"),
         }
     }
 
     /// The log begins behind a state that came from another node: it is the state from now on.
     pub(super) fn install(&mut self, index: Index, contents: &Bytes) {
         let shards = Arc::clone(&self.shards);
-        self.connections.close("this node was away for too long", |_| true);
+        self.connections.close("this node fell too far behind the cluster and is resynchronizing", |_| true);
         let run = self.cluster.incarnation();
         let own_queues: Vec<QueueId> =
             self.state.homes.iter().filter(|(_, home)| home.run == run).map(|(id, _)| *id).collect();
         shards.replace_metadata(|| {
             shards.directory().clear();
-            self.state = decode(&shards, contents).expect("a leader sends what it can read itself");
+            self.state = decode(&shards, contents).expect("the leader's snapshot is decodable");
             self.state.applied = index;
             shards.directory().set_metadata_applied(index.0);
         });
@@ -79,7 +79,7 @@ impl ReplicatedMetadata {
         self.compaction.replaced(index);
         self.answer_from_afar(index);
         if let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(contents)) {
-            tracing::error!(%error, "the metadata cannot be stored: it is found at the next start");
+            tracing::error!(%error, "cannot install the received metadata snapshot on disk; the next start will complete this");
         }
         self.tell_nodes();
     }
@@ -91,7 +91,7 @@ impl ReplicatedMetadata {
             let was_a_question =
                 matches!(Items(&kept.item).next(), Some(Ok((.., change))) if change.op == ClusterOp::Nothing.into());
             let lost = || {
-                let text = "this node was away for too long to know what became of the request";
+                let text = "this node fell too far behind the cluster; the outcome of the request is unknown";
                 Exception::new(amqp::ReplyCode::InternalError, text, amqp::MethodId::NONE)
             };
             self.answers.add(index, kept.reply_to, if was_a_question { Ok(Applied::Unchanged) } else { Err(lost()) });

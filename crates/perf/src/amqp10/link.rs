@@ -58,7 +58,7 @@ impl Link {
             self.more().await?;
         }
         if !self.input.starts_with(&header) {
-            return Err(Error::Protocol("the broker does not speak AMQP 1.0".to_owned()));
+            return Err(Error::Protocol("the broker does not support AMQP 1.0".to_owned()));
         }
         self.input.advance(header.len());
         Ok(())
@@ -81,7 +81,7 @@ impl Link {
 /// Whether this says that the login was good. Before that the mechanisms are told.
 fn is_let_in(body: &[u8]) -> Result<bool, Error> {
     match client::is_let_in(body) {
-        Some(false) => Err(Error::Ended("the login was refused".to_owned())),
+        Some(false) => Err(Error::Ended("authentication failed".to_owned())),
         outcome => Ok(outcome.is_some()),
     }
 }
@@ -89,7 +89,7 @@ fn is_let_in(body: &[u8]) -> Result<bool, Error> {
 fn expect(body: &[u8], code: u64) -> Result<(), Error> {
     match Reader::new(body).value() {
         Ok(Value::Described(said)) if said.descriptor() == Value::Ulong(code) => Ok(()),
-        _ => Err(Error::Ended(reason(body).unwrap_or_else(|| "an answer that has no place here".to_owned()))),
+        _ => Err(Error::Ended(reason(body).unwrap_or_else(|| "unexpected response".to_owned()))),
     }
 }
 

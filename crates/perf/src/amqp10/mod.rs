@@ -32,7 +32,7 @@ fn next<'a>(input: &'a [u8], consumed: &mut usize) -> Result<Option<(Performativ
         let decoded = Performative::decode(frame.body);
         let (performative, payload) = decoded.map_err(|fault: Fault| Error::Protocol(format!("{fault:?}")))?;
         if let Performative::Detach(_) | Performative::End | Performative::Close = performative {
-            return Err(Error::Ended(reason(frame.body).unwrap_or_else(|| "without a reason".to_owned())));
+            return Err(Error::Ended(reason(frame.body).unwrap_or_else(|| "no reason given".to_owned())));
         }
         return Ok(Some((performative, payload)));
     }

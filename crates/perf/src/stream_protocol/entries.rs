@@ -52,7 +52,9 @@ impl Entries {
         let max_bytes = (frame_max as usize).saturating_sub(FRAME_BYTES);
         let entries = Self { head, filling, batch, max_bytes, entries: BytesMut::new(), count: 0 };
         if entries.largest() > max_bytes {
-            return Err(Error::Ended(format!("the broker takes frames of {frame_max} bytes, and messages are larger")));
+            return Err(Error::Ended(format!(
+                "the messages exceed the broker's frame size limit of {frame_max} bytes"
+            )));
         }
         Ok(entries)
     }

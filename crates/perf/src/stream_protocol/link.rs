@@ -61,7 +61,7 @@ impl Link {
         let arguments = Reader::new(&arguments).pairs().map_err(malformed)?;
         match self.ask(Call::Create { stream, arguments }).await?.0 {
             Ok(Code::Ok | Code::StreamExists) => Ok(()),
-            code => Err(Error::Ended(format!("the stream cannot be made: {}", in_words(code)))),
+            code => Err(Error::Ended(format!("cannot create the stream: {}", in_words(code)))),
         }
     }
 

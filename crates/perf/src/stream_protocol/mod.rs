@@ -32,9 +32,11 @@ fn next<'a>(input: &'a [u8], consumed: &mut usize) -> Result<Option<Answer<'a>>,
     *consumed += bytes;
     match answer(frame).map_err(malformed)? {
         Answer::Close { code, reason } => Err(Error::Ended(format!("{}: {reason}", in_words(code)))),
-        Answer::MetadataUpdate { stream } => Err(Error::Ended(format!("the stream {stream} is not there any more"))),
+        Answer::MetadataUpdate { stream } => {
+            Err(Error::Ended(format!("stream {stream} was deleted or is unavailable")))
+        }
         Answer::PublishError { id, code, .. } => {
-            Err(Error::Ended(format!("message {id} is refused: {}", in_words(code))))
+            Err(Error::Ended(format!("message {id} was rejected: {}", in_words(code))))
         }
         said => Ok(Some(said)),
     }

@@ -18,7 +18,8 @@ pub(crate) enum Begin {
 #[derive(Debug, Clone, Args)]
 #[command(mut_arg("uris", |arg| arg
     .default_value("rabbitmq-stream://127.0.0.1:5552")
-    .help("Broker, as rabbitmq-stream://USER:PASSWORD@HOST:PORT/VHOST (rabbitmq-stream+tls://: with TLS, whatever the certificate) or HOST:PORT; several, separated by commas, are used in turn")))]
+    .help("Broker URI: rabbitmq-stream://USER:PASSWORD@HOST:PORT/VHOST or HOST:PORT. rabbitmq-stream+tls:// uses TLS \
+         without certificate verification. Comma-separated URIs are used round-robin")))]
 #[command(mut_arg("heartbeat", |arg| arg.hide(true)))]
 pub(crate) struct StreamArgs {
     #[command(flatten)]
@@ -26,31 +27,32 @@ pub(crate) struct StreamArgs {
     /// Publishing connections
     #[arg(long, short = 'x', value_name = "N", default_value_t = 1)]
     pub(crate) producers: u16,
-    /// Consuming connections, each of which gets all messages
+    /// Consuming connections, each of which receives all messages
     #[arg(long, short = 'y', value_name = "N", default_value_t = 1)]
     pub(crate) consumers: u16,
-    /// Name of the stream, which is made if it is not there [default: perf-RUN, deleted afterwards]
+    /// Name of the stream, which is created if it does not exist [default: perf-RUN, deleted afterwards]
     #[arg(long, short = 'u', value_name = "NAME")]
     pub(crate) stream: Option<String>,
     /// Arguments of the stream, such as max-length-bytes=1000000000
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = argument)]
     pub(crate) stream_args: Vec<(String, String)>,
-    /// The stream is there already: do not make it
+    /// Use an existing stream; do not create it
     #[arg(long, short = 'p')]
     pub(crate) predeclared: bool,
-    /// Delete the stream after the run, also if it was named
+    /// Delete the stream after the run, even a named one
     #[arg(long)]
     pub(crate) delete: bool,
-    /// Messages in a frame
+    /// Messages per publish frame
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) batch_size: u32,
-    /// Messages of a publisher that are not confirmed, at most
+    /// Maximum unconfirmed messages per publisher
     #[arg(long, short = 'c', value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) confirm: u32,
-    /// Where consumers begin: first, last, next, an offset; or spread, which is evenly over what is there, so that each has --cmessages before it
+    /// Where consumers start: first, last, next, an offset, or spread, which distributes them evenly over the stream
+    /// and leaves each --cmessages to read
     #[arg(long, value_name = "OFFSET", default_value = "next", value_parser = begin)]
     pub(crate) offset: Begin,
-    /// Chunks that a consumer may be sent before it asks for more
+    /// Chunks that a consumer can receive before it grants more credit
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) credit: u16,
     #[command(flatten)]

@@ -77,7 +77,7 @@ impl Subscription {
     pub(crate) fn messages(&mut self, chunk: &Chunk<'_>, mut take: impl FnMut(Complete)) -> Result<u64, Error> {
         let due = self.due.unwrap_or(chunk.first_offset);
         let left_out = chunk.first_offset.checked_sub(due).ok_or_else(|| {
-            Error::Protocol(format!("a chunk that begins with offset {}, where {due} is due", chunk.first_offset))
+            Error::Protocol(format!("expected a chunk at offset {due}, got offset {}", chunk.first_offset))
         })?;
         let first_wanted = match self.from {
             OffsetSpec::Offset(offset) => offset,

@@ -158,7 +158,7 @@ impl Shard {
         if self.may_hand_out_all(queue) || !self.look_after(queue, admission, effects) {
             return false;
         }
-        let entry = self.queues.get_mut(&queue).expect("it has just been looked after");
+        let entry = self.queues.get_mut(&queue).expect("the queue was accessed above");
         entry.bring_next(queue, admission, &mut self.accounts);
         self.journaled.push(queue);
         entry.machine.must_wait()

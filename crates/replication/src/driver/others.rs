@@ -172,7 +172,7 @@ impl Cluster {
             (peer.id, peer.is_up, peer.dead_at) = (id, true, None);
             name.clone_into(&mut peer.name);
         });
-        tracing::info!(node = name, %member, "linked");
+        tracing::info!(node = name, %member, "node up: inter-node connection established");
         self.tell(member, self.status().encode());
         self.tell(member, self.introduction().encode());
         self.tell(member, NodeMessage::Formation(self.formation.announcement().into()).encode());
@@ -192,7 +192,7 @@ impl Cluster {
             (peer.is_up, peer.dead_at, peer.seen_at) = (false, Some(self.now() + patience), self.now());
             (peer.id, peer.name.clone())
         });
-        tracing::warn!(node = name, %member, closed_by_peer, "the link to a node is gone");
+        tracing::warn!(node = name, %member, closed_by_peer, "node down: inter-node connection closed");
         self.with(|node, now| node.link_down(member, closed_by_peer, now));
         self.formation.lost(id);
         for (number, _) in self.inboxes.direct_replies.questions_to(member) {

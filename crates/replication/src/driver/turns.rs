@@ -102,7 +102,7 @@ impl Cluster {
 
     /// The disk cannot be read at present. After a while the group hears that nothing came, and asks again if it still wants it.
     fn fetch_later(self: Arc<Self>, group: GroupId, from: storage::Index, error: &storage::StorageError) {
-        tracing::debug!(%group, %error, "entries for another node cannot be read at present");
+        tracing::debug!(%group, %error, "Raft entries for another node are temporarily unreadable");
         let runtime = self.runtime.clone();
         runtime.spawn(async move {
             tokio::time::sleep(FETCH_AGAIN_AFTER).await;
@@ -144,7 +144,7 @@ impl Completion for Cluster {
                 && group != METADATA
                 && let Err(error) = node.withdraw_refused(group, now)
             {
-                tracing::error!(%group, %error, "a group waits for space on the disk");
+                tracing::error!(%group, %error, "disk is full; a Raft group is waiting for free space");
             }
         });
     }

@@ -43,7 +43,8 @@ pub(super) fn apply_file(
             continue;
         }
         if !is_known(name) {
-            warnings.push(ConfigError::new(at(line), format!("{name} has no effect: this version does not have it")));
+            warnings
+                .push(ConfigError::new(at(line), format!("{name} has no effect: this application is not supported")));
             continue;
         }
         for setting in settings {
@@ -51,7 +52,7 @@ pub(super) fn apply_file(
                 Some((line, key, value)) => apply(name, key, value, &at(line), draft, warnings)?,
                 None => warnings.push(ConfigError::new(
                     at(line),
-                    format!("{name}: a term that is no {{name, value}} has no effect"),
+                    format!("{name}: a term that is not a {{name, value}} tuple has no effect"),
                 )),
             }
         }

@@ -30,10 +30,7 @@ pub(super) fn apply(
                 continue;
             };
             if rest.is_empty() || is_flag(rest) {
-                return Err(ConfigError::new(
-                    place.clone(),
-                    format!("-{application} {key}: expected a value behind it"),
-                ));
+                return Err(ConfigError::new(place.clone(), format!("-{application} {key}: expected a value")));
             }
             let (value, after) = value(rest);
             rest = after;
@@ -46,7 +43,7 @@ pub(super) fn apply(
         }
     }
     if !without_effect.is_empty() {
-        let text = format!("{} has no effect: there is no Erlang here", without_effect.join(" "));
+        let text = format!("{} has no effect: WarrenMQ does not use Erlang", without_effect.join(" "));
         warnings.push(ConfigError::new(place.clone(), text));
     }
     Ok(())

@@ -89,7 +89,7 @@ impl BackendsDraft {
             ["auth_cache", "cached_backend", part @ ..] => {
                 let named = named(value)?;
                 if named == Named::Cache {
-                    return Err("expected somebody whose answers can be kept, such as http".to_owned());
+                    return Err("expected a backend to cache, such as http".to_owned());
                 }
                 if !set_pair(&mut self.cached, part, named) {
                     return Ok(None);
@@ -101,7 +101,7 @@ impl BackendsDraft {
             }
             ["auth_cache", "cache_refusals"] => cache.keeps_refusals = boolean(value)?,
             ["auth_cache", "cache_module"] => {
-                return Ok(Some(Some("has no effect: answers are kept in one way, in memory".to_owned())));
+                return Ok(Some(Some("has no effect: the cache is always in memory".to_owned())));
             }
             ["auth_http", "http_method"] => {
                 http.method = match value {
@@ -118,7 +118,7 @@ impl BackendsDraft {
             ["auth_http", "connection_timeout"] => http.connection_timeout = Some(timeout(value)?),
             ["auth_http", "authorization_failure_disclosure"] => {
                 return Ok(boolean(value)?
-                    .then(|| "has no effect: the log has the server's reasons, clients are not told".to_owned())
+                    .then(|| "has no effect: denial reasons are logged, but never sent to clients".to_owned())
                     .into());
             }
             ["auth_http", "ssl_options", option @ ..] => return client_tls::set(&mut http.tls, option, value),
@@ -171,14 +171,13 @@ fn set_pair(pair: &mut Pair, part: &[&str], named: Named) -> bool {
 fn link(pair: Pair, cached: Pair) -> Result<Link, String> {
     let whole = |pair: Pair| (pair.authn.or(pair.authz), pair.authz.or(pair.authn));
     let ((authn, authz), (cached_authn, cached_authz)) = (whole(pair), whole(cached));
-    let resolve =
-        |named: Option<Named>, cached: Option<Named>| match (named, cached) {
-            (Some(Named::Is(backend)), _) | (None, Some(Named::Is(backend))) => Ok((backend, false)),
-            // What the node knows itself needs no cache.
-            (Some(Named::Cache), Some(Named::Is(backend))) => Ok((backend, backend != Backend::Internal)),
-            _ => Err("auth_backends names the cache, but nobody is asked behind it: set auth_cache.cached_backend"
-                .to_owned()),
-        };
+    let resolve = |named: Option<Named>, cached: Option<Named>| match (named, cached) {
+        (Some(Named::Is(backend)), _) | (None, Some(Named::Is(backend))) => Ok((backend, false)),
+        // What the node knows itself needs no cache.
+        (Some(Named::Cache), Some(Named::Is(backend))) => Ok((backend, backend != Backend::Internal)),
+        _ => Err("auth_backends includes cache, but no backend is configured for it; set auth_cache.cached_backend"
+            .to_owned()),
+    };
     let ((authn, authn_cached), (authz, authz_cached)) = (resolve(authn, cached_authn)?, resolve(authz, cached_authz)?);
     Ok(Link { authn, authz, authn_cached, authz_cached })
 }
@@ -191,8 +190,9 @@ fn named(value: &str) -> Result<Named, String> {
         "ldap" => Ok(Named::Is(Backend::Ldap)),
         "oauth2" | "oauth" => Ok(Named::Is(Backend::OAuth2)),
         "cache" => Ok(Named::Cache),
-        _ => Err("expected internal, http, ldap, oauth2 or cache. This version asks nobody else who may log in, and lets nobody in whom \
-                  that one might refuse: have the users in definitions (load_definitions) or made by rabbitmqctl"
+        _ => Err("expected internal, http, ldap, oauth2 or cache. Other backends are not supported, and ignoring one \
+             could admit users that it would refuse. Use a supported backend, or create the users with \
+             load_definitions or rabbitmqctl"
             .to_owned()),
     }
 }

@@ -15,7 +15,7 @@ pub(super) fn set(tls: &mut TlsSettings, key: &[&str], value: &str) -> Result<Op
             *tls = TlsSettings::default();
             None
         }
-        [] => return Err("expected none, or an option behind it, such as cacertfile".to_owned()),
+        [] => return Err("expected none, or an option such as .cacertfile after the key".to_owned()),
         ["cacertfile"] => {
             tls.authorities = Some(value.into());
             None
@@ -34,19 +34,20 @@ pub(super) fn set(tls: &mut TlsSettings, key: &[&str], value: &str) -> Result<Op
                 "verify_none" => false,
                 _ => return Err("expected verify_peer or verify_none".to_owned()),
             };
-            (!tls.verifies).then(|| "anybody between the node and the server can read what is sent".to_owned())
+            (!tls.verifies)
+                .then(|| "disables certificate verification and permits man-in-the-middle attacks".to_owned())
         }
         ["password"] => {
             return Err(
-                "keys for other servers are read as they are: `openssl pkey -in KEY -out FILE` writes one without \
-                        a password, which only the node's user should be able to read"
+                "encrypted keys are not supported for outgoing connections. Decrypt the key with `openssl pkey -in \
+                 KEY -out FILE`, and make the file readable only by the node's user"
                     .to_owned(),
             );
         }
         ["crl_check"] => match value {
             "false" => None,
             "true" | "peer" | "best_effort" => {
-                return Err("there are no checks of revocation in this version. Set false".to_owned());
+                return Err("revocation checks are not supported for outgoing connections. Set it to false".to_owned());
             }
             _ => return Err("expected true, false, peer or best_effort".to_owned()),
         },
@@ -56,21 +57,21 @@ pub(super) fn set(tls: &mut TlsSettings, key: &[&str], value: &str) -> Result<Op
             boolean(value)?;
             None
         }
-        ["depth"] => no_effect("a chain may have as many certificates as it takes"),
+        ["depth"] => no_effect("the certificate chain length is not limited"),
         ["versions", _] if matches!(value, "tlsv1.2" | "tlsv1.3") => {
             tls.versions.push(value.to_owned());
             None
         }
         ["versions", _] => no_effect("only TLS 1.2 and 1.3 are supported"),
         ["ciphers", _] | ["honor_cipher_order" | "honor_ecc_order" | "dh" | "dhfile"] => {
-            no_effect("all ciphers that there are have forward secrecy and authenticated encryption")
+            no_effect("all supported ciphers provide forward secrecy and authenticated encryption")
         }
         ["client_renegotiation" | "secure_renegotiate" | "reuse_sessions" | "log_alert" | "psk_identity"] => {
-            no_effect("the library for TLS decides that")
+            no_effect("the TLS library's default applies")
         }
-        ["sni"] => no_effect("the server is asked for by the name in its address"),
+        ["sni"] => no_effect("the host name in the server's address is always used for SNI"),
         ["cert"] | ["key", _] => {
-            return Err("certificates and keys are read from files: certfile and keyfile".to_owned());
+            return Err("inline certificates and keys are not supported; use certfile and keyfile".to_owned());
         }
         _ => return Ok(None),
     };

@@ -79,20 +79,20 @@ const VARIABLES: [&str; 26] = [
 const WITHOUT_EFFECT: [(&str, &str); 15] = [
     ("RABBITMQ_DEFAULT_PASSWORD", "Did you mean RABBITMQ_DEFAULT_PASS?"),
     ("RABBITMQ_DEFAULT_USERNAME", "Did you mean RABBITMQ_DEFAULT_USER?"),
-    ("RABBITMQ_ENABLED_PLUGINS", "What there is of RabbitMQ's plugins is always on"),
-    ("RABBITMQ_FEATURE_FLAGS", "All features are always on"),
+    ("RABBITMQ_ENABLED_PLUGINS", "Supported plugins are built in and always enabled"),
+    ("RABBITMQ_FEATURE_FLAGS", "All feature flags are always enabled"),
     // Names of other images, for which compose files may have been written.
     ("RABBITMQ_ERL_COOKIE", "Did you mean RABBITMQ_ERLANG_COOKIE?"),
     ("RABBITMQ_NODE_NAME", "Did you mean RABBITMQ_NODENAME?"),
     ("RABBITMQ_PASSWORD", "Did you mean RABBITMQ_DEFAULT_PASS?"),
-    ("RABBITMQ_PLUGINS", "What there is of RabbitMQ's plugins is always on"),
+    ("RABBITMQ_PLUGINS", "Supported plugins are built in and always enabled"),
     ("RABBITMQ_USERNAME", "Did you mean RABBITMQ_DEFAULT_USER?"),
     ("RABBITMQ_VHOST", "Did you mean RABBITMQ_DEFAULT_VHOST?"),
-    ("RABBITMQ_MOTD_FILE", "There is no message of the day"),
-    ("RABBITMQ_PLUGINS_DIR", "What there is of RabbitMQ's plugins is in the binary"),
+    ("RABBITMQ_MOTD_FILE", "A message of the day is not supported"),
+    ("RABBITMQ_PLUGINS_DIR", "Supported plugins are built in"),
     ("RABBITMQ_QUORUM_DIR", "All data is in the data directory"),
     ("RABBITMQ_STREAM_DIR", "All data is in the data directory"),
-    ("RABBITMQ_USE_LONGNAME", "RABBITMQ_NODENAME can have a host's name in full"),
+    ("RABBITMQ_USE_LONGNAME", "RABBITMQ_NODENAME always accepts a fully qualified host name"),
 ];
 
 /// Beginnings of variables that asked RabbitMQ's images before 3.9 for TLS. Later ones refuse them, too: without it clients would send passwords in clear.
@@ -178,7 +178,7 @@ impl Environment {
                 self.refused.push(ConfigError::new(place, text));
                 continue;
             }
-            let only_a_shell = "has no effect: only a shell could tell what it says";
+            let only_a_shell = "has no effect: it needs shell evaluation, which is not supported";
             let Some(name) = assignment.name else {
                 self.warnings.push(ConfigError::new(place, format!("the line {only_a_shell}")));
                 continue;
@@ -188,7 +188,8 @@ impl Environment {
             match assignment.value {
                 None if [DEFAULT_PASS, DEFAULT_USER].contains(&prefixed.as_str()) => {
                     let text = format!(
-                        "{name}: only a shell could tell the value. Write it here, or a file that has it in {prefixed}_FILE"
+                        "{name}: the value needs shell evaluation, which is not supported. Use a literal value, or \
+                         set {prefixed}_FILE to a file that contains it"
                     );
                     self.refused.push(ConfigError::new(place, text));
                 }
@@ -267,7 +268,7 @@ impl Environment {
         self.refuse_tls()?;
         for (name, instead) in WITHOUT_EFFECT {
             if self.get(name).is_some() {
-                warnings.push(ConfigError::new(self.place(name), format!("has no effect in this version. {instead}")));
+                warnings.push(ConfigError::new(self.place(name), format!("has no effect. {instead}")));
             }
         }
         let ip = self
@@ -348,7 +349,7 @@ impl Environment {
                 self.set(LOGS, &["log", "console"], "true", draft)?;
             }
             Some(other) if ["exchange:", "journald:", "syslog:"].iter().any(|word| other.starts_with(word)) => {
-                let text = format!("{other} has no effect: the log goes to the console and to files");
+                let text = format!("{other} has no effect: only console and file logging are supported");
                 warnings.push(ConfigError::new(self.place(LOGS), text));
             }
             Some(file) => {
@@ -364,7 +365,8 @@ impl Environment {
                 ("-json", _) => draft.log.override_with(None, Some(LogFormat::Text)),
                 // Categories and colours: there is one log here.
                 _ => {
-                    warnings.push(ConfigError::new(self.place(LOG), format!("{word} has no effect in this version")));
+                    warnings
+                        .push(ConfigError::new(self.place(LOG), format!("{word} has no effect: it is not supported")));
                 }
             }
         }
@@ -380,8 +382,8 @@ impl Environment {
     fn refuse_tls(&self) -> Result<(), ConfigError> {
         let asks = |name: &&String| TLS.iter().any(|begin| name.starts_with(begin)) && self.get(name).is_some();
         let Some(name) = self.variables.keys().find(asks) else { return Ok(()) };
-        let text = "RabbitMQ's images since 3.9 do not read it, nor does this version: TLS is set up by listeners.ssl.default and \
-                    ssl_options in rabbitmq.conf";
+        let text = "this variable is not supported, as in RabbitMQ images since 3.9. Configure TLS with \
+             listeners.ssl.default and ssl_options in rabbitmq.conf";
         Err(ConfigError::new(self.place(name), text))
     }
 
@@ -390,14 +392,14 @@ impl Environment {
         let of_file = format!("{variable}_FILE");
         let place = self.place(&of_file);
         match (self.get(variable), self.get(&of_file)) {
-            (Some(_), Some(_)) => Err(ConfigError::new(place, format!("{variable} is set as well: unset one of them"))),
+            (Some(_), Some(_)) => Err(ConfigError::new(place, format!("{variable} is also set; unset one of them"))),
             (Some(value), None) => Ok(Some((self.place(variable), value.to_owned()))),
             (None, None) => Ok(None),
             (None, Some(path)) => {
                 let refuse = |problem: String| ConfigError::new(place.clone(), format!("{path}: {problem}"));
                 let content = file::read(Path::new(path)).map_err(refuse)?;
                 match without_line_end(&content) {
-                    "" => Err(refuse("the file is empty: write the value into it".to_owned())),
+                    "" => Err(refuse("the file is empty; it must contain the value".to_owned())),
                     value => Ok(Some((place, value.to_owned()))),
                 }
             }

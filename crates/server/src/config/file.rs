@@ -51,9 +51,9 @@ pub(super) fn read(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(format!("larger than {MAX_FILE_BYTES} bytes: not a configuration"));
+        return Err(format!("the configuration file exceeds {MAX_FILE_BYTES} bytes"));
     }
-    let content = String::from_utf8(bytes).map_err(|_| "not UTF-8".to_owned())?;
+    let content = String::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8".to_owned())?;
     Ok(if content.contains('\r') { content.replace("\r\n", "\n").replace('\r', "\n") } else { content })
 }
 
@@ -82,7 +82,7 @@ pub(super) fn parse(path: &Path, content: &str) -> Result<Vec<Line>, ConfigError
         {
             loop {
                 let Some((more, _)) = lines.next() else {
-                    return Err(ConfigError::new(place, format!("expected {LONG_QUOTE} in a later line")));
+                    return Err(ConfigError::new(place, format!("expected a closing {LONG_QUOTE}")));
                 };
                 line.push('\n');
                 line.push_str(more);
@@ -153,7 +153,7 @@ fn parse_key(text: &str) -> Result<Vec<String>, String> {
         }
     }
     if words.iter().any(String::is_empty) {
-        return Err("expected a key of words with dots in between before '='".to_owned());
+        return Err("expected a dot-separated key before '='".to_owned());
     }
     Ok(words)
 }
@@ -265,6 +265,6 @@ mod tests {
     #[test]
     fn directory_or_endless_file_is_refused() {
         assert!(read(Path::new("/")).unwrap_err().starts_with("cannot read"));
-        assert!(read(Path::new("/dev/zero")).unwrap_err().starts_with("larger than"));
+        assert!(read(Path::new("/dev/zero")).unwrap_err().contains("exceeds"));
     }
 }

@@ -32,7 +32,7 @@ use super::{ConfigError, Place, Warning};
 const MAX_FRAME_BYTES: u64 = 128 << 20;
 
 /// Of a value with a `#` in it.
-const CUT: &str = "the value ends before '#'; single quotes around it keep the rest";
+const CUT: &str = "the value ends before '#', which starts a comment; put the value in single quotes to keep the rest";
 
 /// Smallest largest frame: the specification's `frame-min-size`.
 const MIN_FRAME_BYTES: u64 = 4096;
@@ -94,7 +94,7 @@ impl HttpPlace {
     pub(super) fn set(&mut self, key: &[&str], value: &str) -> Result<bool, String> {
         match key {
             [] if value == "none" => self.is_off = true,
-            [] => return Err("expected none, or a port behind it: ....tcp.port".to_owned()),
+            [] => return Err("expected none, or .port after the key".to_owned()),
             // 0 is any free port, which the log names.
             ["port"] => self.port = Some(integer(value, "a port", 0..=u64::from(u16::MAX))?),
             ["ip"] => self.ip = Some(value.parse().map_err(|_| "expected an IP address".to_owned())?),
@@ -219,11 +219,13 @@ impl Draft {
             return Err(ConfigError::new(entry.place.clone(), problem));
         }
         let meant = match names::unknown(&words) {
-            Unknown::OfRabbitMq => return Ok(Some(format!("{key} has no effect: this version does not know it"))),
-            Unknown::Misspelt(None) => return Ok(Some(format!("{key} has no effect: there is no such key"))),
+            Unknown::OfRabbitMq => {
+                return Ok(Some(format!("{key} has no effect: this RabbitMQ setting is not supported")));
+            }
+            Unknown::Misspelt(None) => return Ok(Some(format!("{key} has no effect: unknown key"))),
             Unknown::Misspelt(Some(meant)) => meant,
         };
-        let problem = format!("there is no key {key}. Did you mean {meant}?");
+        let problem = format!("unknown key {key}. Did you mean {meant}?");
         match names::controls_access(meant) {
             // With the right name it may keep somebody out.
             true => Err(ConfigError::new(entry.place.clone(), problem)),
@@ -285,7 +287,7 @@ impl Draft {
             ["handshake_timeout"] => {
                 let milliseconds = match value {
                     "infinity" => {
-                        self.remark = Some(format!("counts as {MAX_HANDSHAKE_MS}, an hour"));
+                        self.remark = Some(format!("is limited to {MAX_HANDSHAKE_MS} ms (one hour)"));
                         MAX_HANDSHAKE_MS
                     }
                     _ => at_most(value, "infinity, or a number of milliseconds", MAX_HANDSHAKE_MS, &mut self.remark)?,
@@ -308,7 +310,7 @@ impl Draft {
             }
             ["connection_rate"] if value == "infinity" => config.connections_per_second = None,
             ["connection_rate"] => {
-                let per_second = integer(value, "infinity, or a number of connections a second", 1..=MAX_RATE)?;
+                let per_second = integer(value, "infinity, or a number of connections per second", 1..=MAX_RATE)?;
                 config.connections_per_second = NonZero::new(per_second);
             }
             ["default_users" | "default_limits" | "default_policies", ..] => return self.defaults.set(key, value),
@@ -527,7 +529,7 @@ impl Draft {
         let first = &config.first_start;
         if self.names_user && first.password == "guest" && config.load_definitions.is_none() {
             let text = format!(
-                "the first user, {}, has the password guest, which everybody knows: set RABBITMQ_DEFAULT_PASS",
+                "the default user, {}, has the well-known password guest; set RABBITMQ_DEFAULT_PASS",
                 first.user
             );
             warnings.push(ConfigError::new(Place::Environment("RABBITMQ_DEFAULT_USER".to_owned()), text));

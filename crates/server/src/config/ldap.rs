@@ -69,7 +69,9 @@ impl LdapDraft {
                     "true" => true,
                     "network" | "network_unsafe" => {
                         settings.logs = true;
-                        return Ok(Some(Some("counts as true: the log has decisions, and no passwords".to_owned())));
+                        return Ok(Some(Some(
+                            "is treated as true: authentication results are logged, and passwords are not".to_owned(),
+                        )));
                     }
                     _ => return Err("expected true or false".to_owned()),
                 };
@@ -136,7 +138,9 @@ impl LdapDraft {
         let mut settings = self.settings;
         settings.servers = self.servers.into_values().collect();
         settings.encryption = match (self.has_tls, self.starts_tls) {
-            (true, true) => return Err("auth_ldap.use_ssl and auth_ldap.use_starttls exclude each other".to_owned()),
+            (true, true) => {
+                return Err("auth_ldap.use_ssl and auth_ldap.use_starttls are mutually exclusive".to_owned());
+            }
             (true, false) => Encryption::Tls,
             (false, true) => Encryption::StartTls,
             (false, false) => Encryption::None,
@@ -145,7 +149,7 @@ impl LdapDraft {
             match entry {
                 Entry { dn: Some(dn), password: Some(password) } => *bind = BindAs::Entry(dn, password),
                 Entry { dn: None, password: None } => {}
-                _ => return Err("auth_ldap: whoever looks needs both user_dn and password".to_owned()),
+                _ => return Err("auth_ldap: a bind account requires both user_dn and password".to_owned()),
             }
         }
         Ok(settings)
@@ -167,7 +171,7 @@ fn bind(value: &str) -> Result<BindAs, String> {
     match value {
         "as_user" => Ok(BindAs::User),
         "anon" => Ok(BindAs::Anonymous),
-        _ => Err("expected as_user or anon, or an entry behind it: .user_dn and .password".to_owned()),
+        _ => Err("expected as_user or anon, or .user_dn and .password after the key".to_owned()),
     }
 }
 
@@ -242,7 +246,7 @@ fn text(term: &Term) -> Result<Text, String> {
         Some((Term::Atom(name), [Term::Text(dn), Term::Text(attribute)])) if name == "attribute" => {
             Ok(Text::Attribute { dn: dn.clone(), attribute: attribute.clone() })
         }
-        _ => Err("expected a text: \"...\", {string, \"...\"} or {attribute, \"DN\", \"name\"}".to_owned()),
+        _ => Err("expected a string: \"...\", {string, \"...\"} or {attribute, \"DN\", \"name\"}".to_owned()),
     }
 }
 

@@ -190,8 +190,8 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     if let (Some((place, written)), [Mechanism::External]) = (external, config.logins.mechanisms.as_slice())
         && config.tls.listeners.is_empty()
     {
-        let cure = "no listener has TLS, so no client has a certificate to log in with. Set listeners.ssl.default and \
-                    ssl_options, or name PLAIN, too, and give clients names and passwords";
+        let cure = "EXTERNAL requires client certificates, but no listener uses TLS. Set listeners.ssl.default and \
+             ssl_options, or also enable PLAIN and give clients passwords";
         refused.get_or_insert(ConfigError::new(place, format!("{written}: {cure}")));
     }
     Ok((Loaded { config, files, warnings }, refused))

@@ -159,7 +159,7 @@ impl IssuerDraft {
             ["authorization_endpoint"] => settings.authorization_endpoint = Some(value.to_owned()),
             ["token_endpoint"] => settings.token_endpoint = Some(value.to_owned()),
             ["end_session_endpoint"] => settings.end_session_endpoint = Some(value.to_owned()),
-            ["proxy", ..] => return Err("issuers are asked without a proxy in this version".to_owned()),
+            ["proxy", ..] => return Err("connecting to the issuer through a proxy is not supported".to_owned()),
             _ => return Ok(None),
         }
         Ok(Some(None))

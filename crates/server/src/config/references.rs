@@ -49,7 +49,7 @@ fn expand(
     depth: usize,
 ) -> Result<String, String> {
     if depth > MAX_DEPTH {
-        return Err("the keys that it names name each other".to_owned());
+        return Err("the key references are circular or nested too deeply".to_owned());
     }
     let (mut text, mut rest) = (String::new(), value);
     while let Some((before, (name, after))) =
@@ -62,12 +62,12 @@ fn expand(
             (None, Some(value)) => text.push_str(&value),
             (None, None) => {
                 return Err(format!(
-                    "there is no environment variable {name}. Set it for the node, or write the value itself"
+                    "environment variable {name} is not set. Set it in the node's environment, or use a literal value"
                 ));
             }
         }
         if text.len() > MAX_BYTES {
-            return Err(format!("the value has more than {MAX_BYTES} bytes"));
+            return Err(format!("the value exceeds {MAX_BYTES} bytes"));
         }
         rest = after;
     }
@@ -100,10 +100,10 @@ mod tests {
     fn name_that_nobody_has_set_is_refused_with_its_place() {
         let error = resolved("$(SECRET)").unwrap_err();
         assert!(
-            error.starts_with("/etc/x.conf:7: default_pass = $(SECRET): there is no environment variable SECRET"),
+            error.starts_with("/etc/x.conf:7: default_pass = $(SECRET): environment variable SECRET is not set"),
             "{error}"
         );
-        assert!(resolved("$(one)").unwrap_err().contains("name each other"));
+        assert!(resolved("$(one)").unwrap_err().contains("circular"));
     }
 
     #[test]

@@ -171,7 +171,8 @@ impl Registries {
         Ok(match kind {
             Kind::Dns => Settings::Dns(DnsSettings {
                 hostname: self.hostname.ok_or(
-                    "there is no name to look for: cluster_formation.dns.hostname is one whose addresses are those of all nodes",
+                    "DNS peer discovery requires cluster_formation.dns.hostname, a name that resolves to the \
+                     addresses of all nodes",
                 )?,
             }),
             Kind::Consul => {
@@ -191,7 +192,8 @@ impl Registries {
                 let endpoints: Vec<String> = self.endpoints.into_values().chain(old).collect();
                 if endpoints.is_empty() {
                     return Err(
-                        "no server of etcd is named: cluster_formation.etcd.endpoints.1 = HOST:2379 does that".to_owned()
+                        "etcd peer discovery requires an endpoint: set cluster_formation.etcd.endpoints.1 = HOST:2379"
+                            .to_owned(),
                     );
                 }
                 let login = self.user.map(|user| (user, self.password.unwrap_or_default()));
@@ -218,14 +220,17 @@ fn set_tls(tls: &mut TlsOptions, of: &str, key: &[&str], value: &str) -> Result<
                 _ => return Err("expected verify_peer or verify_none".to_owned()),
             };
         }
-        ["password"] => return Err("the key may not be encrypted: `openssl pkey` writes one that is not".to_owned()),
+        ["password"] => {
+            return Err("encrypted keys are not supported here; decrypt the key with `openssl pkey`".to_owned());
+        }
         ["crl_check"] if value != "false" => {
-            return Err("revocation lists are for certificates of clients alone in this version".to_owned());
+            return Err("revocation lists are supported only for client certificates".to_owned());
         }
         ["fail_if_no_peer_cert" | "crl_check"] => {}
         _ => {
             let key = key.join(".");
-            let text = format!("cluster_formation.{of}.ssl_options.{key} has no effect: the library's defaults count");
+            let text =
+                format!("cluster_formation.{of}.ssl_options.{key} has no effect: the TLS library's default applies");
             return Ok(Some(Some(text)));
         }
     }

@@ -21,7 +21,8 @@ use super::settings::{Period, Schedule};
 /// Says what is expected.
 pub(super) fn parse(text: &str) -> Result<Schedule, String> {
     let expected = || {
-        "expected $D0 (every day at midnight), $H30 (every hour at that minute), $W0D23 (on Sundays at 23) or $M1D0 (on the first of each month)"
+        "expected $D0 (daily at midnight), $H30 (hourly at minute 30), $W0D23 (on Sundays at 23:00) or $M1D0 (on the \
+         first of each month)"
             .to_owned()
     };
     let mut rest = text.strip_prefix('$').ok_or_else(expected)?;

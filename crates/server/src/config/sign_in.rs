@@ -78,7 +78,8 @@ impl SignInDraft {
             match client.finish(&root, oauth2) {
                 Ok(settings) => issuers.push(settings),
                 Err(missing) => warn(format!(
-                    "management.oauth_enabled = true: nobody can log in to the page with an account for '{id}', as {missing} is not set"
+                    "management.oauth_enabled = true: OAuth 2 login to the management UI is unavailable for '{id}', \
+                     because {missing} is not set"
                 )),
             }
         }
@@ -103,7 +104,7 @@ impl Client {
             ["oauth_response_type"] => return Err("expected code".to_owned()),
             ["oauth_initiated_logon_type"] if value == "sp_initiated" => {}
             ["oauth_initiated_logon_type"] => {
-                return Err("expected sp_initiated: people begin at the page in this version".to_owned());
+                return Err("expected sp_initiated: IdP-initiated login is not supported".to_owned());
             }
             ["oauth_authorization_endpoint_params", name] => {
                 self.authorization_params.push(((*name).to_owned(), value.to_owned()));

@@ -49,7 +49,7 @@ pub(super) fn gather(args: &ServerArgs, environment: &Environment) -> Result<Sou
             let found = matching(&pattern);
             if found.is_empty() {
                 let place = environment.place("RABBITMQ_CONFIG_FILES");
-                sources.warnings.push(ConfigError::new(place, format!("{pattern}: there is no such file")));
+                sources.warnings.push(ConfigError::new(place, format!("{pattern}: file not found")));
             }
             sources.read_all(found)?;
         }
@@ -62,7 +62,7 @@ pub(super) fn gather(args: &ServerArgs, environment: &Environment) -> Result<Sou
         Some(path) => {
             if !Path::new(path).is_file() {
                 let place = environment.place("RABBITMQ_ADVANCED_CONFIG_FILE");
-                sources.warnings.push(ConfigError::new(place, "there is no such file"));
+                sources.warnings.push(ConfigError::new(place, "file not found"));
             }
             Some(PathBuf::from(path))
         }
@@ -98,7 +98,7 @@ fn main_file(
         let found = with_extension(Path::new(path), warnings);
         if found.is_none() {
             let place = environment.place("RABBITMQ_CONFIG_FILE");
-            warnings.push(ConfigError::new(place, format!("{path}: there is no such file")));
+            warnings.push(ConfigError::new(place, format!("{path}: file not found")));
         }
         return (found, beside(Path::new(path)));
     }
@@ -123,7 +123,7 @@ fn with_extension(path: &Path, warnings: &mut Vec<Warning>) -> Option<PathBuf> {
     };
     match (with(".config"), with(".conf")) {
         (Some(old), Some(new)) => {
-            let text = format!("is not read beside {}: delete the one that is out of date", old.display());
+            let text = format!("is ignored because {} exists; delete the outdated file", old.display());
             warnings.push(ConfigError::new(Place::File(new), text));
             Some(old)
         }
@@ -160,12 +160,12 @@ impl Sources {
                     let pattern = path.parent().unwrap_or(Path::new("")).join(included);
                     let found = matching(&pattern.to_string_lossy());
                     if found.is_empty() {
-                        let text = format!("include {}: there is no such file", pattern.display());
+                        let text = format!("include {}: file not found", pattern.display());
                         self.warnings.push(ConfigError::new(place.clone(), text));
                     }
                     if self.depth == MAX_INCLUDES || self.files.len() > MAX_FILES {
                         let text =
-                            format!("too many files include others, {}: does one include itself?", self.files.len());
+                            format!("too many included files ({}); check for a circular include", self.files.len());
                         return Err(ConfigError::new(place, text));
                     }
                     self.depth += 1;
@@ -180,7 +180,7 @@ impl Sources {
     fn add_terms(&mut self, path: &Path, content: &str) -> Result<(), ConfigError> {
         let terms = terms::parse_file(content).map_err(|error| {
             let place = Place::Line { file: path.to_owned(), line: error.line };
-            ConfigError::new(place, format!("this is a file of Erlang terms, and expected is {}", error.expected))
+            ConfigError::new(place, format!("Erlang term syntax error: expected {}", error.expected))
         })?;
         self.files.push(path.to_owned());
         self.terms.push((path.to_owned(), terms));

@@ -27,7 +27,7 @@ pub(super) fn read(shovels: &Term) -> Result<Vec<StaticShovel>, (Option<usize>, 
         };
         let name = scalar(name).ok_or_else(|| refuse("expected the name of a shovel".to_owned()))?;
         if all.iter().any(|other| other.name == name) {
-            return Err(refuse(format!("there are two shovels {name}: give one another name")));
+            return Err(refuse(format!("duplicate shovel name {name}; rename one of the shovels")));
         }
         all.push(shovel_of(&name, settings).map_err(|reason| refuse(format!("shovel {name}: {reason}")))?);
     }
@@ -106,7 +106,7 @@ fn setting(
         }
         (1, "add_forward_headers") => put(value, "dest-add-forward-headers", plain(term)),
         (1, "add_timestamp_header") => put(value, "dest-add-timestamp-header", plain(term)),
-        _ => return Err(format!("{key} is no setting of a shovel's {}", ["source", "destination"][end])),
+        _ => return Err(format!("{key} is not a valid shovel {} setting", ["source", "destination"][end])),
     }
     Ok(())
 }
@@ -135,7 +135,7 @@ fn text(key: &str, term: &Term) -> Result<String, String> {
     match term {
         // An empty string is an empty list for Erlang.
         Term::List(items) if items.is_empty() => Ok(String::new()),
-        term => scalar(term).ok_or_else(|| format!("{key}: expected a text")),
+        term => scalar(term).ok_or_else(|| format!("{key}: expected a string")),
     }
 }
 
@@ -229,7 +229,7 @@ fn declaration(term: &Term) -> Result<AMQPClass, String> {
         }
         _ => {
             return Err(format!(
-                "declarations: {method} declares nothing; queue.declare, exchange.declare and binds do"
+                "declarations: {method} is not supported; use queue.declare, exchange.declare or a bind method"
             ));
         }
     };
@@ -248,7 +248,7 @@ fn table(term: &Term) -> Result<FieldTable, String> {
         let parts = if let Term::Tuple(_, parts) = item { parts.as_slice() } else { &[] };
         let [name, Term::Atom(kind), value] = parts else { return Err(EXPECTED.to_owned()) };
         let name = scalar(name).and_then(|name| amqp::short_string(&name).ok()).ok_or(EXPECTED)?;
-        let value = typed(kind, value).ok_or_else(|| format!("argument {name}: its value is no {kind}"))?;
+        let value = typed(kind, value).ok_or_else(|| format!("argument {name}: the value is not of type {kind}"))?;
         table.insert(name, value);
     }
     Ok(table)
@@ -338,8 +338,8 @@ mod tests {
         let ends = r#"{source, [{uris, ["amqp://"]}, {queue, <<"q">>}]}, {destination, [{uris, ["amqp://"]}]}"#;
         for (more, reason) in [
             ("{ack_mode, sometimes}", "ack-mode should be one of"),
-            ("{colour, red}", "colour is no setting"),
-            ("{source, [{declarations, ['basic.publish']}]}", "basic.publish declares nothing"),
+            ("{colour, red}", "colour is not a valid shovel"),
+            ("{source, [{declarations, ['basic.publish']}]}", "basic.publish is not supported"),
             ("{source, [{declarations, [{'queue.declare', [{size, 5}]}]}]}", "queue.declare has no field size"),
             ("{source, [{protocol, amqp10}]}", "Key \"src-address\" not found"),
         ] {

@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
     fn term(&mut self) -> Result<Term, SyntaxError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return self.expected("fewer brackets inside each other");
+            return self.expected("fewer levels of nesting");
         }
         let term = self.read_term();
         self.depth -= 1;
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
         match word.parse() {
             Ok(number) if word.starts_with(|c: char| c.is_ascii_digit() || c == '-') => Ok(Term::Float(number)),
             _ if word.starts_with(char::is_lowercase) => Ok(Term::Atom(word.to_owned())),
-            _ => self.expected("a number, an atom, or a text in quotes"),
+            _ => self.expected("a number, an atom or a quoted string"),
         }
     }
 

@@ -156,10 +156,10 @@ fn bad_value_is_refused_with_file_line_and_what_is_expected() {
         ("listeners.tcp = 5672", "expected none"),
         ("loopback_users = all", "expected none"),
         ("loopback_users.guest = no", "expected true or false"),
-        ("default_permissions.read = (", "expected a regular expression"),
+        ("default_permissions.read = (", "invalid regular expression"),
         ("default_vhost = ''", "expected a name"),
         ("max_message_size = 513MiB", "expected a size from 1 to 536870912"),
-        ("vm_memory_high_watermark.relative = 40%", "expected a number"),
+        ("vm_memory_high_watermark.relative = 40%", "expected a non-negative number"),
         ("vm_memory_high_watermark.absolute = lots", "expected a size"),
         ("log.console.level = loud", "expected debug"),
         ("log.file.formatter = xml", "expected plaintext or json"),
@@ -179,10 +179,11 @@ fn unknown_key_is_a_warning_with_its_place() {
     let warnings = texts(&loaded);
     assert_eq!(warnings.len(), 3);
     assert!(
-        warnings[0].ends_with("main.conf:2: mirroring_sync_batch_size has no effect: this version does not know it")
+        warnings[0]
+            .ends_with("main.conf:2: mirroring_sync_batch_size has no effect: this RabbitMQ setting is not supported")
     );
     assert!(warnings[1].contains("main.conf:3: log.syslog has no effect"));
-    assert!(warnings[2].contains("main.conf:4: there is no key hartbeat. Did you mean heartbeat?"));
+    assert!(warnings[2].contains("main.conf:4: unknown key hartbeat. Did you mean heartbeat?"));
     assert_eq!(loaded.config.heartbeat_s, 5);
 }
 
@@ -235,7 +236,7 @@ fn missing_file_stops_the_node_when_an_argument_names_it_and_warns_when_the_envi
     assert!(error.starts_with("/nonexistent/x.conf: cannot read the file"), "{error}");
     let environment = Environment::of(&[("RABBITMQ_CONFIG_FILE", "/nonexistent/x")]);
     let loaded = load(&ServerArgs::default(), &environment).expect("starts");
-    assert!(loaded.warnings[0].to_string().contains("RABBITMQ_CONFIG_FILE: /nonexistent/x: there is no such file"));
+    assert!(loaded.warnings[0].to_string().contains("RABBITMQ_CONFIG_FILE: /nonexistent/x: file not found"));
 }
 
 #[test]

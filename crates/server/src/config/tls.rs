@@ -128,10 +128,10 @@ impl TlsDraft {
             ["ssl_options"] => return Err("expected none, or an option: ssl_options.certfile".to_owned()),
             ["ssl_options", rest @ ..] => return self.clients.set(rest, value, place),
             ["ssl_handshake_timeout"] => {
-                return Ok(Some(Some(no_effect(key, "handshake_timeout is for the handshake of TLS, too"))));
+                return Ok(Some(Some(no_effect(key, "handshake_timeout also covers the TLS handshake"))));
             }
             ["ssl_allow_poodle_attack"] => {
-                return Ok(Some(Some(no_effect(key, "that attack is on versions of TLS that are not spoken"))));
+                return Ok(Some(Some(no_effect(key, "the protocol versions that POODLE affects are not supported"))));
             }
             ["ssl_cert_login_from"] => {
                 self.login_from = match value {
@@ -151,7 +151,7 @@ impl TlsDraft {
                     _ => return Err("expected dns, ip, email, uri or other_name".to_owned()),
                 };
             }
-            ["ssl_cert_login_san_index"] => self.name_index = integer(value, "a place", 0..=MAX_NAMES)?,
+            ["ssl_cert_login_san_index"] => self.name_index = integer(value, "an index", 0..=MAX_NAMES)?,
             ["management", "ssl", rest @ ..] => return self.management.set(rest, value, place),
             ["prometheus", "ssl", rest @ ..] => return self.prometheus.set(rest, value, place),
             ["web_amqp", "ssl", "listener"] if value == "none" => self.web_amqp = Https::default(),
@@ -246,14 +246,15 @@ impl Options {
     /// An address for HTTP with these options.
     fn encrypted(&self, listen: ListenAddress, prefix: &str) -> Result<HttpsConfig, ConfigError> {
         let options = self.finish(prefix)?;
-        let missing =
-            || format!("there is to be TLS on {listen}, but no certificate: {prefix}.certfile and .keyfile name it");
+        let missing = || {
+            format!("TLS is enabled on {listen}, but no certificate is configured; set {prefix}.certfile and .keyfile")
+        };
         Ok(HttpsConfig { listen, options: options.ok_or_else(|| self.error(missing()))? })
     }
 
     fn set(&mut self, key: &[&str], value: &str, place: &Place) -> Result<Option<Said>, String> {
-        let never_renegotiates = "sessions are never renegotiated, which keeps out those who would attack by it";
-        let in_files = "certificates and keys are read from files: certfile, keyfile and cacertfile";
+        let never_renegotiates = "TLS renegotiation is always disabled";
+        let in_files = "certificates and keys are read only from certfile, keyfile and cacertfile";
         let said = match key {
             ["certfile"] => {
                 self.certificate = Some(value.into());
@@ -296,15 +297,15 @@ impl Options {
                 };
                 self.versions.insert((*number).to_owned(), version);
                 (version == Version::Old)
-                    .then(|| format!("{value} is not spoken: it is not safe. Clients need TLS 1.2 or 1.3"))
+                    .then(|| format!("{value} is insecure and not supported. Clients must use TLS 1.2 or 1.3"))
             }
             ["ciphers", number] => {
                 let cipher = Cipher::from_name(value);
                 self.ciphers.insert((number.parse().unwrap_or(u32::MAX), (*number).to_owned()), cipher);
                 cipher.is_none().then(|| {
                     format!(
-                        "the cipher {value} is not there: those with forward secrecy and authenticated encryption are; `rabbitmq-diagnostics \
-                         cipher_suites` lists them"
+                        "cipher {value} is not supported: ciphers must provide forward secrecy and authenticated \
+                         encryption. `rabbitmq-diagnostics cipher_suites` lists them"
                     )
                 })
             }
@@ -313,7 +314,7 @@ impl Options {
                 None
             }
             ["honor_ecc_order"] => boolean(value)?
-                .then(|| no_effect(key, "the client's order of curves counts; all that there are are safe")),
+                .then(|| no_effect(key, "the client's curve order applies, and all supported curves are secure")),
             ["client_renegotiation"] => boolean(value)?.then(|| no_effect(key, never_renegotiates)),
             ["secure_renegotiate"] => (!boolean(value)?).then(|| no_effect(key, never_renegotiates)),
             ["reuse_sessions"] => {
@@ -339,19 +340,15 @@ impl Options {
             ["crl_sources", _, "timeout"] => None,
             ["crl_sources", _, "path"] | ["crl_cache", "dir"] => {
                 if self.lists.directory.as_ref().is_some_and(|known| known.as_os_str() != value) {
-                    return Err("there is one directory for revocation lists: put all of them there".to_owned());
+                    return Err("only one CRL directory is supported; put all revocation lists in it".to_owned());
                 }
                 self.lists.directory = Some(value.into());
                 None
             }
-            ["dh" | "dhfile"] => {
-                Some(no_effect(key, "keys are agreed on with elliptic curves, which need no parameters"))
-            }
-            ["psk_identity"] => {
-                Some(no_effect(key, "keys that are shared before are not supported: clients need certificates"))
-            }
+            ["dh" | "dhfile"] => Some(no_effect(key, "key exchange uses elliptic curves, which need no DH parameters")),
+            ["psk_identity"] => Some(no_effect(key, "pre-shared keys are not supported; use client certificates")),
             ["cert"] | ["cacerts" | "key", _] => Some(no_effect(key, in_files)),
-            ["log_level" | "log_alert"] => Some(no_effect(key, "log.level says what is logged")),
+            ["log_level" | "log_alert"] => Some(no_effect(key, "use log.level instead")),
             // Files are read when they change, and never kept for longer.
             ["bypass_pem_cache"] => {
                 boolean(value)?;
@@ -370,15 +367,15 @@ impl Options {
             (true, false) => ClientCertificates::Optional,
             (true, true) => ClientCertificates::Required,
             (false, true) => {
-                return Err(self.error(format!(
-                    "{prefix}.fail_if_no_peer_cert = true, but certificates of clients are not checked: {prefix}.verify = verify_peer does that"
-                )));
+                return Err(
+                    self.error(format!("{prefix}.fail_if_no_peer_cert = true requires {prefix}.verify = verify_peer"))
+                );
             }
         };
         if self.asks_clients && self.authorities.is_none() {
-            return Err(self.error(format!(
-                "{prefix}.verify = verify_peer, but nothing to check clients with: {prefix}.cacertfile names their authorities"
-            )));
+            return Err(
+                self.error(format!("{prefix}.verify = verify_peer requires a CA bundle; set {prefix}.cacertfile"))
+            );
         }
         let revocation =
             self.revocation.filter(|_| self.asks_clients).map(|check| self.revocation_lists(prefix, check));
@@ -388,13 +385,14 @@ impl Options {
         let speaks = |version| self.versions.is_empty() || self.versions.values().any(|wanted| *wanted == version);
         let (has_tls12, has_tls13) = (speaks(Version::Tls12), speaks(Version::Tls13));
         if !has_tls12 && !has_tls13 {
-            return Err(self.error(format!("{prefix}.versions has none that is spoken: tlsv1.2 and tlsv1.3 are")));
+            return Err(self.error(format!("{prefix}.versions has no supported TLS version; use tlsv1.2 or tlsv1.3")));
         }
         let ciphers: Vec<Cipher> = self.ciphers.values().copied().flatten().collect();
         let fits = |cipher: &Cipher| if cipher.is_of_tls13() { has_tls13 } else { has_tls12 };
         if !self.ciphers.is_empty() && !ciphers.iter().any(fits) {
             return Err(self.error(format!(
-                "{prefix}.ciphers has none that is there for the versions of TLS that are spoken; without these keys all are used"
+                "{prefix}.ciphers has no supported cipher for the enabled TLS versions; remove these keys to enable \
+                 all supported ciphers"
             )));
         }
         // As with RabbitMQ the key may be in the same file.
@@ -417,17 +415,17 @@ impl Options {
     /// Where revoked certificates stand.
     fn revocation_lists(&self, prefix: &str, check: RevocationCheck) -> Result<Revocation, ConfigError> {
         let cure = format!(
-            "name a directory that has them: {prefix}.crl_sources.1 = dir and {prefix}.crl_sources.1.path = /etc/warrenmq/crl, or \
-             ssl_crl_hash_dir in advanced.config"
+            "configure a CRL directory: {prefix}.crl_sources.1 = dir and {prefix}.crl_sources.1.path = \
+             /etc/warrenmq/crl, or ssl_crl_hash_dir in advanced.config"
         );
         let problem = match (&self.lists, check) {
             (Lists { directory: Some(_), .. }, _) => None,
             (Lists { by_http: true, .. }, _) => {
-                Some("this version gets no revocation lists from elsewhere. Have a timer get them, and")
+                Some("fetching revocation lists over HTTP is not supported. Download them with a scheduled job, and")
             }
             // As with RabbitMQ: what no list is about is good. The log says so.
             (_, RevocationCheck::BestEffort) => None,
-            _ => Some("there are no revocation lists, and nobody would be let in:"),
+            _ => Some("no revocation lists are configured, so every client would be rejected;"),
         };
         match problem {
             Some(problem) => Err(self.error(format!("{prefix}.crl_check: {problem} {cure}"))),

@@ -105,18 +105,18 @@ fn there_is_no_tls_unless_a_listener_is_named() {
 #[test]
 fn what_has_no_effect_is_said_with_the_reason() {
     for (line, reason) in [
-        ("ssl_options.versions.2 = tlsv1.1", "tlsv1.1 is not spoken"),
-        ("ssl_options.ciphers.2 = AES256-SHA", "the cipher AES256-SHA is not there"),
-        ("ssl_options.honor_ecc_order = true", "the client's order"),
-        ("ssl_options.client_renegotiation = true", "never renegotiated"),
-        ("ssl_options.secure_renegotiate = false", "never renegotiated"),
+        ("ssl_options.versions.2 = tlsv1.1", "tlsv1.1 is insecure and not supported"),
+        ("ssl_options.ciphers.2 = AES256-SHA", "cipher AES256-SHA is not supported"),
+        ("ssl_options.honor_ecc_order = true", "the client's curve order"),
+        ("ssl_options.client_renegotiation = true", "renegotiation is always disabled"),
+        ("ssl_options.secure_renegotiate = false", "renegotiation is always disabled"),
         ("ssl_options.dhfile = /dh.pem", "elliptic curves"),
-        ("ssl_options.psk_identity = x", "need certificates"),
+        ("ssl_options.psk_identity = x", "use client certificates"),
         ("ssl_options.log_alert = true", "log.level"),
-        ("ssl_options.cert = x", "read from files"),
-        ("ssl_options.key.RSAPrivateKey = x", "read from files"),
+        ("ssl_options.cert = x", "read only from certfile"),
+        ("ssl_options.key.RSAPrivateKey = x", "read only from certfile"),
         ("ssl_handshake_timeout = 5000", "handshake_timeout"),
-        ("ssl_options.unheard_of = 1", "does not know it"),
+        ("ssl_options.unheard_of = 1", "is not supported"),
     ] {
         let first = "ssl_options.versions.1 = tlsv1.2\nssl_options.ciphers.1 = ECDHE-RSA-AES256-GCM-SHA384\n";
         let (_, warnings) = load(&format!("{LISTENER}{first}{line}\n")).expect(line);
@@ -127,19 +127,16 @@ fn what_has_no_effect_is_said_with_the_reason() {
 #[test]
 fn keys_that_would_let_others_in_keep_the_node_from_starting() {
     for (lines, cure) in [
-        ("ssl_options.verify = verify_peer", "ssl_options.cacertfile names their authorities"),
-        ("ssl_options.fail_if_no_peer_cert = true", "ssl_options.verify = verify_peer does that"),
+        ("ssl_options.verify = verify_peer", "set ssl_options.cacertfile"),
+        ("ssl_options.fail_if_no_peer_cert = true", "requires ssl_options.verify = verify_peer"),
         (&format!("{CHECKED}ssl_options.crl_check = peer"), "ssl_options.crl_sources.1.path"),
         (
             &format!("{CHECKED}ssl_options.crl_check = best_effort\nssl_options.crl_sources.1 = http"),
-            "Have a timer get them",
+            "Download them with a scheduled job",
         ),
-        ("ssl_options.versions.1 = tlsv1.1", "tlsv1.2 and tlsv1.3 are"),
-        ("ssl_options.ciphers.1 = AES256-SHA", "without these keys all are used"),
-        (
-            "ssl_options.versions.1 = tlsv1.2\nssl_options.ciphers.1 = TLS_AES_256_GCM_SHA384",
-            "without these keys all are used",
-        ),
+        ("ssl_options.versions.1 = tlsv1.1", "use tlsv1.2 or tlsv1.3"),
+        ("ssl_options.ciphers.1 = AES256-SHA", "remove these keys"),
+        ("ssl_options.versions.1 = tlsv1.2\nssl_options.ciphers.1 = TLS_AES_256_GCM_SHA384", "remove these keys"),
         ("ssl_options.verify = peer", "expected verify_peer or verify_none"),
         ("ssl_options.depth = 256", "expected a number of certificates from 0 to 255"),
         ("ssl_options.versions.1 = 1.2", "expected tlsv1.2 or tlsv1.3"),

@@ -33,8 +33,8 @@ impl ListenAddress {
     /// Like [`Self::parse`], with 0 for any free port: for the command line, whose ready line names the port taken.
     pub(crate) fn parse_with_ephemeral(text: &str) -> Result<Self, String> {
         let expected = || {
-            "expected PORT or ADDRESS:PORT, such as 5672, 127.0.0.1:5672 or [::1]:5672. A name may have several addresses: \
-             in place of localhost write one of these"
+            "expected PORT or ADDRESS:PORT, such as 5672, 127.0.0.1:5672 or [::1]:5672. Host names such as localhost \
+             are not accepted, because they can resolve to several addresses"
                 .to_owned()
         };
         let Some((ip, port)) = text.rsplit_once(':') else {
@@ -127,7 +127,7 @@ where
 pub(super) fn at_most(text: &str, what: &str, max: u64, remark: &mut Option<String>) -> Result<u64, String> {
     let number: u64 = integer(text, what, 0..=u64::MAX)?;
     if number > max {
-        *remark = Some(format!("counts as {max}, the most there can be"));
+        *remark = Some(format!("is limited to the maximum of {max}"));
     }
     Ok(number.min(max))
 }
@@ -158,7 +158,7 @@ pub(super) fn frame_size(text: &str, range: RangeInclusive<u64>) -> Result<u32, 
 /// A fraction or multiple, not negative.
 pub(super) fn ratio(text: &str) -> Result<f64, String> {
     let ratio = text.parse::<f64>().ok().filter(|ratio| ratio.is_finite() && *ratio >= 0.0);
-    ratio.ok_or_else(|| "expected a number that is not negative, such as 0.6".to_owned())
+    ratio.ok_or_else(|| "expected a non-negative number, such as 0.6".to_owned())
 }
 
 /// The name of a user or virtual host.
@@ -171,7 +171,7 @@ pub(super) fn name(text: &str) -> Result<String, String> {
 
 /// A regular expression of a permission.
 pub(super) fn pattern(text: &str) -> Result<String, String> {
-    Pattern::new(text).map_err(|error| format!("expected a regular expression, but: {error}"))?;
+    Pattern::new(text).map_err(|error| format!("invalid regular expression: {error}"))?;
     Ok(text.to_owned())
 }
 

@@ -123,7 +123,7 @@ fn entry<'a>(values: &'a mut BTreeMap<String, DefaultValue>, id: &str) -> &'a mu
 
 /// A time as RabbitMQ writes it, in milliseconds: `1h`, `30s`, `1h30m`, or a number of milliseconds.
 fn duration_ms(text: &str) -> Result<u64, String> {
-    let expected = || "expected a time such as 1h, 30s or 1500ms".to_owned();
+    let expected = || "expected a duration such as 1h, 30s or 1500ms".to_owned();
     let (mut rest, mut sum) = (text.trim(), 0_u64);
     if rest.is_empty() {
         return Err(expected());

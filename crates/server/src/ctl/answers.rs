@@ -486,10 +486,10 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
         }
         "grow_to_count" => {
             let count: usize =
-                request.argument(0)?.parse().map_err(|_| usage("the node count is no positive integer"))?;
+                request.argument(0)?.parse().map_err(|_| usage("the node count must be a positive integer"))?;
             let running = admin.nodes().iter().filter(|node| node["running"] == true).count();
             if count == 0 || count > running {
-                return refuse(&format!("there cannot be replicas on {count} nodes: {running} run"));
+                return refuse(&format!("cannot place replicas on {count} nodes: only {running} are running"));
             }
         }
         // All nodes of a cluster have all durable queues.
@@ -504,7 +504,8 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
         }
         _ => {
             return refuse(
-                "the nodes of a cluster have all durable queues: forget_cluster_node takes a node out of the cluster, and its replicas with it",
+                "replicas cannot be removed per queue, because every node has all durable queues; use \
+                 forget_cluster_node to remove a node and its replicas",
             );
         }
     }
@@ -522,7 +523,7 @@ async fn import(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
 }
 
 pub(super) fn unknown(command: &str) -> Refusal {
-    usage(format!("Command '{command}' is not one of this version"))
+    usage(format!("Command '{command}' is not supported by this version"))
 }
 
 pub(super) fn listing(columns: &[&str], rows: Vec<Row>) -> Answer {

@@ -50,6 +50,12 @@ pub(super) struct Node {
 }
 
 impl Node {
+    /// Asks the running node for its name, which can differ from the configured one (`--node-name`).
+    pub(super) fn reported_name(&self, timeout: Duration) -> Option<String> {
+        let status = self.ask("ping", &[], &json!({}), Some(timeout)).ok()?.value?;
+        status["node"].as_str().map(str::to_owned)
+    }
+
     /// Has it carry out a command.
     ///
     /// # Errors
@@ -75,7 +81,8 @@ impl Node {
                     return plainly();
                 }
                 let text = format!(
-                    "unable to perform an operation on node '{}': the one that runs here, {own}, is of an older version and asks no others",
+                    "unable to perform an operation on node '{}': the local node, {own}, runs an older release that \
+                     cannot forward commands",
                     self.name
                 );
                 Err(AskError::Refused { kind: "elsewhere".to_owned(), text })
@@ -111,10 +118,10 @@ fn ask(
         let read = (&mut lines).take(MAX_LINE_BYTES).read_line(&mut text).map_err(unreachable)?;
         if read == 0 {
             return Err(AskError::Unreachable(
-                "the node closed the connection before the end of its answer".to_owned(),
+                "the node closed the connection before completing its response".to_owned(),
             ));
         }
-        let malformed = || AskError::Unreachable("the answer cannot be read".to_owned());
+        let malformed = || AskError::Unreachable("cannot decode the node's response".to_owned());
         let Value::Object(mut line) = serde_json::from_str(&text).map_err(|_| malformed())? else {
             return Err(malformed());
         };

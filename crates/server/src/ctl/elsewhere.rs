@@ -25,7 +25,7 @@ fn never(node: &str, why: &str) -> Refusal {
 
 /// Nothing was done.
 fn not_now(node: &str, why: &str) -> Refusal {
-    let text = format!("unable to perform an operation on node '{node}': {why}. Nothing was done");
+    let text = format!("unable to perform an operation on node '{node}': {why}. The command was not executed");
     Refusal { kind: "unavailable", text }
 }
 
@@ -36,10 +36,10 @@ fn not_now(node: &str, why: &str) -> Refusal {
 pub(super) async fn pass_on(app: Option<Arc<App>>, node: &str, request: &Request) -> Result<Answer, Refusal> {
     let command = request.command.as_str();
     if find(command, Tool::Ctl).is_some_and(|command| command.reach == Reach::OwnMachine) {
-        return Err(never(node, &format!("{command} is for the machine that the node is on: run it there")));
+        return Err(never(node, &format!("{command} must be run on the node's own host")));
     }
     let Some(app) = app else {
-        return Err(not_now(node, "other nodes are asked through the one on this machine, whose broker does not run"));
+        return Err(not_now(node, "commands are forwarded through the local node, whose broker is not running"));
     };
     let admin = app.broker.admin();
     let nodes = admin.nodes();
@@ -49,7 +49,7 @@ pub(super) async fn pass_on(app: Option<Arc<App>>, node: &str, request: &Request
     let others: Vec<&str> = nodes.iter().filter(|node| is_other(node)).filter_map(name).collect();
     let Some(found) = meant(node, &others) else {
         let all = nodes.iter().filter_map(name).collect::<Vec<_>>().join(", ");
-        return Err(never(node, &format!("the node asked here knows none of this name, only {all}")));
+        return Err(never(node, &format!("the cluster has no node with this name; its nodes are {all}")));
     };
     let order = json!({
         "node": node, "command": command, "arguments": request.arguments, "options": request.options,
@@ -74,13 +74,13 @@ impl Orders for App {
             let node = order["node"].as_str().unwrap_or_default().to_owned();
             let answered = match parse(order) {
                 Ok(request) if Names::of(self.broker.settings()).mean(&node, Typed::Elsewhere) => {
-                    tracing::info!(command = request.command, "asked through another node");
+                    tracing::info!(command = request.command, "received a CLI command through another node");
                     // What is about the process is unknown there, and refused.
                     answers::answer(&self, self.broker.admin(), &request).await
                 }
                 Ok(_) => {
                     let own = &self.broker.settings().node_name;
-                    Err(never(&node, &format!("the node with the name next to it is {own}")))
+                    Err(never(&node, &format!("the closest matching node is {own}")))
                 }
                 Err(refusal) => Err(refusal),
             };

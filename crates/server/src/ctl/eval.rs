@@ -153,7 +153,7 @@ impl Reader<'_> {
     fn term(&mut self) -> Result<Term, EvalError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(EvalError::Syntax("the expression is too deep".to_owned()));
+            return Err(EvalError::Syntax("the expression is nested too deeply".to_owned()));
         }
         let term = self.read_term();
         self.depth -= 1;
@@ -205,7 +205,7 @@ impl Reader<'_> {
         (self.call)(&name, &arguments).ok_or_else(|| {
             let arity = arguments.len();
             EvalError::NoValue(format!(
-                "there is no Erlang here, and {name}/{arity} is not among the functions that are answered"
+                "WarrenMQ does not use Erlang, and {name}/{arity} is not one of the emulated functions"
             ))
         })
     }
@@ -302,7 +302,7 @@ mod tests {
         }
         assert_eq!(
             value(&format!("{}1.", "(".repeat(100_000))),
-            Err(EvalError::Syntax("the expression is too deep".to_owned()))
+            Err(EvalError::Syntax("the expression is nested too deeply".to_owned()))
         );
         assert!(matches!(value("os:cmd(\"ls\")."), Err(EvalError::NoValue(_))));
     }

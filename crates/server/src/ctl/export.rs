@@ -23,7 +23,7 @@ impl Call<'_> {
             match write(&page["messages"]) {
                 // A reader that went away wants nothing more.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Outcome::done(""),
-                Err(error) => return Outcome::error(exit::UNAVAILABLE, &format!("cannot write: {error}")),
+                Err(error) => return Outcome::error(exit::UNAVAILABLE, &format!("cannot write the output: {error}")),
                 Ok(written) => left = left.map(|left| left.saturating_sub(written)),
             }
             let Some(next) = page["next"].as_u64() else { return Outcome::done("") };

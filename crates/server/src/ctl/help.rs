@@ -12,13 +12,13 @@ use super::tools::Tool;
 const OPTIONS: &str = "\
 General options
 
-   -n, --node <node>         the node of the cluster that is meant
-   -p, --vhost <vhost>       the virtual host that is meant, in place of /
-   -q, --quiet               no remarks, only the answer
-   -s, --silent              no names of columns either
-   -t, --timeout <seconds>   how long to wait for the answer
+   -n, --node <node>         target cluster node
+   -p, --vhost <vhost>       virtual host (default: /)
+   -q, --quiet               suppress informational messages
+   -s, --silent              suppress informational messages and table headers
+   -t, --timeout <seconds>   operation timeout
    --formatter <format>      table, pretty_table, csv, json, json_stream or erlang
-   --data-dir <directory>    of the node on this machine, if the configuration does not say it
+   --data-dir <directory>    data directory of the local node (default: from the configuration)
 ";
 
 /// Width of the names of commands, in characters. A few are longer, and push aside what stands next to them.

@@ -109,7 +109,7 @@ pub(super) fn import(node: &Node, line: &CommandLine, timeout: Option<Duration>)
         return Outcome::error(exit::DATA, &format!("cannot read the definitions: {error}"));
     }
     if document.trim().is_empty() {
-        return Outcome::error(exit::DATA, "there are no definitions in it");
+        return Outcome::error(exit::DATA, "the input contains no definitions");
     }
     let patience = Some(timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(STARTUP_TIMEOUT));
     match node.ask("import_definitions", &[document], &json!({}), patience) {
@@ -120,7 +120,7 @@ pub(super) fn import(node: &Node, line: &CommandLine, timeout: Option<Duration>)
             };
             let mut out = format!("Successfully imported definitions: {} items\n", cell(&report["imported"]));
             if !lines("skipped").is_empty() {
-                out.push_str(&format!("Left out:\n{}", lines("skipped")));
+                out.push_str(&format!("Skipped:\n{}", lines("skipped")));
             }
             match report["failed"].as_u64() {
                 Some(0) => Outcome::done(out),
@@ -130,8 +130,8 @@ pub(super) fn import(node: &Node, line: &CommandLine, timeout: Option<Duration>)
                 ),
             }
         }
-        Ok(_) => Outcome::error(exit::SOFTWARE, "the node's answer makes no sense"),
-        Err(AskError::Timeout) => Outcome::error(exit::TEMPORARY, "the import takes longer than is waited for"),
+        Ok(_) => Outcome::error(exit::SOFTWARE, "unexpected response from the node"),
+        Err(AskError::Timeout) => Outcome::error(exit::TEMPORARY, "timed out waiting for the import to finish"),
         Err(AskError::Unreachable(why)) => Outcome::unreachable(node, &why),
         Err(AskError::Refused { kind, text }) if matches!(kind.as_str(), "elsewhere" | "unavailable") => {
             Outcome::error(exit::UNAVAILABLE, &text)
@@ -148,7 +148,10 @@ pub(super) fn hash_password(line: &CommandLine) -> Outcome {
     }
     let password = password.trim_end_matches(['\r', '\n']);
     if line.option("hashing-algorithm").is_some_and(|name| !matches!(name, "sha256" | "sha-256")) {
-        return Outcome::error(exit::DATA, "hashes are made with sha256 alone; others are taken from definitions");
+        return Outcome::error(
+            exit::DATA,
+            "only sha256 hashes can be generated; other algorithms are accepted in imported definitions",
+        );
     }
     match PasswordHash::new(Password::Plain(password)) {
         Ok(Some(hash)) => Outcome::done(format!("Will hash password {password}\n{}\n", hash.to_base64())),

@@ -37,7 +37,9 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
         "list_message_actions" => Ok(listing(ACTION_COLUMNS, rows(admin.message_actions().await))),
         "stop_message_action" => match admin.stop_message_action(request.argument(0)?).await {
             true => Ok(Answer::Done),
-            false => Err(Refusal { kind: "not_found", text: format!("no action {}", request.argument(0)?) }),
+            false => {
+                Err(Refusal { kind: "not_found", text: format!("message action {} not found", request.argument(0)?) })
+            }
         },
         _ => act(admin, request).await,
     }
@@ -71,7 +73,7 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
         match (request.arguments.get(1), exchange) {
             (Some(queue), None) => Ok((String::new(), Some(queue.clone()))),
             (None, Some(exchange)) if !exchange.is_empty() => Ok((exchange.to_owned(), key)),
-            _ => Err(usage("say where to: either another queue, or --to-exchange")),
+            _ => Err(usage("specify one destination: either a queue or --to-exchange")),
         }
     };
     let deed = match request.command.as_str() {
@@ -83,14 +85,14 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
     let conditions = filter(request)?;
     let chosen = match request.option("sequences") {
         Some(_) if conditions != MessageFilter::default() => {
-            return Err(usage("either --sequences or conditions, not both"));
+            return Err(usage("specify either --sequences or conditions, not both"));
         }
         Some(words) => {
             let numbers: Result<Vec<u64>, _> = words.split(',').map(|word| word.trim().parse()).collect();
             Chosen::Sequences(numbers.map_err(|_| usage(format!("--sequences: expected numbers, got {words}")))?)
         }
         None if deed == Deed::Delete && conditions == MessageFilter::default() => {
-            return Err(usage("say which messages, with --sequences or conditions; purge_queue deletes all"));
+            return Err(usage("select messages with --sequences or conditions; use purge_queue to delete all"));
         }
         None => Chosen::Filter(conditions),
     };
@@ -125,7 +127,7 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
 
 fn number(request: &Request, name: &str, default: usize) -> Result<usize, Refusal> {
     let Some(text) = request.option(name) else { return Ok(default) };
-    text.parse().map_err(|_| usage(format!("--{name}: expected a whole number, got {text}")))
+    text.parse().map_err(|_| usage(format!("--{name}: expected an integer, got {text}")))
 }
 
 /// The messages that are meant. Options have a dash where conditions have a low line.

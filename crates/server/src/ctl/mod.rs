@@ -70,6 +70,11 @@ const DEFAULT_USER: &str = "guest";
 /// How many lines `log_tail` shows, unless it is told.
 const LOG_LINES: &str = "50";
 
+/// Whether `name` is a command of `warrenmq ctl`.
+pub(crate) fn is_command(name: &str) -> bool {
+    commands::find(name, Tool::Ctl).is_some()
+}
+
 /// Runs a command. `program`: how it was called, for messages.
 pub(crate) fn run(program: &str, tool: Tool, arguments: &[String]) -> ExitCode {
     output::run(program, tool, arguments)

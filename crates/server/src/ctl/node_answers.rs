@@ -102,7 +102,7 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             Ok(Answer::Value(names.collect()))
         }
         "maybe_stuck" => Ok(Answer::Value(match admin.local_alarms().contains(&"frozen disk") {
-            true => json!(["The disk does not answer"]),
+            true => json!(["The disk is not responding"]),
             false => json!(["There are no stuck processes"]),
         })),
         "log_tail" => tail(app, request).await,
@@ -210,7 +210,7 @@ fn set_log_level(level: &str) -> Result<Answer, Refusal> {
         text: format!("level {level} is not supported. Try one of debug, info, warning, error, critical, none"),
     };
     crate::logging::set_level(level.parse().map_err(unsupported)?);
-    tracing::info!(level, "log lines from this importance on, until the node starts again");
+    tracing::info!(level, "log level changed until the next restart");
     Ok(Answer::Done)
 }
 
@@ -220,7 +220,7 @@ async fn tail(app: &App, request: &Request) -> Result<Answer, Refusal> {
     let number = request.option("number").unwrap_or(super::LOG_LINES);
     let number: usize = number.parse().map_err(|_| usage(format!("--number : {number}")))?;
     let path = app.facts.log_files.first().cloned();
-    let path = path.ok_or_else(|| refuse("The node logs to standard error alone".to_owned()))?;
+    let path = path.ok_or_else(|| refuse("The node has no log file; it logs to standard error".to_owned()))?;
     // Its disk may not answer, which is nobody else's business.
     let file = path.clone();
     let read = tokio::task::spawn_blocking(move || end_of(Path::new(&file))).await;

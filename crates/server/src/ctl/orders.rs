@@ -19,9 +19,10 @@ impl From<Refused> for Refusal {
             Refused::Unreachable(name, reason) => (
                 "unavailable",
                 format!(
-                    "Error: unable to perform an operation on node '{name}'. Please see diagnostics information and suggestions below.\n\n\
-                     {reason}\n\nMost common reasons for this are:\n\n * Target node is not running, or not reached at this address: \
-                     rabbit@host is port 25672 of host, rabbit@host:port another\n * It has no cluster.secret_file, or was alone before it had one"
+                    "Error: unable to perform an operation on node '{name}'. Please see diagnostics information and \
+                     suggestions below.\n\n{reason}\n\nMost common reasons for this are:\n\n * Target node is not \
+                     running or is unreachable: rabbit@host uses port 25672, and rabbit@host:port selects another \
+                     port\n * Target node has no cluster.secret_file, or was not restarted after the secret was set"
                 ),
             ),
             Refused::Because(text) => ("unavailable", text),

@@ -33,10 +33,11 @@ impl Outcome {
     pub(super) fn unreachable(node: &Node, why: &str) -> Self {
         let (name, directory) = (&node.name, node.data_dir.display());
         let text = format!(
-            "Error: unable to perform an operation on node '{name}'. Please see diagnostics information and suggestions \
-             below.\n\nThe node is asked over the socket in its data directory {directory}: {why}\n\nMost common reasons for \
-             this are:\n\n * The node is not running\n * Its data directory is another: see --data-dir, WARRENMQ_DATA_DIR and \
-             the configuration\n * This user is not the one that runs the node\n"
+            "Error: unable to perform an operation on node '{name}'. Please see diagnostics information and \
+             suggestions below.\n\nCannot reach the control socket in the data directory {directory}: {why}\n\nMost \
+             common reasons for this are:\n\n * The node is not running\n * The node uses a different data \
+             directory: see --data-dir, WARRENMQ_DATA_DIR and the configuration\n * The node runs as a different \
+             user\n"
         );
         Self::failed(exit::UNAVAILABLE, text)
     }
@@ -46,7 +47,7 @@ impl Outcome {
         match error {
             AskError::Unreachable(why) => Self::unreachable(node, &why),
             AskError::Refused { text, .. } => Self::error(exit::UNAVAILABLE, &text),
-            AskError::Timeout => Self::error(exit::TEMPORARY, "the node does not answer"),
+            AskError::Timeout => Self::error(exit::TEMPORARY, "timed out waiting for the node to respond"),
         }
     }
 }

@@ -22,6 +22,8 @@ use crate::config::{self, Environment};
 
 /// How long a node may take to answer, unless `--timeout` says otherwise.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the node's name. The name only labels the output, so an unresponsive node must not double the wait.
+const NAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to start.
 pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long other nodes may take to come back, before one is stopped.
@@ -61,7 +63,7 @@ fn command(program: &str, tool: Tool, words: &[String], line: CommandLine) -> Ou
         Some(name) => name,
     };
     let Some(command) = find(name, tool) else {
-        let why = why_absent(name).map(|why| format!("RabbitMQ has it, this version does not: {why}.\n"));
+        let why = why_absent(name).map(|why| format!("This RabbitMQ command is not supported: {why}.\n"));
         let near = || nearest(name, tool).map(|near| format!("Did you mean '{near}'?\n"));
         let why = why.or_else(near).map(|why| format!("\n{why}")).unwrap_or_default();
         let text = format!("\nCommand '{name}' not found.\n{why}\nSee '{program} help'.\n");
@@ -155,7 +157,13 @@ fn node(line: &CommandLine) -> Result<Node, String> {
     // As for RabbitMQ's tools the variable says who is meant.
     let named = line.option("node").or(environment.node_name()).map(str::to_owned);
     let is_named = named.is_some();
-    Ok(Node { name: named.unwrap_or(config.node_name), is_named, data_dir: config.data_dir })
+    let mut node = Node { name: named.unwrap_or(config.node_name), is_named, data_dir: config.data_dir };
+    if !is_named {
+        let timeout = line.option("timeout").and_then(|text| Duration::try_from_secs_f64(text.parse().ok()?).ok());
+        let timeout = timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(NAME_TIMEOUT).min(NAME_TIMEOUT);
+        node.name = node.reported_name(timeout).unwrap_or(node.name);
+    }
+    Ok(node)
 }
 
 /// A command line that makes no sense. `command`: the one that is meant, if it is known.
@@ -192,9 +200,9 @@ impl Call<'_> {
                 Outcome::done(Cipher::all().map(|cipher| format!("{}\n", cipher.openssl_name())).collect::<String>())
             }
             "tls_versions" => Outcome::done("tlsv1.3\ntlsv1.2\n"),
-            "erlang_version" => Outcome::done("none: WarrenMQ needs no Erlang\n"),
+            "erlang_version" => Outcome::done("none: WarrenMQ does not use Erlang\n"),
             "rename_cluster_node" | "update_cluster_nodes" => Outcome::done(
-                "This command does nothing, as since RabbitMQ 4.0: see forget_cluster_node and join_cluster.\n",
+                "This command is a no-op, as in RabbitMQ 4.0 and later. See forget_cluster_node and join_cluster.\n",
             ),
             _ => return None,
         })
@@ -217,8 +225,8 @@ impl Call<'_> {
             "await_online_quorum_plus_one" => return waits::await_quorum(node, timeout.unwrap_or(QUORUM_TIMEOUT)),
             "await_online_nodes" => return waits::await_nodes(node, line, timeout.unwrap_or(STARTUP_TIMEOUT)),
             "forget_cluster_node" if line.has("offline") => {
-                let text = "a node that is stopped cannot say who belongs to the cluster: those that run decide it together. Run this command \
-                            without --offline on one of them, while a majority of the nodes runs";
+                let text = "--offline is not supported, because a membership change needs a quorum. Run this command \
+                     without --offline on a running node while a majority of the nodes is running";
                 return Outcome::error(exit::UNAVAILABLE, text);
             }
             // There are no mirrored queues: whatever was to be said of them is fine, if the node is.
@@ -305,7 +313,7 @@ impl Call<'_> {
             "refused" if matches!(name, "delete_queue" | "enable_feature_flag") => Outcome::error(exit::USAGE, text),
             // Who closes what is listed may come too late.
             "not_found" if name == "close_connection" && first.starts_with('<') => {
-                Outcome::done(format!("There is {text}\n"))
+                Outcome::done(format!("Nothing to close: {text}\n"))
             }
             _ => Outcome::error(exit::UNAVAILABLE, text),
         }
@@ -319,8 +327,12 @@ impl Call<'_> {
                 // As with RabbitMQ, which leaves the names away here.
                 let has_names = name != "list_user_topic_permissions" || line.has("table-headers");
                 let headers = has_names && !line.has("silent") && !line.has("no-table-headers");
-                let missing = |node: &String| format!("Node {node} did not answer: what it has is missing\n");
+                let missing = |node: &String| format!("Node {node} did not respond, so the output is incomplete\n");
                 let err = answer.silent.iter().map(missing).collect();
+                let is_for_people = !line.has("quiet") && !line.has("silent") && !format.is_for_programs();
+                if name == "problems" && answer.rows.is_empty() && is_for_people && format != Format::Erlang {
+                    return Outcome { err, ..Outcome::done("No problems found\n") };
+                }
                 return Outcome { err, ..Outcome::done(format.rows(&answer.fields, &answer.rows, headers)) };
             }
             if let Some(verdict) = checks::check(name, &node.name, line, &Value::Null) {
@@ -340,7 +352,7 @@ impl Call<'_> {
             "shutdown" | "stop" => waits::await_stop(node, &value),
             "export_definitions" => local::export(line, &value),
             "memory_breakdown" => {
-                Outcome::done(status::memory(&value, Unit::of(line).expect("checked before"), format))
+                Outcome::done(status::memory(&value, Unit::of(line).expect("the value was validated earlier"), format))
             }
             "status" | "cluster_status" | "listeners" | "alarms" | "environment" if format.is_json() => {
                 Outcome::done(format!("{}\n", status::json(name, &node.name, &value)))

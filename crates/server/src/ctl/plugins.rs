@@ -114,7 +114,7 @@ pub(crate) fn missing(environment: &Environment, data_dir: &Path) -> Option<Stri
         Err(text) => return Some(text),
     };
     let missing = missing_of(&enabled);
-    let text = || format!("{}: this version does not have {}", file.display(), missing.join(", "));
+    let text = || format!("{}: unsupported plugins are ignored: {}", file.display(), missing.join(", "));
     (!missing.is_empty()).then(text)
 }
 
@@ -186,7 +186,8 @@ fn read(path: &Path) -> Result<BTreeSet<String>, String> {
     }
     let text: String = text.lines().map(|line| line.split('%').next().unwrap_or_default()).collect();
     let list = text.trim().strip_suffix('.').map(str::trim).and_then(|text| text.strip_prefix('[')?.strip_suffix(']'));
-    let list = list.ok_or_else(|| format!("The file {} is no list of plugins: expected [a,b].", path.display()))?;
+    let list =
+        list.ok_or_else(|| format!("The file {} contains no list of plugins: expected [a,b].", path.display()))?;
     let names = list.split(',').map(|name| name.trim().trim_matches('\'')).filter(|name| !name.is_empty());
     Ok(names.map(str::to_owned).collect())
 }
@@ -209,7 +210,7 @@ impl Plugins<'_> {
     fn list(&self, line: &CommandLine, format: Format) -> Outcome {
         let pattern = line.arguments.first().map_or(".*", String::as_str);
         let Ok(pattern) = broker::auth::Pattern::new(pattern) else {
-            return Outcome::error(exit::DATA, "the pattern is no regular expression");
+            return Outcome::error(exit::DATA, "the pattern is not a valid regular expression");
         };
         let active = self.active();
         let is_listed = |name: &str| {
@@ -326,7 +327,8 @@ impl Plugins<'_> {
         let err = match command {
             "disable" => {
                 let kept: Vec<&str> = named.intersection(&active).map(String::as_str).collect();
-                let text = format!("WARNING - built in, and on whatever is configured: {}\n", kept.join(", "));
+                let text =
+                    format!("WARNING - these plugins are built in and cannot be disabled: {}\n", kept.join(", "));
                 if kept.is_empty() { String::new() } else { text }
             }
             _ => missing_warning(&named),

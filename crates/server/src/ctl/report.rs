@@ -67,7 +67,7 @@ fn part(command: &str, vhost: Option<&str>, node: &Node, line: &CommandLine, pat
             None => Format::Table.rows(&answer.fields, &answer.rows, true),
         },
         Err(AskError::Refused { text, .. } | AskError::Unreachable(text)) => format!("{text}\n"),
-        Err(AskError::Timeout) => "the node does not answer in time\n".to_owned(),
+        Err(AskError::Timeout) => "timed out waiting for the node to respond\n".to_owned(),
     };
     format!("\n{banner}\n{said}")
 }

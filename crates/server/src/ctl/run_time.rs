@@ -25,7 +25,7 @@ fn bad(text: impl Into<String>) -> Refusal {
 /// A share of something, from 0 on.
 fn fraction(text: &str) -> Result<f64, Refusal> {
     let number = text.parse::<f64>().ok().filter(|number| number.is_finite() && *number >= 0.0);
-    number.ok_or_else(|| bad(format!("Bad argument: '{text}' is no number from 0 on")))
+    number.ok_or_else(|| bad(format!("Bad argument: '{text}' is not a non-negative number")))
 }
 
 fn size(text: &str) -> Result<u64, Refusal> {
@@ -64,7 +64,7 @@ impl RunTime {
         let limit = watermark.limit_bytes(self.total_memory_bytes);
         *self.watermark.lock() = watermark;
         settings.memory_high_watermark_bytes.set(limit);
-        tracing::info!(limit, "another memory watermark, until the broker starts again");
+        tracing::info!(limit_bytes = limit, "Memory high watermark set until the next restart");
         Ok(())
     }
 
@@ -84,7 +84,7 @@ impl RunTime {
             Some(paused) => *paused = limit,
             None => settings.disk_free_limit_bytes.set(limit),
         }
-        tracing::info!(limit, "another limit of free disk space, until the broker starts again");
+        tracing::info!(limit_bytes = limit, "Disk free limit set until the next restart");
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl RunTime {
             // It is so already.
             _ => {}
         }
-        tracing::info!(is_watched, "the limit of free disk space");
+        tracing::info!(enabled = is_watched, "free disk space monitoring changed");
     }
 }
 

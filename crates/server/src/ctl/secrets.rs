@@ -163,7 +163,7 @@ pub(super) fn run(command: &str, line: &CommandLine) -> Outcome {
         Err(text) => return Outcome::error(exit::DATA, text),
     };
     let [value, passphrase] = line.arguments.as_slice() else {
-        return Outcome::error(exit::USAGE, "a value and a passphrase are needed");
+        return Outcome::error(exit::USAGE, "a value and a passphrase are required");
     };
     // `secret` alone is an atom, as with RabbitMQ.
     let term = evaluate(&format!("{value}."), &|_, _| None).ok();
@@ -171,7 +171,7 @@ pub(super) fn run(command: &str, line: &CommandLine) -> Outcome {
         let Some(text) = term.as_ref().and_then(to_bytes) else {
             return Outcome::error(
                 exit::DATA,
-                "the value is no text, atom or integer: a text is '\"text\"' or '<<\"text\">>'",
+                "the value must be a string, an atom or an integer; write a string as '\"text\"' or '<<\"text\">>'",
             );
         };
         let mut random = [0; 2 * SALT_BYTES];

@@ -92,7 +92,7 @@ impl Listener {
 pub(super) fn end_process() {
     let this = rustix::process::getpid();
     if let Err(error) = rustix::process::kill_process(this, rustix::process::Signal::TERM) {
-        tracing::error!(%error, "cannot ask the node to stop");
+        tracing::error!(%error, "cannot send the shutdown signal to this process");
     }
 }
 
@@ -136,13 +136,13 @@ impl Control {
                     let supervisor = Arc::clone(&supervisor);
                     tokio::spawn(async move {
                         if let Err(error) = client(stream, &supervisor).await {
-                            tracing::debug!(%error, "a client of the control socket went away");
+                            tracing::debug!(%error, "control socket client disconnected");
                         }
                         drop(place);
                     });
                 }
                 Err(error) => {
-                    tracing::error!(%error, "cannot accept a client of the control socket");
+                    tracing::error!(%error, "cannot accept a control socket connection");
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -172,8 +172,8 @@ async fn client(mut stream: UnixStream, supervisor: &Arc<Supervisor>) -> io::Res
         Ok(request) => {
             // Arguments may be passwords. A client that waits for something asks ten times a second.
             match find(&request.command, Tool::Ctl).is_some_and(|command| command.changes) {
-                true => tracing::info!(command = request.command, "asked over the control socket"),
-                false => tracing::debug!(command = request.command, "asked over the control socket"),
+                true => tracing::info!(command = request.command, "received a CLI command"),
+                false => tracing::debug!(command = request.command, "received a CLI command"),
             }
             // A client sends nothing after its request, so this returns when it disconnects, as it does after its timeout.
             let disconnected = async { _ = limited.into_inner().read_u8().await };
@@ -186,11 +186,11 @@ async fn client(mut stream: UnixStream, supervisor: &Arc<Supervisor>) -> io::Res
 }
 
 fn malformed(what: &str) -> Refusal {
-    Refusal { kind: "usage", text: format!("the request cannot be read: {what}") }
+    Refusal { kind: "usage", text: format!("malformed request: {what}") }
 }
 
 fn read(text: &[u8]) -> Result<Request, Refusal> {
-    let Some(text) = text.strip_suffix(b"\n") else { return Err(malformed("it is too long or ends early")) };
+    let Some(text) = text.strip_suffix(b"\n") else { return Err(malformed("too long or truncated")) };
     parse(serde_json::from_slice(text).map_err(|error| malformed(&error.to_string()))?)
 }
 
@@ -199,25 +199,29 @@ fn read(text: &[u8]) -> Result<Request, Refusal> {
 /// # Errors
 /// It is none.
 pub(super) fn parse(value: Value) -> Result<Request, Refusal> {
-    let Value::Object(mut fields) = value else { return Err(malformed("it is no object")) };
-    let Some(Value::String(command)) = fields.remove("command") else { return Err(malformed("no command")) };
+    let Value::Object(mut fields) = value else { return Err(malformed("not a JSON object")) };
+    let Some(Value::String(command)) = fields.remove("command") else {
+        return Err(malformed("the command is missing"));
+    };
     let arguments = match fields.remove("arguments") {
         Some(Value::Array(words)) => words.into_iter().map(|word| match word {
             Value::String(word) => Ok(word),
-            _ => Err(malformed("an argument is no text")),
+            _ => Err(malformed("an argument is not a string")),
         }),
-        _ => return Err(malformed("no arguments")),
+        _ => return Err(malformed("the arguments are missing")),
     };
     let mut arguments = arguments.collect::<Result<Vec<_>, _>>()?;
-    let Some(Value::Object(options)) = fields.remove("options") else { return Err(malformed("no options")) };
+    let Some(Value::Object(options)) = fields.remove("options") else {
+        return Err(malformed("the options are missing"));
+    };
     if command != ON_NODE {
         return Ok(Request { node: None, command, arguments, options });
     }
     if arguments.len() < 2 {
-        return Err(malformed("no node, or no command for it"));
+        return Err(malformed("the node or its command is missing"));
     }
     let rest = arguments.split_off(2);
-    let [node, command] = <[String; 2]>::try_from(arguments).expect("two are left");
+    let [node, command] = <[String; 2]>::try_from(arguments).expect("two arguments remain");
     Ok(Request { node: Some(node), command, arguments: rest, options })
 }
 

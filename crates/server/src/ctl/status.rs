@@ -56,7 +56,7 @@ fn items(value: &Value) -> &[Value] {
 
 /// What a node waits for that serves no clients yet, as a sentence.
 pub(super) fn waits_for(status: &Value) -> Option<String> {
-    status["waits_for"].as_str().map(|awaited| format!("It waits for {awaited}"))
+    status["waits_for"].as_str().map(|awaited| format!("The node is waiting for {awaited}"))
 }
 
 /// An alarm, as RabbitMQ says it.
@@ -283,9 +283,9 @@ fn cluster_text(status: &Value) -> String {
     let led = listed.iter().filter_map(|node| Some((node, node.get("durable_shards_led")?)));
     let led = led.map(|(node, count)| {
         let data = match (&node["running"], &node["is_complete"]) {
-            (Value::Bool(false), _) => "does not run",
+            (Value::Bool(false), _) => "not running",
             (_, Value::Bool(true)) => "has all data",
-            _ => "is getting what it lacks",
+            _ => "still synchronizing",
         };
         format!("{}: leads {count} durable shards, {data}\n", cell(&node["name"]))
     });
@@ -349,7 +349,7 @@ pub(super) fn words(command: &str, node: &Node, line: &CommandLine, value: &Valu
         "cluster_status" => cluster_text(value),
         "environment" => environment(value),
         "ping" => match waits_for(value) {
-            Some(awaited) if !is_quiet => format!("Ping succeeded\nThe node serves no clients yet. {awaited}\n"),
+            Some(awaited) if !is_quiet => format!("Ping succeeded\nThe node is not serving clients yet. {awaited}\n"),
             _ => "Ping succeeded\n".to_owned(),
         },
         "server_version" => format!("{}\n", cell(&value["rabbitmq_version"])),
@@ -363,7 +363,7 @@ pub(super) fn words(command: &str, node: &Node, line: &CommandLine, value: &Valu
             _ => format!("Node {} reported no alarms, local or clusterwide\n", node.name),
         },
         "log_location" => match items(&value["log_files"]) {
-            [] => "The node logs to standard error alone\n".to_owned(),
+            [] => "The node has no log file; it logs to standard error\n".to_owned(),
             files => files.iter().map(|file| format!("{}\n", cell(file))).collect(),
         },
         "delete_queue" => format!("Queue was successfully deleted with {} ready messages\n", cell(value)),
@@ -396,7 +396,7 @@ pub(super) fn alarms(status: &Value) -> Vec<String> {
     // Of a node that does not answer now, or of an older version, only that there is one is known.
     let others = items(&status["alarms"]).iter().filter(|resource| !known.contains(resource));
     let is_alone = items(&status["nodes"]).len() < 2;
-    let node = if is_alone { cell(&status["node"]) } else { "that does not answer".to_owned() };
+    let node = if is_alone { cell(&status["node"]) } else { "(unknown)".to_owned() };
     lines.extend(others.map(|resource| alarm(&cell(resource), &node)));
     lines
 }

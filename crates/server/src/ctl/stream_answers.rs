@@ -139,7 +139,7 @@ fn stretch(request: &Request) -> Result<Stretch, Refusal> {
     let to = request.option("to").map(|text| place(text).ok_or_else(|| wrong("to", text))).transpose()?;
     let count = request
         .option("count")
-        .map(|text| text.parse().map_err(|_| usage(format!("--count: expected a whole number, got {text}"))));
+        .map(|text| text.parse().map_err(|_| usage(format!("--count: expected an integer, got {text}"))));
     Ok(Stretch { from, to, count: count.transpose()? })
 }
 

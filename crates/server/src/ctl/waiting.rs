@@ -32,16 +32,20 @@ pub(super) fn answer(config: &Config, phase: &Phase, request: &Request) -> Resul
             crate::logging::rotate();
             Ok(Answer::Done)
         }
-        ("ping" | "is_running" | "is_booting", None) => Ok(Answer::Value(process())),
+        ("ping" | "is_running" | "is_booting", None) => {
+            let mut status = process();
+            status["node"] = config.node_name.as_str().into();
+            Ok(Answer::Value(status))
+        }
         ("check_running" | "await_startup" | "wait", None) => unavailable(NOT_BOOTED.to_owned()),
         (_, None) => Err(not_running()),
         ("ping" | "is_running" | "is_booting" | "status" | "cluster_status", Some(awaited)) => {
             Ok(Answer::Value(status(config, phase, &awaited)))
         }
         ("check_running" | "await_startup" | "wait", Some(awaited)) => {
-            unavailable(format!("{NOT_BOOTED}\nIt waits for {awaited}"))
+            unavailable(format!("{NOT_BOOTED}\nThe node is waiting for {awaited}"))
         }
-        (_, Some(awaited)) => unavailable(format!("this node serves no clients yet: it waits for {awaited}")),
+        (_, Some(awaited)) => unavailable(format!("this node is not serving clients yet: it is waiting for {awaited}")),
     }
 }
 

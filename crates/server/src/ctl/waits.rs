@@ -41,9 +41,11 @@ pub(super) fn await_startup(command: &str, node: &Node, line: &CommandLine, time
             }
             Err(AskError::Unreachable(why)) => return Outcome::unreachable(node, &why),
             Err(AskError::Refused { text, .. }) => {
-                return Outcome::error(exit::TEMPORARY, &format!("the node does not start in time\n{text}"));
+                return Outcome::error(exit::TEMPORARY, &format!("timed out waiting for the node to start\n{text}"));
             }
-            Err(AskError::Timeout) => return Outcome::error(exit::TEMPORARY, "the node does not start in time"),
+            Err(AskError::Timeout) => {
+                return Outcome::error(exit::TEMPORARY, "timed out waiting for the node to start");
+            }
         }
     }
 }
@@ -59,7 +61,7 @@ pub(super) fn endangered(node: &Node) -> Result<Vec<String>, Outcome> {
 /// Asks until so many nodes run.
 pub(super) fn await_nodes(node: &Node, line: &CommandLine, timeout: Duration) -> Outcome {
     let Ok(wanted) = line.arguments[0].parse::<usize>() else {
-        return Outcome::error(exit::USAGE, "the number of nodes is a positive integer");
+        return Outcome::error(exit::USAGE, "the node count must be a positive integer");
     };
     let deadline = Instant::now() + timeout;
     loop {
@@ -110,20 +112,22 @@ pub(super) fn wait(node: &Node, line: &CommandLine, timeout: Duration) -> Outcom
         let pid = match (line.option("pid"), line.arguments.first()) {
             (Some(pid), _) => Some(pid.to_owned()),
             (None, Some(file)) => pid_in(file),
-            (None, None) => return Outcome::error(exit::USAGE, "Name a file with a process id, or give --pid"),
+            (None, None) => return Outcome::error(exit::USAGE, "Specify a PID file or --pid"),
         };
         match pid {
             Some(pid) if Path::new("/proc").join(&pid).is_dir() && !pid.is_empty() => break pid,
             Some(pid) if line.option("pid").is_some() => {
                 return Outcome::error(exit::UNAVAILABLE, &format!("process_not_running {pid}"));
             }
-            _ if Instant::now() >= deadline => return Outcome::error(exit::TEMPORARY, "there is no process in time"),
+            _ if Instant::now() >= deadline => {
+                return Outcome::error(exit::TEMPORARY, "timed out waiting for the process to start");
+            }
             _ => std::thread::sleep(POLL),
         }
     };
     let is_quiet = line.has("quiet") || line.has("silent");
     if !is_quiet {
-        print(&format!("Waiting for process {pid} to be node '{}'\n", node.name), "");
+        print(&format!("Waiting for node '{}' to start in process {pid}\n", node.name), "");
     }
     let waited = await_startup(question, node, line, deadline.saturating_duration_since(Instant::now()));
     if waited.code != exit::OK || is_quiet {
@@ -139,7 +143,7 @@ pub(super) fn await_stop(node: &Node, status: &Value) -> Outcome {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while process.is_dir() && std::os::unix::net::UnixStream::connect(node.data_dir.join("ctl.sock")).is_ok() {
         if Instant::now() >= deadline {
-            return Outcome::error(exit::TEMPORARY, "the node does not stop in time");
+            return Outcome::error(exit::TEMPORARY, "timed out waiting for the node to stop");
         }
         std::thread::sleep(POLL);
     }

@@ -75,7 +75,7 @@ pub(crate) fn publish_by(node: &Arc<Broker>) {
 pub(crate) fn set_level(level: LogLevel) {
     for handle in OUTPUTS.get().iter().flat_map(|outputs| &outputs.levels) {
         if let Err(error) = handle.reload(filter(level)) {
-            tracing::error!(%error, "cannot change the level of the log");
+            tracing::error!(%error, "cannot change the log level");
         }
     }
 }
@@ -116,7 +116,7 @@ pub(crate) fn say(text: &str) {
 fn log_panics(has_console: bool) {
     panic::set_hook(Box::new(move |info| {
         let backtrace = Backtrace::capture();
-        tracing::error!("{info}");
+        tracing::error!("internal error; please report this bug: {info}");
         if backtrace.status() == BacktraceStatus::Captured {
             backtrace.to_string().lines().for_each(|frame| tracing::error!("{frame}"));
         }

@@ -164,7 +164,9 @@ impl Shared {
             }
             lost += dropped;
             if lost > 0
-                && sink.note(&format!("{lost} log lines are missing here: they could not be written in time")).is_ok()
+                && sink
+                    .note(&format!("{lost} log lines were dropped because the log output was too slow or failed"))
+                    .is_ok()
             {
                 lost = 0;
             }
@@ -236,7 +238,7 @@ impl Sink {
             Err(error) => {
                 named.bytes = 0;
                 // The old file goes on.
-                let _ = self.note(&format!("cannot begin another log file {}: {error}", path.display()));
+                let _ = self.note(&format!("cannot rotate the log file {}: {error}", path.display()));
             }
         }
     }
@@ -323,7 +325,7 @@ mod tests {
                 let missing = count - written;
                 assert!(missing > 0);
                 let text = note["message"].as_str().expect("text");
-                assert!(text.starts_with(&format!("{missing} log lines are missing here")), "{text} after {written}");
+                assert!(text.starts_with(&format!("{missing} log lines were dropped")), "{text} after {written}");
                 return;
             }
         }

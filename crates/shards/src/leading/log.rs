@@ -56,7 +56,10 @@ impl Replica {
             // The next leader is told again by those who keep the batches.
             Ok(()) | Err(ProposeError::NotLeader) => {}
             Err(ProposeError::Size) => {
-                tracing::error!(shard = self.index, "an entry is too large for the log: this node hands over");
+                tracing::error!(
+                    shard = self.index,
+                    "entry is too large for the write-ahead log; transferring leadership"
+                );
                 *retry_at = Some(now + RETRY_MS);
             }
             Err(_) => *retry_at = Some(now + RETRY_MS),
@@ -84,7 +87,7 @@ impl Replica {
             let committed = leading.committed;
             let first = leading.line.front().filter(|(entry, _)| *entry <= committed && !must_wait);
             if let Some(&(_, key)) = first {
-                let open = leading.open.get_mut(&key).expect("what is in line is open");
+                let open = leading.open.get_mut(&key).expect("a queued batch is open");
                 let (from, number, batch, next_op) = (open.from, open.number, Arc::clone(&open.batch), open.next_op);
                 if from.is_none_or(|forwarder| !self.peers.forwarders.will_repeat(forwarder, key.0, number))
                     && let Some(next_op) = self.carry_out(from, number, &batch, next_op)

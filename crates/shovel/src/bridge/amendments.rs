@@ -73,7 +73,7 @@ pub(crate) fn wrong_amendments(definition: &Json) -> impl Iterator<Item = String
             .into_iter()
             .flatten()
             .filter(move |(name, json)| counts(name) && read(name, json).is_none());
-        wrong.map(move |(name, json)| format!("{key} cannot have {name} = {json}"))
+        wrong.map(move |(name, json)| format!("{key}: invalid value {json} for {name}"))
     })
 }
 

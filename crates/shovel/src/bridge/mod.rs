@@ -200,11 +200,9 @@ impl<L: Link> Bridge<L> {
 
 /// Why the broker ended the link, the session or the connection with this frame.
 fn ended(body: &[u8]) -> Error {
-    Error::Impossible(reason(body).unwrap_or_else(|| "the broker ended the link without a reason".to_owned()))
+    Error::Impossible(reason(body).unwrap_or_else(|| "the broker detached the link without giving a reason".to_owned()))
 }
 
 fn too_large(bytes: u64, limit_bytes: u64) -> Error {
-    Error::Impossible(format!(
-        "a message of {bytes} bytes or more is larger than the {limit_bytes} that the link takes"
-    ))
+    Error::Impossible(format!("message of at least {bytes} bytes exceeds the link's maximum of {limit_bytes} bytes"))
 }

@@ -46,7 +46,7 @@ pub(super) async fn attach(
 ) -> Result<(Client, Attached), Error> {
     let Some(remote) = &uri.remote else {
         return Err(Error::Impossible(
-            "amqp10 needs a URI with a host: for this node use the protocol local".to_owned(),
+            "amqp10 requires a URI with a host; use the protocol local for this node".to_owned(),
         ));
     };
     let opening = async {
@@ -114,7 +114,11 @@ async fn log_in(client: &mut Client, uri: &Uri) -> Result<(), Error> {
         ("anon", _) => ("ANONYMOUS", String::new()),
         ("external", _) => ("EXTERNAL", String::new()),
         ("plain", Some(user)) => ("PLAIN", format!("\0{user}\0{}", uri.password.as_deref().unwrap_or_default())),
-        _ => return Err(Error::Impossible("sasl is none, anon, external, or plain with a user in the URI".to_owned())),
+        _ => {
+            return Err(Error::Impossible(
+                "sasl must be none, anon, external, or plain with a user in the URI".to_owned(),
+            ));
+        }
     };
     exchange_headers(client, SASL_HEADER).await?;
     // What the broker offers. It says so in the outcome if the mechanism is not among that.
@@ -122,7 +126,7 @@ async fn log_in(client: &mut Client, uri: &Uri) -> Result<(), Error> {
     client::log_in(&mut client.output, mechanism, response.as_bytes());
     match client::is_let_in(&next_frame(client, FrameKind::Sasl).await?) {
         Some(true) => Ok(()),
-        _ => Err(Error::Impossible(format!("the login with {mechanism} was refused"))),
+        _ => Err(Error::Impossible(format!("{mechanism} login refused"))),
     }
 }
 
@@ -133,9 +137,9 @@ async fn exchange_headers(client: &mut Client, header: [u8; 8]) -> Result<(), Er
     }
     let text = match &client.input.split_to(header.len())[..] {
         same if same == header => return Ok(()),
-        other if other == SASL_HEADER => "the broker wants a login: put a user or sasl=anon into the URI",
-        other if other == AMQP_HEADER => "the broker wants no login: put sasl=none into the URI",
-        _ => "the broker does not speak AMQP 1.0",
+        other if other == SASL_HEADER => "the broker requires SASL; add a user or sasl=anon to the URI",
+        other if other == AMQP_HEADER => "the broker does not use SASL; add sasl=none to the URI",
+        _ => "the broker does not support AMQP 1.0",
     };
     Err(Error::Impossible(text.to_owned()))
 }

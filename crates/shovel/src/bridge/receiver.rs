@@ -93,7 +93,7 @@ impl Link for Receiver {
     fn hear(&mut self, performative: Performative<'_>, payload: &[u8], pipe: &mut BytesMut) -> Result<(), Error> {
         let Performative::Transfer(transfer) = performative else { return Ok(()) };
         if self.delivery_count == self.limit {
-            return Err(Error::Protocol("the source sends more than it has credit for".to_owned()));
+            return Err(Error::Protocol("the source exceeded its link credit".to_owned()));
         }
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         self.coming = self.coming.or(transfer.delivery_id).filter(|_| transfer.settled != Some(true));
@@ -126,7 +126,7 @@ impl Link for Receiver {
                 self.settle(delivery_tag, multiple, Outcome::RELEASED, remote)
             }
             Ok(Method::Other(MethodId::BASIC_CONSUME, _)) => self.is_consuming = true,
-            other => return Err(Error::Protocol(format!("a source of AMQP 1.0 has no {other:?}"))),
+            other => return Err(Error::Protocol(format!("{other:?} is not supported for an AMQP 1.0 source"))),
         }
         Ok(())
     }

@@ -86,7 +86,7 @@ impl Sender {
             self.amending.apply(&[payload.head, payload.body, payload.tail].concat(), &mut self.unsent)?;
         }
         match self.unsent.len() as u64 {
-            0 => Err(Error::Protocol("a message without any section".to_owned())),
+            0 => Err(Error::Protocol("the message has no sections".to_owned())),
             bytes if bytes > self.max_message_bytes => Err(too_large(bytes, self.max_message_bytes)),
             _ => Ok(()),
         }
@@ -136,7 +136,9 @@ impl Link for Sender {
             FrameKind::Body => self.assembler.body(frame.payload)?,
             FrameKind::Method | FrameKind::Heartbeat => {
                 let Ok(Method::Publish(publish)) = Method::decode(frame.payload) else {
-                    return Err(Error::Protocol("a message whose exchange or routing key is no text".to_owned()));
+                    return Err(Error::Protocol(
+                        "the message's exchange name or routing key is not valid UTF-8".to_owned(),
+                    ));
                 };
                 (self.publish.exchange, self.publish.routing_key) =
                     (publish.exchange.into(), publish.routing_key.into());

@@ -64,7 +64,7 @@ pub(crate) async fn run(
         name = link.name,
         vhost = link.vhost,
         upstream = source.uri,
-        "federation link runs"
+        "federation link connected"
     );
     match link.kind {
         LinkKind::Exchange => {

@@ -237,11 +237,10 @@ impl Task {
                 FrameKind::Method => {
                     lane.assembler.method()?;
                     let delivery = Delivery::decode(&frame.payload[4..]);
-                    let delivery =
-                        delivery.ok_or_else(|| Error::Protocol("a delivery that cannot be read".to_owned()))?;
+                    let delivery = delivery.ok_or_else(|| Error::Protocol("malformed delivery".to_owned()))?;
                     if delivery.delivery_tag != lane.window.next() {
                         let (tag, next) = (delivery.delivery_tag, lane.window.next());
-                        return Err(Error::Protocol(format!("delivery {tag} came where {next} was due")));
+                        return Err(Error::Protocol(format!("expected delivery tag {next}, got {tag}")));
                     }
                     lane.assembler.publish_started();
                     lane.envelope.clear();
@@ -308,7 +307,7 @@ impl Task {
                     notices.push((frame.channel, method));
                     continue;
                 }
-                _ => return Err(Error::Protocol("the destination sent what only clients do".to_owned())),
+                _ => return Err(Error::Protocol("the destination sent a client-only method".to_owned())),
             };
             let lane = self.lanes.get_mut(usize::from(frame.channel)).and_then(Option::as_deref_mut);
             // The confirm of a message that came back does not count.
@@ -328,7 +327,7 @@ impl Task {
             let count = lane.window.confirm(last, is_multiple, is_refused)?;
             if is_refused && lane.stream.is_some() {
                 // It does not come again by itself.
-                lane.fail("the destination did not take a message".to_owned());
+                lane.fail("the destination rejected a message".to_owned());
             } else if is_refused {
                 lane.has_refused = true;
                 self.pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(REFUSED_PAUSE)));
@@ -360,11 +359,11 @@ impl Task {
             }
             AMQPClass::Channel(channel::AMQPMethod::CloseOk(_)) => lane.is_open[end] = false,
             AMQPClass::Basic(basic::AMQPMethod::Cancel(_)) => {
-                lane.fail("the queue is gone, or has moved: consumer cancelled".to_owned());
+                lane.fail("consumer cancelled: the queue was deleted or has moved".to_owned());
             }
             AMQPClass::Basic(basic::AMQPMethod::CancelOk(_)) if lane.phase == Phase::Ending => lane.phase = Phase::Last,
             AMQPClass::Basic(basic::AMQPMethod::Return(returned)) => {
-                lane.fail(format!("the destination queue is gone ({})", returned.reply_text));
+                lane.fail(format!("the destination queue no longer exists ({})", returned.reply_text));
             }
             _ => return Ok(()),
         }

@@ -34,7 +34,7 @@ pub(super) fn load(fs: &dyn FileSystem, dir: &Path) -> Result<Accepted, StorageE
     };
     let accepted = decode(&bytes);
     if accepted.is_none() {
-        tracing::warn!(file = %path.display(), "the list of accepted damage cannot be read: damage has to be accepted again");
+        tracing::warn!(file = %path.display(), "cannot read the record of accepted corruption; --accept-damage is required again");
     }
     Ok(accepted.unwrap_or_default())
 }

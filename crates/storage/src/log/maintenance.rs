@@ -84,7 +84,7 @@ impl Log {
             excess = excess.saturating_sub(u64::from(file.header.capacity));
             due = Some(number);
         }
-        due.map(|last| *state.files.keys().next().expect("there is one")..=last)
+        due.map(|last| *state.files.keys().next().expect("the collection is not empty")..=last)
     }
 
     /// By how many bytes the log is larger than its budget, or than what is live in it allows. `slack_bytes` replaces the option when given.
@@ -162,7 +162,7 @@ impl Log {
             if file.is_damaged() {
                 let aside = free_name(&*shared.fs, &file.path, ASIDE)?;
                 shared.fs.rename(&file.path, &aside).map_err(StorageError::io("rename", &file.path))?;
-                tracing::warn!(file = %aside.display(), "set aside a damaged log file that is needed no more: delete it when it is of no use");
+                tracing::warn!(file = %aside.display(), "quarantined a corrupt write-ahead log file that is no longer needed; you can delete it");
                 continue;
             }
             // To be used again it has to be opened, for which there may be no descriptor left.

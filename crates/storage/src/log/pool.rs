@@ -290,7 +290,7 @@ impl Pool {
         name: &str,
         allocate: impl FnOnce(&dyn File, u64) -> std::io::Result<()>,
     ) -> Result<FreeFile, StorageError> {
-        let free = self.fs.free_bytes(&self.dir).map_err(StorageError::io("look at", &self.dir))?;
+        let free = self.fs.free_bytes(&self.dir).map_err(StorageError::io("get the free disk space of", &self.dir))?;
         if free < u64::from(capacity) + keep_free {
             return Err(StorageError::Full { dir: self.dir.clone() });
         }
@@ -336,13 +336,13 @@ impl Waiting {
     /// Says, once, that the log has nowhere to go on.
     fn waits(&mut self, error: &dyn std::fmt::Display) {
         if !std::mem::replace(&mut self.is_told, true) {
-            tracing::warn!(%error, "the log cannot grow at present: messages wait");
+            tracing::warn!(%error, "write-ahead log cannot grow; publishers wait until it can");
         }
     }
 
     fn goes_on(&mut self) {
         if std::mem::take(&mut self.is_told) {
-            tracing::info!("the log takes messages again");
+            tracing::info!("write-ahead log accepts messages again");
         }
     }
 

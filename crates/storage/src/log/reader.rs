@@ -64,7 +64,7 @@ impl Log {
             return Err(self.shared.damaged(number, spoilt));
         }
         chunk.slice(location.offset, location.length).ok_or_else(|| StorageError::Gone {
-            what: format!("the place {}+{} in log file {number}", location.offset, location.length),
+            what: format!("range {}+{} in log file {number}", location.offset, location.length),
         })
     }
 
@@ -85,7 +85,7 @@ impl Log {
             FileKind::Log(number) => self.shared.path(number),
             FileKind::Segment(_) => self.shared.dir.clone(),
         };
-        StorageError::damaged(path, u64::from(location.offset), "a message reads differently than a moment ago")
+        StorageError::damaged(path, u64::from(location.offset), "a message changed between two reads")
     }
 
     /// Durable entries of a group from an index on, as long as their payloads stay within `max_bytes`, but at least one.
@@ -118,7 +118,7 @@ impl Log {
                 }
                 match log.find(next) {
                     Some(found) => found,
-                    None => return Err(StorageError::Gone { what: format!("group {group}: entry {next}") }),
+                    None => return Err(StorageError::Gone { what: format!("entry {next} of Raft group {group}") }),
                 }
             };
             let (mut full, mut damaged) = (false, None);
@@ -157,7 +157,7 @@ impl Log {
                     if is_passing(&source) && waits_until.is_none_or(|until| Instant::now() < until) =>
                 {
                     if waits_until.is_none() {
-                        tracing::warn!(%group, error = %source, "entries cannot be read at present: who needs them waits");
+                        tracing::warn!(%group, error = %source, "write-ahead log entries are temporarily unreadable; retrying");
                         waits_until = Some(Instant::now() + ENTRIES_PATIENCE);
                     }
                     thread::sleep(REFUSAL_INTERVAL);
@@ -172,7 +172,7 @@ impl Log {
                 return Ok(found);
             }
             if next <= until {
-                let lost = format!("entry {next} of group {group} is missing");
+                let lost = format!("entry {next} of Raft group {group} is missing");
                 return Err(StorageError::damaged(self.shared.path(place.file), u64::from(place.offset), lost));
             }
         }
@@ -318,7 +318,7 @@ impl Shared {
             let Some(listed) = state.files.get(&number) else { return Err(self.gone(number)) };
             let Some((start, chunk_end)) = listed.chunk(offset).filter(|&(_, chunk_end)| end <= u64::from(chunk_end))
             else {
-                return Err(StorageError::Gone { what: format!("the place {offset} in log file {number}") });
+                return Err(StorageError::Gone { what: format!("offset {offset} in log file {number}") });
             };
             if let Some(chunk) = self.cache.lock().get(FileId::log(number), start, end) {
                 return Ok(chunk);
@@ -387,7 +387,7 @@ impl Shared {
             file.note_damage();
         }
         let Spoilt { frame: offset, fault, .. } = *spoilt;
-        let lost = format!("a synced frame does not read as it was written ({fault:?})");
+        let lost = format!("a synced frame failed verification ({fault:?})");
         StorageError::damaged(self.path(number), u64::from(offset), lost)
     }
 }

@@ -72,7 +72,7 @@ pub struct TornTail {
 impl fmt::Display for TornTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let TornTail { file, offset, dropped_bytes } = self;
-        write!(f, "{}: {dropped_bytes} bytes at offset {offset} that had not been synced are cut off", file.display())
+        write!(f, "{}: truncated {dropped_bytes} unsynced bytes at offset {offset}", file.display())
     }
 }
 
@@ -93,10 +93,10 @@ pub(super) fn open(
     let Recovery { state, recovered, accepted, .. } = recovery;
     if let Some(torn) = &recovered.torn {
         let TornTail { file, offset, dropped_bytes } = torn;
-        tracing::warn!(file = %file.display(), offset, dropped_bytes, "cut off a torn tail of the log");
+        tracing::warn!(file = %file.display(), offset, dropped_bytes, "truncated an incomplete write at the end of the write-ahead log");
     }
     for Damage { file, offset, lost } in &recovered.damage {
-        tracing::error!(file = %file.display(), offset, lost, "opened a damaged log without what is lost");
+        tracing::error!(file = %file.display(), offset, lost, "write-ahead log is corrupt; skipped unreadable entries");
     }
     let cache = Mutex::new(ChunkCache::new(options.cache_bytes));
     let shared = Arc::new(Shared {
@@ -203,7 +203,7 @@ impl<'a> Recovery<'a> {
             self.read_files(&headers, &headers.keys().copied().filter(is_there).collect::<Vec<_>>())?;
         }
         if let Some((group, _)) = self.state.groups.iter().find(|(_, log)| !log.is_complete()) {
-            let lost = format!("entries of group {group} before this file are missing");
+            let lost = format!("entries of Raft group {group} before this file are missing");
             self.damage(if before.0 > 0 { before } else { chain[0] }, 0, lost)?;
             self.state.groups.values_mut().filter(|log| !log.is_complete()).for_each(GroupIndex::lose_beginning);
         }
@@ -218,7 +218,7 @@ impl<'a> Recovery<'a> {
         Ok(match UnverifiedHeader::decode(&bytes) {
             Ok(header) => match header.verify(&self.identity) {
                 Some(header) if header.number == number => Ok(header),
-                Some(_) => Err("the header is of another file"),
+                Some(_) => Err("the header belongs to another file"),
                 None => return Err(StorageError::Foreign { file: path }),
             },
             Err(HeaderFault::Newer(found)) => {
@@ -327,8 +327,7 @@ impl<'a> Recovery<'a> {
             if !is_damage {
                 break;
             }
-            let lost =
-                format!("frame {}, which was synced, is missing or does not read as it was written", self.next_frame);
+            let lost = format!("synced frame {} is missing or failed verification", self.next_frame);
             self.damage(number, offset, lost)?;
             self.ends_in_damage |= is_newest;
             if let Some(found) = scan.frame_with_bad_payloads(offset, Some((self.next_frame, self.session)))? {
@@ -367,7 +366,7 @@ impl<'a> Recovery<'a> {
             return Ok(());
         }
         if let Some(next) = sealed {
-            self.damage(next, 0, format!("log file {next}, which followed, is missing"))?;
+            self.damage(next, 0, format!("the next log file, {next}, is missing"))?;
             self.highest = self.highest.max(next);
             self.ends_in_damage = true;
             return Ok(());
@@ -392,18 +391,18 @@ impl<'a> Recovery<'a> {
                 self.state.bridge(record);
             }
             let Err(gap) = self.state.apply(record, place) else { continue };
-            let lost = format!("a record does not follow from those before it ({} after {})", gap.got, gap.last);
+            let lost = format!("a record is out of sequence ({} after {})", gap.got, gap.last);
             let damaged = StorageError::damaged(log_path(self.dir, place.file), u64::from(place.offset), lost);
             if !self.has_lost {
                 return Err(damaged);
             }
-            tracing::error!(error = %damaged, "passed over");
+            tracing::error!(error = %damaged, "skipped a write-ahead log record that follows lost entries");
         }
         Ok(())
     }
 
     fn note_lost(&mut self, number: FileNumber, places: impl IntoIterator<Item = (u32, u32)>) {
-        let file = self.state.files.get_mut(&number).expect("it is being read");
+        let file = self.state.files.get_mut(&number).expect("the file is open");
         places.into_iter().for_each(|(from, to)| file.note_lost(from, to));
     }
 
@@ -429,7 +428,7 @@ impl<'a> Recovery<'a> {
         let path = log_path(self.dir, number);
         let aside = free_name(self.fs, &path, ASIDE)?;
         self.fs.rename(&path, &aside).map_err(StorageError::io("rename", &path))?;
-        tracing::error!(file = %aside.display(), "set aside a log file that cannot be read: delete it when it is of no use");
+        tracing::error!(file = %aside.display(), "quarantined an unreadable write-ahead log file; you can salvage its messages, then delete it");
         Ok(())
     }
 
@@ -438,7 +437,7 @@ impl<'a> Recovery<'a> {
         let size = file.file.size().map_err(StorageError::io("read", &file.path))?;
         if size < u64::from(file.capacity) {
             let missing_bytes = u64::from(file.capacity) - size;
-            tracing::warn!(file = %file.path.display(), size, missing_bytes, "the newest log file was shortened");
+            tracing::warn!(file = %file.path.display(), size, missing_bytes, "the newest write-ahead log file was truncated");
         }
         Ok(())
     }

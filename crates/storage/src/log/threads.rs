@@ -49,7 +49,7 @@ impl LogThreads {
         let current = thread::current().id();
         for thread in self.threads.drain(..).filter(|thread| thread.thread().id() != current) {
             if thread.join().is_err() {
-                tracing::error!("a thread of the log panicked");
+                tracing::error!("internal error: a write-ahead log thread panicked");
             }
         }
     }
@@ -73,7 +73,7 @@ impl Log {
         loop {
             if let Err(error) = self.maintain() {
                 // The log itself goes on: its files are as they were, and the next occasion tries again.
-                tracing::error!(%error, "log maintenance failed");
+                tracing::error!(%error, "write-ahead log maintenance failed");
             }
             let mut wanted = self.shared.maintenance.lock();
             while !*wanted {

@@ -510,7 +510,7 @@ impl Writer {
 
     fn stop(&self, what: &str, error: &io::Error) -> StorageError {
         let reason: Arc<str> = format!("cannot {what} {}: {error}", self.file.path.display()).into();
-        tracing::error!(%reason, "the log takes no more writes until the node restarts");
+        tracing::error!(%reason, "write-ahead log failed and accepts no more writes until the node restarts");
         let error = StorageError::Stopped { reason };
         *self.shared.stopped.write() = Some(error.clone());
         error

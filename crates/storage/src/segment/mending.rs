@@ -82,8 +82,8 @@ pub(super) fn mend(
     let bytes = read_up_to(&*file, 0, usize::try_from(size).unwrap_or(usize::MAX));
     let bytes = bytes.map_err(StorageError::io("read", &path))?;
     let aside = free_name(fs, &path, ASIDE)?;
-    keep(fs, &aside, &bytes).map_err(StorageError::io("keep a copy of the damaged segment in", &aside))?;
-    tracing::error!(copy = %aside.display(), "kept a copy of the damaged segment: delete it when it is of no use");
+    keep(fs, &aside, &bytes).map_err(StorageError::io("save a copy of the corrupt segment as", &aside))?;
+    tracing::error!(copy = %aside.display(), "quarantined a copy of a corrupt segment; you can salvage its messages, then delete it");
     let header = SegmentHeader::decode(&bytes).ok();
     let end = header.map_or(bytes.len(), |header| bytes.len().min(header.records_end as usize));
     let mut records = good_records(&bytes[..end], number).peekable();

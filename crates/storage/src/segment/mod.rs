@@ -199,7 +199,7 @@ impl Segments {
                 if !options.accept_damage {
                     return Err(StorageError::Damaged(Arc::new(damage)));
                 }
-                tracing::error!(file = %path.display(), lost = %damage.lost, "opened a damaged segment");
+                tracing::error!(file = %path.display(), lost = %damage.lost, "segment is corrupt; skipped unreadable messages");
                 recovered.damage.push(damage);
                 let mended = mending::mend(&*fs, dir, node, number, loaded.group)?;
                 if let (Some(group), Some((bytes, index))) = (loaded.group, mended) {
@@ -346,7 +346,7 @@ impl Shared {
         if segment.is_damaged {
             let aside = free_name(&*self.fs, &path, ASIDE)?;
             self.fs.rename(&path, &aside).map_err(StorageError::io("rename", path))?;
-            tracing::warn!(file = %aside.display(), "set aside a damaged segment that is needed no more: delete it when it is of no use");
+            tracing::warn!(file = %aside.display(), "quarantined a corrupt segment that is no longer needed; you can delete it");
             return Ok(());
         }
         self.fs.remove(&path).map_err(StorageError::io("remove", path))
@@ -427,7 +427,7 @@ fn load(
             return Err(StorageError::NewerFormat { file: path.to_path_buf(), found, supported: SEGMENT_FORMAT });
         }
         _ => {
-            let lost = "the header, and with it which group the messages are of".into();
+            let lost = "the header is unreadable, so the shard of its messages is unknown".into();
             let damage = Some(Damage { file: path.to_path_buf(), offset: 0, lost });
             return Ok(Loaded { group: None, index: SegmentIndex::default(), rebuilt: false, damage });
         }
@@ -461,7 +461,7 @@ fn load(
     let damage = (missing > 0).then(|| Damage {
         file: path.to_path_buf(),
         offset: first_bad.unwrap_or(expected) as u64,
-        lost: format!("{missing} of {} messages", header.records),
+        lost: format!("{missing} of {} messages are unreadable", header.records),
     });
     Ok(Loaded { group, index, rebuilt: missing == 0, damage })
 }

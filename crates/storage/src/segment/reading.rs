@@ -133,7 +133,7 @@ impl Cursor {
         let at = (self.offset - self.buffer_start) as usize;
         let Ok(SegmentRecord { queue, sequence, body }) = SegmentRecord::decode(&self.buffer[at..], self.segment)
         else {
-            return Err(StorageError::damaged(&self.path, u64::from(self.offset), "a message"));
+            return Err(StorageError::damaged(&self.path, u64::from(self.offset), "a message is unreadable"));
         };
         let body = self.buffer.slice_ref(body);
         let start = self.offset + SEGMENT_RECORD_BYTES as u32;
@@ -186,7 +186,7 @@ impl Shared {
             match cursor.next() {
                 Err(StorageError::Damaged(_)) => {}
                 other => {
-                    tracing::error!(%error, "a message in a segment cannot be read: it is lost");
+                    tracing::error!(%error, "message in a segment is unreadable and is lost on this node");
                     return other;
                 }
             }
@@ -197,7 +197,7 @@ impl Shared {
             match cursor.next() {
                 Err(StorageError::Damaged(_)) => {}
                 other => {
-                    tracing::error!(%error, resumed = at, "messages in a segment cannot be read: they are lost");
+                    tracing::error!(%error, resumed_at_offset = at, "messages in a segment are unreadable and are lost on this node");
                     return other;
                 }
             }

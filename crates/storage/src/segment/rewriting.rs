@@ -43,7 +43,7 @@ impl Segments {
                 Ok(body) => checked.push((survivor, crc32c::crc32c(&body))),
                 // The others must not be kept where they are by one that is lost.
                 Err(error @ StorageError::Damaged(_)) => {
-                    tracing::error!(queue = %survivor.queue, sequence = survivor.sequence, %error, "a message cannot be copied");
+                    tracing::error!(queue = %survivor.queue, sequence = survivor.sequence, %error, "cannot copy a corrupt message during compaction");
                 }
                 Err(error) => return Err(error),
             }
@@ -216,7 +216,7 @@ impl<'a> Output<'a> {
             let Shared { fs, dir, node, .. } = self.shared;
             self.current = Some(SegmentWriter::create(&**fs, dir, *node, number, self.group)?);
         }
-        let current = self.current.as_mut().expect("made just now");
+        let current = self.current.as_mut().expect("the value was created above");
         current.add(queue, sequence, body)?;
         let segment = current.number();
         match self.runs.last_mut() {
@@ -262,7 +262,7 @@ impl Drop for Output<'_> {
         }
         for number in self.finished.drain(..) {
             if let Err(error) = self.shared.delete(number) {
-                tracing::warn!(%error, "cannot remove a superfluous segment");
+                tracing::warn!(%error, "cannot delete an unused segment");
             }
         }
     }

@@ -33,7 +33,7 @@ const MAX_NAME_BYTES: usize = 255;
 #[non_exhaustive]
 pub enum AuthError {
     /// A user name that is empty or too long to travel in a short string.
-    #[error("a user name has 1 to {MAX_NAME_BYTES} bytes")]
+    #[error("a username must be 1 to {MAX_NAME_BYTES} bytes long")]
     InvalidName,
     /// The named user does not exist.
     #[error("user '{0}' does not exist")]
@@ -53,7 +53,7 @@ pub enum AuthError {
         error: PatternError,
     },
     /// The operating system gave no random bytes for a salt.
-    #[error("no random bytes for a salt: {0}")]
+    #[error("cannot get random bytes for a password salt: {0}")]
     NoEntropy(String),
 }
 
@@ -73,10 +73,10 @@ pub enum LoginError {
     #[error("user '{0}' can only connect via localhost")]
     LoopbackOnly(String),
     /// The user is who a certificate says, and there is none.
-    #[error("the client has shown no certificate")]
+    #[error("the client presented no certificate")]
     NoCertificate,
     /// The certificate does not have the name that counts.
-    #[error("the certificate has no name of the kind that ssl_cert_login_from asks for")]
+    #[error("the certificate has no name of the type that ssl_cert_login_from selects")]
     NamelessCertificate,
     /// No backend that was asked lets the user in. Says who, and why.
     #[error("{0}")]

@@ -142,7 +142,9 @@ fn build_backtracking(expression: &str) -> Result<fancy_regex::Regex, PatternErr
     });
     let repetitions = counts.fold(1, |all: usize, count| all.saturating_mul(count.max(1)));
     if repetitions > MAX_REPETITIONS {
-        return Err(PatternError::Invalid(format!("it repeats too much: {repetitions} times, of {MAX_REPETITIONS}")));
+        return Err(PatternError::Invalid(format!(
+            "the repetition count {repetitions} exceeds the maximum of {MAX_REPETITIONS}"
+        )));
     }
     fancy_regex::RegexBuilder::new(expression)
         .backtrack_limit(MAX_BACKTRACKS)

@@ -95,7 +95,7 @@ pub(super) fn check(definition: &Map<String, Value>, author: Author) -> Result<(
         return Err(format!("[{}] are not recognised policy settings", unknown.join(",\n ")));
     }
     for (key, value) in definition {
-        let rule = rule(key).expect("looked for above");
+        let rule = rule(key).expect("the entry was checked above");
         if let Some(what) = refusal(rule, value) {
             return Err(format!("{} is not a valid {what}", term(value)));
         }

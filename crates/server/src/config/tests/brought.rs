@@ -7,12 +7,12 @@ use super::*;
 #[test]
 fn logins_that_this_version_cannot_check_keep_the_node_from_starting() {
     for (line, next_step) in [
-        ("auth_mechanisms.1 = EXTERNAL", "give clients names and passwords"),
+        ("auth_mechanisms.1 = EXTERNAL", "give clients passwords"),
         ("auth_mechanisms = PLAIN", "auth_mechanisms.1"),
-        ("auth_backends.1 = amqp", "have the users in definitions"),
+        ("auth_backends.1 = amqp", "create the users with load_definitions"),
         ("auth_backends.1 = cache", "auth_cache.cached_backend"),
-        ("auth_http.ssl_options.crl_check = true", "no checks of revocation"),
-        ("http_dispatch.auth_backends.1 = amqp", "have the users in definitions"),
+        ("auth_http.ssl_options.crl_check = true", "revocation checks are not supported"),
+        ("http_dispatch.auth_backends.1 = amqp", "create the users with load_definitions"),
         ("auth_mecanisms.1 = EXTERNAL", "Did you mean auth_mechanisms.*?"),
         ("defualt_pass = secret", "Did you mean default_pass?"),
         ("loopback_user.guest = true", "Did you mean loopback_users.*?"),
@@ -21,7 +21,7 @@ fn logins_that_this_version_cannot_check_keep_the_node_from_starting() {
         ("management.oauth_initiated_logon_type = idp_initiated", "sp_initiated"),
         ("prometheus.authentication.enabled = yes", "expected true or false"),
         ("credential_validator.validation_backend = own", "expected rabbit_credential_validator"),
-        ("default_user = $(NOBODY_SET_THIS)", "Set it for the node"),
+        ("default_user = $(NOBODY_SET_THIS)", "Set it in the node's environment"),
     ] {
         let error = refused(&format!("heartbeat = 1\n{line}\n"));
         assert!(error.contains("main.conf:2: ") && error.contains(next_step), "{error}");
@@ -59,7 +59,7 @@ fn values_that_rabbitmq_takes_are_taken() {
     assert_eq!(config.default_queue_type, Some(QueueKind::Quorum));
     let warnings = texts(&loaded);
     assert_eq!(warnings.len(), 3, "each value that counts as another has a line: {warnings:?}");
-    assert!(warnings[0].ends_with("channel_max: counts as 65535, the most there can be"), "{warnings:?}");
+    assert!(warnings[0].ends_with("channel_max: is limited to the maximum of 65535"), "{warnings:?}");
     // Whatever turns the timeout off.
     for value in ["infinity", "undefined", "18446744073709551615", "0"] {
         let config = self::config(&format!("consumer_timeout = {value}\n"));
@@ -82,7 +82,7 @@ fn included_files_and_patterns_are_read_in_their_place() {
     assert!(warnings.len() == 1 && warnings[0].contains("main.conf:4: include "), "{warnings:?}");
     let circle = self::directory("include main.conf\n", &[]);
     let error = load(&args_for(&circle), &Environment::default()).expect_err("a circle").to_string();
-    assert!(error.contains("does one include itself?"), "{error}");
+    assert!(error.contains("circular include"), "{error}");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn secrets_of_containers_are_read_from_their_files() {
         assert!(error.contains(reason) && !error.contains("T0p"), "{error}");
     }
     let warnings = texts(&loaded(&[("RABBITMQ_DEFAULT_USER", "admin")]).expect("valid"));
-    assert!(warnings[0].contains("has the password guest"), "{warnings:?}");
+    assert!(warnings[0].contains("has the well-known password guest"), "{warnings:?}");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn erlang_terms_count_as_their_keys_do() {
 fn configuration_of_older_brokers_is_read_and_its_mistakes_have_a_line() {
     let older = config("[{rabbit, [{heartbeat, 7}]}].\n");
     assert_eq!(older.heartbeat_s, 7);
-    assert!(refused("[\n{rabbit, [{heartbeat 7}]}].\n").contains("main.conf:2: this is a file of Erlang terms"));
+    assert!(refused("[\n{rabbit, [{heartbeat 7}]}].\n").contains("main.conf:2: Erlang term syntax error"));
     assert!(refused("[{rabbit, [{heartbeat, often}]}].\n").contains("heartbeat = often: expected"));
 }
 

@@ -11,15 +11,15 @@ const MESSAGES: &[Command] = &[
         "",
         0,
         0,
-        "Says what is wrong in the cluster, why, and what to do next",
-        "Looking for problems ...",
+        "Lists current problems in the cluster, with causes and next steps",
+        "Checking for problems ...",
     ),
     query(
         "search",
         "<text> [--limit <n>]",
         1,
         1,
-        "Finds queues, exchanges, connections, users and more by a part of their names",
+        "Finds queues, exchanges, connections, users and other objects by part of their name",
         "Searching for '{0}' ...",
     ),
     query(
@@ -27,8 +27,9 @@ const MESSAGES: &[Command] = &[
         "[-p <vhost>] <queue> [<column>...] [--from <sequence>] [--count <n>] [--payload-bytes <n>] [<condition>...]",
         1,
         MANY,
-        "Shows messages of a queue and leaves them where they are. Conditions: --state ready|unacked|all, --text <text>, --exchange <name>, \
-         --routing-key <key>, --header <name>[:<value>], --reason <of the last dead-lettering>, --after <ms since 1970>, --before <ms since 1970>",
+        "Shows a queue's messages without removing them. Conditions: --state ready|unacked|all, --text <text>, \
+         --exchange <name>, --routing-key <key>, --header <name>[:<value>], --reason <last dead-letter reason>, \
+         --after <Unix time in ms>, --before <Unix time in ms>",
         "Browsing queue '{0}' in vhost '{vhost}' ...",
     ),
     command(
@@ -36,7 +37,8 @@ const MESSAGES: &[Command] = &[
         "[-p <vhost>] <queue> [<other queue> | --to-exchange <exchange> [--to-routing-key <key>]] [--sequences <n>,<n>...] [<condition>...] [--dry-run]",
         1,
         2,
-        "Moves messages that no consumer has to another queue, or publishes them to an exchange. Conditions as for browse_messages; without any, all",
+        "Moves ready messages to another queue or to an exchange. Takes the conditions of browse_messages; without \
+         any, moves all ready messages",
         "Moving messages of queue '{0}' in vhost '{vhost}' ...",
     ),
     command(
@@ -44,7 +46,7 @@ const MESSAGES: &[Command] = &[
         "[-p <vhost>] <queue> [<other queue> | --to-exchange <exchange> [--to-routing-key <key>]] [--sequences <n>,<n>...] [<condition>...] [--dry-run]",
         1,
         2,
-        "The same, and the messages stay, too",
+        "Copies messages to another queue or to an exchange. Takes the same options as move_messages",
         "Copying messages of queue '{0}' in vhost '{vhost}' ...",
     ),
     command(
@@ -52,15 +54,15 @@ const MESSAGES: &[Command] = &[
         "[-p <vhost>] <queue> [--sequences <n>,<n>...] [<condition>...] [--dry-run]",
         1,
         1,
-        "Sends dead letters back to the queue in which they died first",
-        "Returning dead letters of queue '{0}' in vhost '{vhost}' ...",
+        "Returns dead-lettered messages to the queue that first dead-lettered them",
+        "Returning dead-lettered messages of queue '{0}' in vhost '{vhost}' ...",
     ),
     command(
         "delete_messages",
         "[-p <vhost>] <queue> --sequences <n>,<n>... | <condition>... [--dry-run]",
         1,
         1,
-        "Deletes the messages that are meant and that no consumer has; purge_queue deletes all",
+        "Deletes selected ready messages; use purge_queue to delete all",
         "Deleting messages of queue '{0}' in vhost '{vhost}' ...",
     ),
     query(
@@ -68,15 +70,15 @@ const MESSAGES: &[Command] = &[
         "",
         0,
         0,
-        "Shows how far such actions are, on all nodes",
-        "Listing actions on messages ...",
+        "Shows the progress of move, copy, return and delete actions on all nodes",
+        "Listing message actions ...",
     ),
     command(
         "stop_message_action",
         "<id>",
         1,
         1,
-        "Stops an action; what it has moved stays moved",
+        "Stops a message action; messages that were already moved are not moved back",
         "Stopping action {0} ...",
     ),
 ];

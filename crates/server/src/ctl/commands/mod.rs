@@ -74,41 +74,35 @@ const fn query(
 
 /// Commands of RabbitMQ's tools that are not here, and why.
 const ABSENT: &[(&str, &str)] = &[
-    ("peek", "browse_messages shows messages of all queues and leaves them there"),
-    ("transfer_leadership", "leaders move by themselves"),
-    ("exec", "there is no Elixir"),
-    ("remote_shell", "there is no Erlang shell"),
-    ("observer", "there is no Erlang to observe"),
-    ("runtime_thread_stats", "there are no Erlang schedulers"),
-    ("message_size_stats", "sizes of messages are not counted in this version"),
+    ("peek", "use browse_messages, which shows the messages of any queue type without removing them"),
+    ("transfer_leadership", "leaders are balanced automatically"),
+    ("exec", "WarrenMQ does not use Elixir"),
+    ("remote_shell", "WarrenMQ does not use Erlang"),
+    ("observer", "WarrenMQ does not use Erlang"),
+    ("runtime_thread_stats", "WarrenMQ does not use Erlang"),
+    ("message_size_stats", "use the Prometheus histogram rabbitmq_message_size_bytes"),
     ("consume_event_stream", "bind a queue to the exchange amq.rabbitmq.event"),
     ("log_tail_stream", "follow the log file, or the service manager's log"),
-    ("force_boot", "a node of a cluster starts when a majority of its nodes is there; see force_reset"),
+    ("force_boot", "a cluster node starts when a majority of the nodes is reachable; see force_reset"),
     (
         "force_standalone_khepri_boot",
-        "a node of a cluster starts when a majority of its nodes is there; see force_reset",
+        "a cluster node starts when a majority of the nodes is reachable; see force_reset",
     ),
-    (
-        "remove_classic_queue_mirroring_from_policies",
-        "such keys of policies mean nothing and do no harm; see set_policy",
-    ),
-    (
-        "certificates",
-        "`openssl x509 -text -in FILE` shows those in ssl_options.certfile; see check_certificate_expiration",
-    ),
+    ("remove_classic_queue_mirroring_from_policies", "mirroring keys in policies are ignored; see set_policy"),
+    ("certificates", "run `openssl x509 -text -in FILE` on ssl_options.certfile; see check_certificate_expiration"),
     ("erlang_cookie_hash", NO_COOKIE),
     ("erlang_cookie_sources", NO_COOKIE),
-    ("resolver_info", "names of hosts are resolved as the system does it; see resolve_hostname"),
-    ("list_network_interfaces", "`ip address` lists them"),
+    ("resolver_info", "host names are resolved by the system resolver; see resolve_hostname"),
+    ("list_network_interfaces", "run `ip address`"),
     ("list_node_auth_attempt_stats", NO_ATTEMPTS),
     ("reset_node_auth_attempt_metrics", NO_ATTEMPTS),
     ("enable_auth_attempt_source_tracking", NO_ATTEMPTS),
     ("disable_auth_attempt_source_tracking", NO_ATTEMPTS),
-    ("set_channel_interceptor_priorities", "there are no interceptors"),
-    ("list_channel_interceptors", "there are no interceptors"),
+    ("set_channel_interceptor_priorities", "channel interceptors are not supported"),
+    ("list_channel_interceptors", "channel interceptors are not supported"),
 ];
-const NO_COOKIE: &str = "nodes share cluster.secret_file in place of a cookie";
-const NO_ATTEMPTS: &str = "logins are not counted in this version; the log names those that fail";
+const NO_COOKIE: &str = "nodes authenticate each other with cluster.secret_file instead of an Erlang cookie";
+const NO_ATTEMPTS: &str = "authentication attempts are not tracked by source; the log records each failure";
 
 /// The headings of the help for a tool, and the commands below them.
 pub(super) fn sections(tool: Tool) -> impl Iterator<Item = &'static Section> {

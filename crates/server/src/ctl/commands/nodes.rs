@@ -6,28 +6,35 @@ use super::{Command, MANY, Section, command, query};
 pub(super) const SECTIONS: &[Section] = &[
     ("This node", THIS_NODE),
     ("Cluster", CLUSTER),
-    ("Settings at run time", SETTINGS),
-    ("Secrets in RabbitMQ's files", SECRETS),
+    ("Runtime settings", SETTINGS),
+    ("Encrypted configuration values", SECRETS),
 ];
 
 const THIS_NODE: &[Command] = &[
-    query("status", "", 0, 0, "Shows how the node is: memory, disk, alarms, listeners", "Status of node {node} ..."),
+    query(
+        "status",
+        "",
+        0,
+        0,
+        "Shows the node's status: memory, disk, alarms and listeners",
+        "Status of node {node} ...",
+    ),
     query(
         "ping",
         "",
         0,
         0,
-        "Says whether the process runs",
-        "Will ping {node}. This only checks if the node answers, not what it does",
+        "Checks that the node's process is running",
+        "Will ping {node}. This only checks that the node's process responds",
     ),
-    query("autocomplete", "[<prefix>]", 0, 1, "Lists commands, for a shell that completes their names", ""),
-    query("version", "", 0, 0, "Prints the version of RabbitMQ whose tools these are", ""),
+    query("autocomplete", "[<prefix>]", 0, 1, "Lists command names for shell completion", ""),
+    query("version", "", 0, 0, "Prints the RabbitMQ CLI version that this tool is compatible with", ""),
     query(
         "server_version",
         "",
         0,
         0,
-        "Prints the version of RabbitMQ that the node stands for",
+        "Prints the RabbitMQ version that the node is compatible with",
         "Asking node {node} for its RabbitMQ version...",
     ),
     query(
@@ -38,39 +45,60 @@ const THIS_NODE: &[Command] = &[
         "Waits until the node serves clients",
         "Waiting for node {node} to boot ...",
     ),
-    query("wait", "<pidfile> | --pid <pid>", 0, 1, "Waits for a process with an id from a file, and for the node", "")
-        .on_own_machine(),
+    query(
+        "wait",
+        "<pidfile> | --pid <pid>",
+        0,
+        1,
+        "Waits for the process with the given ID, and then for the node to start",
+        "",
+    )
+    .on_own_machine(),
     command(
         "stop_app",
         "",
         0,
         0,
-        "Stops the broker; the process stays",
+        "Stops the broker and leaves its process running",
         "Stopping rabbit application on node {node} ...",
     )
     .on_own_machine(),
-    command("start_app", "", 0, 0, "Starts the broker again", "Starting node {node} ...").on_own_machine(),
+    command("start_app", "", 0, 0, "Starts the broker after stop_app", "Starting node {node} ...").on_own_machine(),
     command("stop", "[<pidfile>]", 0, 1, "Stops the node", "Stopping and halting node {node} ...").on_own_machine(),
-    command("shutdown", "", 0, 0, "Stops the node and waits for its end", "Shutting down RabbitMQ node {node}")
-        .on_own_machine(),
-    command("reset", "", 0, 0, "Empties a stopped node, and takes it out of its cluster", "Resetting node {node} ...")
-        .on_own_machine(),
+    command(
+        "shutdown",
+        "",
+        0,
+        0,
+        "Stops the node and waits for its process to exit",
+        "Shutting down RabbitMQ node {node}",
+    )
+    .on_own_machine(),
+    command(
+        "reset",
+        "",
+        0,
+        0,
+        "Deletes the data of a stopped node and removes it from its cluster",
+        "Resetting node {node} ...",
+    )
+    .on_own_machine(),
     command(
         "force_reset",
         "",
         0,
         0,
-        "Empties a stopped node without asking the other nodes of its cluster",
+        "Deletes the data of a stopped node without contacting the other cluster nodes",
         "Forcefully resetting node {node} ...",
     )
     .on_own_machine(),
-    command("rotate_logs", "", 0, 0, "Begins a new log file", "Rotating logs for node {node} ..."),
+    command("rotate_logs", "", 0, 0, "Rotates the log file", "Rotating logs for node {node} ..."),
     command(
         "suspend_listeners",
         "",
         0,
         0,
-        "Takes no new clients",
+        "Stops accepting client connections",
         "Will suspend client connection listeners on node {node}. The node will no longer accept client connections!",
     ),
     command(
@@ -78,25 +106,25 @@ const THIS_NODE: &[Command] = &[
         "",
         0,
         0,
-        "Takes clients again",
+        "Resumes accepting client connections",
         "Will resume client connection listeners on node {node}. The node will now accept client connections",
     ),
+    query("report", "", 0, 0, "Prints a full diagnostic report", "Reporting server status of node {node} ..."),
     query(
-        "report",
+        "eval",
+        "<expression>",
+        0,
+        MANY,
+        "Evaluates one of the few supported Erlang expressions that scripts commonly use",
         "",
-        0,
-        0,
-        "Prints all that helps with a question about the node",
-        "Reporting server status of node {node} ...",
     ),
-    query("eval", "<expression>", 0, MANY, "Answers a few Erlang expressions that scripts ask RabbitMQ", ""),
-    query("eval_file", "<file>", 1, 1, "Answers a few Erlang expressions, from a file", ""),
+    query("eval_file", "<file>", 1, 1, "Like eval, with the expression in a file", ""),
     query(
         "force_gc",
         "",
         0,
         0,
-        "Nothing to do: there is no garbage",
+        "No-op: WarrenMQ has no garbage collector",
         "Will ask all processes on node {node} to schedule a full sweep GC",
     ),
 ];
@@ -107,7 +135,7 @@ const CLUSTER: &[Command] = &[
         "",
         0,
         0,
-        "Shows the nodes, and what each leads and has",
+        "Shows the cluster's nodes, leaders, replication status and alarms",
         "Cluster status of node {node} ...",
     ),
     command(
@@ -115,7 +143,7 @@ const CLUSTER: &[Command] = &[
         "<existing_cluster_member>",
         1,
         1,
-        "Makes a stopped, empty node a member of a cluster",
+        "Joins a stopped, empty node to a cluster",
         "Clustering node {node} with {0}",
     )
     .on_own_machine(),
@@ -124,7 +152,7 @@ const CLUSTER: &[Command] = &[
         "<node>",
         1,
         1,
-        "Takes a node that does not run out of the cluster",
+        "Removes a stopped node from the cluster",
         "Removing node {0} from the cluster",
     ),
     query(
@@ -132,7 +160,7 @@ const CLUSTER: &[Command] = &[
         "<count>",
         1,
         1,
-        "Waits until so many nodes run",
+        "Waits until the given number of nodes is running",
         "Will wait for at least {0} nodes to join the cluster of {node}. Timeout: {patience} seconds.",
     ),
     command(
@@ -140,7 +168,7 @@ const CLUSTER: &[Command] = &[
         "<name>",
         1,
         1,
-        "Sets the name that clients are told",
+        "Sets the cluster name that is reported to clients",
         "Setting cluster name to {0} ...",
     ),
     query(
@@ -156,7 +184,7 @@ const CLUSTER: &[Command] = &[
         "<name>|all",
         1,
         1,
-        "Nothing to do: all that is there is enabled",
+        "No-op: all supported feature flags are always enabled",
         "Enabling feature flag \"{0}\" ...",
     ),
     query(
@@ -164,7 +192,7 @@ const CLUSTER: &[Command] = &[
         "[--used] [<column>...]",
         0,
         MANY,
-        "Lists features that RabbitMQ will drop",
+        "Lists features that RabbitMQ has deprecated",
         "Listing deprecated features ...",
     ),
     command(
@@ -172,7 +200,7 @@ const CLUSTER: &[Command] = &[
         "",
         0,
         0,
-        "Puts the node into maintenance: it leads nothing and serves no clients",
+        "Puts the node into maintenance mode: transfers its leaders and closes client connections",
         "Will put node {node} into maintenance mode. The node will no longer serve any client traffic!",
     ),
     command(
@@ -180,7 +208,7 @@ const CLUSTER: &[Command] = &[
         "",
         0,
         0,
-        "Ends maintenance",
+        "Takes the node out of maintenance mode",
         "Will put node {node} back into regular operating mode. The node will again serve client traffic and host primary queue replicas.",
     ),
     query(
@@ -188,7 +216,7 @@ const CLUSTER: &[Command] = &[
         "[--timeout <seconds>]",
         0,
         0,
-        "Waits until the node can stop and all queues go on",
+        "Waits until the node can be stopped without any queue losing quorum",
         "Will wait for a quorum + 1 of nodes to be online for all quorum queues and streams ...",
     ),
     query(
@@ -196,7 +224,7 @@ const CLUSTER: &[Command] = &[
         "[--timeout <seconds>]",
         0,
         0,
-        "Always done: there are no mirrored queues",
+        "No-op: mirrored queues are not supported",
         "",
     ),
     query(
@@ -204,12 +232,12 @@ const CLUSTER: &[Command] = &[
         "",
         0,
         0,
-        "Fails while nodes of the cluster are missing",
+        "Fails if cluster nodes are missing",
         "Checking if target cluster size has been reached on node {node} ...",
     ),
     command("post_upgrade", "", 0, 0, "Shows how many queues each node leads", "Executing post upgrade tasks..."),
-    query("rename_cluster_node", "<old node> <new node>...", 2, MANY, "Does nothing, as since RabbitMQ 4", ""),
-    query("update_cluster_nodes", "<node>", 1, 1, "Does nothing, as since RabbitMQ 4", ""),
+    query("rename_cluster_node", "<old node> <new node>...", 2, MANY, "No-op, as in RabbitMQ 4", ""),
+    query("update_cluster_nodes", "<node>", 1, 1, "No-op, as in RabbitMQ 4", ""),
 ];
 
 const SETTINGS: &[Command] = &[
@@ -218,7 +246,7 @@ const SETTINGS: &[Command] = &[
         "<fraction> | absolute <size>",
         1,
         2,
-        "Blocks publishers above this share of the memory, or this size, until the next start",
+        "Sets the memory high watermark, above which publishers are blocked, until the next restart",
         "Setting memory threshold on {node} to {memory} ...",
     ),
     command(
@@ -226,7 +254,7 @@ const SETTINGS: &[Command] = &[
         "<size> | mem_relative <fraction>",
         1,
         2,
-        "Blocks publishers below this free disk space, until the next start",
+        "Sets the free disk space limit, below which publishers are blocked, until the next restart",
         "Setting disk free limit on {node} to {disk} ...",
     ),
     command(
@@ -234,7 +262,7 @@ const SETTINGS: &[Command] = &[
         "",
         0,
         0,
-        "Blocks nobody for want of disk space, until the log has no room",
+        "Disables the disk alarm; publishers are blocked only when the disk is full",
         "Deactivating free disk space monitoring on node {node}...",
     ),
     command(
@@ -242,7 +270,7 @@ const SETTINGS: &[Command] = &[
         "",
         0,
         0,
-        "Looks at the free disk space again",
+        "Enables the disk alarm again",
         "[Re-]activating free disk space monitoring on node {node}...",
     ),
     command(
@@ -250,17 +278,17 @@ const SETTINGS: &[Command] = &[
         "debug|info|warning|error|critical|none",
         1,
         1,
-        "Logs lines from this importance on, until the next start",
+        "Sets the log level until the next restart",
         "Setting log level to \"{0}\" ...",
     ),
-    query("environment", "", 0, 0, "Shows the settings in force", "Application environment of node {node} ..."),
+    query("environment", "", 0, 0, "Shows the effective configuration", "Application environment of node {node} ..."),
 ];
 
 const SECRETS: &[Command] = &[
-    query("encode", SECRET, 1, 2, "Encrypts an Erlang term for advanced.config of RabbitMQ", ""),
-    query("decode", SECRET, 1, 2, "Decrypts a value of advanced.config of RabbitMQ", ""),
-    query("encrypt_conf_value", SECRET, 1, 2, "Encrypts an Erlang term for rabbitmq.conf of RabbitMQ", ""),
-    query("decrypt_conf_value", SECRET, 1, 2, "Decrypts a value of rabbitmq.conf of RabbitMQ", ""),
-    query("list_ciphers", "", 0, 0, "Lists the ciphers for such values", ""),
+    query("encode", SECRET, 1, 2, "Encrypts an Erlang term for RabbitMQ's advanced.config", ""),
+    query("decode", SECRET, 1, 2, "Decrypts a value from RabbitMQ's advanced.config", ""),
+    query("encrypt_conf_value", SECRET, 1, 2, "Encrypts an Erlang term for RabbitMQ's rabbitmq.conf", ""),
+    query("decrypt_conf_value", SECRET, 1, 2, "Decrypts a value from RabbitMQ's rabbitmq.conf", ""),
+    query("list_ciphers", "", 0, 0, "Lists the ciphers supported for encrypted values", ""),
 ];
 const SECRET: &str = "<value> [<passphrase>] [--cipher <cipher>] [--hash <hash>] [--iterations <number>]";

@@ -12,7 +12,7 @@ const USERS: &[Command] = &[
         "<username> [<password>]",
         1,
         2,
-        "Makes a user, without any permissions",
+        "Creates a user without any permissions",
         "Adding user \"{0}\" ...",
     ),
     command(
@@ -20,7 +20,7 @@ const USERS: &[Command] = &[
         "<username>",
         1,
         1,
-        "Removes a user, its permissions and its connections",
+        "Deletes a user and its permissions, and closes its connections",
         "Deleting user \"{0}\" ...",
     ),
     command(
@@ -28,7 +28,7 @@ const USERS: &[Command] = &[
         "<username> [<password>]",
         1,
         2,
-        "Gives a user another password",
+        "Changes a user's password",
         "Changing password for user \"{0}\" ...",
     ),
     command(
@@ -36,7 +36,7 @@ const USERS: &[Command] = &[
         "<username>",
         1,
         1,
-        "Takes a user's password away: no login with one after that",
+        "Clears a user's password, which disables password authentication for the user",
         "Clearing password for user \"{0}\" ...",
     ),
     query(
@@ -44,10 +44,10 @@ const USERS: &[Command] = &[
         "<username> [<password>]",
         1,
         2,
-        "Tries a name and a password; fails if they do not fit",
+        "Checks a username and password; fails if they are invalid",
         "Authenticating user \"{0}\" ...",
     ),
-    query("hash_password", "[<password>]", 0, 1, "Prints the hash of a password, for definitions", ""),
+    query("hash_password", "[<password>]", 0, 1, "Prints a password hash for use in definitions", ""),
     command(
         "set_user_tags",
         "<username> [<tag>...]",
@@ -70,7 +70,7 @@ const USERS: &[Command] = &[
         "<username> <limit>|all",
         2,
         2,
-        "Takes a limit of a user away, or all",
+        "Clears one or all limits of a user",
         "Clearing \"{1}\" limit for user \"{0}\" ...",
     ),
     query(
@@ -78,7 +78,7 @@ const USERS: &[Command] = &[
         "[--user <username>] [--global]",
         0,
         0,
-        "Shows the limits of a user, or of all (--global)",
+        "Lists the limits of a user, or of all users (--global)",
         "Listing limits for {users} ...",
     ),
 ];
@@ -89,7 +89,7 @@ const ACCESS_CONTROL: &[Command] = &[
         "[-p <vhost>] <username> <conf> <write> <read>",
         4,
         4,
-        "Sets what a user may configure, write and read in a virtual host",
+        "Sets a user's configure, write and read permissions in a virtual host",
         "Setting permissions for user \"{0}\" in vhost \"{vhost}\" ...",
     ),
     command(
@@ -97,7 +97,7 @@ const ACCESS_CONTROL: &[Command] = &[
         "<username> <conf> <write> <read>",
         4,
         4,
-        "Sets what a user may configure, write and read in all virtual hosts",
+        "Sets a user's configure, write and read permissions in all virtual hosts",
         "Setting permissions for user \"{0}\" in all virtual hosts ...",
     ),
     command(
@@ -105,7 +105,7 @@ const ACCESS_CONTROL: &[Command] = &[
         "[-p <vhost>] <username>",
         1,
         1,
-        "Takes the access of a user to a virtual host away",
+        "Revokes a user's access to a virtual host",
         "Clearing permissions for user \"{0}\" in vhost \"{vhost}\" ...",
     ),
     query(
@@ -129,7 +129,7 @@ const ACCESS_CONTROL: &[Command] = &[
         "[-p <vhost>] <username> <exchange> <write> <read>",
         4,
         4,
-        "Limits the routing keys of a user at a topic exchange",
+        "Sets a user's topic permissions for an exchange",
         "Setting topic permissions on \"{1}\" for user \"{0}\" in vhost \"{vhost}\" ...",
     ),
     command(
@@ -137,7 +137,7 @@ const ACCESS_CONTROL: &[Command] = &[
         "[-p <vhost>] <username> [<exchange>]",
         1,
         2,
-        "Takes limits on routing keys away from a user, at one exchange or at all",
+        "Clears a user's topic permissions for one or all exchanges",
         "Clearing topic permissions {on_exchange}for user \"{0}\" in vhost \"{vhost}\" ...",
     ),
     query(
@@ -145,7 +145,7 @@ const ACCESS_CONTROL: &[Command] = &[
         "[-p <vhost>]",
         0,
         0,
-        "Lists the limits on routing keys in a virtual host",
+        "Lists the topic permissions in a virtual host",
         "Listing topic permissions for vhost \"{vhost}\" ...",
     ),
     query(
@@ -153,7 +153,7 @@ const ACCESS_CONTROL: &[Command] = &[
         "<username>",
         1,
         1,
-        "Lists the limits on routing keys of a user",
+        "Lists the topic permissions of a user",
         "Listing topic permissions for user \"{0}\" ...",
     ),
 ];
@@ -164,7 +164,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "<vhost> [--description <text> --tags <a,b> --default-queue-type <type>]",
         1,
         1,
-        "Makes a virtual host",
+        "Creates a virtual host",
         "Adding vhost \"{0}\" ...",
     ),
     command(
@@ -172,7 +172,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "<vhost>",
         1,
         1,
-        "Removes a virtual host with all that is in it",
+        "Deletes a virtual host and everything in it",
         "Deleting vhost \"{0}\" ...",
     ),
     query("list_vhosts", "[<column>...]", 0, MANY, "Lists virtual hosts", "Listing vhosts ..."),
@@ -189,7 +189,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "<vhost> [--description <text>] [--tags <a,b>] [--default-queue-type <type>] [--protected-from-deletion <true|false>]",
         1,
         1,
-        "Changes description, tags, default queue type or protection of a virtual host",
+        "Updates a virtual host's description, tags, default queue type or deletion protection",
         "Updating metadata of vhost \"{0}\" ...",
     ),
     command(
@@ -205,7 +205,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "<vhost>",
         1,
         1,
-        "Lets a virtual host be deleted again",
+        "Removes deletion protection from a virtual host",
         "Removing deletion protection from virtual host \"{0}\" by updating its metadata...",
     ),
     command(
@@ -221,7 +221,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "[-p <vhost>]",
         0,
         0,
-        "Takes the limits of a virtual host away",
+        "Clears the limits of a virtual host",
         "Clearing vhost \"{vhost}\" limits ...",
     ),
     query(
@@ -229,7 +229,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "[-p <vhost>] [--global]",
         0,
         0,
-        "Shows the limits of a virtual host, or of all (--global)",
+        "Lists the limits of a virtual host, or of all virtual hosts (--global)",
         "Listing limits for {vhosts} ...",
     ),
     query(
@@ -237,7 +237,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "[-p <vhost>]",
         0,
         0,
-        "Says whether a virtual host runs: one that is there does",
+        "Checks that a virtual host exists; virtual hosts are always running",
         "Trying to restart vhost '{vhost}' on node '{node}' ...",
     ),
     query(
@@ -245,7 +245,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "",
         0,
         0,
-        "Nothing to do: all nodes have all virtual hosts",
+        "No-op: all virtual hosts run on all nodes",
         "Will try to initiate virtual host reconciliation on all reachable cluster nodes...",
     ),
     command(
@@ -253,7 +253,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "[-p <vhost>]",
         0,
         0,
-        "Has all that is published and delivered in a virtual host told to the exchange amq.rabbitmq.trace",
+        "Starts tracing a virtual host's publishes and deliveries to the exchange amq.rabbitmq.trace",
         "Starting tracing for vhost \"{vhost}\" ...",
     ),
     command(
@@ -261,7 +261,7 @@ const VIRTUAL_HOSTS: &[Command] = &[
         "[-p <vhost>]",
         0,
         0,
-        "Ends the tracing of messages in a virtual host",
+        "Stops message tracing in a virtual host",
         "Stopping tracing for vhost \"{vhost}\" ...",
     ),
 ];

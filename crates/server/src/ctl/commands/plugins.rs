@@ -11,7 +11,7 @@ const PLUGINS: &[Command] = &[
         "[<pattern>] [--enabled] [--implicitly-enabled] [--minimal] [--verbose]",
         0,
         1,
-        "Lists plugins: those of RabbitMQ that are built in are on",
+        "Lists plugins; supported RabbitMQ plugins are built in and enabled",
         "Listing plugins with pattern \"{pattern}\" ...",
     ),
     command(
@@ -19,7 +19,7 @@ const PLUGINS: &[Command] = &[
         "<plugin>... | --all [--offline]",
         0,
         MANY,
-        "Writes plugins into the file of enabled ones",
+        "Adds plugins to the enabled plugins file",
         "Enabling {plugins} on node {node}{plugin_lines}",
     ),
     command(
@@ -27,7 +27,7 @@ const PLUGINS: &[Command] = &[
         "<plugin>... | --all [--offline]",
         0,
         MANY,
-        "Takes plugins out of this file",
+        "Removes plugins from the enabled plugins file",
         "Disabling {plugins} on node {node}{plugin_lines}",
     ),
     command(
@@ -35,7 +35,7 @@ const PLUGINS: &[Command] = &[
         "[<plugin>...] [--offline]",
         0,
         MANY,
-        "Replaces what is in this file",
+        "Replaces the contents of the enabled plugins file",
         "Enabling plugins on node {node}{plugin_lines}",
     ),
     query(
@@ -43,7 +43,7 @@ const PLUGINS: &[Command] = &[
         "<plugin>... [--offline]",
         1,
         MANY,
-        "Fails if a plugin is not there, or not on",
+        "Fails if a plugin is unsupported or disabled",
         "Asking node {node} if {which_plugins} enabled...",
     ),
     query(
@@ -51,7 +51,7 @@ const PLUGINS: &[Command] = &[
         "[--offline]",
         0,
         0,
-        "Shows where the file of enabled plugins is",
+        "Shows the location of the enabled plugins file",
         "Listing plugin directories used by node {node}",
     ),
 ];

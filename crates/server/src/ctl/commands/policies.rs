@@ -35,7 +35,7 @@ const POLICIES: &[Command] = &[
         "[-p <vhost>] [--priority <priority>] [--apply-to <apply-to>] <name> <pattern> <definition>",
         3,
         3,
-        "Sets limits that go before those of policies",
+        "Sets an operator policy, whose limits override those of regular policies",
         "Setting operator policy override \"{0}\" for pattern \"{1}\" to \"{2}\" with priority \"{priority}\" for vhost \"{vhost}\" ...",
     ),
     command(
@@ -59,7 +59,7 @@ const POLICIES: &[Command] = &[
         "[-p <vhost>] [--object-type queue|exchange] <name>",
         1,
         1,
-        "Lists the policies that match a queue or an exchange, the one in force first",
+        "Lists the policies that match a queue or an exchange, the effective one first",
         "Listing policies that match {object_type} '{0}' in vhost '{vhost}' ...",
     ),
     query(
@@ -67,7 +67,7 @@ const POLICIES: &[Command] = &[
         "",
         0,
         0,
-        "Lists policies with keys for mirrored queues, which mean nothing here",
+        "Lists policies with queue mirroring keys, which are ignored",
         "Listing policies with classic queue mirroring ...",
     ),
     query(
@@ -75,7 +75,7 @@ const POLICIES: &[Command] = &[
         "",
         0,
         0,
-        "Lists operator policies with keys for mirrored queues, which mean nothing here",
+        "Lists operator policies with queue mirroring keys, which are ignored",
         "Listing operator policies with classic queue mirroring ...",
     ),
     query(
@@ -83,7 +83,7 @@ const POLICIES: &[Command] = &[
         "",
         0,
         0,
-        "Fails if there are policies with keys for mirrored queues",
+        "Fails if any policy has queue mirroring keys",
         "Checking if cluster has any classic queue mirroring policy ...",
     ),
 ];
@@ -118,7 +118,7 @@ const PARAMETERS: &[Command] = &[
         "<name> <value>",
         2,
         2,
-        "Sets a parameter that belongs to no virtual host",
+        "Sets a global runtime parameter",
         "Setting global runtime parameter \"{0}\" to \"{1}\" ...",
     ),
     command(
@@ -126,7 +126,7 @@ const PARAMETERS: &[Command] = &[
         "<name>",
         1,
         1,
-        "Removes a parameter that belongs to no virtual host",
+        "Removes a global runtime parameter",
         "Clearing global runtime parameter \"{0}\" ...",
     ),
     query(
@@ -134,7 +134,7 @@ const PARAMETERS: &[Command] = &[
         "",
         0,
         0,
-        "Lists the parameters that belong to no virtual host",
+        "Lists global runtime parameters",
         "Listing global runtime parameters ...",
     ),
 ];

@@ -19,7 +19,7 @@ const QUEUES: &[Command] = &[
         "[-p <vhost>] [<column>...]",
         0,
         MANY,
-        "Lists durable queues that nobody leads at the moment",
+        "Lists durable queues that have no leader",
         "Listing unresponsive queues for vhost {vhost} ...",
     ),
     query(
@@ -53,7 +53,7 @@ const QUEUES: &[Command] = &[
         "[-p <vhost>] <queue>",
         1,
         1,
-        "Drops the messages of a queue that no client has",
+        "Deletes all ready messages in a queue",
         "Purging queue '{0}' in vhost '{vhost}' ...",
     ),
     command(
@@ -77,7 +77,7 @@ const QUEUES: &[Command] = &[
         "[-p <vhost> | --global] <explanation>",
         1,
         1,
-        "Closes the connections to a virtual host, or all",
+        "Closes all connections to a virtual host, or to all virtual hosts (--global)",
         "Closing all connections in {vhosts_plain}, reason: {0}...",
     ),
     command(
@@ -93,7 +93,7 @@ const QUEUES: &[Command] = &[
         "[<file>]",
         0,
         1,
-        "Makes what is in a file of definitions: users, queues, policies and so on",
+        "Imports definitions (users, queues, policies and so on) from a JSON file",
         "Importing definitions in JSON from {source} ...",
     ),
     command(
@@ -101,7 +101,7 @@ const QUEUES: &[Command] = &[
         "<file>|-",
         1,
         1,
-        "Writes users, queues, policies and so on, but no messages, to a file",
+        "Exports definitions (users, queues, policies and so on, but not messages) to a JSON file",
         "Exporting definitions in JSON to {source} ...",
     ),
 ];
@@ -120,7 +120,7 @@ const REPLICAS: &[Command] = &[
         "quorum|classic|all",
         1,
         1,
-        "Shows how many queues each node leads; leaders move by themselves",
+        "Shows how many queues each node leads; leaders are balanced automatically",
         "Re-balancing leaders of {0} queues...",
     ),
     command(
@@ -128,7 +128,7 @@ const REPLICAS: &[Command] = &[
         "[-p <vhost>] <queue> <node>",
         2,
         2,
-        "Nothing to do: all nodes have all durable queues",
+        "No-op: every node has a replica of every durable queue",
         "Adding a replica for queue {0} on node {1}...",
     ),
     command(
@@ -136,7 +136,7 @@ const REPLICAS: &[Command] = &[
         "[-p <vhost>] <queue> <node>",
         2,
         2,
-        "Refused: see forget_cluster_node",
+        "Not supported: use forget_cluster_node",
         "Removing a replica of queue {0} on node {1}...",
     ),
     command(
@@ -144,7 +144,7 @@ const REPLICAS: &[Command] = &[
         "<node> all|even",
         2,
         2,
-        "Nothing to do: all nodes have all durable queues",
+        "No-op: every node has a replica of every durable queue",
         "Growing all quorum queues on {0}...",
     ),
     command(
@@ -152,16 +152,16 @@ const REPLICAS: &[Command] = &[
         "<count> all|even",
         2,
         2,
-        "Nothing to do: all nodes have all durable queues",
+        "No-op: every node has a replica of every durable queue",
         "Growing {1} quorum queues on {0} nodes...",
     ),
-    command("shrink", "<node>", 1, 1, "Refused: see forget_cluster_node", "Shrinking quorum queues on {0}..."),
+    command("shrink", "<node>", 1, 1, "Not supported: use forget_cluster_node", "Shrinking quorum queues on {0}..."),
     query(
         "check_if_node_is_quorum_critical",
         "",
         0,
         0,
-        "Fails if queues would stop with this node",
+        "Fails if stopping this node would leave queues without a quorum",
         "Checking if node {node} is critical for quorum of any queues/streams ...",
     ),
     query(
@@ -169,7 +169,7 @@ const REPLICAS: &[Command] = &[
         "[--vhost <vhost>] [--across-all-vhosts] <pattern>",
         1,
         1,
-        "Fails if durable queues that match have no leader",
+        "Fails if any matching durable queue has no leader",
         "Checking leader replicas of quorum queues matching '{0}' in vhost {vhost} ...",
     ),
     query(
@@ -177,16 +177,16 @@ const REPLICAS: &[Command] = &[
         "",
         0,
         0,
-        "Fails while this node lacks what the others have",
+        "Fails while this node's replicas are still synchronizing",
         "Checking if node {node} runs any quorum queue replicas that are still performing initial sync ...",
     ),
-    query("check_if_node_is_mirror_sync_critical", "", 0, 0, "Always passes: there are no mirrored queues", ""),
+    query("check_if_node_is_mirror_sync_critical", "", 0, 0, "Always passes: mirrored queues are not supported", ""),
     query(
         "force_checkpoint",
         "[--vhost-pattern <pattern>] [--queue-pattern <pattern>]",
         0,
         0,
-        "Nothing to do: snapshots are made when they are due",
+        "No-op: snapshots are taken automatically",
         "Forcing checkpoint for all matching quorum queues...",
     ),
     query(
@@ -194,7 +194,7 @@ const REPLICAS: &[Command] = &[
         "[-p <vhost>] <queue>",
         1,
         1,
-        "Nothing to do: memory is given back at once",
+        "No-op: memory is released immediately",
         "Will garbage collect quorum queue {0} ...",
     ),
 ];

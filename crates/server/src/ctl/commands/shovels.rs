@@ -6,13 +6,13 @@ use super::{Command, Section, command, query};
 pub(super) const SECTIONS: &[Section] = &[("Shovels", SHOVELS), ("Federation", FEDERATION)];
 
 const SHOVELS: &[Command] = &[
-    query("shovel_status", "", 0, 0, "Lists shovels and what they do", "Shovel status on node {node}"),
+    query("shovel_status", "", 0, 0, "Lists shovels and their states", "Shovel status on node {node}"),
     command(
         "restart_shovel",
         "[-p <vhost>] <name>",
         1,
         1,
-        "Stops a shovel and starts it again",
+        "Restarts a shovel",
         "Restarting dynamic Shovel {0} in virtual host {vhost} on node {node}",
     ),
     command("delete_shovel", "[-p <vhost>] <name>", 1, 1, "Deletes a shovel", "Deleting shovel {0} in vhost {vhost}"),
@@ -24,7 +24,7 @@ const FEDERATION: &[Command] = &[
         "[--only-down]",
         0,
         0,
-        "Lists the links of exchanges and queues to upstreams",
+        "Lists federation links and their states",
         "Listing federation links on node {node}...",
     ),
     command(
@@ -32,7 +32,7 @@ const FEDERATION: &[Command] = &[
         "<link_id>",
         1,
         1,
-        "Stops a link to an upstream and starts it again",
+        "Restarts a federation link",
         "Restarting federation link {0} on node {node}",
     ),
 ];

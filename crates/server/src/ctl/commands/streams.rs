@@ -11,7 +11,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <stream>",
         1,
         1,
-        "Shows the copies of a stream",
+        "Shows the replicas of a stream",
         "Status of stream {0} on node {node} ...",
     ),
     query(
@@ -19,7 +19,8 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <stream> [--from first|last|<offset>|<time>|<age>] [--to <offset>|<time>|<age>] [--count <n>]",
         1,
         1,
-        "Writes messages of a stream to standard output, each as a line of JSON. A time is as 2026-01-31T12:00:00Z, an age as 10m, 1h or 7D",
+        "Writes a stream's messages to standard output as JSON lines. Times look like 2026-01-31T12:00:00Z, and ages \
+         like 10m, 1h or 7D",
         "",
     ),
     query(
@@ -27,7 +28,7 @@ const STREAMS: &[Command] = &[
         "[<column>...]",
         0,
         MANY,
-        "Lists connections of the stream protocol",
+        "Lists stream protocol connections",
         "Listing stream connections ...",
     ),
     query(
@@ -35,7 +36,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] [<column>...]",
         0,
         MANY,
-        "Lists publishers of the stream protocol",
+        "Lists stream protocol publishers",
         "Listing stream publishers ...",
     ),
     query(
@@ -43,7 +44,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] [<column>...]",
         0,
         MANY,
-        "Lists consumers of the stream protocol",
+        "Lists stream protocol consumers",
         "Listing stream consumers ...",
     ),
     query(
@@ -51,7 +52,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] [<column>...]",
         0,
         MANY,
-        "Lists groups of single active consumers",
+        "Lists single active consumer groups",
         "Listing stream consumer groups ...",
     ),
     query(
@@ -67,7 +68,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <stream> [--all | --offset | --writer]",
         1,
         1,
-        "Lists the stored offsets of consumers, and the last ids of publishers",
+        "Lists stored consumer offsets and the last publishing ID of each publisher",
         "Listing tracking information for stream {0} ...",
     ),
     command(
@@ -83,7 +84,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] --stream <stream> --reference <name>",
         0,
         0,
-        "Checks that a group is there; it chooses its active consumer by itself",
+        "Checks that a consumer group exists; its active consumer is selected automatically",
         "Activating a consumer in the group ...",
     ),
     command(
@@ -91,7 +92,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <stream>",
         1,
         1,
-        "Has the stream protocol's clients of a stream begin anew, and names the node that writes it",
+        "Makes stream protocol clients recreate their publishers and subscriptions, and prints the stream's leader",
         "Restarting stream {0}...",
     ),
     command(
@@ -99,7 +100,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <stream> <node>",
         2,
         2,
-        "Nothing to do: all nodes have all streams",
+        "No-op: every node has a replica of every stream",
         "Adding a replica for stream {0} on node {1}...",
     ),
     command(
@@ -107,7 +108,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <stream> <node>",
         2,
         2,
-        "Refused: see forget_cluster_node",
+        "Not supported: use forget_cluster_node",
         "Removing a replica of queue {0} on node {1}...",
     ),
     query(
@@ -115,7 +116,7 @@ const STREAMS: &[Command] = &[
         "",
         0,
         0,
-        "Shows the replicas of the metadata, which says what streams there are",
+        "Shows the replicas of the metadata store, which acts as the stream coordinator",
         "Status of stream coordinator ...",
     ),
     command(
@@ -124,7 +125,7 @@ const STREAMS: &[Command] = &[
          [--stream-max-segment-size-bytes <size>] [--leader-locator <strategy>] [--initial-cluster-size <nodes>]",
         1,
         1,
-        "Makes a super stream: an exchange, and streams that share its messages",
+        "Creates a super stream: an exchange and its partition streams",
         "Adding a super stream...",
     ),
     command(
@@ -132,7 +133,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <name>",
         1,
         1,
-        "Deletes a super stream with all its streams",
+        "Deletes a super stream and its partitions",
         "Deleting a super stream...",
     ),
 ];
