@@ -7,7 +7,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::config::{ListenAddress, LogFormat, LogLevel};
 use crate::salvage::SalvageArgs;
 
-/// A persistent AMQP 0-9-1 broker.
+/// A RabbitMQ-compatible message broker.
 #[derive(Debug, Parser)]
 #[command(name = "warrenmq", version, args_conflicts_with_subcommands = true)]
 pub(crate) struct Cli {

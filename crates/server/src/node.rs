@@ -190,8 +190,8 @@ pub(crate) async fn run(
     let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
     for one in entrances {
         match (&one.language, &one.tls) {
-            (Language::Amqp, None) => tracing::info!(address = %one.address, "started TCP listener for AMQP"),
-            (Language::Amqp, Some(_)) => tracing::info!(address = %one.address, "started TLS (SSL) listener for AMQP"),
+            (Language::Amqp, None) => tracing::info!("started TCP listener on {} for AMQP", one.address),
+            (Language::Amqp, Some(_)) => tracing::info!("started TLS (SSL) listener on {} for AMQP", one.address),
             (Language::WebSocket(_), None) => {
                 tracing::info!(address = %one.address, "listener started: AMQP over WebSocket")
             }

@@ -74,7 +74,14 @@ impl Orders for App {
             let node = order["node"].as_str().unwrap_or_default().to_owned();
             let answered = match parse(order) {
                 Ok(request) if Names::of(self.broker.settings()).mean(&node, Typed::Elsewhere) => {
-                    tracing::info!(command = request.command, "received a CLI command through another node");
+                    match find(&request.command, Tool::Ctl).is_some_and(|command| command.changes) {
+                        true => {
+                            tracing::info!(command = request.command, "received a CLI command through another node")
+                        }
+                        false => {
+                            tracing::debug!(command = request.command, "received a CLI command through another node")
+                        }
+                    }
                     // What is about the process is unknown there, and refused.
                     answers::answer(&self, self.broker.admin(), &request).await
                 }
