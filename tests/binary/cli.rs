@@ -229,7 +229,7 @@ fn log_lines_are_json_when_asked_and_go_to_a_file_too() {
     for log in [&stderr, &file] {
         let mut lines = log.lines();
         assert!(lines.all(|line| line.starts_with("{\"timestamp\":\"") && line.ends_with('}')), "{log}");
-        assert!(log.contains("\"level\":\"DEBUG\"") && log.contains("\"message\":\"stopped\""), "{log}");
+        assert!(log.contains("\"level\":\"DEBUG\"") && log.contains("\"message\":\"node stopped\""), "{log}");
     }
 }
 

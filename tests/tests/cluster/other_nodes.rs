@@ -38,9 +38,9 @@ fn on(node: &Node, name: &str, words: &[&str]) -> (i32, String) {
 fn the_cli_uses_the_name_that_the_node_reports() {
     let node = Node::start_as(Setup { arguments: vec!["--node-name".into(), "one".into()], ..Setup::default() });
     let output = |words| String::from_utf8(node.ctl(words).stdout).expect("text");
-    assert!(output(&["status"]).starts_with("Status of node one ..."));
+    assert!(output(&["status"]).starts_with("Status of node one@"));
     node.ctl_ok(&["stop_app"]);
-    assert!(output(&["start_app"]).starts_with("Starting node one ..."));
+    assert!(output(&["start_app"]).starts_with("Starting node one@"));
 }
 
 /// `purge_queue -n rabbit@staging` emptied the queue of the machine that it was typed on.
