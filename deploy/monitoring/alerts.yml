@@ -10,6 +10,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} cluster nodes"
           action: "A node is down or there is a network partition. `warrenmq ctl cluster_status` lists the nodes. Queues stay available while a majority is connected."
+      - alert: WarrenmqNoQuorum
+        expr: warrenmq_has_quorum == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a majority of its cluster"
+          action: "Start the nodes that are down, or repair the network. If they are permanently lost, follow docs/disaster-recovery.md."
+      - alert: WarrenmqReplicationLag
+        expr: warrenmq_replication_lag_entries > 10000
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} lacks {{ $value | humanize }} committed log entries"
+          action: "Check that the node is running, and check its disk and network. Do not stop another node until it has caught up."
       - alert: WarrenmqMemoryAlarm
         expr: rabbitmq_alarms_memory_used_watermark == 1
         labels: { severity: critical }

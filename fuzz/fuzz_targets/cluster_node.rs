@@ -44,6 +44,7 @@ fuzz_target!(|input: &[u8]| {
         group: GroupId(0),
         applied: Index(0),
         accept_damage: false,
+        force_sole_voter: false,
         bootstrap: Some(Configuration::of_voters([me, peer, third])),
     };
     let mut now = Duration::ZERO;

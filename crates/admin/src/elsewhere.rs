@@ -19,7 +19,7 @@ use crate::{Admin, Row};
 /// How long a node may take to answer: longer than it gives its own connections.
 const PATIENCE: Duration = Duration::from_secs(8);
 /// The same for what a node knows at once: a node that is that late is not reached.
-const SHORT_PATIENCE: Duration = Duration::from_millis(700);
+pub(crate) const SHORT_PATIENCE: Duration = Duration::from_millis(700);
 /// Questions of other nodes that are answered at a time; more wait. A listing can take as many bytes as an answer may have.
 const ANSWERED_AT_ONCE: usize = 4;
 /// Orders of operators at other nodes that are carried out at a time: as many as one control socket lets in. Beside the questions above, because an
@@ -149,6 +149,7 @@ impl Admin {
                 let group = question["group"].as_u64().and_then(|group| u32::try_from(group).ok());
                 json!(group.and_then(|group| self.own_replica(GroupId(group))).into_iter().collect::<Vec<Row>>())
             }
+            Some("progress") => self.own_progress(),
             Some("figures") => json!([self.own_figures()]),
             Some("queue_figures") => self.tell_queue_figures(&question).await,
             Some("published") => self.own_published(&self.own_clients().await),

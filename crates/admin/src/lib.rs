@@ -15,6 +15,7 @@ mod definitions;
 mod elsewhere;
 mod features;
 mod figures;
+mod health;
 mod link;
 mod looks;
 mod memory;
@@ -24,6 +25,7 @@ mod nodes;
 mod own;
 mod parameters;
 mod problems;
+mod progress;
 mod queue_list;
 mod queues;
 mod rights;
@@ -42,7 +44,7 @@ use std::sync::Arc;
 use amqp::{Exception, ReplyCode};
 use metadata::{AdminOp, Applied, Change};
 use node::Node;
-use queue::{Figures, QueueId};
+use queue::{Counts, Figures, QueueId};
 use rustc_hash::FxHashMap;
 use serde_json::{Map, Value};
 
@@ -64,7 +66,8 @@ pub use definitions::{ImportReport, MAX_DEFINITIONS_BYTES};
 pub use elsewhere::answer_others;
 pub use elsewhere::{OrderError, Orders};
 pub use features::{DEPRECATED_FEATURE_FIELDS, FEATURE_FLAG_FIELDS, deprecated_features, feature_flags};
-pub use looks::{QUEUE_STATS, QueueNumbers};
+pub use health::NotReady;
+pub use looks::{QUEUE_STATS, QueueNumbers, UnavailableQueue};
 pub use message_actions::{ActionError, MAX_NAMED_MESSAGES};
 pub use message_filter::MessageFilter;
 pub use nodes::{LEADER_FIELDS, REPLICA_FIELDS};
@@ -131,6 +134,8 @@ pub struct Admin {
     is_in_a_hurry: bool,
     /// The numbers of queues, once somebody wanted them.
     surveyed: Option<Arc<FxHashMap<QueueId, Figures>>>,
+    /// The queues that this survey missed, with their counts if a second request got them.
+    missed: Option<Arc<FxHashMap<QueueId, Option<Counts>>>>,
 }
 
 impl Admin {
@@ -144,6 +149,7 @@ impl Admin {
             silent: Vec::new(),
             is_in_a_hurry: false,
             surveyed: None,
+            missed: None,
         }
     }
 

@@ -1,8 +1,10 @@
 //! The numbers of queues and connections without a row for each: for the sampler, which looks at all of them every few seconds.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use queue::{Figures, Tally as QueueTally};
+use queue::{Counts, Figures, QueueId, Tally as QueueTally};
+use rustc_hash::FxHashMap;
 use serde_json::json;
 use topology::QueueRecord;
 
@@ -36,6 +38,17 @@ pub struct QueueNumbers<'a> {
     pub consumers: u64,
     /// Memory that it takes, in bytes.
     pub memory: u64,
+    /// The node that counted `stats`, if known. Each node has its own counters, so they jump when the leader changes.
+    pub counted_by: Option<&'a str>,
+}
+
+/// A queue whose numbers are unknown.
+#[derive(Clone, Debug)]
+pub struct UnavailableQueue {
+    /// Its virtual host.
+    pub vhost: Arc<str>,
+    /// Its name.
+    pub name: Arc<str>,
 }
 
 impl<'a> QueueNumbers<'a> {
@@ -47,7 +60,21 @@ impl<'a> QueueNumbers<'a> {
             stats: stats(&figures.tally, record.durable),
             consumers: counts.consumers.into(),
             memory: figures.memory_bytes,
+            counted_by: None,
         }
+    }
+}
+
+fn only_counts(counts: Counts) -> Figures {
+    Figures {
+        counts,
+        tally: QueueTally::default(),
+        ready_bytes: 0,
+        unacked_bytes: 0,
+        memory_bytes: 0,
+        on_disk: 0,
+        bodies_in_memory: 0,
+        head_timestamp: None,
     }
 }
 
@@ -70,21 +97,60 @@ pub(crate) fn stats(tally: &QueueTally, is_durable: bool) -> [u64; QUEUE_STATS.l
 }
 
 impl Admin {
-    /// The numbers of the queues in a virtual host, or in all, from the leader that decides about them; `each` is told the virtual host of each. Queues for which nobody
-    /// answers are missing.
-    pub async fn look_at_queues(&mut self, vhost: Option<&str>, mut each: impl FnMut(&str, &QueueNumbers<'_>)) {
+    /// Calls `each` with the virtual host and the numbers of every queue in a virtual host, or in all. Returns the queues whose leader
+    /// did not respond. A sum that lacks them must be reported as unknown.
+    pub async fn look_at_queues(
+        &mut self,
+        vhost: Option<&str>,
+        mut each: impl FnMut(&str, &QueueNumbers<'_>),
+    ) -> Vec<UnavailableQueue> {
         let all = self.queue_figures().await;
+        let missed = self.missed_queues(&all).await;
+        let places = self.places();
         let vhosts = match vhost {
             Some(name) => self.node.vhost(name).into_iter().collect(),
             None => self.node.directory().vhosts(),
         };
+        let mut unavailable = Vec::new();
         for vhost in vhosts {
+            let name: Arc<str> = vhost.name().into();
             for record in vhost.read().queues() {
                 if let Some(figures) = all.get(&record.id) {
-                    each(vhost.name(), &QueueNumbers::of(record, figures));
+                    let counted_by = places.get(record.shard as usize).and_then(|place| place.leader.as_deref());
+                    each(&name, &QueueNumbers { counted_by, ..QueueNumbers::of(record, figures) });
+                    continue;
+                }
+                match missed.get(&record.id) {
+                    Some(&Some(counts)) => each(&name, &QueueNumbers::of(record, &only_counts(counts))),
+                    Some(None) => {
+                        unavailable.push(UnavailableQueue { vhost: Arc::clone(&name), name: Arc::clone(&record.name) });
+                    }
+                    // It was created or deleted during the survey.
+                    None => {}
                 }
             }
         }
+        unavailable
+    }
+
+    /// The queues that are missing from a survey. They are asked for once.
+    async fn missed_queues(&mut self, all: &FxHashMap<QueueId, Figures>) -> Arc<FxHashMap<QueueId, Option<Counts>>> {
+        if let Some(missed) = &self.missed {
+            return Arc::clone(missed);
+        }
+        let mut records = Vec::new();
+        for vhost in self.node.directory().vhosts() {
+            records.extend(vhost.read().queues().filter(|record| !all.contains_key(&record.id)).cloned());
+        }
+        let missed = Arc::new(self.retry_counts(records).await);
+        Arc::clone(self.missed.insert(missed))
+    }
+
+    /// The leader of each durable shard.
+    #[must_use]
+    pub fn shard_leaders(&self) -> Vec<Option<String>> {
+        let places = self.places().into_iter().skip(self.node.shards().durable_shard(0) as usize);
+        places.take(self.node.settings().durable_shards as usize).map(|place| place.leader).collect()
     }
 
     /// How many queues and exchanges a virtual host has.

@@ -12,6 +12,7 @@ use storage::GroupId;
 use topology::auth::Pattern;
 use topology::{QueueKind, QueueRecord};
 
+use crate::health::{Availability, availability};
 use crate::{Admin, AdminError, Row, row};
 
 /// How long a node that is drained waits for others to take over what it leads.
@@ -47,22 +48,46 @@ pub const LEADER_FIELDS: &[&str] =
     &["Node name", "Number of quorum queues", "Number of streams", "Number of replicated classic queues"];
 
 impl Admin {
-    /// The nodes of the cluster, by name: whether each is running and drained, how many durable shards it leads, and whether it has
-    /// everything that the others have. A node that is alone names itself.
+    /// The cluster's nodes, sorted by name, as far as this node knows them without asking. A single node lists itself.
     #[must_use]
     pub fn nodes(&self) -> Vec<Row> {
-        let cluster = self.node.cluster();
-        let nodes = cluster.nodes().into_iter().map(|node| {
-            row([
-                ("name", node.name.into()),
-                ("running", node.is_running.into()),
-                ("maintenance", node.is_draining.into()),
-                ("durable_shards_led", node.leads.into()),
-                ("is_complete", node.is_complete.into()),
-                ("is_self", (node.member == cluster.me()).into()),
-            ])
-        });
-        nodes.collect()
+        self.node.cluster().nodes().iter().map(|node| self.node_row(node)).collect()
+    }
+
+    fn node_row(&self, node: &ClusterNode) -> Row {
+        row([
+            ("name", node.name.as_str().into()),
+            ("running", node.is_running.into()),
+            ("maintenance", node.is_draining.into()),
+            ("durable_shards_led", node.leads.into()),
+            ("is_self", (node.member == self.node.cluster().me()).into()),
+        ])
+    }
+
+    /// The rows of [`Self::nodes`] with replication progress. `replication_lag` and `has_all_data` are null if unknown.
+    pub async fn nodes_with_progress(&mut self) -> Vec<Row> {
+        let progress = self.settled_progress().await;
+        let metadata_leader = self.node.cluster().view(METADATA).and_then(|view| view.leader);
+        let described = |node: &ClusterNode| {
+            let has_all_data = progress.has_all_data(node.member).filter(|_| node.is_running);
+            let has_all_data = has_all_data.map(|has_all| has_all && node.has_assigned_roles);
+            let mut described = self.node_row(node);
+            described.extend(row([
+                ("leads_metadata", (node.is_running && metadata_leader == Some(node.member)).into()),
+                ("replication_lag", progress.lag(node.member, node.is_running).into()),
+                ("has_all_data", has_all_data.into()),
+                ("is_complete", (has_all_data == Some(true)).into()),
+            ]));
+            described
+        };
+        self.node.cluster().nodes().iter().map(described).collect()
+    }
+
+    /// The name of each node, and the committed log entries that it lacks, if that is known.
+    pub async fn replication_lags(&mut self) -> Vec<(String, Option<u64>)> {
+        let progress = self.progress().await;
+        let nodes = self.node.cluster().nodes().into_iter();
+        nodes.map(|node| (node.name, progress.lag(node.member, node.is_running))).collect()
     }
 
     /// The names of the other members of this node's cluster, whether it is ready or not.
@@ -126,18 +151,17 @@ impl Admin {
         tracing::info!("this node serves clients again");
     }
 
-    /// What would stop if this node did, because too few others are there: a line for each queue, and for what can be declared. Nothing on a node
-    /// that is alone, where it goes without saying.
-    #[must_use]
-    pub fn endangered(&self) -> Vec<String> {
-        let cluster = self.node.cluster();
-        if cluster.nodes().len() < 2 {
+    /// The queues that would lose their quorum if this node stopped, one per line. Only voters that have caught up count towards a
+    /// quorum. Empty on a single node.
+    pub async fn endangered(&mut self) -> Vec<String> {
+        if !self.has_other_nodes() {
             return Vec::new();
         }
-        let (me, up) = (cluster.me(), cluster.connected());
+        let progress = self.settled_progress().await;
+        let cluster = self.node.cluster();
         let is_critical = |group: GroupId| {
             cluster.view(group).is_none_or(|GroupView { configuration, .. }| {
-                !configuration.quorum(|member| member != me && up.contains(&member))
+                !configuration.quorum(|member| member != cluster.me() && progress.is_caught_up(group, member))
             })
         };
         let node = &self.node.settings().node_name;
@@ -197,7 +221,7 @@ impl Admin {
         };
         let places = self.places();
         let is_led =
-            |record: &QueueRecord| places.get(record.shard as usize).is_some_and(|place| place.leader.is_some());
+            |record: &QueueRecord| places.get(record.shard as usize).map(availability) == Some(Availability::Running);
         let mut lines = Vec::new();
         for vhost in vhosts {
             let topology = vhost.read();
@@ -303,8 +327,15 @@ impl Admin {
         counts.into_iter().map(row).collect()
     }
 
-    /// Where queues are, by their shard's place among all shards of this node.
+    /// Where each shard's queues are, indexed by shard. A leader that this node cannot reach is omitted.
     pub(crate) fn places(&self) -> Vec<Place> {
-        self.node.shards().places()
+        let mut places = self.node.shards().places();
+        let nodes = self.node.cluster().nodes();
+        let is_down = |name: &String| nodes.iter().any(|node| node.name == *name && !node.is_running);
+        for place in &mut places {
+            place.online.retain(|name| !is_down(name));
+            place.leader.take_if(|name| is_down(name));
+        }
+        places
     }
 }

@@ -1,6 +1,5 @@
 //! Queues, exchanges and bindings: listings, purge and delete.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,12 +7,14 @@ use amqp::FieldTable;
 use metadata::VHOST_MAKER;
 use metadata::events::NODE_USER;
 use queue::{Counts, Figures, Op, QueueId, Reply, Token};
+use rustc_hash::FxHashMap;
 use serde_json::Value;
 use shards::Place;
 use stream::Status;
 use tokio::time::timeout;
 use topology::{BindingView, DestinationKind, Exchange, QueueRecord, values};
 
+use crate::health::{Availability, availability};
 use crate::{Admin, AdminError, Row, looks, row};
 
 /// The fields of [`Admin::queues`]. Those that this version has no value for are empty.
@@ -87,6 +88,10 @@ const SURVEYED: [&str; 10] = [
     "head_message_timestamp",
 ];
 
+fn can_respond(record: &QueueRecord, places: &[Place]) -> bool {
+    places.get(record.shard as usize).is_some_and(|place| availability(place).can_respond())
+}
+
 /// Puts numbers in the place of those fields that are wanted.
 fn add_figures(record: &QueueRecord, figures: &Figures, row: &mut Row) {
     let all = figures.counts.ready + figures.counts.unacked + figures.counts.delayed;
@@ -133,10 +138,13 @@ impl Admin {
         if !fields.iter().any(|field| COUNTED.contains(field)) {
             return Ok(records.iter().map(|record| self.queue_row(record, None, fields, &places)).collect());
         }
-        let counts = self.counts(&records).await?;
-        let rows = records.iter().zip(counts).filter_map(|(record, counts)| {
-            let counts = counts?;
-            Some(self.queue_row(record, Some(counts), fields, &places))
+        // A queue without a quorum is listed with unknown counts.
+        let reachable: Vec<_> = records.iter().filter(|record| can_respond(record, &places)).cloned().collect();
+        let mut counts = self.counts(&reachable).await?.into_iter();
+        let current = self.places();
+        let rows = records.iter().filter_map(|record| {
+            let counts = if can_respond(record, &places) { Some(counts.next().flatten()?) } else { None };
+            Some(self.queue_row(record, counts, fields, &current))
         });
         Ok(rows.collect())
     }
@@ -149,26 +157,46 @@ impl Admin {
 
     /// Rows of queues, with what their shards say of them. Where nobody answers in time the numbers are missing.
     pub(crate) async fn rows_of(&mut self, records: &[Arc<QueueRecord>], fields: &[&str]) -> Vec<Row> {
-        let places = self.places();
         let figures = self.figures_of(records).await;
-        // Led by a node of an earlier release, or by nobody at present.
-        let others: Vec<_> = records.iter().filter(|record| !figures.contains_key(&record.id)).cloned().collect();
-        let counts = match others.is_empty() {
-            true => Vec::new(),
-            false => timeout(SHORT_PATIENCE, self.counts(&others)).await.ok().and_then(Result::ok).unwrap_or_default(),
-        };
-        let counts: BTreeMap<QueueId, Counts> =
-            others.iter().zip(counts).filter_map(|(record, counts)| Some((record.id, counts?))).collect();
+        let missed: Vec<_> = records.iter().filter(|record| !figures.contains_key(&record.id)).cloned().collect();
+        let counts = self.retry_counts(missed).await;
+        let places = self.places();
         let row = |record: &Arc<QueueRecord>| {
             let figures = figures.get(&record.id);
-            let counts = figures.map(|figures| figures.counts).or_else(|| counts.get(&record.id).copied());
+            let counts = figures.map(|figures| figures.counts).or_else(|| counts.get(&record.id).copied().flatten());
             let mut row = self.queue_row(record, counts, fields, &places);
             if let Some(figures) = figures {
                 add_figures(record, figures, &mut row);
             }
+            if let Some(state) = row.get_mut("state").filter(|state| counts.is_none() && *state == "running") {
+                *state = "unknown".into();
+            }
             row
         };
         records.iter().map(row).collect()
+    }
+
+    /// Asks for the counts of queues that a survey missed, for example during a leader change. `None` means unknown. Deleted queues
+    /// are omitted.
+    pub(crate) async fn retry_counts(
+        &mut self,
+        mut missed: Vec<Arc<QueueRecord>>,
+    ) -> FxHashMap<QueueId, Option<Counts>> {
+        let mut all: FxHashMap<_, _> = missed.iter().map(|record| (record.id, None)).collect();
+        if missed.is_empty() {
+            return all;
+        }
+        let places = self.places();
+        missed.retain(|record| can_respond(record, &places));
+        if let Ok(Ok(counts)) = timeout(SHORT_PATIENCE, self.counts(&missed)).await {
+            for (record, counts) in missed.iter().zip(counts) {
+                match counts {
+                    Some(counts) => all.insert(record.id, Some(counts)),
+                    None => all.remove(&record.id),
+                };
+            }
+        }
+        all
     }
 
     /// Whether there is a queue of this name.
@@ -236,7 +264,12 @@ impl Admin {
             "consumers" => counted(|counts| counts.consumers.into()),
             "segments" => of_stream(|status| Some(status.segments)),
             "committed_offset" => of_stream(|status| status.next_offset.checked_sub(1)),
-            "state" => "running".into(),
+            "state" => match availability(place) {
+                _ if counts.is_some() => "running".into(),
+                Availability::Running => "running".into(),
+                Availability::Minority => "minority".into(),
+                Availability::Electing | Availability::OwnerDown => "down".into(),
+            },
             "type" => record.kind.name().into(),
             "leader" => node.into(),
             "members" => place.members.as_slice().into(),

@@ -6,15 +6,15 @@
 mod broker;
 
 pub use broker::{Broker, join_cluster};
-pub use cluster::MAX_MEMBERS;
+pub use cluster::{MAX_MEMBERS, MemberId};
 pub use connection::{Acceptor, Pipe};
-pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused, mark_grown, read_aside};
+pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused, mark_grown, read_aside, retire};
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::AlarmResource;
-pub use node::{Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold};
+pub use node::{Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold, recovery};
 pub use replication::{
     Caller, ClusterSettings, FormerCluster, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError,
-    asked_to_join,
+    asked_to_join, running_nodes,
 };
 pub use runtime::abort_on_panic::before_abort;
 pub use runtime::memory;

@@ -80,7 +80,7 @@
 //! // A single node is a group of one.
 //! let (me, group, mut now) = (MemberId::of(identity.node), GroupId(0), Duration::ZERO);
 //! let bootstrap = Some(Configuration::of_voters([me]));
-//! let start = GroupStart { group, applied: Index(0), bootstrap, accept_damage: false };
+//! let start = GroupStart { group, applied: Index(0), bootstrap, accept_damage: false, force_sole_voter: false };
 //! let mut node = Node::open(me, Config::default(), log, &[start], now)?;
 //!
 //! let mut applied = Vec::new();

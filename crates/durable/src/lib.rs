@@ -32,5 +32,5 @@ pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
 pub use stamps::{stamp_of, timestamp_of};
 pub use store::{
     HISTORY, METADATA, Store, erase, for_each_entry, has_grown, is_leaving, is_unused, mark_grown, mark_leaving,
-    open_snapshots, shard_group,
+    open_snapshots, retire, shard_group,
 };

@@ -224,6 +224,9 @@ fn claim(fs: &dyn FileSystem, dir: &Path) -> Result<(Box<dyn Lock>, Identity), S
     if dir.join(ERASING).exists() {
         finish_erasing(dir).map_err(io("empty", dir))?;
     }
+    if dir.join(RETIRING).exists() {
+        retire(dir).map_err(io("empty", dir))?;
+    }
     let identity = match Identity::load(fs, dir)? {
         Some(identity) => identity,
         // With a new identity what is there would be another node's.
@@ -259,6 +262,8 @@ const LEAVING: &str = "leaving";
 const GROWN: &str = "grown";
 /// Is there while a data directory is being emptied. A start that finds it goes on with that.
 const ERASING: &str = "erasing";
+/// The directory that [`retire`] fills. A start that finds it completes the move.
+const RETIRING: &str = "retiring";
 
 /// Whether a node began to leave its cluster, and has not ended that: it is to be taken out, and then emptied.
 #[must_use]
@@ -320,6 +325,34 @@ fn finish_erasing(dir: &Path) -> std::io::Result<()> {
     }
     std::fs::File::open(dir)?.sync_all()?;
     std::fs::remove_file(dir.join(ERASING))
+}
+
+/// Empties a data directory like [`erase`], but moves the node's data into a new subdirectory, which is itself a valid data directory.
+/// Returns its path.
+///
+/// # Errors
+/// A file system error. The next attempt or the next start completes the move.
+pub fn retire(dir: &Path) -> std::io::Result<PathBuf> {
+    let sync = |dir: &Path| std::fs::File::open(dir)?.sync_all();
+    let staging = dir.join(RETIRING);
+    std::fs::create_dir_all(&staging)?;
+    sync(dir)?;
+    for entry in std::fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()? {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name == LEAVING {
+            // With this marker, the copy would erase itself at its next start.
+            std::fs::remove_file(entry.path())?;
+        } else if name == HISTORY || DIRECTORIES.contains(&&*name) || FILES.iter().any(|it| name.starts_with(it)) {
+            std::fs::rename(entry.path(), staging.join(name))?;
+        }
+    }
+    sync(&staging)?;
+    sync(dir)?;
+    let mut names = (1_u64..).map(|number| dir.join(format!("before-reset-{number}")));
+    let target = names.find(|path| !path.exists()).expect("a directory has fewer than 2^64 entries");
+    std::fs::rename(&staging, &target)?;
+    sync(dir)?;
+    Ok(target)
 }
 
 /// Whether no node has used the data directory yet, or what it had there was erased.

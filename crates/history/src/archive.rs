@@ -128,12 +128,14 @@ impl Archive {
         history.has_archive.store(true, Ordering::Relaxed);
         let Some(store) = &self.store else { return Ok(()) };
         let mut current: Option<(Subject, Series)> = None;
+        let mut stopped_ms = 0;
         for entry in store.range([1]..) {
             let (key, value) = entry?;
             let Some((subject, rest)) = parse(&key) else { continue };
             if rest.is_empty() {
                 history.put_back(current.take(), now_ms);
                 current = Series::decode(&value).map(|series| (subject, series));
+                stopped_ms = stopped_ms.max(current.as_ref().map_or(0, |(_, series)| series.seen_ms));
             } else if let Some((_, series)) = current.as_mut().filter(|(thing, _)| *thing == subject)
                 && let Some(chunk) =
                     Chunk::decode(rest[0], &value).filter(|chunk| usize::from(chunk.level) < LEVELS.len())
@@ -142,6 +144,13 @@ impl Archive {
             }
         }
         history.put_back(current, now_ms);
+        for part in &history.parts {
+            for series in part.lock().things.values_mut() {
+                history.count(series, -1);
+                series.interrupted_at(stopped_ms);
+                history.count(series, 1);
+            }
+        }
         Ok(())
     }
 
@@ -226,7 +235,14 @@ mod tests {
         for step in looks {
             let look = history.look(START + step * 5000);
             for name in names {
-                look.note(&Noted { kind: 3, name, values: &[step, 2 * step], counters: 2, number: Number::Many });
+                look.note(&Noted {
+                    kind: 3,
+                    name,
+                    values: &[step, 2 * step],
+                    counters: 2,
+                    source: 0,
+                    number: Number::Many,
+                });
             }
             look.end();
         }
@@ -255,9 +271,20 @@ mod tests {
         // The node counts from 0 again.
         fill(&again, 401..402, &[]);
         let look = again.look(START + 402 * 5000);
-        look.note(&Noted { kind: 3, name: "a", values: &[1, 5], counters: 2, number: Number::Many });
+        look.note(&Noted { kind: 3, name: "a", values: &[1, 5], counters: 2, source: 0, number: Number::Many });
         look.end();
-        assert_eq!(again.past(3, "a", &[START + 402 * 5000]).expect("known").samples, [[1, 798]]);
+        let samples = again.past(3, "a", &[402, 400, 399].map(|step| START + step * 5000)).expect("known").samples;
+        assert_eq!(samples, [Some(vec![1, 798]), None, Some(vec![399, 798])], "the downtime is a gap");
+    }
+
+    #[test]
+    fn series_records_with_and_without_gaps_are_read() {
+        // Born at 1, seen at 9, no counters, the single number 7, no offsets.
+        let earlier_release = [1, 9, 0, 1, 0, 7];
+        assert_eq!(Series::decode(&earlier_release).expect("valid").at(&[4]), [Some(vec![7])]);
+        let with_gap = [1, 9, 0, 1, 0, 7, 3, 5];
+        let series = Series::decode(&with_gap).expect("valid");
+        assert_eq!((series.at(&[5, 4]), series.encode()), (vec![Some(vec![7]), None], with_gap.to_vec()));
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! (`series`, `chunk`), so queries never wait for a disk. An [`Archive`] saves them periodically and restores them
 //! after a restart.
 //!
+//! A period in which an object could not be measured, or in which the process was not running, is a gap. Its numbers are unknown.
+//!
 //! When the memory budget is exceeded, the longest retention period is dropped first. Numerous kinds of objects lose
 //! their history before the others do. The latest values always remain, which is enough to compute rates.
 //!
@@ -56,6 +58,8 @@ pub const MAX_NAME_BYTES: usize = 600;
 const MAX_THINGS: u64 = 400_000;
 /// A thing that was not there for so long, in milliseconds, is forgotten. Until then it may come back: a node that did not answer, or that is started again.
 const FORGOTTEN_AFTER_MS: u64 = 10 * MINUTE;
+/// Two samples of an object that are further apart, in milliseconds, have a gap between them.
+const MAX_SAMPLE_INTERVAL_MS: u64 = 150 * SECOND;
 /// Parts, each with its lock: a caller does not wait until everything was looked at.
 const PARTS: usize = 64;
 /// How often it is looked whether there is room again for what was given up, in milliseconds.
@@ -84,6 +88,8 @@ pub struct Noted<'a> {
     pub values: &'a [u64],
     /// Which of them only grow, a bit for each: these go on after a restart from where they were.
     pub counters: u64,
+    /// Identifies who counted. Counters from different sources are not compared.
+    pub source: u32,
     /// Who goes first if there is too much.
     pub number: Number,
 }
@@ -102,8 +108,8 @@ pub struct History {
     budget_bytes: u64,
     bytes: AtomicI64,
     things: AtomicU64,
-    /// When everything was last looked at, and before that, in milliseconds since 1970.
-    looked_ms: [AtomicU64; 2],
+    /// When everything was last looked at, in milliseconds since 1970.
+    looked_ms: AtomicU64,
     /// How much is given up: the last levels of things of which there are many, then those of others.
     given_up: AtomicU8,
     relieved_ms: AtomicU64,
@@ -116,6 +122,8 @@ pub struct History {
 pub struct Look<'a> {
     history: &'a History,
     pub(crate) at_ms: u64,
+    /// When objects that are noted for the first time were known not to exist. 0 if there was no such time.
+    previous_ms: u64,
     /// Levels that get a point at this look, a bit for each.
     pub(crate) due: u8,
 }
@@ -125,8 +133,8 @@ pub struct Look<'a> {
 pub struct Past {
     /// By how much each number changed in a second between the last two looks.
     pub rates: Vec<f64>,
-    /// The numbers at each moment that was asked for.
-    pub samples: Vec<Vec<u64>>,
+    /// The numbers at each moment that was asked for. `None` for a moment without a measurement.
+    pub samples: Vec<Option<Vec<u64>>>,
 }
 
 impl History {
@@ -147,21 +155,25 @@ impl History {
 
     /// Begins a look at everything. Times are in milliseconds since 1970.
     pub fn look(&self, at_ms: u64) -> Look<'_> {
-        let before_ms = self.looked_ms[0].load(Ordering::Relaxed);
+        let before_ms = self.last_look_ms();
         let is_due = |level: &usize| at_ms / LEVELS[*level].step_ms != before_ms / LEVELS[*level].step_ms;
         let due = (0..LEVELS.len()).filter(is_due).fold(0, |due, level| due | 1 << level);
-        Look { history: self, at_ms, due }
+        Look { history: self, at_ms, previous_ms: before_ms, due }
+    }
+
+    /// The time of the last complete look; 0 before the first.
+    #[must_use]
+    pub fn last_look_ms(&self) -> u64 {
+        self.looked_ms.load(Ordering::Relaxed)
     }
 
     /// What is known of a thing. `moments`: for which its numbers are wanted, the latest first. `None`: it was never looked at.
     #[must_use]
     pub fn past(&self, kind: u8, name: &str, moments: &[u64]) -> Option<Past> {
-        let [last_ms, before_ms] = [0, 1].map(|place: usize| self.looked_ms[place].load(Ordering::Relaxed));
         let subject = (kind, name.into());
         let part = self.part(&subject).lock();
         let series = part.things.get(&subject)?;
-        let samples = if moments.is_empty() { Vec::new() } else { series.at(moments) };
-        Some(Past { rates: series.rates(last_ms, before_ms), samples })
+        Some(Past { rates: series.rates(), samples: series.at(moments) })
     }
 
     /// Forgets everything.
@@ -221,7 +233,7 @@ impl History {
 impl Look<'_> {
     /// Notes the numbers of a thing.
     pub fn note(&self, noted: &Noted<'_>) {
-        let Noted { kind, name, values, counters, number } = *noted;
+        let Noted { kind, name, values, number, .. } = *noted;
         if values.len() > MAX_NUMBERS || name.len() > MAX_NAME_BYTES {
             return;
         }
@@ -231,7 +243,7 @@ impl Look<'_> {
         let part = &mut *part;
         let Some(series) = part.things.get_mut(&subject) else {
             if history.things.load(Ordering::Relaxed) < MAX_THINGS {
-                let series = Series::new(self.at_ms, values, counters);
+                let series = Series::first(self, noted, self.previous_ms, history.levels(number));
                 history.count(&series, 1);
                 part.things.insert(subject, series);
             }
@@ -240,7 +252,7 @@ impl Look<'_> {
         let before = series.bytes();
         let has_archive = history.has_archive.load(Ordering::Relaxed);
         let gone = &mut part.gone;
-        series.take(self, values, history.levels(number), &mut |chunk| {
+        series.take(self, noted, history.levels(number), &mut |chunk| {
             if has_archive {
                 gone.push(archive::Gone::points(&subject, chunk));
             }
@@ -251,11 +263,31 @@ impl Look<'_> {
         }
     }
 
+    /// Notes that an object exists and cannot be measured.
+    pub fn note_unknown(&self, kind: u8, name: &str) {
+        let (history, subject) = (self.history, (kind, name.into()));
+        let mut part = history.part(&subject).lock();
+        if let Some(series) = part.things.get_mut(&subject) {
+            history.count(series, -1);
+            series.seen_ms = self.at_ms;
+            series.open_gap();
+            history.count(series, 1);
+        } else if name.len() <= MAX_NAME_BYTES && history.things.load(Ordering::Relaxed) < MAX_THINGS {
+            let series = Series::unknown(self.at_ms);
+            history.count(&series, 1);
+            part.things.insert(subject, series);
+        }
+    }
+
+    /// The objects that are noted from now on are not part of every look. They were last sampled at this time, or never if it is 0.
+    pub fn last_sampled_at(&mut self, at_ms: u64) {
+        self.previous_ms = at_ms;
+    }
+
     /// Everything was noted. What was not there for a while is forgotten.
     pub fn end(self) {
         let history = self.history;
-        let [last, before] = &history.looked_ms;
-        before.store(last.swap(self.at_ms, Ordering::Relaxed), Ordering::Relaxed);
+        history.looked_ms.store(self.at_ms, Ordering::Relaxed);
         history.keep_budget(self.at_ms);
         if self.due & 0b10 == 0 {
             return;
@@ -286,12 +318,60 @@ mod tests {
 
     fn note(history: &History, at_ms: u64, name: &str, values: &[u64]) {
         let look = history.look(at_ms);
-        look.note(&Noted { kind: 1, name, values, counters: 0b10, number: Number::Many });
+        look.note(&Noted { kind: 1, name, values, counters: 0b10, source: 0, number: Number::Many });
         look.end();
     }
 
     fn at(history: &History, moments: &[u64]) -> Vec<Vec<u64>> {
+        samples(history, moments).into_iter().map(|values| values.expect("it was measured")).collect()
+    }
+
+    fn samples(history: &History, moments: &[u64]) -> Vec<Option<Vec<u64>>> {
         history.past(1, "q", moments).expect("it is known").samples
+    }
+
+    /// The counter at these seconds after the start.
+    fn counter<const N: usize>(history: &History, seconds: [u64; N]) -> [Option<u64>; N] {
+        seconds.map(|second| Some(samples(history, &[START + second * SECOND]).pop()??[1]))
+    }
+
+    #[test]
+    fn a_steady_counter_is_steady_at_any_sampling_interval() {
+        let history = History::new(1 << 20);
+        // Idle for two minutes, then 20 per second.
+        for (second, count) in [(0, 0), (60, 0), (120, 0), (180, 1200), (187, 1340)] {
+            note(&history, START + second * SECOND, "q", &[0, count]);
+            history.look(START + (second + 1) * SECOND).end();
+        }
+        assert_eq!(counter(&history, [100, 120, 125, 150, 185]), [0, 0, 100, 600, 1300].map(Some));
+        assert_eq!(counter(&history, [188]), [None], "not sampled yet");
+        assert_eq!(history.past(1, "q", &[]).expect("it is known").rates, [0.0, 20.0]);
+    }
+
+    #[test]
+    fn an_outage_is_a_gap_and_keeps_the_earlier_history() {
+        let history = History::new(1 << 20);
+        note(&history, START, "q", &[200, 200]);
+        for minute in 1..=20 {
+            let look = history.look(START + minute * MINUTE);
+            look.note_unknown(1, "q");
+            look.end();
+        }
+        note(&history, START + 1205 * SECOND, "q", &[200, 200]);
+        assert_eq!(counter(&history, [0, 5, 1200, 1205]), [Some(200), None, None, Some(200)]);
+        assert_eq!(samples(&history, &[START - 1]), [None], "the queue is older than the history");
+    }
+
+    #[test]
+    fn a_counter_from_another_source_causes_no_spike() {
+        let history = History::new(1 << 20);
+        for (second, source, count) in [(0, 1, 0), (10, 1, 100), (20, 2, 9000), (30, 2, 9100), (40, 1, 7), (50, 1, 107)]
+        {
+            let look = history.look(START + second * SECOND);
+            look.note(&Noted { kind: 1, name: "q", values: &[0, count], counters: 0b10, source, number: Number::Many });
+            look.end();
+        }
+        assert_eq!(counter(&history, [5, 15, 25, 35, 45]), [Some(50), None, Some(150), None, Some(250)]);
     }
 
     #[test]
@@ -332,7 +412,7 @@ mod tests {
         assert_eq!(past.rates, [-0.4, 10.0]);
         note(&history, START + 1_005_000, "q", &[3, 150]);
         assert_eq!(history.past(1, "q", &[]).expect("it is known").rates, [0.0, 0.0]);
-        assert_eq!(at(&history, &[START + 1_001_000, START + 999_000, START]), [[3, 150], [5, 100], [5, 100]]);
+        assert_eq!(at(&history, &[START + 1_001_000, START + 999_000, START]), [[3, 150], [5, 140], [5, 100]]);
         assert_eq!(history.past(1, "other", &[]), None);
     }
 
@@ -355,9 +435,9 @@ mod tests {
             let look = history.look(START + step * MINUTE);
             for (place, name) in names.iter().enumerate() {
                 let values = [step * place as u64, step];
-                look.note(&Noted { kind: 1, name, values: &values, counters: 0, number: Number::Many });
+                look.note(&Noted { kind: 1, name, values: &values, counters: 0, source: 0, number: Number::Many });
             }
-            look.note(&Noted { kind: 2, name: "node", values: &[step], counters: 0, number: Number::Few });
+            look.note(&Noted { kind: 2, name: "node", values: &[step], counters: 0, source: 0, number: Number::Few });
             look.end();
             most = most.max(history.size().0);
         }
@@ -365,7 +445,7 @@ mod tests {
         assert_ne!(history.levels(Number::Many), ALL_LEVELS);
         let long_ago = [START + 100 * MINUTE];
         let of_node = history.past(2, "node", &long_ago).expect("it is known").samples;
-        assert!(of_node[0][0].abs_diff(100) <= 10, "{of_node:?}");
+        assert!(of_node[0].as_ref().is_some_and(|values| values[0].abs_diff(100) <= 10), "{of_node:?}");
         note(&history, START + 400 * MINUTE, "q0", &[1, 1]);
         assert_eq!(history.size().1, 1);
         history.clear();

@@ -265,7 +265,7 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
     "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}" { GET Management Visible health::leaders }
     "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}" { GET Management Visible health::leaders }
     "/health/checks/is-in-service" { GET Public Global health::in_service }
-    "/health/checks/ready-to-serve-clients" { GET Public Global health::in_service }
+    "/health/checks/ready-to-serve-clients" { GET Public Global health::ready }
     "/health/checks/below-node-connection-limit" { GET Public Global health::below_connection_limit }
     "/health/checks/reached-target-cluster-size" { GET Public Global health::cluster_size }
 

@@ -1,58 +1,82 @@
-//! Looks at everything that is counted, every few seconds, so that there are rates and charts.
+//! Samples all counters every few seconds, for rates and charts.
 //!
-//! What costs little is looked at all the time: queues, and bytes of connections. Channels and exchanges take a question to each connection, and other nodes a question to
-//! each of them: while nobody asks the API for anything, that is done once a minute. A look that takes long is followed by a longer pause, so that very many queues cost
-//! no more than few.
+//! Queues, nodes, virtual hosts and local connections are part of every sample. Exchanges, channels and the connections of other nodes
+//! need a request to each connection, so they are sampled once a minute while no client uses the API. The interval grows with the
+//! number of objects, which bounds the sampler's CPU use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use admin::{Admin, CHURN, QUEUE_STATS, Row};
-use history::Number;
+use history::{Look, Number};
 use serde_json::Value;
 
 use crate::call::Site;
-use crate::resources::nodes::{GAUGES, RATED};
-use crate::samples::{note_data, note_messages, now_ms};
+use crate::resources::nodes::{GAUGES, RATED, are_totals_known, has_figures};
+use crate::samples::{Kind, note_data, note_messages, note_unknown, now_ms};
 
-/// How often everything is looked at.
+/// The shortest interval between two samples.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The same at least, however long a look takes, and while nobody is interested.
+/// The longest interval, and that of detailed samples while no client uses the API.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(60);
-/// A pause is so many times as long as the look before: half a percent of one core.
+/// The interval is this many times the duration of the previous sample, so the sampler uses half a percent of one core.
 const PAUSE_FACTOR: u32 = 200;
-/// After so many milliseconds without a question nobody wants to know.
+/// The interval is at most this long per object. A sample that is slow because it waits for another node uses no CPU.
+const MAX_PAUSE_PER_OBJECT: Duration = Duration::from_millis(2);
+/// The API counts as in use for this many milliseconds after a request.
 const ASKED_WITHIN_MS: u64 = 600_000;
-/// The name of what all queues together read and write. No virtual host has such a name, as those of queues have a line break within.
+/// The series of all queues' disk reads and writes. No other series has a name that starts with a line break.
 pub(crate) const DISK: &str = "\ndisk";
 
-/// What of [`QUEUE_STATS`] that is, with its places there.
+/// The counters of [`DISK`], with their positions in [`QUEUE_STATS`].
 pub(crate) const DISK_STATS: [(&str, usize); 2] = [(QUEUE_STATS[4], 4), (QUEUE_STATS[5], 5)];
 
 /// Runs for as long as the API does.
 pub(crate) async fn run(site: Arc<Site>) {
-    let mut pause = INTERVAL;
-    let mut thorough = Instant::now();
+    let (mut detailed_at, mut detailed_at_ms) = (None::<Instant>, 0);
     loop {
-        tokio::time::sleep(pause).await;
-        if site.settings.disable_stats {
-            return;
-        }
         let asked_at_ms = site.asked_at_ms.load(Ordering::Relaxed);
         let is_watched = asked_at_ms != 0 && asked_at_ms + ASKED_WITHIN_MS > now_ms();
-        let is_thorough = is_watched || thorough.elapsed() >= LONGEST_INTERVAL;
-        let begun = Instant::now();
-        if is_thorough {
-            thorough = begun;
-        }
+        let is_detailed = is_watched || detailed_at.is_none_or(|at| at.elapsed() >= LONGEST_INTERVAL);
+        let (begun, at_ms) = (Instant::now(), now_ms());
         let mut admin = Admin::in_a_hurry(&site.administration);
-        if is_thorough || !admin.has_other_nodes() {
-            look(&site, &mut admin, is_thorough).await;
+        let mut look = site.samples.look(at_ms);
+        let nodes = admin.node_figures().await;
+        // Sums over all nodes jump when a node stops, restarts or reconnects.
+        let processes = nodes.iter().filter(|node| has_figures(node)).map(|it| [text(it, "name"), text(it, "os_pid")]);
+        let nodes_source = are_totals_known(&admin, &nodes).then(|| source(processes.collect::<BTreeSet<_>>()));
+        let (lengths, mut objects) = sample_queues(&look, &mut admin).await;
+        sample_nodes(&look, &nodes, &lengths, nodes_source);
+        admin.look_at_connections(|name, bytes| note_data(&look, name, &bytes, 0, 0, Number::Many));
+        objects += nodes.iter().map(|node| number(node, "sockets_used")).sum::<u64>();
+        if is_detailed {
+            look.last_sampled_at(detailed_at_ms);
+            objects += sample_details(&look, &mut admin, nodes_source).await;
+            (detailed_at, detailed_at_ms) = (Some(begun), at_ms);
         }
-        pause = (begun.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, LONGEST_INTERVAL);
+        look.end();
+        let longest = MAX_PAUSE_PER_OBJECT.saturating_mul(u32::try_from(objects).unwrap_or(u32::MAX));
+        drop((admin, nodes, lengths));
+        tokio::time::sleep((begun.elapsed() * PAUSE_FACTOR).min(longest).clamp(INTERVAL, LONGEST_INTERVAL)).await;
     }
+}
+
+fn number(row: &Row, name: &str) -> u64 {
+    row.get(name).and_then(Value::as_u64).unwrap_or(0)
+}
+
+fn text<'a>(row: &'a Row, name: &str) -> &'a str {
+    row.get(name).and_then(Value::as_str).unwrap_or_default()
+}
+
+/// A value for [`history::Noted::source`].
+fn source(counted_by: impl Hash) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    counted_by.hash(&mut hasher);
+    hasher.finish() as u32
 }
 
 /// The numbers of an object, in the order of their names.
@@ -80,72 +104,97 @@ pub(crate) fn exchange_subject(vhost: &str, exchange: &str) -> String {
     format!("{vhost}\n\n{exchange}")
 }
 
-/// Notes the numbers of all that has a rate. The empty name is that of everything together.
-async fn look(site: &Site, admin: &mut Admin, is_thorough: bool) {
-    let number = |row: &Row, name: &str| row.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let text = |row: &Row, name: &str| row.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    // First the task that takes a while to answer: between the notes of one look there is no waiting.
-    let (mut exchanges, mut connections, mut channels) = (BTreeMap::new(), Vec::new(), Vec::new());
-    let nodes = if is_thorough {
-        exchanges = admin.published().await;
-        connections = if admin.has_other_nodes() { admin.connections().await } else { Vec::new() };
-        channels = admin.channels().await;
-        admin.node_figures().await
-    } else {
-        vec![admin.own_node()]
-    };
-    let look = site.samples.look(now_ms());
-    let (mut lengths, mut disk, mut name) = (BTreeMap::<String, [u64; 3]>::new(), [0; 2], String::new());
-    admin
+/// The summed queue lengths of each virtual host that has queues, and of all under the empty name. `None` if a queue is unavailable.
+type Lengths = BTreeMap<String, Option<[u64; 3]>>;
+
+/// Samples every queue. Returns the sums of their lengths, and their number.
+async fn sample_queues(look: &Look<'_>, admin: &mut Admin) -> (Lengths, u64) {
+    let (mut lengths, mut disk, mut name, mut count) = (Lengths::new(), [0; 2], String::new(), 0);
+    let unavailable = admin
         .look_at_queues(None, |vhost, queue| {
             name.clear();
             name.extend([vhost, "\n", queue.name]);
-            note_messages(&look, &name, queue.lengths, &queue.stats, Number::Many);
+            note_messages(look, &name, queue.lengths, &queue.stats, source(queue.counted_by), Number::Many);
             disk.iter_mut().zip(DISK_STATS).for_each(|(sum, (_, place))| *sum += queue.stats[place]);
-            if !lengths.contains_key(vhost) {
-                lengths.insert(vhost.to_owned(), [0; 3]);
+            count += 1;
+            for subject in [vhost, ""] {
+                match lengths.get_mut(subject) {
+                    Some(sums) => sums.iter_mut().flatten().zip(queue.lengths).for_each(|(sum, length)| *sum += length),
+                    None => _ = lengths.insert(subject.to_owned(), Some(queue.lengths)),
+                }
             }
-            let of_vhost = lengths.get_mut(vhost).expect("put there above");
-            of_vhost.iter_mut().zip(queue.lengths).for_each(|(sum, number)| *sum += number);
         })
         .await;
-    let mut all = [0; 3];
-    lengths.values().for_each(|of_vhost| all.iter_mut().zip(of_vhost).for_each(|(sum, number)| *sum += number));
-    lengths.insert(String::new(), all);
-    note_messages(&look, DISK, [0; 3], &disk, Number::Few);
+    for queue in &unavailable {
+        note_unknown(look, Kind::Lengths, &queue_subject(&queue.vhost, &queue.name));
+        lengths.extend([&*queue.vhost, ""].map(|subject| (subject.to_owned(), None)));
+    }
+    match unavailable.is_empty() {
+        true => note_messages(look, DISK, [0; 3], &disk, source(admin.shard_leaders()), Number::Few),
+        false => note_unknown(look, Kind::Rates, DISK),
+    }
+    (lengths, count + unavailable.len() as u64)
+}
 
+/// Samples the nodes, the virtual hosts and, under the empty name, the cluster. Without `source`, sums over all nodes are unknown.
+fn sample_nodes(look: &Look<'_>, nodes: &[Row], lengths: &Lengths, source: Option<u32>) {
     let mut churn = vec![0; CHURN.len()];
-    let (mut rates, mut traffic) = (BTreeMap::<String, Vec<u64>>::new(), BTreeMap::<String, Vec<u64>>::new());
-    for node in &nodes {
+    let (mut rates, mut traffic) = (BTreeMap::<&str, Vec<u64>>::new(), BTreeMap::<&str, Vec<u64>>::new());
+    for node in nodes {
+        if !has_figures(node) {
+            note_unknown(look, Kind::Data, text(node, "name"));
+            continue;
+        }
         let of_node = CHURN.map(|field| number(node, field));
         add(&mut churn, &of_node);
         let figures = RATED.map(|field| number(node, field));
-        note_data(&look, &text(node, "name"), &[&figures[..], &of_node].concat(), GAUGES, Number::Few);
+        note_data(look, text(node, "name"), &[&figures[..], &of_node].concat(), GAUGES, 0, Number::Few);
         for (vhost, done) in node.get("vhosts").and_then(Value::as_object).into_iter().flatten() {
             let counted = numbers(&done["message_stats"]);
-            add(rates.entry(String::new()).or_default(), &counted);
-            add(rates.entry(vhost.clone()).or_default(), &counted);
+            add(rates.entry("").or_default(), &counted);
+            add(rates.entry(vhost).or_default(), &counted);
             let bytes = ["recv_oct", "send_oct"].map(|field| done[field].as_u64().unwrap_or(0));
-            add(traffic.entry(vhost.clone()).or_default(), &bytes);
+            add(traffic.entry(vhost).or_default(), &bytes);
         }
     }
-    note_data(&look, "", &churn, 0, Number::Few);
-    for (name, counted) in &rates {
-        note_messages(&look, name, lengths.get(name).copied().unwrap_or_default(), counted, Number::Few);
+    for (name, counted) in rates {
+        match lengths.get(name).copied().unwrap_or(Some([0; 3])).zip(source) {
+            Some((lengths, source)) => note_messages(look, name, lengths, &counted, source, Number::Few),
+            None => note_unknown(look, Kind::Rates, name),
+        }
     }
-    traffic.iter().for_each(|(vhost, bytes)| note_data(&look, &format!("{vhost}\n"), bytes, 0, Number::Few));
+    let traffic = traffic.into_iter().map(|(vhost, bytes)| (format!("{vhost}\n"), bytes));
+    for (name, counted) in traffic.chain([(String::new(), churn)]) {
+        match source {
+            Some(source) => note_data(look, &name, &counted, 0, source, Number::Few),
+            None => note_unknown(look, Kind::Data, &name),
+        }
+    }
+}
+
+/// Samples the exchanges, the channels and the connections of other nodes. Returns the number of exchanges and channels.
+async fn sample_details(look: &Look<'_>, admin: &mut Admin, source: Option<u32>) -> u64 {
+    let silent_before = BTreeSet::from_iter(admin.silent_nodes()).len();
+    let exchanges = admin.published().await;
+    let source = source.filter(|_| BTreeSet::from_iter(admin.silent_nodes()).len() == silent_before);
+    let exchange_count = exchanges.len();
     for ((vhost, exchange), published) in exchanges {
         let subject = exchange_subject(&vhost, &exchange);
-        note_messages(&look, &subject, [0; 3], &numbers(&published.into()), Number::Many);
+        match source {
+            Some(source) => note_messages(look, &subject, [0; 3], &numbers(&published.into()), source, Number::Many),
+            None => note_unknown(look, Kind::Rates, &subject),
+        }
     }
-    for row in &connections {
-        let bytes = ["recv_oct", "send_oct"].map(|field| number(row, field));
-        note_data(&look, &text(row, "name"), &bytes, 0, Number::Many);
+    if admin.has_other_nodes() {
+        for row in &admin.connections().await {
+            let bytes = ["recv_oct", "send_oct"].map(|field| number(row, field));
+            note_data(look, text(row, "name"), &bytes, 0, 0, Number::Many);
+        }
     }
-    admin.look_at_connections(|name, bytes| note_data(&look, name, &bytes, 0, Number::Many));
+    let channels = admin.channels().await;
     for row in &channels {
         let stats = row.get("message_stats").map(numbers).unwrap_or_default();
-        note_messages(&look, &text(row, "name"), [0; 3], &stats, Number::Many);
+        note_messages(look, text(row, "name"), [0; 3], &stats, 0, Number::Many);
     }
-    look.end();
+    (exchange_count + channels.len()) as u64
 }

@@ -76,7 +76,7 @@ impl Samples {
         self.0.past(kind, name, &[]).and_then(|past| past.rates.get(first + place).copied()).unwrap_or(0.0)
     }
 
-    /// Writes what something counts now, each number with its rate beside it, and with samples if a range is asked for.
+    /// Adds each current value, followed by its `_details`: the rate, and samples if a range is requested.
     pub(crate) fn describe(
         &self,
         kind: Kind,
@@ -85,56 +85,84 @@ impl Samples {
         range: Option<Range>,
         into: &mut Map<String, Value>,
     ) {
+        self.describe_if(true, kind, name, now, range, into);
+    }
+
+    /// The same, except that the values and rates are null unless `is_known`. Earlier samples are included in both cases.
+    pub(crate) fn describe_if(
+        &self,
+        is_known: bool,
+        kind: Kind,
+        name: &str,
+        now: &[(&str, u64)],
+        range: Option<Range>,
+        into: &mut Map<String, Value>,
+    ) {
         let (kind, first) = kind.stored();
-        let moments = range.map(moments).unwrap_or_default();
+        let moments = range.map(|range| self.moments(range)).unwrap_or_default();
         let past = self.0.past(kind, name, &moments);
         for (place, &(name, value)) in (first..).zip(now) {
+            let value = is_known.then_some(value);
             let rate = past.as_ref().and_then(|past| past.rates.get(place)).copied().unwrap_or(0.0);
             let mut details = Map::new();
-            details.insert("rate".to_owned(), json!(rate));
+            details.insert("rate".to_owned(), json!(is_known.then_some(rate)));
             if !moments.is_empty() {
-                // Of what nobody has looked at yet there is only the present.
+                // An object that has not been sampled yet has only its current value.
                 let at = |step: usize| match &past {
-                    Some(past) => past.samples[step].get(place).copied().unwrap_or(0),
+                    Some(past) => past.samples[step].as_ref().map(|values| values.get(place).copied().unwrap_or(0)),
                     None => value,
                 };
-                let points: Vec<(u64, u64)> =
-                    moments.iter().enumerate().map(|(step, &moment)| (moment, at(step))).collect();
+                let points: Vec<_> = moments.iter().enumerate().map(|(step, &moment)| (moment, at(step))).collect();
                 add_samples(&points, &mut details);
             }
             into.insert(name.to_owned(), value.into());
             into.insert(format!("{name}_details"), details.into());
         }
     }
+
+    /// The moments of a range, latest first. They end at the last look, because nothing is known about the time since.
+    fn moments(&self, range: Range) -> Vec<u64> {
+        let end = Some(self.0.last_look_ms()).filter(|ms| *ms > 0).unwrap_or_else(now_ms);
+        let last = end / range.step_ms * range.step_ms;
+        (0..=range.age_ms / range.step_ms).map(|step| last.saturating_sub(step * range.step_ms)).collect()
+    }
 }
 
-/// The moments of a range, the latest first.
-fn moments(range: Range) -> Vec<u64> {
-    let last = now_ms() / range.step_ms * range.step_ms;
-    (0..=range.age_ms / range.step_ms).map(|step| last.saturating_sub(step * range.step_ms)).collect()
-}
-
-/// Writes the numbers at the moments of a range, newest first, and what comes of them on average.
-fn add_samples(points: &[(u64, u64)], details: &mut Map<String, Value>) {
-    let (Some(&newest), Some(&oldest)) = (points.first(), points.last()) else { return };
-    let sum: f64 = points.iter().map(|&(_, value)| value as f64).sum();
-    let seconds = newest.0.saturating_sub(oldest.0) as f64 / 1000.0;
-    let rate = if seconds == 0.0 { 0.0 } else { (newest.1 as f64 - oldest.1 as f64) / seconds };
-    details.insert("avg".to_owned(), json!(sum / points.len() as f64));
+/// Adds the samples of a range, newest first, and the averages of the known ones.
+fn add_samples(points: &[(u64, Option<u64>)], details: &mut Map<String, Value>) {
+    let known: Vec<(u64, f64)> = points.iter().filter_map(|&(at_ms, value)| Some((at_ms, value? as f64))).collect();
+    let rate = known.first().zip(known.last()).map(|(newest, oldest)| match newest.0.saturating_sub(oldest.0) {
+        0 => 0.0,
+        elapsed_ms => (newest.1 - oldest.1) / (elapsed_ms as f64 / 1000.0),
+    });
+    let average = rate.map(|_| known.iter().map(|(_, value)| value).sum::<f64>() / known.len() as f64);
+    details.insert("avg".to_owned(), json!(average));
     details.insert("avg_rate".to_owned(), json!(rate));
     let samples = points.iter().map(|&(timestamp, sample)| json!({"sample": sample, "timestamp": timestamp}));
     details.insert("samples".to_owned(), samples.collect());
 }
 
-/// Notes what is known of the messages of something.
-pub(crate) fn note_messages(look: &Look<'_>, name: &str, lengths: [u64; LENGTHS], rates: &[u64], number: Number) {
-    let values = [&lengths[..], rates].concat();
-    look.note(&Noted { kind: MESSAGES, name, values: &values, counters: !0 << LENGTHS, number });
+/// Records the queue lengths and message counters of an object. `source` is [`Noted::source`].
+pub(crate) fn note_messages(
+    look: &Look<'_>,
+    name: &str,
+    lengths: [u64; LENGTHS],
+    counters: &[u64],
+    source: u32,
+    number: Number,
+) {
+    let values = [&lengths[..], counters].concat();
+    look.note(&Noted { kind: MESSAGES, name, values: &values, counters: !0 << LENGTHS, source, number });
 }
 
-/// Notes other numbers of something; the first `gauges` go up and down, the others only grow.
-pub(crate) fn note_data(look: &Look<'_>, name: &str, values: &[u64], gauges: usize, number: Number) {
-    look.note(&Noted { kind: DATA, name, values, counters: !0 << gauges, number });
+/// Records other numbers of an object. The first `gauges` values are gauges, and the rest are counters.
+pub(crate) fn note_data(look: &Look<'_>, name: &str, values: &[u64], gauges: usize, source: u32, number: Number) {
+    look.note(&Noted { kind: DATA, name, values, counters: !0 << gauges, source, number });
+}
+
+/// Records that an object could not be measured.
+pub(crate) fn note_unknown(look: &Look<'_>, kind: Kind, name: &str) {
+    look.note_unknown(kind.stored().0, name);
 }
 
 /// The history on disk, written now and then, and once more when the node stops.
@@ -192,7 +220,7 @@ mod tests {
 
     fn at(samples: &Samples, seconds_ago: u64, value: u64) {
         let look = samples.look(now_ms() - seconds_ago * 1000);
-        note_messages(&look, "q", [0; LENGTHS], &[value], Number::Many);
+        note_messages(&look, "q", [0; LENGTHS], &[value], 0, Number::Many);
         look.end();
     }
 
@@ -222,6 +250,7 @@ mod tests {
         assert_eq!((details["samples"].as_array().map(Vec::len), &details["avg"]), (Some(5), &json!(70.0)));
         at(&samples, 12, 0);
         at(&samples, 7, 50);
+        at(&samples, 0, 50);
         let details = described(&samples, range)["publish_details"].clone();
         let values: Vec<u64> = details["samples"]
             .as_array()
@@ -231,5 +260,20 @@ mod tests {
             .collect();
         assert_eq!((values.len(), values[0], values[4]), (5, 50, 0), "{values:?}");
         assert!(details["avg_rate"].as_f64() > Some(2.0), "{details}");
+    }
+
+    #[test]
+    fn unknown_values_are_null_and_keep_their_earlier_samples() {
+        let samples = Samples::default();
+        at(&samples, 60, 40);
+        at(&samples, 30, 40);
+        let look = samples.look(now_ms());
+        note_unknown(&look, Kind::Rates, "q");
+        look.end();
+        let (range, mut object) = (Some(Range { age_ms: 45_000, step_ms: 5000 }), Map::new());
+        samples.describe_if(false, Kind::Rates, "q", &[("publish", 0)], range, &mut object);
+        let details = &object["publish_details"];
+        assert_eq!([&object["publish"], &details["rate"], &details["samples"][0]["sample"]], [&Value::Null; 3]);
+        assert_eq!((&details["samples"][9]["sample"], &details["avg"]), (&json!(40), &json!(40.0)));
     }
 }

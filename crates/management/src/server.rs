@@ -71,10 +71,13 @@ pub async fn serve(
     if !site.settings.disable_stats {
         let (samples, data_dir) = (Arc::clone(&site.samples), site.administration.node().settings().data_dir.clone());
         let opened = tokio::task::spawn_blocking(move || Keeper::open(samples, &data_dir));
-        sampling.spawn(sampler::run(Arc::clone(&site)));
+        let (site, sampling) = (Arc::clone(&site), &mut sampling);
         // Not a task of its own: the code that ends this future ends it, and it is written then.
         keeping = Some(async move {
-            if let Ok(keeper) = opened.await {
+            let opened = opened.await;
+            // The first sample continues the archived history.
+            sampling.spawn(sampler::run(site));
+            if let Ok(keeper) = opened {
                 keeper.run().await;
             }
         });

@@ -10,6 +10,7 @@ mod lone_data;
 mod metadata_task;
 mod node;
 pub mod quota;
+pub mod recovery;
 mod settings;
 #[cfg(test)]
 mod simulation;

@@ -35,7 +35,8 @@ pub(crate) fn prepare(settings: &Settings, wanted: &ClusterSettings, store: &Sto
         let text = "this node belongs to one, and needs its secret: see cluster.secret_file";
         return Err(StartError::Links(text.to_owned()));
     }
-    if is_alone && let Some(member) = member_among_peers(wanted, formation.cluster_id())? {
+    let own_ids = [vec![formation.cluster_id()], formation.former_ids()].concat();
+    if is_alone && let Some(member) = member_among_peers(wanted, &own_ids)? {
         let text = format!(
             "the data directory is one of a node that was alone, and {member} is in a cluster already, which has data of its own. Start with an empty one, import \
              the definitions that `export_definitions` wrote, and move the messages with a client"

@@ -62,6 +62,7 @@ pub struct Node {
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) counters: Counters,
     pub(crate) closed_to_clients: AtomicBool,
+    pub(crate) listeners_suspended: AtomicBool,
     pub(crate) started_at: Instant,
     pub(crate) recovered: Mutex<Recovered>,
     /// Receives the answer to a [`Node::catch_up`] that has timed out.
@@ -126,6 +127,9 @@ impl Node {
     /// Returns, with the reason, when the other nodes say that this one is not in their cluster any more. It has to stop then.
     pub async fn dismissed(&self) -> String {
         let (this, other) = (&self.settings.node_name, self.cluster.dismissed().await);
+        if self.cluster.is_excluded_by_recovery() {
+            return crate::recovery::exclusion_message(this, &other);
+        }
         format!(
             "Node {this} thinks it's clustered with node {other}, but {other} disagrees: it was taken out of the cluster. Start it with an \
              empty data directory to have it join as a new node"
@@ -147,6 +151,17 @@ impl Node {
     /// Turns new clients away, or lets them in again.
     pub fn close_to_clients(&self, is_closed: bool) {
         self.closed_to_clients.store(is_closed, Ordering::Release);
+    }
+
+    /// Whether an operator has closed the client listeners.
+    #[must_use]
+    pub fn are_listeners_suspended(&self) -> bool {
+        self.listeners_suspended.load(Ordering::Acquire)
+    }
+
+    /// Sets [`Self::are_listeners_suspended`].
+    pub fn set_listeners_suspended(&self, are_suspended: bool) {
+        self.listeners_suspended.store(are_suspended, Ordering::Release);
     }
 
     /// The name of the cluster, the same on all nodes: the configuration has the first one.

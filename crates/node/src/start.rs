@@ -143,6 +143,7 @@ impl Node {
             connections,
             counters: Counters::default(),
             closed_to_clients: AtomicBool::new(false),
+            listeners_suspended: AtomicBool::new(false),
             started_at: Instant::now(),
             recovered: Mutex::default(),
             overdue_catch_up: Mutex::default(),
@@ -156,7 +157,7 @@ impl Node {
         let Self { settings, cluster, shards, connections, .. } = self;
         let ShardSettings { local_shards, durable_shards, .. } = *shards.settings();
         let accept_damage = self.settings.accept_damage;
-        if accept_damage {
+        if accept_damage && !cluster.is_recovering() {
             let members = cluster::stored_members(self.store.log(), durable::METADATA)?;
             if members.map_or(cluster.founders().len(), |members| members.members().len()) > 1 {
                 let text =
@@ -172,7 +173,13 @@ impl Node {
         }
         self.directory.set_metadata_applied(metadata.applied().0);
         let mut lost = Vec::new();
-        let start = |group, applied| cluster::GroupStart { group, applied, bootstrap: None, accept_damage };
+        let start = |group, applied| cluster::GroupStart {
+            group,
+            applied,
+            bootstrap: None,
+            accept_damage,
+            force_sole_voter: false,
+        };
         let mut groups = vec![start(durable::METADATA, metadata.applied())];
         let replicas = shards::replica_snapshot::restore_all(&self.store, durable_shards, cluster.me())?;
         // Before replicas run, which write files of the same names.
@@ -231,6 +238,9 @@ impl Node {
         lost.into_iter().for_each(|(queue, messages)| self.directory.report_lost(queue, messages));
         cluster.fetch_exchange_states().await;
         self.shards.metadata_known();
+        if cluster.is_recovering() {
+            self.complete_recovery().await?;
+        }
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 mod features;
 mod members;
 mod others;
+mod recovery;
 mod restores;
 mod start;
 mod turns;
@@ -116,6 +117,8 @@ pub struct PeerState {
     alarms: u8,
     /// It says that it is in this cluster, or wants to be.
     pub has_joined: bool,
+    /// The cluster that it has announced as its own.
+    cluster: Option<[u8; 16]>,
     /// It has no part in the cluster, and nothing is left of it: the next new node takes this place.
     is_free: bool,
 }
@@ -133,6 +136,7 @@ impl PeerState {
             seen_at: Duration::ZERO,
             alarms: 0,
             has_joined: false,
+            cluster: None,
             is_free: false,
         }
     }
@@ -151,9 +155,8 @@ pub struct ClusterNode {
     pub is_draining: bool,
     /// Durable shards that it leads.
     pub leads: usize,
-    /// In each group, those of the durable shards and of the metadata, it has the part that it should have: it has what the others have, and votes
-    /// where it is to vote.
-    pub is_complete: bool,
+    /// It has its assigned role, voter or learner, in every Raft group. This says nothing about its replication progress.
+    pub has_assigned_roles: bool,
 }
 
 /// This node in its cluster.
@@ -187,6 +190,8 @@ pub struct Cluster {
     pub(crate) new_peers: Notify,
     /// Who said that this node was taken out of the cluster.
     dismissed_by: watch::Sender<Option<String>>,
+    /// That node was recovered without this one.
+    is_excluded_by_recovery: AtomicBool,
     /// The core's next deadline may be earlier than it was.
     hurry: Notify,
     next_session: AtomicU64,
@@ -267,6 +272,7 @@ impl Cluster {
             lost: RwLock::default(),
             new_peers: Notify::new(),
             dismissed_by: watch::Sender::default(),
+            is_excluded_by_recovery: AtomicBool::new(false),
             hurry: Notify::new(),
             next_session: AtomicU64::new(1),
             next_queue: AtomicU32::new(0),

@@ -107,11 +107,11 @@ pub(crate) fn stranger(own: &ClusterSettings) -> Result<Local, StartError> {
     Ok(Local { node: storage::identity::uuid(random), cluster: [0; 16], name: own.name.clone() })
 }
 
-/// Which of the other nodes of a list is in another cluster than `cluster` already, as far as they answer. Waits for each for `PEER_PATIENCE` at most.
+/// Which of the other nodes of a list is in a cluster that is not among `own_ids`, as far as they answer. Waits for each for `PEER_PATIENCE` at most.
 ///
 /// # Errors
 /// The secret or the certificates cannot be used.
-pub fn member_among_peers(own: &ClusterSettings, cluster: Id) -> Result<Option<String>, StartError> {
+pub fn member_among_peers(own: &ClusterSettings, own_ids: &[Id]) -> Result<Option<String>, StartError> {
     if own.peers.is_empty() {
         return Ok(None);
     }
@@ -122,7 +122,7 @@ pub fn member_among_peers(own: &ClusterSettings, cluster: Id) -> Result<Option<S
             let mut has_hung_up = false;
             let asked = ask(local.clone(), &credentials, address, &mut has_hung_up);
             if let Ok(Ok(Some((other, _)))) = timeout(PEER_PATIENCE, asked).await
-                && other != cluster
+                && !own_ids.contains(&other)
             {
                 return Some(name.clone());
             }
@@ -137,6 +137,31 @@ pub fn member_among_peers(own: &ClusterSettings, cluster: Id) -> Result<Option<S
         });
         asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
+}
+
+/// The nodes of a cluster that run at these addresses.
+///
+/// # Errors
+/// The secret or the certificates cannot be used.
+pub async fn running_nodes(
+    own: &ClusterSettings,
+    cluster: Id,
+    addresses: Vec<String>,
+) -> Result<Vec<MemberId>, StartError> {
+    let credentials = Credentials::load(own)?;
+    let mut probes = tokio::task::JoinSet::new();
+    for address in addresses {
+        let (credentials, local) = (credentials.clone(), stranger(own)?);
+        probes.spawn(timeout(HANDSHAKE_PATIENCE, async move {
+            let socket = TcpStream::connect(address).await.ok()?;
+            let me = MemberId::of(local.node);
+            let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await.ok()?;
+            let member = MemberId::of(established.node);
+            let (announced, _) = read_introduction(&mut reader, established, me).await.ok()??;
+            (announced == cluster).then_some(member)
+        }));
+    }
+    Ok(probes.join_all().await.into_iter().flatten().flatten().collect())
 }
 
 /// Asks a node which cluster it is in, and for the addresses of the nodes that it knows. `has_hung_up`: it was there, and did not answer.

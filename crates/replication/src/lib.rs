@@ -24,7 +24,7 @@ pub use driver::{
 };
 pub use inboxes::FeatureLevel;
 pub use invitation::{Caller, FormerCluster, asked_to_join};
-pub use joining::{JoinError, join_cluster, member_among_peers};
+pub use joining::{JoinError, join_cluster, member_among_peers, running_nodes};
 pub use link::Credentials;
 pub use link_tls::{LinkIdentity, LinkTls};
 pub use questions::{MAX_QUESTIONS, Question, STREAM_QUESTION};

@@ -16,7 +16,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use cluster::MemberId;
 use cluster::link::{Established, Handshake, HandshakeError, Inbox, Local, Outbox, OutboxLimits, Role, Secret};
-use cluster::wire::{Class, Outgoing};
+use cluster::wire::{Class, Outgoing, encode_user};
+use inboxes::NodeMessage;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -130,7 +131,7 @@ impl Link {
         self.outbox.lock().waiting()
     }
 
-    fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.ready.notify_one();
     }
@@ -286,14 +287,19 @@ impl Cluster {
         // The handshake refuses another cluster before it is authenticated, so a node that looks for its former cluster names none.
         let is_looking =
             role == Role::Listener && self.former_cluster.receiver_count() > 0 && self.members().len() == 1;
-        let own = self.formation.cluster_id();
+        // A recovered node does the same, so that it can tell former members why they are refused.
+        let (own, former_ids) = (self.formation.cluster_id(), self.formation.former_ids());
+        let accepts_any = is_looking || role == Role::Listener && !former_ids.is_empty();
         let local =
-            Local { node: self.id, cluster: if is_looking { [0; 16] } else { own }, name: self.settings.name.clone() };
+            Local { node: self.id, cluster: if accepts_any { [0; 16] } else { own }, name: self.settings.name.clone() };
         match timeout(HANDSHAKE_PATIENCE, credentials.open(socket, role, local.clone())).await {
+            Ok(Ok((reader, writer, established))) if former_ids.contains(&established.cluster) => {
+                self.refuse_former_member(reader, writer, &established).await;
+            }
             Ok(Ok((mut reader, _writer, established)))
-                if is_looking && ![own, [0; 16]].contains(&established.cluster) =>
+                if accepts_any && ![own, [0; 16]].contains(&established.cluster) =>
             {
-                match FormerCluster::of_caller(&mut reader, established, &local).await {
+                match FormerCluster::of_caller(&mut reader, established, &local).await.filter(|_| is_looking) {
                     Some(former) => _ = self.former_cluster.send_replace(Some(former)),
                     None => tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "no link"),
                 }
@@ -308,6 +314,22 @@ impl Cluster {
                 tokio::time::sleep(HANDSHAKE_PATIENCE / 5).await;
             }
             Err(_) => tracing::warn!(%peer, "no link: the handshake took too long"),
+        }
+    }
+
+    /// Tells a node with a former cluster ID that it is not a member. Everything that it sends is discarded.
+    async fn refuse_former_member(&self, mut reader: Reader, writer: Writer, established: &Established) {
+        tracing::warn!(node = established.name, "refused a node that belongs to the cluster from before the recovery");
+        let link = Link::new(established.node, writer);
+        for message in [NodeMessage::Formation(self.formation.announcement().into()), NodeMessage::Forgotten] {
+            link.send(encode_user(message.encode(), Class::User));
+        }
+        // Closing the socket first could reset the connection before the peer has read the messages.
+        let mut sink = tokio::io::sink();
+        let closed = timeout(HANDSHAKE_PATIENCE, tokio::io::copy(&mut reader, &mut sink));
+        tokio::select! {
+            _ = closed => {}
+            _ = link.write() => {}
         }
     }
 

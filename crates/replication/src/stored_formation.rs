@@ -2,8 +2,8 @@
 //!
 //! | bytes of the snapshot `cluster` | field |
 //! |---|---|
-//! | 1 | 1: agreed to a cluster that may come to be; 2: founded it; 3: joined it |
-//! | .. | the agreement; of who joined the cluster's id, then names and addresses of nodes that are in it, each with its length (1) |
+//! | 1 | 1: agreed to a proposed cluster; 2: founded it; 3: joined it; 4: recovery from a lost majority is pending; 5: recovered |
+//! | .. | 1 and 2: the agreement. 3: the cluster ID, then names and addresses of its nodes, each with a length (1). 4 and 5: the cluster ID, then the IDs that the cluster had before |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +23,10 @@ pub(crate) const NAME: &str = "cluster";
 const AGREED: u8 = 1;
 const FOUNDED: u8 = 2;
 const JOINED: u8 = 3;
+const RECOVERING: u8 = 4;
+const RECOVERED: u8 = 5;
+/// Former cluster IDs that are remembered, one for each recovery. Nodes with an older ID are refused without an explanation.
+const MAX_FORMER_IDS: usize = 16;
 /// Others' agreements that are remembered: there is one, or two if the first came to nothing.
 const MAX_AGREEMENTS: usize = 16;
 /// How often it is looked whether something is to be done: forming a cluster waits for people and processes.
@@ -49,6 +53,14 @@ enum State {
         /// Nodes that were in the cluster when an operator had this one join it, with their addresses.
         contacts: Contacts,
     },
+    /// The sole survivor of a cluster that lost its majority.
+    Recovered {
+        cluster: Id,
+        /// The IDs that the former members still have, newest first.
+        former: Vec<Id>,
+        /// The former members have not been removed from the Raft groups and the metadata yet.
+        is_pending: bool,
+    },
 }
 
 /// Nodes by name, with their addresses.
@@ -74,6 +86,18 @@ pub fn store_joined(snapshots: &Snapshots, cluster: Id, contacts: &Contacts) -> 
 pub fn found_alone(snapshots: &Snapshots, name: &str, node: Id) -> Result<(), StorageError> {
     let agreement = Agreement::of(vec![Founder { name: name.to_owned(), node }]);
     snapshots.store(NAME, &[[&[FOUNDED], &agreement.encode()[..]].concat().into()]).map(drop)
+}
+
+fn store_recovered(snapshots: &Snapshots, kind: u8, cluster: Id, former: &[Id]) -> Result<(), StorageError> {
+    let record = [Bytes::from([&[kind], &cluster[..], former.as_flattened()].concat())];
+    // A corrupt snapshot falls back to the previous one, which must not undo or repeat the recovery.
+    snapshots.store(NAME, &record)?;
+    snapshots.store(NAME, &record).map(drop)
+}
+
+fn read_recovered(bytes: &[u8], is_pending: bool) -> Option<State> {
+    let ([cluster, former @ ..], []) = bytes.as_chunks() else { return None };
+    Some(State::Recovered { cluster: *cluster, former: former.to_vec(), is_pending })
 }
 
 fn read_joined(bytes: &[u8]) -> Option<State> {
@@ -111,6 +135,9 @@ impl StoredFormation {
                 Some((&AGREED, rest)) => formation(Some(Agreement::decode(rest).map_err(|_| damaged())?)),
                 Some((&FOUNDED, rest)) => founded(&Agreement::decode(rest).map_err(|_| damaged())?),
                 Some((&JOINED, rest)) => read_joined(rest).ok_or_else(damaged)?,
+                Some((&kind @ (RECOVERING | RECOVERED), rest)) => {
+                    read_recovered(rest, kind == RECOVERING).ok_or_else(damaged)?
+                }
                 _ => return Err(damaged()),
             },
         };
@@ -121,8 +148,49 @@ impl StoredFormation {
     pub fn cluster_id(&self) -> Id {
         match &*self.state.lock() {
             State::Forming(_) => [0; 16],
-            State::Member { cluster, .. } => *cluster,
+            State::Member { cluster, .. } | State::Recovered { cluster, .. } => *cluster,
         }
+    }
+
+    /// The IDs that the cluster had before this node recovered it from a lost majority.
+    pub fn former_ids(&self) -> Vec<Id> {
+        match &*self.state.lock() {
+            State::Recovered { former, .. } => former.clone(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether this node must make itself the only member before it admits other nodes.
+    pub fn is_recovering(&self) -> bool {
+        matches!(&*self.state.lock(), State::Recovered { is_pending: true, .. })
+    }
+
+    /// Makes the next start of this stopped node a recovery. The new cluster ID keeps the former members from replicating with it.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn begin_recovery(self, new_id: Id) -> Result<(), StorageError> {
+        let former: Vec<Id> = [self.cluster_id()].into_iter().chain(self.former_ids()).take(MAX_FORMER_IDS).collect();
+        store_recovered(&self.snapshots, RECOVERING, new_id, &former)
+    }
+
+    /// Records that this node has become the only member. Other nodes can join from now on.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub(crate) fn end_recovery(&self) -> Result<(), StorageError> {
+        let (cluster, former) = (self.cluster_id(), self.former_ids());
+        store_recovered(&self.snapshots, RECOVERED, cluster, &former)?;
+        *self.state.lock() = State::Recovered { cluster, former, is_pending: false };
+        Ok(())
+    }
+
+    /// Makes a node that has not received any data yet wait for admission to another cluster.
+    pub(crate) fn join_instead(&self, cluster: Id) -> Result<(), StorageError> {
+        let contacts = self.contacts();
+        store_joined(&self.snapshots, cluster, &contacts)?;
+        *self.state.lock() = State::Member { cluster, founders: Vec::new(), contacts };
+        Ok(())
     }
 
     /// Whether there is no cluster yet.
@@ -136,7 +204,7 @@ impl StoredFormation {
     /// The log's record cannot be read.
     pub fn is_alone(&self, log: &Log) -> Result<bool, ClusterError> {
         let members = cluster::stored_members(log, METADATA)?;
-        Ok(members.map_or(self.founders().len(), |members| members.members().len()) == 1)
+        Ok(self.is_recovering() || members.map_or(self.founders().len(), |members| members.members().len()) == 1)
     }
 
     /// The nodes that founded the cluster, if this is one of them.
@@ -146,29 +214,33 @@ impl StoredFormation {
             State::Member { founders, .. } => {
                 founders.iter().map(|founder| (MemberId::of(founder.node), founder.name.clone())).collect()
             }
+            State::Recovered { .. } => vec![(MemberId::of(self.own.node), self.own.name.clone())],
         }
     }
 
     /// Nodes that are known from the time when this one joined the cluster.
     pub(crate) fn contacts(&self) -> Contacts {
         match &*self.state.lock() {
-            State::Forming(_) => Vec::new(),
+            State::Forming(_) | State::Recovered { .. } => Vec::new(),
             State::Member { contacts, .. } => contacts.clone(),
         }
     }
 
-    /// Whether another node says that it is in the same cluster as this one.
-    pub(crate) fn is_of_this_cluster(&self, announcement: &Bytes) -> bool {
-        // Who says it is known by the link.
-        let said = announcement.get(1..17).and_then(|id| Announcement::decode(announcement, id.try_into().ok()?).ok());
-        said.is_some_and(|said| said.standing == Standing::Member(self.cluster_id()))
+    /// The cluster that another node announces as its own.
+    pub(crate) fn announced_cluster(announcement: &Bytes) -> Option<Id> {
+        // The link has authenticated the sender.
+        let sender = announcement.get(1..17)?.try_into().ok()?;
+        match Announcement::decode(announcement, sender).ok()?.standing {
+            Standing::Member(cluster) => Some(cluster),
+            _ => None,
+        }
     }
 
     /// What others are told.
     pub(crate) fn announcement(&self) -> Vec<u8> {
         let announcement = match &*self.state.lock() {
             State::Forming(formation) => formation.announcement(),
-            State::Member { cluster, .. } => {
+            State::Member { cluster, .. } | State::Recovered { cluster, .. } => {
                 let blank = Formation::new(self.own.clone(), self.list.clone(), None).announcement();
                 Announcement { standing: Standing::Member(*cluster), ..blank }
             }
@@ -208,6 +280,7 @@ impl StoredFormation {
                 State::Member { founders, .. } => {
                     return Ok(Configuration::of_voters(founders.iter().map(|founder| MemberId::of(founder.node))));
                 }
+                State::Recovered { .. } => return Ok(Configuration::of_voters([cluster.me()])),
                 State::Forming(formation) => formation.poll(cluster.now()),
             };
             if let Some(action) = action {
@@ -266,4 +339,30 @@ fn formation(own: &Founder, list: &[String], is_patient: bool, agreement: Option
 
 fn founded(agreement: &Agreement) -> State {
     State::Member { cluster: agreement.cluster, founders: agreement.founders.clone(), contacts: Vec::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovery_record_has_a_stable_format() {
+        let snapshots = Snapshots::open(Arc::new(storage::SimFs::new(1)), "snapshots".as_ref(), [7; 16]).unwrap();
+        let load = || StoredFormation::load(&ClusterSettings::alone("a"), [7; 16], snapshots.clone());
+        let stored = || snapshots.load(NAME).unwrap().unwrap().contents.to_vec();
+        store_joined(&snapshots, [1; 16], &Vec::new()).unwrap();
+
+        load().unwrap().begin_recovery([2; 16]).unwrap();
+        assert_eq!(stored(), [&[4][..], &[2; 16], &[1; 16]].concat());
+        assert!(load().unwrap().is_recovering());
+        load().unwrap().begin_recovery([3; 16]).unwrap();
+        load().unwrap().end_recovery().unwrap();
+        assert_eq!(stored(), [&[5][..], &[3; 16], &[2; 16], &[1; 16]].concat());
+        let recovered = load().unwrap();
+        assert!(!recovered.is_recovering());
+        assert_eq!((recovered.cluster_id(), recovered.former_ids()), ([3; 16], vec![[2; 16], [1; 16]]));
+
+        snapshots.store(NAME, &[Bytes::from_static(&[5; 20])]).unwrap();
+        assert!(load().is_err(), "a truncated ID is corruption");
+    }
 }

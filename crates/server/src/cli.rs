@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::{ListenAddress, LogFormat, LogLevel};
+use crate::recover::RecoverArgs;
 use crate::salvage::SalvageArgs;
 
 /// A persistent AMQP 0-9-1 broker.
@@ -34,6 +35,8 @@ enum Command {
     Migrate(migrate::MigrateArgs),
     /// List the messages in files that a node set aside because of damage, or write them as JSON.
     Salvage(SalvageArgs),
+    /// Make a stopped node the only member of its cluster, after the permanent loss of a majority of the nodes.
+    Recover(RecoverArgs),
 }
 
 /// How to run a node.
@@ -82,6 +85,8 @@ pub(crate) enum Task {
     Migrate(migrate::MigrateArgs),
     /// To read a file of a data directory.
     Salvage(SalvageArgs),
+    /// To recover a cluster from one node.
+    Recover(RecoverArgs),
 }
 
 impl Cli {
@@ -92,6 +97,7 @@ impl Cli {
             Some(Command::Perf(args)) => Task::Perf(args),
             Some(Command::Migrate(args)) => Task::Migrate(args),
             Some(Command::Salvage(args)) => Task::Salvage(args),
+            Some(Command::Recover(args)) => Task::Recover(args),
             // `ctl` is taken before this is asked, whatever its words are; `--config X ctl` is refused by clap.
             Some(Command::Ctl { .. }) | None => Task::Serve(self.server),
         }
@@ -105,7 +111,7 @@ mod tests {
     fn parse(arguments: &[&str]) -> Result<ServerArgs, clap::Error> {
         match Cli::try_parse_from([&["warrenmq"], arguments].concat())?.into_task() {
             Task::Serve(args) => Ok(args),
-            Task::Perf(_) | Task::Migrate(_) | Task::Salvage(_) => panic!("not a node"),
+            _ => panic!("not a node"),
         }
     }
 

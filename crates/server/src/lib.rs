@@ -25,6 +25,7 @@ mod open_files;
 mod peer_discovery;
 mod phase;
 mod proxy_protocol;
+mod recover;
 mod salvage;
 mod shutdown;
 mod start_errors;
@@ -104,6 +105,7 @@ fn run(cli: Cli) -> ExitCode {
             migrate::Verdict::Done => ExitCode::SUCCESS,
             migrate::Verdict::Incomplete => ExitCode::from(INCOMPLETE),
         }),
+        Task::Recover(args) => recover::run(&args).map(|()| ExitCode::SUCCESS),
         Task::Salvage(args) => salvage::run(&args).map(|()| ExitCode::SUCCESS),
     };
     let code = match done {

@@ -55,6 +55,14 @@ pub(crate) struct App {
     pub(crate) is_open: watch::Sender<bool>,
 }
 
+impl App {
+    /// Opens or closes the client listeners.
+    pub(crate) fn set_listening(&self, is_listening: bool) {
+        self.broker.node().set_listeners_suspended(!is_listening);
+        self.is_open.send_replace(is_listening);
+    }
+}
+
 /// What clients speak at an entrance.
 #[derive(Clone)]
 enum Language {

@@ -1,8 +1,8 @@
-//! The life of the process: it outlives its broker, which operators stop and start (`stop_app`, `start_app`). While it is stopped the node can
-//! be emptied (`reset`) and join a cluster (`join_cluster`).
+//! The process lifecycle. The process outlives its broker, which operators stop and start with `stop_app` and `start_app`. While the
+//! broker is stopped, the node can be reset or joined to a cluster.
 //!
-//! Signals and the control socket live on the thread that calls [`run`]. Each broker has a thread and a runtime of its own, which end with
-//! it, so nothing of it is left when the next one starts.
+//! Signals and the control socket are handled on the thread that calls [`run`]. Each broker has its own thread and runtime, which end
+//! with it.
 
 mod former_cluster;
 
@@ -23,28 +23,38 @@ use crate::node_settings;
 use crate::phase::Phase;
 use crate::shutdown::Shutdown;
 
-/// How long what a broker has left on threads may take after its end: a state that is being written.
-const END_PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) use former_cluster::remove_marker;
 
-/// Why an order of an operator is refused.
+/// The error if the broker's phase can no longer be observed.
+const NO_PHASE: &str = "the broker's state is unavailable";
+/// How long blocking work, such as writing a snapshot, may continue after its broker has stopped.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a command is refused.
 #[derive(Debug)]
 pub(crate) enum Refused {
     /// The broker has to be stopped first.
     Running,
-    /// There is nothing to join: this is the node itself.
+    /// The node to join is this node.
     Itself(String),
-    /// No server answers there.
+    /// The node to join is unreachable: its name and the error.
     Unreachable(String, String),
-    /// For this reason.
+    /// Any other reason.
     Because(String),
 }
 
-/// What became of an order.
+impl From<anyhow::Error> for Refused {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Because(format!("{error:#}"))
+    }
+}
+
+/// The outcome of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Done {
-    /// It was carried out.
+    /// The command changed the state.
     Now,
-    /// It was so already.
+    /// The node was already in the requested state.
     Before,
 }
 
@@ -56,32 +66,32 @@ pub(crate) struct Supervisor {
     files: Vec<PathBuf>,
     shutdown: Shutdown,
     phase: watch::Sender<Phase>,
-    /// Where clients found the first broker, without and with TLS: they look for the next one there, too.
+    /// The first broker's plain and TLS addresses. Later brokers reuse them, including ephemeral ports.
     listeners: OnceLock<[Vec<ListenAddress>; 2]>,
-    /// Locked while an order is carried out: one at a time.
+    /// Locked while a command runs.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 enum State {
-    /// There is a broker, whether or not it can serve clients yet. `before`: what the one before had left.
+    /// A broker is starting or serving clients. `before` describes the data of the previous broker.
     Running {
         stop: watch::Sender<bool>,
         ended: JoinHandle<anyhow::Result<()>>,
-        before: Left,
+        before: Stored,
     },
-    Stopped(Left),
+    Stopped(Stored),
 }
 
-/// What a broker that was stopped has left on disk.
+/// A summary of a stopped broker's data.
 #[derive(Debug, Default)]
-struct Left {
+struct Stored {
     /// The other nodes of its cluster.
     others: Vec<String>,
     durable_queues: usize,
 }
 
-/// Tells that there is no broker any more, however it ended.
+/// Sets the phase to `Stopped` when a broker ends for any reason.
 struct End(watch::Sender<Phase>);
 
 impl Drop for End {
@@ -90,7 +100,7 @@ impl Drop for End {
     }
 }
 
-/// Runs the node until it is told to stop. `announce` hears where it listens, once clients are served.
+/// Runs the node until a shutdown is requested. Calls `announce` with the listener addresses once clients are served.
 ///
 /// # Errors
 /// Why the node cannot start, or had to stop.
@@ -100,9 +110,9 @@ pub(crate) async fn run(
     mut shutdown: Shutdown,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<()> {
-    let (state, phase) = (Mutex::new(State::Stopped(Left::default())), watch::Sender::default());
+    let (state, phase) = (Mutex::new(State::Stopped(Stored::default())), watch::Sender::default());
     let listeners = OnceLock::new();
-    // What makes no sense in the settings is told by the start.
+    // The start reports invalid settings.
     let names = node_settings::settings(&config)
         .map_or_else(|_| Names::one(&config.node_name), |settings| Names::of(&settings));
     let supervisor = Arc::new(Supervisor { config, names, files, shutdown: shutdown.clone(), phase, listeners, state });
@@ -125,7 +135,7 @@ pub(crate) async fn run(
         () = shutdown.requested() => Ok(()),
         reason = life => reason.and_then(|reason| Err(anyhow::anyhow!(reason))),
     };
-    // One that reads its data has promised nothing since its start: it need not end in order, which would take as long as the reading.
+    // A broker that is still reading its data has confirmed nothing, so it needs no graceful shutdown.
     if !supervisor.phase().is_early() {
         supervisor.stop().await?;
     }
@@ -133,7 +143,7 @@ pub(crate) async fn run(
 }
 
 impl Supervisor {
-    /// What the node is called.
+    /// The node's names.
     pub(crate) fn names(&self) -> &Names {
         &self.names
     }
@@ -143,7 +153,7 @@ impl Supervisor {
         &self.config
     }
 
-    /// How far the broker is.
+    /// The broker's phase.
     pub(crate) fn phase(&self) -> Phase {
         self.phase.borrow().clone()
     }
@@ -151,20 +161,24 @@ impl Supervisor {
     /// Completes a reset that was interrupted.
     async fn end_reset(&self) {
         match self.leave().await {
-            Ok(()) => tracing::warn!("the reset of this node was interrupted, and is done now: it begins anew"),
-            Err(error) => tracing::error!("this node was being reset, and cannot leave its cluster yet: {error:#}"),
+            Ok(()) => tracing::warn!("completed an interrupted reset; the node starts with no data"),
+            Err(error) => tracing::error!(
+                "cannot complete an interrupted reset, because the node cannot leave its cluster: {error:#}"
+            ),
         }
     }
 
-    /// Lets operators in as soon as the data directory is this node's: who has the directory has the socket in it.
+    /// Opens the control socket once this process has locked the data directory that contains it.
     async fn open_socket(self: &Arc<Self>) -> anyhow::Result<()> {
         let mut phase = self.phase.subscribe();
         let is_claimed = |phase: &Phase| !matches!(phase, Phase::Stopped | Phase::Beginning);
-        phase.wait_for(is_claimed).await.context("nobody tells how far the broker is")?;
+        phase.wait_for(is_claimed).await.context(NO_PHASE)?;
         match Control::bind(&self.config.data_dir) {
             Ok(control) => _ = tokio::spawn(control.serve(Arc::clone(self))),
-            // Clients are served all the same.
-            Err(error) => tracing::error!(%error, "no control socket: `warrenmq ctl` cannot reach this node"),
+            // The node serves clients without it.
+            Err(error) => {
+                tracing::error!(%error, "cannot create the control socket; `warrenmq ctl` cannot reach this node")
+            }
         }
         Ok(())
     }
@@ -174,7 +188,7 @@ impl Supervisor {
         let mut phases = self.phase.subscribe();
         loop {
             if let Some(app) = phases.borrow_and_update().app() {
-                // The log says where the others are.
+                // The other listeners are logged.
                 let is_meant = |listener: &Listener| listener.is_for_clients && listener.protocol.starts_with("amqp");
                 let of_clients = app.facts.listeners().into_iter().filter(is_meant);
                 let named = |listener: Listener| {
@@ -188,7 +202,7 @@ impl Supervisor {
         }
     }
 
-    /// Returns when the broker has no part in its cluster any more, or cannot do it, with the reason. Before it serves clients its start says so.
+    /// Returns the reason when a serving broker is removed from its cluster or fails. Before that phase, the start reports it.
     async fn dismissed(&self) -> String {
         let mut phases = self.phase.subscribe();
         loop {
@@ -210,25 +224,24 @@ impl Supervisor {
         }
     }
 
-    /// While the node is alone, others that know its secret can reach it. With the first of them it becomes a cluster of one, with all that it has, which
-    /// they join. Its clients are told to come again for that moment.
+    /// Listens for peers on behalf of a single node. When one authenticates, the broker restarts in cluster mode with all its data.
     ///
     /// # Errors
-    /// It does not start any more.
+    /// The broker cannot be restarted.
     async fn grow_when_asked(&self) -> anyhow::Result<std::convert::Infallible> {
         let mut config = self.config.clone();
         if config.cluster.secret_file.is_some() || config.cluster.own_secret_file.is_none() {
             return std::future::pending().await;
         }
         config.cluster.use_own_secret();
-        let mut own = node_settings::settings(&config)?.cluster.context("it has a secret")?;
+        let mut own = node_settings::settings(&config)?.cluster.context("the cluster settings are missing")?;
         own.listen = config.cluster.standby;
         let mut phases = self.phase.subscribe();
         loop {
             let is_serving = |phase: &Phase| phase.app().is_some();
-            phases.wait_for(is_serving).await.context("nobody tells how far the broker is")?;
+            phases.wait_for(is_serving).await.context(NO_PHASE)?;
             if broker::has_grown(&config.data_dir) {
-                phases.wait_for(|phase| !is_serving(phase)).await.context("nobody tells how far the broker is")?;
+                phases.wait_for(|phase| !is_serving(phase)).await.context(NO_PHASE)?;
                 continue;
             }
             let asked = tokio::select! {
@@ -242,7 +255,7 @@ impl Supervisor {
                 Ok(Caller::Newcomer(node) | Caller::FormerCluster(FormerCluster { node, .. })) => {
                     tracing::info!(
                         node,
-                        "another node knows the secret of this one: clients are told to come again, and it becomes a cluster"
+                        "another node is joining; restarting in cluster mode, which closes all client connections"
                     );
                     self.grow().await?;
                 }
@@ -256,13 +269,13 @@ impl Supervisor {
 
     async fn grow(&self) -> anyhow::Result<()> {
         if self.stop().await? == Done::Before {
-            // An operator was quicker.
+            // An operator has stopped the broker.
             return Ok(());
         }
         let data_dir = &self.config.data_dir;
         broker::mark_grown(data_dir, true)?;
         let Err(error) = self.start().await else { return Ok(()) };
-        tracing::error!("this node stays alone: {error:#}");
+        tracing::error!("cannot restart in cluster mode; continuing as a single node: {error:#}");
         broker::mark_grown(data_dir, false)?;
         if self.start().await.is_err() {
             // It is a cluster already.
@@ -272,7 +285,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// The configuration that counts at present.
+    /// The configuration, adjusted for a single node that has become a cluster.
     fn effective_config(&self) -> Config {
         let mut config = self.config.clone();
         if broker::has_grown(&config.data_dir) {
@@ -295,11 +308,11 @@ impl Supervisor {
             self.listeners.get_or_init(|| [app.listeners.clone(), app.tls_listeners.clone()]);
             return Ok(done);
         }
-        // It has ended, and says why.
+        // The broker has ended. Collect its error.
         self.stop().await
     }
 
-    /// Has a broker begin, if there is none.
+    /// Starts a broker unless one is running.
     async fn launch(&self) -> Done {
         let mut state = self.state.lock().await;
         let State::Stopped(before) = &mut *state else { return Done::Before };
@@ -312,118 +325,146 @@ impl Supervisor {
         }
         self.phase.send_replace(Phase::Beginning);
         let end = End(self.phase.clone());
-        let ended = on_its_own(move |workers| {
+        let ended = spawn_with_runtime(move |workers| {
             let phase = end.0.clone();
             let _end = end;
-            // This thread has nothing to do but to wait, so it lets clients in.
+            // This thread would otherwise be idle, so it accepts client connections.
             let entrance = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let entrance = entrance.context("cannot start the runtime")?;
             let handle = entrance.handle().clone();
             let node = workers.spawn(async move { node::run(&config, &files, &phase, shutdown, &handle).await });
             let result = entrance.block_on(node);
-            entrance.shutdown_timeout(END_PATIENCE);
-            result.context("the broker has panicked")?
+            entrance.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+            result.context("the broker panicked")?
         });
         *state = State::Running { stop, ended, before };
         Done::Now
     }
 
-    /// Stops the broker: clients are told, others take over what it leads, and all is on disk.
+    /// Stops the broker gracefully: closes client connections, transfers leadership and flushes the log.
     ///
     /// # Errors
-    /// It did not end in order.
+    /// The broker failed.
     pub(crate) async fn stop(&self) -> anyhow::Result<Done> {
         let mut state = self.state.lock().await;
         let State::Running { stop, ended, before } = &mut *state else { return Ok(Done::Before) };
         let mut phase = self.phase.subscribe();
-        // What it leaves is known when it has read its data. One that could not do so leaves what was there.
-        let left = phase.wait_for(|phase| !phase.is_early()).await;
-        let left = left.ok().and_then(|phase| phase.broker().map(Left::by));
-        let left = left.unwrap_or_else(|| std::mem::take(before));
+        // The summary is known once the broker has read its data. If that failed, the previous summary still applies.
+        let stored = phase.wait_for(|phase| !phase.is_early()).await;
+        let stored = stored.ok().and_then(|phase| phase.broker().map(Stored::by));
+        let stored = stored.unwrap_or_else(|| std::mem::take(before));
         self.phase.send_replace(Phase::Stopped);
         stop.send_replace(true);
         let ended = ended.await;
-        *state = State::Stopped(left);
-        ended.context("the broker has panicked")??;
+        *state = State::Stopped(stored);
+        ended.context("the broker panicked")??;
         Ok(Done::Now)
     }
 
-    /// Empties the data directory. The node leaves its cluster before; `by_force`: it does not, and the others keep its place.
+    /// Removes the node from its cluster and deletes its data.
     ///
     /// # Errors
-    /// The broker runs, the cluster cannot be left, or the disk refuses.
-    pub(crate) async fn reset(&self, by_force: bool) -> Result<(), Refused> {
+    /// The broker is running, a majority of the cluster is unavailable, or the data cannot be deleted.
+    pub(crate) async fn reset(&self) -> Result<(), Refused> {
         let mut state = self.state.lock().await;
-        let State::Stopped(left) = &*state else { return Err(Refused::Running) };
-        if !left.others.is_empty() && !by_force {
+        let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
+        if stored.others.is_empty() {
+            self.erase()?;
+        } else {
             self.leave().await.map_err(|error| {
                 Refused::Because(format!(
-                    "this node cannot leave its cluster: {error:#}. Start the other nodes ({}), or use force_reset, and then \
-                     forget_cluster_node on one of them",
-                    left.others.join(", ")
+                    "this node cannot leave its cluster: {error:#}. Start the other nodes ({}), or use force_reset and then run \
+                     forget_cluster_node on one of them. If they are permanently lost, `warrenmq recover` keeps this node's data in service",
+                    stored.others.join(", ")
                 ))
             })?;
-        } else {
-            self.erase().map_err(|error| Refused::Because(format!("{error:#}")))?;
         }
-        *state = State::Stopped(Left::default());
+        *state = State::Stopped(Stored::default());
         Ok(())
     }
 
-    /// Takes the node out of its cluster, and empties its data directory.
+    /// Empties the node without contacting its cluster. The data may be the last copy, so it is moved to a subdirectory unless
+    /// `delete_data` is set. Returns a notice that names the subdirectory.
+    ///
+    /// # Errors
+    /// The broker is running, or the data cannot be moved or deleted.
+    pub(crate) async fn force_reset(&self, delete_data: bool) -> Result<Option<String>, Refused> {
+        let mut state = self.state.lock().await;
+        let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
+        let notice = if delete_data || stored.others.is_empty() && stored.durable_queues == 0 {
+            self.erase()?;
+            None
+        } else {
+            let dir = &self.config.data_dir;
+            remove_marker(dir);
+            let kept = broker::retire(dir).with_context(|| format!("cannot move the data in {}", dir.display()))?;
+            tracing::warn!(directory = %kept.display(), "force_reset moved this node's data to a subdirectory");
+            Some(format!(
+                "The node's data was moved to {}, because it may be the last copy. Delete that directory when you no longer need it.",
+                kept.display()
+            ))
+        };
+        *state = State::Stopped(Stored::default());
+        Ok(notice)
+    }
+
+    /// Removes the node from its cluster, and empties its data directory.
     async fn leave(&self) -> anyhow::Result<()> {
         let config = self.effective_config();
-        let ended = on_its_own(move |runtime| runtime.block_on(node::leave_cluster(&config)));
-        ended.await.context("the broker has panicked")??;
+        let ended = spawn_with_runtime(move |runtime| runtime.block_on(node::leave_cluster(&config)));
+        ended.await.context("the broker panicked")??;
         self.erase()
     }
 
     fn erase(&self) -> anyhow::Result<()> {
         let dir = &self.config.data_dir;
-        self.remove_marker();
+        remove_marker(dir);
         broker::erase(dir).with_context(|| format!("cannot empty {}", dir.display()))
     }
 
-    /// Has the node join the cluster that another is in, from its next start on.
+    /// Makes the node join the cluster of `target` at its next start.
     ///
     /// # Errors
-    /// The broker runs, or has something that would be lost; the other node cannot be asked.
+    /// The broker is running or has durable queues, or the other node is unreachable.
     pub(crate) async fn join(&self, target: &str) -> Result<Done, Refused> {
         let state = self.state.lock().await;
-        let State::Stopped(left) = &*state else { return Err(Refused::Running) };
+        let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
         let mut config = self.config.clone();
         config.cluster.use_own_secret();
-        let settings = node_settings::settings(&config).map_err(|error| Refused::Because(format!("{error:#}")))?;
+        let settings = node_settings::settings(&config)?;
         let Some(own) = &settings.cluster else {
-            let text = "this node has no secret to share with others: set cluster.secret_file, the same on all nodes, and start it again";
+            let text = "this node has no cluster secret. Set cluster.secret_file to the same secret on all nodes, and restart this node";
             return Err(Refused::Because(text.to_owned()));
         };
         let address = node_address(target, &own.peers);
         if target == self.config.node_name || target == own.name || address == own.address {
             return Err(Refused::Itself(target.to_owned()));
         }
-        if left.others.iter().any(|other| other == target) {
+        if stored.others.iter().any(|other| other == target) {
             return Ok(Done::Before);
         }
-        if !left.others.is_empty() {
-            let text = format!("this node is in a cluster with {}: reset takes it out", left.others.join(", "));
+        if !stored.others.is_empty() {
+            let text = format!(
+                "this node is already in a cluster with {}. Run reset to remove it from that cluster",
+                stored.others.join(", ")
+            );
             return Err(Refused::Because(text));
         }
-        if left.durable_queues > 0 {
+        if stored.durable_queues > 0 {
             return Err(Refused::Because(format!(
-                "this node has {} durable queues, which it cannot bring along. Keep what they are with export_definitions and import it in the \
-                 cluster, move their messages with a client, then reset this node. Or have the other nodes join this one",
-                left.durable_queues
+                "this node has {} durable queues, which joining would delete. Export its definitions, move its messages and reset it first, \
+                 or join the other nodes to this node instead",
+                stored.durable_queues
             )));
         }
-        // As with RabbitMQ: what every new node begins with is the cluster's from now on.
+        // As in RabbitMQ, the cluster's definitions replace the node's own.
         broker::join_cluster(&settings, &address).await.map_err(|error| match error {
             JoinError::Unreachable { address, reason } => {
                 Refused::Unreachable(target.to_owned(), format!("{address}: {reason}"))
             }
             JoinError::Secret { .. } if self.config.cluster.secret_file.is_none() => {
                 let file = own.secret_file.display();
-                Refused::Because(format!("{error}. This node's is in {file}: copy that of the other node to it"))
+                Refused::Because(format!("{error}. Copy the other node's secret to {file}"))
             }
             other => Refused::Because(other.to_string()),
         })?;
@@ -435,22 +476,22 @@ impl Supervisor {
     }
 }
 
-impl Left {
+impl Stored {
     fn by(broker: &Arc<Broker>) -> Self {
         let admin = broker.admin();
         Self { others: admin.other_members(), durable_queues: admin.durable_queue_count() }
     }
 }
 
-/// Runs something on a thread and a runtime of its own, and ends all that it has left there.
-fn on_its_own(
+/// Runs a function on its own thread and runtime, and then shuts the runtime down.
+fn spawn_with_runtime(
     run: impl FnOnce(&tokio::runtime::Runtime) -> anyhow::Result<()> + Send + 'static,
 ) -> JoinHandle<anyhow::Result<()>> {
     tokio::task::spawn_blocking(move || {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;
         let result = run(&runtime);
-        runtime.shutdown_timeout(END_PATIENCE);
+        runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
         result
     })
 }

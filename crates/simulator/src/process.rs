@@ -142,7 +142,13 @@ impl Process {
         for group in (0..groups).map(GroupId) {
             let machine = restore(&store, group)?;
             let applied = Index(machine.applied);
-            starts.push(GroupStart { group, applied, bootstrap: Some(bootstrap.clone()), accept_damage: false });
+            starts.push(GroupStart {
+                group,
+                applied,
+                bootstrap: Some(bootstrap.clone()),
+                accept_damage: false,
+                force_sole_voter: false,
+            });
             let replica = Replica { machine, since_snapshot: 0, view: None, streams: BTreeMap::new(), incoming: None };
             replicas.insert(group, replica);
         }

@@ -280,7 +280,7 @@ fn what_cannot_join_is_told_why() {
     fails(&["list_queues"], 64, "requires the 'rabbit' app to be running");
     fails(&["check_running"], 69, "is not running or has not fully booted yet");
     node.ctl_ok(&["ping"]);
-    fails(&["join_cluster", address], 69, "this node has 1 durable queues, which it cannot bring along");
+    fails(&["join_cluster", address], 69, "this node has 1 durable queues, which joining would delete");
     fails(&["join_cluster", "b@two"], 70, "cannot cluster node with itself: b@two");
     node.ctl_ok(&["reset"]);
     // Held, so that it stays nobody's.

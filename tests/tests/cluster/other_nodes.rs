@@ -8,7 +8,7 @@ use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::{Node, Wire, With, eventually, node};
 
 /// Commands that ask no node.
-const WITHOUT_NODE: [&str; 15] = [
+const WITHOUT_NODE: [&str; 16] = [
     "encode",
     "decode",
     "encrypt_conf_value",
@@ -24,6 +24,7 @@ const WITHOUT_NODE: [&str; 15] = [
     "erlang_version",
     "rename_cluster_node",
     "update_cluster_nodes",
+    "force_boot",
 ];
 
 /// What a node says to a command for a node of this name.

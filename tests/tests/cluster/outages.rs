@@ -159,6 +159,27 @@ fn a_node_whose_disk_hangs_hands_over_and_keeps_nobody_else_waiting() {
     ["led", "followed"].iter().for_each(|queue| own.has_ready(queue, 21));
 }
 
+#[test]
+fn a_connected_node_that_lags_does_not_count_towards_a_quorum() {
+    let Some((cluster, _directory, hanging)) = with_bad_disk("PF_HANG_SYNC") else { return };
+    let node = cluster.node(1);
+    let mut client = Wire::open(node);
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    cluster.is_whole();
+    fs::write(&hanging, "").expect("the test's own file");
+    publish_to(&mut client, &["q"], 20);
+    eventually("the lag is reported", || {
+        let status = node.ctl_ok(&["cluster_status", "--formatter", "json"]);
+        let lagging = &serde_json::from_str::<serde_json::Value>(&status).expect("JSON")["nodes"][0];
+        lagging["running"] == true && lagging["has_all_data"] == false && lagging["replication_lag"].as_u64() > Some(0)
+    });
+    let (code, output) = node.ctl_fails(&["check_if_node_is_quorum_critical"]);
+    assert!(code == 69 && output.contains("queue 'q'"), "{output}");
+    assert_eq!(node.ctl_fails(&["await_online_quorum_plus_one", "-t", "0.1"]).0, 69);
+    fs::remove_file(&hanging).expect("the test's own file");
+    node.ctl_ok(&["await_online_quorum_plus_one", "-t", "30"]);
+}
+
 /// After a sync that failed nobody knows what is on the device. A node that is alone goes on with consumers; here its clients have other nodes, and
 /// would wait for ever at this one.
 #[test]

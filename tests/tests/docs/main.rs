@@ -1,5 +1,6 @@
 //! Checks the documentation: its links, its examples, and its references against the source and the binary.
 
+mod disaster_recovery;
 mod examples;
 mod links;
 mod markdown;

@@ -42,7 +42,7 @@ fn a_node_without_a_majority_is_alive_but_not_ready() {
     // It stays in the cluster that it waits for.
     assert_eq!(node.ctl(&["stop_app"]).0, 0);
     let (code, said) = node.ctl(&["join_cluster", "d@nowhere"]);
-    assert!(code == 69 && said.contains("this node is in a cluster with b, c"), "{code} {said}");
+    assert!(code == 69 && said.contains("this node is already in a cluster with b, c"), "{code} {said}");
     assert_eq!(node.ctl(&["stop"]).0, 0);
     let ended = node.end().err().expect("it was never ready");
     assert!(ended.status.success(), "{ended:?}");

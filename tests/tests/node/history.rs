@@ -5,11 +5,11 @@ use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
-/// The samples of a field, newest first.
-fn samples(object: &Value, field: &str) -> Vec<u64> {
+/// The samples of a field, newest first. `None` for a moment without a measurement.
+fn samples(object: &Value, field: &str) -> Vec<Option<u64>> {
     let samples =
         object[format!("{field}_details")]["samples"].as_array().unwrap_or_else(|| panic!("{field}: {object}"));
-    samples.iter().map(|sample| sample["sample"].as_u64().expect("a number")).collect()
+    samples.iter().map(|sample| sample["sample"].as_u64()).collect()
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn charts_of_all_spans_go_on_after_a_restart() {
     // Before it has looked, the present stands for all moments.
     let has_seen = |http: &Http| {
         let published = samples(&http.get(path)["message_stats"], "publish");
-        (published.first(), published.last()) == (Some(&5), Some(&0))
+        published.first() == Some(&Some(5)) && published.last() != Some(&Some(5))
     };
     eventually("the node has looked", || has_seen(&Http::of(&node)));
     node.terminate();
@@ -48,6 +48,6 @@ fn charts_of_all_spans_go_on_after_a_restart() {
     // The API answers before all of a long history is read.
     eventually("what was published before the restart is in the charts", || {
         let minutes = http.get("/api/queues/%2F/q?msg_rates_age=600&msg_rates_incr=5");
-        samples(&minutes["message_stats"], "publish").iter().max() == Some(&5)
+        samples(&minutes["message_stats"], "publish").into_iter().flatten().max() == Some(5)
     });
 }

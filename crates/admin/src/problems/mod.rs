@@ -1,31 +1,32 @@
-//! What is wrong, why, and what to do next: for people who look after a cluster and do not know it by heart.
+//! Current problems, each with a cause and a next step.
 //!
-//! Each node looks at what it decides about: its queues ([`queues`]), its clients ([`consumers`]) and itself ([`node`]). The one that is asked puts the answers
-//! together, and adds what it sees of the others. All of it comes from numbers that are there anyway, so a look costs little, also with 100,000 queues.
+//! Each node checks the queues that it leads ([`queues`]), its clients ([`consumers`]) and itself ([`node`]). The node that serves the
+//! request merges the results and adds what it observes of the cluster. All checks use existing counters, so they are cheap.
 
 mod consumers;
 mod node;
 pub(crate) mod queues;
 
-use durable::{METADATA, shard_group};
+use durable::METADATA;
 use runtime::clock;
 use serde_json::{Value, json};
 
 use crate::Admin;
 
-/// Of each kind so many are told, the worst first; of the others how many there are.
-const TOLD_OF_A_KIND: usize = 20;
-/// Clocks of nodes may be so far apart, in milliseconds, beside the time that question and answer took.
+/// How many problems of one kind are listed, worst first. The rest are summarized.
+const MAX_PER_KIND: usize = 20;
+/// The tolerated clock skew between nodes in milliseconds, in addition to the round trip time.
 const CLOCK_TOLERANCE_MS: u64 = 1000;
+/// Kinds that are listed first, because they cause most other problems.
+const ROOT_CAUSES: [&str; 2] = ["node_down", "quorum_lost"];
 
-/// How bad it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
-    /// Clients are held up, or messages may be lost.
+    /// Clients are blocked, or messages are at risk.
     Critical,
-    /// They soon will be, if nobody does anything.
+    /// The problem becomes critical if it is ignored.
     Warning,
-    /// Good to know.
+    /// No action is needed yet.
     Note,
 }
 
@@ -39,19 +40,18 @@ impl Severity {
     }
 }
 
-/// Something that is wrong.
 #[derive(Clone, Debug)]
 struct Problem {
     kind: &'static str,
     severity: Severity,
-    /// Type, virtual host (if it is in one) and name of what it is about.
+    /// The type, virtual host and name of the affected object.
     object: (&'static str, Option<String>, String),
     title: String,
     cause: String,
     next_step: String,
-    /// Since when, in milliseconds since 1970, if that is known.
+    /// When the problem began, in milliseconds since 1970, if known.
     since_ms: Option<u64>,
-    /// Of two of a kind the one with more is worse.
+    /// Orders problems of one kind: higher is worse.
     weight: u64,
 }
 
@@ -70,29 +70,29 @@ impl Problem {
     }
 }
 
-/// The worst of each kind, and how many others there are.
+/// The worst problems of each kind, and a summary of the rest.
 fn worst(mut problems: Vec<Problem>) -> Vec<Value> {
     problems
         .sort_by(|one, other| (one.kind, one.severity, other.weight).cmp(&(other.kind, other.severity, one.weight)));
-    let mut told = Vec::new();
+    let mut listed = Vec::new();
     for of_kind in problems.chunk_by(|one, other| one.kind == other.kind) {
-        told.extend(of_kind.iter().take(TOLD_OF_A_KIND).map(Problem::to_json));
-        let more = of_kind.len().saturating_sub(TOLD_OF_A_KIND);
+        listed.extend(of_kind.iter().take(MAX_PER_KIND).map(Problem::to_json));
+        let more = of_kind.len().saturating_sub(MAX_PER_KIND);
         if more > 0 {
-            let first = &of_kind[TOLD_OF_A_KIND];
+            let first = &of_kind[MAX_PER_KIND];
             let summary = Problem {
                 object: ("cluster", None, String::new()),
                 title: format!("{more} more: {}", first.title),
-                cause: format!("{more} others have the same problem, and fewer messages"),
+                cause: format!("{more} more objects have the same problem"),
                 ..first.clone()
             };
-            told.push(summary.to_json());
+            listed.push(summary.to_json());
         }
     }
-    told
+    listed
 }
 
-/// Bytes for people.
+/// Formats a size with a binary unit.
 fn size(bytes: u64) -> String {
     let (mut value, mut units) = (bytes as f64, ["bytes", "KiB", "MiB", "GiB", "TiB"].into_iter());
     let mut unit = units.next().unwrap_or_default();
@@ -105,17 +105,20 @@ fn size(bytes: u64) -> String {
     if unit == "bytes" { format!("{bytes} bytes") } else { format!("{value:.1} {unit}") }
 }
 
-/// A queue as the tools take it.
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// The shell-quoted CLI arguments that select a queue.
 fn arguments(vhost: &str, queue: &str) -> String {
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     if vhost == "/" { quoted(queue) } else { format!("-p {} {}", quoted(vhost), quoted(queue)) }
 }
 
 impl Admin {
-    /// What is wrong in the whole cluster, the worst first.
+    /// The problems of the whole cluster, most severe first.
     pub async fn problems(&mut self) -> Vec<Value> {
         let mut all = self.own_problems().await;
-        all.extend(worst(self.problems_of_cluster()));
+        all.extend(worst(self.problems_of_cluster().await));
         let asked_at_ms = clock::now_ms();
         let answers = self.ask_others(json!({"about": "problems"})).await;
         let answered_at_ms = clock::now_ms();
@@ -129,18 +132,17 @@ impl Admin {
             }
         }
         all.extend(worst(apart));
-        let order = ["critical", "warning", "note"];
-        all.sort_by_key(|problem| order.iter().position(|severity| problem["severity"] == *severity));
+        all.sort_by_key(rank);
         all
     }
 
-    /// What another node is answered.
+    /// The response to another node.
     pub(crate) async fn answer_problems(&mut self) -> Value {
         let problems = self.own_problems().await;
         json!({"node": self.own_name(), "problems": problems, "now": clock::now_ms()})
     }
 
-    /// What this node decides about.
+    /// The problems of this node, its clients and the queues that it leads.
     async fn own_problems(&mut self) -> Vec<Value> {
         let figures = self.own_queue_figures(None).await;
         let mut problems = self.problems_of_queues(&figures);
@@ -149,55 +151,82 @@ impl Admin {
         worst(problems)
     }
 
-    /// What this node sees of the others.
-    fn problems_of_cluster(&self) -> Vec<Problem> {
+    /// The problems that this node observes in the cluster.
+    async fn problems_of_cluster(&mut self) -> Vec<Problem> {
+        let progress = self.settled_progress().await;
         let cluster = self.node.cluster();
-        let nodes = cluster.nodes();
-        let mut problems: Vec<Problem> = nodes
-            .iter()
-            .filter(|node| !node.is_running)
-            .map(|node| Problem {
-                kind: "node_down",
-                severity: Severity::Warning,
-                object: ("node", None, node.name.clone()),
-                title: format!("Node {} is down", node.name),
-                cause: "It is stopped, or the other nodes cannot reach it".to_owned(),
-                next_step: format!(
-                    "Start it, or look at the network. If it is gone for good: rabbitmqctl forget_cluster_node {}",
-                    node.name
-                ),
-                since_ms: None,
-                weight: 0,
-            })
-            .collect();
-        let has_no_leader = |shard: u32| cluster.view(shard_group(shard)).is_none_or(|view| view.leader.is_none());
-        let leaderless: Vec<u32> =
-            (0..self.node.settings().durable_shards).filter(|&shard| has_no_leader(shard)).collect();
-        let cannot_declare = cluster.view(METADATA).is_none_or(|view| view.leader.is_none());
-        if cannot_declare || !leaderless.is_empty() {
-            let first = self.node.shards().durable_shard(0);
-            let is_stopped = |shard: u32| shard.checked_sub(first).is_some_and(|shard| leaderless.contains(&shard));
-            let vhosts = self.node.directory().vhosts();
-            let queues: usize = vhosts
-                .iter()
-                .map(|vhost| vhost.read().queues().filter(|record| is_stopped(record.shard)).count())
-                .sum();
+        let (nodes, has_quorum) = (cluster.nodes(), self.has_quorum());
+        let mut problems = Vec::new();
+        for node in &nodes {
+            if !node.is_running {
+                problems.push(node_down(&node.name, has_quorum));
+            } else if progress.has_all_data(node.member) == Some(false) {
+                problems.push(replication_lag(&node.name, progress.lag(node.member, true)));
+            }
+        }
+        let has_metadata_leader = cluster.view(METADATA).is_some_and(|view| view.leader.is_some());
+        if !has_quorum || !has_metadata_leader || self.shard_leaders().contains(&None) {
             let running = nodes.iter().filter(|node| node.is_running).count();
+            let next_step = match has_quorum {
+                true => "Wait for the leader election. If it does not complete, check the nodes' disks and network",
+                false => {
+                    "Start the nodes that are down, or repair the network. If they are permanently lost, stop this node and run: \
+                     warrenmq recover"
+                }
+            };
             problems.push(Problem {
                 kind: "quorum_lost",
                 severity: Severity::Critical,
                 object: ("cluster", None, self.node.cluster_name()),
-                title: format!("{queues} durable queues have no leader"),
+                title: format!("{} queues have no leader", self.unavailable_queue_count()),
                 cause: format!(
-                    "{running} of {} nodes are connected to this one; a majority has to be there before messages are taken or delivered",
+                    "This node can reach {running} of {} nodes. A queue needs a majority to accept or deliver messages. Its messages are not lost",
                     nodes.len()
                 ),
-                next_step: "Start the nodes that are down: rabbitmqctl cluster_status names them".to_owned(),
+                next_step: next_step.to_owned(),
                 since_ms: None,
                 weight: 0,
             });
         }
         problems
+    }
+}
+
+/// The sort key of a problem.
+fn rank(problem: &Value) -> [usize; 2] {
+    let position = |order: &[&str], field| order.iter().position(|it| problem[field] == *it).unwrap_or(order.len());
+    let severities = [Severity::Critical, Severity::Warning, Severity::Note].map(Severity::name);
+    [position(&ROOT_CAUSES, "kind"), position(&severities, "severity")]
+}
+
+fn node_down(node: &str, has_quorum: bool) -> Problem {
+    let mut next_step = "Start the node, or check the network".to_owned();
+    if has_quorum {
+        next_step += &format!(". If it is permanently lost: rabbitmqctl forget_cluster_node {}", quoted(node));
+    }
+    Problem {
+        kind: "node_down",
+        severity: Severity::Critical,
+        object: ("node", None, node.to_owned()),
+        title: format!("Node {node} is down"),
+        cause: "The node is stopped, or a network partition separates it from this node".to_owned(),
+        next_step,
+        since_ms: None,
+        weight: 0,
+    }
+}
+
+fn replication_lag(node: &str, entries: Option<u64>) -> Problem {
+    let amount = entries.map_or_else(|| "some".to_owned(), |entries| entries.to_string());
+    Problem {
+        kind: "replication_lag",
+        severity: Severity::Warning,
+        object: ("node", None, node.to_owned()),
+        title: format!("Node {node} is catching up"),
+        cause: format!("It lacks {amount} committed log entries. It has just started, or its disk or network is slow"),
+        next_step: "Do not stop another node until it has all data: rabbitmqctl cluster_status".to_owned(),
+        since_ms: None,
+        weight: entries.unwrap_or(0),
     }
 }
 
@@ -207,9 +236,9 @@ fn clocks_apart(node: &str, distance_ms: u64) -> Problem {
         kind: "clocks_apart",
         severity: Severity::Warning,
         object: ("node", None, node.to_owned()),
-        title: format!("The clock of {node} is {seconds:.1} s off"),
-        cause: "Messages with a time to live expire earlier or later when another node leads their queue".to_owned(),
-        next_step: "Have the machines keep their time by NTP: timedatectl status".to_owned(),
+        title: format!("The clock of node {node} differs by {seconds:.1} s"),
+        cause: "Messages with a TTL expire too early or too late when their queue's leader changes".to_owned(),
+        next_step: "Synchronize the clocks with NTP. Check with: timedatectl status".to_owned(),
         since_ms: None,
         weight: distance_ms,
     }
@@ -220,12 +249,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_of_a_kind_are_told_and_the_others_counted() {
+    fn the_worst_of_a_kind_are_listed_and_the_rest_counted() {
         let all = (0..100).map(|number| clocks_apart(&format!("n{number}"), 2000 + number)).collect();
-        let told = worst(all);
-        assert_eq!(told.len(), TOLD_OF_A_KIND + 1);
-        assert_eq!(told[0]["object"]["name"], "n99");
-        assert!(told[TOLD_OF_A_KIND]["title"].as_str().is_some_and(|title| title.starts_with("80 more: ")));
+        let listed = worst(all);
+        assert_eq!(listed.len(), MAX_PER_KIND + 1);
+        assert_eq!(listed[0]["object"]["name"], "n99");
+        assert!(listed[MAX_PER_KIND]["title"].as_str().is_some_and(|title| title.starts_with("80 more: ")));
+    }
+
+    #[test]
+    fn a_node_that_is_down_comes_before_other_critical_problems() {
+        let of_kind = |kind, severity| Problem { kind, severity, ..clocks_apart("n", 2000) }.to_json();
+        let mut all = [
+            of_kind("backlog", Severity::Note),
+            replication_lag("n", None).to_json(),
+            of_kind("memory_alarm", Severity::Critical),
+            of_kind("quorum_lost", Severity::Critical),
+            node_down("n", true).to_json(),
+        ];
+        all.sort_by_key(rank);
+        let kinds = all.map(|problem| problem["kind"].clone());
+        assert_eq!(kinds, ["node_down", "quorum_lost", "memory_alarm", "replication_lag", "backlog"]);
     }
 
     #[test]

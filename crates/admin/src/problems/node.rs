@@ -1,14 +1,14 @@
-//! A node that is short of something, or soon will be.
+//! Resource problems of a node: alarms, file descriptors and certificates.
 
 use queue::{Figures, QueueId};
 
 use super::{Problem, Severity, size};
 use crate::Admin;
 
-/// Of the files that the process may have, this part in percent may be open.
+/// The share of the file descriptor limit, in percent, from which a warning is reported.
 const FILES_PERCENT: u64 = 80;
-/// A certificate that ends within this time, in seconds, is told of: a month.
-const CERTIFICATE_ENDS_S: i64 = 30 * 24 * 3600;
+/// A certificate is reported if it expires within this many seconds.
+const CERTIFICATE_WARNING_S: i64 = 30 * 24 * 3600;
 
 impl Admin {
     pub(super) fn problems_of_node(&self, figures: &[(QueueId, Figures)]) -> Vec<Problem> {
@@ -32,14 +32,14 @@ impl Admin {
             problems.push(problem(
                 "memory_alarm",
                 Severity::Critical,
-                format!("Publishers are blocked: node {node} is short of memory"),
+                format!("Publishers are blocked: memory alarm on node {node}"),
                 format!(
-                    "It uses {} of the {} that it may; messages take {}{largest}",
+                    "The node uses {} and its limit is {}. Messages use {}{largest}",
                     size(number("mem_used")),
                     size(number("mem_limit")),
                     size(number("mem_of_messages")),
                 ),
-                "Have consumers empty the queues, or purge what nobody needs. If the machine has more: rabbitmqctl set_vm_memory_high_watermark 0.7".to_owned(),
+                "Add consumers or purge unneeded queues. If the host has spare memory: rabbitmqctl set_vm_memory_high_watermark 0.7".to_owned(),
             ));
         }
         if alarms.contains(&"disk") {
@@ -48,14 +48,14 @@ impl Admin {
             problems.push(problem(
                 "disk_alarm",
                 Severity::Critical,
-                format!("Publishers are blocked: node {node} is short of disk space"),
+                format!("Publishers are blocked: disk alarm on node {node}"),
                 format!(
-                    "{} are free, and {} have to be{largest}",
+                    "Free disk space is {} and the limit is {}{largest}",
                     size(number("disk_free")),
                     size(number("disk_free_limit"))
                 ),
                 format!(
-                    "Make room on the disk of {}: delete other files, or have consumers empty the queues",
+                    "Free space on the file system of {}: delete other files, or consume the queued messages",
                     own.get("db_dir").and_then(serde_json::Value::as_str).unwrap_or_default()
                 ),
             ));
@@ -64,10 +64,10 @@ impl Admin {
             problems.push(problem(
                 "frozen_disk",
                 Severity::Critical,
-                format!("The disk of node {node} does not answer"),
-                "Writes have been on their way for more than 5 seconds: nothing durable is confirmed meanwhile"
+                format!("The disk of node {node} is not responding"),
+                "A write has been pending for more than 5 seconds. This node cannot store messages until it completes"
                     .to_owned(),
-                "Look at the machine's disk, or at the network to it: dmesg, iostat -x 1".to_owned(),
+                "Check the disk or the storage network: dmesg, iostat -x 1".to_owned(),
             ));
         }
         let (files, most) = (number("fd_used"), number("fd_total"));
@@ -75,13 +75,13 @@ impl Admin {
             problems.push(problem(
                 "file_descriptors",
                 Severity::Warning,
-                format!("Node {node} has nearly all files open that it may"),
-                format!("{files} of {most}: each connection takes one, and new ones are refused when none is left"),
-                "Raise the limit, LimitNOFILE in the unit of systemd or ulimit -n, and restart the node. See who is connected: rabbitmqctl list_connections".to_owned(),
+                format!("Node {node} is near its file descriptor limit"),
+                format!("{files} of {most} file descriptors are in use. Each connection needs one, and new connections are refused at the limit"),
+                "Raise the limit (LimitNOFILE in systemd, or ulimit -n) and restart the node. List the connections with: rabbitmqctl list_connections".to_owned(),
             ));
         }
         for (listener, acceptor) in self.shared.certificates.get().into_iter().flatten() {
-            let Some(ending) = acceptor.ending(CERTIFICATE_ENDS_S) else { continue };
+            let Some(ending) = acceptor.ending(CERTIFICATE_WARNING_S) else { continue };
             let ends = |name: &str| ending[name].as_array().and_then(|ends| ends.first()?.as_str().map(str::to_owned));
             let (file, end) = match ends("certfile_expires_on") {
                 Some(end) => (&ending["certfile"], end),
@@ -91,22 +91,22 @@ impl Admin {
             problems.push(problem(
                 "certificate",
                 Severity::Warning,
-                format!("A certificate of node {node} ends soon, or does not count"),
+                format!("A certificate of node {node} expires soon or is invalid"),
                 format!("{file}, for {listener}: {end}"),
-                "Put a new one in its place: the node reads it by itself, without a restart".to_owned(),
+                "Replace the certificate file. The node reloads it without a restart".to_owned(),
             ));
         }
         problems
     }
 
-    /// The queue that has most of something, for the end of a sentence.
+    /// A sentence that names the queue with the most bytes, or an empty string.
     fn largest(&self, figures: &[(QueueId, Figures)], bytes: impl Fn(&Figures) -> u64) -> String {
         let largest = figures.iter().max_by_key(|(_, figures)| bytes(figures));
         let found = largest.filter(|(_, figures)| bytes(figures) > 0).and_then(|(queue, figures)| {
             let vhost = self.node.directory().vhost_of(*queue)?;
             let name = vhost.read().find_queue_by_id(*queue)?.name.to_string();
             Some(format!(
-                ". Most are in queue '{name}' in vhost '{}': {} in {} messages",
+                ". The largest queue is '{name}' in vhost '{}', with {} in {} messages",
                 vhost.name(),
                 size(bytes(figures)),
                 figures.counts.ready + figures.counts.unacked

@@ -42,7 +42,10 @@ impl Group {
         }
         let learning: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
         let committed = self.committed();
-        let caught_up = |member: MemberId| self.matched(member).is_some_and(|matched| matched + CAUGHT_UP >= committed);
+        // A learner that has acknowledged nothing may be down, however short the log is.
+        let caught_up = |member: MemberId| {
+            self.matched(member).is_some_and(|matched| matched > 0 && matched + CAUGHT_UP >= committed)
+        };
         if !learning.iter().all(|member| caught_up(**member)) {
             return;
         }

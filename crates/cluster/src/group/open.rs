@@ -41,6 +41,9 @@ pub struct GroupStart {
     pub bootstrap: Option<Configuration>,
     /// A sole voter goes on though its log ends before what was committed: nobody else has what is lost, and an operator has accepted that.
     pub accept_damage: bool,
+    /// Makes this node the group's only member, after the permanent loss of a majority. Its whole log becomes committed, except that
+    /// membership changes in it are ignored. The caller must prevent all further contact with the former members.
+    pub force_sole_voter: bool,
 }
 
 /// The members of a group, as this node's log remembers them. `None`: the group is not there yet.
@@ -68,7 +71,9 @@ impl Group {
         let status = log.status(group);
         let (mut compacted, mut last) =
             status.as_ref().map_or(((0, 0), 0), |status| ((status.compacted.0.0, status.compacted.1.0), status.last.0));
-        let remembered = status.map(|status| status.hard_state).filter(|hard_state| !hard_state.is_empty());
+        // A member that never received a snapshot has no state to keep.
+        let is_discarded = start.force_sole_voter && last == 0;
+        let remembered = status.map(|status| status.hard_state).filter(|record| !record.is_empty() && !is_discarded);
         let is_new = remembered.is_none();
         let mut operations = Vec::new();
         let mut hard = match (&remembered, &start.bootstrap) {
@@ -91,6 +96,9 @@ impl Group {
                 begin((last, term.0), members)
             }
         };
+        if start.force_sole_voter {
+            (hard.configuration, hard.configured_at) = (Configuration::of_voters([me]), last);
+        }
         let mut applied = start.applied.0;
         if applied == 0 && compacted == BEGINNING {
             applied = BEGINNING.0;
@@ -113,7 +121,7 @@ impl Group {
             }
         }
         hard.commit = needed.min(last);
-        if is_shortened || is_new && !hard.configuration.is_empty() {
+        if is_shortened || start.force_sole_voter || is_new && !hard.configuration.is_empty() {
             operations.push(Operation::HardState(hard.encode()));
             writes.add(log, Write { operations, ..Write::default() }, now);
         }

@@ -27,7 +27,8 @@ impl Group {
         }
         // What was handed out is with the user, who may be applying it.
         let applied = Index(self.handed);
-        let start = GroupStart { group: self.id, applied, bootstrap: None, accept_damage: false };
+        let start =
+            GroupStart { group: self.id, applied, bootstrap: None, accept_damage: false, force_sole_voter: false };
         let log = self.log();
         let mut anew = Group::open(self.me, &self.config, &self.disk, &log, &start, now)?;
         log.resume(self.id);

@@ -70,7 +70,8 @@ impl Lied {
         let (log, writer, _) = Log::open(fs, Path::new("log"), identity, options, completion).unwrap();
         let members = [1, 2, 3].map(|id| MemberId::of([id; 16]));
         let bootstrap = Some(Configuration::of_voters(members));
-        let start = GroupStart { group: GROUP, applied: Index(0), bootstrap, accept_damage: false };
+        let start =
+            GroupStart { group: GROUP, applied: Index(0), bootstrap, accept_damage: false, force_sole_voter: false };
         let now = Duration::ZERO;
         let config = Config { cache_bytes: 200, append_bytes: 100, seed, ..Config::default() };
         let mut node = Node::open(members[0], config, log.clone(), &[start], now).unwrap();
@@ -290,10 +291,36 @@ fn a_leader_that_is_elected_again_is_a_new_one() {
 }
 
 #[test]
+fn a_learner_that_never_responds_gets_no_vote() {
+    let Lied { mut node, mut writer, reports, mut now, .. } = Lied::new(1);
+    let (group, me, absent) = (GroupId(1), node.me(), MemberId::of([3; 16]));
+    let bootstrap = Some(Configuration::of_voters([me]));
+    let start = GroupStart { group, applied: Index(0), bootstrap, accept_damage: false, force_sole_voter: false };
+    node.open_group(&start, now).unwrap();
+    node.set_members(group, vec![me, absent], Vec::new());
+    for _ in 0..100 {
+        now += Duration::from_millis(100);
+        node.tick(now);
+        node.turn(now);
+        writer.turn();
+        for (group, up_to, placed) in std::mem::take(&mut *reports.0.lock().unwrap()) {
+            node.written(group, up_to, &placed, now);
+        }
+        node.applied(group, node.view(group).unwrap().handed);
+    }
+    let configuration = node.view(group).unwrap().configuration;
+    assert_eq!((configuration.voters, configuration.learners), (vec![me], vec![absent]));
+}
+
+#[test]
 fn a_group_commits_while_another_is_locked() {
     let Lied { mut node, mut writer, reports, mut now, .. } = Lied::new(1);
     let (own, bootstrap) = (GroupId(1), Some(Configuration::of_voters([node.me()])));
-    node.open_group(&GroupStart { group: own, applied: Index(0), bootstrap, accept_damage: false }, now).unwrap();
+    node.open_group(
+        &GroupStart { group: own, applied: Index(0), bootstrap, accept_damage: false, force_sole_voter: false },
+        now,
+    )
+    .unwrap();
     let mut write = || {
         writer.turn();
         std::mem::take(&mut *reports.0.lock().unwrap())
@@ -358,7 +385,13 @@ fn a_member_stops_if_a_leader_lacks_its_committed_entries() {
 fn entries_that_may_be_committed_are_replaced_only_if_no_peer_was_restored() {
     for (is_restored, term) in [(false, 3), (true, 2)] {
         let mut follower = Lied::follower(2);
-        let start = GroupStart { group: GROUP, applied: Index(0), bootstrap: None, accept_damage: false };
+        let start = GroupStart {
+            group: GROUP,
+            applied: Index(0),
+            bootstrap: None,
+            accept_damage: false,
+            force_sole_voter: false,
+        };
         follower.node.open_group(&start, follower.now).unwrap();
         if is_restored {
             follower.node.distrust_leaders();

@@ -116,6 +116,16 @@ impl Families {
         }
     }
 
+    /// Declares the metrics that `add` adds, but omits their samples, because the values are unknown.
+    pub(super) fn add_without_samples(&mut self, add: impl FnOnce(&mut Self)) {
+        let first = self.all.len();
+        add(self);
+        for family in self.all.drain(first..) {
+            let kind = if family.get_field_type() == MetricType::COUNTER { Kind::Counter } else { Kind::Gauge };
+            self.empty.push((family.name().to_owned(), kind, family.help().to_owned()));
+        }
+    }
+
     /// Adds the metrics of a table, for things of one kind.
     pub(super) fn add_all<T>(&mut self, table: &[MetricOf<T>], things: &[T], shown: &Shown<'_, T>) {
         for MetricOf { name, kind, help, value, .. } in table.iter().filter(|metric| (shown.is_wanted)(metric.family)) {

@@ -4,6 +4,7 @@
 //! counted for them: each question looks at the numbers that queues, connections and the node keep anyway. A scraper that wants those of a cluster asks all nodes, as with RabbitMQ.
 
 mod clients;
+mod cluster;
 mod families;
 mod latencies;
 mod node;
@@ -201,7 +202,13 @@ async fn collect(site: &Site, form: &Form) -> Families {
                 && pattern.as_ref().is_none_or(|pattern| pattern.is_match(&queue.name))
         });
     }
-    queues::add(&mut families, &queues, is_aggregated, &is_wanted);
+    // Without a quorum this node leads no queue, and a sum of 0 would look like the loss of all messages.
+    let add_queues = |families: &mut Families| queues::add(families, &queues, is_aggregated, &is_wanted);
+    if is_aggregated && !admin.has_quorum() {
+        families.add_without_samples(add_queues);
+    } else {
+        add_queues(&mut families);
+    }
     replicas::add(&mut families, &admin.own_replicas(), &queues, &work, !is_aggregated, &is_wanted);
     if clients::FAMILIES.iter().any(|family| is_wanted(family)) {
         let connections = admin.own_clients().await;
@@ -216,6 +223,7 @@ async fn collect(site: &Site, form: &Form) -> Families {
     if !matches!(form, Form::Detailed { .. }) {
         queues::add_global(&mut families, &queues);
         latencies::add(&mut families, &work);
+        cluster::add(&mut families, Admin::in_a_hurry(&site.administration)).await;
         let help = "Events and log lines that were published to exchanges, and those that were dropped because too many waited";
         for (name, number) in
             ["warrenmq_events_published_total", "warrenmq_events_dropped_total"].into_iter().zip(admin.own_events())

@@ -223,6 +223,11 @@ fn channel(call: &Call, mut row: Row) -> Result<Value, Failure> {
 
 /// Puts rates beside what a row counts of messages.
 pub(crate) fn add_message_stats(call: &Call, name: &str, row: &mut Row) -> Result<(), Failure> {
+    add_message_stats_if(true, call, name, row)
+}
+
+/// The same, except that the counters are null unless `is_known`.
+pub(crate) fn add_message_stats_if(is_known: bool, call: &Call, name: &str, row: &mut Row) -> Result<(), Failure> {
     let Some(Value::Object(counted)) = row.remove("message_stats") else { return Ok(()) };
     if call.is_without_stats() {
         return Ok(());
@@ -231,7 +236,7 @@ pub(crate) fn add_message_stats(call: &Call, name: &str, row: &mut Row) -> Resul
     let now: Vec<(&str, u64)> =
         counted.iter().map(|(name, count)| (name.as_str(), count.as_u64().unwrap_or(0))).collect();
     let mut stats = Map::new();
-    call.site.samples.describe(Kind::Rates, name, &now, range, &mut stats);
+    call.site.samples.describe_if(is_known, Kind::Rates, name, &now, range, &mut stats);
     row.insert("message_stats".to_owned(), stats.into());
     Ok(())
 }

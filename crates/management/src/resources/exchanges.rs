@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::call::{Answer, Call, Outcome, boolean, text};
 use crate::failure::Failure;
 use crate::listing::Listing;
-use crate::resources::connections::add_message_stats;
+use crate::resources::connections::add_message_stats_if;
 use crate::resources::queues::arguments;
 use crate::sampler::exchange_subject;
 
@@ -51,7 +51,7 @@ fn exchange(call: &Call, vhost: &str, mut row: Row, published: &Published) -> Re
     let subject = exchange_subject(vhost, &name);
     if let Some(stats) = published.get(&(vhost.to_owned(), name)) {
         row.insert("message_stats".to_owned(), stats.clone().into());
-        add_message_stats(call, &subject, &mut row)?;
+        add_message_stats_if(call.admin.has_quorum(), call, &subject, &mut row)?;
     }
     let arguments = values::untyped(&row["arguments"]);
     row.insert("arguments".to_owned(), arguments);

@@ -1,5 +1,6 @@
-//! Checks of health: 200 with `"status": "ok"`, or 503 and why not.
+//! Health checks. Each responds with 200 and `"status": "ok"`, or with 503 and a reason.
 
+use admin::NotReady;
 use serde_json::{Value, json};
 use tls::seconds;
 
@@ -24,19 +25,19 @@ fn no_alarms(names: &[&str], reason: &str, node: &str) -> Outcome {
     failed(reason, json!({"alarms": alarms}))
 }
 
-/// No node is short of anything.
+/// No node has an alarm.
 pub(crate) async fn alarms(call: &mut Call) -> Outcome {
     let node = &call.site.administration.node().settings().node_name;
     no_alarms(&call.admin.alarms(), "There are alarms in effect in the cluster", node)
 }
 
-/// This node is not short of anything.
+/// This node has no alarm.
 pub(crate) async fn local_alarms(call: &mut Call) -> Outcome {
     let node = &call.site.administration.node().settings().node_name;
     no_alarms(&call.admin.local_alarms(), "There are alarms in effect on the node", node)
 }
 
-/// All virtual hosts run, as they do wherever they are.
+/// Always passes: a node that cannot load a virtual host does not start.
 pub(crate) async fn virtual_hosts(_: &mut Call) -> Outcome {
     ok()
 }
@@ -70,12 +71,12 @@ pub(crate) async fn protocols(call: &mut Call) -> Outcome {
     failed("No active listener", json!({"missing": missing, "protocols": active}))
 }
 
-/// The others do without this node.
+/// Every queue keeps a quorum of up-to-date replicas if this node stops.
 pub(crate) async fn quorum_critical(call: &mut Call) -> Outcome {
     if call.admin.nodes().len() == 1 {
         return Ok(Answer::Object(json!({"status": "ok", "reason": "single node cluster"})));
     }
-    let endangered = call.admin.endangered();
+    let endangered = call.admin.endangered().await;
     if endangered.is_empty() {
         return ok();
     }
@@ -85,15 +86,28 @@ pub(crate) async fn quorum_critical(call: &mut Call) -> Outcome {
     )
 }
 
-/// Clients are served.
+/// A client could connect and log in.
 pub(crate) async fn in_service(call: &mut Call) -> Outcome {
-    if call.site.administration.node().is_closed_to_clients() {
-        return failed("this rabbit node is not in service", json!({}));
-    }
-    ok()
+    call.admin.check_ready().await.map_or_else(not_ready, |()| ok())
 }
 
-/// There is room for more connections.
+/// The readiness probe: the node is in service and below its connection limit.
+pub(crate) async fn ready(call: &mut Call) -> Outcome {
+    match call.admin.check_ready().await {
+        Ok(()) => below_connection_limit(call).await,
+        Err(reason) => not_ready(reason),
+    }
+}
+
+fn not_ready(reason: NotReady) -> Outcome {
+    match reason {
+        // RabbitMQ's text.
+        NotReady::Maintenance => failed("this rabbit node is not in service", json!({})),
+        reason => failed(&reason.to_string(), json!({})),
+    }
+}
+
+/// The node is below its connection limit.
 pub(crate) async fn below_connection_limit(call: &mut Call) -> Outcome {
     let connections = call.site.administration.node().connections().count() as u64;
     match call.site.administration.node().settings().limits.connections {
@@ -104,7 +118,7 @@ pub(crate) async fn below_connection_limit(call: &mut Call) -> Outcome {
     }
 }
 
-/// All nodes with which the cluster is to begin are in it.
+/// All configured nodes have joined the cluster.
 pub(crate) async fn cluster_size(call: &mut Call) -> Outcome {
     let (members, expected) = (call.admin.nodes().len(), call.admin.expected_nodes().len());
     if members >= expected {
@@ -113,7 +127,7 @@ pub(crate) async fn cluster_size(call: &mut Call) -> Outcome {
     failed("target cluster size is not reached", json!({"cluster_size": members, "target_cluster_size": expected}))
 }
 
-/// No certificate runs out within a time.
+/// No certificate expires within the given period.
 pub(crate) async fn certificates(call: &mut Call) -> Outcome {
     let within: u32 = call.part("within").parse().map_err(|_| Failure::bad_request("Invalid expiration value."))?;
     let seconds = seconds(within, call.part("unit"))
@@ -131,7 +145,7 @@ pub(crate) async fn certificates(call: &mut Call) -> Outcome {
     if ending.is_empty() { ok() } else { failed("Certificates expiring", json!({"expired": ending})) }
 }
 
-/// What is declared is known here: nobody is let in before.
+/// Always passes: the HTTP API starts after the metadata is loaded.
 pub(crate) async fn metadata(_: &mut Call) -> Outcome {
     ok()
 }
@@ -150,17 +164,20 @@ pub(crate) async fn leaders(call: &mut Call) -> Outcome {
     failed("There are leaderless quorum queues", json!({"queues": leaderless}))
 }
 
-/// The oldest check: whether the user can open a channel in the virtual host.
+/// The user can open a channel in the virtual host, and the node has a quorum.
 pub(crate) async fn aliveness(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     call.client(&vhost)?;
-    ok()
+    call.admin.check_metadata_lease().await.map_or_else(not_ready, |()| ok())
 }
 
-/// Whether a node is there, and nothing is short on it.
+/// The named node is a member, and this node has a quorum and no alarm.
 pub(crate) async fn node(call: &mut Call) -> Outcome {
     if call.has_part("node") && !call.admin.nodes().iter().any(|node| node["name"] == call.part("node")) {
         return Err(Failure::not_found());
     }
-    local_alarms(call).await
+    match call.admin.check_metadata_lease().await {
+        Ok(()) => local_alarms(call).await,
+        Err(reason) => not_ready(reason),
+    }
 }

@@ -1,6 +1,6 @@
 //! The nodes of the cluster.
 
-use admin::{CHURN, Row};
+use admin::{Admin, CHURN, LEADER_FIELDS, Row};
 use serde_json::{Map, Value, json};
 use topology::auth::Mechanism;
 
@@ -113,10 +113,38 @@ pub(crate) fn facts(site: &Site) -> Row {
     facts.as_object().cloned().unwrap_or_default()
 }
 
+/// Whether a row of [`Admin::node_figures`] comes from a node that responded.
+pub(crate) fn has_figures(node: &Row) -> bool {
+    node.contains_key("mem_used")
+}
+
+/// Whether sums over these rows cover the whole cluster. Without a quorum, the unreachable nodes may be serving clients.
+pub(crate) fn are_totals_known(admin: &Admin, nodes: &[Row]) -> bool {
+    admin.has_quorum() && nodes.iter().all(|node| has_figures(node) || node["running"] == false)
+}
+
+/// Adds to each node what it leads and how far its replicas lag.
+async fn add_replication(call: &mut Call, nodes: &mut [Value]) {
+    if call.is_without_stats() {
+        return;
+    }
+    let (members, leaders) = (call.admin.nodes_with_progress().await, call.admin.leaders());
+    for node in nodes {
+        let Some(member) = members.iter().find(|member| member["name"] == node["name"]) else { continue };
+        for field in ["leads_metadata", "durable_shards_led", "replication_lag", "has_all_data"] {
+            node[field] = member[field].clone();
+        }
+        node["is_serving_node"] = member["is_self"].clone();
+        let led = leaders.iter().filter(|row| row[LEADER_FIELDS[0]] == member["name"]).flat_map(Row::values);
+        node["queues_led"] = led.filter_map(Value::as_u64).sum::<u64>().into();
+    }
+}
+
 /// All nodes.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
     let rows = call.admin.node_figures().await;
-    let nodes = rows.into_iter().map(|row| node(call, row)).collect::<Result<_, _>>()?;
+    let mut nodes: Vec<Value> = rows.into_iter().map(|row| node(call, row)).collect::<Result<_, _>>()?;
+    add_replication(call, &mut nodes).await;
     Ok(Answer::List(Listing::new(nodes)))
 }
 
@@ -129,11 +157,19 @@ async fn find(call: &mut Call) -> Result<Row, Failure> {
     found.ok_or_else(Failure::not_found)
 }
 
+/// The same for a request that needs the node's own numbers.
+async fn find_responsive(call: &mut Call) -> Result<Row, Failure> {
+    let row = Some(find(call).await?).filter(has_figures);
+    row.ok_or_else(|| Failure::unavailable("the node is down or did not respond"))
+}
+
 /// One node.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let row = find(call).await?;
-    let (memory, binary) = (memory_of(&row), binary_of(&row));
+    let (memory, binary) =
+        if has_figures(&row) { (memory_of(&row), binary_of(&row)) } else { (Value::Null, Value::Null) };
     let mut node = node(call, row)?;
+    add_replication(call, std::slice::from_mut(&mut node)).await;
     if call.query.is_true("memory") {
         node["memory"] = memory;
     }
@@ -148,7 +184,7 @@ fn node(call: &Call, mut row: Row) -> Result<Value, Failure> {
     for name in ["listeners", "vhosts", "logins"] {
         row.remove(name);
     }
-    if call.is_without_stats() || row["running"] != true || !row.contains_key("mem_used") {
+    if call.is_without_stats() || row["running"] != true || !has_figures(&row) {
         row.retain(|name, _| ["name", "type", "running", "being_drained"].contains(&name.as_str()));
         return Ok(row.into());
     }
@@ -219,7 +255,7 @@ fn binary_of(row: &Row) -> Value {
 
 /// How often somebody tried to log in to a node, by protocol.
 pub(crate) async fn logins(call: &mut Call) -> Outcome {
-    let row = find(call).await?;
+    let row = find_responsive(call).await?;
     let protocol = |protocol: &str| {
         let count = |place: usize| row.get("logins").and_then(|logins| logins[protocol][place].as_u64()).unwrap_or(0);
         json!({
@@ -250,13 +286,13 @@ pub(crate) async fn forget_logins(call: &mut Call) -> Outcome {
 
 /// The memory of a node.
 pub(crate) async fn memory(call: &mut Call) -> Outcome {
-    let row = find(call).await?;
+    let row = find_responsive(call).await?;
     Ok(Answer::Object(json!({"memory": memory_of(&row)})))
 }
 
 /// The same in percent.
 pub(crate) async fn relative_memory(call: &mut Call) -> Outcome {
-    let memory = memory_of(&find(call).await?);
+    let memory = memory_of(&find_responsive(call).await?);
     let total = memory["total"]["rss"].as_u64().unwrap_or(0).max(1);
     let parts = memory.as_object().into_iter().flatten().filter_map(|(name, bytes)| {
         Some((name.clone(), Value::from(bytes.as_u64()?.saturating_mul(100).div_ceil(total))))

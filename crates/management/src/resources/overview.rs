@@ -68,6 +68,14 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         unreachable!("an object is written above");
     };
     let nodes = call.admin.node_figures().await;
+    let members = call.admin.nodes();
+    let cluster = json!({
+        "serving_node": nodes[0]["name"],
+        "has_quorum": call.admin.has_quorum(),
+        "nodes": members.len(),
+        "running_nodes": members.iter().filter(|node| node["running"] == true).count(),
+    });
+    overview.insert("cluster".to_owned(), cluster);
     if is_monitor {
         overview.insert("node".to_owned(), status["node"].clone());
         if !is_quiet {
@@ -77,7 +85,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     }
     let vhosts = call.visible_vhosts()?;
     let mut lengths = LENGTHS.map(|name| (name, 0));
-    let (mut queues, mut exchanges, mut consumers) = (0, 0, 0);
+    let (mut queues, mut exchanges, mut consumers, mut unavailable) = (0, 0, 0, 0);
     let mut disk = DISK_STATS.map(|(name, _)| (name, 0));
     for vhost in &vhosts {
         let [queues_in, exchanges_in] = call.admin.count_in(vhost);
@@ -87,14 +95,15 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
             lengths.iter_mut().zip(queue.lengths).for_each(|((_, sum), number)| *sum += number);
             disk.iter_mut().zip(DISK_STATS).for_each(|((_, sum), (_, place))| *sum += queue.stats[place]);
         };
-        call.admin.look_at_queues(Some(vhost), add).await;
+        unavailable += call.admin.look_at_queues(Some(vhost), add).await.len();
     }
     let done = super::vhosts::done_in(&nodes, &vhosts);
-    let mut totals =
-        json!({"queues": queues, "exchanges": exchanges, "connections": done["connections"].as_u64().unwrap_or(0)});
+    let (are_nodes_known, are_queues_known) = (super::nodes::are_totals_known(&call.admin, &nodes), unavailable == 0);
+    let of_clients = |field: &str| are_nodes_known.then(|| done[field].as_u64().unwrap_or(0));
+    let mut totals = json!({"queues": queues, "exchanges": exchanges, "connections": of_clients("connections")});
     if !is_quiet {
-        totals["channels"] = done["channels"].as_u64().unwrap_or(0).into();
-        totals["consumers"] = consumers.into();
+        totals["channels"] = of_clients("channels").into();
+        totals["consumers"] = are_queues_known.then_some(consumers).into();
     }
     overview.insert("object_totals".to_owned(), totals);
     if is_quiet {
@@ -102,16 +111,26 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     }
     let samples = &call.site.samples;
     let mut queue_totals = Map::new();
-    samples.describe(Kind::Lengths, "", &lengths, call.query.range("lengths")?, &mut queue_totals);
+    samples.describe_if(are_queues_known, Kind::Lengths, "", &lengths, call.query.range("lengths")?, &mut queue_totals);
+    if !are_queues_known {
+        queue_totals.insert("unavailable_queues".to_owned(), unavailable.into());
+    }
     overview.insert("queue_totals".to_owned(), queue_totals.into());
     overview.insert("message_stats".to_owned(), done["message_stats"].clone());
-    super::connections::add_message_stats(call, "", &mut overview)?;
+    super::connections::add_message_stats_if(are_nodes_known, call, "", &mut overview)?;
     if let Some(Value::Object(stats)) = overview.get_mut("message_stats") {
-        samples.describe(Kind::Rates, DISK, &disk, call.query.range("msg_rates")?, stats);
+        samples.describe_if(
+            are_nodes_known && are_queues_known,
+            Kind::Rates,
+            DISK,
+            &disk,
+            call.query.range("msg_rates")?,
+            stats,
+        );
     }
     let of_all = |name| nodes.iter().filter_map(|node| node.get(name)?.as_u64()).sum();
     let mut churn = Map::new();
-    samples.describe(Kind::Data, "", &CHURN.map(|name| (name, of_all(name))), None, &mut churn);
+    samples.describe_if(are_nodes_known, Kind::Data, "", &CHURN.map(|name| (name, of_all(name))), None, &mut churn);
     overview.insert("churn_rates".to_owned(), churn.into());
     overview.insert("statistics_db_event_queue".to_owned(), 0.into());
     Ok(Answer::Object(overview.into()))

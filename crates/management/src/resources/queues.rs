@@ -233,9 +233,7 @@ fn queue(call: &Call, vhost: &str, mut row: Row) -> Result<Value, Failure> {
     let range = call.query.range("lengths")?;
     let name = queue_subject(vhost, row["name"].as_str().unwrap_or_default());
     let now = LENGTHS.map(|name| (name, row[name].as_u64().unwrap_or(0)));
-    if row["messages"].is_u64() {
-        call.site.samples.describe(Kind::Lengths, &name, &now, range, &mut row);
-    }
+    call.site.samples.describe_if(row["messages"].is_u64(), Kind::Lengths, &name, &now, range, &mut row);
     connections::add_message_stats(call, &name, &mut row)?;
     Ok(row.into())
 }
@@ -277,14 +275,14 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
     Ok(Answer::Done)
 }
 
-/// How many messages wait in the queues of a virtual host, by state.
-pub(crate) async fn lengths(call: &mut Call, vhost: &str) -> [(&'static str, u64); 3] {
+/// The messages in a virtual host's queues by state, and whether all queues were counted.
+pub(crate) async fn lengths(call: &mut Call, vhost: &str) -> ([(&'static str, u64); 3], bool) {
     let mut lengths = LENGTHS.map(|name| (name, 0));
     let add = |_: &str, queue: &QueueNumbers<'_>| {
         lengths.iter_mut().zip(queue.lengths).for_each(|((_, sum), number)| *sum += number);
     };
-    call.admin.look_at_queues(Some(vhost), add).await;
-    lengths
+    let unavailable = call.admin.look_at_queues(Some(vhost), add).await;
+    (lengths, unavailable.is_empty())
 }
 
 /// The queues that belong to connections of a user.

@@ -22,7 +22,7 @@ impl ReplicatedMetadata {
         self.cluster.free_places(|member| {
             self.state.nodes.contains_key(&member) || self.state.homes.values().any(|home| home.member == member)
         });
-        if !self.leads || self.state.nodes.is_empty() {
+        if !self.leads || self.state.nodes.is_empty() || self.cluster.is_recovering() {
             return;
         }
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();

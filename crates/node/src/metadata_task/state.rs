@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use cluster::MemberId;
-use durable::METADATA;
+use durable::{METADATA, Store};
 use metadata::{ClusterOp, Directory, Input as Fields, NodeRecord, Op, OwnerNode, admin, apply_in_cluster, snapshot};
 use queue::QueueId;
 use rustc_hash::FxHashMap;
@@ -13,6 +13,7 @@ use shards::Shards;
 use storage::{Index, Snapshots, StorageError};
 use topology::QueueRecord;
 
+use super::items::Items;
 use super::{INCOMING, NAME};
 
 /// What all nodes have alike, beside the directory.
@@ -107,7 +108,30 @@ pub(super) fn shard_of_owner(shards: &Shards, owner: &OwnerNode, queue: QueueId)
     }
 }
 
-pub(super) fn decode(shards: &Shards, contents: &[u8]) -> Option<Replicated> {
+/// Every node that a stopped node's snapshot or log names, including nodes that were removed later.
+///
+/// # Errors
+/// The snapshot or the log cannot be read.
+pub(crate) fn stored_nodes(store: &Store) -> Result<BTreeMap<u64, NodeRecord>, StorageError> {
+    let snapshot = store.snapshots().load(NAME)?;
+    let mut nodes = snapshot.and_then(|it| Some(decode_header(&it.contents)?.0.nodes)).unwrap_or_default();
+    let Some(status) = store.log().status(METADATA) else { return Ok(nodes) };
+    durable::for_each_entry(store.log(), METADATA, status.compacted.0, status.last, |entry| {
+        let items = Items::new(&entry.payload).ok().filter(|_| entry.tag == cluster::PROPOSED_TAG);
+        for (.., change) in items.into_iter().flatten().flatten() {
+            if let Op::Cluster(op) = change.op
+                && let ClusterOp::AddNode { member, node } = *op
+            {
+                nodes.insert(member, node);
+            }
+        }
+        Ok::<(), StorageError>(())
+    })?;
+    Ok(nodes)
+}
+
+/// Decodes the part of a snapshot that precedes the directory, and returns the rest.
+fn decode_header(contents: &[u8]) -> Option<(Replicated, &[u8])> {
     let (count, mut rest) = contents.split_first_chunk()?;
     let mut state = Replicated::default();
     for _ in 0..u64::from_le_bytes(*count) {
@@ -123,7 +147,12 @@ pub(super) fn decode(shards: &Shards, contents: &[u8]) -> Option<Replicated> {
     for _ in 0..input.u64().ok()? {
         state.forgotten.insert(input.u64().ok()?);
     }
-    let (_, applied, changes) = snapshot::decode(input.0).ok()?;
+    Some((state, input.0))
+}
+
+pub(super) fn decode(shards: &Shards, contents: &[u8]) -> Option<Replicated> {
+    let (mut state, directory) = decode_header(contents)?;
+    let (_, applied, changes) = snapshot::decode(directory).ok()?;
     for change in changes {
         let change = change.ok()?;
         if let Op::Admin(op) = &change.op {

@@ -26,7 +26,7 @@ impl Cluster {
     /// The core is told who should vote: it matters where this node leads. The others have everything, too, and can take a vote over at any time.
     pub(super) fn set_members(&self) {
         let members = self.members();
-        if members.is_empty() {
+        if members.is_empty() || self.is_recovering() {
             return;
         }
         let groups = (0..=self.inboxes.durable_shards).map(GroupId);
@@ -110,13 +110,14 @@ impl Cluster {
         };
         let node = |(&raw, node): (&u64, &NodeRecord)| {
             let member = MemberId::from_raw(raw)?;
+            let is_running = member == self.me || up.contains(&member);
             Some(ClusterNode {
                 member,
                 name: node.name.to_string(),
-                is_running: member == self.me || up.contains(&member),
+                is_running,
                 is_draining: self.node.read().as_ref().is_some_and(|node| node.is_draining(member)),
-                leads: groups.iter().skip(1).filter(|(view, _)| view.leader == Some(member)).count(),
-                is_complete: groups.iter().all(|(view, voters)| has_its_part(view, voters, member)),
+                leads: groups.iter().skip(1).filter(|(view, _)| is_running && view.leader == Some(member)).count(),
+                has_assigned_roles: groups.iter().all(|(view, voters)| has_its_part(view, voters, member)),
             })
         };
         let mut nodes: Vec<ClusterNode> = nodes.iter().filter_map(node).collect();

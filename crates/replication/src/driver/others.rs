@@ -15,6 +15,7 @@ use storage::GroupId;
 
 use super::{CLOSED_PATIENCE, Cluster, MAX_ADDRESS_BYTES, MAX_OTHER_NODES, PeerState, SILENT_PATIENCE};
 use crate::questions::Question;
+use crate::stored_formation::StoredFormation;
 
 impl Cluster {
     /// What is known of a node, with its place among those that this one has met. It gets one if it has none.
@@ -261,11 +262,16 @@ impl Cluster {
             }
             NodeMessage::Changes(changes) => self.inboxes.metadata.send(MetadataInput::Forwarded(changes)),
             NodeMessage::Formation(announcement) => {
-                let has_joined = self.formation.is_of_this_cluster(&announcement);
+                let cluster = StoredFormation::announced_cluster(&announcement);
+                let has_joined = cluster == Some(self.id());
                 let id = self.with_peer(from, |peer, _| {
-                    peer.has_joined = has_joined;
+                    (peer.has_joined, peer.cluster) = (has_joined, cluster);
                     peer.id
                 });
+                // A new node may have met a former member first.
+                if cluster.is_some_and(|cluster| self.formation.former_ids().contains(&cluster)) {
+                    self.tell(from, NodeMessage::Forgotten.encode());
+                }
                 return self.formation.heard(id, &announcement);
             }
             NodeMessage::NodeStatus { run, alarms, level, others, histories } => {
@@ -291,10 +297,7 @@ impl Cluster {
             }
             NodeMessage::Question { number, question } => self.hear_question(Question { from, number, question }),
             NodeMessage::Answer { number, is_last, piece } => self.asked.answered(from, number, is_last, &piece),
-            NodeMessage::Forgotten => {
-                let by = self.peers().into_iter().find(|peer| peer.member == from).map(|peer| peer.name);
-                self.dismissed_by.send_replace(by);
-            }
+            NodeMessage::Forgotten => self.dismissal_received(from),
             NodeMessage::IsRequester { number, key } => {
                 let is_there = self.inboxes.direct_replies.has(key);
                 self.tell(from, NodeMessage::RequesterIs { number, is_there }.encode());

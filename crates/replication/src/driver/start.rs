@@ -22,6 +22,7 @@ impl Cluster {
         let members = self.formation.wait(self).await?;
         for start in &mut starts {
             start.bootstrap = Some(members.clone());
+            start.force_sole_voter = self.is_recovering();
         }
         self.open(&starts)
     }

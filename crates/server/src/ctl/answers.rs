@@ -396,7 +396,11 @@ async fn list_queues(admin: &mut Admin, request: &Request) -> Result<Answer, Ref
         let own = admin.status()["node"].clone();
         rows.retain(|row| row["leader"] == own);
     }
-    Ok(listing(&columns, rows))
+    // Tells the user why cells are empty.
+    let has_unknown = rows.iter().any(|row| !is_led(row));
+    let down = admin.nodes().into_iter().filter(|node| has_unknown && node["running"] == false);
+    let down = down.filter_map(|node| node["name"].as_str().map(str::to_owned)).collect();
+    Ok(Answer::Listing(columns.iter().map(|column| (*column).to_owned()).collect(), rows, down))
 }
 
 async fn queues(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
@@ -453,21 +457,21 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
     let node_is_there = |name: &str| admin.nodes().iter().any(|node| node["name"] == name && node["running"] == true);
     match request.command.as_str() {
         "drain" => {
-            app.is_open.send_replace(false);
+            app.set_listening(false);
             admin.drain().await;
         }
         "revive" => {
             admin.revive();
-            app.is_open.send_replace(true);
+            app.set_listening(true);
         }
-        "suspend_listeners" => _ = app.is_open.send_replace(false),
-        "resume_listeners" => _ = app.is_open.send_replace(true),
+        "suspend_listeners" => app.set_listening(false),
+        "resume_listeners" => app.set_listening(true),
         "metadata_store_status" | "coordinator_status" => {
             return Ok(listing(REPLICA_FIELDS, admin.metadata_replicas().await));
         }
         // To a node that is alone the question does not apply.
         "endangered" if admin.nodes().len() < 2 => return Ok(Answer::Value(Value::Null)),
-        "endangered" => return Ok(Answer::Value(admin.endangered().into())),
+        "endangered" => return Ok(Answer::Value(admin.endangered().await.into())),
         "quorum_status" => {
             return Ok(listing(REPLICA_FIELDS, admin.replicas(request.vhost(), request.argument(0)?).await?));
         }

@@ -1,4 +1,4 @@
-//! Health checks: each looks at what the node said, passes or fails, and says so in words and in JSON.
+//! The client side of health checks: each evaluates the node's response and prints a verdict as text or JSON.
 
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
@@ -14,12 +14,12 @@ use super::status::{self, alarm, waits_for};
 /// How long a listener may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a check finds.
+/// The result of a check.
 #[derive(Debug, PartialEq)]
 pub(super) struct Verdict {
     is_good: bool,
     text: String,
-    /// What programs are told beside `result`, and `message` if there is nothing else.
+    /// Additional fields of the JSON output.
     more: Value,
 }
 
@@ -36,7 +36,7 @@ impl Verdict {
         Self { more, ..self }
     }
 
-    /// As it is printed.
+    /// Formats the verdict.
     pub(super) fn show(self, node: &str, line: &CommandLine, format: Format) -> Outcome {
         if format.is_json() {
             let mut answer = self.more;
@@ -56,7 +56,7 @@ impl Verdict {
     }
 }
 
-/// Checks what a node answered. `None`: the command is no check.
+/// Evaluates a node's response. Returns `None` if the command is not a check.
 pub(super) fn check(command: &str, node: &str, line: &CommandLine, value: &Value) -> Option<Verdict> {
     let argument = line.arguments.first().map_or("", String::as_str);
     Some(match command {
@@ -83,7 +83,7 @@ pub(super) fn check(command: &str, node: &str, line: &CommandLine, value: &Value
                     "Node {node} reported no replicas that are still performing initial sync"
                 )));
             }
-            Verdict::bad(format!("Node {node} is still getting what the other nodes have"))
+            Verdict::bad(format!("Node {node} has not caught up with the cluster"))
         }
         "check_if_node_is_quorum_critical" => endangered(node, value),
         "check_if_metadata_store_is_initialized" => {
@@ -106,7 +106,7 @@ pub(super) fn check(command: &str, node: &str, line: &CommandLine, value: &Value
                     "Cluster reported no policies that enable classic queue mirroring".to_owned(),
                 ));
             }
-            Verdict::bad(format!("Policies with keys for mirrored queues: {}", policies.join(", ")))
+            Verdict::bad(format!("Policies that enable classic queue mirroring: {}", policies.join(", ")))
                 .with(json!({"policies": policies}))
         }
         "check_certificate_expiration" => certificates(line, value),
@@ -124,7 +124,7 @@ pub(super) fn check(command: &str, node: &str, line: &CommandLine, value: &Value
     })
 }
 
-/// Questions whose answer is never a failure: is it running, is it booting. `None`: the command is none.
+/// Evaluates `is_running` and `is_booting`, which never fail. Returns `None` for other commands.
 pub(super) fn ask(command: &str, node: &str, value: &Value) -> Option<(bool, String)> {
     let not_running =
         || format!("RabbitMQ on node {node} is not running or has not fully booted yet (check with is_booting)");
@@ -161,7 +161,7 @@ fn alarms(command: &str, node: &str, lines: Vec<String>) -> Verdict {
         .with(json!({of: lines}))
 }
 
-/// Lines about queues that would stop; a node that is alone is not asked for them.
+/// The verdict on the queues that would lose their quorum. A single node responds with null.
 fn endangered(node: &str, value: &Value) -> Verdict {
     match value {
         Value::Array(lines) if lines.is_empty() => {
@@ -175,7 +175,7 @@ fn endangered(node: &str, value: &Value) -> Verdict {
     }
 }
 
-/// Listeners whose certificates end within the time that is asked for.
+/// The verdict on certificates that expire within the requested period.
 fn certificates(line: &CommandLine, ending: &Value) -> Verdict {
     let (within, unit) = (line.option("within").unwrap_or("4"), line.option("unit").unwrap_or("weeks"));
     let lines: Vec<String> = ending
@@ -195,7 +195,7 @@ fn certificates(line: &CommandLine, ending: &Value) -> Verdict {
         let unit = if within == "1" { unit.trim_end_matches('s') } else { unit };
         return Verdict::good(format!("No certificates are expiring within {within} {unit}."));
     }
-    Verdict::bad(format!("Certificates that are not valid, or end within {within} {unit}:\n{}", lines.join("\n")))
+    Verdict::bad(format!("Certificates that are invalid or expire within {within} {unit}:\n{}", lines.join("\n")))
         .with(json!({"expired": ending}))
 }
 
@@ -217,7 +217,7 @@ fn port(node: &str, port: &str, status: &Value) -> Verdict {
     Verdict::bad(text).with(json!({"missing": port, "ports": ports}))
 }
 
-/// The protocol that people mean, by the name of its listener.
+/// The listener name for a protocol name or alias.
 fn normal(name: &str) -> String {
     let name = name.to_ascii_lowercase();
     match name.as_str() {
@@ -247,7 +247,7 @@ fn protocol(node: &str, asked: &str, status: &Value) -> Verdict {
     Verdict::bad(text).with(json!({"missing": protocol, "protocols": active}))
 }
 
-/// Where a listener can be reached from here. `host`: in place of the address on which it listens.
+/// The address at which to test a listener. `host` overrides its interface.
 fn address(listener: &Value, host: Option<&str>) -> Option<SocketAddr> {
     let port = u16::try_from(listener["port"].as_u64()?).ok()?;
     if let Some(host) = host {
@@ -261,7 +261,7 @@ fn address(listener: &Value, host: Option<&str>) -> Option<SocketAddr> {
 }
 
 fn connectivity(node: &str, host: Option<&str>, status: &Value) -> Verdict {
-    // A node in maintenance has closed its listeners. It names them all the same.
+    // A node in maintenance mode also lists the listeners that it has closed.
     let all = status["all_listeners"].as_array().map_or(listeners(status), Vec::as_slice);
     let mut failures = Vec::new();
     for listener in all {
@@ -269,7 +269,7 @@ fn connectivity(node: &str, host: Option<&str>, status: &Value) -> Verdict {
         let why = match reached {
             Some(Ok(_)) => continue,
             Some(Err(error)) => error.to_string(),
-            None => "there is no such address".to_owned(),
+            None => "cannot resolve the address".to_owned(),
         };
         failures.push(format!("{}:{}: {why}", cell(&listener["interface"]), cell(&listener["port"])));
     }
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn alarms_fail_a_check_and_silence_means_none() {
+    fn alarms_fail_a_check_and_quiet_success_prints_nothing() {
         assert_eq!(checked(&["check_local_alarms", "-q"], &json!([])).out, "");
         assert!(checked(&["check_local_alarms"], &json!([])).out.contains("no local alarms"));
         let failed = checked(&["check_local_alarms", "-q"], &json!(["memory"]));
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_are_told_in_json_on_the_stream_that_they_read() {
+    fn a_failed_check_prints_json_on_standard_error() {
         let status = json!({"listeners": []});
         let failed = checked(&["check_port_listener", "1", "--formatter", "json"], &status);
         let said: Value = serde_json::from_str(&failed.err).expect("JSON");

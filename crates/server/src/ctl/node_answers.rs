@@ -5,7 +5,7 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
 
-use broker::admin::{Admin, Row, deprecated_features, feature_flags};
+use broker::admin::{Admin, NotReady, Row, deprecated_features, feature_flags};
 use broker::tls::seconds;
 use serde_json::{Value, json};
 
@@ -31,17 +31,25 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             Ok(Answer::Value(status(admin, app)))
         }
         "cluster_status" => {
-            let mut status = with_nodes(admin, status(admin, app));
-            status["others"] = json!(others(app, admin).await);
+            let (mut status, mut of_progress) = (status(admin, app), app.broker.admin());
+            let (nodes, others) = tokio::join!(of_progress.nodes_with_progress(), others(app, admin));
+            status["nodes"] = json!(nodes);
+            status["has_quorum"] = admin.has_quorum().into();
+            status["others"] = json!(others);
             status["feature_flags"] = feature_flags().into_iter().map(Value::Object).collect();
             Ok(Answer::Value(status))
         }
-        "await_online_nodes" | "check_if_new_quorum_queue_replicas_have_finished_initial_sync" => {
-            Ok(Answer::Value(with_nodes(admin, admin.status())))
+        "await_online_nodes" => Ok(Answer::Value(with_nodes(admin.status(), admin.nodes()))),
+        "check_if_new_quorum_queue_replicas_have_finished_initial_sync" => {
+            Ok(Answer::Value(with_nodes(admin.status(), app.broker.admin().nodes_with_progress().await)))
+        }
+        "check_running" => admin.check_ready().await.map(|()| Answer::Value(admin.status())).map_err(not_ready),
+        "node_health_check" => {
+            admin.check_metadata_lease().await.map_err(not_ready)?;
+            Ok(Answer::Value(admin.local_alarms().into()))
         }
         // The last ones: a node that answers has read, or got, all that was declared, and that has a virtual host at least.
         "ping"
-        | "check_running"
         | "is_running"
         | "is_booting"
         | "server_version"
@@ -51,7 +59,7 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
         | "check_if_metadata_store_is_initialized_with_data" => Ok(Answer::Value(admin.status())),
         // For clients of older versions.
         "alarms" | "check_alarms" => Ok(Answer::Value(admin.alarms().into())),
-        "check_local_alarms" | "node_health_check" => Ok(Answer::Value(admin.local_alarms().into())),
+        "check_local_alarms" => Ok(Answer::Value(admin.local_alarms().into())),
         "environment" => Ok(Answer::Value(facts.environment.clone())),
         "rotate_logs" => {
             crate::logging::rotate();
@@ -163,9 +171,16 @@ pub(super) fn status(admin: &Admin, app: &App) -> Value {
     status
 }
 
-fn with_nodes(admin: &Admin, mut status: Value) -> Value {
-    status["nodes"] = admin.nodes().into_iter().map(Value::Object).collect();
+fn with_nodes(mut status: Value, nodes: Vec<Row>) -> Value {
+    status["nodes"] = json!(nodes);
     status
+}
+
+fn not_ready(reason: NotReady) -> Refusal {
+    Refusal {
+        kind: "unavailable",
+        text: format!("RabbitMQ on this node is running but cannot serve clients: {reason}"),
+    }
 }
 
 /// How the other nodes of the cluster are, as they say it, by name. All are asked at the same time.

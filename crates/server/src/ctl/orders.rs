@@ -51,10 +51,11 @@ pub(super) async fn answer(
             let is_there = supervisor.phase().app().is_some();
             is_there.then_some(Answer::Done).ok_or(Refusal { kind: "unavailable", text: stopped })
         }
-        "reset" | "force_reset" => {
-            supervisor.reset(request.command == "force_reset").await?;
-            Ok(Answer::Done)
-        }
+        "reset" => Ok(supervisor.reset().await.map(|()| Answer::Done)?),
+        "force_reset" => Ok(match supervisor.force_reset(request.has("force")).await? {
+            Some(notice) => Answer::Value(notice.into()),
+            None => Answer::Done,
+        }),
         "join_cluster" => Ok(match supervisor.join(request.argument(0)?).await? {
             Done::Now => Answer::Done,
             Done::Before => Answer::Value("The node is already a member of this cluster".into()),

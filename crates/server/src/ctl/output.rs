@@ -193,6 +193,10 @@ impl Call<'_> {
             }
             "tls_versions" => Outcome::done("tlsv1.3\ntlsv1.2\n"),
             "erlang_version" => Outcome::done("none: WarrenMQ needs no Erlang\n"),
+            "force_boot" => Outcome::done(
+                "This command does nothing: nodes can start in any order, and serve clients once a majority is running.\n\
+                 If a majority of the nodes is permanently lost, run `warrenmq recover` on a stopped surviving node.\n",
+            ),
             "rename_cluster_node" | "update_cluster_nodes" => Outcome::done(
                 "This command does nothing, as since RabbitMQ 4.0: see forget_cluster_node and join_cluster.\n",
             ),
@@ -218,7 +222,8 @@ impl Call<'_> {
             "await_online_nodes" => return waits::await_nodes(node, line, timeout.unwrap_or(STARTUP_TIMEOUT)),
             "forget_cluster_node" if line.has("offline") => {
                 let text = "a node that is stopped cannot say who belongs to the cluster: those that run decide it together. Run this command \
-                            without --offline on one of them, while a majority of the nodes runs";
+                            without --offline on one of them, while a majority of the nodes runs. If a majority is permanently lost, \
+                            use `warrenmq recover`";
                 return Outcome::error(exit::UNAVAILABLE, text);
             }
             // There are no mirrored queues: whatever was to be said of them is fine, if the node is.

@@ -270,6 +270,17 @@ fn maintenance(node: &Value) -> &'static str {
     if node["maintenance"] == true { "marked for maintenance" } else { "not under maintenance" }
 }
 
+/// A node's replication state, for `cluster_status`.
+fn replication(node: &Value) -> String {
+    let lag = node["replication_lag"].as_u64().map(|entries| format!("replication lag {entries} entries"));
+    match (&node["running"], &node["is_complete"], &node["has_all_data"]) {
+        (Value::Bool(false), ..) => format!("does not run{}", lag.map(|lag| format!(", {lag}")).unwrap_or_default()),
+        (_, Value::Bool(true), _) => "has all data".to_owned(),
+        (.., Value::Bool(false)) => format!("is catching up, {}", lag.as_deref().unwrap_or("replication lag unknown")),
+        _ => "replication progress unknown".to_owned(),
+    }
+}
+
 /// The answer to `cluster_status`.
 fn cluster_text(status: &Value) -> String {
     let listed = items(&status["nodes"]);
@@ -281,15 +292,12 @@ fn cluster_text(status: &Value) -> String {
     let maintenance: String =
         listed.iter().map(|node| format!("Node: {}, status: {}\n", cell(&node["name"]), maintenance(node))).collect();
     let led = listed.iter().filter_map(|node| Some((node, node.get("durable_shards_led")?)));
-    let led = led.map(|(node, count)| {
-        let data = match (&node["running"], &node["is_complete"]) {
-            (Value::Bool(false), _) => "does not run",
-            (_, Value::Bool(true)) => "has all data",
-            _ => "is getting what it lacks",
-        };
-        format!("{}: leads {count} durable shards, {data}\n", cell(&node["name"]))
-    });
-    let led: String = led.collect();
+    let led = led
+        .map(|(node, count)| format!("{}: leads {count} durable shards, {}\n", cell(&node["name"]), replication(node)));
+    let mut led: String = led.collect();
+    if status["has_quorum"] == false {
+        led.push_str("\nNo quorum: this node cannot reach a majority. If the other nodes are permanently lost, see `warrenmq recover`.\n");
+    }
     let led = if led.is_empty() { led } else { format!("Replicas\n\n{led}\n") };
     let awaited = waits_for(status).map(|awaited| format!("{awaited}\n\n")).unwrap_or_default();
     let known: Vec<_> = nodes(status).into_iter().filter(|(_, said)| !said.is_null()).collect();

@@ -4,7 +4,7 @@
 //! directory and a shared secret therefore listens first, and rejoins if a cluster names it as a member. If none does, it founds its own and
 //! leaves a marker file. A cluster that names it later was unreachable at that time. The node then stops and keeps its data.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -18,15 +18,15 @@ const LISTEN_TIME: Duration = Duration::from_secs(2);
 /// The marker in the data directory. It is empty, or names the node whose cluster lists this one.
 const MARKER: &str = "founded-on-empty-disk";
 
+/// Records that an operator has reset or recovered the node, so that it is separate on purpose.
+pub(crate) fn remove_marker(data_dir: &Path) {
+    // It exists only on some nodes.
+    let _ = std::fs::remove_file(data_dir.join(MARKER));
+}
+
 impl Supervisor {
     fn marker(&self) -> PathBuf {
         self.config.data_dir.join(MARKER)
-    }
-
-    /// An operator has reset the node: it is meant to be separate.
-    pub(super) fn remove_marker(&self) {
-        // It exists only on some nodes.
-        let _ = std::fs::remove_file(self.marker());
     }
 
     /// Runs once, before the first broker of the process starts.

@@ -1,4 +1,4 @@
-//! What probes and people with a problem ask (`rabbitmq-diagnostics`).
+//! Health checks and diagnostics (`rabbitmq-diagnostics`).
 
 use super::{Command, Section, query};
 
@@ -11,7 +11,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if the node does not serve clients",
+        "Fails if the node cannot serve clients: it is starting, has no quorum or is in maintenance mode",
         "Checking if RabbitMQ is running on node {node} ...",
     ),
     query(
@@ -19,7 +19,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if there is an alarm in the cluster",
+        "Fails if any node has an alarm",
         "Asking node {node} to report any known resource alarms ...",
     ),
     query(
@@ -27,7 +27,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if there is an alarm on this node",
+        "Fails if this node has an alarm",
         "Asking node {node} to report any local resource alarms ...",
     ),
     query(
@@ -35,7 +35,7 @@ const CHECKS: &[Command] = &[
         "[--address <address>]",
         0,
         0,
-        "Fails if a port of the node cannot be reached from here",
+        "Fails if a listener does not accept TCP connections",
         "Testing TCP connections to all active listeners on node {node} using hostname resolution ...",
     )
     .on_own_machine(),
@@ -52,7 +52,7 @@ const CHECKS: &[Command] = &[
         "<protocol>",
         1,
         1,
-        "Fails if the node does not speak a protocol",
+        "Fails if the node has no listener for a protocol",
         "Asking node {node} if there's an active listener for protocol {0} ...",
     ),
     query(
@@ -60,7 +60,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if a virtual host does not run",
+        "Fails if a virtual host is not running",
         "Checking if all vhosts are running on node {node} ...",
     ),
     query(
@@ -68,7 +68,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if the node does not know yet what was declared",
+        "Fails if the metadata store is not initialized",
         "Checking if metadata store on node {node} has finished initializing ...",
     ),
     query(
@@ -76,7 +76,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if the node does not know yet what was declared, or nothing was",
+        "Fails if the metadata store is not initialized or is empty",
         "Checking if metadata store on node {node} has finished initializing and has data ...",
     ),
     query(
@@ -84,7 +84,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if something is used that RabbitMQ will drop",
+        "Fails if a feature that RabbitMQ has deprecated is in use",
         "Checking if any deprecated features are used ...",
     ),
     query(
@@ -92,7 +92,7 @@ const CHECKS: &[Command] = &[
         "[--within <number>] [--unit days|weeks|months|years]",
         0,
         0,
-        "Fails if a certificate of the node ends soon",
+        "Fails if a certificate of the node expires soon",
         "Checking certificate expiration for all certificates on node {node} ...",
     ),
     query(
@@ -100,11 +100,18 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Fails if there is an alarm on this node; deprecated in RabbitMQ",
+        "Fails if this node has an alarm or no quorum; deprecated in RabbitMQ",
         "Checking health of node {node} ...",
     ),
-    query("is_running", "", 0, 0, "Says whether the node serves clients", "Asking node {node} for its status ..."),
-    query("is_booting", "", 0, 0, "Says whether the node is starting", "Asking node {node} for its status ..."),
+    query(
+        "is_running",
+        "",
+        0,
+        0,
+        "Reports whether the node has finished starting",
+        "Asking node {node} for its status ...",
+    ),
+    query("is_booting", "", 0, 0, "Reports whether the node is starting", "Asking node {node} for its status ..."),
     query("alarms", "", 0, 0, "Lists alarms", "Asking node {node} to report any known resource alarms ..."),
     query(
         "listeners",
@@ -119,7 +126,7 @@ const CHECKS: &[Command] = &[
         "[--unit <unit>]",
         0,
         0,
-        "Shows what the memory is used for",
+        "Shows memory use by category",
         "Reporting memory breakdown on node {node}...",
     ),
     query(
@@ -127,7 +134,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Shows the replicas of what was declared",
+        "Shows the replicas of the metadata store",
         "Status of metadata store on node {node} ...",
     ),
     query(
@@ -135,7 +142,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Lists the environment variables of the node that count",
+        "Lists the environment variables that affect the node",
         "Listing RabbitMQ-specific environment variables defined on node {node}...",
     ),
     query(
@@ -143,10 +150,17 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Shows how the node was started",
+        "Shows the node's command line",
         "Command line arguments of node {node} ...",
     ),
-    query("log_location", "[--all]", 0, 0, "Shows where the node logs", "Log file location(s) on node {node} ..."),
+    query(
+        "log_location",
+        "[--all]",
+        0,
+        0,
+        "Shows the location of the log file",
+        "Log file location(s) on node {node} ...",
+    ),
     query(
         "log_tail",
         "[--number <lines>]",
@@ -155,13 +169,13 @@ const CHECKS: &[Command] = &[
         "Prints the last lines of the log file",
         "Last {number} log lines on node {node} ...",
     ),
-    query("discover_peers", "", 0, 0, "Lists the nodes that the configuration names", "Discovering peers nodes ..."),
+    query("discover_peers", "", 0, 0, "Lists the nodes of the cluster", "Discovering peers nodes ..."),
     query(
         "maybe_stuck",
         "",
         0,
         0,
-        "Says whether a disk does not answer",
+        "Reports whether the node's disk is unresponsive",
         "Asking node {node} to detect potentially stuck Erlang processes...",
     ),
     query(
@@ -169,7 +183,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Says that there is no Erlang",
+        "Reports that the node does not use Erlang",
         "Asking node {node} for its Erlang/OTP version...",
     ),
     query(
@@ -177,16 +191,23 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Lists the versions of TLS",
+        "Lists the supported TLS versions",
         "Listing all TLS versions supported by the runtime...",
     ),
-    query("cipher_suites", "", 0, 0, "Lists the ciphers for TLS", "Listing available cipher suites in OpenSSL format"),
+    query(
+        "cipher_suites",
+        "",
+        0,
+        0,
+        "Lists the supported TLS cipher suites",
+        "Listing available cipher suites in OpenSSL format",
+    ),
     query(
         "resolve_hostname",
         "<host> [--address-family ipv4|ipv6]",
         1,
         1,
-        "Lists the addresses of a host, as this machine knows them",
+        "Resolves a host name on this machine",
         "Resolving hostname {0} to {family} addresses...",
     ),
     query(
@@ -194,7 +215,7 @@ const CHECKS: &[Command] = &[
         "",
         0,
         0,
-        "Lists the algorithms for hashes of passwords",
+        "Lists the supported password hashing algorithms",
         "Listing supported hash algorithms ...",
     ),
 ];

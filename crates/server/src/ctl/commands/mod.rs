@@ -83,11 +83,7 @@ const ABSENT: &[(&str, &str)] = &[
     ("message_size_stats", "sizes of messages are not counted in this version"),
     ("consume_event_stream", "bind a queue to the exchange amq.rabbitmq.event"),
     ("log_tail_stream", "follow the log file, or the service manager's log"),
-    ("force_boot", "a node of a cluster starts when a majority of its nodes is there; see force_reset"),
-    (
-        "force_standalone_khepri_boot",
-        "a node of a cluster starts when a majority of its nodes is there; see force_reset",
-    ),
+    ("force_standalone_khepri_boot", "use `warrenmq recover` after the permanent loss of a majority"),
     (
         "remove_classic_queue_mirroring_from_policies",
         "such keys of policies mean nothing and do no harm; see set_policy",

@@ -57,13 +57,14 @@ const THIS_NODE: &[Command] = &[
         .on_own_machine(),
     command(
         "force_reset",
-        "",
+        "[--force]",
         0,
         0,
         "Empties a stopped node without asking the other nodes of its cluster",
         "Forcefully resetting node {node} ...",
     )
     .on_own_machine(),
+    query("force_boot", "", 0, 0, "Does nothing: the nodes of a cluster can start in any order", ""),
     command("rotate_logs", "", 0, 0, "Begins a new log file", "Rotating logs for node {node} ..."),
     command(
         "suspend_listeners",

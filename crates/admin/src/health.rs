@@ -1,0 +1,108 @@
+//! Whether this node can serve clients, and whether it can reach the queues.
+
+use std::time::Duration;
+
+use cluster::GroupView;
+use shards::Place;
+use storage::GroupId;
+
+use crate::Admin;
+
+/// How long a readiness check waits for the metadata leader. It covers an election, and is below the usual probe timeout of 5 s.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for the HTTP API, which has already waited for the leader when it accepted the request.
+const HTTP_READINESS_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// Why a running node cannot serve clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    /// It is drained or shutting down.
+    #[error("the node is in maintenance mode or shutting down")]
+    Maintenance,
+    /// An operator has run `suspend_listeners`.
+    #[error("the node's client listeners are suspended")]
+    ListenersSuspended,
+    /// Logins, publishes and declarations wait.
+    #[error("the node cannot reach a majority of its cluster, or has not caught up with it")]
+    NoQuorum,
+}
+
+/// The state of a shard's queues, as far as this node can tell without asking their leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Availability {
+    /// The leader is connected.
+    Running,
+    /// A majority is connected and has no leader yet.
+    Electing,
+    /// No leader can be elected.
+    Minority,
+    /// The queues are in the memory of a node that is down.
+    OwnerDown,
+}
+
+impl Availability {
+    /// Whether a request to the shard can be expected to complete.
+    pub(crate) fn can_respond(self) -> bool {
+        matches!(self, Self::Running | Self::Electing)
+    }
+}
+
+impl Admin {
+    /// Checks that a client could connect and log in now.
+    ///
+    /// # Errors
+    /// The reason why it could not.
+    pub async fn check_ready(&self) -> Result<(), NotReady> {
+        if self.node.is_closed_to_clients() {
+            return Err(NotReady::Maintenance);
+        }
+        if self.node.are_listeners_suspended() {
+            return Err(NotReady::ListenersSuspended);
+        }
+        self.check_metadata_lease().await
+    }
+
+    /// Checks that the node holds or can obtain the metadata lease, which every login needs.
+    ///
+    /// # Errors
+    /// [`NotReady::NoQuorum`].
+    pub async fn check_metadata_lease(&self) -> Result<(), NotReady> {
+        let timeout = if self.is_in_a_hurry { HTTP_READINESS_TIMEOUT } else { READINESS_TIMEOUT };
+        self.node.catch_up(timeout).await.then_some(()).ok_or(NotReady::NoQuorum)
+    }
+
+    /// Whether this node is connected to the leader, or to a majority of the voters, of every Raft group.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        let cluster = self.node.cluster();
+        let connected = cluster.connected();
+        let is_reachable = |member| member == cluster.me() || connected.contains(&member);
+        let has_quorum =
+            |view: GroupView| view.leader.is_some_and(is_reachable) || view.configuration.quorum(is_reachable);
+        self.groups().all(|group| cluster.view(group).is_some_and(has_quorum))
+    }
+
+    /// The metadata group and the groups of the durable shards.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        (0..=self.node.settings().durable_shards).map(GroupId)
+    }
+
+    /// How many queues have no leader that this node can reach.
+    #[must_use]
+    pub fn unavailable_queue_count(&self) -> usize {
+        let shards: Vec<Availability> = self.places().iter().map(availability).collect();
+        let vhosts = self.node.directory().vhosts();
+        let is_unavailable = |shard: u32| shards.get(shard as usize) != Some(&Availability::Running);
+        vhosts.iter().map(|vhost| vhost.read().queues().filter(|queue| is_unavailable(queue.shard)).count()).sum()
+    }
+}
+
+/// The availability of the shard at a place from [`Admin::places`].
+pub(crate) fn availability(place: &Place) -> Availability {
+    match &place.leader {
+        Some(_) => Availability::Running,
+        None if place.online.len() * 2 > place.members.len() => Availability::Electing,
+        None if place.members.len() > 1 => Availability::Minority,
+        None => Availability::OwnerDown,
+    }
+}

@@ -1,0 +1,20 @@
+//! Metrics of the cluster's availability and replication, as this node sees them.
+
+use admin::Admin;
+
+use super::families::{Families, Kind};
+
+pub(super) async fn add(families: &mut Families, mut admin: Admin) {
+    let help = "1 if this node can reach a majority in every Raft group";
+    let has_quorum = f64::from(u8::from(admin.has_quorum()));
+    families.add_whole("warrenmq_has_quorum".to_owned(), Kind::Gauge, help, [(Vec::new(), has_quorum)]);
+
+    let help = "Queues without a leader that this node can reach";
+    let unavailable = admin.unavailable_queue_count() as f64;
+    families.add_whole("warrenmq_unavailable_queues".to_owned(), Kind::Gauge, help, [(Vec::new(), unavailable)]);
+
+    let help = "Committed log entries that a cluster member lacks, in all Raft groups; NaN if unknown";
+    let lags = admin.replication_lags().await;
+    let lags = lags.iter().map(|(node, lag)| (vec![("member", &**node)], lag.map_or(f64::NAN, |lag| lag as f64)));
+    families.add_whole("warrenmq_replication_lag_entries".to_owned(), Kind::Gauge, help, lags);
+}

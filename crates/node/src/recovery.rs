@@ -1,0 +1,164 @@
+//! Recovery from the permanent loss of a majority.
+//!
+//! The offline step ([`inspect`], then [`begin`]) writes one record with a new cluster ID. The next start makes the node the sole voter
+//! of every Raft group and removes the other members from the metadata. It admits no node until that is done, so an interrupted start
+//! can safely repeat all of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{Configuration, MemberId, PROPOSED_TAG};
+use durable::{METADATA, Store};
+use inboxes::{MetadataInput, ShardInput};
+use metadata::{Change, ClusterOp};
+use replication::{ClusterSettings, StartError, StoredFormation};
+use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
+
+use crate::metadata_task::state::stored_nodes;
+use crate::start::log_options;
+use crate::{Node, Settings};
+
+/// How many entries at the end of a log are searched for a timestamp. Elections and membership changes write entries without one.
+const MAX_SEARCHED_ENTRIES: usize = 256;
+/// How often a recovering node checks whether it leads a shard.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// What a stopped node has on disk.
+#[derive(Debug)]
+pub struct LocalCopy {
+    /// The cluster's ID.
+    pub cluster: [u8; 16],
+    /// This node's member ID.
+    pub me: MemberId,
+    /// The members that the node last knew of, including itself.
+    pub members: Vec<Member>,
+    /// The metadata group, followed by the durable shards.
+    pub groups: Vec<GroupCopy>,
+}
+
+/// A member of the cluster.
+#[derive(Debug)]
+pub struct Member {
+    /// Its ID in Raft groups.
+    pub id: MemberId,
+    /// Its node name.
+    pub name: String,
+    /// Its inter-node address; empty if unknown.
+    pub address: String,
+}
+
+/// A stopped node's replica of one Raft group.
+#[derive(Debug)]
+pub struct GroupCopy {
+    /// The group's members. Empty if the node has never received the group's data.
+    pub configuration: Configuration,
+    /// The index of the last log entry.
+    pub last_index: u64,
+    /// The time of a shard's newest log entry, in milliseconds since 1970. `None` if the log has no entry with a timestamp.
+    pub last_write_ms: Option<u64>,
+}
+
+/// Reads the data directory of a stopped node.
+///
+/// # Errors
+/// The directory is in use, unreadable or corrupt.
+pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
+    let (store, ..) = Store::open(Arc::new(DiskFs), &settings.data_dir, log_options(settings))?;
+    let log = store.log();
+    let mut groups = Vec::new();
+    for group in (0..=settings.durable_shards).map(GroupId) {
+        groups.push(GroupCopy {
+            configuration: cluster::stored_members(log, group)?.unwrap_or_default(),
+            last_index: log.status(group).map_or(0, |status| status.last.0),
+            last_write_ms: if group == METADATA { None } else { last_write_ms(log, group)? },
+        });
+    }
+    let members = stored_nodes(&store)?.into_iter().filter_map(|(id, node)| {
+        Some(Member { id: MemberId::from_raw(id)?, name: node.name.into(), address: node.address.into() })
+    });
+    let is_member = |member: &Member| groups.iter().any(|group| group.configuration.contains(member.id));
+    let mut members: Vec<Member> = members.filter(is_member).collect();
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    let cluster = stored_formation(settings, store.snapshots().clone())?.cluster_id();
+    Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups })
+}
+
+fn last_write_ms(log: &Log, group: GroupId) -> Result<Option<u64>, StorageError> {
+    let Some(status) = log.status(group) else { return Ok(None) };
+    for index in (status.compacted.0.0 + 1..=status.last.0).rev().take(MAX_SEARCHED_ENTRIES) {
+        let entries = log.entries(group, Index(index), 1)?;
+        let entry = entries.first().filter(|entry| entry.tag == PROPOSED_TAG);
+        let time = entry.and_then(|entry| durable::entry::decode(&entry.payload)).map(|entry| entry.now_ms);
+        if time.is_some_and(|ms| ms > 0) {
+            return Ok(time);
+        }
+    }
+    Ok(None)
+}
+
+/// Marks the data directory of a stopped node, so that the node starts as the only member of its cluster.
+///
+/// # Errors
+/// The directory is in use or cannot be written.
+pub fn begin(settings: &Settings) -> Result<(), StartError> {
+    let dir = &settings.data_dir;
+    let (snapshots, _lock) = durable::open_snapshots(dir)?;
+    if durable::is_leaving(dir) {
+        // The next start would complete the interrupted reset and erase the data.
+        durable::mark_leaving(dir, false).map_err(StorageError::io("write to", dir))?;
+    }
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).map_err(|error| StartError::Links(error.to_string()))?;
+    Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)
+}
+
+fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {
+    // The node's name and ID matter only while a cluster forms.
+    StoredFormation::load(&ClusterSettings::alone(&settings.node_name), [0; 16], snapshots)
+}
+
+/// Why a former member of a recovered cluster stops.
+pub(crate) fn exclusion_message(this: &str, survivor: &str) -> String {
+    format!(
+        "node {this} is no longer a cluster member: the cluster was recovered from node {survivor} with `warrenmq recover`. This node's data \
+         is kept, and may contain messages that the cluster lacks. To rejoin, move the data directory away and start this node with an empty one"
+    )
+}
+
+impl Node {
+    /// Removes the former members. The node is the sole voter of all groups and has applied its whole metadata log.
+    pub(crate) async fn complete_recovery(&self) -> Result<(), StartError> {
+        let former: Vec<_> = self.cluster.nodes().into_iter().filter(|it| it.member != self.cluster.me()).collect();
+        for node in &former {
+            let op = ClusterOp::RemoveNode { member: node.member.raw() }.into();
+            let change = Change { vhost: "".into(), op };
+            self.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
+        }
+        // A queue's ID is the index of its declaration. A shard may have queues whose declarations this node never received, and a new
+        // queue with such an ID would inherit their messages. Each barrier uses up one index.
+        let last_declaration = self.last_declaration_in_shards().await;
+        while self.wait_for_metadata().await.is_err() || self.directory.metadata_applied() < last_declaration {}
+        self.cluster.end_recovery()?;
+        let removed: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
+        tracing::warn!(removed = removed.join(", "), "recovery is complete: this node is the only cluster member");
+        Ok(())
+    }
+
+    /// The highest metadata index that declared a queue of a durable shard.
+    async fn last_declaration_in_shards(&self) -> u64 {
+        let mut highest = 0;
+        for shard in 0..self.settings.durable_shards {
+            let queues = loop {
+                let (reply, response) = tokio::sync::oneshot::channel();
+                self.shards.shard(self.shards.durable_shard(shard)).send(ShardInput::Survey(None, reply));
+                match response.await {
+                    Ok(queues) => break queues,
+                    // Only a leader responds.
+                    Err(_) => tokio::time::sleep(LEADER_POLL_INTERVAL).await,
+                }
+            };
+            highest = queues.iter().map(|(queue, _)| metadata::index_of(*queue)).fold(highest, u64::max);
+        }
+        highest
+    }
+}

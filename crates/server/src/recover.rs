@@ -1,0 +1,193 @@
+//! `warrenmq recover`: makes a stopped node the only member of its cluster. [`broker::recovery`] has the mechanism.
+
+use std::fmt::Write as _;
+use std::io::{BufRead as _, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use broker::recovery::{self, GroupCopy, LocalCopy};
+use broker::{MemberId, Settings, StartError};
+use clap::Args;
+use time::OffsetDateTime;
+
+use crate::cli::ServerArgs;
+use crate::config::{self, Environment};
+use crate::{erlang_cookie, node_settings, supervisor};
+
+/// The most input that is read as the answer to the confirmation prompt.
+const MAX_ANSWER_BYTES: u64 = 64;
+
+const CONSEQUENCES: &str = "\
+Recovery keeps all data of this node and removes all other members.
+ * Messages and definitions that only the other nodes stored are missing, even if they were confirmed.
+   This affects the last moments before the failure, and any time during which this node was down or lagging.
+ * Messages that were acknowledged or deleted in that time are delivered again.
+ * Non-durable queues are deleted.
+ * The other members cannot rejoin with their current data.
+";
+
+/// The node to recover.
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {
+    /// The node's configuration file
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The node's data directory
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The cluster's secret, if it is not in the configuration; used to check whether other members are running
+    #[arg(long, value_name = "FILE")]
+    cluster_secret_file: Option<PathBuf>,
+    /// Print the report and change nothing
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Prints the report, asks for confirmation, and marks the data directory.
+///
+/// # Errors
+/// The node is running or has no data, the cluster needs no recovery, or the operator did not confirm.
+pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
+    let (settings, peer_addresses) = load_settings(args)?;
+    let mut out = std::io::stdout();
+    writeln!(out, "Data directory: {}\n", settings.data_dir.display())?;
+    match recovery::inspect(&settings).map_err(StartError::of_replica) {
+        Ok(copy) => {
+            let running = probe(&settings, &copy, peer_addresses);
+            writeln!(out, "{}", report(&copy, running.as_deref()))?;
+            check(&copy, running.as_deref().unwrap_or_default())?;
+        }
+        Err(StartError::Replica(corruption)) => writeln!(
+            out,
+            "The data is corrupt, so its age is unknown: {corruption}\n\
+             After the recovery, start the node once with --accept-damage. It then logs what is lost.\n"
+        )?,
+        Err(error) => {
+            return Err(error).context("cannot open the data directory; if the node is running, stop it first");
+        }
+    }
+    writeln!(out, "{CONSEQUENCES}")?;
+    if args.dry_run {
+        return Ok(writeln!(out, "Dry run: nothing was changed.")?);
+    }
+    if !args.yes {
+        write!(out, "Make this node the only cluster member? Type 'yes' to continue: ")?;
+        out.flush()?;
+        let mut answer = String::new();
+        std::io::stdin().lock().take(MAX_ANSWER_BYTES).read_line(&mut answer).context("cannot read the answer")?;
+        writeln!(out)?;
+        ensure!(answer.trim() == "yes", "recovery was not confirmed, and nothing was changed. In a script, pass --yes");
+    }
+    recovery::begin(&settings).context("cannot mark the node for recovery")?;
+    supervisor::remove_marker(&settings.data_dir);
+    Ok(writeln!(
+        out,
+        "Start this node to complete the recovery. Then start the replacement nodes with empty data directories."
+    )?)
+}
+
+/// The node's settings, and the configured addresses of its peers.
+fn load_settings(args: &RecoverArgs) -> anyhow::Result<(Settings, Vec<String>)> {
+    let environment = Environment::of_process()?;
+    let server_args = ServerArgs {
+        config: args.config.clone(),
+        data_dir: args.data_dir.clone(),
+        cluster_secret_file: args.cluster_secret_file.clone(),
+        ..ServerArgs::default()
+    };
+    let mut config = config::load_for_tools(&server_args, &environment)?;
+    let dir = &config.data_dir;
+    ensure!(
+        !broker::is_unused(dir),
+        "{} contains no node's data. Pass the node's --data-dir or --config",
+        dir.display()
+    );
+    check_user(dir)?;
+    let own_secret = || Some(dir.join("cookie")).filter(|_| broker::has_grown(dir));
+    let secret = config.cluster.secret_file.take();
+    config.cluster.secret_file =
+        secret.or_else(|| erlang_cookie::good_secret_file(&environment, dir)).or_else(own_secret);
+    // The list may name this node differently, because the server's --node-name is not known here.
+    let peers = std::mem::take(&mut config.cluster.peers);
+    // Accepting corruption changes the log, which must not happen before the confirmation.
+    config.accept_damage = false;
+    Ok((node_settings::settings(&config)?, peers.into_iter().map(|(_, address)| address).collect()))
+}
+
+/// The node could not read files that root creates in its data directory.
+fn check_user(dir: &Path) -> anyhow::Result<()> {
+    let owner = std::fs::metadata(dir.join("identity")).map_or(0, |file| file.uid());
+    ensure!(
+        owner == 0 || !rustix::process::geteuid().is_root(),
+        "run this command as the user that owns the node's data, for example with sudo -u '#{owner}'"
+    );
+    Ok(())
+}
+
+/// The other members that are running. `None` if that cannot be checked, because the cluster's secret is not available.
+fn probe(settings: &Settings, copy: &LocalCopy, mut addresses: Vec<String>) -> Option<Vec<MemberId>> {
+    addresses.extend(copy.members.iter().filter(|member| member.id != copy.me).map(|member| member.address.clone()));
+    addresses.sort_unstable();
+    addresses.dedup();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    let running = runtime.block_on(broker::running_nodes(settings.cluster.as_ref()?, copy.cluster, addresses));
+    // A name lookup may still be blocked.
+    runtime.shutdown_background();
+    running.ok()
+}
+
+/// Refuses a recovery that is impossible or unnecessary.
+fn check(copy: &LocalCopy, running: &[MemberId]) -> anyhow::Result<()> {
+    if copy.groups.first().is_none_or(|metadata| metadata.configuration.is_empty()) {
+        bail!("this node has never received the cluster's data. Recover another node, or restore a backup");
+    }
+    let has_majority = |group: &GroupCopy| group.configuration.quorum(|id| id == copy.me || running.contains(&id));
+    ensure!(
+        !copy.groups.iter().all(has_majority),
+        "no recovery is needed: this node and the running members are a majority. Start this node, and remove lost members with \
+         `warrenmq ctl forget_cluster_node`"
+    );
+    Ok(())
+}
+
+fn report(copy: &LocalCopy, running: Option<&[MemberId]>) -> String {
+    let width = copy.members.iter().map(|member| member.name.len()).fold("Member".len(), usize::max);
+    let mut text = format!("{:width$}  State\n", "Member");
+    for member in &copy.members {
+        let state = match running {
+            _ if member.id == copy.me => "this node",
+            Some(running) if running.contains(&member.id) => "running; it may have newer data",
+            Some(_) => "not reachable",
+            None => "not checked, because the cluster's secret is not available",
+        };
+        let _ = writeln!(text, "{:width$}  {state}", member.name.escape_debug().to_string());
+    }
+    let _ = writeln!(text, "\n{:10}  {:9}  {:>10}  Last write", "Raft group", "Role", "Last index");
+    for (number, group) in copy.groups.iter().enumerate() {
+        let name = if number == 0 { "metadata".to_owned() } else { format!("shard {number}") };
+        let role = match &group.configuration {
+            members if members.is_empty() => "no data",
+            members if members.voters.contains(&copy.me) => "voter",
+            _ => "non-voter",
+        };
+        let last_write = group.last_write_ms.and_then(format_time).unwrap_or_else(|| "-".to_owned());
+        let _ = writeln!(text, "{name:10}  {role:9}  {:>10}  {last_write}", group.last_index);
+    }
+    let newest = copy.groups.iter().filter_map(|group| group.last_write_ms).max().and_then(format_time);
+    let _ = writeln!(text, "\nNewest queue operation in this copy: {}", newest.as_deref().unwrap_or("none in the log"));
+    let missing = copy.groups.iter().filter(|group| group.configuration.is_empty()).count();
+    if missing > 0 {
+        let _ = writeln!(text, "This node never received {missing} of the Raft groups. Their queues will be empty.");
+    }
+    text
+}
+
+fn format_time(unix_ms: u64) -> Option<String> {
+    let time = OffsetDateTime::from_unix_timestamp(i64::try_from(unix_ms / 1000).ok()?).ok()?;
+    let (hour, minute, second) = time.to_hms();
+    Some(format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date()))
+}

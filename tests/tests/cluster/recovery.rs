@@ -1,0 +1,166 @@
+//! `warrenmq recover`, and what happens to the other members afterwards. `tests/docs` runs the runbook itself.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use amq_protocol::protocol::confirm;
+use warrenmq_tests::cluster::{Cluster, NAMES};
+use warrenmq_tests::methods::{queue_declare, table, text};
+use warrenmq_tests::node::binary;
+use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
+
+/// Publishes confirmed messages to a durable queue.
+#[track_caller]
+fn fill(node: &Node, queue: &str, kind: &str, count: u64) {
+    let mut client = Wire::open(node);
+    let arguments = table([("x-queue-type", text(kind))]);
+    client.call(queue_declare(queue).with(|m| (m.durable, m.arguments) = (true, arguments)));
+    client.call(confirm::Select::default());
+    (1..=count).for_each(|number| _ = client.publish("", queue, number.to_string()));
+    client.all_confirmed(1..=count);
+}
+
+fn data_dir(cluster: &Cluster, number: usize) -> &Path {
+    cluster.setup(number).data_dir.as_deref().expect("each node has its own")
+}
+
+/// Runs `warrenmq recover` without input. Returns whether it succeeded, and its output.
+fn recover(cluster: &Cluster, data_dir: &Path, options: &[&str]) -> (bool, String) {
+    let secret = cluster.setup(0).arguments.iter().skip_while(|word| *word != "--cluster-secret-file").take(2);
+    let peer = |(number, name)| {
+        format!("cluster_formation.classic_config.nodes.{number} = {name}={}\n", cluster.address(number))
+    };
+    let config = tempfile::Builder::new().suffix(".conf").tempfile().expect("a temporary file");
+    std::fs::write(&config, NAMES.into_iter().enumerate().map(peer).collect::<String>()).expect("a configuration");
+    let mut command = Command::new(binary());
+    command.args(["recover", "--config"]).arg(config.path()).arg("--data-dir").arg(data_dir).args(secret).args(options);
+    let output = command.stdin(Stdio::null()).output().expect("the binary runs");
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8"))
+}
+
+#[track_caller]
+fn assert_refused((succeeded, output): (bool, String), reason: &str) {
+    assert!(!succeeded && output.contains(reason), "{output}");
+}
+
+#[track_caller]
+fn assert_recovers(cluster: &Cluster, data_dir: &Path) {
+    let (succeeded, output) = recover(cluster, data_dir, &["--yes"]);
+    assert!(succeeded, "{output}");
+}
+
+#[test]
+fn recovery_is_refused_unless_it_is_needed_and_confirmed() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    let dir = data_dir(&cluster, 0).to_owned();
+    assert_refused(recover(&cluster, &dir, &["--yes"]), "if the node is running, stop it first");
+    let mistyped = dir.join("mistyped");
+    assert_refused(recover(&cluster, &mistyped, &["--yes"]), "contains no node's data");
+    assert!(!mistyped.exists());
+    cluster.stop(0);
+    assert_refused(recover(&cluster, &dir, &["--yes"]), "no recovery is needed");
+    cluster.kill(1);
+    cluster.kill(2);
+    assert_refused(recover(&cluster, &dir, &[]), "recovery was not confirmed");
+    assert!(recover(&cluster, &dir, &["--dry-run"]).0);
+    let force_boot = Command::new(binary()).args(["ctl", "force_boot", "--data-dir"]).arg(&dir).output().unwrap();
+    assert!(force_boot.status.success() && String::from_utf8_lossy(&force_boot.stdout).contains("warrenmq recover"));
+    // None of these commands has changed the node.
+    cluster.start_missing();
+    cluster.is_whole();
+}
+
+#[test]
+fn a_former_member_is_refused_and_keeps_its_newer_data() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 10);
+    fill(cluster.node(1), "events", "stream", 5);
+    cluster.is_whole();
+    cluster.kill(0);
+    fill(cluster.node(1), "orders", "quorum", 7);
+    cluster.kill(1);
+    cluster.kill(2);
+
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    fill(cluster.node(0), "orders", "quorum", 1);
+    let refusal = Node::try_start(cluster.setup(1).clone()).err().expect("a former member does not start");
+    assert!(refusal.reason().contains("the cluster was recovered from node a"), "{}", refusal.reason());
+    // A restart replays the log, which still names the former members.
+    cluster.kill(0);
+    cluster.start_one(0);
+    fill(cluster.node(0), "orders", "quorum", 1);
+    let queues = cluster.node(0).ctl_ok(&["list_queues", "-s", "name", "messages", "members"]);
+    assert_eq!(queues, "orders\t12\t[a]\nevents\t5\t[a]\n");
+
+    // The former member's copy can be opened separately.
+    let copy = data_dir(&cluster, 1).with_file_name("former");
+    std::fs::rename(data_dir(&cluster, 1), &copy).expect("the directory is moved");
+    assert_recovers(&cluster, &copy);
+    Wire::open(&Node::start_as(Setup::on(&copy))).has_ready("orders", 17);
+
+    // After the cluster has grown again, a restart of the survivor does not repeat the recovery.
+    cluster.lose_disk(2);
+    cluster.start_missing();
+    cluster.is_whole();
+    cluster.kill(0);
+    fill(cluster.node(1), "orders", "quorum", 1);
+    cluster.start_missing();
+    cluster.is_whole();
+    Wire::open(cluster.node(0)).has_ready("orders", 13);
+}
+
+#[test]
+fn a_replacement_that_was_started_before_the_recovery_joins_afterwards() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 10);
+    cluster.is_whole();
+    cluster.lose_disk(1);
+    cluster.lose_disk(2);
+    let replacement = Starting::begin(cluster.setup(1).clone());
+    let snapshots = data_dir(&cluster, 1).join("snapshots");
+    eventually("the replacement has stored the old cluster ID", || {
+        let mut files = std::fs::read_dir(&snapshots).into_iter().flatten().flatten().map(|file| file.file_name());
+        files.any(|name| name.to_str().is_some_and(|it| it.starts_with("cluster.") && it.ends_with(".snapshot")))
+    });
+    cluster.stop(0);
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    let replacement = replacement.end().expect("the replacement joins");
+    Wire::open(&replacement).has_ready("orders", 10);
+}
+
+#[test]
+fn force_reset_keeps_the_last_copy_unless_it_is_told_to_delete_it() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 10);
+    cluster.is_whole();
+    cluster.lose_disk(1);
+    cluster.lose_disk(2);
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    let notice = cluster.node(0).ctl_ok(&["force_reset"]);
+    let kept = data_dir(&cluster, 0).join("before-reset-1");
+    assert!(notice.contains(kept.to_str().expect("UTF-8")), "{notice}");
+    assert!(!data_dir(&cluster, 0).join("log").exists());
+
+    assert_recovers(&cluster, &kept);
+    let node = Node::start_as(Setup::on(&kept));
+    Wire::open(&node).has_ready("orders", 10);
+    node.ctl_ok(&["stop_app"]);
+    node.ctl_ok(&["force_reset", "--force"]);
+    assert!(!kept.join("log").exists() && !kept.join("before-reset-1").exists());
+}
+
+#[test]
+fn a_start_completes_an_interrupted_force_reset() {
+    let mut node = Node::start();
+    fill(&node, "orders", "quorum", 3);
+    node.kill();
+    let dir = node.data_dir();
+    std::fs::create_dir(dir.join("retiring")).expect("a directory");
+    std::fs::rename(dir.join("log"), dir.join("retiring/log")).expect("the log is moved");
+    node.restart();
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "name"]), "");
+    Wire::open(&Node::start_as(Setup::on(&dir.join("before-reset-1")))).has_ready("orders", 3);
+}
