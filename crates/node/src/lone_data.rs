@@ -35,7 +35,8 @@ pub(crate) fn prepare(settings: &Settings, wanted: &ClusterSettings, store: &Sto
         let text = "this node is a cluster member and needs the cluster secret; set cluster.secret_file";
         return Err(StartError::Links(text.to_owned()));
     }
-    if is_alone && let Some(member) = member_among_peers(wanted, formation.cluster_id())? {
+    let own_ids = [vec![formation.cluster_id()], formation.former_ids()].concat();
+    if is_alone && let Some(member) = member_among_peers(wanted, &own_ids)? {
         let text = format!(
             "this data directory belongs to a standalone node, but {member} is already in a cluster with its own \
              data. Start this node with an empty data directory, import its definitions (see `export_definitions`), \

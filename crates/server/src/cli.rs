@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::{ListenAddress, LogFormat, LogLevel};
+use crate::recover::RecoverArgs;
 use crate::salvage::SalvageArgs;
 
 /// A RabbitMQ-compatible message broker.
@@ -34,6 +35,8 @@ enum Command {
     Migrate(migrate::MigrateArgs),
     /// List the messages in corrupt files that a node quarantined, or export them as JSON.
     Salvage(SalvageArgs),
+    /// Make a stopped node the only member of its cluster, after the permanent loss of a majority of the nodes.
+    Recover(RecoverArgs),
 }
 
 /// How to run a node.
@@ -83,6 +86,8 @@ pub(crate) enum Task {
     Migrate(migrate::MigrateArgs),
     /// To read a file of a data directory.
     Salvage(SalvageArgs),
+    /// To recover a cluster from one node.
+    Recover(RecoverArgs),
 }
 
 impl Cli {
@@ -93,6 +98,7 @@ impl Cli {
             Some(Command::Perf(args)) => Task::Perf(args),
             Some(Command::Migrate(args)) => Task::Migrate(args),
             Some(Command::Salvage(args)) => Task::Salvage(args),
+            Some(Command::Recover(args)) => Task::Recover(args),
             // `ctl` is taken before this is asked, whatever its words are; `--config X ctl` is refused by clap.
             Some(Command::Ctl { .. }) | None => Task::Serve(self.server),
         }
@@ -106,7 +112,7 @@ mod tests {
     fn parse(arguments: &[&str]) -> Result<ServerArgs, clap::Error> {
         match Cli::try_parse_from([&["warrenmq"], arguments].concat())?.into_task() {
             Task::Serve(args) => Ok(args),
-            Task::Perf(_) | Task::Migrate(_) | Task::Salvage(_) => panic!("not a node"),
+            _ => panic!("not a node"),
         }
     }
 

@@ -201,6 +201,10 @@ impl Call<'_> {
             }
             "tls_versions" => Outcome::done("tlsv1.3\ntlsv1.2\n"),
             "erlang_version" => Outcome::done("none: WarrenMQ does not use Erlang\n"),
+            "force_boot" => Outcome::done(
+                "This command does nothing: nodes can start in any order, and serve clients once a majority is running.\n\
+                 If a majority of the nodes is permanently lost, run `warrenmq recover` on a stopped surviving node.\n",
+            ),
             "rename_cluster_node" | "update_cluster_nodes" => Outcome::done(
                 "This command is a no-op, as in RabbitMQ 4.0 and later. See forget_cluster_node and join_cluster.\n",
             ),
@@ -226,7 +230,8 @@ impl Call<'_> {
             "await_online_nodes" => return waits::await_nodes(node, line, timeout.unwrap_or(STARTUP_TIMEOUT)),
             "forget_cluster_node" if line.has("offline") => {
                 let text = "--offline is not supported, because a membership change needs a quorum. Run this command \
-                     without --offline on a running node while a majority of the nodes is running";
+                     without --offline on a running node while a majority of the nodes is running. If a \
+                     majority is permanently lost, use `warrenmq recover`";
                 return Outcome::error(exit::UNAVAILABLE, text);
             }
             // There are no mirrored queues: whatever was to be said of them is fine, if the node is.

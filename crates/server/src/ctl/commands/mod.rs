@@ -83,11 +83,7 @@ const ABSENT: &[(&str, &str)] = &[
     ("message_size_stats", "use the Prometheus histogram rabbitmq_message_size_bytes"),
     ("consume_event_stream", "bind a queue to the exchange amq.rabbitmq.event"),
     ("log_tail_stream", "follow the log file, or the service manager's log"),
-    ("force_boot", "a cluster node starts when a majority of the nodes is reachable; see force_reset"),
-    (
-        "force_standalone_khepri_boot",
-        "a cluster node starts when a majority of the nodes is reachable; see force_reset",
-    ),
+    ("force_standalone_khepri_boot", "use `warrenmq recover` after the permanent loss of a majority"),
     ("remove_classic_queue_mirroring_from_policies", "mirroring keys in policies are ignored; see set_policy"),
     ("certificates", "run `openssl x509 -text -in FILE` on ssl_options.certfile; see check_certificate_expiration"),
     ("erlang_cookie_hash", NO_COOKIE),
