@@ -70,3 +70,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is dropping {{ $value | humanize }} unroutable messages per second"
           action: "Add the missing binding, or correct the publisher's exchange or routing key."
+      # Fires once a cluster has made a backup. Remove `> 0` to also alert on a cluster that has never made one.
+      - alert: WarrenmqBackupTooOld
+        expr: time() - (max by (job) (warrenmq_backup_last_success_timestamp_seconds) > 0) > 26 * 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last successful backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
+          action: "Check the output of the job that runs `warrenmq backup`, and the free space at its target."

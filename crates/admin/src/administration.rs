@@ -29,6 +29,8 @@ pub struct Administration {
     pub(crate) shovels: OnceLock<Arc<shovel::Shovels>>,
     /// What is to be told of the process around the node.
     pub(crate) facts: OnceLock<Row>,
+    /// Held by the backup or restore that is running.
+    pub(crate) transfer: tokio::sync::Mutex<()>,
 }
 
 impl Administration {
@@ -43,6 +45,7 @@ impl Administration {
             certificates: OnceLock::new(),
             shovels: OnceLock::new(),
             facts: OnceLock::new(),
+            transfer: tokio::sync::Mutex::new(()),
         }
     }
 

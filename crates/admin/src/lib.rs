@@ -8,6 +8,7 @@
 
 mod actions;
 mod administration;
+mod backups;
 mod browse;
 mod browse_stream;
 mod connections;
@@ -58,6 +59,7 @@ pub use topology::values;
 
 pub use actions::{Chosen, Deed, NewAction};
 pub use administration::Administration;
+pub use backups::{LastBackup, Transfer};
 pub use browse::{Browse, Browsed, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, Page};
 pub use connections::{CHANNEL_FIELDS, CONNECTION_FIELDS, CONSUMER_FIELDS};
 pub use definitions::{ImportReport, MAX_DEFINITIONS_BYTES};

@@ -8,6 +8,7 @@
 
 mod annotations;
 mod aside;
+mod capture;
 pub mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -23,6 +24,7 @@ mod store;
 
 pub use annotations::annotations;
 pub use aside::{FoundMessage, read_aside};
+pub use capture::{Capture, CaptureError, CapturedQueue};
 pub use looking::read_to_look;
 pub use moving::{Files, Guard, Moved};
 pub use reader::Reader;
@@ -31,6 +33,6 @@ pub use repair::repaired;
 pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
 pub use stamps::{stamp_of, timestamp_of};
 pub use store::{
-    HISTORY, METADATA, Store, erase, for_each_entry, has_grown, is_leaving, is_unused, mark_grown, mark_leaving,
-    open_snapshots, shard_group,
+    HISTORY, LAST_BACKUP, METADATA, Store, erase, for_each_entry, has_grown, is_leaving, is_unused, mark_grown,
+    mark_leaving, open_snapshots, shard_group,
 };

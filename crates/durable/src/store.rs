@@ -252,7 +252,9 @@ pub const HISTORY: &str = "history";
 const DIRECTORIES: [&str; 4] = ["log", "snapshots", "segments", STREAMS];
 /// Where the segments of streams are.
 const STREAMS: &str = "streams";
-const FILES: [&str; 6] = ["shard-", "replica-", "incoming-", "identity", LEAVING, GROWN];
+const FILES: [&str; 7] = ["shard-", "replica-", "incoming-", "identity", LEAVING, GROWN, LAST_BACKUP];
+/// The file with the time and size of the last backup that this node made.
+pub const LAST_BACKUP: &str = "last-backup";
 /// Is there while the node leaves its cluster, until its data directory is empty.
 const LEAVING: &str = "leaving";
 /// Is there when a node that was alone has become one of a cluster, whose secret is the one that the node made by itself.

@@ -16,6 +16,8 @@ impl FeatureLevel {
     pub const ANNOTATIONS: Self = Self(2);
     /// Feature levels are announced as numbers. Covers all messages and operations that the same release added.
     pub const NEGOTIATED: Self = Self(3);
+    /// [`queue::Op::Restore`], and stream records with restored chunks and publishing IDs.
+    pub const RESTORE: Self = Self(4);
     /// The level of this build.
-    pub const CURRENT: Self = Self::NEGOTIATED;
+    pub const CURRENT: Self = Self::RESTORE;
 }

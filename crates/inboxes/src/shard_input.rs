@@ -62,6 +62,8 @@ pub enum ShardInput {
     /// To a durable shard: a batch with a message, and who is told when this node has applied it. A follower hears that a batch is done
     /// before that.
     ReadBarrier(Box<Batch>, tokio::sync::oneshot::Sender<()>),
+    /// To a durable shard: start a capture for a backup, and report when it has started. It ends when the sender drops it.
+    Capture(std::sync::Weak<durable::Capture>, tokio::sync::oneshot::Sender<()>),
 }
 
 /// Waits until there is something in a shard's inbox, or it is time to look at the queues.

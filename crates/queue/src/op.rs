@@ -237,6 +237,12 @@ pub enum Op {
     },
     /// The connection ended without saying what it had: it consumes no more, and what is out with it goes back to the queues.
     Abandon,
+    /// As the first op of a batch for a durable shard: the batch's messages come from a backup. They keep their enqueue time, and a
+    /// full queue does not reject them.
+    Restore {
+        /// The enqueue time of all messages in the batch, in milliseconds since the Unix epoch.
+        enqueued_at_ms: u64,
+    },
 }
 
 /// Ops handed over at once by one connection, with the bytes that its messages lie in. Its end is reported as
@@ -253,6 +259,14 @@ pub struct Batch {
     pub ops: Vec<Op>,
     /// What [`MessageRef`]s point into.
     pub buffers: Vec<Bytes>,
+}
+
+impl Batch {
+    /// The enqueue time of the messages, if they come from a backup ([`Op::Restore`]).
+    #[must_use]
+    pub fn restored_time(&self) -> Option<u64> {
+        if let Some(&Op::Restore { enqueued_at_ms }) = self.ops.first() { Some(enqueued_at_ms) } else { None }
+    }
 }
 
 /// A message for a consumer.

@@ -33,6 +33,8 @@ pub struct Shard {
     timers: BTreeSet<(u64, QueueId)>,
     /// Queues that have ended here, and whose end is not in the log yet; `None`: nobody wants them kept.
     ended: Option<FxHashMap<QueueId, Machine>>,
+    /// See [`Shard::set_restoring`].
+    is_restoring: bool,
 }
 
 /// How much memory the messages of a shard's durable queues took and gave back, in bytes.
@@ -448,6 +450,7 @@ impl Shard {
             | Op::Get { queue, token, .. }
             | Op::Pick { queue, token, .. } => (*queue, Some(*token)),
             Op::Resume { queue, .. } | Op::Configure { queue, .. } | Op::DeadLetterDone { queue, .. } => (*queue, None),
+            Op::Restore { .. } => return,
             Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Create { .. } | Op::Abandon => {
                 unreachable!("carried out above")
             }
@@ -542,6 +545,7 @@ impl Shard {
                 machine.resume(consumer);
                 self.mark(queue);
             }
+            Op::Restore { .. } => {}
             Op::Delete { if_unused, if_empty, .. } => {
                 let (counts, held_back) = (machine.counts(), machine.delayed());
                 if if_unused && counts.consumers > 0 {

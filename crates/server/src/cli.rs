@@ -34,6 +34,10 @@ enum Command {
     Migrate(migrate::MigrateArgs),
     /// List the messages in files that a node set aside because of damage, or write them as JSON.
     Salvage(SalvageArgs),
+    /// Back up the definitions, messages and streams of a running node or cluster, or verify a backup.
+    Backup(backup::BackupArgs),
+    /// Restore a backup into a running node or cluster, or import the output of `salvage` or `export_stream`.
+    Restore(backup::RestoreArgs),
 }
 
 /// How to run a node.
@@ -82,6 +86,10 @@ pub(crate) enum Task {
     Migrate(migrate::MigrateArgs),
     /// To read a file of a data directory.
     Salvage(SalvageArgs),
+    /// To make or verify a backup.
+    Backup(backup::BackupArgs),
+    /// To restore a backup.
+    Restore(backup::RestoreArgs),
 }
 
 impl Cli {
@@ -92,6 +100,8 @@ impl Cli {
             Some(Command::Perf(args)) => Task::Perf(args),
             Some(Command::Migrate(args)) => Task::Migrate(args),
             Some(Command::Salvage(args)) => Task::Salvage(args),
+            Some(Command::Backup(args)) => Task::Backup(args),
+            Some(Command::Restore(args)) => Task::Restore(args),
             // `ctl` is taken before this is asked, whatever its words are; `--config X ctl` is refused by clap.
             Some(Command::Ctl { .. }) | None => Task::Serve(self.server),
         }
@@ -105,7 +115,7 @@ mod tests {
     fn parse(arguments: &[&str]) -> Result<ServerArgs, clap::Error> {
         match Cli::try_parse_from([&["warrenmq"], arguments].concat())?.into_task() {
             Task::Serve(args) => Ok(args),
-            Task::Perf(_) | Task::Migrate(_) | Task::Salvage(_) => panic!("not a node"),
+            _ => panic!("not a node"),
         }
     }
 

@@ -105,6 +105,8 @@ fn run(cli: Cli) -> ExitCode {
             migrate::Verdict::Incomplete => ExitCode::from(INCOMPLETE),
         }),
         Task::Salvage(args) => salvage::run(&args).map(|()| ExitCode::SUCCESS),
+        Task::Backup(args) => backup::backup(&args, ctl::connect_for_transfer).map(|()| ExitCode::SUCCESS),
+        Task::Restore(args) => backup::restore(&args, ctl::connect_for_transfer).map(|()| ExitCode::SUCCESS),
     };
     let code = match done {
         Ok(code) => code,

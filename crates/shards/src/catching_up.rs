@@ -238,6 +238,9 @@ impl Replica {
             arrived.expect("only what is stored here is installed");
         tracing::info!(group = %self.group, %index, queues = shard.len(), "this replica is whole again");
         self.step_down();
+        if let Some(capture) = self.capture.upgrade() {
+            capture.interrupt();
+        }
         let old = self.replace_shard(shard);
         for gone in streams_of(&old).into_iter().filter(|stream| self.shard.queue(*stream).is_none()) {
             self.shards.store().streams().delete(gone.0);

@@ -681,6 +681,7 @@ fn token_of(op: &Op) -> Option<Token> {
         | Op::Configure { .. }
         | Op::DeadLetterDone { .. }
         | Op::Resume { .. }
+        | Op::Restore { .. }
         | Op::Abandon => None,
     }
 }

@@ -86,7 +86,8 @@ impl LogKeeper {
         if self.moving.strong_count() > 0 {
             return;
         }
-        if self.delete_dead() || self.empty_files(now, rests) || self.rewrite(now) {
+        let may_compact = !self.shards.has_pinned_files();
+        if may_compact && (self.delete_dead() || self.empty_files(now, rests) || self.rewrite(now)) {
             return;
         }
         self.shorten(rests);
@@ -107,7 +108,8 @@ impl LogKeeper {
         let dead = self.shards.store().segments().has_dead();
         if dead {
             self.in_background("dead segments cannot be deleted", |shards| {
-                shards.store().segments().delete_dead().map(drop)
+                let pins = shards.pins.lock();
+                if *pins > 0 { Ok(()) } else { shards.store().segments().delete_dead().map(drop) }
             });
         }
         dead

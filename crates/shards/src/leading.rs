@@ -146,9 +146,14 @@ impl Leading {
         batch: &Batch,
         hold: impl Fn(Vec<u8>) -> Bytes,
     ) -> u64 {
-        let is_by_itself = is_entry_by_itself(batch);
+        // All messages of an entry have the same enqueue time, so restored messages do not share one.
+        let restored_time = batch.restored_time();
+        let is_by_itself = is_entry_by_itself(batch) || restored_time.is_some();
         if is_by_itself || self.entry.messages.len() > ENTRY_BYTES {
             self.close_entry(&hold);
+        }
+        if let Some(enqueued_at_ms) = restored_time {
+            self.entry.ops = Some(durable::entry::Ops::new(enqueued_at_ms));
         }
         self.entry.add(run, number, batch);
         let entry = self.made + 1;
@@ -448,7 +453,7 @@ impl Replica {
         let is_there = self.peers.has(connection);
         for (index, op) in batch.ops.iter().enumerate().skip(first) {
             match op {
-                Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } => {}
+                Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Restore { .. } => {}
                 // No client would ever settle what it got.
                 Op::Attach { .. } | Op::Get { .. } | Op::Pick { .. } if !is_there => {}
                 Op::Create { queue, settings } => self.create_queue(*queue, settings),

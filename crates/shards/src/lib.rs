@@ -10,6 +10,7 @@
 //! Batches are numbered within an incarnation of their node, and each log entry names the batches that it contains. A
 //! batch that is pending during a leader change is resent and takes effect once.
 
+mod capture;
 mod catching_up;
 pub mod convert;
 mod entry_builder;
@@ -42,6 +43,7 @@ mod streams;
 mod transfer;
 mod turns;
 
+pub use capture::PinnedFiles;
 pub use inline::start_replica;
 pub use keeper::LogKeeper;
 pub use letters::{DeadLetterInput, PendingDeadLetter};

@@ -154,6 +154,7 @@ impl LocalShard {
                 | ShardInput::Retry
                 | ShardInput::Group(_)
                 | ShardInput::ReadBarrier(..)
+                | ShardInput::Capture(..)
                 | ShardInput::Flush(_) => unreachable!("only durable shards have a log"),
                 ShardInput::Forwarded { from, session, request } => {
                     if matches!(request, Request::Hello { .. } | Request::Ended { .. }) {

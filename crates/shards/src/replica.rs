@@ -90,6 +90,8 @@ pub(crate) struct Replica {
     read_barriers: Vec<(u64, oneshot::Sender<()>)>,
     /// When the task will look at the queues, if nothing is in the inbox before.
     pub(crate) task_sleeps_until: Option<u64>,
+    /// The capture of a backup that is starting.
+    pub(crate) capture: std::sync::Weak<durable::Capture>,
 }
 
 impl Replica {
@@ -128,6 +130,7 @@ impl Replica {
             deferred: Vec::new(),
             saving: Saving { newest: applied, older: applied, ..Saving::default() },
             task_sleeps_until: None,
+            capture: std::sync::Weak::new(),
         }
     }
 
@@ -203,6 +206,13 @@ impl Replica {
             ShardInput::ReadBarrier(batch, done) => {
                 self.read_barriers.push((self.forwarder.next_number(), done));
                 self.forwarder.keep(*batch);
+            }
+            ShardInput::Capture(capture, started) => {
+                if let Some(capture) = capture.upgrade() {
+                    capture.start(&self.shard);
+                }
+                self.capture = capture;
+                let _ = started.send(());
             }
             ShardInput::Ops(ops) => {
                 self.forwarder.keep(Batch { connection: 0, number: 0, urgent: false, ops, buffers: Vec::new() });
@@ -365,7 +375,9 @@ impl Replica {
             panic!("entry {index} of durable shard {} cannot be read", self.durable_shard);
         };
         let leads = self.leading.is_some();
-        let hot = leads && self.shards.has_room_for_bodies();
+        let has_room = leads && self.shards.has_room_for_bodies();
+        let (mut hot, capture) = (has_room, self.capture.upgrade());
+        self.shard.set_restoring(false);
         let may_deliver = self.may_serve();
         let (mut batch, mut place_in_batch) = ((0, 0), 0);
         let mut retained = 0;
@@ -374,6 +386,10 @@ impl Replica {
                 LogOp::Batch { run, number } => {
                     self.runs.insert(run, number);
                     (batch, place_in_batch) = ((run, number), 0);
+                    let open = self.leading.as_ref().and_then(|leading| leading.open.get(&batch));
+                    let is_restored = open.is_some_and(|open| open.batch.restored_time().is_some());
+                    self.shard.set_restoring(is_restored);
+                    hot = has_room && !is_restored;
                 }
                 LogOp::Enqueue { mut targets, message, marks } => {
                     let chunk = entry::chunk_of(*location, &message, decoded.now_ms, marks);
@@ -388,6 +404,9 @@ impl Replica {
                         self.refused(batch, place_in_batch);
                     }
                     let (targets, bytes) = (targets.as_slice(), message.len() as u64);
+                    if let Some(capture) = &capture {
+                        capture.record(&self.shard, targets, &message, place, stamp);
+                    }
                     let logged = CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver };
                     let taken = self.shard.enqueue_logged(logged, &mut self.peers, &mut self.effects);
                     retained += taken.queues * bytes;
@@ -447,7 +466,7 @@ impl Replica {
         }
     }
 
-    /// Gives a message to those of its targets that are streams, and leaves the others. Returns `false` if a stream is gone.
+    /// Gives a message to those of its targets that are streams, and leaves the others. Returns `false` if a stream is gone or rejects it.
     fn append_to_streams(&mut self, targets: &mut Targets, message: &Message, now_ms: u64) -> bool {
         let (streams, others): (Vec<QueueId>, Vec<QueueId>) =
             targets.as_slice().iter().partition(|queue| queue.is_stream());
@@ -458,7 +477,9 @@ impl Replica {
                 is_gone = true;
                 continue;
             }
-            if let Err(error) = self.stream_appends.add(self.shards.store().streams(), queue, message, now_ms) {
+            let added = self.stream_appends.add(self.shards.store().streams(), queue, message, now_ms);
+            is_gone |= matches!(added, Ok(false));
+            if let Err(error) = added {
                 self.shards.failure().give_up(&format!("the disk does not take the messages of streams: {error}"));
             }
         }
@@ -494,7 +515,7 @@ impl Replica {
 
     /// Has what the shard needs of these files copied.
     fn leave(&mut self, files: Files, guard: Guard) {
-        if self.is_being_copied() {
+        if self.is_being_copied() || self.shards.has_pinned_files() {
             // What is being read for another node stays where it is; the files are tried again.
             return;
         }

@@ -60,6 +60,8 @@ pub struct Shards {
     pub(crate) bodies: AtomicU64,
     /// The log of another node has room for removals only.
     is_log_of_others_full: AtomicBool,
+    /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
+    pub(crate) pins: Mutex<usize>,
 }
 
 impl Shards {
@@ -89,6 +91,7 @@ impl Shards {
             memory: Arc::default(),
             bodies: AtomicU64::new(0),
             is_log_of_others_full: AtomicBool::new(false),
+            pins: Mutex::new(0),
         }
     }
 

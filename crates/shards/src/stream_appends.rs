@@ -24,11 +24,17 @@ pub(crate) struct StreamAppends {
 }
 
 impl StreamAppends {
-    /// Gives a message to a stream.
+    /// Gives a message to a stream. Returns `false` if the stream rejects it.
     ///
     /// # Errors
     /// The disk takes no more.
-    pub(crate) fn add(&mut self, streams: &Streams, queue: QueueId, message: &Message, now_ms: u64) -> io::Result<()> {
+    pub(crate) fn add(
+        &mut self,
+        streams: &Streams,
+        queue: QueueId,
+        message: &Message,
+        now_ms: u64,
+    ) -> io::Result<bool> {
         let at = match self.chunks.iter().position(|(id, ..)| *id == queue) {
             Some(at) => at,
             None => {
@@ -44,7 +50,7 @@ impl StreamAppends {
                 Some(record) => stream.take(record, chunk, time),
                 None => {
                     tracing::error!(?stream, "a record that a newer release has written is passed over");
-                    Ok(())
+                    Ok(true)
                 }
             };
         }
@@ -53,7 +59,7 @@ impl StreamAppends {
         }
         let repaired = durable::repaired(queue, message);
         convert::put(repaired.as_ref().unwrap_or(message), chunk, &mut self.scratch);
-        Ok(())
+        Ok(true)
     }
 
     /// The entry ends here: its messages can be read from now on. Returns whether a stream has begun a segment.

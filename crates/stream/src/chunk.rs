@@ -267,6 +267,8 @@ pub struct ChunkBuilder {
     values: BTreeSet<Box<[u8]>>,
     /// The references of the named publishers whose messages it has.
     pub(crate) publishers: BTreeSet<Box<[u8]>>,
+    /// The header and filter of a chunk from a backup. They are written unchanged.
+    pub(crate) restored: Option<Box<(Header, Vec<u8>)>>,
 }
 
 impl ChunkBuilder {
@@ -334,6 +336,9 @@ impl ChunkBuilder {
 
     /// The filter of this chunk, of this size; none if no message says anything of itself.
     pub(crate) fn filter(&self, bytes: u8) -> Vec<u8> {
+        if let Some(restored) = &self.restored {
+            return restored.1.clone();
+        }
         filter::of_values(self.values.iter().map(AsRef::as_ref), bytes)
     }
 
@@ -346,6 +351,9 @@ impl ChunkBuilder {
     }
 
     pub(crate) fn header(&self, first_offset: u64, timestamp_ms: i64, filter: &[u8]) -> Header {
+        if let Some(restored) = &self.restored {
+            return restored.0;
+        }
         let mut crc = crc32fast::Hasher::new();
         self.data().for_each(|part| crc.update(part));
         let trailer_bytes: usize = self.publishers.iter().map(|reference| TRAILER_ENTRY_BYTES + reference.len()).sum();

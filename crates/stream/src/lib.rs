@@ -21,6 +21,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backup;
 mod chunk;
 mod error;
 mod files;
@@ -38,6 +39,7 @@ mod tracking;
 mod transfer;
 mod unwritten;
 
+pub use backup::StoredChunk;
 pub use chunk::{Batch, ChunkBuilder, Entries, Entry, HEADER_BYTES, Header, MAX_ENTRIES};
 pub use error::ReadError;
 pub use filter::FilterSpec;

@@ -4,6 +4,8 @@
 //! ```text
 //! said = 1, entries, messages, publisher, runs of publishing ids, values for filters, 1 if a message has none        (an append)
 //!      │ 2, reference, offset                                                                                          (an offset to be kept)
+//!      │ 3                                                                                                             (restored chunks, as on disk)
+//!      │ 4, reference, publishing id                                                                                   (a restored publisher)
 //! ```
 //! Numbers are varints; texts have their length in front; lists their count. Without a publisher there are no ids. An append without
 //! entries is a boundary: the chunk ends there.
@@ -18,6 +20,8 @@ use crate::tracking::{MAX_REFERENCE_BYTES, Tracking};
 
 const APPEND: u8 = 1;
 const OFFSET: u8 = 2;
+const CHUNKS: u8 = 3;
+const PUBLISHER: u8 = 4;
 
 /// A record takes no more when it has so much data, so that the log's entries stay small. One message may have more.
 const FULL_BYTES: usize = 256 * 1024;
@@ -129,6 +133,15 @@ pub enum Record {
         /// How far.
         offset: u64,
     },
+    /// Chunks from a backup, in their on-disk form.
+    Chunks(Bytes),
+    /// The last publishing ID of a named publisher, from a backup.
+    Publisher {
+        /// The publisher's name.
+        reference: Box<[u8]>,
+        /// Its last publishing ID.
+        id: u64,
+    },
 }
 
 /// Messages of one publisher.
@@ -144,6 +157,18 @@ pub struct Append {
 }
 
 impl Record {
+    /// The trailer of a [`Record::Chunks`].
+    pub const CHUNKS_TRAILER: [u8; 1] = [CHUNKS];
+
+    /// Encodes a [`Record::Publisher`]. It has no data.
+    #[must_use]
+    pub fn publisher(reference: &str, id: u64) -> Vec<u8> {
+        let mut trailer = vec![PUBLISHER];
+        put_text(&mut trailer, reference.as_bytes());
+        varint::put(&mut trailer, id);
+        trailer
+    }
+
     /// A record that keeps an offset. It has no data.
     #[must_use]
     pub fn offset(reference: &str, offset: u64) -> Vec<u8> {
@@ -183,6 +208,8 @@ impl Record {
                 }))
             }
             OFFSET => Some(Self::Offset { reference: take_text(input)?.into(), offset: varint::take(input)? }),
+            CHUNKS => Some(Self::Chunks(data)),
+            PUBLISHER => Some(Self::Publisher { reference: take_text(input)?.into(), id: varint::take(input)? }),
             _ => None,
         }
     }

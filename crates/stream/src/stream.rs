@@ -239,10 +239,11 @@ impl Stream {
     // ---- appending ----------------------------------------------------------------------------------------------------
 
     /// Does what a record of the log says. Its messages go into `chunk`, which is appended before, if it has no room for them.
+    /// Returns `false` if the record has restored chunks that do not continue the stream.
     ///
     /// # Errors
     /// As [`Stream::append`].
-    pub fn take(&self, record: Record, chunk: &mut ChunkBuilder, timestamp_ms: i64) -> io::Result<()> {
+    pub fn take(&self, record: Record, chunk: &mut ChunkBuilder, timestamp_ms: i64) -> io::Result<bool> {
         match record {
             Record::Offset { reference, offset } => self.tracking.lock().set_offset(&reference, offset),
             Record::Append(append) => {
@@ -251,8 +252,13 @@ impl Stream {
                 }
                 append.add_to(chunk, &mut self.tracking.lock());
             }
+            Record::Publisher { reference, id } => self.tracking.lock().set_publisher(&reference, id),
+            Record::Chunks(data) => {
+                self.append(std::mem::take(chunk), timestamp_ms)?;
+                return self.append_restored(&data);
+            }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Writes a chunk behind the last one: readers have it when this returns. After an error nothing was appended, and the same may be tried again.
@@ -264,7 +270,8 @@ impl Stream {
                 return Ok(());
             }
             let last = view.segments.back().filter(|segment| !segment.is_sealed);
-            (view.next_offset, view.generation, last.map(|segment| (segment.name, segment.bytes)))
+            let next_offset = chunk.restored.as_ref().map_or(view.next_offset, |restored| restored.0.first_offset);
+            (next_offset, view.generation, last.map(|segment| (segment.name, segment.bytes)))
         };
         let began_here = writer.replayed_starts.binary_search(&next_offset).is_ok();
         let going_on = last.filter(|(name, bytes)| {

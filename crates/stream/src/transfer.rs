@@ -13,8 +13,9 @@ use crate::tracking::State;
 
 /// A stream as it was at one moment. Its segments stay until this is dropped, whatever its settings want.
 pub struct StreamCopy {
-    stream: Arc<Stream>,
-    segments: Vec<Segment>,
+    pub(crate) stream: Arc<Stream>,
+    pub(crate) segments: Vec<Segment>,
+    pub(crate) next_offset: u64,
 }
 
 impl std::fmt::Debug for StreamCopy {
@@ -29,7 +30,11 @@ impl Stream {
     pub fn copy(self: &Arc<Self>) -> StreamCopy {
         let mut view = self.view.lock();
         view.copies += 1;
-        StreamCopy { stream: Arc::clone(self), segments: view.segments.iter().cloned().collect() }
+        StreamCopy {
+            stream: Arc::clone(self),
+            segments: view.segments.iter().cloned().collect(),
+            next_offset: view.next_offset,
+        }
     }
 }
 

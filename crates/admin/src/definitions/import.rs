@@ -50,7 +50,11 @@ impl Admin {
         }
         // Some editors put a byte order mark in front.
         let text = document.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(document);
-        let document: Value = serde_json::from_slice(text).map_err(not_definitions)?;
+        self.import_document(serde_json::from_slice(text).map_err(not_definitions)?).await
+    }
+
+    /// Imports a parsed document of any size.
+    pub(crate) async fn import_document(&mut self, document: Value) -> Result<ImportReport, AdminError> {
         let Value::Object(mut document) = document else { return Err(not_definitions("it is no JSON object")) };
         let mut report = ImportReport::default();
         // Shovels and federation links start at once, and declare what they miss: they come when the document's own queues are there.
@@ -339,6 +343,13 @@ impl Admin {
         let presence = topology.check_declare_exchange(&declare)?;
         debug_assert_eq!(presence, Presence::Missing);
         let kind = ExchangeKind::from_name(declare.kind).expect("an unknown type is refused");
+        let mut steps = Vec::new();
+        if kind == ExchangeKind::Delayed && topology.delays_of(&name).is_none() {
+            // Without its internal queues, a delayed exchange would route messages immediately.
+            let shard = self.node.cluster().shard_for_new_queue();
+            let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.as_ref().into() };
+            steps.push(Step::Change(Change { vhost: vhost_name.into(), op }));
+        }
         let (name, auto_delete, internal) = (name.as_ref().into(), declare.auto_delete, declare.internal);
         let op = match declare.durable {
             true => Op::DeclareExchange { name, kind, auto_delete, internal, arguments: arguments.clone() },
@@ -346,7 +357,8 @@ impl Admin {
                 ClusterOp::DeclareExchange { name, kind, auto_delete, internal, arguments: arguments.clone() }.into()
             }
         };
-        Ok(vec![Step::Change(Change { vhost: vhost_name.into(), op })])
+        steps.push(Step::Change(Change { vhost: vhost_name.into(), op }));
+        Ok(steps)
     }
 
     fn import_binding(&self, item: &Item) -> Result<Vec<Step>, AdminError> {

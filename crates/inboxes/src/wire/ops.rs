@@ -89,6 +89,10 @@ pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
             out.consumer(*consumer);
         }
         Op::Abandon => out.byte(14),
+        Op::Restore { enqueued_at_ms } => {
+            out.byte(32);
+            out.number(*enqueued_at_ms);
+        }
         Op::Pick { queue, mover, sequences, token } => {
             out.question(15, *queue, *token);
             out.consumer(*mover);
@@ -122,6 +126,9 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
     }
     if kind == 14 {
         return Some(Op::Abandon);
+    }
+    if kind == 32 {
+        return Some(Op::Restore { enqueued_at_ms: input.number()? });
     }
     let queue = QueueId(input.number()?);
     Some(match kind {

@@ -113,6 +113,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
                 Op::Detach { queue, consumer, requeue: first, token: optional },
                 Op::Resume { queue, consumer },
                 Op::Abandon,
+                Op::Restore { enqueued_at_ms: queue.0 },
             ]
         },
     )

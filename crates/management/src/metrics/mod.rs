@@ -3,6 +3,7 @@
 //! `/metrics` has sums, `/metrics/per-object` the same for each queue, channel and exchange, and `/metrics/detailed` only the families that are asked for. Nothing is
 //! counted for them: each question looks at the numbers that queues, connections and the node keep anyway. A scraper that wants those of a cluster asks all nodes, as with RabbitMQ.
 
+mod backups;
 mod clients;
 mod families;
 mod latencies;
@@ -216,6 +217,7 @@ async fn collect(site: &Site, form: &Form) -> Families {
     if !matches!(form, Form::Detailed { .. }) {
         queues::add_global(&mut families, &queues);
         latencies::add(&mut families, &work);
+        backups::add(&mut families, admin.last_backup());
         let help = "Events and log lines that were published to exchanges, and those that were dropped because too many waited";
         for (name, number) in
             ["warrenmq_events_published_total", "warrenmq_events_dropped_total"].into_iter().zip(admin.own_events())

@@ -92,7 +92,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) -> Taken {
         let CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver } = logged;
-        let Self { queues, accounts, dirty, ended, .. } = self;
+        let Self { queues, accounts, dirty, ended, is_restoring, .. } = self;
         let mut taken = Taken::default();
         for (&queue, message) in targets.iter().zip(iter::repeat_n(message, targets.len())) {
             let Some(entry) = queues.get_mut(&queue) else {
@@ -107,6 +107,7 @@ impl Shard {
             let skip = entry.machine.count_in_entry(chunk.file, chunk.offset);
             let body_bytes = message.body_len() as u64;
             let refused = match may_deliver {
+                _ if *is_restoring => false,
                 true => entry.refuses(queue, body_bytes, admission, accounts, effects),
                 false => entry.machine.is_full_for(body_bytes),
             };
@@ -126,6 +127,12 @@ impl Shard {
             entry.mark_dirty(queue, dirty);
         }
         taken
+    }
+
+    /// Sets whether the next logged messages come from a backup. A full queue accepts them, because messages that were unacknowledged
+    /// at the time of the backup did not count towards its length limit.
+    pub fn set_restoring(&mut self, is_restoring: bool) {
+        self.is_restoring = is_restoring;
     }
 
     /// Takes messages out whose removal is in the log.

@@ -52,6 +52,7 @@ mod socket;
 mod status;
 mod stream_answers;
 mod tools;
+mod transfer;
 mod waiting;
 mod waits;
 
@@ -64,6 +65,7 @@ pub(crate) use plugins::{
 pub(crate) use run_time::RunTime;
 pub(crate) use server::{Control, Listener, NodeFacts};
 pub(crate) use tools::{Called, Tool, called_as, known as known_tools};
+pub(crate) use transfer::connect as connect_for_transfer;
 
 /// The user that RabbitMQ's tools mean where nobody is named.
 const DEFAULT_USER: &str = "guest";

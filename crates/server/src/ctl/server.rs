@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker::admin::Transfer;
 use broker::tls::TlsAcceptor;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -168,7 +169,13 @@ async fn client(mut stream: UnixStream, supervisor: &Arc<Supervisor>) -> io::Res
     let mut text = Vec::new();
     let mut limited = BufReader::new(reader).take(MAX_REQUEST_BYTES);
     timeout(PATIENCE, limited.read_until(b'\n', &mut text)).await??;
-    let answered = match read(&text) {
+    let request = read(&text);
+    if let Some(transfer) =
+        request.as_ref().ok().filter(|it| it.node.is_none()).and_then(|it| Transfer::of_command(&it.command))
+    {
+        return super::transfer::serve(stream, supervisor, transfer).await;
+    }
+    let answered = match request {
         Ok(request) => {
             // Arguments may be passwords. A client that waits for something asks ten times a second.
             match find(&request.command, Tool::Ctl).is_some_and(|command| command.changes) {

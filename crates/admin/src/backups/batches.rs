@@ -1,0 +1,83 @@
+//! Turns the blocks of a backup into batches for durable shards, without copying their messages.
+
+use std::ops::Range;
+
+use backup::QueueEntry;
+use backup::block::{BLOCK_BYTES, MESSAGE_HEADER_BYTES, Message};
+use bytes::Bytes;
+use durable::stamps::ttl_and_priority;
+use queue::{Batch, Enqueue, MessageRef, Op, Stamp, Targets};
+use runtime::clock;
+use stream::Record;
+use topology::QueueRecord;
+
+/// A log entry has one enqueue time. Messages that can expire share an entry only if their times differ by at most this much.
+const TTL_TOLERANCE_MS: u64 = 50;
+/// The most tracking records in a batch. Each has less than 512 bytes.
+const MAX_TRACKING_RECORDS: usize = BLOCK_BYTES / 512;
+
+/// A batch whose connection and number are not set yet.
+fn batch(enqueued_at_ms: u64, enqueues: Vec<Op>, buffer: Bytes) -> Batch {
+    let ops = std::iter::once(Op::Restore { enqueued_at_ms }).chain(enqueues).collect();
+    Batch { ops, buffers: vec![buffer], ..Batch::default() }
+}
+
+fn enqueue(target: &QueueRecord, content: Range<usize>, envelope: usize, properties: usize) -> Enqueue {
+    let short = |number: usize| u32::try_from(number).expect("a frame has at most 1 GiB");
+    let envelope_bytes = u16::try_from(envelope).expect("a block stores this length in 16 bits");
+    let (start, len) = (short(content.start), short(content.len()));
+    let message = MessageRef { buffer: 0, start, len, envelope_bytes, properties_bytes: short(properties) };
+    // A rejection is reported only for a publish that has a number.
+    Enqueue { publish: 1, ..Enqueue::plain(Targets::One(target.id), message) }
+}
+
+/// The batches for a block of messages from a backup that was made at `created_ms`.
+pub(super) fn of_messages(target: &QueueRecord, block: &Bytes, created_ms: u64) -> anyhow::Result<Vec<Batch>> {
+    // A message keeps its age, and so its remaining TTL. A delayed message keeps its due time.
+    let shift = if target.delays.is_some() { 0 } else { clock::now_ms().saturating_sub(created_ms) };
+    let restored_time = |time: u64| time.saturating_add(shift).min(clock::now_ms());
+    let has_ttl = target.settings.limits.message_ttl_ms.is_some();
+    let (mut batches, mut ops, mut input) = (Vec::new(), Vec::new(), &block[..]);
+    // The start of the current batch, its latest enqueue time, and the earliest one among its messages that can expire.
+    let (mut start, mut latest, mut earliest) = (0, 0, u64::MAX);
+    while !input.is_empty() {
+        let position = block.len() - input.len();
+        let message = Message::take(&mut input)?;
+        let (time, (ttl_ms, priority)) = (message.enqueued_at_ms, ttl_and_priority(message.properties));
+        let expiring_time = if has_ttl || ttl_ms != Stamp::NO_TTL { time } else { u64::MAX };
+        if latest.max(time).saturating_sub(earliest.min(expiring_time)) > TTL_TOLERANCE_MS {
+            batches.push(batch(restored_time(latest), std::mem::take(&mut ops), block.slice(start..position)));
+            (start, latest, earliest) = (position, 0, u64::MAX);
+        }
+        (latest, earliest) = (latest.max(time), earliest.min(expiring_time));
+        let content = position - start + MESSAGE_HEADER_BYTES..block.len() - input.len() - start;
+        let plain = enqueue(target, content, message.envelope.len(), message.properties.len());
+        ops.push(Op::Enqueue(Enqueue { ttl_ms, priority, ..plain }));
+    }
+    if !ops.is_empty() {
+        batches.push(batch(restored_time(latest), ops, block.slice(start..)));
+    }
+    Ok(batches)
+}
+
+/// The batch for a block of stream chunks, which [`Record::CHUNKS_TRAILER`] follows in `record`.
+pub(super) fn of_chunks(target: &QueueRecord, record: Bytes) -> Batch {
+    let op = enqueue(target, 0..record.len(), 0, record.len() - Record::CHUNKS_TRAILER.len());
+    batch(clock::now_ms(), vec![Op::Enqueue(op)], record)
+}
+
+/// The batches for the publishing IDs and stored offsets of a stream.
+pub(super) fn of_tracking(target: &QueueRecord, entry: &QueueEntry) -> Vec<Batch> {
+    let publishers = entry.publishers.iter().map(|(name, id)| Record::publisher(name, *id));
+    let records: Vec<_> =
+        publishers.chain(entry.offsets.iter().map(|(name, offset)| Record::offset(name, *offset))).collect();
+    let of_records = |records: &[Vec<u8>]| {
+        let mut end = 0;
+        let ops = records.iter().map(|record| {
+            end += record.len();
+            Op::Enqueue(enqueue(target, end - record.len()..end, 0, 0))
+        });
+        batch(clock::now_ms(), ops.collect(), records.concat().into())
+    };
+    records.chunks(MAX_TRACKING_RECORDS).map(of_records).collect()
+}

@@ -1,0 +1,110 @@
+//! Fixes the contents of a backup: the definitions, the captures of the durable shards, and the extent of each stream.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{anyhow, ensure};
+use backup::{Manifest, QueueEntry, QueueKind, Ranges};
+use durable::{CaptureError, shard_group};
+use runtime::clock;
+use topology::QueueRecord;
+
+use super::copy::{self, Messages};
+use super::{Connection, on_thread};
+use crate::Admin;
+
+impl Admin {
+    pub(super) async fn back_up(&mut self, connection: &Connection) -> anyhow::Result<()> {
+        let shards = Arc::clone(self.node.shards());
+        // The first barrier keeps the recording short, and makes the stored offsets current.
+        self.read_barrier().await?;
+        // A publishing ID is read before the second barrier, so that the stream has the messages that it covers.
+        let streams = self.all_queues().into_iter().filter(|(_, record)| record.id.is_stream());
+        let mut states: BTreeMap<_, _> =
+            streams.map(|(_, record)| (record.id, shards.stream(&record).state())).collect();
+        let pinned = shards.pin_files();
+        let captures = shards.start_captures().await;
+        self.read_barrier().await?;
+        let mut captured = on_thread(move || {
+            let mut queues = BTreeMap::new();
+            for capture in captures {
+                queues.append(&mut capture.finish().map_err(|error| match error {
+                    CaptureError::Interrupted => anyhow!("this node was catching up with the cluster; try again"),
+                    CaptureError::Overflow => anyhow!("this node is too far behind the publishers; try again"),
+                })?);
+            }
+            Ok(queues)
+        })?
+        .await?;
+
+        let records = self.all_queues();
+        let mut manifest = Manifest {
+            product_version: env!("CARGO_PKG_VERSION").into(),
+            cluster_id: self.cluster_id(),
+            cluster_name: self.node.cluster_name(),
+            definitions: self.export_definitions(),
+            ..Manifest::default()
+        };
+        let mut sources = Vec::new();
+        // A queue that was deleted meanwhile may be missing from the definitions.
+        for (vhost, record) in records.iter().filter(|(_, record)| self.node.directory().vhost_of(record.id).is_some())
+        {
+            if record.exclusive_owner.is_some() || !shards.is_durable(record.shard) {
+                manifest.transient_queues += 1;
+                continue;
+            }
+            let mut entry = entry_of(vhost, record);
+            sources.push(if record.id.is_stream() {
+                let stream = shards.stream(record);
+                ensure!(!stream.has_unwritten(), "{entry} has messages that wait for disk space on this node");
+                let (copy, tracking) = (stream.copy(), states.remove(&record.id).unwrap_or_default().tracking);
+                let offsets = copy.offsets();
+                entry.next = offsets.end;
+                entry.live.0.extend((!offsets.is_empty()).then_some((offsets.start, offsets.end)));
+                (entry.publishers, entry.offsets) = (sorted(tracking.publishers()), sorted(tracking.offsets()));
+                Messages::Stream(copy)
+            } else {
+                let queue = captured.remove(&record.id).unwrap_or_default();
+                (entry.live, entry.next) = (Ranges(queue.live), queue.next_sequence);
+                Messages::Queue { group: shard_group(record.shard - shards.durable_shard(0)), chunks: queue.chunks }
+            });
+            manifest.queues.push(entry);
+        }
+        manifest.created_ms = clock::now_ms();
+        let (node, socket) = (Arc::clone(&self.node), connection.socket()?);
+        on_thread(move || copy::send(&node, &socket, manifest, sources, pinned))?.await
+    }
+
+    /// All queues with their virtual hosts, including the internal queues of delayed exchanges.
+    fn all_queues(&self) -> Vec<(String, Arc<QueueRecord>)> {
+        let mut records = Vec::new();
+        for vhost in self.node.directory().vhosts() {
+            records.extend(vhost.read().all_queues().map(|record| (vhost.name().to_owned(), Arc::clone(record))));
+        }
+        records
+    }
+}
+
+fn entry_of(vhost: &str, record: &QueueRecord) -> QueueEntry {
+    let kind = match record.delays {
+        Some(range) => QueueKind::Delayed(range),
+        None if record.id.is_stream() => QueueKind::Stream,
+        None => QueueKind::Queue,
+    };
+    let dead_letters = record.settings.dead_letter_exchange.is_some();
+    QueueEntry {
+        id: record.id.0,
+        vhost: vhost.into(),
+        name: (*record.name).into(),
+        kind,
+        dead_letters,
+        ..QueueEntry::default()
+    }
+}
+
+fn sorted<'a>(references: impl Iterator<Item = (&'a [u8], u64)>) -> Vec<(String, u64)> {
+    let mut list: Vec<_> =
+        references.map(|(name, value)| (String::from_utf8_lossy(name).into_owned(), value)).collect();
+    list.sort_unstable();
+    list
+}

@@ -1,0 +1,193 @@
+//! Reads the captured messages from disk and sends them to the backup command.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::io::{self, BufWriter};
+use std::ops::ControlFlow;
+use std::os::unix::net::UnixStream;
+
+use anyhow::{Context as _, ensure};
+use backup::block::{Builder, Message};
+use backup::frame::{Header, Kind, Reader, Writer};
+use backup::protocol::{Report, Stored};
+use backup::{Manifest, QueueEntry};
+use node::Node;
+use queue::{Chunk, QueueId, Stamp};
+use shards::PinnedFiles;
+use storage::{GroupId, StorageError};
+use stream::StreamCopy;
+
+use super::LastBackup;
+
+/// The most memory for the unfinished blocks of all queues.
+const MAX_PENDING_BYTES: usize = 32 << 20;
+
+/// Where the messages of a manifest entry are.
+pub(super) enum Messages {
+    Queue { group: GroupId, chunks: Vec<Chunk> },
+    Stream(StreamCopy),
+}
+
+/// The frames that go to the command.
+struct Output<'a> {
+    writer: Writer<BufWriter<&'a UnixStream>>,
+    node: &'a Node,
+    had_disk_space: bool,
+}
+
+impl Output<'_> {
+    fn has_disk_space(node: &Node) -> bool {
+        !node.store().is_full() && !node.alarms().local().contains(&("disk", true))
+    }
+
+    fn write(&mut self, header: &Header, payload: &[u8]) -> io::Result<()> {
+        // The log is not compacted during a backup. Publishers take precedence when that fills the disk.
+        if self.had_disk_space && !Self::has_disk_space(self.node) {
+            return Err(io::Error::other(
+                "the node ran out of disk space, and cancelled the backup to free its log files",
+            ));
+        }
+        self.writer.write(header, payload)
+    }
+}
+
+/// Serves the backup command. `sources` has one item for each queue of the manifest.
+pub(super) fn send(
+    node: &Node,
+    socket: &UnixStream,
+    mut manifest: Manifest,
+    sources: Vec<Messages>,
+    pinned: PinnedFiles,
+) -> anyhow::Result<()> {
+    backup::lower_priority();
+    let disconnected = "the backup command has disconnected";
+    let mut requests = Reader::new(socket);
+    let base: Option<Manifest> = requests.json(Kind::Manifest).context(disconnected)?;
+    if let Some(base) = base.filter(|base| base.cluster_id == manifest.cluster_id && base.validate().is_ok()) {
+        let previous: BTreeMap<u64, &QueueEntry> = base.queues.iter().map(|queue| (queue.id, queue)).collect();
+        for (entry, source) in manifest.queues.iter_mut().zip(&sources) {
+            let previous = previous.get(&entry.id).filter(|it| continues(node, entry, source, it, base.created_ms));
+            entry.copied_from = previous.map_or(0, |previous| previous.next);
+        }
+    }
+    let writer = Writer::new(BufWriter::new(socket));
+    let mut output = Output { writer, node, had_disk_space: Output::has_disk_space(node) };
+    output.writer.json(Kind::Manifest, &manifest)?;
+    // Queues come first, so that the log is pinned no longer than necessary.
+    send_queues(&manifest.queues, &sources, &mut output)?;
+    drop(pinned);
+    for (entry, source) in manifest.queues.iter().zip(sources) {
+        if let Messages::Stream(copy) = source {
+            send_stream(entry, &copy, &mut output).with_context(|| format!("cannot back up {entry}"))?;
+        }
+    }
+    output.writer.end()?;
+
+    let Stored { bytes } = requests.json(Kind::Control).context(disconnected)?;
+    tracing::info!(messages = manifest.messages(), bytes, "backup completed");
+    let stored = LastBackup { created_ms: manifest.created_ms, bytes }.store(node.store().dir());
+    stored.context("cannot record the backup in the data directory")?;
+    Ok(Writer::new(socket).json(Kind::Control, &Report::default())?)
+}
+
+/// Whether the previous backup has all messages of a queue below `previous.next`.
+///
+/// A cluster that was reset to an older copy of its data reuses sequence numbers. Messages with reused numbers are newer than the
+/// previous backup, so the enqueue time of the last one reveals them.
+fn continues(node: &Node, entry: &QueueEntry, source: &Messages, previous: &QueueEntry, previous_ms: u64) -> bool {
+    let is_covered = |(first, end)| previous.live.count_within(first, end) == end - first;
+    let is_same = (&entry.vhost, &entry.name, entry.kind) == (&previous.vhost, &previous.name, previous.kind);
+    if !is_same || entry.next < previous.next || !entry.live.within(0, previous.next).all(is_covered) {
+        return false;
+    }
+    let Some((_, end)) = entry.live.within(0, previous.next).last() else { return true };
+    match source {
+        Messages::Queue { group, chunks } => {
+            let chunk = chunks.get(chunks.partition_point(|chunk| chunk.end() < end));
+            let messages = chunk.and_then(|chunk| read(node, *group, entry, chunk).ok()).unwrap_or_default();
+            messages.iter().any(|(sequence, _, stamp)| sequence + 1 == end && stamp.enqueued_at_ms <= previous_ms)
+        }
+        Messages::Stream(copy) => {
+            let mut is_old = false;
+            let found = copy.for_each_chunk(end - 1, |chunk| {
+                is_old = chunk.header.next_offset() == end && chunk.header.timestamp_ms <= previous_ms.cast_signed();
+                ControlFlow::Break(())
+            });
+            found.is_ok() && is_old
+        }
+    }
+}
+
+fn read(
+    node: &Node,
+    group: GroupId,
+    entry: &QueueEntry,
+    chunk: &Chunk,
+) -> Result<Vec<(u64, queue::Message, Stamp)>, StorageError> {
+    let read = || durable::read_to_look(node.store(), group, QueueId(entry.id), chunk);
+    // A compaction that began before the backup can replace a segment once.
+    read().or_else(|error| if matches!(error, StorageError::Gone { .. }) { read() } else { Err(error) })
+}
+
+/// Sends the new messages of all queues. It reads in file order, because the queues share the log's files.
+fn send_queues(entries: &[QueueEntry], sources: &[Messages], output: &mut Output<'_>) -> anyhow::Result<()> {
+    let location = |queue: usize, index: usize| {
+        let Messages::Queue { chunks, .. } = &sources[queue] else { return None };
+        chunks.get(index).map(|chunk| Reverse((chunk.file, chunk.offset, queue, index)))
+    };
+    let mut next: BinaryHeap<_> = (0..entries.len()).filter_map(|queue| location(queue, 0)).collect();
+    let (mut blocks, mut pending_bytes) = (BTreeMap::<usize, Builder>::new(), 0);
+    while let Some(Reverse((.., queue, index))) = next.pop() {
+        next.extend(location(queue, index + 1));
+        let (entry, Messages::Queue { group, chunks }) = (&entries[queue], &sources[queue]) else { continue };
+        let chunk = &chunks[index];
+        let mut wanted = entry
+            .live
+            .within(chunk.first.max(entry.copied_from), chunk.end())
+            .flat_map(|(first, end)| first..end)
+            .peekable();
+        if wanted.peek().is_none() {
+            continue;
+        }
+        let messages = read(output.node, *group, entry, chunk).with_context(|| format!("cannot read {entry}"))?;
+        let block = blocks.entry(queue).or_insert_with(|| Builder::new(Kind::Messages, entry.id));
+        pending_bytes -= block.allocated_bytes();
+        for (sequence, message, stamp) in messages {
+            if wanted.next_if_eq(&sequence).is_none() {
+                continue;
+            }
+            if !block.has_room_for(message.len()) {
+                block.flush(|header, payload| output.write(header, payload))?;
+            }
+            let (envelope, properties, body) = (message.envelope(), message.properties(), message.body_bytes());
+            block.push(&Message { sequence, enqueued_at_ms: stamp.enqueued_at_ms, envelope, properties, body });
+        }
+        ensure!(wanted.peek().is_none(), "a message of {entry} is corrupt or missing on this node");
+        pending_bytes += block.allocated_bytes();
+        if pending_bytes > MAX_PENDING_BYTES {
+            flush_all(&mut blocks, output)?;
+            pending_bytes = 0;
+        }
+    }
+    Ok(flush_all(&mut blocks, output)?)
+}
+
+fn flush_all(blocks: &mut BTreeMap<usize, Builder>, output: &mut Output<'_>) -> io::Result<()> {
+    std::mem::take(blocks)
+        .into_values()
+        .try_for_each(|mut block| block.flush(|header, payload| output.write(header, payload)))
+}
+
+fn send_stream(entry: &QueueEntry, copy: &StreamCopy, output: &mut Output<'_>) -> io::Result<()> {
+    let Some((from, _)) = entry.live.within(entry.copied_from, u64::MAX).next() else { return Ok(()) };
+    let (mut block, mut written) = (Builder::new(Kind::Chunks, entry.id), Ok(()));
+    copy.for_each_chunk(from, |chunk| {
+        if !block.has_room_for(chunk.bytes.len()) {
+            written = block.flush(|header, payload| output.write(header, payload));
+        }
+        block.push_chunk(&chunk);
+        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    written?;
+    block.flush(|header, payload| output.write(header, payload))
+}

@@ -1,0 +1,116 @@
+//! The node's side of `warrenmq backup` and `warrenmq restore`. The `backup` crate has the format and the protocol.
+//!
+//! A task coordinates each transfer, and a thread moves its bytes. The task shuts the socket down when it ends or is cancelled, which
+//! also ends the thread.
+
+mod batches;
+mod capture;
+mod copy;
+mod plan;
+mod restore;
+mod status;
+
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use backup::frame::{Header, Kind, Span, Writer};
+use tokio::sync::oneshot;
+
+pub use status::LastBackup;
+
+use crate::Admin;
+
+/// How long the command may neither send nor receive. A stalled backup would keep log files from being deleted.
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a transfer waits for the previous one. That is enough for an interrupted one to end.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a command requests over the control socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transfer {
+    /// `warrenmq backup`.
+    Backup,
+    /// `warrenmq restore`.
+    Restore,
+}
+
+impl Transfer {
+    /// The transfer that a control socket command starts.
+    #[must_use]
+    pub fn of_command(command: &str) -> Option<Self> {
+        match command {
+            backup::protocol::BACKUP => Some(Self::Backup),
+            backup::protocol::RESTORE => Some(Self::Restore),
+            _ => None,
+        }
+    }
+}
+
+/// The connection to the command. Threads use clones of the blocking socket.
+struct Connection(UnixStream);
+
+impl Connection {
+    fn socket(&self) -> anyhow::Result<UnixStream> {
+        self.0.set_nonblocking(false)?;
+        self.0.set_read_timeout(Some(SOCKET_TIMEOUT))?;
+        self.0.set_write_timeout(Some(SOCKET_TIMEOUT))?;
+        Ok(self.0.try_clone()?)
+    }
+
+    async fn send(&self, kind: Kind, payload: Vec<u8>) -> anyhow::Result<()> {
+        let (socket, header) = (self.socket()?, Header::new(kind, Span::default(), &payload)?);
+        on_thread(move || Ok(Writer::new(socket).write(&header, &payload)?))?.await
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
+}
+
+/// Starts blocking work on a new thread. The runtime's pool is not used, because the work can lower its thread's priority.
+fn on_thread<T: Send + 'static, F: FnOnce() -> anyhow::Result<T> + Send + 'static>(
+    work: F,
+) -> anyhow::Result<impl Future<Output = anyhow::Result<T>> + use<T, F>> {
+    let (done, result) = oneshot::channel();
+    std::thread::Builder::new().name("backup".into()).spawn(move || _ = done.send(work()))?;
+    Ok(async { result.await.context("the thread has panicked")? })
+}
+
+impl Admin {
+    /// Serves a backup or restore command on its socket. A node serves one at a time.
+    pub async fn serve_transfer(mut self, transfer: Transfer, socket: UnixStream) {
+        let (connection, shared) = (Connection(socket), Arc::clone(&self.shared));
+        let turn = tokio::time::timeout(TURN_TIMEOUT, shared.transfer.lock()).await;
+        let result = match (&turn, transfer) {
+            (Err(_), _) => Err(anyhow::anyhow!("another backup or restore is running on this node")),
+            (Ok(_), Transfer::Backup) => self.back_up(&connection).await,
+            (Ok(_), Transfer::Restore) => self.restore(&connection).await,
+        };
+        drop(turn);
+        if let Err(error) = result {
+            let error = format!("{error:#}");
+            match transfer {
+                Transfer::Backup => tracing::warn!(error, "backup failed"),
+                Transfer::Restore => tracing::warn!(error, "restore failed"),
+            }
+            // The command may have exited.
+            let _ = connection.send(Kind::Error, error.into_bytes()).await;
+        }
+    }
+
+    /// Waits until this node has all messages and definitions that were committed before the call.
+    async fn read_barrier(&self) -> anyhow::Result<()> {
+        let is_current = self.node.shards().read_barrier(|| self.node.connections().new_id()).await
+            && self.node.catch_up(node::ANSWER_PATIENCE).await;
+        anyhow::ensure!(
+            is_current,
+            "timed out waiting for the cluster: this node is far behind or cannot reach a majority, or a node's disk is full"
+        );
+        Ok(())
+    }
+}

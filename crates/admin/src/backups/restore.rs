@@ -1,0 +1,245 @@
+//! Receives the blocks of a restore and appends them to their queues through the replicated log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use backup::QueueEntry;
+use backup::block::for_each_item;
+use backup::definitions::split_off_links;
+use backup::frame::{Kind, Reader};
+use backup::protocol::{Report, RestorePlan};
+use inboxes::{ConnectionHandle, Event, ShardInput};
+use node::Node;
+use queue::Batch;
+use stream::Record;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use topology::QueueRecord;
+
+use super::{Connection, batches, on_thread};
+use crate::Admin;
+
+/// The most bytes that are sent to shards and not yet committed.
+const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
+/// What a batch counts for at least, so that the number of batches in flight is bounded too.
+const MIN_BATCH_BYTES: usize = 4096;
+/// The most blocks that wait between the reading thread and the task.
+const MAX_QUEUED_BLOCKS: usize = 4;
+/// How long a commit or a memory alarm may take before the restore fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often alarms are checked while the restore waits.
+const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The queues that receive messages, by their IDs in the backup.
+type Targets = BTreeMap<u64, Arc<QueueRecord>>;
+
+impl Admin {
+    pub(super) async fn restore(&mut self, connection: &Connection) -> anyhow::Result<()> {
+        let mut reader = Reader::new(connection.socket()?);
+        let (mut plan, reader): (RestorePlan, _) =
+            on_thread(move || Ok((reader.json(Kind::Control)?, reader)))?.await?;
+        let mut report = self.prepare_queues(&plan).await?;
+        let mut definitions = plan.manifest.definitions.take();
+        report.notes.extend(self.reconcile_definitions(&mut definitions, plan.if_exists));
+        if plan.is_dry_run {
+            return connection.send(Kind::Control, serde_json::to_vec(&report)?).await;
+        }
+        tracing::info!(messages = plan.manifest.messages(), "restore started");
+        let links = split_off_links(&mut definitions);
+        self.restore_definitions(&definitions, &mut report).await?;
+        let accepted: BTreeSet<u64> = std::mem::take(&mut report.accepted).into_iter().collect();
+        let (mut targets, mut entries) = (Targets::new(), Vec::new());
+        for entry in plan.manifest.queues.iter().filter(|entry| accepted.contains(&entry.id)) {
+            match self.target_of(entry).filter(|record| self.is_compatible(&plan, entry, record)) {
+                Some(record) => {
+                    targets.insert(entry.id, Arc::clone(&record));
+                    entries.push((entry, record));
+                }
+                None if entry.live.0.is_empty() => {}
+                None => report.problems.push(format!("the messages of {entry}, which could not be created")),
+            }
+        }
+        report.accepted = targets.keys().copied().collect();
+        connection.send(Kind::Control, serde_json::to_vec(&report)?).await?;
+
+        let (sender, blocks) = mpsc::channel(MAX_QUEUED_BLOCKS);
+        let (node, created_ms, max_bytes) = (Arc::clone(&self.node), plan.manifest.created_ms, self.max_block_bytes());
+        let received = on_thread(move || receive(&node, reader, &targets, created_ms, max_bytes, &sender))?;
+        let mut publisher = Publisher::new(&self.node);
+        let published = publisher.publish_all(blocks, received, &entries).await;
+        // Also after a failure: the next restore must see all that this one has added.
+        let committed = publisher.wait_until_at_most(0).await;
+        published.and(committed)?;
+
+        let mut report = Report::default();
+        for (entry, record) in entries.iter().filter(|(entry, _)| !entry.live.0.is_empty()) {
+            if self.node.directory().vhost_of(record.id).is_none() {
+                report.problems.push(format!("{entry}, which expired or was deleted during the restore"));
+            }
+        }
+        self.restore_definitions(&links, &mut report).await?;
+        tracing::info!("restore completed");
+        connection.send(Kind::Control, serde_json::to_vec(&report)?).await
+    }
+}
+
+/// Reads blocks until the end frame, and passes their batches on.
+fn receive(
+    node: &Node,
+    mut reader: Reader<UnixStream>,
+    targets: &Targets,
+    created_ms: u64,
+    max_block_bytes: u64,
+    sender: &mpsc::Sender<(Arc<QueueRecord>, Vec<Batch>)>,
+) -> anyhow::Result<()> {
+    let disconnected = "the restore command has disconnected";
+    loop {
+        let header = reader.header().context(disconnected)?;
+        if header.kind == Kind::End {
+            return Ok(());
+        }
+        let target = targets.get(&header.span.queue).filter(|target| match header.kind {
+            Kind::Chunks => target.id.is_stream(),
+            kind => kind == Kind::Messages,
+        });
+        let target = target.context("received an unexpected frame")?;
+        ensure!(u64::from(header.length) <= max_block_bytes, "a message exceeds max_message_size");
+        let mut payload = Vec::with_capacity(header.length as usize + Record::CHUNKS_TRAILER.len());
+        reader.payload(&header, &mut payload).context(disconnected)?;
+        for_each_item(&header, &payload, |_, _| {})?;
+        let memory = node.shards().memory();
+        let batches = if header.kind == Kind::Chunks {
+            payload.extend_from_slice(&Record::CHUNKS_TRAILER);
+            vec![batches::of_chunks(target, memory.hold(payload))]
+        } else {
+            batches::of_messages(target, &memory.hold(payload), created_ms)?
+        };
+        sender.blocking_send((Arc::clone(target), batches)).map_err(|_| anyhow!("the restore was cancelled"))?;
+    }
+}
+
+/// Sends batches to shards, as a connection does, and waits for their commits.
+struct Publisher {
+    node: Arc<Node>,
+    handle: Arc<ConnectionHandle>,
+    registered: BTreeSet<u32>,
+    last_number: u64,
+    /// The uncommitted batches by number, with their queues and sizes.
+    in_flight: BTreeMap<u64, (Arc<QueueRecord>, usize)>,
+    in_flight_bytes: usize,
+    has_failed: bool,
+}
+
+impl Publisher {
+    fn new(node: &Arc<Node>) -> Self {
+        Self {
+            node: Arc::clone(node),
+            handle: ConnectionHandle::new(node.connections().new_id()),
+            registered: BTreeSet::new(),
+            last_number: 0,
+            in_flight: BTreeMap::new(),
+            in_flight_bytes: 0,
+            has_failed: false,
+        }
+    }
+
+    /// Publishes the blocks, and then the tracking data of the streams if all blocks were received.
+    async fn publish_all(
+        &mut self,
+        mut blocks: mpsc::Receiver<(Arc<QueueRecord>, Vec<Batch>)>,
+        received: impl Future<Output = anyhow::Result<()>>,
+        entries: &[(&QueueEntry, Arc<QueueRecord>)],
+    ) -> anyhow::Result<()> {
+        let mut current_phase = (true, false, false);
+        while let Some((target, batches)) = blocks.recv().await {
+            // One phase is committed before the queues of the next can dead-letter messages into it.
+            let phase =
+                (target.id.is_stream(), target.settings.dead_letter_exchange.is_some(), target.delays.is_some());
+            if std::mem::replace(&mut current_phase, phase) != phase {
+                self.wait_until_at_most(0).await?;
+            }
+            self.publish(&target, batches).await?;
+        }
+        received.await?;
+        for (entry, target) in entries.iter().filter(|(_, target)| target.id.is_stream()) {
+            self.publish(target, batches::of_tracking(target, entry)).await?;
+        }
+        Ok(())
+    }
+
+    async fn publish(&mut self, target: &Arc<QueueRecord>, batches: Vec<Batch>) -> anyhow::Result<()> {
+        for batch in batches {
+            self.wait_until_at_most(MAX_IN_FLIGHT_BYTES).await?;
+            self.wait_for_alarms().await?;
+            let inbox = self.node.shards().shard(target.shard);
+            if self.registered.insert(target.shard) {
+                inbox.send(ShardInput::Register(Arc::clone(&self.handle)));
+            }
+            let bytes = batch.buffers.iter().map(bytes::Bytes::len).sum::<usize>().max(MIN_BATCH_BYTES);
+            self.last_number += 1;
+            self.in_flight.insert(self.last_number, (Arc::clone(target), bytes));
+            self.in_flight_bytes += bytes;
+            inbox.send(ShardInput::Batch(Batch { connection: self.handle.id.0, number: self.last_number, ..batch }));
+        }
+        Ok(())
+    }
+
+    async fn wait_for_alarms(&self) -> anyhow::Result<()> {
+        let (alarms, deadline) = (self.node.alarms(), Instant::now() + STALL_TIMEOUT);
+        while alarms.block_publishers() {
+            ensure!(!alarms.is_disk_short(), "the disk alarm is set; free disk space");
+            ensure!(Instant::now() < deadline, "the memory alarm has been set for a minute");
+            tokio::time::sleep(ALARM_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until at most so many bytes are uncommitted. After it has failed once, it returns immediately.
+    async fn wait_until_at_most(&mut self, bytes: usize) -> anyhow::Result<()> {
+        while self.in_flight_bytes > bytes && !self.has_failed {
+            self.take_events().await.inspect_err(|_| self.has_failed = true)?;
+        }
+        Ok(())
+    }
+
+    async fn take_events(&mut self) -> anyhow::Result<()> {
+        let (mut events, deadline) = (Vec::new(), Instant::now() + STALL_TIMEOUT);
+        let mailbox = &self.handle.mailbox;
+        while timeout(ALARM_POLL_INTERVAL, poll_fn(|context| mailbox.poll_take(context, &mut events))).await.is_err() {
+            let is_full = self.node.store().is_full() && self.node.alarms().is_disk_short();
+            ensure!(!is_full, "the node's disk is full; free disk space");
+            ensure!(
+                Instant::now() < deadline,
+                "no message was committed for a minute: a disk is full, or the cluster has no majority"
+            );
+        }
+        for event in events {
+            match event {
+                Event::BatchDone { number, .. } => {
+                    self.in_flight_bytes -= self.in_flight.remove(&number).map_or(0, |(_, bytes)| bytes);
+                }
+                Event::Rejected { number, .. } => {
+                    let name = self.in_flight.get(&number).map_or("", |(target, _)| &target.name).escape_debug();
+                    bail!(
+                        "'{name}' rejected messages: it was deleted, its leader changed, or a client published to the stream"
+                    );
+                }
+                Event::Close(reason) => bail!("{reason}"),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Publisher {
+    fn drop(&mut self) {
+        for shard in &self.registered {
+            self.node.shards().shard(*shard).send(ShardInput::Unregister(self.handle.id.0));
+        }
+    }
+}

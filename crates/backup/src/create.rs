@@ -1,0 +1,181 @@
+//! `warrenmq backup`: stores the frames that a node sends.
+
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal as _, Read as _};
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use tempfile::TempPath;
+
+use crate::arguments::{BackupArgs, BackupCommand, Connect};
+use crate::directory::DirectoryWriter;
+use crate::frame::{Header, Kind, MAGIC, Reader, Writer};
+use crate::progress::{Progress, report, size};
+use crate::protocol::{BACKUP, Report, Stored};
+use crate::{Manifest, verify};
+
+/// The extension that selects a single file instead of a directory.
+const FILE_EXTENSION: &str = "wmqbackup";
+/// Added to the nice value of the threads that copy. They get a third of a client thread's share of a busy CPU.
+const NICE_INCREMENT: i32 = 5;
+
+/// Lowers the CPU priority of the calling thread, so that clients take precedence. Only Linux has a nice value per thread.
+pub fn lower_priority() {
+    if cfg!(target_os = "linux") {
+        // The backup also works at normal priority.
+        let _ = rustix::process::nice(NICE_INCREMENT);
+    }
+}
+
+/// Where a backup is written.
+enum Target {
+    Directory(Box<DirectoryWriter>),
+    /// A file, a pipe or a device. A file is written under a temporary name, and gets its final name when it is complete.
+    Archive {
+        writer: Writer<BufWriter<File>>,
+        rename: Option<(TempPath, PathBuf)>,
+    },
+}
+
+impl Target {
+    fn open(path: &Path, replace: bool) -> anyhow::Result<Self> {
+        let archive = |file, rename| Ok(Self::Archive { writer: Writer::for_file(BufWriter::new(file))?, rename });
+        if path == Path::new("-") {
+            ensure!(!io::stdout().is_terminal(), "standard output is a terminal; redirect it to a file or a pipe");
+            return archive(io::stdout().as_fd().try_clone_to_owned()?.into(), None);
+        }
+        let existing = path.metadata().ok();
+        let is_file_name = path.extension().is_some_and(|extension| extension == FILE_EXTENSION);
+        if existing.as_ref().map_or(!is_file_name, std::fs::Metadata::is_dir) {
+            return Ok(Self::Directory(Box::new(DirectoryWriter::open(path, replace)?)));
+        }
+        let cannot_write = || format!("cannot write {}", path.display());
+        let path = match existing {
+            Some(existing) if !existing.is_file() => {
+                return archive(File::options().write(true).open(path).with_context(cannot_write)?, None);
+            }
+            Some(_) => {
+                let mut start = Vec::new();
+                File::open(path).with_context(cannot_write)?.take(MAGIC.len() as u64).read_to_end(&mut start)?;
+                ensure!(
+                    replace || MAGIC.starts_with(&start),
+                    "{} is not a backup; --replace overwrites it",
+                    path.display()
+                );
+                path.canonicalize()?
+            }
+            None => std::path::absolute(path)?,
+        };
+        // The name is fixed, so that a killed backup leaves at most one file.
+        let mut name = path.file_name().with_context(cannot_write)?.to_owned();
+        name.push(".partial");
+        let directory = path.parent().with_context(cannot_write)?;
+        if let Ok(stale) = File::open(directory.join(&name)) {
+            let is_in_use = matches!(stale.try_lock(), Err(std::fs::TryLockError::WouldBlock));
+            ensure!(!is_in_use, "another backup is writing {}", path.display());
+            std::fs::remove_file(directory.join(&name)).with_context(cannot_write)?;
+        }
+        let created = tempfile::Builder::new().prefix(&name).rand_bytes(0).tempfile_in(directory);
+        let (file, temporary) = created.with_context(cannot_write)?.into_parts();
+        let _ = file.try_lock();
+        archive(file, Some((temporary, path)))
+    }
+
+    fn begin(&mut self, manifest: &Manifest) -> io::Result<()> {
+        match self {
+            Self::Directory(_) => Ok(()),
+            Self::Archive { writer, .. } => writer.json(Kind::Manifest, manifest),
+        }
+    }
+
+    fn write(&mut self, header: &Header, payload: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Directory(directory) => directory.write(header, payload),
+            Self::Archive { writer, .. } => writer.write(header, payload),
+        }
+    }
+
+    /// Completes and syncs the backup, and returns its size.
+    fn commit(self, manifest: Manifest) -> io::Result<u64> {
+        let (mut writer, rename) = match self {
+            Self::Directory(directory) => return directory.commit(manifest),
+            Self::Archive { writer, rename } => (writer, rename),
+        };
+        writer.end()?;
+        let bytes = writer.bytes();
+        let out = writer.into_inner();
+        if out.get_ref().metadata()?.is_file() {
+            out.get_ref().sync_all()?;
+        }
+        if let Some((temporary, path)) = rename {
+            temporary.persist(&path)?;
+            path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())?;
+        }
+        Ok(bytes)
+    }
+}
+
+/// Runs `warrenmq backup`.
+///
+/// # Errors
+/// The backup or the verification has failed. A previous backup in the same place is unchanged.
+pub fn run(args: &BackupArgs, connect: Connect) -> anyhow::Result<()> {
+    if let Some(BackupCommand::Verify { path, json }) = &args.command {
+        return verify::run(path, *json);
+    }
+    let path = args.to.as_deref().context("--to is required")?;
+    let place = if path == Path::new("-") { "standard output".to_owned() } else { path.display().to_string() };
+    let socket = connect(&args.node, BACKUP)?;
+    lower_priority();
+    let mut target = Target::open(path, args.replace)?;
+    let directory = if let Target::Directory(directory) = &target { Some(directory) } else { None };
+    let (mut requests, mut frames) = (Writer::new(&socket), Reader::new(&socket));
+    let base = directory.filter(|_| !args.full).and_then(|directory| directory.base());
+    // If the node has closed the connection, its reason is the next frame.
+    let _ = requests.json(Kind::Manifest, &base);
+    let manifest: Manifest = frames.json(Kind::Manifest).context("the node cannot start the backup")?;
+    if let Some(previous) = directory.and_then(|directory| directory.previous()) {
+        ensure!(
+            args.replace || previous.cluster_id == manifest.cluster_id,
+            "{place} holds the backup of another cluster, or of this one before its data was lost. Use another directory, or \
+             overwrite that backup with --replace"
+        );
+    }
+
+    let cannot_write = || format!("cannot write the backup to {place}");
+    let new_messages = manifest.queues.iter().map(|queue| queue.live.count_within(queue.copied_from, u64::MAX)).sum();
+    let (mut progress, mut buffer) = (Progress::new("Backing up", new_messages, args.quiet), Vec::new());
+    target.begin(&manifest).with_context(cannot_write)?;
+    let interrupted = "the node did not complete the backup";
+    loop {
+        let header = frames.header().context(interrupted)?;
+        let payload = frames.payload(&header, &mut buffer).context(interrupted)?;
+        if !header.is_block() {
+            header.expect(Kind::End, payload).context(interrupted)?;
+            break;
+        }
+        target.write(&header, payload).with_context(cannot_write)?;
+        progress.add(header.span.count, payload.len());
+    }
+    ensure!(progress.messages == new_messages, "the node sent {} of {new_messages} messages", progress.messages);
+    let (messages, transient_queues) = (manifest.messages(), manifest.transient_queues);
+    let bytes = target.commit(manifest).with_context(cannot_write)?;
+    let (copied, seconds) = (size(progress.bytes), progress.seconds());
+    drop(progress);
+
+    let sent = requests.json(Kind::Control, &Stored { bytes }).map_err(anyhow::Error::from);
+    if let Err(error) = sent.and_then(|()| frames.json::<Report>(Kind::Control)) {
+        report(&format!("warning: the backup is complete, but the node has not updated its metrics: {error:#}"));
+    }
+    if !args.quiet {
+        let total = size(bytes);
+        report(&format!(
+            "Backed up {messages} messages ({total}) to {place}. Copied {new_messages} new messages ({copied}) in {seconds:.1} s."
+        ));
+        if transient_queues > 0 {
+            report(&format!("The messages of {transient_queues} transient queues are not included."));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,174 @@
+//! The manifest: the definitions, and the messages that each queue had at the time of the backup.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use anyhow::ensure;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::frame::Span;
+
+/// The table of contents of a backup.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The release that wrote the backup.
+    pub product_version: String,
+    /// Identifies the cluster, so that an incremental backup continues only its own predecessor.
+    pub cluster_id: String,
+    /// The cluster's name, for operators.
+    pub cluster_name: String,
+    /// The time of the backup in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// The number of transient queues, whose messages are not backed up.
+    pub transient_queues: u64,
+    /// The document that `export_definitions` writes.
+    pub definitions: Value,
+    /// The durable queues and streams.
+    pub queues: Vec<QueueEntry>,
+    /// The data files of a backup directory, oldest first.
+    pub files: Vec<DataFile>,
+}
+
+/// A queue, a stream, or one of the internal queues of a delayed exchange.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueEntry {
+    /// The ID by which blocks refer to it.
+    pub id: u64,
+    /// Its virtual host.
+    pub vhost: String,
+    /// Its name, or that of the delayed exchange.
+    pub name: String,
+    /// Its type.
+    pub kind: QueueKind,
+    /// Whether it has a dead letter exchange.
+    pub dead_letters: bool,
+    /// The sequence numbers or offsets of its messages.
+    pub live: Ranges,
+    /// The sequence number or offset of its next message.
+    pub next: u64,
+    /// The messages below this number were copied by earlier backups.
+    pub copied_from: u64,
+    /// A stream's named publishers with their last publishing IDs.
+    pub publishers: Vec<(String, u64)>,
+    /// A stream's named consumers with their stored offsets.
+    pub offsets: Vec<(String, u64)>,
+}
+
+/// The type of a [`QueueEntry`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueKind {
+    /// A classic or quorum queue.
+    #[default]
+    Queue,
+    /// A stream.
+    Stream,
+    /// The internal queue of a delayed exchange for this range of delays.
+    Delayed(u8),
+}
+
+impl QueueEntry {
+    /// The order of a restore. Queues that send messages to other queues come last, so that dead-lettered and delayed messages do not
+    /// overtake restored ones.
+    #[must_use]
+    pub fn phase(&self) -> u8 {
+        match self.kind {
+            QueueKind::Stream => 0,
+            QueueKind::Queue => 1 + u8::from(self.dead_letters),
+            QueueKind::Delayed(_) => 3,
+        }
+    }
+
+    pub(crate) fn type_name(&self) -> &'static str {
+        match self.kind {
+            QueueKind::Queue => "queue",
+            QueueKind::Stream => "stream",
+            QueueKind::Delayed(_) => "delayed exchange",
+        }
+    }
+}
+
+impl fmt::Display for QueueEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} '{}' in vhost '{}'", self.type_name(), self.name.escape_debug(), self.vhost.escape_debug())
+    }
+}
+
+/// A file with blocks in a backup directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataFile {
+    /// The number in the file's name. The manifest has no paths, so it cannot refer to a file outside the directory.
+    pub(crate) number: u64,
+    pub(crate) bytes: u64,
+    /// The checksum in the file's end frame.
+    pub(crate) checksum: u32,
+    /// The queues that use the file. Blocks of other queues are obsolete.
+    pub(crate) extents: Vec<Extent>,
+}
+
+/// The blocks of one queue in one file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Extent {
+    #[serde(flatten)]
+    pub(crate) span: Span,
+    pub(crate) bytes: u64,
+}
+
+/// A set of numbers, as sorted and disjoint half-open ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ranges(pub Vec<(u64, u64)>);
+
+impl Ranges {
+    /// The parts of the set from `first` up to, but not including, `end`.
+    pub fn within(&self, first: u64, end: u64) -> impl Iterator<Item = (u64, u64)> {
+        let skipped = self.0.partition_point(|range| range.1 <= first);
+        let clipped = self.0[skipped..].iter().map(move |range| (range.0.max(first), range.1.min(end)));
+        clipped.take_while(|range| range.0 < range.1)
+    }
+
+    /// How many numbers the set has from `first` up to, but not including, `end`.
+    #[must_use]
+    pub fn count_within(&self, first: u64, end: u64) -> u64 {
+        self.within(first, end).map(|(first, end)| end - first).sum()
+    }
+
+    /// How many numbers the set has.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.count_within(0, u64::MAX)
+    }
+
+    fn is_valid(&self) -> bool {
+        self.0.iter().all(|range| range.0 < range.1) && self.0.windows(2).all(|pair| pair[0].1 <= pair[1].0)
+    }
+}
+
+impl Manifest {
+    /// Checks what the JSON types do not guarantee.
+    ///
+    /// # Errors
+    /// The manifest is inconsistent.
+    pub fn validate(&self) -> anyhow::Result<()> {
+        let (mut ids, mut names, mut messages) = (BTreeSet::new(), BTreeSet::new(), Some(0u64));
+        for queue in &self.queues {
+            ensure!(queue.live.is_valid(), "the manifest has invalid ranges for {queue}");
+            let is_new = ids.insert(queue.id) && names.insert((&queue.vhost, &queue.name, queue.kind));
+            ensure!(is_new, "the manifest lists {queue} twice");
+            messages = messages.and_then(|sum| sum.checked_add(queue.live.count()));
+            let mut references = queue.publishers.iter().chain(&queue.offsets);
+            let is_short = references.all(|(name, _)| name.len() <= stream::MAX_REFERENCE_BYTES);
+            ensure!(is_short, "the manifest has an invalid publisher or consumer name for {queue}");
+        }
+        ensure!(messages.is_some(), "the manifest has an impossible number of messages");
+        let is_ordered = self.files.is_sorted_by(|a, b| a.number < b.number);
+        ensure!(is_ordered, "the manifest lists its data files out of order");
+        Ok(())
+    }
+
+    /// The number of messages.
+    #[must_use]
+    pub fn messages(&self) -> u64 {
+        self.queues.iter().map(|queue| queue.live.count()).sum()
+    }
+}

@@ -1,0 +1,63 @@
+//! The exchange between the commands and a node, after the control socket has accepted [`BACKUP`] or [`RESTORE`].
+//!
+//! ```text
+//! backup:   command → previous manifest or null    node → manifest, blocks, end    command → Stored    node → Report
+//! restore:  command → RestorePlan    node → Report    command → blocks, end    node → Report
+//! ```
+//!
+//! The node can send an error frame in place of any frame, and then closes the connection.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Manifest;
+
+/// The control socket command that starts a backup.
+pub const BACKUP: &str = "backup_v1";
+/// The control socket command that starts a restore.
+pub const RESTORE: &str = "restore_v1";
+
+/// Reports that a backup is complete and synced.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Stored {
+    /// The size of the whole backup, including the files of earlier backups that it uses.
+    pub bytes: u64,
+}
+
+/// What a restore does with a queue or stream that already has messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+pub enum IfExists {
+    /// Change nothing, and list the conflicts.
+    Fail,
+    /// Leave the queue unchanged.
+    Skip,
+    /// Add the messages after the existing ones. Not for streams.
+    Append,
+    /// Delete the queue first. Also overwrite users, permissions, policies and parameters that differ.
+    Replace,
+}
+
+/// What a restore is going to send.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RestorePlan {
+    /// The selected definitions and queues.
+    pub manifest: Manifest,
+    /// The action for queues that have messages.
+    pub if_exists: IfExists,
+    /// The messages come from JSON input. Their target must exist, and can be a queue or a stream.
+    pub is_import: bool,
+    /// The node only reports what it would do.
+    pub is_dry_run: bool,
+    /// The length of the largest block.
+    pub largest_block: u32,
+}
+
+/// The node's answer.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// The IDs of the queues whose blocks the node expects.
+    pub accepted: Vec<u64>,
+    /// What the operator needs to know, such as overwritten definitions.
+    pub notes: Vec<String>,
+    /// What could not be restored.
+    pub problems: Vec<String>,
+}

@@ -1,0 +1,188 @@
+//! Interruptions, full disks and corrupt backups.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use amq_protocol::types::FieldTable;
+use warrenmq_tests::disk::SmallDisk;
+use warrenmq_tests::{Node, Setup, Wire, eventually};
+
+use crate::{assert_holds, backup, command, declare, fails, fill, restore, succeeds, verified};
+
+const BYTES: usize = 20_000;
+
+/// A node whose queue `q` has so many messages, and a place for its backup.
+fn node_with(config: &str, messages: usize) -> (Node, PathBuf) {
+    let node = Node::start_with(config);
+    declare(&node, "q", FieldTable::default());
+    fill(&node, "q", 0..messages, BYTES);
+    let path = node.directory().join("backup");
+    (node, path)
+}
+
+fn file_names(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).expect("a directory");
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn a_killed_backup_leaves_the_previous_one_usable() {
+    let (node, directory) = node_with("", 10);
+    let file = node.directory().join("one.wmqbackup");
+    [&directory, &file].into_iter().for_each(|path| drop(succeeds(backup(&node, path, &[]))));
+    fill(&node, "q", 10..200, BYTES);
+    for path in [&directory, &file] {
+        // SIGXFSZ kills the command when a file reaches 1 MiB.
+        let backup = command("backup", &node.data_dir(), path, &[]);
+        let mut limited = Command::new("bash");
+        limited
+            .args(["-c", "ulimit -c 0 -f 1024 && exec \"$@\"", "bash"])
+            .arg(backup.get_program())
+            .args(backup.get_args());
+        assert_eq!(limited.status().expect("bash runs").code(), None, "it is killed");
+        assert_eq!(verified(path)["messages"], 10);
+    }
+    assert_eq!(file_names(&directory).len(), 3, "an incomplete data file remains");
+    for path in [&directory, &file] {
+        succeeds(backup(&node, path, &[]));
+        succeeds(restore(&node, path, &["--if-exists", "replace"]));
+    }
+    assert!(!file_names(node.directory()).iter().any(|name| name.ends_with(".partial")));
+    assert_holds(&node, "q", 0..200, BYTES);
+}
+
+#[test]
+fn a_stalled_backup_keeps_messages_that_are_consumed_meanwhile() {
+    let (node, path) =
+        node_with("body_budget.absolute = 1\nmessage_log.file_size = 1MiB\nmessage_log.budget = 4MiB\n", 400);
+    let mut backup = command("backup", &node.data_dir(), Path::new("-"), &["--quiet"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it runs");
+    let (mut pipe, mut bytes) = (backup.stdout.take().expect("a pipe"), vec![0; 100_000]);
+    pipe.read_exact(&mut bytes).expect("the backup has started");
+    // Without the backup, this traffic would recycle every log file.
+    assert_holds(&node, "q", 0..400, BYTES);
+    for _ in 0..3 {
+        fill(&node, "q", 0..200, BYTES);
+        assert_holds(&node, "q", 0..200, BYTES);
+    }
+    pipe.read_to_end(&mut bytes).expect("readable");
+    assert!(backup.wait().expect("it exits").success());
+    let log_files = || file_names(&node.data_dir().join("log")).iter().filter(|name| name.ends_with(".log")).count();
+    eventually("the log shrinks after the backup", || log_files() < 10);
+    fs::write(&path, bytes).expect("written");
+    succeeds(restore(&node, &path, &[]));
+    assert_holds(&node, "q", 0..400, BYTES);
+}
+
+#[test]
+fn a_backup_fails_if_its_node_is_killed() {
+    let (mut node, path) = node_with("", 400);
+    let mut backup =
+        command("backup", &node.data_dir(), Path::new("-"), &[]).stdout(Stdio::piped()).spawn().expect("it runs");
+    let (mut pipe, mut bytes) = (backup.stdout.take().expect("a pipe"), vec![0; 100_000]);
+    pipe.read_exact(&mut bytes).expect("the backup has started");
+    node.kill();
+    pipe.read_to_end(&mut bytes).expect("readable");
+    assert_eq!(backup.wait().expect("it exits").code(), Some(1));
+    fs::write(&path, bytes).expect("written");
+    node.restart();
+    assert!(fails(restore(&node, &path, &["--if-exists", "replace"])).contains("truncated"));
+}
+
+#[test]
+fn a_killed_restore_is_repeated_with_replace() {
+    let ((source, path), target) = (node_with("", 300), Node::start());
+    succeeds(backup(&source, &path, &[]));
+    // A proxy passes the first 2 MB of the restore to the node.
+    let proxy = tempfile::tempdir().expect("a directory");
+    let listener = UnixListener::bind(proxy.path().join("ctl.sock")).expect("a socket");
+    let mut killed = command("restore", proxy.path(), &path, &[]).spawn().expect("it runs");
+    let (client, _) = listener.accept().expect("the command connects");
+    let node = UnixStream::connect(target.data_dir().join("ctl.sock")).expect("the node listens");
+    std::thread::scope(|scope| {
+        scope.spawn(|| io::copy(&mut &node, &mut &client));
+        io::copy(&mut (&client).take(2_000_000), &mut &node).expect("copied");
+        killed.kill().and_then(|()| killed.wait()).expect("killed");
+        node.shutdown(std::net::Shutdown::Write).expect("a socket");
+    });
+    let partial = Wire::open(&target).ready("q");
+    assert!((1..300).contains(&partial), "{partial} messages");
+    assert!(fails(restore(&target, &path, &[])).contains("--if-exists replace"));
+    succeeds(restore(&target, &path, &["--if-exists", "replace"]));
+    assert_holds(&target, "q", 0..300, BYTES);
+}
+
+#[test]
+fn a_full_backup_disk_leaves_the_previous_backup_usable() {
+    let Some(disk) = SmallDisk::mount(2) else { return };
+    let (node, _) = node_with("", 10);
+    let paths = [disk.path().join("backup"), disk.path().join("one.wmqbackup")];
+    paths.iter().for_each(|path| drop(succeeds(backup(&node, path, &[]))));
+    let free_bytes = disk.free_bytes();
+    fill(&node, "q", 10..200, BYTES);
+    for path in &paths {
+        let error = fails(backup(&node, path, &[]));
+        assert!(error.contains("No space left") && error.contains(path.to_str().expect("UTF-8")), "{error}");
+        assert_eq!(verified(path)["messages"], 10);
+        assert_eq!(disk.free_bytes(), free_bytes, "the incomplete files are deleted");
+    }
+    assert_holds(&node, "q", 0..200, BYTES);
+}
+
+#[test]
+fn a_restore_fails_on_a_full_disk_and_that_node_can_be_backed_up() {
+    let Some(disk) = SmallDisk::mount(16) else { return };
+    let (source, path) = node_with("", 1500);
+    succeeds(backup(&source, &path, &[]));
+    let config = Setup::config("message_log.file_size = 1MiB\ndisk_free_limit.absolute = 4MB\n");
+    let target = Node::start_as(Setup { data_dir: Some(disk.data_dir()), ..config });
+    let error = fails(restore(&target, &path, &[]));
+    assert!(error.contains("incomplete") && error.contains("disk"), "{error}");
+    let rescued = source.directory().join("rescued");
+    // A backup is cancelled if the disk becomes full while it runs.
+    eventually("the full node is backed up", || backup(&target, &rescued, &[]).status.success());
+    let messages = verified(&rescued)["messages"].as_u64().expect("a number") as usize;
+    assert!((1..1500).contains(&messages), "{messages} messages");
+    succeeds(restore(&source, &rescued, &["--if-exists", "replace"]));
+    assert_holds(&source, "q", 0..messages, BYTES);
+}
+
+#[test]
+fn a_corrupt_backup_is_refused_before_anything_changes() {
+    let ((source, path), target) = (node_with("", 60), Node::start());
+    succeeds(backup(&source, &path, &[]));
+    fill(&source, "q", 60..120, BYTES);
+    succeeds(backup(&source, &path, &[]));
+    for name in ["manifest", "00000002.wmqdata"] {
+        let (file, good) = (path.join(name), fs::read(path.join(name)).expect("a file"));
+        let mut flipped = good.clone();
+        flipped[good.len() - 100] ^= 1;
+        let other = fs::read(path.join("00000001.wmqdata")).expect("a file");
+        for bad in [Some(&flipped[..]), Some(&good[..good.len() - 1]), Some(&other), None] {
+            bad.map_or_else(|| fs::remove_file(&file), |bad| fs::write(&file, bad)).expect("changed");
+            assert!(fails(restore(&target, &path, &[])).contains(name));
+            assert_eq!(target.ctl_ok(&["list_queues", "--silent"]), "");
+        }
+        fs::write(&file, good).expect("written");
+    }
+    // The next backup copies everything again if a data file is missing.
+    fs::remove_file(path.join("00000001.wmqdata")).expect("removed");
+    succeeds(backup(&source, &path, &[]));
+    assert_eq!(verified(&path)["messages"], 120);
+}
+
+#[test]
+fn a_message_that_is_too_large_for_the_target_is_refused_before_anything_changes() {
+    let ((source, path), target) = (node_with("", 0), Node::start_with("max_message_size = 1000\n"));
+    fill(&source, "q", 0..1, 2_000_000);
+    succeeds(backup(&source, &path, &[]));
+    assert!(fails(restore(&target, &path, &[])).contains("max_message_size"));
+    assert_eq!(target.ctl_ok(&["list_queues", "--silent"]), "");
+}
