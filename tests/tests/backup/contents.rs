@@ -74,7 +74,7 @@ fn order_properties_priorities_and_unacknowledged_messages_survive() {
 fn enqueue_times(node: &Node, queue: &str) -> Vec<u64> {
     let page = Http::of(node).get(&format!("/api/queues/%2f/{queue}/messages"));
     let messages = page["messages"].as_array().unwrap_or_else(|| panic!("no messages in {page}"));
-    messages.iter().map(|it| it["enqueued_at"].as_u64().unwrap_or_else(|| panic!("no time in {it}"))).collect()
+    messages.iter().map(|it| it["timestamp"].as_u64().unwrap_or_else(|| panic!("no time in {it}"))).collect()
 }
 
 fn now_ms() -> u64 {

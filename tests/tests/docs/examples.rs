@@ -188,3 +188,26 @@ fn ctl_examples_of_the_manual_work() {
         }
     }
 }
+
+#[test]
+fn backup_runbook_works() {
+    let Some(sandbox) = Sandbox::new() else { return };
+    let page = Page::read("docs/backup.md");
+    // The cold backup needs systemd.
+    let blocks: Vec<_> = page.code("sh").into_iter().filter(|block| !block.contains("systemctl")).collect();
+    let first_restore = blocks.iter().position(|block| block.contains("warrenmq restore")).expect("a restore");
+    let counts = || sandbox.run("warrenmq ctl list_queues --silent name messages | sort");
+
+    let mut node = sandbox.start_node();
+    sandbox.run(&format!("warrenmq restore --from {}", root().join("tests/data/backup-v1").display()));
+    blocks[..first_restore].iter().for_each(|block| drop(sandbox.run(block)));
+    node.press_ctrl_c();
+    sandbox.run("mv warrenmq-data lost-data");
+
+    let _node = sandbox.start_node();
+    sandbox.run(blocks[first_restore]);
+    assert_eq!(counts(), "events\t3\norders\t4\n");
+    sandbox.run("cp lost-data/log/00000000000000000001.log warrenmq-data/log/00000000000000000000.log.lost");
+    blocks[first_restore + 1..].iter().for_each(|block| drop(sandbox.run(block)));
+    assert_eq!(counts(), "events\t3\norders\t11\n", "three exported and four salvaged messages were added");
+}
