@@ -105,6 +105,9 @@ impl Admin {
 
     /// Waits until this node has all messages and definitions that were committed before the call.
     async fn read_barrier(&self) -> anyhow::Result<()> {
+        if let Some(node) = self.node.cluster().member_below(inboxes::FeatureLevel::STREAMS) {
+            anyhow::bail!("node {node} runs a release that does not support online backups, or has not connected yet");
+        }
         let is_current = self.node.shards().read_barrier(|| self.node.connections().new_id()).await
             && self.node.catch_up(node::ANSWER_PATIENCE).await;
         anyhow::ensure!(
