@@ -166,6 +166,8 @@ pub fn orphans(
             for op in entry::decode(&stored.payload).map(|decoded| decoded.ops).unwrap_or_default() {
                 match op {
                     LogOp::Drop { queue } if is_news => _ = found.remove(&queue),
+                    // A record without data, such as a read barrier, does not show that its stream exists.
+                    LogOp::Enqueue { message, .. } if message.is_record() && message.properties_bytes == 0 => {}
                     LogOp::Enqueue { targets, message, .. } => {
                         for &queue in targets.as_slice().iter().filter(|&&queue| is_lost(queue)) {
                             if is_news {

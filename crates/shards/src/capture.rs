@@ -20,9 +20,8 @@ use topology::ConnectionId;
 
 use crate::shards::Shards;
 
-/// The target of a barrier's empty record. The metadata log never reaches the index in this ID, so the record has no effect, and
-/// recovery from corruption does not take it for a lost stream.
-const NO_STREAM: QueueId = QueueId((1 << topology::RANGE_SHIFT) - 1);
+/// The target of a barrier's empty record. No stream has this ID, so the record has no effect.
+const NO_STREAM: QueueId = QueueId(0);
 /// How often a leader with a full log checks whether it has applied all committed entries.
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 

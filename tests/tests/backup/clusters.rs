@@ -30,6 +30,7 @@ fn numbers_in(bytes: &[u8]) -> impl Iterator<Item = usize> {
 fn three_nodes_under_load_are_restored_to_one() {
     const MOVING: std::ops::Range<usize> = 1_000_000..1_000_200;
     let cluster = Cluster::start();
+    cluster.is_whole();
     let [a, b, c] = cluster.nodes();
     // A consumer rejects each message of hop-0. It expires from the other queues immediately, and returns to hop-0. The queues are on
     // different shards, so each message constantly moves between replicas that are captured at different moments.

@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 use amq_protocol::protocol::{BasicProperties, basic, confirm};
 use amq_protocol::types::FieldTable;
 use serde_json::Value;
-use warrenmq_tests::methods::{publish, queue_declare};
+use warrenmq_tests::methods::{cancel, consume, publish, queue_declare};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::wire::Message;
 use warrenmq_tests::{Node, Wire, With as _};
@@ -91,8 +91,10 @@ fn fill(node: &Node, queue: &str, numbers: std::ops::Range<usize>, bytes: usize)
 fn drain(node: &Node, queue: &str) -> Vec<Message<basic::Deliver>> {
     let mut client = Wire::open(node);
     let count = client.ready(queue);
-    client.call(basic::Consume { queue: queue.into(), no_ack: true, ..Default::default() });
-    (0..count).map(|_| client.delivery()).collect()
+    client.call(consume(queue, "drain").with(|m| m.no_ack = true));
+    let messages = (0..count).map(|_| client.delivery()).collect();
+    client.call(cancel("drain"));
+    messages
 }
 
 /// Consumes a queue, and checks that it had exactly these numbered messages.
