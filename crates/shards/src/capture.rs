@@ -24,6 +24,8 @@ use crate::shards::Shards;
 const NO_STREAM: QueueId = QueueId(0);
 /// How often a leader with a full log checks whether it has applied all committed entries.
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// After this time without a commit, the log is taken to be waiting for disk space.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// While this value exists, no log file or segment is deleted or compacted.
 #[derive(Debug)]
@@ -97,9 +99,10 @@ impl Shards {
     /// still be backed up.
     async fn caught_up_with_full_log(&self, durable_shard: u32) {
         let (cluster, group) = (self.cluster(), shard_group(durable_shard));
+        let started = tokio::time::Instant::now();
         loop {
             tokio::time::sleep(APPLY_POLL_INTERVAL).await;
-            if self.is_log_full()
+            if (self.is_log_full() || started.elapsed() > STALLED_AFTER)
                 && cluster.leads_surely(group)
                 && cluster.view(group).is_some_and(|view| view.applied >= view.committed)
             {

@@ -23,7 +23,8 @@ use topology::QueueRecord;
 use super::{Connection, batches, on_thread};
 use crate::Admin;
 
-/// The most bytes that are sent to shards and not yet committed.
+/// The most bytes that are sent to shards and not yet committed. A quarter of a log file is a second limit, so that they fit into a
+/// log that has just become full.
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 /// What a batch counts for at least, so that the number of batches in flight is bounded too.
 const MIN_BATCH_BYTES: usize = 4096;
@@ -31,6 +32,8 @@ const MIN_BATCH_BYTES: usize = 4096;
 const MAX_QUEUED_BLOCKS: usize = 4;
 /// How long a commit or a memory alarm may take before the restore fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a commit may take while the disk alarm is set.
+const DISK_ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often alarms are checked while the restore waits.
 const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -172,8 +175,9 @@ impl Publisher {
     }
 
     async fn publish(&mut self, target: &Arc<QueueRecord>, batches: Vec<Batch>) -> anyhow::Result<()> {
+        let window = MAX_IN_FLIGHT_BYTES.min(self.node.shards().settings().log_file_bytes as usize / 4);
         for batch in batches {
-            self.wait_until_at_most(MAX_IN_FLIGHT_BYTES).await?;
+            self.wait_until_at_most(window).await?;
             self.wait_for_alarms().await?;
             let inbox = self.node.shards().shard(target.shard);
             if self.registered.insert(target.shard) {
@@ -207,13 +211,13 @@ impl Publisher {
     }
 
     async fn take_events(&mut self) -> anyhow::Result<()> {
-        let (mut events, deadline) = (Vec::new(), Instant::now() + STALL_TIMEOUT);
+        let (mut events, started) = (Vec::new(), Instant::now());
         let mailbox = &self.handle.mailbox;
         while timeout(ALARM_POLL_INTERVAL, poll_fn(|context| mailbox.poll_take(context, &mut events))).await.is_err() {
-            let is_full = self.node.store().is_full() && self.node.alarms().is_disk_short();
-            ensure!(!is_full, "the node's disk is full; free disk space");
+            let is_full = self.node.alarms().is_disk_short() && started.elapsed() > DISK_ALARM_TIMEOUT;
+            ensure!(!is_full, "the disk alarm is set; free disk space");
             ensure!(
-                Instant::now() < deadline,
+                started.elapsed() < STALL_TIMEOUT,
                 "no message was committed for a minute: a disk is full, or the cluster has no majority"
             );
         }
