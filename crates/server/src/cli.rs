@@ -37,6 +37,10 @@ enum Command {
     Salvage(SalvageArgs),
     /// Make a stopped node the only member of its cluster, after the permanent loss of a majority of the nodes.
     Recover(RecoverArgs),
+    /// Back up the definitions, messages and streams of a running node or cluster, or verify a backup.
+    Backup(backup::BackupArgs),
+    /// Restore a backup into a running node or cluster, or import the output of `salvage` or `export_stream`.
+    Restore(backup::RestoreArgs),
 }
 
 /// How to run a node.
@@ -88,6 +92,10 @@ pub(crate) enum Task {
     Salvage(SalvageArgs),
     /// To recover a cluster from one node.
     Recover(RecoverArgs),
+    /// To make or verify a backup.
+    Backup(backup::BackupArgs),
+    /// To restore a backup.
+    Restore(backup::RestoreArgs),
 }
 
 impl Cli {
@@ -99,6 +107,8 @@ impl Cli {
             Some(Command::Migrate(args)) => Task::Migrate(args),
             Some(Command::Salvage(args)) => Task::Salvage(args),
             Some(Command::Recover(args)) => Task::Recover(args),
+            Some(Command::Backup(args)) => Task::Backup(args),
+            Some(Command::Restore(args)) => Task::Restore(args),
             // `ctl` is taken before this is asked, whatever its words are; `--config X ctl` is refused by clap.
             Some(Command::Ctl { .. }) | None => Task::Serve(self.server),
         }

@@ -238,6 +238,9 @@ impl Replica {
             arrived.expect("an installed snapshot is stored locally");
         tracing::info!(group = %self.group, %index, queues = shard.len(), "installed a snapshot; the replica is in sync");
         self.step_down();
+        if let Some(capture) = self.capture.upgrade() {
+            capture.interrupt();
+        }
         let old = self.replace_shard(shard);
         for gone in streams_of(&old).into_iter().filter(|stream| self.shard.queue(*stream).is_none()) {
             self.shards.store().streams().delete(gone.0);

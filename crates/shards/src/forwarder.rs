@@ -687,6 +687,7 @@ fn token_of(op: &Op) -> Option<Token> {
         | Op::Configure { .. }
         | Op::DeadLetterDone { .. }
         | Op::Resume { .. }
+        | Op::Restore { .. }
         | Op::Abandon => None,
     }
 }

@@ -3,6 +3,7 @@
 //! `/metrics` has sums, `/metrics/per-object` the same for each queue, channel and exchange, and `/metrics/detailed` only the families that are asked for. Nothing is
 //! counted for them: each question looks at the numbers that queues, connections and the node keep anyway. A scraper that wants those of a cluster asks all nodes, as with RabbitMQ.
 
+mod backups;
 mod clients;
 mod cluster;
 mod families;
@@ -223,6 +224,7 @@ async fn collect(site: &Site, form: &Form) -> Families {
     if !matches!(form, Form::Detailed { .. }) {
         queues::add_global(&mut families, &queues);
         latencies::add(&mut families, &work);
+        backups::add(&mut families, admin.last_backup());
         cluster::add(&mut families, Admin::in_a_hurry(&site.administration)).await;
         let help = "Events and log messages published to exchanges, or dropped because the buffer was full";
         for (name, number) in
