@@ -1,7 +1,6 @@
 //! How the nodes of the cluster do, in numbers: what each has and uses of its machine.
 
 use std::collections::HashMap;
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -68,9 +67,7 @@ impl Admin {
         let of_vhosts = of_vhosts(node, &connections);
         let logins = |right, wrong| [node.counters().churn.get(right), node.counters().churn.get(wrong)];
         let limits = limits_of_process();
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let usage = fs::read_to_string("/proc/self/io").unwrap_or_default();
-        let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+        let (process, files) = (platform::process_counters(), platform::open_file_count());
         let milliseconds = u64::try_from(node.uptime().as_millis()).unwrap_or(u64::MAX);
         let mut row = crate::row([
             ("name", (*own_name).into()),
@@ -92,18 +89,18 @@ impl Admin {
             ("fd_total", limits.0.into()),
             ("sockets_used", node.connections().count().into()),
             ("sockets_total", limits.0.into()),
-            ("proc_used", number(&status, "Threads:").into()),
+            ("proc_used", process.threads.into()),
             ("proc_total", limits.1.into()),
-            ("io_read_count", number(&usage, "syscr:").into()),
-            ("io_read_bytes", number(&usage, "read_bytes:").into()),
-            ("io_write_count", number(&usage, "syscw:").into()),
-            ("io_write_bytes", number(&usage, "\nwrite_bytes:").into()),
+            ("io_read_count", process.read_calls.into()),
+            ("io_read_bytes", process.read_bytes.into()),
+            ("io_write_count", process.write_calls.into()),
+            ("io_write_bytes", process.written_bytes.into()),
             ("vhosts", of_vhosts.into()),
             (
                 "logins",
                 json!({"amqp091": logins(Happened::AmqpLogin, Happened::AmqpLoginFailed), "http": logins(Happened::HttpLogin, Happened::HttpLoginFailed)}),
             ),
-            ("context_switches", number(&status, "\nvoluntary_ctxt_switches:").into()),
+            ("context_switches", process.context_switches.into()),
         ]);
         row.extend(node.counters().churn.to_json());
         row.extend(self.shared.facts.get().cloned().unwrap_or_default());
@@ -285,18 +282,8 @@ impl Admin {
     }
 }
 
-/// The number behind a name in a file of `/proc`.
-fn number(text: &str, name: &str) -> u64 {
-    let behind = text.find(name).map_or("", |at| &text[at + name.len()..]);
-    behind.split_whitespace().next().and_then(|number| number.parse().ok()).unwrap_or(0)
-}
-
-/// How many files and how many threads the process may have.
+/// The limits on open files and on threads. "Unlimited" is the largest signed number.
 fn limits_of_process() -> (u64, u64) {
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let limit = |name: &str| match limits.find(name).map(|at| limits[at + name.len()..].split_whitespace().next()) {
-        Some(Some(number)) => number.parse().unwrap_or(u64::MAX >> 1),
-        _ => 0,
-    };
-    (limit("Max open files"), limit("Max processes"))
+    let (files, threads) = platform::file_and_process_limits();
+    (files.unwrap_or(u64::MAX >> 1), threads.unwrap_or(u64::MAX >> 1))
 }

@@ -2,11 +2,9 @@
 //! three at once, and then the second waits for the first, which is not what a broker does with messages that come one by one.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::os::fd::AsFd as _;
+use std::time::Instant;
 
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
-};
 use tokio::net::unix::pipe::Receiver;
 
 /// A timer. Costs a file descriptor from its first use on, which the runtime reads like a pipe.
@@ -19,19 +17,17 @@ impl Alarm {
     /// # Errors
     /// No file descriptor was left.
     pub(crate) async fn wait_until(&mut self, at: Instant) -> io::Result<()> {
-        // Zero would stop the timer.
-        let wait = at.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1));
         let timer = match &mut self.0 {
             Some(timer) => timer,
-            none => {
-                let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-                none.insert(Receiver::from_owned_fd_unchecked(timer)?)
-            }
+            none => match platform::create_timer()? {
+                Some(timer) => none.insert(Receiver::from_owned_fd_unchecked(timer)?),
+                None => {
+                    tokio::time::sleep_until(at.into()).await;
+                    return Ok(());
+                }
+            },
         };
-        let once = Timespec { tv_sec: 0, tv_nsec: 0 };
-        let wait = Timespec::try_from(wait).map_err(io::Error::other)?;
-        // Setting it also takes back that it was due before.
-        timerfd_settime(&*timer, TimerfdTimerFlags::empty(), &Itimerspec { it_interval: once, it_value: wait })?;
+        platform::set_timer(timer.as_fd(), at.saturating_duration_since(Instant::now()))?;
         loop {
             timer.readable().await?;
             match timer.try_read(&mut [0; 8]) {
@@ -45,6 +41,8 @@ impl Alarm {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[tokio::test]

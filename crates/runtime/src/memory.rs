@@ -1,12 +1,6 @@
 //! How much memory the node may use and how much it uses: the figures behind the memory alarm.
-//!
-//! The total is the smallest of what the machine has and what the control groups of the process allow, so that a node in a container
-//! measures itself against its container. The functions that parse are pure; [`total_bytes`] and [`resident_bytes`] read the files.
 
-use std::path::{Component, Path};
-
-/// Where the kernel shows control groups.
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+pub use platform::{mapped_bytes, resident_bytes, total_memory_bytes as total_bytes};
 
 /// How much memory may be in use before publishers are blocked.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -69,93 +63,6 @@ pub fn parse_size(text: &str) -> Result<u64, SizeError> {
     (0..exponent).try_fold(number, |bytes, _| bytes.checked_mul(base)).ok_or_else(error)
 }
 
-/// The memory that the node may count as its own, in bytes: the smallest of the machine's and the control groups' limits. `None` where
-/// the system does not say.
-#[must_use]
-pub fn total_bytes() -> Option<u64> {
-    let physical = read("/proc/meminfo").and_then(|meminfo| physical_bytes(&meminfo));
-    let cgroups = read("/proc/self/cgroup").unwrap_or_default();
-    smallest_limit(physical, &cgroups, |path| read(path))
-}
-
-/// The memory that the process holds now (its resident set), in bytes.
-#[must_use]
-pub fn resident_bytes() -> Option<u64> {
-    read("/proc/self/status").and_then(|status| resident_bytes_in(&status))
-}
-
-/// The part of [`resident_bytes`] that are mapped files: the program's code, first of all.
-#[must_use]
-pub fn mapped_bytes() -> Option<u64> {
-    read("/proc/self/status").and_then(|status| kibibytes_field(&status, "RssFile:"))
-}
-
-/// `MemTotal` of `/proc/meminfo`, in bytes.
-#[must_use]
-pub fn physical_bytes(meminfo: &str) -> Option<u64> {
-    kibibytes_field(meminfo, "MemTotal:")
-}
-
-/// `VmRSS` of `/proc/PID/status`, in bytes. (`statm` has the same figure in pages, and their size is not in it.)
-#[must_use]
-pub fn resident_bytes_in(status: &str) -> Option<u64> {
-    kibibytes_field(status, "VmRSS:")
-}
-
-/// The limit that a control group's file states, in bytes: `memory.max` of version 2, where `max` is no limit, or
-/// `memory.limit_in_bytes` of version 1, where a number near 2^63 stands for none.
-#[must_use]
-pub fn cgroup_limit_bytes(content: &str) -> Option<u64> {
-    content.trim().parse().ok()
-}
-
-/// The smallest of `physical` and all limits of the groups in `/proc/self/cgroup`. A group's limit also holds its subgroups down, so
-/// every parent is asked. `read` gives the content of a file.
-fn smallest_limit(
-    physical: Option<u64>,
-    proc_self_cgroup: &str,
-    read: impl Fn(&Path) -> Option<String>,
-) -> Option<u64> {
-    let mut smallest = physical;
-    for line in proc_self_cgroup.lines() {
-        // "hierarchy:controllers:path"; version 2 is hierarchy 0 without controllers.
-        let mut fields = line.splitn(3, ':');
-        let (Some(hierarchy), Some(controllers), Some(path)) = (fields.next(), fields.next(), fields.next()) else {
-            continue;
-        };
-        let (mount, file) = if hierarchy == "0" && controllers.is_empty() {
-            (Path::new(CGROUP_ROOT).to_owned(), "memory.max")
-        } else if controllers.split(',').any(|controller| controller == "memory") {
-            (Path::new(CGROUP_ROOT).join("memory"), "memory.limit_in_bytes")
-        } else {
-            continue;
-        };
-        // In a container the path may be that of the host, and the container's own group be mounted at the root: files that are
-        // not there are passed over, the root's is among the parents.
-        let path = Path::new(path);
-        if path.components().any(|part| part == Component::ParentDir) {
-            continue;
-        }
-        for group in path.ancestors() {
-            let group = group.strip_prefix("/").unwrap_or(group);
-            let limit = read(&mount.join(group).join(file)).and_then(|content| cgroup_limit_bytes(&content));
-            smallest = [smallest, limit].into_iter().flatten().min();
-        }
-    }
-    smallest
-}
-
-/// The value of a line `NAME:   123 kB`, in bytes.
-fn kibibytes_field(content: &str, name: &str) -> Option<u64> {
-    let line = content.lines().find_map(|line| line.strip_prefix(name))?;
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim_end().parse().ok()?;
-    kibibytes.checked_mul(1024)
-}
-
-fn read(path: impl AsRef<Path>) -> Option<String> {
-    std::fs::read_to_string(path).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -215,61 +122,5 @@ mod tests {
         assert_eq!(Watermark::Relative(-1.0).limit_bytes(8 * GIB), 0);
         assert_eq!(Watermark::Relative(f64::NAN).limit_bytes(8 * GIB), 0);
         assert_eq!(Watermark::Relative(f64::INFINITY).limit_bytes(8 * GIB), u64::MAX);
-    }
-
-    #[test]
-    fn fields_of_proc_are_in_kibibytes() {
-        assert_eq!(physical_bytes("MemTotal:       24576000 kB\nMemFree: 1 kB\n"), Some(24_576_000 * 1024));
-        assert_eq!(resident_bytes_in("Name:\twarrenmq\nVmHWM:\t  9 kB\nVmRSS:\t    4096 kB\n"), Some(4 << 20));
-        assert_eq!(physical_bytes("MemTotal: much\n"), None);
-        assert_eq!(physical_bytes(""), None);
-    }
-
-    fn limit(physical: u64, cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
-        smallest_limit(Some(physical), cgroup, |path| {
-            let path = path.to_str().expect("ASCII");
-            files.iter().find(|(name, _)| *name == path).map(|(_, content)| (*content).to_owned())
-        })
-    }
-
-    #[test]
-    fn container_limit_of_version_2_counts_when_smaller() {
-        let files = [("/sys/fs/cgroup/memory.max", "2147483648\n")];
-        assert_eq!(limit(8 * GIB, "0::/\n", &files), Some(2 * GIB));
-        assert_eq!(limit(GIB, "0::/\n", &files), Some(GIB));
-        assert_eq!(limit(8 * GIB, "0::/\n", &[("/sys/fs/cgroup/memory.max", "max\n")]), Some(8 * GIB));
-    }
-
-    #[test]
-    fn limit_of_a_parent_group_counts() {
-        let files = [
-            ("/sys/fs/cgroup/system.slice/memory.max", "1073741824\n"),
-            ("/sys/fs/cgroup/system.slice/warrenmq.service/memory.max", "max\n"),
-        ];
-        assert_eq!(limit(8 * GIB, "0::/system.slice/warrenmq.service\n", &files), Some(GIB));
-    }
-
-    #[test]
-    fn limit_of_version_1_counts_wherever_the_container_mounts_it() {
-        let cgroup = "12:cpu,cpuacct:/docker/abc\n5:memory:/docker/abc\n1:name=systemd:/docker/abc\n";
-        let inside = [("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1073741824\n")];
-        assert_eq!(limit(8 * GIB, cgroup, &inside), Some(GIB));
-        let outside = [("/sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes", "1073741824\n")];
-        assert_eq!(limit(8 * GIB, cgroup, &outside), Some(GIB));
-        let unlimited = [("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n")];
-        assert_eq!(limit(8 * GIB, cgroup, &unlimited), Some(8 * GIB));
-    }
-
-    #[test]
-    fn strange_cgroup_lines_are_passed_over() {
-        let files = [("/sys/fs/cgroup/memory.max", "1\n")];
-        assert_eq!(limit(GIB, "nonsense\n0:\n0::/../../etc\n", &files), Some(GIB));
-        assert_eq!(smallest_limit(None, "", |_| None), None);
-    }
-
-    #[test]
-    fn this_process_has_a_size_and_a_limit() {
-        let (resident, total) = (resident_bytes().expect("Linux"), total_bytes().expect("Linux"));
-        assert!(resident > 0 && resident < total, "{resident} of {total}");
     }
 }

@@ -29,11 +29,12 @@ fn limit() -> u64 {
 /// A failure is logged: the node runs, with fewer connections.
 pub(crate) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
-    if limit.current == limit.maximum {
+    let highest = platform::max_open_files(limit.maximum);
+    if limit.current.unwrap_or(u64::MAX) >= highest.unwrap_or(u64::MAX) {
         return;
     }
-    match setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }) {
-        Ok(()) => tracing::debug!(from = ?limit.current, to = ?limit.maximum, "limit of open files raised"),
+    match setrlimit(Resource::Nofile, Rlimit { current: highest, maximum: limit.maximum }) {
+        Ok(()) => tracing::debug!(from = ?limit.current, to = ?highest, "limit of open files raised"),
         Err(error) => tracing::warn!(limit = ?limit.current, "cannot raise the limit of open files: {error}"),
     }
 }

@@ -80,7 +80,7 @@ pub(crate) fn cannot_listen_for(purpose: &str, key: &str, address: ListenAddress
 
 fn cause_and_cure(address: ListenAddress, error: &io::Error) -> String {
     match error.kind() {
-        ErrorKind::AddrInUse => match holder(address.port()) {
+        ErrorKind::AddrInUse => match platform::listening_process(address.port()) {
             Some((pid, name)) => format!("{name} has the port, process {pid}. Stop it"),
             None => "another program has the port. Stop it (`ss -ltnp` says which)".to_owned(),
         },
@@ -90,26 +90,6 @@ fn cause_and_cure(address: ListenAddress, error: &io::Error) -> String {
         }
         _ => error.to_string(),
     }
-}
-
-/// The process that listens on a TCP port, and its name, as far as this user may see it.
-fn holder(port: u16) -> Option<(u32, String)> {
-    /// The state of a socket that listens, in the kernel's table.
-    const LISTENS: &str = "0A";
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
-    let local = format!(":{port:04X}");
-    let inode = tables.iter().flat_map(|table| table.lines()).find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_it = fields.get(1)?.ends_with(&local) && *fields.get(3)? == LISTENS;
-        is_it.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
-    })?;
-    std::fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
-        let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        let mut files = std::fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        files.find(|file| std::fs::read_link(file.path()).is_ok_and(|link| link.to_str() == Some(inode.as_str())))?;
-        let name = std::fs::read_to_string(process.path().join("comm")).ok()?;
-        Some((pid, name.trim().to_owned()))
-    })
 }
 
 #[cfg(test)]

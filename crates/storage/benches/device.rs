@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::fs::{FallocateFlags, fallocate, fdatasync};
+use rustix::fs::{FallocateFlags, fallocate};
 
 const FILE_BYTES: u64 = 64 << 20;
 /// A lone message with its frame, a busy moment, a very busy one; and how many syncs of each.
@@ -42,7 +42,7 @@ fn syncs(file: &File, size: usize, count: usize) -> Vec<Duration> {
         let offset = (at * size) as u64 % (FILE_BYTES - size as u64);
         let began = Instant::now();
         file.write_all_at(&bytes, offset).expect("a working disk");
-        fdatasync(file).expect("a working disk");
+        platform::sync_data(file).expect("a working disk");
         began.elapsed()
     };
     (0..count).map(write).collect()

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::fs::{FallocateFlags, FlockOperation, OFlags};
+use rustix::fs::{FallocateFlags, FlockOperation};
 
 use crate::error::StorageError;
 
@@ -77,7 +77,7 @@ pub trait File: Send + Sync {
     fn write_at(&self, buffers: &[IoSlice<'_>], offset: u64) -> io::Result<()>;
     /// Reads until the buffer is full or the file ends; returns the bytes read.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Makes contents and size durable (fdatasync).
+    /// Makes contents and size durable (`fdatasync`, or `F_FULLFSYNC` on macOS).
     fn sync(&self) -> io::Result<()>;
     /// Cuts off what is behind so many bytes. Durable after [`File::sync`].
     fn truncate(&self, size: u64) -> io::Result<()>;
@@ -190,22 +190,6 @@ const ZEROS_BYTES: usize = 1 << 20;
 /// Places and sizes of writes past the page cache are multiples of this, and so are addresses. No device has larger blocks.
 const DIRECT_ALIGNMENT: usize = 4096;
 
-impl DiskFile {
-    /// Writes past the page cache, which would only copy. Returns false where the file system cannot.
-    fn write_direct(&self, bytes: &[u8], at: u64) -> io::Result<bool> {
-        let flags = rustix::fs::fcntl_getfl(&self.0)?;
-        if rustix::fs::fcntl_setfl(&self.0, flags | OFlags::DIRECT).is_err() {
-            return Ok(false);
-        }
-        let written = self.0.write_all_at(bytes, at);
-        rustix::fs::fcntl_setfl(&self.0, flags)?;
-        match written {
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
-            other => other.map(|()| true),
-        }
-    }
-}
-
 impl File for DiskFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
@@ -221,7 +205,7 @@ impl File for DiskFile {
         while at < size && go_on(at - begin) {
             let length = usize::try_from(size - at).map_or(ZEROS_BYTES, |left| left.min(ZEROS_BYTES));
             let is_aligned = at.is_multiple_of(DIRECT_ALIGNMENT as u64) && length.is_multiple_of(DIRECT_ALIGNMENT);
-            if !is_aligned || !self.write_direct(&zeros[..length], at)? {
+            if !is_aligned || !platform::write_uncached(&self.0, &zeros[..length], at)? {
                 self.0.write_all_at(&zeros[..length], at)?;
                 self.0.sync_data()?;
             }
@@ -280,7 +264,7 @@ impl File for DiskFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        Ok(rustix::fs::fdatasync(&self.0)?)
+        platform::sync_data(&self.0)
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {

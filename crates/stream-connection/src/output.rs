@@ -2,12 +2,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::os::fd::AsFd as _;
 use std::task::{Context, Poll, ready};
 
 use amqp::Outbox;
 use bytes::{Bytes, BytesMut};
-use rustix::fs::sendfile;
-use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use stream::ChunkRef;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -137,8 +136,7 @@ fn write_before_file(context: &mut Context<'_>, socket: &mut Socket, outbox: &mu
     let Socket::Plain(stream) = &*socket else { return write_outbox(context, socket, outbox) };
     let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
     let count = outbox.io_slices(&mut slices);
-    let flags = SendFlags::MORE | SendFlags::NOSIGNAL;
-    let send = || sendmsg(stream, &slices[..count], &mut SendAncillaryBuffer::default(), flags);
+    let send = || platform::send_before_file(stream.as_fd(), &slices[..count]);
     let written = ready!(when_writable(context, stream, send))?;
     outbox.advance(written);
     Poll::Ready(Ok(written))
@@ -148,11 +146,11 @@ fn write_before_file(context: &mut Context<'_>, socket: &mut Socket, outbox: &mu
 fn when_writable(
     context: &mut Context<'_>,
     stream: &TcpStream,
-    mut send: impl FnMut() -> rustix::io::Result<usize>,
+    mut send: impl FnMut() -> io::Result<usize>,
 ) -> Poll<io::Result<usize>> {
     loop {
         ready!(stream.poll_write_ready(context))?;
-        match stream.try_io(Interest::WRITABLE, || Ok(send()?)) {
+        match stream.try_io(Interest::WRITABLE, &mut send) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             written => return Poll::Ready(written),
         }
@@ -162,8 +160,8 @@ fn when_writable(
 fn write_file(context: &mut Context<'_>, socket: &mut Socket, part: &mut FilePart) -> Poll<io::Result<usize>> {
     let Socket::Plain(stream) = &*socket else { return Poll::Ready(Err(io::ErrorKind::Unsupported.into())) };
     let file = part.chunk.file().ok_or(io::ErrorKind::Unsupported)?;
-    let written =
-        ready!(when_writable(context, stream, || sendfile(stream, file, Some(&mut part.position), part.left)))?;
+    let send = || platform::send_file(stream.as_fd(), file, &mut part.position, part.left);
+    let written = ready!(when_writable(context, stream, send))?;
     part.left -= written;
     // With nothing the file is shorter than the chunk says: the client would wait for ever.
     Poll::Ready(if written == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(written) })

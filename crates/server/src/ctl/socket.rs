@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 /// The socket's name in the data directory.
@@ -28,7 +27,8 @@ impl SocketPath {
             return Ok(Self { directory: data_dir.to_owned(), _open: None });
         }
         let open = File::open(data_dir)?;
-        let directory = PathBuf::from(format!("/proc/self/fd/{}", open.as_raw_fd()));
+        let directory = platform::path_of_open_directory(&open)
+            .ok_or_else(|| io::Error::other("the path of the data directory is too long for a Unix socket"))?;
         Ok(Self { directory, _open: Some(open) })
     }
 

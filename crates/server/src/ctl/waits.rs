@@ -1,6 +1,5 @@
 //! Commands that ask a node again and again, until it is as wanted.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -113,7 +112,7 @@ pub(super) fn wait(node: &Node, line: &CommandLine, timeout: Duration) -> Outcom
             (None, None) => return Outcome::error(exit::USAGE, "Name a file with a process id, or give --pid"),
         };
         match pid {
-            Some(pid) if Path::new("/proc").join(&pid).is_dir() && !pid.is_empty() => break pid,
+            Some(pid) if pid.parse().is_ok_and(platform::process_exists) => break pid,
             Some(pid) if line.option("pid").is_some() => {
                 return Outcome::error(exit::UNAVAILABLE, &format!("process_not_running {pid}"));
             }
@@ -135,9 +134,9 @@ pub(super) fn wait(node: &Node, line: &CommandLine, timeout: Duration) -> Outcom
 
 /// Waits until the node's process is gone.
 pub(super) fn await_stop(node: &Node, status: &Value) -> Outcome {
-    let process = Path::new("/proc").join(cell(&status["pid"]));
+    let is_running = || cell(&status["pid"]).parse().is_ok_and(platform::process_exists);
     let deadline = Instant::now() + STOP_TIMEOUT;
-    while process.is_dir() && std::os::unix::net::UnixStream::connect(node.data_dir.join("ctl.sock")).is_ok() {
+    while is_running() && std::os::unix::net::UnixStream::connect(node.data_dir.join("ctl.sock")).is_ok() {
         if Instant::now() >= deadline {
             return Outcome::error(exit::TEMPORARY, "the node does not stop in time");
         }
