@@ -1,30 +1,33 @@
 # Build in the root of the repository: docker build -f deploy/Dockerfile -t warrenmq .
 # Run:                                 docker run -p 5672:5672 -v data:/var/lib/rabbitmq warrenmq
 #
-# It takes the place of RabbitMQ's image: user, directories, programs, entry point and variables are called as there.
+# The image replaces RabbitMQ's: it has the same user, directories, programs, entry point and variables.
 
 FROM rust:1.95-slim-bookworm AS build
-# For the memory allocator, which is C.
+# The memory allocator is written in C.
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make && rm -rf /var/lib/apt/lists/*
 WORKDIR /source
 COPY . .
 RUN cargo build --release --locked --package warrenmq
 
 FROM debian:bookworm-slim
-# The user id of RabbitMQ's image, so that volumes and pod security settings fit. Directories are open to all: a container may run as anybody (`--user`).
+# To verify the servers of OAuth 2, LDAP, shovels, federation and peer discovery.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
+# RabbitMQ's user ID keeps existing volumes and security contexts valid. The directories are world-writable for `--user`.
 RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid rabbitmq --home-dir /var/lib/rabbitmq --no-create-home rabbitmq \
-    && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/log/rabbitmq /etc/rabbitmq /etc/rabbitmq/conf.d \
+    && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia /var/log/rabbitmq /etc/rabbitmq /etc/rabbitmq/conf.d \
     && echo '[rabbitmq_management,rabbitmq_prometheus].' > /etc/rabbitmq/enabled_plugins && chmod 666 /etc/rabbitmq/enabled_plugins
 COPY --from=build /source/target/release/warrenmq /usr/bin/warrenmq
-# Under these names it is RabbitMQ's programs: what health checks and scripts for its image call works here.
+# Under these names the binary acts as RabbitMQ's CLI tools, which health checks and scripts call.
 RUN for name in ctl -diagnostics -queues -streams -plugins -upgrade -server; do ln -s warrenmq /usr/bin/rabbitmq$name; done
 COPY deploy/docker-entrypoint.sh /usr/local/bin/
 COPY deploy/docker.conf /etc/rabbitmq/conf.d/10-defaults.conf
-# Beside what RabbitMQ left in the volume, which stays as it is.
-ENV HOME=/var/lib/rabbitmq WARRENMQ_DATA_DIR=/var/lib/rabbitmq/warrenmq LANG=C.UTF-8
+# The data directory is /var/lib/rabbitmq/mnesia/warrenmq, which is on a volume mounted at either of its parents.
+# A volume of an earlier image keeps using /var/lib/rabbitmq/warrenmq. RabbitMQ's files are not modified.
+ENV HOME=/var/lib/rabbitmq WARRENMQ_HOME=/var/lib/rabbitmq LANG=C.UTF-8
 VOLUME /var/lib/rabbitmq
-# Clients, and the other nodes of a cluster.
+# Client protocols, management, metrics and inter-node traffic.
 EXPOSE 5551 5552 5671 5672 15671 15672 15691 15692 25672
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]

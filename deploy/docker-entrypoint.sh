@@ -1,6 +1,6 @@
 #!/bin/bash
-# Where a container begins, under the name that RabbitMQ's image has for it. Root gives a mounted directory to the user of the node, and becomes that user; whoever
-# starts as somebody else (`--user`) stays who they are.
+# The entry point, under the same name as in RabbitMQ's image. As root, it changes the owner of the volume to the node's
+# user and switches to that user. With `--user`, it only runs the command.
 set -e
 if [[ $1 == -* ]]; then
   set -- rabbitmq-server "$@"

@@ -183,7 +183,7 @@ impl Consul {
         }
         if let Some(ttl) = settings.ttl_s {
             body["Check"] = json!({
-                "Notes": "The node says that it runs",
+                "Notes": "Renewed by the node while it is running",
                 "TTL": format!("{ttl}s"),
                 "Status": "passing",
             });
@@ -308,13 +308,13 @@ impl Consul {
 /// The address of a network interface: IPv4, if it has one.
 fn address_of_interface(name: &str) -> Result<String, Error> {
     let found = if_addrs::get_if_addrs()
-        .map_err(|error| Error::Settings(format!("the addresses of this machine cannot be read: {error}")))?;
+        .map_err(|error| Error::Settings(format!("cannot list the local IP addresses: {error}")))?;
     let ips = found.iter().filter(|one| one.name == name).map(if_addrs::Interface::ip);
     ips.min_by_key(std::net::IpAddr::is_ipv6).map(|ip| ip.to_string()).ok_or_else(|| {
         let mut names: Vec<&str> = found.iter().map(|one| one.name.as_str()).collect();
         names.dedup();
         Error::Settings(format!(
-            "there is no network interface {name} with an address here: there are {}",
+            "network interface {name} does not exist or has no address; available interfaces: {}",
             names.join(", ")
         ))
     })

@@ -101,7 +101,7 @@ impl Etcd {
         };
         let servers = settings.endpoints.iter().map(server).collect::<Result<Vec<_>, Error>>()?;
         if servers.is_empty() {
-            let cure = "no server of etcd is named: cluster_formation.etcd.endpoints.1 = HOST:2379 does that";
+            let cure = "no etcd endpoint is configured: set cluster_formation.etcd.endpoints.1 = HOST:2379";
             return Err(Error::Settings(cure.to_owned()));
         }
         Ok(Self { settings, own, servers, state: Mutex::default() })

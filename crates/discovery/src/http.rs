@@ -72,10 +72,10 @@ impl Server {
         let request = request
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(body)))
-            .map_err(|error| Error::Settings(format!("{}: cannot be asked so: {error}", self.url(path))))?;
+            .map_err(|error| Error::Settings(format!("{}: invalid request: {error}", self.url(path))))?;
         let answered = timeout(patience, self.exchange(request)).await;
         let (status, said) =
-            answered.map_err(|_| unreachable("it does not answer".to_owned()))?.map_err(unreachable)?;
+            answered.map_err(|_| unreachable("the request timed out".to_owned()))?.map_err(unreachable)?;
         if !(200..300).contains(&status) {
             let said = String::from_utf8_lossy(&said).trim().chars().take(MAX_SAID).collect();
             return Err(Error::Refused { url: self.url(path), status, said });

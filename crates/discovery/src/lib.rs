@@ -57,7 +57,7 @@ pub struct Peer {
 #[non_exhaustive]
 pub enum Error {
     /// No server answers.
-    #[error("{url} cannot be reached: {reason}")]
+    #[error("cannot connect to {url}: {reason}")]
     Unreachable {
         /// What was asked.
         url: String,
@@ -65,7 +65,7 @@ pub enum Error {
         reason: String,
     },
     /// The answer is a refusal.
-    #[error("{url} answered {status}: {said}")]
+    #[error("{url} responded with status {status}: {said}")]
     Refused {
         /// What was asked.
         url: String,
@@ -75,7 +75,7 @@ pub enum Error {
         said: String,
     },
     /// The answer is none that is known.
-    #[error("{url} gave an answer that makes no sense: {reason}")]
+    #[error("invalid response from {url}: {reason}")]
     Unreadable {
         /// What was asked.
         url: String,
@@ -151,7 +151,7 @@ impl Registry {
             Backend::Etcd(etcd) => etcd.unlock(&id).await,
         };
         if let Err(error) = ended {
-            tracing::warn!("the lock of the peer discovery stays until it ends by itself: {error}");
+            tracing::warn!("peer discovery: cannot release the lock; it will expire: {error}");
         }
     }
 

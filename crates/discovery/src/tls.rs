@@ -46,7 +46,7 @@ pub(crate) fn client(options: &TlsOptions) -> Result<Arc<ClientConfig>, Error> {
         };
         if roots.add_parsable_certificates(found).0 == 0 {
             return Err(Error::Settings(
-                "there are no authorities to know the registry by: name a file in ssl_options.cacertfile".to_owned(),
+                "no CA certificates found to verify the peer discovery backend: set ssl_options.cacertfile".to_owned(),
             ));
         }
         builder.with_root_certificates(roots)

@@ -127,6 +127,16 @@ impl Tls {
     }
 }
 
+impl LinkTls {
+    /// Checks that the certificates and keys can be loaded.
+    ///
+    /// # Errors
+    /// The file and its problem.
+    pub fn check(&self) -> Result<(), String> {
+        Tls::load(self).map(drop)
+    }
+}
+
 fn read(LinkTls { server, client }: &LinkTls) -> Result<Ends, String> {
     let provider = Arc::new(provider());
     let (roots, chain, key) = client.read()?;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::{ListenAddress, LogFormat, LogLevel};
+use crate::config_check::CheckArgs;
 use crate::salvage::SalvageArgs;
 
 /// A persistent AMQP 0-9-1 broker.
@@ -21,6 +22,8 @@ pub(crate) struct Cli {
 enum Command {
     /// Run a node (what happens without a command, too).
     Server(ServerArgs),
+    /// Validate the configuration without starting a node.
+    CheckConfig(CheckArgs),
     /// Administer a running node, with the commands and output of rabbitmqctl (see `warrenmq ctl help`).
     #[command(disable_help_flag = true)]
     Ctl {
@@ -37,7 +40,7 @@ enum Command {
 }
 
 /// How to run a node.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ServerArgs {
     /// Configuration in the format of rabbitmq.conf; files `conf.d/*.conf` next to it are read after it
     #[arg(long, value_name = "FILE")]
@@ -76,6 +79,8 @@ pub(crate) struct ServerArgs {
 pub(crate) enum Task {
     /// To be a node.
     Serve(ServerArgs),
+    /// To validate a configuration.
+    CheckConfig(CheckArgs),
     /// To put load on a broker.
     Perf(Box<perf::PerfArgs>),
     /// To move another broker here.
@@ -89,6 +94,7 @@ impl Cli {
     pub(crate) fn into_task(self) -> Task {
         match self.command {
             Some(Command::Server(args)) => Task::Serve(args),
+            Some(Command::CheckConfig(args)) => Task::CheckConfig(args),
             Some(Command::Perf(args)) => Task::Perf(args),
             Some(Command::Migrate(args)) => Task::Migrate(args),
             Some(Command::Salvage(args)) => Task::Salvage(args),
@@ -105,7 +111,7 @@ mod tests {
     fn parse(arguments: &[&str]) -> Result<ServerArgs, clap::Error> {
         match Cli::try_parse_from([&["warrenmq"], arguments].concat())?.into_task() {
             Task::Serve(args) => Ok(args),
-            Task::Perf(_) | Task::Migrate(_) | Task::Salvage(_) => panic!("not a node"),
+            _ => panic!("not a node"),
         }
     }
 

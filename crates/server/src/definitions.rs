@@ -38,6 +38,21 @@ pub(crate) async fn load(broker: &Arc<Broker>, path: &Path) -> anyhow::Result<()
     Ok(())
 }
 
+/// Checks that the files can be read and contain JSON objects. Only an import validates their contents.
+///
+/// # Errors
+/// The first file that fails the check.
+pub(crate) fn check_syntax(path: &Path) -> anyhow::Result<()> {
+    for file in files(path).with_context(|| format!("load_definitions: {}", path.display()))? {
+        let parsed = read(&file).and_then(|document| {
+            let document = document.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&document);
+            Ok(serde_json::from_slice::<serde_json::Map<_, _>>(document)?)
+        });
+        parsed.with_context(|| format!("load_definitions: {}", file.display()))?;
+    }
+    Ok(())
+}
+
 fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

@@ -72,7 +72,31 @@ pub(crate) fn good_secret_file(environment: &Environment, data_dir: &Path) -> Op
 }
 
 fn is_good(file: &Path) -> bool {
+    check_file(file).is_ok()
+}
+
+/// Checks the cookie like [`secret_file`], but writes nothing. Returns the file that a node would use.
+///
+/// # Errors
+/// The cookie is missing or too short.
+pub(crate) fn check(environment: &Environment, data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let Some(cookie) = environment.erlang_cookie() else {
+        let missing =
+            "a cluster requires a secret in cluster.secret_file, RABBITMQ_ERLANG_COOKIE or the Erlang cookie file";
+        return check_file(Path::new(USUAL_FILE)).context(missing).map(|()| USUAL_FILE.into());
+    };
+    ensure!(cookie.trim().len() >= MIN_BYTES, "RABBITMQ_ERLANG_COOKIE is shorter than {MIN_BYTES} bytes");
+    Ok(data_dir.join(FILE))
+}
+
+/// Checks that a file contains a usable cluster secret.
+///
+/// # Errors
+/// The file is unreadable or too short.
+pub(crate) fn check_file(file: &Path) -> anyhow::Result<()> {
     let mut cookie = Vec::new();
     let read = File::open(file).and_then(|file| file.take(MAX_READ_BYTES).read_to_end(&mut cookie));
-    read.is_ok() && cookie.trim_ascii().len() >= MIN_BYTES
+    read.with_context(|| format!("cannot read {}", file.display()))?;
+    ensure!(cookie.trim_ascii().len() >= MIN_BYTES, "{} is shorter than {MIN_BYTES} bytes", file.display());
+    Ok(())
 }

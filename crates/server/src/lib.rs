@@ -7,11 +7,13 @@
 //! | Command | Exit codes |
 //! |---|---|
 //! | A node | 0 after a requested shutdown; 1 if it cannot start or continue, or after a second signal; 2 for invalid usage |
+//! | `warrenmq check-config` | 1 if the configuration is invalid |
 //! | `warrenmq perf` | 1 if the run failed; 3 if messages were lost or duplicated |
 //! | `warrenmq migrate` | 1 if it cannot continue; 3 if something remains on the source |
 
 mod cli;
 mod config;
+mod config_check;
 mod connection_rate;
 mod ctl;
 mod definitions;
@@ -43,6 +45,7 @@ use clap::Parser as _;
 use crate::cli::{Cli, ServerArgs, Task};
 use crate::config::{Config, Environment, Loaded};
 use crate::ctl::{Called, Tool};
+use crate::supervisor::Reloader;
 
 /// Does what the name and the arguments of this process ask for.
 pub fn main() -> ExitCode {
@@ -99,6 +102,7 @@ fn as_rabbitmq_server(words: &[String]) -> ExitCode {
 fn run(cli: Cli) -> ExitCode {
     let done = match cli.into_task() {
         Task::Serve(args) => start(&args).map(|()| ExitCode::SUCCESS),
+        Task::CheckConfig(args) => Ok(config_check::run(&args)),
         Task::Perf(args) => perf(*args),
         Task::Migrate(args) => migrate::run(&args, broker::tls::client_config).map(|verdict| match verdict {
             migrate::Verdict::Done => ExitCode::SUCCESS,
@@ -135,7 +139,9 @@ fn perf(args: perf::PerfArgs) -> anyhow::Result<ExitCode> {
 
 fn start(args: &ServerArgs) -> anyhow::Result<()> {
     let environment = Environment::of_process()?;
-    let Loaded { mut config, files, warnings } = config::load(args, &environment)?;
+    let loaded = config::load(args, &environment)?;
+    let reloader = Reloader::new(args.clone(), loaded.clone());
+    let Loaded { mut config, files, warnings, .. } = loaded;
     start_errors::prepare(&config.data_dir, config.log.file.as_ref().map(|(file, _)| file.as_path()))?;
     let mut is_alone = false;
     if config.cluster.secret_file.is_none() {
@@ -168,19 +174,32 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
             "no other node can join this one: that takes a secret, RABBITMQ_ERLANG_COOKIE with 16 bytes at least"
         );
     }
-    let plugins = ctl::enabled_plugins(&environment, &config.data_dir);
+    apply_plugins(&mut config, &environment)?;
+    run_node(config, files, reloader, &environment)
+}
+
+/// Enables the listeners of the enabled plugins, and restricts the default listeners.
+///
+/// # Errors
+/// An enabled plugin would restrict access and is unsupported.
+fn apply_plugins(config: &mut Config, environment: &Environment) -> anyhow::Result<()> {
+    let plugins = ctl::enabled_plugins(environment, &config.data_dir);
     anyhow::ensure!(
         config.tls.options.is_none() || !plugins.contains("rabbitmq_trust_store"),
         "the rabbitmq_trust_store plugin is not supported, so TLS clients would not be checked against its certificates. Disable the plugin, \
          and set ssl_options.verify, .fail_if_no_peer_cert and .cacertfile"
     );
     config.web_amqp.is_on |= plugins.contains(ctl::WEB_AMQP);
-    for message in config::restrict_default_listeners(&mut config, &plugins, environment.erlang_cookie().is_some()) {
+    for message in config::restrict_default_listeners(config, &plugins, environment.erlang_cookie().is_some()) {
         tracing::info!("{message}");
     }
-    if let Some(warning) = ctl::missing_plugins(&environment, &config.data_dir) {
+    if let Some(warning) = ctl::missing_plugins(environment, &config.data_dir) {
         tracing::warn!("{warning}");
     }
+    Ok(())
+}
+
+fn run_node(config: Config, files: Vec<PathBuf>, reloader: Reloader, environment: &Environment) -> anyhow::Result<()> {
     if let Some(file) = environment.pid_file()
         && let Err(error) = write_pid(&file)
     {
@@ -190,7 +209,7 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
     // For signals and operators. The broker has a runtime of its own.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    let ended = runtime.block_on(serve(config, files));
+    let ended = runtime.block_on(serve(config, files, reloader));
     // A node that is told to stop while it reads its data does not read on.
     runtime.shutdown_background();
     ended
@@ -204,7 +223,7 @@ fn write_pid(file: &Path) -> std::io::Result<()> {
     std::fs::write(file, format!("{}\n", std::process::id()))
 }
 
-async fn serve(config: Config, files: Vec<PathBuf>) -> anyhow::Result<()> {
+async fn serve(config: Config, files: Vec<PathBuf>, reloader: Reloader) -> anyhow::Result<()> {
     let shutdown = shutdown::on_signals().context("cannot wait for signals")?;
     let data_dir = config.data_dir.clone();
     let announce = move |addresses: &str| {
@@ -226,5 +245,5 @@ async fn serve(config: Config, files: Vec<PathBuf>) -> anyhow::Result<()> {
             tracing::error!(%error, "cannot say that the node is ready");
         }
     };
-    supervisor::run(config, files, shutdown, announce).await
+    supervisor::run(config, files, reloader, shutdown, announce).await
 }

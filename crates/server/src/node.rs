@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::memory::Watermark;
 use broker::tls::{ServerConfig, TlsAcceptor};
 use broker::topology::QueueKind;
 use broker::{Acceptor, Broker, Settings, Streaming};
@@ -438,7 +437,6 @@ fn facts(config: &Config, files: &[PathBuf], entrances: &[Entrance], settings: &
             "default_queue_type": config.default_queue_type.map(QueueKind::name),
             "default_user": first.user,
             "default_vhost": first.vhost,
-            "disk_free_limit": config.disk_free_limit.bytes(total_memory_bytes(config)),
             "frame_max": config.frame_max_bytes,
             "handshake_timeout": u64::try_from(config.handshake_timeout.as_millis()).unwrap_or(u64::MAX),
             "heartbeat": config.heartbeat_s,
@@ -447,10 +445,6 @@ fn facts(config: &Config, files: &[PathBuf], entrances: &[Entrance], settings: &
             "max_message_size": config.max_message_bytes,
             "product_name": config.product_name,
             "product_version": config.product_version,
-            "vm_memory_high_watermark": match config.memory_watermark {
-                Watermark::Relative(share) => json!(share),
-                other => json!(other.limit_bytes(total_memory_bytes(config))),
-            },
         }),
     };
     clustering.into_iter().for_each(|listener| facts.also_listens(listener));

@@ -1,14 +1,15 @@
-//! A new node finds its cluster by a registry (`cluster_formation.peer_discovery_backend`), and stands there as long as it runs.
+//! Peer discovery through DNS, Consul or etcd (`cluster_formation.peer_discovery_backend`).
 //!
-//! The node that comes first begins the cluster, and others join it. [`decide`] has the rules. A node begins only while it has the registry's lock, and says at once that it
-//! does: two that start at the same moment do not both begin one. A node with data knows its cluster, so it only registers.
+//! The first node creates the cluster, and the others join it; [`decide`] has the rules. A node creates a cluster only
+//! while it holds the backend's lock, and registers as a member before it releases the lock. Two nodes that start
+//! together therefore create one cluster. A node with data knows its cluster and only registers.
 //!
 //! ```text
-//!  no data ── lock, register, list ──► a member is there ──► join it ─────────► run
-//!     ▲                │                                      │ nobody answers    ▲
+//!  no data ── lock, register, list ──► a member exists ────► join it ─────────► run
+//!     ▲                │                                      │ no response       ▲
 //!     │                ├── this node is first ── "member" ────│───────────────────┤
-//!     │                └── another one is first               │                   │
-//!     └──────────────── after a moment ◄──────────────────────┘        with data ─┘
+//!     │                └── another node is first              │                   │
+//!     └──────────────── retry interval ◄──────────────────────┘        with data ─┘
 //! ```
 
 use std::collections::BTreeSet;
@@ -21,43 +22,43 @@ use discovery::{Own, Peer, Registry};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::{Cleanup, Config, PeerDiscovery};
+use crate::config::{Cleanup, Config, PeerDiscovery, is_named_by_ip};
 
-/// How often the log says what the node waits for.
-const REMIND: Duration = Duration::from_secs(30);
-/// How long a registry may take to hear that the node is gone, while the node stops.
-const FAREWELL: Duration = Duration::from_secs(3);
+/// The interval at which a waiting node repeats its log message.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// The timeout for deregistration during shutdown.
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a registry may take to list a node that has registered, and how often it is looked.
-const LISTED_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout for a registration to appear in the node list, and the polling interval.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// This node's place in a registry.
+/// This node's registration with the backend.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Registration {
     registry: Arc<Registry>,
-    /// What keeps it there.
+    /// The renewal and cleanup tasks.
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// What a node without a cluster does next.
+/// The next step of a node that has no cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
-    /// No node was there before: it is the cluster.
-    Begin,
-    /// One of these may be in a cluster. If none is, for this reason it is tried again.
-    Ask(Vec<Peer>, String),
+    /// Create the cluster.
+    Create,
+    /// Try to join these peers. If none has a cluster, log the reason and retry.
+    Join(Vec<Peer>, String),
 }
 
-/// Finds the cluster of a node that has none, and registers the node. `None`: nothing of that is configured.
+/// Finds a cluster if the node has none, and registers the node. Returns `None` if no backend is configured.
 ///
 /// # Errors
-/// The registry cannot be asked, or those that are found do not let this node in.
-pub(crate) async fn enter(config: &Config, settings: &Settings) -> anyhow::Result<Option<Place>> {
+/// The backend is unavailable, or the peers reject this node.
+pub(crate) async fn enter(config: &Config, settings: &Settings) -> anyhow::Result<Option<Registration>> {
     let Some(wanted) = &config.cluster.discovery else { return Ok(None) };
     let own = settings.cluster.as_ref().context(
-        "nodes that find each other need a secret that all of them share: give them the same RABBITMQ_ERLANG_COOKIE, or cluster.secret_file, with \
-         16 bytes at least",
+        "peer discovery requires a cluster secret of at least 16 bytes: set RABBITMQ_ERLANG_COOKIE or \
+         cluster.secret_file to the same secret on all nodes",
     )?;
     let own = Own { name: own.name.clone(), address: own.address.clone() };
     let registry = Arc::new(Registry::new(&wanted.registry, own).context("cluster_formation")?);
@@ -65,55 +66,57 @@ pub(crate) async fn enter(config: &Config, settings: &Settings) -> anyhow::Resul
         find(&registry, wanted, settings).await?;
     }
     if let Err(error) = registry.register(true).await {
-        // Its cluster is on its disk.
-        tracing::warn!("this node is not registered yet, and will try again: {error}");
+        // The data directory identifies the cluster, so the node can start.
+        tracing::warn!("peer discovery: registration failed; retrying: {error}");
     }
-    let mut place = Place { registry, tasks: Vec::new() };
-    if let Some(interval) = place.registry.keep_interval() {
-        place.tasks.push(tokio::spawn(keep(Arc::clone(&place.registry), interval)));
+    let mut registration = Registration { registry, tasks: Vec::new() };
+    if let Some(interval) = registration.registry.keep_interval() {
+        registration.tasks.push(tokio::spawn(keep(Arc::clone(&registration.registry), interval)));
     }
-    Ok(Some(place))
+    Ok(Some(registration))
 }
 
-impl Place {
-    /// Looks for nodes of the cluster that are gone and stand in the registry no longer.
+impl Registration {
+    /// Starts the periodic check for members that are down and no longer registered.
     pub(crate) fn clean_up(&mut self, wanted: &PeerDiscovery, broker: &Arc<Broker>) {
         let Some(cleanup) = wanted.cleanup else { return };
         if self.registry.takes_registrations() {
             self.tasks.push(tokio::spawn(clean_up(Arc::clone(&self.registry), cleanup, Arc::downgrade(broker))));
         } else {
-            tracing::warn!("cluster_formation.node_cleanup has no effect: DNS does not tell the names of nodes");
+            tracing::warn!("cluster_formation.node_cleanup has no effect: the DNS backend provides no node names");
         }
     }
 
-    /// Takes the node out of the registry.
+    /// Deregisters the node.
     pub(crate) async fn leave(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
-        match timeout(FAREWELL, self.registry.unregister()).await {
+        match timeout(DEREGISTER_TIMEOUT, self.registry.unregister()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!("this node stays registered until it is missed: {error}"),
-            Err(_) => tracing::warn!("this node stays registered until it is missed: the registry does not answer"),
+            Ok(Err(error)) => {
+                tracing::warn!("peer discovery: deregistration failed; the registration will expire: {error}")
+            }
+            Err(_) => tracing::warn!("peer discovery: deregistration timed out; the registration will expire"),
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 
-/// Returns when this node has joined a cluster, or is the one that begins it.
+/// Returns when this node has joined a cluster or has decided to create one.
 async fn find(registry: &Registry, wanted: &PeerDiscovery, settings: &Settings) -> anyhow::Result<()> {
     let (mut failures, mut round) = (0_u32, 0_u32);
-    let mut reminded: Option<(String, Instant)> = None;
+    let mut logged: Option<(String, Instant)> = None;
     loop {
-        let reason = match look(registry, wanted, round).await {
-            Ok(Next::Begin) => {
-                tracing::info!("no other node has a cluster: this one begins it, and others join");
+        let reason = match attempt(registry, wanted, round, is_named_by_ip(&settings.node_name)).await {
+            Ok(Next::Create) => {
+                tracing::info!("peer discovery: found no existing cluster; creating one");
                 return Ok(());
             }
-            Ok(Next::Ask(peers, reason)) => {
+            Ok(Next::Join(peers, reason)) => {
                 failures = 0;
                 if join_any(&peers, settings).await? {
                     return Ok(());
@@ -124,32 +127,42 @@ async fn find(registry: &Registry, wanted: &PeerDiscovery, settings: &Settings) 
                 failures = failures.saturating_add(1);
                 if failures > wanted.retries {
                     bail!(
-                        "the other nodes cannot be found: {error}. Correct cluster_formation, or name the nodes in \
+                        "peer discovery failed: {error}. Correct the cluster_formation settings, or list the nodes in \
                          cluster_formation.classic_config.nodes"
                     );
                 }
                 error.to_string()
             }
         };
-        if reminded.as_ref().is_none_or(|(said, at)| *said != reason || at.elapsed() >= REMIND) {
-            tracing::info!("this node looks for its cluster: {reason}");
-            reminded = Some((reason, Instant::now()));
+        tracing::debug!("peer discovery: attempt {round} found no cluster: {reason}");
+        if logged.as_ref().is_none_or(|(last, at)| *last != reason || at.elapsed() >= LOG_INTERVAL) {
+            tracing::info!("peer discovery: waiting to join a cluster: {reason}");
+            logged = Some((reason, Instant::now()));
         }
         round = round.saturating_add(1);
         sleep(wanted.retry_interval).await;
     }
 }
 
-/// Registers, and decides while nobody else does.
-async fn look(registry: &Registry, wanted: &PeerDiscovery, round: u32) -> Result<Next, discovery::Error> {
+/// Registers this node and decides the next step, under the backend's lock.
+async fn attempt(
+    registry: &Registry,
+    wanted: &PeerDiscovery,
+    round: u32,
+    has_ip_name: bool,
+) -> Result<Next, discovery::Error> {
     let lock = registry.lock().await?;
     let decided = async {
         let nodes = register(registry, false).await?;
-        // Who says who it is may be believed at once; DNS may not have heard of all nodes yet.
-        let is_patient = round < wanted.retries && (!registry.takes_registrations() || nodes.len() < wanted.nodes);
-        let next = decide(nodes, wanted.nodes, is_patient);
-        if next == Next::Begin {
-            // The next one that has the lock has to see it.
+        // Registrations are current, but DNS records can lag behind.
+        let is_dns = !registry.takes_registrations();
+        let is_retrying = round < wanted.retries && (is_dns || nodes.len() < wanted.nodes);
+        // A Kubernetes service hides pods that are not ready. If they stopped waiting, each would create a cluster.
+        let is_incomplete = is_dns && has_ip_name && nodes.len() < wanted.nodes.max(1);
+        let expects_more = is_retrying || is_incomplete;
+        let next = decide(nodes, wanted.nodes, expects_more);
+        if next == Next::Create {
+            // The next holder of the lock must see this node as a member.
             register(registry, true).await?;
         }
         Ok(next)
@@ -159,7 +172,7 @@ async fn look(registry: &Registry, wanted: &PeerDiscovery, round: u32) -> Result
     decided
 }
 
-/// Registers, and lists all nodes as soon as this one is among them: a registry may need a moment.
+/// Registers this node, and returns the node list once it includes the registration.
 async fn register(registry: &Registry, is_member: bool) -> Result<Vec<Peer>, discovery::Error> {
     registry.register(is_member).await?;
     let begin = Instant::now();
@@ -169,40 +182,40 @@ async fn register(registry: &Registry, is_member: bool) -> Result<Vec<Peer>, dis
         if is_listed || !registry.takes_registrations() {
             return Ok(nodes);
         }
-        if begin.elapsed() > LISTED_WITHIN {
-            let problem = "this node has registered, and the registry does not list it: is another one registered under the same name or id?";
+        if begin.elapsed() > LISTING_TIMEOUT {
+            let problem = "the backend does not list this node after its registration; check for another node with the same name or ID";
             return Err(discovery::Error::Settings(problem.to_owned()));
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What a node does that finds these others. `is_patient`: more of them may appear.
-fn decide(nodes: Vec<Peer>, wanted: usize, is_patient: bool) -> Next {
+/// Chooses the next step from the discovered nodes. `expects_more`: further nodes may still appear.
+fn decide(nodes: Vec<Peer>, wanted: usize, expects_more: bool) -> Next {
     let is_first = nodes.first().is_none_or(|first| first.is_self);
     let count = nodes.len();
     let (mut members, others): (Vec<_>, Vec<_>) =
         nodes.into_iter().filter(|node| !node.is_self).partition(|node| node.is_member);
     let reason = match (members.first(), others.first()) {
-        (Some(member), _) => format!("{} is in one, and cannot be reached yet", member.name),
-        (None, _) if is_patient && count < wanted => format!("{count} of {wanted} nodes are there"),
-        (None, _) if is_first && !is_patient => return Next::Begin,
-        (None, Some(first)) if !is_first => format!("{} came first, and has not begun one yet", first.name),
-        (None, _) => "other nodes may still appear".to_owned(),
+        (Some(member), _) => format!("cluster member {} is unreachable", member.name),
+        (None, _) if expects_more && count < wanted => format!("discovered {count} of {wanted} nodes"),
+        (None, _) if is_first && !expects_more => return Next::Create,
+        (None, Some(first)) if !is_first => format!("the first node, {}, has not created the cluster yet", first.name),
+        (None, _) => "more nodes may still appear".to_owned(),
     };
     members.extend(others);
-    Next::Ask(members, reason)
+    Next::Join(members, reason)
 }
 
-/// Joins the cluster of the first that is in one.
+/// Joins the cluster of the first peer that has one. Returns `false` if none has.
 ///
 /// # Errors
-/// One that is there refuses this node, and always will.
+/// A peer rejects this node permanently.
 async fn join_any(peers: &[Peer], settings: &Settings) -> anyhow::Result<bool> {
     for peer in peers {
         match broker::join_cluster(settings, &peer.address).await {
             Ok(()) => {
-                tracing::info!(node = peer.name, "this node joins the cluster that another one is in");
+                tracing::info!(node = peer.name, "peer discovery: joining the cluster of a discovered node");
                 return Ok(true);
             }
             Err(error @ (JoinError::Secret { .. } | JoinError::Start(_))) => return Err(error.into()),
@@ -212,23 +225,24 @@ async fn join_any(peers: &[Peer], settings: &Settings) -> anyhow::Result<bool> {
     Ok(false)
 }
 
-/// Says again and again that the node runs.
+/// Renews the registration periodically.
 async fn keep(registry: Arc<Registry>, interval: Duration) {
-    let mut is_told = false;
+    let mut is_failing = false;
     loop {
         sleep(interval).await;
         match registry.keep().await {
-            Ok(()) if std::mem::take(&mut is_told) => tracing::info!("this node is registered again"),
+            Ok(()) if std::mem::take(&mut is_failing) => tracing::info!("peer discovery: registration restored"),
             Ok(()) => {}
-            Err(error) if !std::mem::replace(&mut is_told, true) => {
-                tracing::warn!("the registry of nodes hears nothing of this one: {error}");
+            Err(error) if !std::mem::replace(&mut is_failing, true) => {
+                tracing::warn!("peer discovery: cannot renew the registration: {error}");
             }
             Err(_) => {}
         }
     }
 }
 
-/// Forgets nodes that are gone, or names them. One that is just being started again is not there for a moment, so two looks in a row have to miss it.
+/// Removes or logs members that are down and not registered. A restarting node is absent briefly, so a member must be
+/// absent in two consecutive checks.
 async fn clean_up(registry: Arc<Registry>, cleanup: Cleanup, broker: Weak<Broker>) {
     let (mut named, mut missed) = (BTreeSet::new(), BTreeSet::new());
     loop {
@@ -246,7 +260,7 @@ async fn clean_up(registry: Arc<Registry>, cleanup: Cleanup, broker: Weak<Broker
         let registered = match registry.nodes().await {
             Ok(registered) => registered,
             Err(error) => {
-                tracing::debug!("nodes that are gone are not looked for: {error}");
+                tracing::debug!("peer discovery: node cleanup skipped: {error}");
                 continue;
             }
         };
@@ -255,15 +269,13 @@ async fn clean_up(registry: Arc<Registry>, cleanup: Cleanup, broker: Weak<Broker
         for name in before.intersection(&missed) {
             if cleanup.only_warns {
                 if named.insert(name.clone()) {
-                    tracing::warn!(
-                        "node {name} is gone, and not registered: forget_cluster_node takes it out of the cluster"
-                    );
+                    tracing::warn!("node {name} is down and not registered; remove it with forget_cluster_node");
                 }
                 continue;
             }
             match admin.forget_node(name).await {
-                Ok(()) => tracing::warn!("node {name} was gone, and not registered: it is no longer in the cluster"),
-                Err(error) => tracing::warn!("node {name} is gone, and cannot be taken out of the cluster: {error}"),
+                Ok(()) => tracing::warn!("removed node {name} from the cluster: it was down and not registered"),
+                Err(error) => tracing::warn!("cannot remove node {name}, which is down and not registered: {error}"),
             }
         }
     }
@@ -273,7 +285,7 @@ async fn clean_up(registry: Arc<Registry>, cleanup: Cleanup, broker: Weak<Broker
 mod tests {
     use super::*;
 
-    /// `self`, `member` and anybody else.
+    /// Peers by name. `self` is this node, and names that start with `member` have a cluster.
     fn nodes(names: &[&str]) -> Vec<Peer> {
         let peer = |name: &&str| Peer {
             name: (*name).to_owned(),
@@ -286,23 +298,23 @@ mod tests {
 
     fn asked(next: Next) -> Vec<String> {
         match next {
-            Next::Begin => Vec::new(),
-            Next::Ask(peers, _) => peers.into_iter().map(|peer| peer.name).collect(),
+            Next::Create => Vec::new(),
+            Next::Join(peers, _) => peers.into_iter().map(|peer| peer.name).collect(),
         }
     }
 
     #[test]
-    fn the_first_node_begins_unless_there_is_a_cluster() {
-        assert_eq!(decide(nodes(&["self", "b"]), 0, false), Next::Begin);
+    fn the_first_node_creates_the_cluster_unless_one_exists() {
+        assert_eq!(decide(nodes(&["self", "b"]), 0, false), Next::Create);
         assert_eq!(asked(decide(nodes(&["self", "b", "member"]), 0, false)), ["member", "b"]);
         assert_eq!(asked(decide(nodes(&["a", "self"]), 0, false)), ["a"]);
     }
 
     #[test]
-    fn nodes_that_are_expected_are_awaited_for_a_while() {
+    fn the_first_node_waits_for_expected_nodes() {
         assert_eq!(asked(decide(nodes(&["self", "b"]), 3, true)), ["b"]);
-        assert_eq!(decide(nodes(&["self", "b"]), 3, false), Next::Begin);
-        assert_eq!(decide(Vec::new(), 0, false), Next::Begin);
-        assert!(matches!(decide(nodes(&["self"]), 0, true), Next::Ask(_, _)));
+        assert_eq!(decide(nodes(&["self", "b"]), 3, false), Next::Create);
+        assert_eq!(decide(Vec::new(), 0, false), Next::Create);
+        assert!(matches!(decide(nodes(&["self"]), 0, true), Next::Join(_, _)));
     }
 }

@@ -1,12 +1,14 @@
-//! Signals. SIGTERM and SIGINT: the first asks the node to stop, the second ends the process at once. SIGHUP: the log file was moved away. SIGUSR1 and
-//! SIGUSR2 would end a process that does not expect them, and do nothing here.
+//! Signal handling.
+//!
+//! The first SIGTERM or SIGINT starts a graceful shutdown, and the second exits immediately. SIGHUP reopens the log
+//! file; the supervisor also reloads the configuration. SIGUSR1 and SIGUSR2 are ignored instead of killing the process.
 
 use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// Tells when the node shall stop. Clones tell the same.
+/// Receives the request to shut down. All clones receive it.
 #[derive(Clone, Debug)]
 pub(crate) struct Shutdown {
     signals: watch::Receiver<bool>,
@@ -14,26 +16,26 @@ pub(crate) struct Shutdown {
 }
 
 impl Shutdown {
-    /// Returns when the node shall stop; at once if that was asked before.
+    /// Waits until a shutdown is requested. Returns immediately if it already was.
     pub(crate) async fn requested(&mut self) {
-        // If a sender is gone nobody can ask any more, and stopping is the safe answer.
+        // After a sender is dropped, no request could stop the node, so that also counts as a request.
         tokio::select! {
             _ = self.signals.wait_for(|stop| *stop) => {}
             _ = self.order.wait_for(|stop| *stop) => {}
         }
     }
 
-    /// One that tells the same, and what is ordered by the sender.
+    /// Returns a receiver that is triggered by the signals and by the returned sender.
     pub(crate) fn with_order(&self) -> (watch::Sender<bool>, Self) {
         let (sender, order) = watch::channel(false);
         (sender, Self { signals: self.signals.clone(), order })
     }
 }
 
-/// Begins to wait for the signals.
+/// Installs the signal handlers.
 ///
 /// # Errors
-/// The system's, when handlers cannot be set.
+/// A handler cannot be installed.
 pub(crate) fn on_signals() -> io::Result<Shutdown> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -46,10 +48,10 @@ pub(crate) fn on_signals() -> io::Result<Shutdown> {
             tokio::select! {
                 _ = hangup.recv() => {
                     crate::logging::reopen();
-                    tracing::info!("SIGHUP: the log file is opened again");
+                    tracing::info!("SIGHUP received; reopened the log file");
                 }
-                _ = one.recv() => tracing::info!("SIGUSR1 has no effect"),
-                _ = two.recv() => tracing::info!("SIGUSR2 has no effect"),
+                _ = one.recv() => tracing::info!("SIGUSR1 received and ignored"),
+                _ = two.recv() => tracing::info!("SIGUSR2 received and ignored"),
             }
         }
     });
@@ -60,11 +62,11 @@ pub(crate) fn on_signals() -> io::Result<Shutdown> {
                 _ = interrupt.recv() => {}
             }
             if *sender.borrow() {
-                tracing::error!("asked twice to stop: stopping without waiting");
+                tracing::error!("second shutdown signal received; exiting immediately");
                 crate::logging::flush();
                 std::process::exit(1);
             }
-            tracing::info!("stopping; a second signal ends the process at once");
+            tracing::info!("stopping; shutdown signal received, and a second one exits immediately");
             sender.send_replace(true);
         }
     });

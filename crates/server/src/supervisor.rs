@@ -5,6 +5,7 @@
 //! it, so nothing of it is left when the next one starts.
 
 mod former_cluster;
+mod reload;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use broker::{Broker, Caller, FormerCluster, JoinError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
+pub(crate) use self::reload::Reloader;
 use crate::config::{Config, ListenAddress, node_address};
 use crate::ctl::{Control, Listener, Names};
 use crate::listeners;
@@ -54,6 +56,7 @@ pub(crate) struct Supervisor {
     config: Config,
     names: Names,
     files: Vec<PathBuf>,
+    reloader: Reloader,
     shutdown: Shutdown,
     phase: watch::Sender<Phase>,
     /// Where clients found the first broker, without and with TLS: they look for the next one there, too.
@@ -97,6 +100,7 @@ impl Drop for End {
 pub(crate) async fn run(
     config: Config,
     files: Vec<PathBuf>,
+    reloader: Reloader,
     mut shutdown: Shutdown,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<()> {
@@ -105,7 +109,9 @@ pub(crate) async fn run(
     // What makes no sense in the settings is told by the start.
     let names = node_settings::settings(&config)
         .map_or_else(|_| Names::one(&config.node_name), |settings| Names::of(&settings));
-    let supervisor = Arc::new(Supervisor { config, names, files, shutdown: shutdown.clone(), phase, listeners, state });
+    let supervisor =
+        Arc::new(Supervisor { config, names, files, reloader, shutdown: shutdown.clone(), phase, listeners, state });
+    supervisor.reload_on_hangup()?;
     let life = async {
         if broker::is_leaving(&supervisor.config.data_dir) {
             supervisor.end_reset().await;
@@ -293,6 +299,9 @@ impl Supervisor {
             && let Some(app) = phase.app()
         {
             self.listeners.get_or_init(|| [app.listeners.clone(), app.tls_listeners.clone()]);
+            if done == Done::Now {
+                self.reloader.apply_to_new_broker(app);
+            }
             return Ok(done);
         }
         // It has ended, and says why.

@@ -7,6 +7,7 @@ mod damage_of_clusters;
 mod erlang_cookie;
 mod exchanges_of_clusters;
 mod kubernetes;
+mod kubernetes_manifests;
 mod maintenance;
 mod management_of_clusters;
 mod members;

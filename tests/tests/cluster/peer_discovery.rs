@@ -97,6 +97,33 @@ fn nodes_that_share_a_name_in_dns_are_a_cluster() {
     are_one_cluster(directory.path(), [at(0, "one"), at(1, "two"), at(2, "three")], at(3, "four"));
 }
 
+#[test]
+fn a_node_that_is_named_by_ip_address_waits_until_dns_lists_the_expected_nodes() {
+    let Some(network) = Network::new(2) else { return };
+    network.name_hosts(&["nodes.mq".to_owned(), "unlisted".to_owned()]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let config = "cluster_formation.peer_discovery_backend = dns\ncluster_formation.dns.hostname = nodes.mq\n\
+                  cluster_formation.target_cluster_size_hint = 2\ncluster_formation.discovery_retry_limit = 1\n\
+                  cluster_formation.discovery_retry_interval = 10\nlog.file = node.log\nlog.file.level = debug\n";
+    let pod = |number: usize| {
+        let (host, data_dir) = (network.host(number), directory.path().join(number.to_string()));
+        let environment = vec![
+            ("RABBITMQ_NODENAME".into(), format!("rabbit@{}", host.address).into()),
+            ("RABBITMQ_ERLANG_COOKIE".into(), "a-secret-of-more-than-16-bytes".into()),
+        ];
+        Starting::begin(Setup { host: Some(host), data_dir: Some(data_dir), environment, ..Setup::config(config) })
+    };
+    let first = pod(0);
+    let log = || std::fs::read_to_string(directory.path().join("0/node.log")).unwrap_or_default();
+    eventually("the retry limit is exceeded", || log().matches("peer discovery: attempt").count() > 3);
+
+    network.name_hosts(&["nodes.mq".to_owned(), "nodes.mq".to_owned()]);
+    let nodes = [first, pod(1)].map(|pod| pod.end().expect("it starts"));
+    for node in &nodes {
+        node.ctl_ok(&["await_online_nodes", "2", "-t", "30"]);
+    }
+}
+
 /// Nodes on this machine, of which each has an address for the others.
 fn on_this_machine(directory: &Path, registry: &str) -> Vec<Node> {
     let one = |name: &str| {
@@ -157,5 +184,5 @@ fn a_registry_that_is_not_there_is_told_with_the_cure() {
     );
     let refusal = Node::try_start(setup(directory.path(), "one", &config)).err().expect("it does not start");
     let reason = refusal.reason();
-    assert!(reason.contains("cannot be reached") && reason.contains("classic_config.nodes"), "{reason}");
+    assert!(reason.contains("cannot connect to") && reason.contains("classic_config.nodes"), "{reason}");
 }

@@ -13,6 +13,7 @@ mod auth_oauth2;
 mod authorization;
 mod browsing;
 mod command_line;
+mod config_reload;
 mod configuration;
 mod confirms;
 mod conformance;

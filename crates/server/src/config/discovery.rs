@@ -1,9 +1,10 @@
-//! How a node finds the others: a list in the configuration, a registry that it asks ([`registries`](super::registries)), or Kubernetes, where names follow from
-//! one another.
+//! The peer discovery keys. The DNS, Consul and etcd backends are in [`registries`](super::registries).
 //!
-//! The pods of a StatefulSet are numbered: a node that is `rabbit@server-1.nodes.mq` knows `rabbit@server-0.nodes.mq`, and nobody has to be asked. As with
-//! RabbitMQ since 4.1 the first pod begins the cluster and the others join it, so they may start in any order, one by one, and be more later.
+//! The `k8s` backend derives peer names from StatefulSet ordinals: `rabbit@server-1.nodes.mq` has the peer
+//! `rabbit@server-0.nodes.mq`. As in RabbitMQ 4.1, the first pod creates the cluster and the others join it, in any
+//! order and at any time.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::file::Entry;
@@ -12,28 +13,29 @@ use super::settings::{CLUSTER_PORT, Cleanup, Config, PeerDiscovery};
 use super::value::{boolean, integer};
 use super::{ConfigError, Place, Warning};
 
-/// Said where nodes are to be found in a way that this version does not have.
-const NO_DISCOVERY: &str = "this version does not look for nodes in this way: expected classic_config, dns, consul, etcd or k8s. Name them in \
-                            cluster_formation.classic_config.nodes.1 and so on, the same on all nodes, and give them a cluster.secret_file";
+/// The error for an unsupported backend.
+const UNSUPPORTED_BACKEND: &str = "unsupported peer discovery backend: expected classic_config, dns, consul, etcd or k8s. \
+                                   With classic_config, list the nodes in cluster_formation.classic_config.nodes.N and \
+                                   set cluster.secret_file";
 
-/// Keys about Kubernetes' API, which is not asked.
-const OF_THE_API: &str = "has no effect: nodes know each other's names by their numbers, and Kubernetes is not asked";
+/// The warning for keys that configure access to the Kubernetes API.
+const API_UNUSED: &str = "has no effect: peers are derived from pod ordinals, without the Kubernetes API";
 
-/// How often it is tried to find others, and the time between two attempts, unless configured: as with RabbitMQ.
+/// The default number of discovery attempts and the pause between them, as in RabbitMQ.
 const DEFAULT_RETRIES: u32 = 10;
 const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Longest time between two attempts, or two looks, in milliseconds: a day.
+/// The longest retry or cleanup interval, in milliseconds: one day.
 const MAX_INTERVAL_MS: u64 = 86_400_000;
-/// How often it is looked for nodes that nobody knows, unless configured, in seconds: as with RabbitMQ.
+/// The default interval of node cleanup in seconds, as in RabbitMQ.
 const CLEANUP_S: u64 = 60;
 
-/// What the keys say so far.
+/// The keys that have been parsed.
 #[derive(Debug, Default)]
 pub(super) struct Discovery {
-    /// Where Kubernetes is named.
+    /// The line that selects the `k8s` backend.
     kubernetes: Option<Place>,
-    /// Where a registry is named.
+    /// Another backend, and the line that selects it.
     registry: Option<(Kind, Place)>,
     registries: Registries,
     retries: Option<u32>,
@@ -41,34 +43,34 @@ pub(super) struct Discovery {
     /// `cluster_formation.node_cleanup`.
     cleanup_interval: Option<Duration>,
     only_warns: Option<bool>,
-    /// `cluster_formation.target_cluster_size_hint`; 0: not said.
+    /// `cluster_formation.target_cluster_size_hint`; 0 if it is not set.
     size: u64,
-    /// The number of the first pod.
+    /// The ordinal of the first pod.
     first: u64,
-    /// What comes after the names of pods, if nodes are named without: `.nodes.mq.svc.cluster.local`.
+    /// The domain for node names that have none, such as `.nodes.mq.svc.cluster.local`.
     suffix: String,
 }
 
-/// What a known key comes to: what the operator should know, if there is something.
-type Said = Option<String>;
+/// The warning about a known key, if any.
+type Remark = Option<String>;
 
 impl Discovery {
-    /// Takes a line in. `None`: it is about something else.
+    /// Applies a line. Returns `None` if the key is not about peer discovery.
     ///
     /// # Errors
-    /// A bad value.
-    pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Said>, ConfigError> {
+    /// The value is invalid.
+    pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Remark>, ConfigError> {
         let words: Vec<&str> = entry.key.iter().map(String::as_str).collect();
         let ["cluster_formation", key @ ..] = words.as_slice() else { return Ok(None) };
         self.set(key, &entry.value, &entry.place).map_err(|expected| {
-            // Errors are shown to many.
+            // Errors appear in logs.
             let is_secret = key.last().is_some_and(|word| ["password", "acl_token"].contains(word));
             let value = if is_secret { "..." } else { &entry.value };
             ConfigError::new(entry.place.clone(), format!("{} = {value}: {expected}", entry.key_text()))
         })
     }
 
-    fn set(&mut self, key: &[&str], value: &str, place: &Place) -> Result<Option<Said>, String> {
+    fn set(&mut self, key: &[&str], value: &str, place: &Place) -> Result<Option<Remark>, String> {
         match key {
             // RabbitMQ has two names for each.
             ["peer_discovery_backend"] => {
@@ -76,7 +78,7 @@ impl Discovery {
                     (_, Some(registry)) => (None, Some((registry, place.clone()))),
                     ("classic_config" | "rabbit_peer_discovery_classic_config", _) => (None, None),
                     ("k8s" | "kubernetes" | "rabbit_peer_discovery_k8s", _) => (Some(place.clone()), None),
-                    _ => return Err(NO_DISCOVERY.to_owned()),
+                    _ => return Err(UNSUPPORTED_BACKEND.to_owned()),
                 };
             }
             ["discovery_retry_limit"] if value == "unlimited" => self.retries = Some(u32::MAX),
@@ -96,19 +98,19 @@ impl Discovery {
                 self.size = integer(value, "a number of nodes", 1..=u64::from(u32::MAX))?;
             }
             ["k8s", "ordinal_start"] => {
-                self.first = integer(value, "the number of the first pod", 0..=u64::from(u32::MAX))?;
+                self.first = integer(value, "the ordinal of the first pod", 0..=u64::from(u32::MAX))?;
             }
             ["k8s", "hostname_suffix"] => value.clone_into(&mut self.suffix),
-            ["k8s", ..] => return Ok(Some(Some(format!("cluster_formation.{} {OF_THE_API}", key.join("."))))),
+            ["k8s", ..] => return Ok(Some(Some(format!("cluster_formation.{} {API_UNUSED}", key.join("."))))),
             _ => return self.registries.set(key, value),
         }
         Ok(Some(None))
     }
 
-    /// Names the other nodes, unless the configuration has a list of them.
+    /// Configures peer discovery, unless the configuration lists the nodes.
     ///
     /// # Errors
-    /// This node's name does not tell those of others.
+    /// The peers cannot be derived from the node name.
     pub(super) fn finish(self, config: &mut Config) -> Result<Option<Warning>, ConfigError> {
         if let Some((kind, place)) = self.registry {
             let registry = self.registries.finish(kind).map_err(|problem| ConfigError::new(place, problem))?;
@@ -132,22 +134,28 @@ impl Discovery {
         let (pod, domain) = host.split_at(host.find('.').unwrap_or(host.len()));
         let numbered =
             pod.rsplit_once('-').and_then(|(set, number)| Some((set, u64::from(number.parse::<u32>().ok()?))));
-        let Some((set, own)) = numbered.filter(|(_, own)| *own >= self.first) else {
-            if self.size <= 1 {
+        let has_ip_name = is_named_by_ip(&config.node_name);
+        let Some((set, own)) = numbered.filter(|(_, own)| *own >= self.first && !has_ip_name) else {
+            if self.size == 1 {
                 return Ok(None);
             }
+            // Every replica would become a separate broker. A node that has data already is one, and may still start.
+            let is_rejected = self.size > 1 || (has_ip_name && broker::is_unused(&config.data_dir));
+            let outcome = if is_rejected { "it cannot find its peers" } else { "it does not look for peers" };
             let problem = format!(
-                "this node, {}, is not named as a pod of a StatefulSet, such as rabbit@server-0.nodes.mq: set RABBITMQ_NODENAME, or name the nodes in \
-                 cluster_formation.classic_config.nodes",
+                "the node name {} has no StatefulSet ordinal, so {outcome}. Set RABBITMQ_NODENAME to a name such as \
+                 rabbit@server-0.nodes.mq, or list the nodes in cluster_formation.classic_config.nodes. For a single \
+                 node, set cluster_formation.target_cluster_size_hint = 1",
                 config.node_name
             );
-            return Err(ConfigError::new(place, problem));
+            let problem = ConfigError::new(place, problem);
+            return if is_rejected { Err(problem) } else { Ok(Some(problem)) };
         };
         let nodes = self.size.max(own - self.first + 1);
         if nodes > broker::MAX_MEMBERS as u64 {
             return Err(ConfigError::new(
                 place,
-                format!("a cluster of {nodes} nodes is more than the {} that there can be", broker::MAX_MEMBERS),
+                format!("a cluster of {nodes} nodes exceeds the limit of {}", broker::MAX_MEMBERS),
             ));
         }
         let address_end = if domain.is_empty() { &self.suffix } else { domain };
@@ -160,9 +168,17 @@ impl Discovery {
         if nodes > 1 {
             cluster.peers = (self.first..self.first + nodes).map(node).collect();
         }
-        let unsaid = "cluster_formation.target_cluster_size_hint is not set: if this node loses its disk while the other nodes cannot reach it, it founds a second cluster";
-        Ok((self.size == 0 && own == self.first).then(|| ConfigError::new(place, unsaid)))
+        let no_hint = "cluster_formation.target_cluster_size_hint is not set: if this node loses its disk while its peers \
+                       cannot reach it, it creates a second cluster";
+        Ok((self.size == 0 && own == self.first).then(|| ConfigError::new(place, no_hint)))
     }
+}
+
+/// Whether a node's host is an IP address, or a pod's DNS name for one, such as `10-1-2-3.default.pod.cluster.local`.
+pub(crate) fn is_named_by_ip(node_name: &str) -> bool {
+    let host = node_name.split_once('@').map_or(node_name, |(_, host)| host).trim_matches(['[', ']']);
+    let label = host.split('.').next().unwrap_or(host);
+    [host, &label.replace('-', "."), &label.replace('-', ":")].iter().any(|text| text.parse::<IpAddr>().is_ok())
 }
 
 #[cfg(test)]
@@ -184,7 +200,7 @@ mod tests {
     const K8S: (&str, &str) = ("peer_discovery_backend", "k8s");
 
     #[test]
-    fn pods_know_each_other_by_their_numbers() {
+    fn peers_are_derived_from_ordinals() {
         let (config, warning) =
             found("rabbit@my-mq-server-1.my-mq-nodes.prod", &[K8S, ("target_cluster_size_hint", "3")]).expect("found");
         let names: Vec<_> = config.cluster.peers.iter().map(|(name, _)| name.as_str()).collect();
@@ -195,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn short_names_are_reached_by_the_suffix_and_numbers_may_begin_elsewhere() {
+    fn short_names_use_the_suffix_and_ordinals_can_start_above_zero() {
         let keys = [K8S, ("k8s.hostname_suffix", ".nodes.mq.svc.cluster.local"), ("k8s.ordinal_start", "5")];
         let (config, _) = found("rabbit@server-6", &keys).expect("found");
         let expected = ["5", "6"].map(|number| {
@@ -205,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_pod_can_be_alone_and_says_what_it_risks() {
+    fn the_first_pod_starts_alone_and_warns_without_a_size_hint() {
         let (config, warning) = found("rabbit@server-0", &[K8S]).expect("alone");
         assert!(config.cluster.peers.is_empty() && config.cluster.founder.is_some());
         assert!(warning.is_some_and(|warning| warning.contains("target_cluster_size_hint")));
@@ -214,7 +230,18 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_is_asked_when_it_is_named() {
+    fn a_new_pod_that_is_named_by_ip_address_does_not_become_a_separate_broker() {
+        for host in ["10.1.2.3", "10-1-2-0.mq.pod.cluster.local", "fd00::3", "[fd00::3]", "fd00--3.mq.pod"] {
+            let name = format!("rabbit@{host}");
+            assert!(found(&name, &[K8S]).is_err_and(|error| error.contains("no StatefulSet ordinal")), "{name}");
+            let (single, warning) = found(&name, &[K8S, ("target_cluster_size_hint", "1")]).expect("a single node");
+            assert_eq!((single.cluster.founder, warning), (None, None), "{name}");
+        }
+        assert!(found("rabbit@laptop", &[K8S]).expect("a single node").1.is_some(), "a warning");
+    }
+
+    #[test]
+    fn other_backends_get_their_settings() {
         let lines = [
             ("peer_discovery_backend", "rabbit_peer_discovery_dns"),
             ("dns.hostname", "nodes.mq"),
@@ -230,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_ways_that_tell_nothing_are_refused() {
+    fn unusable_names_and_backends_are_rejected() {
         let three = ("target_cluster_size_hint", "3");
         assert!(found("rabbit@laptop", &[K8S, three]).is_err_and(|error| error.contains("RABBITMQ_NODENAME")));
         for last in ["rabbit@server-99999", "rabbit@server-4294967295"] {

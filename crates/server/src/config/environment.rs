@@ -10,7 +10,7 @@ use super::keys::Draft;
 use super::references::without_line_end;
 use super::settings::{LogFormat, LogLevel};
 use super::value::{ListenAddress, integer, name, parse_node_name};
-use super::{ConfigError, Place, Warning, arguments, env_file, file, sources};
+use super::{ConfigError, Place, Warning, arguments, data_dir, env_file, file, sources};
 
 const ADVANCED_CONFIG_FILE: &str = "RABBITMQ_ADVANCED_CONFIG_FILE";
 const CONFIG_FILE: &str = "RABBITMQ_CONFIG_FILE";
@@ -23,6 +23,7 @@ const DEFAULT_VHOST: &str = "RABBITMQ_DEFAULT_VHOST";
 const DIST_PORT: &str = "RABBITMQ_DIST_PORT";
 const ENABLED_PLUGINS_FILE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 const ERLANG_COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
+const HOME: &str = "WARRENMQ_HOME";
 const LOG: &str = "RABBITMQ_LOG";
 const LOGS: &str = "RABBITMQ_LOGS";
 const LOG_BASE: &str = "RABBITMQ_LOG_BASE";
@@ -46,7 +47,7 @@ const ERL_FLAGS: [&str; 3] = ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"];
 const SECURITY_WORDS: [&str; 3] = ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS"];
 
 /// The variables that count.
-const VARIABLES: [&str; 26] = [
+const VARIABLES: [&str; 27] = [
     ADVANCED_CONFIG_FILE,
     CONFIG_FILE,
     CONFIG_FILES,
@@ -58,6 +59,7 @@ const VARIABLES: [&str; 26] = [
     DIST_PORT,
     ENABLED_PLUGINS_FILE,
     ERLANG_COOKIE,
+    HOME,
     LOG,
     LOGS,
     LOG_BASE,
@@ -294,15 +296,23 @@ impl Environment {
     /// # Errors
     /// A value that cannot be used.
     pub(super) fn apply(&self, draft: &mut Draft, warnings: &mut Vec<Warning>) -> Result<(), ConfigError> {
+        let home = self.get(HOME).map(Path::new);
         if let Some(directory) = self.get(DATA_DIR) {
             draft.config.data_dir = directory.into();
+        } else if let Some(home) = home
+            && let Some(legacy) = data_dir::legacy(home)
+        {
+            warnings
+                .extend(data_dir::legacy_warning(home, &legacy).map(|text| ConfigError::new(self.place(HOME), text)));
+            draft.config.data_dir = legacy;
         }
         if let Some(node_name) = self.parsed(NODENAME, parse_node_name)? {
             draft.config.node_name = node_name;
         }
         draft.rabbitmqs_data = match (self.get(MNESIA_DIR), self.get(MNESIA_BASE)) {
             (Some(directory), _) => Some((directory.into(), false)),
-            (None, base) => base.map(|base| (base.into(), true)),
+            (None, Some(base)) => Some((base.into(), true)),
+            (None, None) => home.map(|home| (data_dir::mnesia(home), false)),
         };
         if let Some((place, user)) = self.value_or_file(DEFAULT_USER)? {
             draft.config.first_start.user = name(&user).map_err(|expected| ConfigError::new(place, expected))?;

@@ -1,6 +1,6 @@
-//! The keys that say who gets in: the first user, virtual hosts, mechanisms, passwords.
+//! The authentication keys: the default user, virtual hosts, SASL mechanisms and password rules.
 //!
-//! A configuration that writes such a key relies on it. So none is passed over: one that asks for what this version does not have keeps the node from starting.
+//! An operator relies on these keys for security, so none is ignored. An unsupported value prevents startup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,28 +9,28 @@ use broker::auth::{HashAlgorithm, Mechanism, Pattern, Tag};
 use super::Config;
 use super::value::{boolean, integer, name, pattern};
 
-/// Longest shortest password that may be asked for, in bytes: nobody types more.
+/// The upper bound of `credential_validator.min_length`, in bytes. No real password is longer.
 const MAX_MIN_LENGTH: u64 = 1024;
 
-/// How RabbitMQ marks values that are encrypted.
+/// RabbitMQ's prefix for encrypted values.
 const ENCRYPTED: &str = "encrypted:";
 
-/// What single keys cannot decide alone.
+/// The settings that depend on several keys.
 #[derive(Debug, Default)]
 pub(super) struct Identity {
     /// `vhosts.N`.
     vhosts: BTreeMap<String, String>,
     /// `default_user_tags.NAME`.
     tags: BTreeMap<String, bool>,
-    /// `loopback_users.NAME`; what is not named keeps its default.
+    /// `loopback_users.NAME`; other users keep their default.
     loopback_users: BTreeMap<String, bool>,
     /// `loopback_users = none`.
     no_loopback_users: bool,
     /// `auth_mechanisms.N`.
     mechanisms: BTreeMap<String, Mechanism>,
-    /// `anonymous_login_user`, if it is one.
+    /// `anonymous_login_user` names a user.
     has_anonymous_user: bool,
-    /// `credential_validator`: which rule counts, and the rules.
+    /// `credential_validator`: the selected rule, followed by the parameters of the rules.
     validator: Validator,
     min_length: Option<usize>,
     regexp: Option<Pattern>,
@@ -45,7 +45,7 @@ enum Validator {
 }
 
 impl Identity {
-    /// Sets one key; `false` if it is not known. Errors say what is expected.
+    /// Sets one key. Returns `false` for an unknown key. An error describes the expected value.
     pub(super) fn set(&mut self, config: &mut Config, key: &[&str], value: &str) -> Result<bool, String> {
         let first = &mut config.first_start;
         let logins = &mut config.logins;
@@ -92,8 +92,7 @@ impl Identity {
                 self.min_length = Some(integer(value, "a number of bytes", 0..=MAX_MIN_LENGTH)?);
             }
             ["credential_validator", "regexp"] => {
-                let regexp =
-                    Pattern::new(value).map_err(|error| format!("expected a regular expression, but: {error}"))?;
+                let regexp = Pattern::new(value).map_err(|error| format!("invalid regular expression: {error}"))?;
                 self.regexp = Some(regexp);
             }
             _ => return Ok(false),
@@ -101,7 +100,7 @@ impl Identity {
         Ok(true)
     }
 
-    /// Forgets what was said of a list that is now said as a whole.
+    /// Clears a list that a later source replaces.
     pub(super) fn forget(&mut self, list: &str) {
         match list {
             "auth_mechanisms" => self.mechanisms.clear(),
@@ -114,7 +113,7 @@ impl Identity {
         }
     }
 
-    /// Decides what keys decide together.
+    /// Applies the settings that depend on several keys.
     pub(super) fn finish(self, config: &mut Config) {
         config.first_start.more_vhosts = self.vhosts.into_values().collect();
         if !self.tags.is_empty() {
@@ -142,7 +141,7 @@ impl Identity {
                 }
             }
         } else if self.has_anonymous_user {
-            // RabbitMQ 4 offers it from the start; here somebody has to want it.
+            // RabbitMQ 4 enables this mechanism by default. Here it must be configured.
             logins.mechanisms.push(Mechanism::Anonymous);
         }
         match self.validator {
@@ -152,23 +151,24 @@ impl Identity {
         }
     }
 
-    /// What keys ask for together that cannot be.
+    /// Rejects invalid combinations of keys.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.validator == Validator::Regexp && self.regexp.is_none() {
-            return Err("credential_validator.validation_backend checks passwords with credential_validator.regexp: \
-                        set that, too"
-                .to_owned());
+            return Err(
+                "credential_validator.regexp is required by the selected credential_validator.validation_backend"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
 }
 
-/// A password as it is written.
+/// Parses a plaintext password.
 pub(super) fn password(value: &str) -> Result<String, String> {
     if value.starts_with(ENCRYPTED) {
         return Err(
-            "the value is encrypted, which this version does not read: `rabbitmqctl decode` shows the password. \
-                    Write that, or $(</path/of/a/file) for one that only the node may read"
+            "encrypted values are not supported. Decrypt the value with `rabbitmqctl decode`, and set the password \
+             directly or read it from a file with $(</path/to/file)"
                 .to_owned(),
         );
     }
@@ -178,9 +178,7 @@ pub(super) fn password(value: &str) -> Result<String, String> {
 fn mechanism(value: &str) -> Result<Mechanism, String> {
     let known = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == value);
     known.ok_or_else(|| {
-        "this version has PLAIN, AMQPLAIN, EXTERNAL and ANONYMOUS, and lets nobody in another way than asked for. Name one of \
-         them, and give clients names and passwords, or certificates"
-            .to_owned()
+        "unsupported authentication mechanism: expected PLAIN, AMQPLAIN, EXTERNAL or ANONYMOUS".to_owned()
     })
 }
 

@@ -8,7 +8,9 @@
 mod advanced;
 mod arguments;
 mod backends;
+mod changes;
 mod client_tls;
+mod data_dir;
 mod discovery;
 mod distribution;
 mod env_file;
@@ -36,6 +38,7 @@ mod value;
 mod vhost_defaults;
 mod web_amqp;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -43,11 +46,13 @@ use broker::auth::Mechanism;
 
 use crate::cli::ServerArgs;
 
+pub(crate) use changes::{Reloadable, requiring_restart};
+pub(crate) use discovery::is_named_by_ip;
 pub(crate) use environment::Environment;
 pub(crate) use exposure::restrict_default_listeners;
 pub(crate) use settings::{
-    Cleanup, ClusterTls, Config, HttpAddress, HttpsConfig, LogConfig, LogFormat, LogLevel, LogOutput, ManagementConfig,
-    PeerDiscovery, PrometheusConfig, Rotation,
+    Cleanup, ClusterTls, Config, DiskLimit, HttpAddress, HttpsConfig, LogConfig, LogFormat, LogLevel, LogOutput,
+    ManagementConfig, PeerDiscovery, PrometheusConfig, Rotation,
 };
 #[cfg(test)]
 pub(crate) use settings::{Period, Schedule};
@@ -99,7 +104,7 @@ impl std::error::Error for ConfigError {}
 pub(crate) type Warning = ConfigError;
 
 /// What [`load`] found.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Loaded {
     /// The settings that are in force.
     pub config: Config,
@@ -107,6 +112,8 @@ pub(crate) struct Loaded {
     pub files: Vec<PathBuf>,
     /// For the log, once there is one.
     pub warnings: Vec<Warning>,
+    /// The value of each key, and the contents of each file of Erlang terms by path. A reload compares them.
+    values: BTreeMap<String, String>,
 }
 
 /// Reads everything there is.
@@ -194,7 +201,9 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
                     ssl_options, or name PLAIN, too, and give clients names and passwords";
         refused.get_or_insert(ConfigError::new(place, format!("{written}: {cure}")));
     }
-    Ok((Loaded { config, files, warnings }, refused))
+    let of_keys = entries.iter().map(|entry| (entry.key_text(), entry.value.clone()));
+    let of_terms = terms.iter().map(|(path, terms)| (path.display().to_string(), format!("{terms:?}")));
+    Ok((Loaded { config, files, warnings, values: of_keys.chain(of_terms).collect() }, refused))
 }
 
 fn apply_arguments(args: &ServerArgs, draft: &mut keys::Draft) {

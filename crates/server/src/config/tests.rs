@@ -9,10 +9,10 @@ use broker::auth::{HashAlgorithm, Mechanism, Tag};
 use broker::memory::Watermark;
 use broker::topology::QueueKind;
 
-use super::settings::DiskLimit;
 use super::*;
 
 mod brought;
+mod image;
 mod security;
 
 /// A directory with `main.conf` and, under their names, the files of `conf.d`.

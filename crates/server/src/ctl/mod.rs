@@ -43,6 +43,7 @@ mod outcome;
 mod output;
 mod plugins;
 mod policy_answers;
+mod reload;
 mod report;
 mod run_time;
 mod secrets;

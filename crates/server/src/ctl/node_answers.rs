@@ -52,7 +52,7 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
         // For clients of older versions.
         "alarms" | "check_alarms" => Ok(Answer::Value(admin.alarms().into())),
         "check_local_alarms" | "node_health_check" => Ok(Answer::Value(admin.local_alarms().into())),
-        "environment" => Ok(Answer::Value(facts.environment.clone())),
+        "environment" => Ok(Answer::Value(facts.run_time.with_thresholds(settings, facts.environment.clone()))),
         "rotate_logs" => {
             crate::logging::rotate();
             Ok(Answer::Done)

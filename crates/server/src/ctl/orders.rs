@@ -59,6 +59,7 @@ pub(super) async fn answer(
             Done::Now => Answer::Done,
             Done::Before => Answer::Value("The node is already a member of this cluster".into()),
         }),
+        "reload_config" => super::reload::answer(supervisor).await,
         "stop" | "shutdown" => {
             end_process();
             Ok(Answer::Value(process()))

@@ -338,6 +338,8 @@ impl Call<'_> {
         match name {
             "shutdown" | "stop" if line.option("wait") == Some(super::arguments::FALSE) => Outcome::done(""),
             "shutdown" | "stop" => waits::await_stop(node, &value),
+            "reload_config" if format.is_json() => Outcome::done(format!("{value}\n")),
+            "reload_config" => Outcome::done(super::reload::text(&value)),
             "export_definitions" => local::export(line, &value),
             "memory_breakdown" => {
                 Outcome::done(status::memory(&value, Unit::of(line).expect("checked before"), format))

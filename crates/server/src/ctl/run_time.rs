@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::answers::{Refusal, Request};
+use crate::config::DiskLimit;
 
 /// What is behind the broker's limits, which it knows in bytes alone.
 #[derive(Debug)]
@@ -46,6 +47,34 @@ impl RunTime {
         }
     }
 
+    /// Sets the memory watermark, and returns it in bytes.
+    pub(crate) fn apply_watermark(&self, settings: &Settings, watermark: Watermark) -> u64 {
+        let limit = watermark.limit_bytes(self.total_memory_bytes);
+        *self.watermark.lock() = watermark;
+        settings.memory_high_watermark_bytes.set(limit);
+        limit
+    }
+
+    /// Sets the free disk space limit. If monitoring is deactivated, the limit applies once it is activated.
+    pub(crate) fn apply_disk_limit(&self, settings: &Settings, limit: DiskLimit) {
+        let bytes = limit.bytes(self.total_memory_bytes);
+        match &mut *self.paused_disk_limit.lock() {
+            Some(paused) => *paused = bytes,
+            None => settings.disk_free_limit_bytes.set(bytes),
+        }
+    }
+
+    /// Adds the current thresholds to the response of `environment`.
+    pub(super) fn with_thresholds(&self, settings: &Settings, mut environment: Value) -> Value {
+        let paused = *self.paused_disk_limit.lock();
+        environment["disk_free_limit"] = paused.unwrap_or_else(|| settings.disk_free_limit_bytes.bytes()).into();
+        environment["vm_memory_high_watermark"] = match *self.watermark.lock() {
+            Watermark::Relative(share) => json!(share),
+            other => json!(other.limit_bytes(self.total_memory_bytes)),
+        };
+        environment
+    }
+
     /// `set_vm_memory_high_watermark FRACTION`, or `absolute SIZE`.
     ///
     /// # Errors
@@ -61,9 +90,7 @@ impl RunTime {
                 _ => return Err(bad("Bad argument: The threshold should be a fraction between 0.0 and 1.0")),
             },
         };
-        let limit = watermark.limit_bytes(self.total_memory_bytes);
-        *self.watermark.lock() = watermark;
-        settings.memory_high_watermark_bytes.set(limit);
+        let limit = self.apply_watermark(settings, watermark);
         tracing::info!(limit, "another memory watermark, until the broker starts again");
         Ok(())
     }
@@ -80,10 +107,7 @@ impl RunTime {
             }
             text => size(text)?,
         };
-        match &mut *self.paused_disk_limit.lock() {
-            Some(paused) => *paused = limit,
-            None => settings.disk_free_limit_bytes.set(limit),
-        }
+        self.apply_disk_limit(settings, DiskLimit::Absolute(limit));
         tracing::info!(limit, "another limit of free disk space, until the broker starts again");
         Ok(())
     }

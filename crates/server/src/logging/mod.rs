@@ -73,7 +73,13 @@ pub(crate) fn publish_by(node: &Arc<Broker>) {
 
 /// Writes lines from another importance on, wherever some are written.
 pub(crate) fn set_level(level: LogLevel) {
-    for handle in OUTPUTS.get().iter().flat_map(|outputs| &outputs.levels) {
+    let count = OUTPUTS.get().map_or(0, |outputs| outputs.levels.len());
+    (0..count).for_each(|index| set_output_level(index, level));
+}
+
+/// Sets the level of one output. `index` counts the enabled outputs, in the order console, file, exchange.
+pub(crate) fn set_output_level(index: usize, level: LogLevel) {
+    for handle in OUTPUTS.get().iter().filter_map(|outputs| outputs.levels.get(index)) {
         if let Err(error) = handle.reload(filter(level)) {
             tracing::error!(%error, "cannot change the level of the log");
         }

@@ -214,6 +214,15 @@ const CLUSTER: &[Command] = &[
 
 const SETTINGS: &[Command] = &[
     command(
+        "reload_config",
+        "",
+        0,
+        0,
+        "Reloads log levels and alarm thresholds from the configuration, and lists the changes that require a restart",
+        "Reloading the configuration of node {node} ...",
+    )
+    .on_own_machine(),
+    command(
         "set_vm_memory_high_watermark",
         "<fraction> | absolute <size>",
         1,

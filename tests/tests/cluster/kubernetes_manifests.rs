@@ -1,0 +1,157 @@
+//! Runs the configuration, environment, probes and hooks of `deploy/kubernetes` with processes in network namespaces.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
+use warrenmq_tests::network::Network;
+use warrenmq_tests::node::{Starting, binary};
+use warrenmq_tests::{Node, PATIENCE, Setup, eventually};
+use yaml_rust2::{Yaml, YamlLoader};
+
+const NAMESPACE: &str = "shop";
+/// The value of every key of the Secret.
+const SECRET: &str = "a-secret-of-more-than-16-bytes";
+
+/// The first object of a manifest.
+fn manifest(name: &str) -> Yaml {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubernetes").join(name);
+    YamlLoader::load_from_str(&fs::read_to_string(path).expect("a manifest")).expect("valid YAML").remove(0)
+}
+
+#[track_caller]
+fn text(value: &Yaml) -> &str {
+    value.as_str().expect("a string")
+}
+
+/// The pods of the StatefulSet, with their volumes.
+struct StatefulSet {
+    manifest: Yaml,
+    network: Network,
+    directory: TempDir,
+}
+
+impl StatefulSet {
+    fn new() -> Option<Self> {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let set = Self { manifest: manifest("statefulset.yaml"), network: Network::new(3)?, directory };
+        let service = text(&set.manifest["spec"]["serviceName"]);
+        set.network.name_hosts(&[0, 1, 2].map(|pod| format!("{}.{service}.{NAMESPACE}", set.pod_name(pod))));
+        for tool in ["warrenmq", "rabbitmq-diagnostics", "rabbitmq-upgrade"] {
+            symlink(binary().canonicalize().expect("the binary"), set.directory.path().join(tool)).expect("a link");
+        }
+        Some(set)
+    }
+
+    fn container(&self) -> &Yaml {
+        &self.manifest["spec"]["template"]["spec"]["containers"][0]
+    }
+
+    fn pod_name(&self, pod: usize) -> String {
+        format!("{}-{pod}", text(&self.manifest["metadata"]["name"]))
+    }
+
+    fn volume(&self, pod: usize) -> PathBuf {
+        self.directory.path().join(self.pod_name(pod))
+    }
+
+    /// The container's variables, expanded as the kubelet does.
+    fn environment(&self, pod: usize) -> Vec<(OsString, OsString)> {
+        let mut variables: Vec<(&str, String)> = Vec::new();
+        for variable in self.container()["env"].as_vec().expect("a list") {
+            let value = match (variable["value"].as_str(), variable["valueFrom"]["fieldRef"]["fieldPath"].as_str()) {
+                (Some(value), _) => variables
+                    .iter()
+                    .fold(value.to_owned(), |value, (name, earlier)| value.replace(&format!("$({name})"), earlier)),
+                (None, Some("metadata.name")) => self.pod_name(pod),
+                (None, Some("metadata.namespace")) => NAMESPACE.to_owned(),
+                (None, _) => SECRET.to_owned(),
+            };
+            variables.push((text(&variable["name"]), value));
+        }
+        variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
+    }
+
+    fn create_pod(&self, pod: usize) -> Starting {
+        // The test machine's disk may have less free space than the manifest asks for.
+        let config = text(&manifest("config.yaml")["data"]["warrenmq.conf"]).to_owned();
+        Starting::begin(Setup {
+            data_dir: Some(self.volume(pod)),
+            host: Some(self.network.host(pod)),
+            environment: self.environment(pod),
+            ..Setup::config(&format!("{config}disk_free_limit.absolute = 50MB\n"))
+        })
+    }
+
+    /// Prepares the `command` of a probe, hook or container, with the image's programs on the path.
+    fn command(&self, owner: &Yaml) -> Command {
+        let words: Vec<&str> = owner["command"].as_vec().expect("a command").iter().map(text).collect();
+        let mut command = Command::new(words[0]);
+        let path = format!("{}:{}", self.directory.path().display(), std::env::var("PATH").expect("PATH is set"));
+        command.args(&words[1..]).env("PATH", path);
+        command
+    }
+
+    /// Runs a probe or hook of a pod, and returns whether it succeeded.
+    fn passes(&self, pod: usize, handler: &Yaml) -> bool {
+        let Some(path) = handler["httpGet"]["path"].as_str() else {
+            let mut command = self.command(&handler["exec"]);
+            command.envs(self.environment(pod)).env("WARRENMQ_DATA_DIR", self.volume(pod));
+            return command.output().expect("the command runs").status.success();
+        };
+        let mut ports = self.container()["ports"].as_vec().expect("a list").iter();
+        let port = ports.find(|port| port["name"] == handler["httpGet"]["port"]).expect("a named port");
+        let port = port["containerPort"].as_i64().and_then(|port| u16::try_from(port).ok()).expect("a port");
+        let response = TcpStream::connect((self.network.host(pod).address, port)).and_then(|mut socket| {
+            socket.set_read_timeout(Some(PATIENCE))?;
+            write!(socket, "GET {path} HTTP/1.0\r\nHost: pod\r\n\r\n")?;
+            std::io::read_to_string(socket)
+        });
+        response.is_ok_and(|response| response.split(' ').nth(1) == Some("200"))
+    }
+
+    fn is_ready(&self, pod: usize) -> bool {
+        self.passes(pod, &self.container()["readinessProbe"])
+    }
+
+    fn await_ready(&self, pods: [Starting; 3]) -> [Node; 3] {
+        let nodes = pods.map(|pod| pod.end().expect("the pod starts"));
+        eventually("all pods are ready", || (0..3).all(|pod| self.is_ready(pod)));
+        nodes
+    }
+}
+
+#[test]
+fn the_manifests_allow_pods_to_start_before_they_have_a_majority() {
+    let (set, service) = (manifest("statefulset.yaml"), manifest("services.yaml"));
+    assert_eq!(text(&set["spec"]["podManagementPolicy"]), "Parallel");
+    assert_eq!(set["spec"]["serviceName"], service["metadata"]["name"]);
+    assert_eq!(service["spec"]["selector"], set["spec"]["template"]["metadata"]["labels"]);
+    assert_eq!(service["spec"]["publishNotReadyAddresses"], Yaml::Boolean(true));
+    let hint = format!("target_cluster_size_hint = {}\n", set["spec"]["replicas"].as_i64().expect("a number"));
+    assert!(text(&manifest("config.yaml")["data"]["warrenmq.conf"]).contains(&hint));
+}
+
+#[test]
+fn pods_form_a_cluster_and_survive_a_full_restart_in_another_order() {
+    let Some(set) = StatefulSet::new() else { return };
+    let container = set.container();
+    let nodes = set.await_ready([2, 1, 0].map(|pod| set.create_pod(pod)));
+    nodes[0].ctl_ok(&["add_vhost", "kept"]);
+
+    assert!(set.passes(0, &container["lifecycle"]["preStop"]));
+    assert!(!set.is_ready(0), "a drained pod receives no clients");
+    drop(nodes);
+
+    let first = set.create_pod(1);
+    eventually("the startup probe passes without a majority", || set.passes(1, &container["startupProbe"]));
+    assert!(set.passes(1, &container["livenessProbe"]) && !set.is_ready(1));
+    for node in set.await_ready([first, set.create_pod(2), set.create_pod(0)]) {
+        assert!(node.ctl_ok(&["list_vhosts"]).contains("kept"));
+    }
+}
