@@ -32,6 +32,8 @@ pub struct MessageFilter {
     text: Option<String>,
     exchange: Option<String>,
     routing_key: Option<String>,
+    message_id: Option<String>,
+    correlation_id: Option<String>,
     /// A header, and the value that it has to have.
     header: Option<(String, Option<String>)>,
     /// Why it was dead-lettered the last time.
@@ -44,7 +46,18 @@ pub struct MessageFilter {
 
 impl MessageFilter {
     /// The names of the conditions.
-    pub const FIELDS: [&str; 8] = ["state", "text", "routing_key", "exchange", "header", "reason", "after", "before"];
+    pub const FIELDS: [&str; 10] = [
+        "state",
+        "text",
+        "routing_key",
+        "exchange",
+        "message_id",
+        "correlation_id",
+        "header",
+        "reason",
+        "after",
+        "before",
+    ];
 
     /// Reads the conditions. Numbers may come as texts. An empty text is no condition; the default exchange is `amq.default`.
     ///
@@ -76,6 +89,8 @@ impl MessageFilter {
                 "text" => filter.text = text()?,
                 "exchange" => filter.exchange = text()?.map(|name| if name == DEFAULT { String::new() } else { name }),
                 "routing_key" => filter.routing_key = text()?,
+                "message_id" => filter.message_id = text()?,
+                "correlation_id" => filter.correlation_id = text()?,
                 "header" => {
                     let header = text()?.unwrap_or_default();
                     filter.header = Some(match header.split_once(':') {
@@ -128,6 +143,8 @@ impl MessageFilter {
             ("text", self.text.clone()),
             ("exchange", self.exchange.clone().map(|name| if name.is_empty() { DEFAULT.to_owned() } else { name })),
             ("routing_key", self.routing_key.clone()),
+            ("message_id", self.message_id.clone()),
+            ("correlation_id", self.correlation_id.clone()),
             ("header", header),
             ("reason", self.reason.clone()),
         ];
@@ -145,12 +162,15 @@ impl MessageFilter {
             Whose::Unacked => matches!(standing, Standing::Out(_)),
         };
         let (exchange, routing_key) = split_envelope(message.envelope());
+        let properties = Properties::from_raw_trusted(message.properties());
         is_whose
             && self.after_ms.is_none_or(|after| enqueued_at_ms >= after)
             && self.before_ms.is_none_or(|before| enqueued_at_ms < before)
             && self.exchange.as_ref().is_none_or(|wanted| wanted == exchange)
             && self.routing_key.as_ref().is_none_or(|wanted| wanted == routing_key)
-            && self.matches_headers(Properties::from_raw_trusted(message.properties()))
+            && self.message_id.as_ref().is_none_or(|id| properties.message_id() == Some(id.as_bytes()))
+            && self.correlation_id.as_ref().is_none_or(|id| properties.correlation_id() == Some(id.as_bytes()))
+            && self.matches_headers(properties)
             && self.text.as_ref().is_none_or(|text| memmem::find(message.body_bytes(), text.as_bytes()).is_some())
     }
 
@@ -233,6 +253,19 @@ mod tests {
             assert!(!meets(not_met.clone()), "{not_met}");
         }
         assert!(filter(json!({"state": "unacked"})).matches(out, 1000, &message));
+    }
+
+    #[test]
+    fn message_and_correlation_ids_match_exactly() {
+        let properties = PropertiesBuilder::new().set_message_id(b"m-17").set_correlation_id(b"c-4").build();
+        let message = Message::from_parts(b"\x01x\x01k", &properties, b"");
+        let meets = |conditions| filter(conditions).matches(Standing::Ready, 0, &message);
+        assert!(meets(json!({"message_id": "m-17", "correlation_id": "c-4"})));
+        assert!(!meets(json!({"message_id": "m-1"})) && !meets(json!({"correlation_id": "m-17"})));
+        let without_ids = Message::from_parts(b"\x01x\x01k", &PropertiesBuilder::new().build(), b"");
+        assert!(!filter(json!({"message_id": "m-17"})).matches(Standing::Ready, 0, &without_ids));
+        let both = json!({"state": "all", "message_id": "m", "correlation_id": "c"});
+        assert_eq!(filter(both.clone()).to_json(), both);
     }
 
     #[test]

@@ -31,6 +31,7 @@ export function address(parts, query = {}) {
  * @property {Record<string, any>} [query]
  * @property {any} [body] sent as JSON; a file as it is
  * @property {boolean} [isFile] the answer is wanted as it is
+ * @property {(text: string) => any} [parse] replaces `JSON.parse`
  * @property {AbortSignal} [signal]
  * @property {string} [header] another login than that of the session
  * @property {boolean} [isPublic] nobody has to be logged in
@@ -43,7 +44,7 @@ export function address(parts, query = {}) {
  * @param {Request} [request]
  * @returns {Promise<any>} what the answer holds, if anything
  */
-export async function ask(method, parts, { query, body, isFile, signal, header, isPublic, headers } = {}) {
+export async function ask(method, parts, { query, body, isFile, parse = JSON.parse, signal, header, isPublic, headers } = {}) {
   const login = isPublic ? null : (header ?? authorization());
   if (!login && !isPublic) throw new Failure(401, 'Not logged in');
   const signals = [AbortSignal.timeout(PATIENCE), ...(signal ? [signal] : [])];
@@ -70,7 +71,7 @@ export async function ask(method, parts, { query, body, isFile, signal, header, 
   /** @type {any} */
   let answer = text;
   try {
-    answer = text ? JSON.parse(text) : undefined;
+    answer = text ? parse(text) : undefined;
   } catch {
     // Some answers are plain text.
   }

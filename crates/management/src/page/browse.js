@@ -5,23 +5,23 @@ import { openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { form } from './form.js';
 import { bytes, count, many, time } from './format.js';
-import { messageView, payloadBytes } from './message.js';
+import { messageView } from './message.js';
 import { actOn, progress } from './message_actions.js';
-import { attempt, button, download, state } from './parts.js';
+import { downloadButton, fetchMessage } from './message_download.js';
+import { attempt, button, state } from './parts.js';
 import { table } from './table.js';
 
 /** @typedef {import('./screen.js').Screen} Screen */
 
 /** Messages of one look. */
 const MANY = 100;
-/** Bytes of a payload in the list, and of one that is read. */
+/** Bytes of a payload in the list. */
 const EXCERPT = 300;
-const WHOLE = 1_000_000;
-/** Most messages of a file. */
-const MOST_IN_FILE = 1000;
+/** Bytes of a payload in the dialog. Laying out more blocks the browser. */
+const DISPLAY_LIMIT = 1_000_000;
 
 /** Filters of the API, which the address has, too. */
-const FILTERS = ['text', 'routing_key', 'exchange', 'header', 'reason', 'after', 'before', 'state'];
+const FILTERS = ['text', 'routing_key', 'exchange', 'message_id', 'correlation_id', 'header', 'reason', 'after', 'before', 'state'];
 
 /** Why messages were dead-lettered. @type {[string, string][]} */
 const REASONS = [
@@ -84,15 +84,16 @@ async function look(screen, { from } = {}) {
 
 /** Everything of one message. @param {Screen} screen @param {any} message */
 async function read(screen, { sequence }) {
-  const [vhost, name] = screen.parts;
   await attempt(async () => {
-    const { messages } = await get(['queues', vhost, name, 'messages'], { from: sequence, count: 1, payload_bytes: WHOLE, state: 'all' });
-    const message = messages[0];
-    if (message?.sequence !== sequence) throw new Error('The message is no longer in the queue.');
+    const message = await fetchMessage(screen, sequence, DISPLAY_LIMIT);
     await openDialog(
       `Message ${sequence}`,
       (close) => [
-        h('div', { class: 'message' }, messageView(message)),
+        h(
+          'div',
+          { class: 'message' },
+          messageView(message, DISPLAY_LIMIT, () => fetchMessage(screen, sequence)),
+        ),
         h(
           'p',
           { class: 'actions' },
@@ -102,29 +103,6 @@ async function read(screen, { sequence }) {
       { isWide: true },
     );
   }, '');
-}
-
-/**
- * A file with messages, a line of JSON for each: those that are chosen, or all from the beginning.
- * @param {Screen} screen
- * @param {{chosen: Set<string>, rows: any[]}} look
- * @param {number} [first] begins there in place of the beginning
- */
-export async function save(screen, { chosen, rows }, first) {
-  const [vhost, name = ''] = screen.parts;
-  const filter = filterOf(screen);
-  const isMeant = (/** @type {any} */ message) => !chosen.size || chosen.has(String(message.sequence));
-  const lines = [];
-  let from = chosen.size ? rows.find(isMeant)?.sequence : first;
-  while (from !== null && lines.length < (chosen.size || MOST_IN_FILE)) {
-    const found = await get(['queues', vhost, name, 'messages'], { ...filter, from, count: MANY, payload_bytes: WHOLE });
-    lines.push(...found.messages.filter(isMeant).map((/** @type {any} */ message) => JSON.stringify(message)));
-    from = found.next;
-  }
-  const file = `${name.replace(/[^\w.-]/g, '_')}.jsonl`;
-  const only = /** @type {any} */ (lines.length === 1 && JSON.parse(lines[0] ?? ''));
-  if (only) download(`message-${only.sequence}`, new Blob([payloadBytes(only)]));
-  else download(file, lines.slice(0, MOST_IN_FILE).join('\n'), 'application/x-ndjson');
 }
 
 /** @param {any} message */
@@ -166,6 +144,8 @@ function filters(screen) {
     fields: [
       { name: 'text', label: 'Payload contains', value: query.text },
       { name: 'routing_key', label: 'Routing key', value: query.routing_key },
+      { name: 'message_id', label: 'Message ID', value: query.message_id },
+      { name: 'correlation_id', label: 'Correlation ID', value: query.correlation_id },
       { name: 'header', label: 'Header', value: query.header, placeholder: 'name or name:value' },
       { name: 'reason', label: 'Dead-letter reason', type: 'select', options: REASONS, value: query.reason ?? '' },
       { name: 'after', label: 'Enqueued after', type: 'datetime-local', value: query.after },
@@ -229,7 +209,7 @@ export function browse(screen) {
               mayAct && button('Return …', act('return'), { title: 'Return dead-lettered messages to their original queue' }),
               mayAct && button('Move …', act('move')),
               mayAct && button('Copy …', act('copy')),
-              button('Download', () => attempt(() => save(screen, found), 'Downloaded')),
+              downloadButton(screen, { filter: filterOf(screen), chosen }),
               mayAct && button('Delete …', act('delete'), { class: 'danger' }),
             ),
           ),

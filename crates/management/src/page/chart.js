@@ -1,9 +1,15 @@
 /**
  * Lines over time, with a cursor that tells the values of a moment: by the pointer, or by the arrows.
  *
- * @typedef {[number, number]} Point milliseconds since 1970, and the value then
+ * @typedef {[number, number | null]} Point milliseconds since 1970, and the value then; `null` if it is unknown
  * @typedef {{name: string, points: Point[]}} Line
- * @typedef {{title: string, lines: Line[], say: (value: number) => string, span: number}} ChartProps span: how far back it goes, in seconds
+ *
+ * @typedef {object} ChartProps
+ * @property {string} title
+ * @property {Line[]} lines
+ * @property {(value: any) => string} say formats a value
+ * @property {number} span the period in seconds
+ * @property {number | null} [absent] the value of a line without points; unknown by default
  */
 
 import { draw, h } from './dom.js';
@@ -18,6 +24,7 @@ export function rates(details) {
   const samples = [...(details?.samples ?? [])].reverse();
   return samples.slice(1).map((now, place) => {
     const before = samples[place];
+    if (now.sample === null || before.sample === null) return [now.timestamp, null];
     const seconds = (now.timestamp - before.timestamp) / 1000;
     return [now.timestamp, seconds > 0 ? Math.max(0, (now.sample - before.sample) / seconds) : 0];
   });
@@ -34,6 +41,17 @@ function roundUp(value, isBytes) {
   return ([1, 2, 4, 5, 10].find((step) => step * power >= value) ?? 10.24) * power;
 }
 
+/** The SVG path of a line, with gaps at unknown values. @param {Point[]} points @param {(ms: number) => number} x @param {(value: number) => number} y */
+function outline(points, x, y) {
+  const steps = points.map(([ms, value], index) => {
+    if (value === null) return '';
+    const position = `${x(ms).toFixed(1)} ${y(value).toFixed(1)}`;
+    // The short stroke makes a single sample between two gaps visible.
+    return (points[index - 1]?.[1] ?? null) === null ? `M${position}h1` : `L${position}`;
+  });
+  return steps.join('');
+}
+
 /** @param {ChartProps} props */
 function Chart(props) {
   const element = document.createElement('figure');
@@ -45,11 +63,11 @@ function Chart(props) {
   const moments = () => props.lines.find(({ points }) => points.length)?.points ?? [];
 
   function show() {
-    const { title, lines, say, span } = props;
+    const { title, lines, say, span, absent = null } = props;
     const times = moments();
     const first = times[0]?.[0] ?? 0;
     const last = times.at(-1)?.[0] ?? 1;
-    const top = roundUp(Math.max(0, ...lines.flatMap(({ points }) => points.map(([, value]) => value))), say(1).includes('B'));
+    const top = roundUp(Math.max(0, ...lines.flatMap(({ points }) => points.map(([, value]) => value ?? 0))), say(1).includes('B'));
     const marks = [0, 0.5, 1].map((part) => say(top * part).replace('/s', ''));
     // As wide as the longest number at the side.
     const left = Math.max(...marks.map(({ length }) => length)) * 6.2 + 8;
@@ -58,7 +76,8 @@ function Chart(props) {
     const at = looked === null ? null : Math.min(looked, times.length - 1);
     const moment = at === null ? undefined : times[at]?.[0];
     const ticks = width < 300 ? [0, 1] : [0, 0.5, 1];
-    const now = lines.map(({ name, points }) => `${name} ${say(points.at(-1)?.[1] ?? 0)}`).join(', ');
+    const valueOf = (/** @type {Point | undefined} */ point) => say(point ? point[1] : absent);
+    const now = lines.map(({ name, points }) => `${name} ${valueOf(points.at(-1))}`).join(', ');
     draw(
       element,
       h('figcaption', null, h('strong', null, title), h('span', { class: 'moment' }, moment ? time(moment) : '')),
@@ -93,7 +112,7 @@ function Chart(props) {
             h('path', {
               key: number,
               class: `line line${number}`,
-              d: points.map(([ms, value], place) => `${place ? 'L' : 'M'}${x(ms).toFixed(1)} ${y(value).toFixed(1)}`).join(''),
+              d: outline(points, x, y),
             }),
           )
           .reverse(),
@@ -108,7 +127,7 @@ function Chart(props) {
             null,
             h('i', { class: `line${number}`, 'aria-hidden': 'true' }),
             h('span', null, name),
-            h('b', null, say((at === null ? points.at(-1) : points[at])?.[1] ?? 0)),
+            h('b', null, valueOf(at === null ? points.at(-1) : points[at])),
           ),
         ),
       ),

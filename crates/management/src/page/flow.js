@@ -31,13 +31,15 @@ const COUNTERS = [
   ['disk_reads', 'Disk read'],
 ];
 
-/** Rates over time. @param {any} stats */
+/** Rates over time. @param {any} stats `null` if they are unknown */
 export const rateChart = (stats = {}) =>
   chart({
     title: 'Message rates',
     span: span(),
     say: rate,
-    lines: CHARTED.map(([name, label]) => ({ name: label, points: rates(stats[`${name}_details`]) })),
+    lines: CHARTED.map(([name, label]) => ({ name: label, points: rates(stats?.[`${name}_details`]) })),
+    // The API omits a counter that has never changed.
+    absent: stats === null ? null : 0,
   });
 
 /** @param {any} lengths @param {any} stats @param {Screen} screen */
@@ -68,20 +70,19 @@ export const counters = (stats = {}) =>
   panel(
     'Message statistics',
     facts(
-      COUNTERS.filter(([name]) => stats[name] !== undefined).map(([name, label]) => [
+      COUNTERS.filter(([name]) => stats?.[name] !== undefined).map(([name, label]) => [
         label,
-        [rate(stats[`${name}_details`]?.rate ?? 0), h('small', null, ` ${count(stats[name])} total`)],
+        [rate((stats[`${name}_details`] ?? { rate: 0 }).rate), h('small', null, ` ${count(stats[name])} total`)],
       ]),
     ),
   );
 
 /** Where a queue is heading, at the rates of now. @param {any} queue @returns {[string, string][]} what, and how long */
 export function outlook({ messages_ready: ready = 0, message_stats: stats }) {
-  const gain =
-    (stats?.publish_details?.rate ?? 0) -
-    (stats?.ack_details?.rate ?? 0) -
-    (stats?.deliver_no_ack_details?.rate ?? 0) -
-    (stats?.get_no_ack_details?.rate ?? 0);
+  const current = ['publish', 'ack', 'deliver_no_ack', 'get_no_ack'].map((name) => stats?.[`${name}_details`]?.rate);
+  if (current.includes(null)) return [];
+  const [published = 0, acknowledged = 0, delivered = 0, fetched = 0] = current;
+  const gain = published - acknowledged - delivered - fetched;
   if (ready > 0 && gain < -0.1) return [['until empty', duration(ready / -gain)]];
   return gain > 1 ? [['more per minute', count(gain * 60)]] : [];
 }

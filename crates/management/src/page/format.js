@@ -20,27 +20,33 @@ const days = times({ day: 'numeric', month: 'short' });
 
 const NOTHING = '–';
 
+/** The API reports a figure that it cannot determine as `null`, and omits one that does not apply. @param {any} value */
+const missing = (value) => (value === null ? 'unknown' : NOTHING);
+
 /** @param {any} value @returns {value is number} */
 const isNumber = (value) => typeof value === 'number' && Number.isFinite(value);
 
 /** @param {any} value */
-export const count = (value) => (isNumber(value) ? whole.format(value) : NOTHING);
+export const count = (value) => (isNumber(value) ? whole.format(value) : missing(value));
 
 /** Per second. @param {any} value */
 export function rate(value) {
-  if (!isNumber(value)) return NOTHING;
+  if (!isNumber(value)) return missing(value);
   const text = value !== 0 && Math.abs(value) < 1 ? twoDigits : Math.abs(value) < 100 ? oneDigit : whole;
   return `${text.format(value)}/s`;
 }
 
 /** @param {any} value */
 export function bytes(value) {
-  if (!isNumber(value)) return NOTHING;
+  if (!isNumber(value)) return missing(value);
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
   const step = Math.min(units.length - 1, Math.max(0, Math.floor(Math.log2(Math.abs(value) || 1) / 10)));
   const scaled = value / 1024 ** step;
   return `${(step === 0 || scaled >= 100 ? whole : oneDigit).format(scaled)} ${units[step]}`;
 }
+
+/** Bytes per second. @param {any} value */
+export const byteRate = (value) => (isNumber(value) ? `${bytes(value)}/s` : missing(value));
 
 /** @param {any} ms since 1970 */
 export const time = (ms) => (isNumber(ms) ? moment(ms) : NOTHING);
@@ -76,5 +82,5 @@ export const byName = (one, other) => (names ??= new Intl.Collator(languages, { 
 /** A value of JSON, on one line. @param {any} value */
 export const plain = (value) => (typeof value === 'string' ? value : JSON.stringify(value));
 
-/** A word with `s` if there are many. @param {number} number @param {string} word */
-export const many = (number, word) => `${count(number)} ${word}${number === 1 ? '' : 's'}`;
+/** A number with its noun. @param {number | null} number @param {string} word */
+export const many = (number, word) => `${number === null ? 'an unknown number of' : count(number)} ${word}${number === 1 ? '' : 's'}`;

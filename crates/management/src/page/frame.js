@@ -1,9 +1,12 @@
 /**
  * What is around all pages: where one can go, the chosen virtual host, search, and who is logged in.
  *
+ * @typedef {{serving_node?: string, has_quorum?: boolean, nodes?: number, running_nodes?: number}} ClusterStatus
+ *
  * @typedef {object} Frame
  * @property {import('./session.js').User} user
  * @property {string} cluster
+ * @property {ClusterStatus} status
  * @property {string[]} vhosts
  * @property {string} vhost the chosen one, empty for all
  * @property {any[] | null} problems `null` where the node does not tell any
@@ -34,7 +37,7 @@ const PLACES = [
     ['Users', 'users', 'administrator'],
     ['Virtual hosts', 'vhosts', 'administrator'],
     ['Feature flags', 'feature-flags', ''],
-    ['Cluster', 'cluster-name', 'administrator'],
+    ['Cluster', 'cluster-name', 'monitoring'],
   ],
 ];
 
@@ -67,7 +70,7 @@ function chosen(event) {
 const worst = (problems) => ['critical', 'warning'].find((word) => problems.some(({ severity }) => severity === word)) ?? 'note';
 
 /** @param {Frame} frame @param {string[]} parts where the user is */
-export function frame({ user, cluster, vhosts, vhost, problems, choose, logOut }, [current = '']) {
+export function frame({ user, cluster, status, vhosts, vhost, problems, choose, logOut }, [current = '']) {
   const has = (/** @type {string} */ tags) => !tags || user.tags.some((tag) => `administrator ${tags}`.split(' ').includes(tag));
   const place = (/** @type {string[]} */ [label = '', name = '']) =>
     h(
@@ -98,6 +101,13 @@ export function frame({ user, cluster, vhosts, vhost, problems, choose, logOut }
         vhosts.map((name) => h('option', { key: name, value: name, selected: name === vhost }, name)),
         vhost !== '' && !vhosts.includes(vhost) && h('option', { value: vhost, selected: true }, vhost),
       ),
+      status.serving_node &&
+        h(
+          'span',
+          { class: 'serving', title: `This page is served by node ${status.serving_node}` },
+          h('small', null, 'Node '),
+          status.serving_node,
+        ),
       h('span', { class: 'who' }, user.name),
       h('button', { type: 'button', class: 'quiet', onclick: logOut }, 'Log out'),
     ),

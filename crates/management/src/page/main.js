@@ -51,6 +51,8 @@ const PAGES = {
 const root = /** @type {HTMLElement} */ (document.getElementById('page'));
 /** How often the frame is looked at, in milliseconds: virtual hosts, and how many problems there are. */
 const EVERY = 15_000;
+/** The interval between checks for a lost majority, in milliseconds. */
+const STATUS_INTERVAL = 5000;
 /** How long the frame waits for the first view, in milliseconds. */
 const FIRST_VIEW = 700;
 const VHOST = 'warrenmq.vhost';
@@ -59,6 +61,7 @@ const VHOST = 'warrenmq.vhost';
 const around = {
   user: { name: '', tags: [] },
   cluster: '',
+  status: {},
   vhosts: [],
   vhost: sessionStorage.getItem(VHOST) ?? '',
   problems: [],
@@ -70,6 +73,7 @@ let screen = null;
 /** What it shows: the address without what stands behind the question mark, and the virtual host. */
 let shown = '';
 let timer = 0;
+let statusTimer = 0;
 
 /** @param {string} vhost */
 function chooseVhost(vhost) {
@@ -97,6 +101,23 @@ async function look() {
   timer = window.setTimeout(look, EVERY);
 }
 
+/** Polls the serving node's name and whether it has a majority. Behind a load balancer, the node can change. */
+async function pollStatus() {
+  if (!authorization()) return;
+  if (!document.hidden) {
+    // The page reports a node that does not respond.
+    const overview = await get(['overview'], { columns: 'cluster,node' }).catch(() => null);
+    const status = overview ? (overview.cluster ?? { serving_node: overview.node }) : around.status;
+    if (JSON.stringify(status) !== JSON.stringify(around.status)) {
+      around.status = status;
+      drawFrame();
+      screen?.draw();
+    }
+  }
+  clearTimeout(statusTimer);
+  statusTimer = window.setTimeout(pollStatus, STATUS_INTERVAL);
+}
+
 /** Shows the page of the address. */
 async function go() {
   if (!authorization()) return;
@@ -120,7 +141,13 @@ async function go() {
   try {
     const { page } = await load();
     if (address !== location.href) return;
-    screen = new Screen(page, rest, query, { user: around.user, vhost: around.vhost, vhosts: () => around.vhosts, element });
+    screen = new Screen(page, rest, query, {
+      user: around.user,
+      vhost: around.vhost,
+      vhosts: () => around.vhosts,
+      status: () => around.status,
+      element,
+    });
     document.title = `${page.title(screen)} · ${around.cluster || 'WarrenMQ'}`;
     const first = screen.begin();
     const greet = () => document.activeElement === document.body && element.querySelector('h1')?.focus({ preventScroll: true });
@@ -166,7 +193,7 @@ async function enter(user) {
   const named = get(['cluster-name']).then(({ name }) => (around.cluster = name));
   // Charts of days are offered where the node has them.
   const spans = get(['overview'], { columns: 'sample_retention_policies' }).then(learnSpans);
-  await Promise.all([going, look(), named.catch(() => {}), spans.catch(() => {})]);
+  await Promise.all([going, look(), pollStatus(), named.catch(() => {}), spans.catch(() => {})]);
   drawFrame();
 }
 
@@ -180,6 +207,7 @@ async function begin() {
   prepareNotices();
   whenItEnds(logIn);
   addEventListener('hashchange', go);
+  document.addEventListener('visibilitychange', pollStatus);
   if (/[?&](code|error)=/.test(location.search)) return arrive();
   const user = await restore();
   if (!user) return logIn();

@@ -42,8 +42,8 @@ const calm = (value, say) => (value === 0 ? h('span', { class: 'none' }, '0') : 
 /** @param {any} value */
 export const countCell = (value) => calm(value, count);
 
-/** @param {any} value */
-export const rateCell = (value) => calm(value ?? 0, rate);
+/** The API omits the rate of a counter that has never changed. @param {any} [value] */
+export const rateCell = (value = 0) => calm(value, rate);
 
 /** @param {any} value */
 export const yes = (value) => (value ? 'yes' : 'no');

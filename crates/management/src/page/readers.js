@@ -117,7 +117,11 @@ export const publisherPanel = (publishers, { without } = {}) =>
 
 /** Offsets that readers have stored under a name, to go on there. @param {any} tracking @param {number} last offset of the newest message */
 export function storedPanel({ offsets = {}, writers = {} }, last) {
-  const rows = Object.entries(offsets).map(([name, offset]) => ({ name, offset, behind: Math.max(0, last - Number(offset)) }));
+  const rows = Object.entries(offsets).map(([name, offset]) => ({
+    name,
+    offset,
+    behind: typeof last === 'number' ? Math.max(0, last - Number(offset)) : null,
+  }));
   const known = Object.keys(writers).length;
   return panel(
     'Stored offsets',

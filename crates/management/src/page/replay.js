@@ -1,12 +1,13 @@
 /** The messages of a stream: from any offset or time on, and live as they come. */
 
 import { get } from './api.js';
-import { columns, running, save } from './browse.js';
+import { columns, running } from './browse.js';
 import { h } from './dom.js';
 import { form } from './form.js';
 import { count, many } from './format.js';
 import { actOn, progress } from './message_actions.js';
-import { attempt, button } from './parts.js';
+import { downloadButton } from './message_download.js';
+import { button } from './parts.js';
 import { table } from './table.js';
 
 /** @typedef {import('./screen.js').Screen} Screen */
@@ -27,7 +28,7 @@ const STARTS = [
   ['time', 'time'],
 ];
 
-const FILTERS = ['text', 'routing_key', 'header'];
+const FILTERS = ['text', 'routing_key', 'message_id', 'correlation_id', 'header'];
 /** What decides about the messages, and stands in the address. */
 const CHOICES = ['start', 'offset', 'time', ...FILTERS];
 
@@ -126,6 +127,8 @@ function choices(screen) {
       { name: 'time', label: 'Time', type: 'datetime-local', value: query.time },
       { name: 'text', label: 'Payload contains', value: query.text },
       { name: 'routing_key', label: 'Routing key', value: query.routing_key },
+      { name: 'message_id', label: 'Message ID', value: query.message_id },
+      { name: 'correlation_id', label: 'Correlation ID', value: query.correlation_id },
       { name: 'header', label: 'Header', value: query.header, placeholder: 'name or name:value' },
     ],
     submit: async (values) => {
@@ -173,7 +176,7 @@ export function replay(screen) {
         { class: 'actions' },
         button(isFollowing ? 'Stop' : 'Follow live', change, { 'aria-pressed': String(isFollowing) }),
         chosen.size > 0 && button('Copy …', copy),
-        button('Download', () => attempt(() => save(screen, found, rows[0]?.sequence), 'Downloaded')),
+        downloadButton(screen, { filter: filterOf(screen), chosen, from: rows[0]?.sequence ?? next ?? found.end }),
       ),
     ),
     running(screen, found),

@@ -26,15 +26,16 @@ export class Screen {
    * @param {Page} page
    * @param {string[]} parts the address, without the name of the page
    * @param {Record<string, string>} query what stands behind the question mark
-   * @param {{user: User, vhost: string, vhosts: () => string[], element: HTMLElement}} around vhost: the chosen one, empty for all; vhosts: all that the user knows of
+   * @param {{user: User, vhost: string, vhosts: () => string[], status: () => import('./frame.js').ClusterStatus, element: HTMLElement}} around vhost: the chosen one, empty for all; vhosts: all that the user knows of
    */
-  constructor(page, parts, query, { user, vhost, vhosts, element }) {
+  constructor(page, parts, query, { user, vhost, vhosts, status, element }) {
     this.page = page;
     this.parts = parts;
     this.query = query;
     this.user = user;
     this.vhost = vhost;
     this.vhosts = vhosts;
+    this.status = status;
     this.element = element;
     /** What the page remembers as long as it is looked at. @type {Record<string, any>} */
     this.state = {};
@@ -111,13 +112,26 @@ export class Screen {
 
   draw() {
     if (this.signal.aborted) return;
-    draw(this.element, this.trouble(), this.content());
+    draw(this.element, this.outage(), this.trouble(), this.content());
   }
 
   content() {
     if (this.data !== undefined && !(this.problem instanceof Failure && this.problem.status === 404))
       return this.page.view(this.data, this);
     return [h('h1', { tabindex: -1 }, this.page.title(this)), !this.problem && h('p', { class: 'empty' }, 'Loading …')];
+  }
+
+  /** The banner of every page while the serving node has no majority. */
+  outage() {
+    const { has_quorum: hasQuorum, serving_node: node, nodes, running_nodes: reachable } = this.status();
+    if (hasQuorum !== false) return null;
+    return h(
+      'p',
+      { class: 'banner', role: 'alert', key: 'outage' },
+      h('strong', null, `Node ${node} has no majority: it can reach ${reachable} of ${nodes} nodes.`),
+      ' Its clients cannot use durable queues, and its figures and lists are incomplete. Start the stopped nodes or repair the network. ',
+      h('a', { href: '#/problems' }, 'View problems'),
+    );
   }
 
   trouble() {

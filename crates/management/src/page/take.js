@@ -4,8 +4,12 @@ import { ask } from './api.js';
 import { h } from './dom.js';
 import { form } from './form.js';
 import { count } from './format.js';
+import { parseExact } from './json.js';
 import { messageView } from './message.js';
 import { panel } from './parts.js';
+
+/** Characters of each payload that are displayed. */
+const DISPLAY_LIMIT = 50_000;
 
 /** @type {[string, string][]} */
 const MODES = [
@@ -39,11 +43,12 @@ export function takeForm(screen, { vhost, name }) {
         },
       ],
       submit: async (values) => {
-        screen.state.taken = await ask('POST', ['queues', vhost, name, 'get'], { body: { ...values, truncate: 50_000 } });
+        // The payloads are not truncated: after an acknowledgement, the response has the only copy.
+        screen.state.taken = await ask('POST', ['queues', vhost, name, 'get'], { body: values, parse: parseExact });
         screen.draw();
       },
     }),
     taken && h('p', { role: 'status' }, taken.length ? `${count(taken.length)} fetched` : 'The queue is empty'),
-    taken?.map((message, place) => h('article', { class: 'message', key: place }, messageView(message))),
+    taken?.map((message, place) => h('article', { class: 'message', key: place }, messageView(message, DISPLAY_LIMIT))),
   );
 }

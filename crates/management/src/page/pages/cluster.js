@@ -1,16 +1,48 @@
-/** The cluster: its name, and what all of it does. */
+/** The cluster: its nodes with their leaders and replication lag, its name, and cluster-wide actions. */
 
 import { ask, get } from '../api.js';
 import { h } from '../dom.js';
 import { form } from '../form.js';
+import { count } from '../format.js';
 import { say } from '../notices.js';
-import { attempt, button, panel } from '../parts.js';
+import { attempt, button, countCell, panel, state, tag } from '../parts.js';
+import { to } from '../router.js';
+import { table } from '../table.js';
+import { nodeState } from './overview.js';
 
 /** @typedef {import('../screen.js').Screen} Screen */
 
+/** @param {any} node */
+function replication({ has_all_data: isCurrent }) {
+  if (typeof isCurrent !== 'boolean') return state('unknown', 'quiet');
+  return isCurrent ? state('up to date', 'good') : state('catching up', 'warning');
+}
+
+/** @type {import('../table.js').Column[]} */
+const NODES = [
+  { label: 'Node', sort: 'name', cell: ({ name }) => h('a', { href: to(['nodes', name]), title: name }, name) },
+  { label: 'State', width: 9, cell: nodeState },
+  { label: 'Replication', width: 8, cell: replication },
+  { label: 'Lag', sort: 'replication_lag', width: 6.5, isNumber: true, cell: (node) => countCell(node.replication_lag) },
+  { label: 'Queues led', sort: 'queues_led', width: 7, isNumber: true, cell: (node) => count(node.queues_led) },
+  { label: 'Shards led', width: 7, from: 48, isNumber: true, cell: (node) => count(node.durable_shards_led) },
+  {
+    label: 'Roles',
+    width: 16,
+    from: 60,
+    cell: (node) => [node.leads_metadata && tag('metadata leader'), node.is_serving_node && tag('serves this page')],
+  },
+];
+
 /** @param {any} cluster @param {Screen} screen */
-const view = ({ name, config }, screen) => [
+const view = ({ name, nodes, config }, screen) => [
   h('h1', { tabindex: -1 }, `Cluster ${name}`),
+  nodes &&
+    panel(
+      'Nodes',
+      table({ label: 'Nodes', columns: NODES, rows: nodes, key: (/** @type {any} */ node) => node.name, empty: 'No nodes' }),
+      h('p', null, h('small', null, 'Lag is the number of committed log entries that a node has not stored yet.')),
+    ),
   panel(
     'Name',
     h('p', null, 'The cluster name is sent to connecting clients and included in exported definitions.'),
@@ -52,13 +84,14 @@ const view = ({ name, config }, screen) => [
 ];
 
 /** @param {Screen} screen */
-async function load({ isAdministrator, signal, state }) {
-  const [cluster, config] = await Promise.all([
+async function load({ isAdministrator, isMonitor, signal, state }) {
+  const [cluster, nodes, config] = await Promise.all([
     get(['cluster-name'], {}, signal),
+    isMonitor ? get(['nodes'], {}, signal) : undefined,
     isAdministrator ? (state.config ?? get(['config', 'effective'], {}, signal)) : undefined,
   ]);
   state.config = config;
-  return { ...cluster, config };
+  return { ...cluster, nodes, config };
 }
 
 /** @type {import('../screen.js').Page} */

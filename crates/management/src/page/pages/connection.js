@@ -4,7 +4,7 @@ import { ask, get } from '../api.js';
 import { chart, rates, samples, span, spanChooser } from '../chart.js';
 import { askFor } from '../dialog.js';
 import { h } from '../dom.js';
-import { bytes, count, duration, time } from '../format.js';
+import { byteRate, bytes, count, duration, time } from '../format.js';
 import { button, facts, figures, panel, shown } from '../parts.js';
 import { publisherPanel, readerPanel } from '../readers.js';
 import { to } from '../router.js';
@@ -42,7 +42,6 @@ async function close(name) {
 /** @param {any} data @param {Screen} screen */
 function view({ connection, channels, consumers, publishers }, screen) {
   const { client_properties: client = {} } = connection;
-  const say = (/** @type {number} */ value) => `${bytes(value)}/s`;
   return [
     h(
       'div',
@@ -68,7 +67,7 @@ function view({ connection, channels, consumers, publishers }, screen) {
     chart({
       title: 'Data rates',
       span: span(),
-      say,
+      say: byteRate,
       lines: [
         { name: 'From client', points: rates(connection.recv_oct_details) },
         { name: 'To client', points: rates(connection.send_oct_details) },

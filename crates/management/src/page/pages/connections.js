@@ -14,7 +14,7 @@ export function connectionState({ state: word }) {
 }
 
 /** Bytes in a second. @param {any} details */
-export const traffic = (details) => (details ? (details.rate ? `${bytes(details.rate)}/s` : rateCell(0)) : '–');
+export const traffic = (details) => (details ? (details.rate ? `${bytes(details.rate)}/s` : rateCell(details.rate)) : '–');
 
 /** @type {import('../list.js').Listing} */
 export const CONNECTIONS = {

@@ -62,6 +62,7 @@ function view({ exchange, outgoing, incoming }, screen) {
       title: 'Message rates',
       span: span(),
       say: rate,
+      absent: 0,
       lines: [
         { name: 'Publish (in)', points: rates(stats.publish_in_details) },
         { name: 'Publish (out)', points: rates(stats.publish_out_details) },

@@ -3,9 +3,9 @@
 import { get } from '../api.js';
 import { chart, levels, rates, samples, span, spanChooser } from '../chart.js';
 import { h } from '../dom.js';
-import { bytes, count, duration } from '../format.js';
+import { byteRate, bytes, count } from '../format.js';
 import { facts, figures, panel } from '../parts.js';
-import { nodeState } from './overview.js';
+import { nodeState, uptime } from './overview.js';
 
 /** @typedef {import('../screen.js').Screen} Screen */
 
@@ -14,7 +14,6 @@ function view(node, screen) {
   const head = h('div', { class: 'head' }, h('h1', { tabindex: -1 }, node.name), nodeState(node));
   if (!node.running)
     return [head, h('p', null, 'This node is unreachable. Its durable queues remain available while a majority of the nodes is running.')];
-  const perSecond = (/** @type {number} */ value) => `${bytes(value)}/s`;
   const memory = Object.entries(node.memory ?? {}).filter(([, value]) => typeof value === 'number' && value > 0);
   return [
     head,
@@ -23,7 +22,7 @@ function view(node, screen) {
       ['disk free', bytes(node.disk_free)],
       ['sockets', count(node.sockets_used)],
       ['file descriptors', count(node.fd_used)],
-      ['up', duration(node.uptime / 1000)],
+      ['up', uptime(node)],
     ]),
     h(
       'div',
@@ -38,7 +37,7 @@ function view(node, screen) {
       chart({
         title: 'Disk I/O',
         span: span(),
-        say: perSecond,
+        say: byteRate,
         lines: [
           { name: 'Written', points: rates(node.io_write_bytes_details) },
           { name: 'Read', points: rates(node.io_read_bytes_details) },

@@ -4,7 +4,7 @@ import { get } from '../api.js';
 import { samples } from '../chart.js';
 import { h } from '../dom.js';
 import { counters, messageCharts } from '../flow.js';
-import { bytes, count, duration, rate } from '../format.js';
+import { bytes, count, duration, many, rate } from '../format.js';
 import { facts, figures, panel, shown, state } from '../parts.js';
 import { to } from '../router.js';
 import { table } from '../table.js';
@@ -40,15 +40,22 @@ export function nodeState(node) {
   return node.being_drained ? state('in maintenance', 'warning') : state('running', 'good');
 }
 
+/** @param {any} node */
+export const uptime = (node) => (typeof node.uptime === 'number' ? duration(node.uptime / 1000) : count(node.uptime));
+
 /** @type {import('../table.js').Column[]} */
 const NODES = [
   { label: 'Node', sort: 'name', cell: ({ name }) => h('a', { href: to(['nodes', name]), title: name }, name) },
   { label: 'State', width: 10, cell: nodeState },
-  { label: 'Memory', width: 15, cell: (node) => (node.mem_used === undefined ? '–' : share(node.mem_used, node.mem_limit, bytes)) },
+  {
+    label: 'Memory',
+    width: 15,
+    cell: (node) => (typeof node.mem_used === 'number' ? share(node.mem_used, node.mem_limit, bytes) : bytes(node.mem_used)),
+  },
   { label: 'Disk free', width: 8, isNumber: true, cell: (node) => bytes(node.disk_free), from: 48 },
   { label: 'Sockets', width: 6, isNumber: true, cell: (node) => count(node.sockets_used), from: 54 },
   { label: 'Files', width: 6, isNumber: true, cell: (node) => count(node.fd_used), from: 60 },
-  { label: 'Uptime', width: 8, isNumber: true, cell: (node) => (node.uptime === undefined ? '–' : duration(node.uptime / 1000)), from: 40 },
+  { label: 'Uptime', width: 8, isNumber: true, cell: uptime, from: 40 },
 ];
 
 /** @type {import('../table.js').Column[]} */
@@ -91,6 +98,15 @@ function view({ overview, nodes, vhost }, screen) {
       ['consumers', count(totals.consumers), '#/consumers'],
       ['exchanges', count(totals.exchanges), '#/exchanges'],
     ]),
+    !vhost &&
+      lengths.unavailable_queues > 0 &&
+      h(
+        'p',
+        { key: 'unavailable' },
+        'The totals are unknown because of ',
+        h('a', { href: '#/queues?sort=state' }, many(lengths.unavailable_queues, 'unavailable queue')),
+        '.',
+      ),
     overview.disable_stats
       ? h('p', null, 'Message statistics are disabled by management.disable_stats.')
       : messageCharts(lengths, stats, screen),

@@ -15,9 +15,16 @@ import { loadReaders, publisherPanel, readerPanel, storedPanel } from '../reader
 import { replay } from '../replay.js';
 import { to } from '../router.js';
 import { takeForm } from '../take.js';
-import { features, queueState } from './queues.js';
+import { features, queueRate, queueState } from './queues.js';
 
 /** @typedef {import('../screen.js').Screen} Screen */
+
+/** The explanation of each state in which a queue's figures are unknown. @type {Record<string, string>} */
+const UNAVAILABLE = {
+  minority: 'This queue is unavailable: this node cannot reach a majority of its replicas.',
+  down: 'This queue is unavailable: it has no leader, or its owner node is down.',
+  unknown: 'The leader of this queue did not respond.',
+};
 
 /** @param {Screen} screen */
 async function load({ parts, signal, state }) {
@@ -66,13 +73,14 @@ function view({ queue, bindings, readers }, screen) {
 
 /** @param {any} queue @param {any[]} bindings @param {any} readers of a stream @param {Screen} screen */
 function about(queue, bindings, readers, screen) {
-  const { message_stats: stats } = queue;
+  const stats = queue.state === 'running' ? queue.message_stats : null;
   return [
+    UNAVAILABLE[queue.state] && h('p', { class: 'banner', key: 'unavailable' }, UNAVAILABLE[queue.state]),
     figures([
       ['ready', count(queue.messages_ready)],
       ['unacknowledged', count(queue.messages_unacknowledged)],
-      ['in', rate(stats?.publish_details?.rate)],
-      ['out', rate(stats?.deliver_get_details?.rate)],
+      ['in', rate(queueRate(queue, 'publish'))],
+      ['out', rate(queueRate(queue, 'deliver_get'))],
       ['consumers', count(queue.consumers)],
       ['in messages', bytes(queue.message_bytes)],
       ...outlook(queue),
@@ -81,7 +89,7 @@ function about(queue, bindings, readers, screen) {
     readers
       ? [
           readerPanel(readers.consumers, queue.consumer_details, { without: 'Stream' }),
-          storedPanel(readers.tracking, queue.committed_offset ?? 0),
+          storedPanel(readers.tracking, queue.committed_offset),
           publisherPanel(readers.publishers, { without: 'Stream' }),
         ]
       : panel('Consumers', consumerTable(queue.consumer_details ?? [], { without: 'Queue' })),
@@ -121,7 +129,7 @@ function about(queue, bindings, readers, screen) {
 /** @param {any} queue @param {Screen} screen */
 function actions({ vhost, name, type, messages = 0, consumers = 0 }, screen) {
   const purge = async () => {
-    const text = `${many(messages, 'message')} in ${name} will be deleted permanently. Unacknowledged messages are kept.`;
+    const text = `${messages === null ? 'All ready messages' : many(messages, 'message')} in ${name} will be deleted permanently. Unacknowledged messages are kept.`;
     if (await isSure({ title: 'Purge this queue?', text, action: 'Purge' }))
       await attempt(() => ask('DELETE', ['queues', vhost, name, 'contents']), `${name} purged`);
     await screen.reload();

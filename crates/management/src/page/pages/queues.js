@@ -12,10 +12,12 @@ export function queueState({ type, state: word, messages_ready = 0, consumers = 
   if (word !== 'running') return state(word ?? 'unknown', 'critical');
   // A stream has its messages for whoever comes.
   if (messages_ready > 0 && consumers === 0 && type !== 'stream') return state('no consumers', 'warning');
-  return (stats?.publish_details?.rate ?? 0) > 0 || (stats?.deliver_get_details?.rate ?? 0) > 0
-    ? state('running', 'good')
-    : state('idle', 'quiet');
+  const isIdle = [stats?.publish_details?.rate, stats?.deliver_get_details?.rate].every((rate = 0) => rate === 0);
+  return isIdle ? state('idle', 'quiet') : state('running', 'good');
 }
+
+/** A message rate of a queue: `null` while the queue is unavailable. @param {any} queue @param {string} counter */
+export const queueRate = (queue, counter) => (queue.state === 'running' ? queue.message_stats?.[`${counter}_details`]?.rate : null);
 
 /** @param {any} queue what it was declared with, in short */
 export function features({ type, durable, exclusive, auto_delete, arguments: given = {}, policy }) {
@@ -85,14 +87,14 @@ export const page = listPage({
       width: 7,
       from: 40,
       isNumber: true,
-      cell: (queue) => rateCell(queue.message_stats?.publish_details?.rate),
+      cell: (queue) => rateCell(queueRate(queue, 'publish')),
     },
     {
       label: 'Outgoing',
       sort: 'message_stats.deliver_get_details.rate',
       width: 7,
       isNumber: true,
-      cell: (queue) => rateCell(queue.message_stats?.deliver_get_details?.rate),
+      cell: (queue) => rateCell(queueRate(queue, 'deliver_get')),
     },
   ],
   actions: (screen) => button('Add queue …', () => add(screen)),
