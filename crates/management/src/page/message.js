@@ -52,7 +52,7 @@ function deathTable(deaths) {
     .filter(([field]) => deaths.some((death) => field in death))
     .map(([field, label]) => ({
       label,
-      width: { count: 4, reason: 7.5, time: 12, 'original-expiration': 7 }[field],
+      width: { count: 4, reason: 7.5, time: 14, 'original-expiration': 7 }[field],
       cell: (/** @type {any} */ { death }) => deathCell(field, death[field]),
     }));
   const rows = deaths.map((death, index) => ({ death, index }));

@@ -28,7 +28,7 @@ const NODES = [
   { label: 'Shards led', width: 7, from: 48, isNumber: true, cell: (node) => count(node.durable_shards_led) },
   {
     label: 'Roles',
-    width: 16,
+    width: 19,
     from: 60,
     cell: (node) => [node.leads_metadata && tag('metadata leader'), node.is_serving_node && tag('serves this page')],
   },
