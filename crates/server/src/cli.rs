@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::{ListenAddress, LogFormat, LogLevel};
+use crate::config_check::CheckArgs;
 use crate::recover::RecoverArgs;
 use crate::salvage::SalvageArgs;
 
@@ -22,6 +23,8 @@ pub(crate) struct Cli {
 enum Command {
     /// Run a node (the default command).
     Server(ServerArgs),
+    /// Validate the configuration without starting a node.
+    CheckConfig(CheckArgs),
     /// Administer a running node, with the commands and output of rabbitmqctl (see `warrenmq ctl help`).
     #[command(disable_help_flag = true)]
     Ctl {
@@ -44,7 +47,7 @@ enum Command {
 }
 
 /// How to run a node.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ServerArgs {
     /// Configuration file in rabbitmq.conf format; `conf.d/*.conf` files next to it are read afterwards
     #[arg(long, value_name = "FILE")]
@@ -84,6 +87,8 @@ pub(crate) struct ServerArgs {
 pub(crate) enum Task {
     /// To be a node.
     Serve(ServerArgs),
+    /// To validate a configuration.
+    CheckConfig(CheckArgs),
     /// To put load on a broker.
     Perf(Box<perf::PerfArgs>),
     /// To move another broker here.
@@ -103,6 +108,7 @@ impl Cli {
     pub(crate) fn into_task(self) -> Task {
         match self.command {
             Some(Command::Server(args)) => Task::Serve(args),
+            Some(Command::CheckConfig(args)) => Task::CheckConfig(args),
             Some(Command::Perf(args)) => Task::Perf(args),
             Some(Command::Migrate(args)) => Task::Migrate(args),
             Some(Command::Salvage(args)) => Task::Salvage(args),

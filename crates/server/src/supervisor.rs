@@ -5,6 +5,7 @@
 //! with it.
 
 mod former_cluster;
+mod reload;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use broker::{Broker, Caller, FormerCluster, JoinError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
+pub(crate) use self::reload::Reloader;
 use crate::config::{Config, ListenAddress, node_address};
 use crate::ctl::{Control, Listener, Names};
 use crate::listeners;
@@ -64,6 +66,7 @@ pub(crate) struct Supervisor {
     config: Config,
     names: Names,
     files: Vec<PathBuf>,
+    reloader: Reloader,
     shutdown: Shutdown,
     phase: watch::Sender<Phase>,
     /// The first broker's plain and TLS addresses. Later brokers reuse them, including ephemeral ports.
@@ -107,6 +110,7 @@ impl Drop for End {
 pub(crate) async fn run(
     config: Config,
     files: Vec<PathBuf>,
+    reloader: Reloader,
     mut shutdown: Shutdown,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<()> {
@@ -115,7 +119,9 @@ pub(crate) async fn run(
     // The start reports invalid settings.
     let names = node_settings::settings(&config)
         .map_or_else(|_| Names::one(&config.node_name), |settings| Names::of(&settings));
-    let supervisor = Arc::new(Supervisor { config, names, files, shutdown: shutdown.clone(), phase, listeners, state });
+    let supervisor =
+        Arc::new(Supervisor { config, names, files, reloader, shutdown: shutdown.clone(), phase, listeners, state });
+    supervisor.reload_on_hangup()?;
     let life = async {
         if broker::is_leaving(&supervisor.config.data_dir) {
             supervisor.end_reset().await;
@@ -306,6 +312,9 @@ impl Supervisor {
             && let Some(app) = phase.app()
         {
             self.listeners.get_or_init(|| [app.listeners.clone(), app.tls_listeners.clone()]);
+            if done == Done::Now {
+                self.reloader.apply_to_new_broker(app);
+            }
             return Ok(done);
         }
         // The broker has ended. Collect its error.

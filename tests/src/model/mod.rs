@@ -148,7 +148,10 @@ pub fn run(brokers: &mut Brokers, seed: u64, options: Options) -> Report {
             checker::check_incomplete(&clients.history)
         }
     };
-    let (claims, contradictions) = scenarios.verify(&mut scenario_random, options.timeout);
+    // Without a majority, every claim would wait for its own timeout.
+    let is_running = brokers.crashes().is_empty();
+    let verified = is_running.then(|| scenarios.verify(&mut scenario_random, options.timeout));
+    let (claims, contradictions) = verified.unwrap_or_default();
     violations.extend(contradictions.into_iter().chain(brokers.crashes()));
     violations.sort_by_key(|violation| violation.rule);
     Report { seed, violations, history: clients.history, claims, profile }

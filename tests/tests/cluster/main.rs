@@ -8,6 +8,7 @@ mod erlang_cookie;
 mod exchanges_of_clusters;
 mod health;
 mod kubernetes;
+mod kubernetes_manifests;
 mod maintenance;
 mod management_of_clusters;
 mod members;

@@ -173,7 +173,7 @@ impl Cluster {
             (peer.id, peer.is_up, peer.dead_at) = (id, true, None);
             name.clone_into(&mut peer.name);
         });
-        tracing::info!(node = name, %member, "node up: inter-node connection established");
+        tracing::info!(node = name, %member, "node up: this node is now linked to it");
         self.tell(member, self.status().encode());
         self.tell(member, self.introduction().encode());
         self.tell(member, NodeMessage::Formation(self.formation.announcement().into()).encode());
@@ -193,7 +193,7 @@ impl Cluster {
             (peer.is_up, peer.dead_at, peer.seen_at) = (false, Some(self.now() + patience), self.now());
             (peer.id, peer.name.clone())
         });
-        tracing::warn!(node = name, %member, closed_by_peer, "node down: inter-node connection closed");
+        tracing::warn!(node = name, %member, closed_by_peer, "node down: the inter-node connection is gone");
         self.with(|node, now| node.link_down(member, closed_by_peer, now));
         self.formation.lost(id);
         for (number, _) in self.inboxes.direct_replies.questions_to(member) {
