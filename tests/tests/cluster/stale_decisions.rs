@@ -134,3 +134,14 @@ fn the_api_of_a_node_without_a_majority_does_not_call_a_queue_missing() {
     (1..3).for_each(|other| cluster.kill(other));
     eventually("a node without one does not", || status() == 503);
 }
+
+#[test]
+fn a_command_that_timed_out_on_a_paused_node_is_not_carried_out() {
+    let node = Node::start();
+    let mut c = declare_on(&node, "orders");
+    fill(&mut confirming(&node), "orders", 10);
+    node.freeze_while(|| node.ctl_fails(&["purge_queue", "orders", "--timeout", "1"]));
+    // The node accepts this command after the first one, and answers it after a write to the log.
+    node.ctl_ok(&["add_vhost", "later"]);
+    assert_eq!(c.ready("orders"), 10);
+}
