@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 const LATE_COMMAND_LIMIT: Duration = Duration::from_secs(6);
 /// How long a rival tries to replace an exclusive consumer. The consumer of a silent node is removed after 5 seconds.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// How many changes of leader a single request can meet.
+const MAX_FAILOVERS: usize = 4;
 
 // The descriptors of AMQP 1.0 performatives.
 const ATTACH: u8 = 0x12;
@@ -194,13 +196,13 @@ fn expect_performative(link: &mut wire10::Client, code: u8) -> Vec<u8> {
     frame.filter(|frame| frame.starts_with(&[0, 0x53, code])).expect("the link is attached")
 }
 
-/// An AMQP 1.0 link with pre-settled deliveries takes no more messages than its credit.
+/// An AMQP 1.0 link with pre-settled deliveries takes no more messages than its credit from each leader.
 pub(super) fn settled_link(round: &mut Round<'_>) {
     const SETTLED: &[u8] = b"\x50\x01";
     const ONE: &[u8] = b"\x52\x01";
     const WINDOW: &[u8] = b"\x52\x64";
     let (mut publisher, _, queue) = round.begin(FieldTable::default());
-    let bodies = publisher.fill(&queue, 6);
+    let bodies = publisher.fill(&queue, 10);
     let socket = TcpStream::connect(round.other.amqp).expect("the node accepts a connection");
     socket.set_read_timeout(Some(PATIENCE)).expect("a TCP socket");
     let mut link = wire10::Client::over(socket, "guest", "guest").expect("the login succeeds");
@@ -210,8 +212,8 @@ pub(super) fn settled_link(round: &mut Round<'_>) {
     round.pause();
     link.send(&frame(0, &list(FLOW, &[ZERO, WINDOW, ZERO, WINDOW, ZERO, ZERO, ONE])));
     let transfer = expect_performative(&mut link, TRANSFER);
-    // Earlier messages can have been lost in a failover, because they needed no acknowledgement.
-    let later = bodies.into_iter().skip_while(|body| !wire10::contains(&transfer, body)).skip(1);
+    // Each new leader can use the credit once more before the first delivery arrives, and such deliveries can be lost.
+    let later = bodies.into_iter().skip_while(|body| !wire10::contains(&transfer, body)).skip(1 + MAX_FAILOVERS);
     round.claims.present(&[&queue], later);
 }
 

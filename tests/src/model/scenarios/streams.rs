@@ -16,8 +16,8 @@ fn connect(endpoint: &Endpoint) -> StreamClient {
     StreamClient::connect(endpoint.stream, "guest", "guest").expect("the node accepts a connection")
 }
 
-/// A named publisher repeats its messages through another node, and the stream keeps each once. An offset that a query
-/// has returned stays stored.
+/// A named publisher repeats its messages through another node, and the stream keeps each once. An offset stays stored
+/// once a later publish on its connection is confirmed; the protocol does not acknowledge the offset itself.
 pub(super) fn deduplication_and_offsets(round: &mut Round<'_>) {
     let stream = round.name.clone();
     let messages = [(1, "1"), (2, "2"), (3, "3"), (4, "4")];
@@ -34,7 +34,7 @@ pub(super) fn deduplication_and_offsets(round: &mut Round<'_>) {
     round.pause();
     let (client, offset) = (&mut clients[round.random.below(2) as usize], 2);
     client.store_offset(REFERENCE, &stream, offset);
-    assert_eq!(client.number(&Call::QueryOffset { reference: REFERENCE, stream: &stream }), offset);
+    client.publish(0, &[(5, "5")]);
     round.claims.add(Claim::Offset { stream, offset });
 }
 
