@@ -133,7 +133,7 @@ fn a_node_with_an_empty_disk_does_not_vote_as_who_it_was() {
     // One that lacks it and one that has nothing are two of three, and must not begin without the one that knows.
     cluster.kill(0);
     let log = cluster.setup(2).data_dir.clone().expect("each has its own").join("node.log");
-    let links = || fs::read_to_string(&log).map_or(0, |log| log.matches("connection established node=\"b\"").count());
+    let links = || fs::read_to_string(&log).map_or(0, |log| log.matches("now linked to it node=\"b\"").count());
     let before = links();
     cluster.lose_disk(1);
     cluster.begin_to_start(1);

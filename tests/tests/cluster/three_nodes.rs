@@ -296,9 +296,9 @@ fn a_node_without_its_disk_does_not_make_a_majority() {
     a.all_confirmed(1..=200);
     cluster.kill(1);
     fs::remove_dir_all(cluster.setup(2).data_dir.as_ref().expect("each has its own")).expect("it is gone");
-    let before = cluster.node(0).log().matches("connection established node=\"c\"").count();
+    let before = cluster.node(0).log().matches("now linked to it node=\"c\"").count();
     cluster.begin_to_start(2);
-    eventually("it is there", || cluster.node(0).log().matches("connection established node=\"c\"").count() > before);
+    eventually("it is there", || cluster.node(0).log().matches("now linked to it node=\"c\"").count() > before);
     a.publish_with(publish("", "q"), persistent(), "201");
     a.stays_silent(Duration::from_millis(1500));
     cluster.start_missing();
