@@ -63,7 +63,7 @@ pub enum Chosen {
     /// Those with these sequences.
     Sequences(Vec<u64>),
     /// All that are ready and meet these conditions.
-    Filter(MessageFilter),
+    Filter(Box<MessageFilter>),
 }
 
 /// An action that somebody wants.

@@ -71,7 +71,7 @@ fn chosen(fields: &Map<String, Value>) -> Result<Chosen, Failure> {
             sequences.map(Chosen::Sequences).ok_or_else(|| Failure::bad_request("sequences: expected integers"))
         }
         (None, Some(Value::Object(conditions))) => {
-            MessageFilter::read(conditions).map(Chosen::Filter).map_err(Failure::bad_request)
+            MessageFilter::read(conditions).map(Box::new).map(Chosen::Filter).map_err(Failure::bad_request)
         }
         _ => Err(Failure::bad_request(
             "expected either sequences (a list of numbers) or filter (an object; {} matches all messages)",

@@ -94,7 +94,7 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
         None if deed == Deed::Delete && conditions == MessageFilter::default() => {
             return Err(usage("select messages with --sequences or conditions; use purge_queue to delete all"));
         }
-        None => Chosen::Filter(conditions),
+        None => Chosen::Filter(Box::new(conditions)),
     };
     let wanted = NewAction {
         vhost: request.vhost().to_owned(),

@@ -10,7 +10,7 @@ use broker::admin::Transfer;
 use broker::tls::TlsAcceptor;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter, Interest};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -165,14 +165,13 @@ fn file_id(path: &Path) -> Option<(u64, u64)> {
 }
 
 async fn client(mut stream: UnixStream, supervisor: &Arc<Supervisor>) -> io::Result<()> {
-    let (reader, writer) = stream.split();
+    let (reader, mut writer) = stream.split();
     let mut text = Vec::new();
     let mut limited = BufReader::new(reader).take(MAX_REQUEST_BYTES);
     timeout(PATIENCE, limited.read_until(b'\n', &mut text)).await??;
     // The request can have waited in the socket, while this node was paused or busy, until its client timed out.
-    if writer.ready(Interest::WRITABLE).await?.is_write_closed() {
-        return Err(io::ErrorKind::BrokenPipe.into());
-    }
+    // An empty write fails if the client has closed the socket.
+    let _ = writer.write(&[]).await?;
     let request = read(&text);
     if let Some(transfer) =
         request.as_ref().ok().filter(|it| it.node.is_none()).and_then(|it| Transfer::of_command(&it.command))
