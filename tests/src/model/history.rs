@@ -387,6 +387,13 @@ impl History {
         for channel in self.channels.iter_mut().filter(|channel| channel.connection == connection) {
             channel.closing = channel.closing.min(time);
         }
+        // A request without a reply can have failed its channel already, and the client may never see the error.
+        for request in self.requests.iter().filter(|request| request.answered == NEVER) {
+            let channel = &mut self.channels[request.channel];
+            if channel.connection == connection {
+                channel.closing = channel.closing.min(request.sent);
+            }
+        }
     }
 
     /// Records that the broker closed a connection. The client cannot know when the broker started to do so.
