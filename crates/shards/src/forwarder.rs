@@ -369,7 +369,8 @@ impl Forwarder {
     /// A connection is gone; its batches were taken in before.
     pub(crate) fn end(&mut self, connection: u64) {
         self.taken.remove(&connection);
-        self.credits.remove_connection(connection);
+        let first_pending = self.kept.front().map_or(self.next, |pending| pending.number);
+        self.credits.close_connection(connection, self.next, first_pending);
         self.beyond.retain(|consumer, _| consumer.connection != connection);
         if let Some(leader) = self.leader {
             self.say(leader, Request::Ended { connection });
