@@ -93,7 +93,8 @@ fn acknowledgements_are_credit_and_nothing_comes_twice() {
 fn the_oldest_messages_go_in_time_and_a_policy_changes_when() {
     let node = &Node::start();
     Wire::open(node).call(stream("s", [("x-stream-max-segment-size-bytes", number(10_000))]));
-    fill(node, "s", 0..2000);
+    // Retention deletes whole segments, and a segment holds at least one chunk. Small batches keep the chunks small.
+    (0..2000).step_by(100).for_each(|first| fill(node, "s", first..first + 100));
     next(&mut read(node, "s", 10, [("x-stream-offset", text("first"))]), 0..1);
     node.ctl_ok(&["set_policy", "--apply-to", "streams", "short", "^s$", r#"{"max-length-bytes": 20000}"#]);
     let mut c = Wire::open(node);
