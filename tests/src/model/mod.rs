@@ -66,12 +66,21 @@ pub struct Options {
     /// - A quorum queue can keep a closed single active consumer if consumers have different priorities.
     /// - It omits `basic.consume-ok` if `basic.cancel` follows before the reply.
     pub rabbitmq: bool,
+    /// Whether to send the frames of each message together. Interleaved frames crash release `41fb3ac`, which hides its
+    /// other faults.
+    pub whole_messages: bool,
 }
 
 impl Default for Options {
     fn default() -> Options {
         // Only a failing run waits this long.
-        Options { timeout: Duration::from_secs(90), strict: false, faults: false, rabbitmq: false }
+        Options {
+            timeout: Duration::from_secs(90),
+            strict: false,
+            faults: false,
+            rabbitmq: false,
+            whole_messages: false,
+        }
     }
 }
 

@@ -111,7 +111,10 @@ impl Profile {
             active_queues: *random.one_of(&[1, 1, 2, 4]),
             pipeline: *random.one_of(&[2, 8, 30, 100]),
             burst: *random.one_of(&[1, 4, 12]),
-            framing: Framing { interleave: *random.one_of(&[0, 10, 70]), split: *random.one_of(&[0, 10, 60]) },
+            framing: Framing {
+                interleave: *random.one_of(if options.whole_messages { &[0; 3] } else { &[0, 10, 70] }),
+                split: *random.one_of(&[0, 10, 60]),
+            },
             queue_types: queue_types[random.below(queue_types.len() as u64) as usize],
             arguments: *random.one_of(&[0, 15, 35]),
             exclusive: *random.one_of(&[0, 10, 40]),

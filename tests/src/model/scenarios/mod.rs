@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A name and the script of one round.
 type Scenario = (&'static str, fn(&mut Round<'_>));
 
-const SCENARIOS: [Scenario; 12] = [
+const SCENARIOS: [Scenario; 13] = [
     ("conditional-delete", queues::conditional_delete),
     ("timed-out-command", queues::timed_out_command),
     ("purge", queues::purge),
@@ -41,6 +41,7 @@ const SCENARIOS: [Scenario; 12] = [
     ("deduplicated-retry", queues::deduplicated_retry),
     ("transaction", queues::transaction),
     ("exclusive-consumer", queues::exclusive_consumer),
+    ("exclusive-queue", queues::exclusive_queue),
     ("settled-link", queues::settled_link),
     ("http", queues::http),
     ("stream", streams::deduplication_and_offsets),

@@ -1,7 +1,9 @@
 //! The scenarios of queues. Each function runs one round.
 
-use super::round::{Publisher, Round, connect};
-use crate::methods::{ack, consume, exchange_declare, publish, queue_bind, queue_delete, queue_purge, table, text};
+use super::round::{Publisher, Round, attempt, connect};
+use crate::methods::{
+    ack, consume, exchange_declare, publish, queue_bind, queue_declare, queue_delete, queue_purge, table, text,
+};
 use crate::model::history::Rule;
 use crate::model::topology::LONG_TTL;
 use crate::wire::Next;
@@ -17,6 +19,10 @@ use std::time::{Duration, Instant};
 const LATE_COMMAND_LIMIT: Duration = Duration::from_secs(6);
 /// How long a rival tries to replace an exclusive consumer. The consumer of a silent node is removed after 5 seconds.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long the owner of an exclusive queue stays connected. A partition of 4 seconds and its recovery fit into it.
+const OWNER_LIFETIME: Duration = Duration::from_secs(8);
+/// How long a connection may stay open after its exclusive queue was removed.
+const CLOSE_LIMIT: Duration = Duration::from_secs(3);
 /// How many changes of leader a single request can meet.
 const MAX_FAILOVERS: usize = 4;
 
@@ -142,6 +148,26 @@ pub(super) fn transaction(round: &mut Round<'_>) {
     mover.call(tx::Commit {});
     round.claims.present(&[&target], bodies.clone());
     round.claims.absent(&source, bodies);
+}
+
+/// An exclusive queue keeps its messages for as long as its connection stays open.
+pub(super) fn exclusive_queue(round: &mut Round<'_>) {
+    let (mut owner, queue) = (Publisher::open(round.home), round.name.clone());
+    owner.call(queue_declare(&queue).with(|method| method.exclusive = true));
+    let confirmed = owner.fill(&queue, 3).len();
+    let deadline = Instant::now() + OWNER_LIFETIME;
+    while Instant::now() < deadline {
+        round.pause();
+        let loss = match attempt(|| owner.ready(&queue)) {
+            Ok(ready) if ready as usize == confirmed => continue,
+            Ok(ready) => format!("has {ready} of {confirmed} messages"),
+            Err(error) if error.contains("NOT_FOUND") => "is missing".to_owned(),
+            Err(error) => panic!("{error}"),
+        };
+        owner.stays_silent(CLOSE_LIMIT);
+        owner.open_channel(2);
+        return round.claims.report(Rule::Lost, format!("{queue} {loss} although its connection is open"));
+    }
 }
 
 /// Starts an exclusive consumer. Returns `None` if the broker refuses it.
