@@ -53,6 +53,18 @@ impl Limiter {
         }
     }
 
+    /// How many places are free after `waiting` messages have taken theirs. After a 0 the consumer waits to be resumed.
+    pub fn room_after(&self, waiting: u32) -> u32 {
+        let room = || self.room().saturating_sub(waiting);
+        match room() {
+            0 => {
+                self.parked.store(true, Ordering::SeqCst);
+                room()
+            }
+            room => room,
+        }
+    }
+
     /// The limit; 0 is none.
     pub fn limit(&self) -> u32 {
         self.limit.load(Ordering::SeqCst)

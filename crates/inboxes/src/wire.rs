@@ -46,7 +46,7 @@ pub enum Request {
         run: u64,
         /// The consumers of its clients, and what they hold.
         holdings: Vec<Holding>,
-        /// The credit of those consumers that are AMQP 1.0 links. Empty for a leader that does not enforce credit.
+        /// The credit of those consumers that have a link or a channel limit. Empty for a leader that does not enforce credit.
         credits: Vec<(ConsumerId, u32)>,
     },
     /// A consumer takes this many deliveries in the session, counted from the first credit that the leader was told. Wraps around.

@@ -21,7 +21,7 @@ use queue::{
 use replication::Cluster;
 use rustc_hash::FxHashMap;
 
-use crate::link_credits::LinkCredits;
+use crate::credits::Credits;
 use crate::shard_connections::ShardConnections;
 
 /// The leader hears of bytes that a socket has taken when they are so many: it holds deliveries back at four times that.
@@ -94,7 +94,7 @@ pub(crate) struct Forwarder {
     beyond: BTreeMap<ConsumerId, VecDeque<Delivery>>,
     /// Who got one of these last.
     served: ConsumerId,
-    credits: LinkCredits,
+    credits: Credits,
 }
 
 impl Forwarder {
@@ -115,7 +115,7 @@ impl Forwarder {
             leaving: BTreeSet::new(),
             taken: FxHashMap::default(),
             beyond: BTreeMap::new(),
-            credits: LinkCredits::default(),
+            credits: Credits::default(),
             served: ConsumerId { connection: 0, local: 0 },
         }
     }
@@ -349,13 +349,11 @@ impl Forwarder {
 
     /// A consumer of this node has a limit beside its prefetch.
     pub(crate) fn limit(&mut self, consumer: ConsumerId, share: Share, peers: &mut ShardConnections) {
-        if let Limit::Link(credit) = &share.limit {
-            self.credits.add(consumer, Arc::clone(credit));
-        }
+        self.credits.add(consumer, &share);
         peers.limit(consumer, share);
     }
 
-    /// The credit to tell the leader, if the consumer is an AMQP 1.0 link and the leader enforces credit.
+    /// The credit to tell the leader, if the consumer has a limit and the leader enforces credit.
     fn credit_limit(&mut self, leader: MemberId, consumer: ConsumerId) -> Option<u32> {
         let waiting = self.beyond.get(&consumer).map_or(0, VecDeque::len);
         self.cluster.peer_supports(leader, FeatureLevel::NEGOTIATED).then(|| self.credits.limit(consumer, waiting))?
@@ -421,7 +419,7 @@ impl Forwarder {
             self.since = self.cluster.now();
             let withheld = self.probe.take().map(|probe| probe.withheld).unwrap_or_default();
             self.probe = Some(Probe { number: self.next, withheld });
-            self.keep(Batch { connection: Connections::reserved_id(self.cluster.incarnation()), ..Batch::default() });
+            self.keep_own(Vec::new());
         }
         let Some(probe) = &mut self.probe else { return events };
         let is_answer =
@@ -446,7 +444,7 @@ impl Forwarder {
             }
             return;
         }
-        let mut delivered = BTreeSet::new();
+        let (mut delivered, mut renewals) = (BTreeSet::new(), Vec::new());
         for (connection, event) in self.withhold_after_pause(events) {
             match event {
                 Event::BatchDone { number, .. } => {
@@ -472,7 +470,9 @@ impl Forwarder {
                     }
                 }
                 Event::Deliver(delivery) => {
-                    self.credits.count(delivery.consumer);
+                    if self.credits.count(delivery.consumer) {
+                        renewals.push(Op::Resume { queue: delivery.queue, consumer: delivery.consumer });
+                    }
                     self.deliver(delivery, peers);
                     delivered.insert(connection);
                 }
@@ -492,6 +492,14 @@ impl Forwarder {
         for connection in delivered {
             self.look_at_socket(connection, peers);
         }
+        if !renewals.is_empty() {
+            self.keep_own(renewals);
+        }
+    }
+
+    /// Takes in a batch that belongs to no client.
+    fn keep_own(&mut self, ops: Vec<Op>) {
+        self.keep(Batch { connection: Connections::reserved_id(self.cluster.incarnation()), ops, ..Batch::default() });
     }
 
     /// Of what the leader said in an earlier session, deliveries that need no acknowledgement count: they have left their queues, and do not come again.
@@ -553,8 +561,7 @@ impl Forwarder {
         if peers.share(consumer).is_some_and(|share| share.no_ack || matches!(share.limit, Limit::Link(_))) {
             self.pass_on(consumer, usize::MAX, peers);
         } else if let Some(requeue) = self.requeue_beyond(consumer, peers) {
-            let connection = Connections::reserved_id(self.cluster.incarnation());
-            self.keep(Batch { connection, ops: vec![requeue], ..Batch::default() });
+            self.keep_own(vec![requeue]);
         }
     }
 

@@ -13,6 +13,7 @@
 mod capture;
 mod catching_up;
 pub mod convert;
+mod credits;
 mod entry_builder;
 mod forwarded_clients;
 mod forwarder;
@@ -21,7 +22,6 @@ mod inline;
 mod keeper;
 mod leading;
 mod letters;
-mod link_credits;
 mod local_shard;
 mod places;
 mod queue_settings;

@@ -159,7 +159,7 @@ impl ShardConnections {
         }
     }
 
-    /// An AMQP 1.0 link on another node takes this many deliveries in its node's session.
+    /// A consumer on another node takes this many deliveries in its node's session.
     pub(crate) fn set_credit(&mut self, consumer: ConsumerId, limit: u32) {
         let Some(peer) = self.connections.get_mut(&consumer.connection).filter(|peer| peer.away.is_some()) else {
             return;

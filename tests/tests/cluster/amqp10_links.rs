@@ -1,7 +1,7 @@
 //! AMQP 1.0 links and other limited consumers whose queue is on another node: failover, credit and cancellation.
 
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{cancel, consume, qos, queue_declare, table, text};
+use warrenmq_tests::methods::{ack, cancel, consume, qos, queue_declare, table, text};
 use warrenmq_tests::wire10::{Client, NO, NULL, YES, ZERO, contains, frame, list, node_at, string};
 use warrenmq_tests::{Wire, With};
 
@@ -136,5 +136,30 @@ fn deliveries_beyond_a_channel_limit_return_when_a_consumer_on_another_node_is_c
         consumer.call(consume("jobs", "tag"));
         consumer.publish("", "jobs", "late").call(cancel("tag"));
         c.has_ready("jobs", round);
+    }
+}
+
+#[test]
+fn a_consumer_on_another_node_takes_no_more_than_its_channel_limit_from_the_queue() {
+    const JOBS: u32 = 50;
+    let cluster = Cluster::start();
+    let mut c = Wire::open(cluster.node(0));
+    for (queue, durable) in [("durable", true), ("transient", false)] {
+        c.call(queue_declare(queue).with(|m| m.durable = durable));
+        (0..JOBS).for_each(|_| _ = c.publish("", queue, "job"));
+        c.has_ready(queue, JOBS);
+        let mut worker = Wire::open(cluster.node(1));
+        worker.call(qos(2).with(|m| m.global = true));
+        worker.call(consume(queue, "tag"));
+        (0..2).for_each(|_| _ = worker.delivery());
+        assert_eq!(c.ready(queue), JOBS - 2);
+        // Celery raises the limit for each scheduled task that it holds.
+        worker.call(qos(3).with(|m| m.global = true));
+        worker.delivery();
+        assert_eq!(c.ready(queue), JOBS - 3);
+        (1..=10).for_each(|tag| _ = worker.send(ack(tag)).delivery());
+        assert_eq!(c.ready(queue), JOBS - 13);
+        worker.call(qos(0).with(|m| m.global = true));
+        (13..JOBS).for_each(|_| _ = worker.delivery());
     }
 }

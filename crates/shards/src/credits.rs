@@ -1,0 +1,120 @@
+//! Passes the credit of AMQP 1.0 links and the free prefetch of channels on to the leader of their queues.
+//!
+//! The leader then delivers no more than a client has asked for. Without that, surplus deliveries would wait on this node: other
+//! consumers would starve, and pre-settled messages would be lost when the link closes.
+//!
+//! A channel's prefetch is shared by consumers whose queues can have different leaders. Each of them is offered all free places, so
+//! a channel with several consumers can still receive a surplus of one prefetch per consumer.
+
+use inboxes::{Limit, Share};
+use queue::ConsumerId;
+use rustc_hash::FxHashMap;
+
+/// The credit of a channel without a limit. Counts wrap around, so a credit must stay below half of their range.
+const MAX_CREDIT: u32 = 1 << 30;
+
+/// The limited consumers of this node that consume from one shard.
+#[derive(Default)]
+pub(crate) struct Credits(FxHashMap<ConsumerId, Consumer>);
+
+struct Consumer {
+    limit: Limit,
+    /// Deliveries since the leader was first told the credit in this session; `None` before that. Wraps around.
+    received: Option<u32>,
+    /// The count up to which the leader was last allowed to deliver.
+    granted: u32,
+    /// Set when the connection has closed: the number of the first batch after its last one.
+    closed_before: Option<u64>,
+}
+
+impl Credits {
+    pub(crate) fn add(&mut self, consumer: ConsumerId, share: &Share) {
+        // Deliveries without acknowledgement use no prefetch.
+        if !(share.no_ack && matches!(share.limit, Limit::Channel(_))) {
+            self.0.insert(
+                consumer,
+                Consumer { limit: share.limit.clone(), received: None, granted: 0, closed_before: None },
+            );
+        }
+    }
+
+    pub(crate) fn remove(&mut self, consumer: ConsumerId) {
+        self.0.remove(&consumer);
+    }
+
+    /// A connection has closed, and all its batches precede `next_batch`. Its consumers have no credit from now on. They stay known
+    /// while a batch of the connection is pending, because a new leader would otherwise deliver to them without a limit.
+    pub(crate) fn close_connection(&mut self, connection: u64, next_batch: u64, first_pending: u64) {
+        for (_, consumer) in self.0.iter_mut().filter(|(id, _)| id.connection == connection) {
+            consumer.closed_before = Some(next_batch);
+        }
+        self.0.retain(|_, consumer| consumer.closed_before.is_none_or(|batch| batch > first_pending));
+    }
+
+    /// A session begins, in which the leader counts from zero. Returns the consumers.
+    pub(crate) fn begin_session(&mut self) -> Vec<ConsumerId> {
+        self.0.values_mut().for_each(|consumer| consumer.received = None);
+        self.0.keys().copied().collect()
+    }
+
+    /// The leader has delivered a message in this session. Returns whether the caller must renew the credit.
+    ///
+    /// A client renews the credit of a link itself. A channel resumes its consumers only after one has found it full.
+    #[inline]
+    pub(crate) fn count(&mut self, consumer: ConsumerId) -> bool {
+        let Some(Consumer { limit, received: Some(received), granted, .. }) = self.0.get_mut(&consumer) else {
+            return false;
+        };
+        *received = received.wrapping_add(1);
+        received == granted && matches!(limit, Limit::Channel(_))
+    }
+
+    /// The limit to tell the leader, if the consumer has one. `waiting` deliveries have arrived and have not used credit yet.
+    pub(crate) fn limit(&mut self, consumer: ConsumerId, waiting: usize) -> Option<u32> {
+        let consumer = self.0.get_mut(&consumer)?;
+        let waiting = u32::try_from(waiting).unwrap_or(u32::MAX);
+        let left = match &consumer.limit {
+            _ if consumer.closed_before.is_some() => 0,
+            Limit::Link(credit) => credit.left().saturating_sub(waiting),
+            Limit::Channel(limiter) => limiter.room_after(waiting).min(MAX_CREDIT),
+        };
+        consumer.granted = consumer.received.get_or_insert(0).wrapping_add(left);
+        Some(consumer.granted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use inboxes::{Limiter, LinkCredit};
+
+    use super::*;
+
+    const CONSUMER: ConsumerId = ConsumerId { connection: 1, local: 1 };
+
+    #[test]
+    fn a_link_of_a_closed_connection_has_no_credit_until_its_last_batch_is_done() {
+        let (mut credits, credit) = (Credits::default(), Arc::new(LinkCredit::default()));
+        credit.set_limit(5);
+        credits.add(CONSUMER, &Share { limit: Limit::Link(credit), no_ack: true });
+        assert_eq!(credits.limit(CONSUMER, 0), Some(5));
+        credits.close_connection(1, 8, 7);
+        assert_eq!(credits.begin_session(), [CONSUMER]);
+        assert_eq!(credits.limit(CONSUMER, 0), Some(0));
+        credits.close_connection(2, 9, 8);
+        assert_eq!(credits.limit(CONSUMER, 0), None);
+    }
+
+    #[test]
+    fn a_consumer_of_a_full_channel_is_resumed_by_the_next_acknowledgement() {
+        let (mut credits, limiter) = (Credits::default(), Limiter::new(2, 0));
+        let share = Share { limit: Limit::Channel(Arc::clone(&limiter)), no_ack: false };
+        credits.add(CONSUMER, &share);
+        assert_eq!(credits.limit(CONSUMER, 0), Some(2));
+        assert_eq!([(); 2].map(|()| share.take() && credits.count(CONSUMER)), [false, true]);
+        assert_eq!(credits.limit(CONSUMER, 0), Some(2));
+        assert!(limiter.give_back(1));
+        assert_eq!(credits.limit(CONSUMER, 0), Some(3));
+    }
+}
