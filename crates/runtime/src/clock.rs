@@ -36,7 +36,8 @@ pub fn now_ms() -> u64 {
 }
 
 /// The difference between this clock and the monotonic clock.
-struct Offset {
+#[derive(Debug)]
+pub(crate) struct Offset {
     /// Zero until the system clock is first read.
     ms: AtomicU64,
     /// The monotonic time at which a large step was first seen; zero if there is none.
@@ -44,12 +45,12 @@ struct Offset {
 }
 
 impl Offset {
-    const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { ms: AtomicU64::new(0), stepped_at_ms: AtomicU64::new(0) }
     }
 
     /// The time, given the monotonic and the system clock. Writes nothing while the two agree.
-    fn follow(&self, elapsed_ms: u64, system_ms: u64) -> u64 {
+    pub(crate) fn follow(&self, elapsed_ms: u64, system_ms: u64) -> u64 {
         let (seen, mut offset) = (system_ms.saturating_sub(elapsed_ms), self.ms.load(Ordering::Relaxed));
         let stepped_at_ms = self.stepped_at_ms.load(Ordering::Relaxed);
         let is_step = offset != 0 && seen > offset + SMALL_STEP_MS;

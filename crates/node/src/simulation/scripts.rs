@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use amqp::FieldTable;
+use amqp::{AMQPValue, FieldTable};
 use bytes::Bytes;
 use inboxes::{ConnectionHandle, Event, MetadataInput, ReplyTo};
 use metadata::{AdminOp, Change, DeclareQueue};
@@ -29,6 +29,8 @@ const MAX_PAUSE_MS: u64 = 150;
 const MESSAGES: u64 = 3;
 /// A message of this size closes its log entry.
 const LARGE_BYTES: usize = 10_000;
+/// A message TTL that is much longer than a simulation.
+const LONG_TTL_MS: i32 = 3_600_000;
 /// The token of a request that the script does not wait for.
 const UNAWAITED: Token = Token(0);
 
@@ -40,6 +42,8 @@ type Side = usize;
 pub(super) enum Step {
     Pause,
     Declare(Side),
+    /// Declares the queue with [`LONG_TTL_MS`].
+    DeclareWithTtl(Side),
     Publish(Side),
     Purge(Side),
     /// Does not wait for the reply.
@@ -80,6 +84,9 @@ const PURGE: &[Step] = &[
 /// A length limit whose policy was deleted removes no message.
 const LIFTED_LIMIT: &[Step] =
     &[Step::Declare(0), Step::SetLimit(1), Step::Pause, Step::ClearLimit(1), Step::Publish(0), Step::Claim(FILLED)];
+
+/// A message does not expire long before its TTL.
+const LONG_TTL: &[Step] = &[Step::DeclareWithTtl(0), Step::Publish(1), Step::Claim(FILLED)];
 
 struct Connection {
     host: usize,
@@ -148,7 +155,7 @@ impl Round {
     /// Starts a random script through random hosts.
     pub(super) fn random(world: &mut World, queue: usize) -> Option<Self> {
         let hosts = [(); 2].map(|()| world.rng.below(world.hosts.len() as u64) as usize);
-        let script = [CONDITIONAL_DELETE, PURGE, LIFTED_LIMIT][world.rng.below(3) as usize];
+        let script = [CONDITIONAL_DELETE, PURGE, LIFTED_LIMIT, LONG_TTL][world.rng.below(4) as usize];
         Self::start(world, hosts, queue, script)
     }
 
@@ -179,7 +186,7 @@ impl Round {
                 return self.steps.pop().map(drop);
             }
             Step::Declare(side) | Step::Publish(side) | Step::Purge(side) | Step::DeleteIfEmpty(side) => side,
-            Step::Count(side, _) | Step::SetLimit(side) | Step::ClearLimit(side) => side,
+            Step::DeclareWithTtl(side) | Step::Count(side, _) | Step::SetLimit(side) | Step::ClearLimit(side) => side,
         };
         if world.hosts[self.connections[side].host].paused_until > world.now {
             return Some(());
@@ -202,8 +209,11 @@ impl Round {
         self.wait = Wait::Reply;
         let (component, policy) = (POLICY.into(), queue.as_str().into());
         let change = match step {
-            Step::Declare(_) => {
-                let (shard, arguments) = (rng.below(u64::from(SHARDS)) as u32, FieldTable::default());
+            Step::Declare(_) | Step::DeclareWithTtl(_) => {
+                let (shard, mut arguments) = (rng.below(u64::from(SHARDS)) as u32, FieldTable::default());
+                if matches!(step, Step::DeclareWithTtl(_)) {
+                    arguments.insert("x-message-ttl".into(), AMQPValue::LongInt(LONG_TTL_MS));
+                }
                 let declare = DeclareQueue { id: QueueId(0), shard, name: policy, auto_delete: false, arguments };
                 metadata::Op::DeclareQueue(declare)
             }

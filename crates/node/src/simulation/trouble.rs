@@ -7,6 +7,9 @@ use storage::{GroupId, SimRng};
 use super::wire::Wire;
 use super::world::{Process, SHARDS, World};
 
+/// The size of a clock step: two days, which is longer than any TTL of the scripts.
+const CLOCK_STEP_MS: i64 = 2 * 86_400_000;
+
 /// How much of what.
 #[derive(Debug)]
 pub(super) struct Trouble {
@@ -69,7 +72,7 @@ impl World {
         let count = self.hosts.len() as u64;
         let (host, other) = (self.rng.below(count) as usize, self.rng.below(count) as usize);
         let runs = self.process(host).is_some();
-        match self.rng.below(15) {
+        match self.rng.below(16) {
             0 | 1 if runs && self.trouble.crashes => self.crash(host, false),
             2 if runs && self.trouble.power_cuts => self.crash(host, true),
             3 if runs && self.trouble.power_cuts => {
@@ -100,9 +103,17 @@ impl World {
                 self.trouble.wipe = false;
                 self.wipe(host, other);
             }
+            14 if runs => self.step_clock(host),
             _ => self.hand_over(other),
         }
         20 + self.rng.below(self.trouble.interval * 2)
+    }
+
+    /// Makes a node's system clock wrong, in either direction, for up to two seconds.
+    fn step_clock(&mut self, host: usize) {
+        let Some(process) = &mut self.hosts[host].process else { return };
+        process.clock.set_error(if self.rng.one_in(3) { -CLOCK_STEP_MS } else { CLOCK_STEP_MS });
+        process.clock_wrong_until = self.now + self.rng.below(2000);
     }
 
     /// Whether three nodes are voters of every group, and `other` is there to admit a replacement of `host`.

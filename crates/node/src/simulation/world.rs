@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::hash::{DefaultHasher, Hash as _};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -16,7 +17,6 @@ use replication::{Cluster, ClusterSettings, StartError, store_joined};
 use runtime::simulated;
 use storage::{SimFs, SimRng};
 use tokio::runtime::{Builder, Runtime};
-use tokio::time::Instant;
 
 use super::trouble::Trouble;
 use super::wire::Wire;
@@ -87,7 +87,9 @@ pub(super) struct Process {
     is_ready: Arc<AtomicBool>,
     /// It was told to stop and has, or it has failed.
     has_stopped: Arc<AtomicBool>,
-    started: (Instant, u64),
+    pub(super) clock: Rc<simulated::Clock>,
+    /// When its system clock is corrected.
+    pub(super) clock_wrong_until: u64,
     /// Names the node in the log.
     span: tracing::Span,
     lived_until: u64,
@@ -101,8 +103,8 @@ impl Process {
         let guard = runtime.enter();
         let span = tracing::error_span!("node", index);
         let named = span.clone().entered();
-        let started = (Instant::now(), BEGINNING_MS + host.ahead_ms + now);
-        simulated::set_clock(Some(started));
+        let clock = simulated::Clock::new(BEGINNING_MS + host.ahead_ms + now);
+        simulated::set_clock(Some(&clock));
         let (broker, writer) = match assemble(host, settings(host, index), run) {
             Ok(assembled) => assembled,
             Err(error) => panic!("node {index} does not start: {error}"),
@@ -126,7 +128,18 @@ impl Process {
         simulated::set_clock(None);
         drop((guard, named));
         let cluster = Arc::clone(broker.cluster());
-        Self { broker, cluster, writer, is_ready, has_stopped, started, span, lived_until: now, runtime }
+        Self {
+            broker,
+            cluster,
+            writer,
+            is_ready,
+            has_stopped,
+            clock,
+            clock_wrong_until: 0,
+            span,
+            lived_until: now,
+            runtime,
+        }
     }
 
     pub(super) fn is_ready(&self) -> bool {
@@ -151,7 +164,7 @@ impl Process {
     /// Does something as if it were one of the node's tasks.
     pub(super) fn within<R>(&self, act: impl FnOnce(&Self) -> R) -> R {
         let _guard = (self.runtime.enter(), self.span.enter());
-        simulated::set_clock(Some(self.started));
+        simulated::set_clock(Some(&self.clock));
         let result = act(self);
         simulated::set_clock(None);
         result
@@ -160,8 +173,11 @@ impl Process {
     /// Its tasks do what they have to do until then.
     fn live(&mut self, now: u64) {
         let due = now - std::mem::replace(&mut self.lived_until, now);
+        if self.clock_wrong_until <= now {
+            self.clock.set_error(0);
+        }
         let _named = self.span.enter();
-        simulated::set_clock(Some(self.started));
+        simulated::set_clock(Some(&self.clock));
         self.runtime.block_on(async {
             if due > 1 {
                 // It was stopped, and finds itself later.
@@ -175,7 +191,7 @@ impl Process {
     /// What was submitted to the log is on disk afterwards.
     fn write(&mut self) {
         let _guard = (self.runtime.enter(), self.span.enter());
-        simulated::set_clock(Some(self.started));
+        simulated::set_clock(Some(&self.clock));
         if self.writer.turn() == storage::log::Turn::Worked
             && let Err(error) = self.broker.store().log().maintain()
         {
