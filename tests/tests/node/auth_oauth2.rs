@@ -3,12 +3,13 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use amq_protocol::protocol::{basic, channel, connection};
+use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData as _, SigningKey as _};
 use serde_json::{Value, json};
 use warrenmq_tests::http::{Answer, WITH_API, base64};
-use warrenmq_tests::methods::{consume, exchange_declare, queue_declare, queue_delete};
+use warrenmq_tests::methods::{ack, consume, exchange_declare, qos, queue_declare, queue_delete};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::wire::Next;
 use warrenmq_tests::{Http, Node, Options, WebServer, Wire, With, eventually};
 
 /// Signs tokens, and tells who asks with which key.
@@ -215,6 +216,37 @@ fn a_new_token_applies_its_own_scopes() {
     c.send_on(0, renew(issuer.token(HOUR, json!({"sub": "bert", "scope": ALL}))));
     let close = c.expect_on::<connection::Close>(0);
     assert_eq!(close.reply_code, 530, "{close:?}");
+}
+
+#[test]
+fn deliveries_in_flight_are_requeued_when_a_consumer_loses_its_read_permission() {
+    const MESSAGES: u32 = 3000;
+    let issuer = Issuer::start();
+    let node = Node::start_with(&issuer.config(""));
+    let open = || Wire::open_with(&node, &with(issuer.token(HOUR, json!({ "scope": ALL }))));
+    let mut owner = open();
+    for round in 0..10 {
+        let (queue, mut c, mut received) = (format!("q{round}"), open(), 0);
+        owner.call(queue_declare(&queue).with(|m| m.durable = true));
+        (0..MESSAGES).for_each(|_| _ = owner.publish("", &queue, "job"));
+        owner.has_ready(&queue, MESSAGES);
+        c.call(qos(20));
+        c.call(consume(&queue, "c"));
+        loop {
+            match c.try_next().expect("the connection stays open") {
+                Next::Delivery(message) => {
+                    received += 1;
+                    c.send(ack(message.method.delivery_tag));
+                    if received == 30 + round {
+                        c.send_on(0, renew(issuer.token(HOUR, json!({"scope": "rabbitmq.write:*/*"}))));
+                    }
+                }
+                Next::Method(AMQPClass::Basic(basic::AMQPMethod::Cancel(_))) => break,
+                Next::Method(_) => {}
+            }
+        }
+        owner.has_ready(&queue, MESSAGES - received);
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use runtime::simulated;
 use storage::FileNumber;
 
 use super::replicas;
+use super::scripts::{FIRST_QUEUE, Round, Step};
 use super::story::Story;
 use super::trials::group_of;
 use super::world::Process;
@@ -138,4 +139,26 @@ fn a_metadata_leader_that_returns_from_a_partition_deletes_no_queues_of_the_majo
     let has_queue =
         |it: &Process| it.broker.vhost("/").is_some_and(|vhost| vhost.read().find_queue("replies").is_some());
     assert!(story.world.processes().all(has_queue));
+}
+
+/// The new leader commits the declaration, and announces that to all nodes while the old leader cannot hear it.
+#[test]
+fn a_declaration_is_answered_when_its_node_returns_from_a_partition() {
+    for partition_after_ms in 0..COMMIT_MS {
+        let (mut story, _) = Story::with_one_queue(3);
+        let leads = |host: &usize| {
+            story.world.process(*host).and_then(|it| it.cluster.view(METADATA)).is_some_and(|it| it.leading)
+        };
+        let leader = (0..3).find(leads).expect("the cluster is healthy");
+        let script = [Step::Declare(0), Step::Claim(0..=0)];
+        story.rounds.extend(Round::start(&story.world, [leader; 2], FIRST_QUEUE, &script));
+        story.pass(partition_after_ms);
+        let until = story.world.now + 3000;
+        for other in (0..3).filter(|&other| other != leader) {
+            story.world.blocked_until[leader][other] = until;
+            story.world.blocked_until[other][leader] = until;
+            story.cut(leader, other);
+        }
+        story.until(10_000, "the declaration is not answered", |story| story.claims.contains_key(&FIRST_QUEUE));
+    }
 }

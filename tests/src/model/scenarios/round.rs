@@ -31,9 +31,9 @@ pub(super) fn attempt<T>(steps: impl FnOnce() -> T) -> Result<T, String> {
             }
         }));
     });
-    IS_ATTEMPTING.set(true);
+    let was_attempting = IS_ATTEMPTING.replace(true);
     let result = panic::catch_unwind(AssertUnwindSafe(steps));
-    IS_ATTEMPTING.set(false);
+    IS_ATTEMPTING.set(was_attempting);
     result.map_err(|panic| match panic.downcast::<String>() {
         Ok(message) => *message,
         Err(panic) => panic.downcast_ref::<&str>().copied().unwrap_or_default().to_owned(),
