@@ -8,7 +8,7 @@ use form_urlencoded::byte_serialize;
 use http_body_util::Full;
 use hyper::{Request, StatusCode, Uri, header};
 
-use crate::client::Client;
+use crate::client::{Client, Redirects};
 use crate::{Attempt, Identity, Question, SettingsError, TlsSettings};
 
 /// How requests carry what is asked.
@@ -164,7 +164,8 @@ impl Http {
         };
         // Names may be longer than an address.
         let request = request.map_err(|error| format!("{path}: {error}"))?;
-        let (status, body) = self.client.send(request).await.map_err(|error| format!("{path}: {error}"))?;
+        let (status, body) =
+            self.client.send(request, Redirects::SameServer).await.map_err(|error| format!("{path}: {error}"))?;
         if !matches!(status, StatusCode::OK | StatusCode::CREATED) {
             return Err(format!("{path}: status {status}"));
         }

@@ -1,32 +1,40 @@
-//! TLS towards other servers: whom to trust, and as whom to come.
+//! TLS for connections to authentication servers.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tls_client::{Cipher, TlsOptions};
+use tokio_rustls::rustls::ClientConfig;
 
 use crate::SettingsError;
 
-/// What an operator says about TLS towards a server.
+/// The `ssl_options` of a backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// Certificates of those who may vouch for the server. `None`: whom the machine trusts.
+    /// The trusted CA certificates. `None`: those of the system.
     pub authorities: Option<PathBuf>,
-    /// The node's own certificate, for a server that asks for one.
+    /// The node's client certificate.
     pub certificate: Option<PathBuf>,
-    /// Its key.
+    /// Its private key.
     pub key: Option<PathBuf>,
-    /// Whether the server has to prove who it is. Without, anybody on the way can read passwords.
+    /// Whether the server's certificate is verified.
     pub verifies: bool,
+    /// The permitted cipher suites. Empty: all.
+    pub ciphers: Vec<Cipher>,
     /// The permitted protocol versions, `tlsv1.2` and `tlsv1.3`. Empty: both. TLS 1.3 is always offered.
     pub versions: Vec<String>,
 }
 
 impl Default for TlsSettings {
     fn default() -> Self {
-        Self { authorities: None, certificate: None, key: None, verifies: true, versions: Vec::new() }
+        Self {
+            authorities: None,
+            certificate: None,
+            key: None,
+            verifies: true,
+            ciphers: Vec::new(),
+            versions: Vec::new(),
+        }
     }
 }
 
@@ -36,56 +44,20 @@ impl TlsSettings {
     /// # Errors
     /// One cannot be read, or does not hold what it should.
     pub(crate) fn load(&self) -> Result<ClientConfig, SettingsError> {
-        let builder = if self.versions.is_empty() || self.versions.iter().any(|version| version == "tlsv1.2") {
-            tls_client::builder()
-        } else {
-            let builder = ClientConfig::builder_with_provider(tls_client::provider().into());
-            builder.with_protocol_versions(&[&TLS13]).map_err(|error| SettingsError(error.to_string()))?
-        };
-        let builder = if self.verifies {
-            builder.with_root_certificates(self.roots()?)
-        } else {
-            tls_client::trust_anybody(builder)
-        };
-        let (Some(certificate), Some(key)) = (&self.certificate, &self.key) else {
-            if let Some(alone) = self.certificate.as_ref().or(self.key.as_ref()) {
-                let text = format!("{}: certfile and keyfile must be set together", alone.display());
-                return Err(SettingsError(text));
-            }
-            return Ok(builder.with_no_client_auth());
-        };
-        let chain = certificates(certificate)?;
-        let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
-            SettingsError(format!("no unencrypted private key found in {}: {error}", key.display()))
-        })?;
-        builder
-            .with_client_auth_cert(chain, private)
-            .map_err(|error| SettingsError(format!("{}: {error}", certificate.display())))
-    }
-
-    fn roots(&self) -> Result<RootCertStore, SettingsError> {
-        let mut roots = RootCertStore::empty();
-        match &self.authorities {
-            Some(file) => {
-                for certificate in certificates(file)? {
-                    let added = roots.add(certificate);
-                    added.map_err(|error| SettingsError(format!("{}: {error}", file.display())))?;
-                }
-            }
-            None => {
-                // One that cannot be read is no obstacle: it vouches for nobody.
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            }
+        if let (Some(alone), None) | (None, Some(alone)) = (&self.certificate, &self.key) {
+            return Err(SettingsError(format!("{}: certfile and keyfile must be set together", alone.display())));
         }
-        Ok(roots)
+        let Self { authorities, certificate, key, verifies, ciphers, versions } = self.clone();
+        let requires_tls13 = !versions.is_empty() && versions.iter().all(|version| version != "tlsv1.2");
+        let options = TlsOptions {
+            authorities,
+            certificate,
+            key,
+            trusts_anybody: !verifies,
+            requires_tls13,
+            ciphers,
+            ..TlsOptions::default()
+        };
+        tls_client::client_config(&options).map(Arc::unwrap_or_clone).map_err(SettingsError)
     }
-}
-
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, SettingsError> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let certificates = read.map_err(|error| SettingsError(format!("{}: {error}", file.display())))?;
-    if certificates.is_empty() {
-        return Err(SettingsError(format!("no certificate found in {}", file.display())));
-    }
-    Ok(certificates)
 }

@@ -9,16 +9,13 @@ use std::time::{Duration, Instant};
 
 use cluster::link::{Role, Secret};
 use parking_lot::Mutex;
-use tls::files;
-use tls_client::provider;
+use tls_client::{Cipher, ClientVerifier, ServerVerifier, files, identity, provider};
 use tokio::net::TcpStream;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
-use tokio_rustls::rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme};
+use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 /// Files are read again when they were read longer ago: certificates are renewed while nodes run.
@@ -46,6 +43,8 @@ pub struct LinkIdentity {
     pub key: PathBuf,
     /// The password of an encrypted key.
     pub password: Option<String>,
+    /// The permitted TLS 1.3 cipher suites. Empty: all.
+    pub ciphers: Vec<Cipher>,
 }
 
 impl std::fmt::Debug for LinkIdentity {
@@ -56,17 +55,26 @@ impl std::fmt::Debug for LinkIdentity {
 }
 
 impl LinkIdentity {
-    fn read(&self) -> Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
-        let mut roots = RootCertStore::empty();
-        for root in files::certificates(&self.authority)? {
-            roots.add(root).map_err(|error| format!("{}: {error}", self.authority.display()))?;
-        }
-        let chain = files::certificates(&self.certificate)?;
-        Ok((Arc::new(roots), chain, files::private_key(&self.key, self.password.as_deref())?))
+    fn load(&self) -> Result<Arc<SingleCertAndKey>, String> {
+        identity(&self.certificate, &self.key, self.password.as_deref(), Some(&self.authority))
     }
 
-    fn describe(&self, error: &Error) -> String {
-        format!("{}, {}: {error}", self.certificate.display(), self.key.display())
+    fn client_config(&self) -> Result<ClientConfig, String> {
+        let verifier = Arc::new(ServerVerifier::for_any_host(files::roots(&self.authority)?));
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider(&self.ciphers)));
+        let builder = builder.with_protocol_versions(&[&TLS13]).map_err(|error| error.to_string())?;
+        Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_client_cert_resolver(self.load()?))
+    }
+
+    fn server_config(&self) -> Result<ServerConfig, String> {
+        let provider = Arc::new(provider(&self.ciphers));
+        let roots = Arc::new(files::roots(&self.authority)?);
+        let inner = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build();
+        let inner = inner.map_err(|error| format!("{}: {error}", self.authority.display()))?;
+        let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]);
+        let builder = builder.map_err(|error| error.to_string())?;
+        let verifier = Arc::new(ClientVerifier { inner, depth: None });
+        Ok(builder.with_client_cert_verifier(verifier).with_cert_resolver(self.load()?))
     }
 }
 
@@ -140,72 +148,5 @@ impl LinkTls {
 }
 
 fn read(LinkTls { server, client }: &LinkTls) -> Result<Ends, String> {
-    let provider = Arc::new(provider());
-    let (roots, chain, key) = client.read()?;
-    let node = Arc::new(AnyNode { roots, algorithms: provider.signature_verification_algorithms });
-    let connector = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&[&TLS13])
-        .and_then(|builder| {
-            builder.dangerous().with_custom_certificate_verifier(node).with_client_auth_cert(chain, key)
-        })
-        .map_err(|error| client.describe(&error))?;
-    let (roots, chain, key) = server.read()?;
-    let acceptor = acceptor(provider, roots, chain, key).map_err(|error| server.describe(&error))?;
-    Ok(Ends { connector: Arc::new(connector).into(), acceptor: Arc::new(acceptor).into() })
-}
-
-fn acceptor(
-    provider: Arc<CryptoProvider>,
-    roots: Arc<RootCertStore>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> Result<ServerConfig, Error> {
-    let clients = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build();
-    let clients = clients.map_err(|error| Error::General(error.to_string()))?;
-    let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
-    builder.with_client_cert_verifier(clients).with_single_cert(chain, key)
-}
-
-/// Takes any certificate that the authority gave, whatever name is in it.
-#[derive(Debug)]
-struct AnyNode {
-    roots: Arc<RootCertStore>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for AnyNode {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let certificate = ParsedCertificate::try_from(certificate)?;
-        verify_server_cert_signed_by_trust_anchor(&certificate, &self.roots, between, now, self.algorithms.all)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("inter-node connections require TLS 1.3".to_owned()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    Ok(Ends { connector: Arc::new(client.client_config()?).into(), acceptor: Arc::new(server.server_config()?).into() })
 }

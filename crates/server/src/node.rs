@@ -170,7 +170,9 @@ pub(crate) async fn run(
             }
             listener => listener.map_err(|error| cannot_listen("the listener's configuration key", address, &error))?,
         };
-        let proxies = config.proxy_protocol.then_some(config.handshake_timeout);
+        let is_proxied =
+            if matches!(language, Language::Stream) { config.stream.proxy_protocol } else { config.proxy_protocol };
+        let proxies = is_proxied.then_some(config.handshake_timeout);
         let rate = rate.clone();
         let address = listeners::bound_to(&listener, address);
         entrances.push(Entrance { address, listener, tls, proxies, rate, language });

@@ -110,7 +110,7 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
     let ClusterTls { authority, certificate, key, from_erlang } = cluster.tls.clone();
     let tls = match (authority, certificate, key) {
         (Some(authority), Some(certificate), Some(key)) => {
-            let identity = LinkIdentity { authority, certificate, key, password: None };
+            let identity = LinkIdentity { authority, certificate, key, password: None, ciphers: Vec::new() };
             Some(LinkTls { server: identity.clone(), client: identity })
         }
         (None, None, None) => from_erlang,

@@ -8,22 +8,18 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tls_client::provider;
+use tls_client::{ClientVerifier, identity, provider};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
-use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
-};
 use tokio_rustls::server::TlsStream;
 
-use crate::ciphers::{self, TlsSession};
-use crate::{ClientCertificates, TlsSettings, certificate, files, revocation};
+use crate::{ClientCertificates, TlsSession, TlsSettings, certificate, files, revocation};
 
 /// The files' times are looked at when a client comes and this has gone by.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -194,10 +190,10 @@ fn versions(settings: &TlsSettings) -> Vec<Option<Version>> {
 }
 
 fn read(settings: &TlsSettings) -> Result<Arc<ServerConfig>, String> {
-    let chain = files::certificates(&settings.certificate)?;
-    let key = files::private_key(&settings.key, settings.password.as_deref())?;
-    warn_of_end(settings, &chain);
-    let provider = Arc::new(CryptoProvider { cipher_suites: ciphers::suites(&settings.ciphers), ..provider() });
+    let TlsSettings { certificate, key, password, authorities, .. } = settings;
+    let identity = identity(certificate, key, password.as_deref(), authorities.as_deref())?;
+    warn_of_end(settings, &files::certificates(certificate)?);
+    let provider = Arc::new(provider(&settings.ciphers));
     let versions: Vec<_> =
         [settings.has_tls13.then_some(&TLS13), settings.has_tls12.then_some(&TLS12)].into_iter().flatten().collect();
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions);
@@ -207,9 +203,7 @@ fn read(settings: &TlsSettings) -> Result<Arc<ServerConfig>, String> {
         Some(clients) => builder.with_client_cert_verifier(clients),
         None => builder.with_no_client_auth(),
     };
-    let mut config = builder
-        .with_single_cert(chain, key)
-        .map_err(|error| format!("{}, {}: {error}", settings.certificate.display(), settings.key.display()))?;
+    let mut config = builder.with_cert_resolver(identity);
     config.ignore_client_order = settings.prefers_own_order;
     if !settings.resumes_sessions {
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -239,77 +233,13 @@ fn clients(
     }
     let path =
         settings.authorities.as_ref().ok_or("no CA bundle (cacertfile) is configured to verify client certificates")?;
-    let mut authorities = RootCertStore::empty();
-    let (added, ignored) = authorities.add_parsable_certificates(files::certificates(path)?);
-    if added == 0 {
-        return Err(format!("{}: no usable CA certificate found", path.display()));
-    }
-    if ignored > 0 {
-        tracing::warn!("{}: ignored {ignored} unusable CA certificates", path.display());
-    }
-    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(authorities), provider);
+    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(files::roots(path)?), provider);
     if settings.clients == ClientCertificates::Optional {
         builder = builder.allow_unauthenticated();
     }
     if let Some(revocation) = &settings.revocation {
         builder = revocation::apply(revocation, builder)?;
     }
-    let verifier = builder.build().map_err(|error| format!("{}: {error}", path.display()))?;
-    Ok(Some(match settings.depth {
-        Some(depth) => Arc::new(Limited { verifier, depth: depth.into() }),
-        None => verifier,
-    }))
-}
-
-/// Takes no more than so many certificates between a client's and an authority's.
-#[derive(Debug)]
-struct Limited {
-    verifier: Arc<dyn ClientCertVerifier>,
-    depth: usize,
-}
-
-impl ClientCertVerifier for Limited {
-    fn offer_client_auth(&self) -> bool {
-        self.verifier.offer_client_auth()
-    }
-
-    fn client_auth_mandatory(&self) -> bool {
-        self.verifier.client_auth_mandatory()
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.verifier.root_hint_subjects()
-    }
-
-    /// A path has at most as many certificates as there are to make it of. They come in its order.
-    fn verify_client_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        self.verifier.verify_client_cert(certificate, &between[..between.len().min(self.depth)], now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier.supported_verify_schemes()
-    }
+    let inner = builder.build().map_err(|error| format!("{}: {error}", path.display()))?;
+    Ok(Some(Arc::new(ClientVerifier { inner, depth: settings.depth })))
 }

@@ -5,10 +5,8 @@
 
 mod acceptor;
 mod certificate;
-mod ciphers;
-mod client;
-pub mod files;
 mod revocation;
+mod session;
 
 use std::path::PathBuf;
 
@@ -17,9 +15,9 @@ pub use tokio_rustls::rustls::ServerConfig;
 pub use acceptor::{TlsAcceptor, accept, seconds};
 pub use certificate::{LoginName, NameType};
 pub use certificate::{PeerCertificate, login_name};
-pub use ciphers::{Cipher, TlsSession};
-pub use client::client_config;
 pub use revocation::{Revocation, RevocationCheck};
+pub use session::TlsSession;
+pub use tls_client::{Cipher, client_config, files};
 
 /// What listeners with TLS are told.
 #[derive(Clone, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use std::thread;
 
 use amq_protocol::protocol::connection::Start;
 use warrenmq_tests::bytes::start_ok;
+use warrenmq_tests::stream::StreamClient;
 use warrenmq_tests::wire::PROTOCOL_HEADER;
 use warrenmq_tests::{Node, Options, PATIENCE, Wire};
 
@@ -68,4 +69,15 @@ fn a_client_without_a_proxy_is_refused_at_once() {
     client.write_all(PROTOCOL_HEADER).expect("taken");
     let mut answer = Vec::new();
     assert!(client.read_to_end(&mut answer).is_ok_and(|bytes| bytes == 0), "{answer:?}");
+}
+
+#[test]
+fn stream_listeners_have_their_own_setting() {
+    let direct = Node::start_with("proxy_protocol = true\nstream.listeners.tcp.1 = 127.0.0.1:0\n");
+    StreamClient::open(&direct);
+
+    let proxied = Node::start_with("stream.proxy_protocol = true\nstream.listeners.tcp.1 = 127.0.0.1:0\n");
+    let header = b"PROXY TCP4 127.0.0.1 127.0.0.1 4097 5552\r\n".to_vec();
+    StreamClient::connect(proxy(StreamClient::address(&proxied), header), "guest", "guest").expect("authenticated");
+    Wire::try_open(proxied.addr()).expect("AMQP clients need no header");
 }

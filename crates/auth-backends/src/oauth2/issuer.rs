@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 
 use super::keys::Key;
 use crate::chain::No;
-use crate::client::Client;
+use crate::client::{Client, Redirects};
 use crate::{SettingsError, TlsSettings};
 
 /// How long an issuer may take to answer.
@@ -195,7 +195,8 @@ impl Issuer {
 pub(super) async fn get(client: &Client, address: &str) -> Result<Value, String> {
     let request = Request::get(address).header("accept", "application/json").body(Full::default());
     let request = request.map_err(|error| format!("{address}: {error}"))?;
-    let (status, body) = client.send(request).await.map_err(|error| format!("{address}: {error}"))?;
+    let (status, body) =
+        client.send(request, Redirects::AnyHttpsHost).await.map_err(|error| format!("{address}: {error}"))?;
     if status != StatusCode::OK {
         return Err(format!("{address}: status {status}"));
     }
@@ -225,7 +226,7 @@ pub(super) fn check_address(address: &str) -> Result<(), String> {
 fn read(file: &Path) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
     let opened = File::open(file).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut content));
-    opened.map(|_| content).map_err(|error| error.to_string())
+    opened.map(|_| tls_client::files::text(&content).into_bytes()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::issuer::{self, IssuerSettings};
-use crate::client::Client;
+use crate::client::{Client, Redirects};
 use crate::{Refusal, SettingsError};
 
 /// How long an issuer may take to answer.
@@ -183,7 +183,11 @@ impl SignIn {
         }
         let request = request.body(Full::new(Bytes::from(self.question(grant, redirect))));
         let request = request.map_err(|error| Refusal(format!("{token}: {error}")))?;
-        let (status, body) = self.client.send(request).await.map_err(|error| Refusal(format!("{token}: {error}")))?;
+        let (status, body) = self
+            .client
+            .send(request, Redirects::SameServer)
+            .await
+            .map_err(|error| Refusal(format!("{token}: {error}")))?;
         let said: Value = serde_json::from_slice(&body).unwrap_or_default();
         let text = |name: &str| said[name].as_str().map(str::to_owned);
         let Some(access) = text("access_token").filter(|_| status == StatusCode::OK) else {

@@ -1,6 +1,7 @@
 //! The keys about TLS towards other servers: `auth_http.ssl_options` and its like.
 
 use auth_backends::TlsSettings;
+use broker::tls::Cipher;
 
 use super::value::boolean;
 
@@ -63,7 +64,13 @@ pub(super) fn set(tls: &mut TlsSettings, key: &[&str], value: &str) -> Result<Op
             None
         }
         ["versions", _] => no_effect("only TLS 1.2 and 1.3 are supported"),
-        ["ciphers", _] | ["honor_cipher_order" | "honor_ecc_order" | "dh" | "dhfile"] => {
+        ["ciphers", _] => {
+            let cipher = Cipher::from_name(value);
+            tls.ciphers.extend(cipher);
+            no_effect("the cipher is not supported; `rabbitmq-diagnostics cipher_suites` lists the supported ones")
+                .filter(|_| cipher.is_none())
+        }
+        ["honor_cipher_order" | "honor_ecc_order" | "dh" | "dhfile"] => {
             no_effect("all supported ciphers provide forward secrecy and authenticated encryption")
         }
         ["client_renegotiation" | "secure_renegotiate" | "reuse_sessions" | "log_alert" | "psk_identity"] => {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use broker::tls::Cipher;
 use broker::{LinkIdentity, LinkTls};
 
 use super::advanced::{pair, scalar};
@@ -20,8 +21,7 @@ const FILE_OPTIONS: [&str; 4] = ["cacertfile", "certfile", "keyfile", "password"
 
 /// Options that need no action. Inter-node connections always use TLS 1.3, verify the certificates of both nodes and bind the cluster secret to
 /// the TLS session, which takes the place of host name verification.
-const SATISFIED_OPTIONS: [&str; 16] = [
-    "ciphers",
+const SATISFIED_OPTIONS: [&str; 15] = [
     "client_renegotiation",
     "customize_hostname_check",
     "depth",
@@ -129,7 +129,8 @@ fn link_tls(module: &str, options_file: Option<&Path>, mut options: Options) -> 
     if let Some(path) = options_file {
         options.extend(read_options(path).map_err(|problem| format!("{}: {problem}", path.display()))?);
     }
-    let is_supported = |name: &str| FILE_OPTIONS.contains(&name) || SATISFIED_OPTIONS.contains(&name);
+    let is_supported =
+        |name: &str| name == "ciphers" || FILE_OPTIONS.contains(&name) || SATISFIED_OPTIONS.contains(&name);
     if let Some((side, name)) = options.keys().find(|(_, name)| !is_supported(name)) {
         return Err(format!("the {side} option {name} is not supported"));
     }
@@ -147,9 +148,15 @@ fn link_tls(module: &str, options_file: Option<&Path>, mut options: Options) -> 
             certificate: certificate.into(),
             key: key.into(),
             password,
+            ciphers: get(side, "ciphers").map(|list| tls13_ciphers(list)).unwrap_or_default(),
         })
     };
     Ok(LinkTls { server: identity("server", "client")?, client: identity("client", "server")? })
+}
+
+/// The TLS 1.3 suites in a colon-separated cipher list. Inter-node connections do not use older versions.
+fn tls13_ciphers(list: &str) -> Vec<Cipher> {
+    list.split(':').filter_map(Cipher::from_name).filter(|cipher| cipher.is_of_tls13()).collect()
 }
 
 /// Reads the file of `-ssl_dist_optfile`: `[{server, [OPTIONS]}, {client, [OPTIONS]}].`
@@ -163,7 +170,11 @@ fn read_options(path: &Path) -> Result<Options, String> {
         let Some((_, side, Term::List(items))) = pair(side) else { return Err(malformed()) };
         for item in items {
             let (_, name, value) = pair(item).ok_or_else(malformed)?;
-            options.insert((side.to_owned(), name.to_owned()), scalar(value).unwrap_or_default());
+            let value = match value {
+                Term::List(names) if name == "ciphers" => names.iter().filter_map(scalar).collect::<Vec<_>>().join(":"),
+                _ => scalar(value).unwrap_or_default(),
+            };
+            options.insert((side.to_owned(), name.to_owned()), value);
         }
     }
     Ok(options)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use broker::StreamSettings;
 
 use super::keys::AMQP_PORT;
-use super::value::{ListenAddress, integer};
+use super::value::{ListenAddress, boolean, integer};
 
 /// The usual port of the stream protocol.
 const PORT: u16 = 5552;
@@ -25,6 +25,8 @@ pub(crate) struct StreamConfig {
     pub is_optional: bool,
     /// Where to listen with TLS.
     pub tls_listeners: Vec<ListenAddress>,
+    /// Whether clients start with a PROXY protocol header.
+    pub proxy_protocol: bool,
     /// What the broker is told.
     pub settings: StreamSettings,
 }
@@ -42,6 +44,7 @@ pub(super) struct StreamDraft {
     listeners: [BTreeMap<String, ListenAddress>; 2],
     /// `stream.listeners.tcp = none`, and with `ssl`.
     no_listeners: [bool; 2],
+    proxy_protocol: bool,
     settings: StreamSettings,
 }
 
@@ -70,6 +73,7 @@ impl StreamDraft {
                     }
                 }
             }
+            ["proxy_protocol"] => self.proxy_protocol = boolean(value)?,
             ["advertised_host"] => settings.advertised_host = Some(value.to_owned()),
             ["advertised_tls_host"] => settings.advertised_tls_host = Some(value.to_owned()),
             ["advertised_port"] => settings.advertised_port = port()?,
@@ -104,7 +108,13 @@ impl StreamDraft {
             None => vec![ListenAddress::Any(PORT)],
         };
         let tls_listeners = if no_ssl { Vec::new() } else { ssl };
-        StreamConfig { listeners, is_optional, tls_listeners, settings: self.settings }
+        StreamConfig {
+            listeners,
+            is_optional,
+            tls_listeners,
+            proxy_protocol: self.proxy_protocol,
+            settings: self.settings,
+        }
     }
 }
 

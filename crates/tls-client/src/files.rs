@@ -1,10 +1,10 @@
 //! Certificates and private keys in PEM files, as people, Windows and secret stores write them.
 
 use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 
 use pkcs8::EncryptedPrivateKeyInfo;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::{Error, PemObject as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
@@ -27,6 +27,22 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String>
         return Err(format!("{}: no PEM certificate found", path.display()));
     }
     Ok(found)
+}
+
+/// The certificates of a CA bundle as trust anchors.
+///
+/// # Errors
+/// The file cannot be read, or has no usable certificate.
+pub fn roots(path: &Path) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    let (added, ignored) = roots.add_parsable_certificates(certificates(path)?);
+    if added == 0 {
+        return Err(format!("{}: no usable CA certificate found", path.display()));
+    }
+    if ignored > 0 {
+        tracing::warn!("{}: ignored {ignored} unusable CA certificates", path.display());
+    }
+    Ok(roots)
 }
 
 /// The first private key of a file: PKCS #1, PKCS #8 or SEC 1.
@@ -64,35 +80,18 @@ pub fn private_key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<
 
 /// The text of a file without what editors add: byte order marks, and spaces around lines.
 fn read(path: &Path) -> Result<String, String> {
-    let cannot_read = |error| format!("cannot read {}: {error}", path.display());
-    let mut bytes = Vec::new();
-    let file = File::open(path).map_err(cannot_read)?;
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(format!("{}: the file exceeds the {MAX_FILE_BYTES}-byte limit for PEM files", path.display()));
-    }
+    let bytes = File::open(path).and_then(|file| text_input::read_bytes(file, MAX_FILE_BYTES));
+    let bytes = bytes.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     Ok(text(&bytes))
 }
 
 /// The text of a PEM file without what editors add.
-pub(crate) fn text(bytes: &[u8]) -> String {
-    let text = decode(bytes);
+#[must_use]
+pub fn text(bytes: &[u8]) -> String {
+    // PEM is ASCII, but notes between its blocks may have any encoding.
+    let text = text_input::decode_lossy(bytes);
     // Old Macs ended lines with a carriage return alone.
     text.split(['\n', '\r']).map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("\n")
-}
-
-/// What PowerShell and Notepad write is UTF-16, or has a mark in front. PEM itself is ASCII; notes between blocks may be anything.
-fn decode(bytes: &[u8]) -> String {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match bytes {
-        [0xFF, 0xFE, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xFE, 0xFF, rest @ ..] => wide(rest, u16::from_be_bytes),
-        [0xEF, 0xBB, 0xBF, rest @ ..] => String::from_utf8_lossy(rest).into_owned(),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,6 @@
 //! Cipher suites by the names that configuration files and tools have for them.
 
-use tls_client::provider;
-use tokio_rustls::rustls::{CipherSuite, ProtocolVersion, ServerConnection, SupportedCipherSuite};
-
-use crate::certificate::PeerCertificate;
+use tokio_rustls::rustls::CipherSuite;
 
 /// A cipher suite that the node speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,64 +98,39 @@ impl Cipher {
     pub fn is_of_tls13(self) -> bool {
         self.0.key_exchange == "any"
     }
-}
 
-/// The suites by their names, in this order; all of them if none is named.
-pub(crate) fn suites(named: &[Cipher]) -> Vec<SupportedCipherSuite> {
-    let all = provider().cipher_suites;
-    if named.is_empty() {
-        return all;
+    /// The suite with this identifier.
+    #[must_use]
+    pub fn of(suite: CipherSuite) -> Option<Self> {
+        Self::all().find(|cipher| cipher.suite() == suite)
     }
-    named.iter().filter_map(|cipher| all.iter().find(|suite| suite.suite() == cipher.0.suite).copied()).collect()
-}
 
-/// What a client and the node have agreed on, for listings and logins.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsSession {
-    /// By Erlang's name, as `tlsv1.3`.
-    pub protocol: &'static str,
-    /// How keys were agreed on, in Erlang's words.
-    pub key_exchange: &'static str,
-    /// The bulk cipher, in Erlang's words.
-    pub cipher: &'static str,
-    /// The check of what is encrypted.
-    pub hash: &'static str,
-    /// The client's, if it has shown one.
-    pub certificate: Option<PeerCertificate>,
-}
+    /// Erlang's names for its key exchange and its bulk cipher.
+    #[must_use]
+    pub fn erlang_names(self) -> (&'static str, &'static str) {
+        (self.0.key_exchange, self.0.cipher)
+    }
 
-impl TlsSession {
-    /// Of a connection whose handshake is done.
-    pub fn of(connection: &ServerConnection) -> Self {
-        let suite = connection.negotiated_cipher_suite().map(|suite| suite.suite());
-        let row = ROWS.iter().find(|row| Some(row.suite) == suite);
-        Self {
-            protocol: match connection.protocol_version() {
-                Some(ProtocolVersion::TLSv1_3) => "tlsv1.3",
-                _ => "tlsv1.2",
-            },
-            key_exchange: row.map_or("", |row| row.key_exchange),
-            cipher: row.map_or("", |row| row.cipher),
-            hash: "aead",
-            certificate: connection.peer_certificates().and_then(<[_]>::first).map(PeerCertificate::new),
-        }
+    pub(crate) fn suite(self) -> CipherSuite {
+        self.0.suite
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::provider;
 
     #[test]
     fn every_suite_of_the_library_has_a_name() {
-        let unnamed: Vec<_> = provider()
+        let unnamed: Vec<_> = provider(&[])
             .cipher_suites
             .iter()
             .map(|suite| suite.suite())
             .filter(|suite| ROWS.iter().all(|row| row.suite != *suite))
             .collect();
         assert_eq!(unnamed, []);
-        assert_eq!(provider().cipher_suites.len(), ROWS.len());
+        assert_eq!(provider(&[]).cipher_suites.len(), ROWS.len());
     }
 
     #[test]
@@ -167,7 +139,7 @@ mod tests {
             ["ecdhe-rsa-aes128-gcm-sha256", "TLS_AES_256_GCM_SHA384"].map(|name| Cipher::from_name(name).expect(name));
         assert_eq!(Cipher::from_name("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), Some(named[0]));
         assert_eq!(Cipher::from_name("AES256-SHA"), None);
-        let chosen: Vec<_> = suites(&named).iter().map(|suite| suite.suite()).collect();
+        let chosen: Vec<_> = provider(&named).cipher_suites.iter().map(|suite| suite.suite()).collect();
         assert_eq!(chosen, [CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, CipherSuite::TLS13_AES_256_GCM_SHA384]);
     }
 }
