@@ -24,6 +24,7 @@ mod management_api;
 mod node;
 mod node_settings;
 mod open_files;
+mod ordered_start;
 mod peer_discovery;
 mod phase;
 mod proxy_protocol;

@@ -16,12 +16,20 @@ const BACKLOG: i32 = 4096;
 pub(crate) struct Bound(Socket);
 
 impl Bound {
+    /// Lets the kernel complete TCP handshakes. The connections wait in the backlog until [`Self::listen`] is called.
+    ///
+    /// # Errors
+    /// Another process listens on the address.
+    pub(crate) fn queue_connections(&self) -> io::Result<()> {
+        self.0.listen(BACKLOG)
+    }
+
     /// Lets clients in. Must be called on the runtime.
     ///
     /// # Errors
     /// The system's. Another one that had bound the address, too, may have been quicker.
     pub(crate) fn listen(self) -> io::Result<TcpListener> {
-        self.0.listen(BACKLOG)?;
+        self.queue_connections()?;
         TcpListener::from_std(self.0.into())
     }
 }

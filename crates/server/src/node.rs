@@ -26,7 +26,9 @@ use crate::node_settings::{log_settings, settings, total_memory_bytes};
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
 use crate::start_errors::{cannot_listen, cannot_listen_for, of_broker};
-use crate::{definitions, listeners, management_api, open_files, peer_discovery, proxy_protocol, tls, web_amqp};
+use crate::{
+    definitions, listeners, management_api, open_files, ordered_start, peer_discovery, proxy_protocol, tls, web_amqp,
+};
 
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -142,7 +144,22 @@ pub(crate) async fn run(
         place.clean_up(wanted, &broker);
     }
     let get_ready = async {
-        broker.ready().await.context("the node cannot join its cluster")?;
+        let unblock_statefulset = async {
+            ordered_start::detect_deadlock(config, &broker).await;
+            tracing::warn!(
+                "the pods that this node needs for a majority do not exist; passing readiness probes so that Kubernetes \
+                 creates them. Clients are not served yet"
+            );
+            phase.send_replace(Phase::Waiting(Arc::clone(&broker), Need::LaterPods));
+            // An error recurs when the listener starts, and is reported then.
+            bound.iter().for_each(|(socket, ..)| _ = socket.queue_connections());
+            std::future::pending().await
+        };
+        let joined = tokio::select! {
+            joined = broker.ready() => joined,
+            never = unblock_statefulset => never,
+        };
+        joined.context("the node cannot join its cluster")?;
         if let Some(path) = &config.load_definitions {
             phase.send_replace(Phase::Waiting(Arc::clone(&broker), Need::Definitions(path.clone())));
             definitions::load(&broker, path).await?;

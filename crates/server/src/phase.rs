@@ -29,6 +29,8 @@ pub(crate) enum Phase {
 pub(crate) enum Need {
     /// A majority of its cluster, from which it hears what was declared.
     Majority,
+    /// The same, but Kubernetes creates the other pods only after this one passes its probes.
+    LaterPods,
     /// What is in this file or directory.
     Definitions(PathBuf),
 }
@@ -64,7 +66,7 @@ impl Phase {
             Self::Waiting(_, Need::Definitions(path)) => {
                 Some(format!("definitions to be imported from {}", path.display()))
             }
-            Self::Waiting(broker, Need::Majority) => {
+            Self::Waiting(broker, Need::Majority | Need::LaterPods) => {
                 let nodes = broker.admin().expected_nodes();
                 let away = nodes.iter().filter(|node| node["running"] == false);
                 let away: Vec<&str> = away.filter_map(|node| node["name"].as_str()).collect();

@@ -60,7 +60,10 @@ impl Verdict {
 pub(super) fn check(command: &str, node: &str, line: &CommandLine, value: &Value) -> Option<Verdict> {
     let argument = line.arguments.first().map_or("", String::as_str);
     Some(match command {
-        "check_running" => Verdict::good(format!("RabbitMQ on node {node} is fully booted and running")),
+        "check_running" => Verdict::good(match waits_for(value) {
+            Some(awaited) => format!("{awaited}. The check passes so that Kubernetes creates the next pod"),
+            None => format!("RabbitMQ on node {node} is fully booted and running"),
+        }),
         "check_local_alarms" | "node_health_check" => {
             alarms(command, node, texts(value).iter().map(|name| alarm(name, node)).collect())
         }

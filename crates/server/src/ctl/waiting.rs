@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::answers::{Answer, Refusal, Request};
 use crate::config::Config;
-use crate::phase::Phase;
+use crate::phase::{Need, Phase};
 
 /// In the words of `rabbitmqctl`, which scripts look for.
 const NOT_BOOTED: &str = "RabbitMQ on this node is not running or has not fully booted yet (check with is_booting)";
@@ -27,6 +27,14 @@ pub(super) fn not_running() -> Refusal {
 pub(super) fn answer(config: &Config, phase: &Phase, request: &Request) -> Result<Answer, Refusal> {
     let unavailable = |text: String| Err(Refusal { kind: "unavailable", text });
     let awaited = phase.awaited();
+    if let (Phase::Waiting(broker, Need::LaterPods), Some(awaited)) = (phase, &awaited) {
+        // The readiness probes of Helm charts.
+        match request.command.as_str() {
+            "check_running" => return Ok(Answer::Value(status(config, phase, awaited))),
+            "check_local_alarms" => return Ok(Answer::Value(broker.admin().local_alarms().into())),
+            _ => {}
+        }
+    }
     match (request.command.as_str(), awaited) {
         ("rotate_logs", _) => {
             crate::logging::rotate();
