@@ -1,5 +1,5 @@
-# A nightly backup to a separate volume. `warrenmq backup` uses the node's control socket, so the job runs it in a
-# broker pod with `kubectl exec` and receives the backup on standard output.
+# A nightly backup to a separate volume. `warrenmq backup` uses a node's control socket, which is on that node's volume.
+# The job therefore runs on the worker node of the first pod, and mounts that pod's volume read-only.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -9,12 +9,14 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 2
+      # The retries cover a restart of the first pod.
+      backoffLimit: 6
       # A backup that hangs must not block the next night's.
       activeDeadlineSeconds: 21600
       template:
         spec:
-          serviceAccountName: warrenmq-backup
+          automountServiceAccountToken: false
+          enableServiceLinks: false
           restartPolicy: Never
           securityContext:
             runAsNonRoot: true
@@ -24,32 +26,18 @@ spec:
             fsGroupChangePolicy: OnRootMismatch
             seccompProfile:
               type: RuntimeDefault
-          initContainers:
-            - name: copy
-              # Any image with a shell and kubectl works.
-              image: alpine/kubectl:1.34.1
-              workingDir: /backup
-              command:
-                - sh
-                - -c
-                - |
-                  # The backup contains password hashes.
-                  umask 077
-                  for pod in warrenmq-0 warrenmq-1 warrenmq-2; do
-                    kubectl exec "$pod" -c warrenmq -- warrenmq backup --to - > incomplete && exit 0
-                  done
-                  rm -f incomplete
-                  exit 1
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities:
-                  drop: [ALL]
-              volumeMounts:
-                - name: backup
-                  mountPath: /backup
+            # Must equal the level of the broker pods. Otherwise SELinux relabels the broker's volume for this job.
+            seLinuxOptions:
+              level: s0:c567,c672
+          affinity:
+            podAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels:
+                      statefulset.kubernetes.io/pod-name: warrenmq-0
           containers:
-            - name: verify
+            - name: backup
               image: warrenmq
               workingDir: /backup
               env:
@@ -59,9 +47,9 @@ spec:
                 - sh
                 - -ec
                 - |
-                  warrenmq backup verify incomplete
-                  sync incomplete
-                  mv incomplete "warrenmq-`date -u +%Y%m%dT%H%M%SZ`.wmqbackup"
+                  warrenmq backup --to unverified.wmqbackup
+                  warrenmq backup verify unverified.wmqbackup
+                  mv unverified.wmqbackup "warrenmq-`date -u +%Y%m%dT%H%M%SZ`.wmqbackup"
                   sync .
                   printf '%s\n' warrenmq-*.wmqbackup | head -n "-$KEEP" | xargs -r rm --
               securityContext:
@@ -72,7 +60,13 @@ spec:
               volumeMounts:
                 - name: backup
                   mountPath: /backup
+                - name: data
+                  mountPath: /var/lib/rabbitmq
+                  readOnly: true
           volumes:
+            - name: data
+              persistentVolumeClaim:
+                claimName: data-warrenmq-0
             - name: backup
               persistentVolumeClaim:
                 claimName: warrenmq-backup
@@ -87,34 +81,3 @@ spec:
     requests:
       # Must hold KEEP + 1 full backups.
       storage: 50Gi
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: warrenmq-backup
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: warrenmq-backup
-rules:
-  - apiGroups: [""]
-    resources: [pods]
-    resourceNames: [warrenmq-0, warrenmq-1, warrenmq-2]
-    verbs: [get]
-  - apiGroups: [""]
-    resources: [pods/exec]
-    resourceNames: [warrenmq-0, warrenmq-1, warrenmq-2]
-    verbs: [get, create]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: warrenmq-backup
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: warrenmq-backup
-subjects:
-  - kind: ServiceAccount
-    name: warrenmq-backup

@@ -5,7 +5,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: warrenmq-nodes
-  # With OrderedReady, a full restart deadlocks: the first pod needs a second one to become ready.
+  # The readiness probe needs a majority, so pods must start without waiting for each other.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -30,6 +30,9 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+        # The backup job mounts the volume of the first pod, and has the same level.
+        seLinuxOptions:
+          level: s0:c567,c672
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -139,6 +142,7 @@ spec:
     - metadata:
         name: data
       spec:
+        # Not ReadWriteOncePod: the backup job mounts the first volume on the same worker node.
         accessModes: [ReadWriteOnce]
         resources:
           requests:

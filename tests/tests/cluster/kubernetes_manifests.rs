@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tempfile::TempDir;
+use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::network::Network;
 use warrenmq_tests::node::{Starting, binary};
-use warrenmq_tests::{Node, PATIENCE, Setup, eventually};
+use warrenmq_tests::{Node, PATIENCE, Setup, Wire, With, eventually};
 use yaml_rust2::{Yaml, YamlLoader};
 
 const NAMESPACE: &str = "shop";
@@ -29,6 +30,22 @@ fn text(value: &Yaml) -> &str {
     value.as_str().expect("a string")
 }
 
+/// Links the image's programs into a directory.
+fn install_tools(directory: &Path) {
+    for tool in ["warrenmq", "rabbitmq-diagnostics", "rabbitmq-upgrade"] {
+        symlink(binary().canonicalize().expect("the binary"), directory.join(tool)).expect("a link");
+    }
+}
+
+/// Prepares the `command` of a probe, hook or container, with the programs in `tools` on the path.
+fn command(owner: &Yaml, tools: &Path) -> Command {
+    let words: Vec<&str> = owner["command"].as_vec().expect("a command").iter().map(text).collect();
+    let mut command = Command::new(words[0]);
+    let path = format!("{}:{}", tools.display(), std::env::var("PATH").expect("PATH is set"));
+    command.args(&words[1..]).env("PATH", path);
+    command
+}
+
 /// The pods of the StatefulSet, with their volumes.
 struct StatefulSet {
     manifest: Yaml,
@@ -42,9 +59,7 @@ impl StatefulSet {
         let set = Self { manifest: manifest("statefulset.yaml"), network: Network::new(3)?, directory };
         let service = text(&set.manifest["spec"]["serviceName"]);
         set.network.name_hosts(&[0, 1, 2].map(|pod| format!("{}.{service}.{NAMESPACE}", set.pod_name(pod))));
-        for tool in ["warrenmq", "rabbitmq-diagnostics", "rabbitmq-upgrade"] {
-            symlink(binary().canonicalize().expect("the binary"), set.directory.path().join(tool)).expect("a link");
-        }
+        install_tools(set.directory.path());
         Some(set)
     }
 
@@ -88,19 +103,10 @@ impl StatefulSet {
         })
     }
 
-    /// Prepares the `command` of a probe, hook or container, with the image's programs on the path.
-    fn command(&self, owner: &Yaml) -> Command {
-        let words: Vec<&str> = owner["command"].as_vec().expect("a command").iter().map(text).collect();
-        let mut command = Command::new(words[0]);
-        let path = format!("{}:{}", self.directory.path().display(), std::env::var("PATH").expect("PATH is set"));
-        command.args(&words[1..]).env("PATH", path);
-        command
-    }
-
     /// Runs a probe or hook of a pod, and returns whether it succeeded.
     fn passes(&self, pod: usize, handler: &Yaml) -> bool {
         let Some(path) = handler["httpGet"]["path"].as_str() else {
-            let mut command = self.command(&handler["exec"]);
+            let mut command = command(&handler["exec"], self.directory.path());
             command.envs(self.environment(pod)).env("WARRENMQ_DATA_DIR", self.volume(pod));
             return command.output().expect("the command runs").status.success();
         };
@@ -154,4 +160,62 @@ fn pods_form_a_cluster_and_survive_a_full_restart_in_another_order() {
     for node in set.await_ready([first, set.create_pod(2), set.create_pod(0)]) {
         assert!(node.ctl_ok(&["list_vhosts"]).contains("kept"));
     }
+}
+
+#[test]
+fn the_backup_job_can_share_the_volume_of_the_first_pod() {
+    let (set, job) = (manifest("statefulset.yaml"), manifest("backup.yaml"));
+    let (broker, job) = (&set["spec"]["template"]["spec"], &job["spec"]["jobTemplate"]["spec"]["template"]["spec"]);
+    let first_pod = format!("{}-0", text(&set["metadata"]["name"]));
+    let claim = format!("{}-{first_pod}", text(&set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]));
+    assert_eq!(text(&job["volumes"][0]["persistentVolumeClaim"]["claimName"]), claim);
+    let affinity = &job["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0];
+    assert_eq!(text(&affinity["labelSelector"]["matchLabels"]["statefulset.kubernetes.io/pod-name"]), first_pod);
+    assert_eq!(job["securityContext"], broker["securityContext"]);
+    let (broker, job) = (&broker["containers"][0], &job["containers"][0]);
+    assert_eq!(text(&job["image"]), text(&broker["image"]));
+    assert_eq!(text(&job["volumeMounts"][1]["mountPath"]), text(&broker["volumeMounts"][0]["mountPath"]));
+}
+
+#[test]
+fn the_backup_job_keeps_the_newest_backups_and_deletes_none_when_it_fails() {
+    let job = manifest("backup.yaml");
+    let container = &job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0];
+    let [tools, volume] = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
+    install_tools(tools.path());
+    let (variable, keep) = (text(&container["env"][0]["name"]), text(&container["env"][0]["value"]));
+    let run = |node: &Node| {
+        let mut command = command(container, tools.path());
+        command.current_dir(&volume).env(variable, keep).env("WARRENMQ_DATA_DIR", node.data_dir());
+        command.output().expect("the script runs")
+    };
+    let files = || {
+        let mut paths: Vec<_> = fs::read_dir(&volume).expect("a directory").flatten().map(|file| file.path()).collect();
+        paths.sort();
+        paths
+    };
+    for year in 2001..=2000 + keep.parse::<u32>().expect("a number") {
+        fs::write(volume.path().join(format!("warrenmq-{year}0101T021700Z.wmqbackup")), "").expect("written");
+    }
+    let mut node = Node::start();
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("orders").with(|m| m.durable = true));
+    client.publish("", "orders", "kept").has_ready("orders", 1);
+
+    let (before, output) = (files(), run(&node));
+    assert!(output.status.success(), "{output:?}");
+    let after = files();
+    let (newest, older) = after.split_last().expect("a backup");
+    assert_eq!(older, &before[1..]);
+
+    node.kill();
+    assert!(!run(&node).status.success());
+    assert_eq!(files(), after);
+
+    let restored = Node::start();
+    let mut restore = Command::new(binary());
+    restore.args(["restore", "--from", "-", "--data-dir"]).arg(restored.data_dir());
+    let output = restore.stdin(fs::File::open(newest).expect("the backup")).output().expect("the binary runs");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(Wire::open(&restored).take_text("orders").as_deref(), Some("kept"));
 }
