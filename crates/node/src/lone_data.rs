@@ -39,8 +39,8 @@ pub(crate) fn prepare(settings: &Settings, wanted: &ClusterSettings, store: &Sto
     if is_alone && let Some(member) = member_among_peers(wanted, &own_ids)? {
         let text = format!(
             "this data directory belongs to a standalone node, but {member} is already in a cluster with its own \
-             data. Start this node with an empty data directory, import its definitions (see `export_definitions`), \
-             and move its messages with a client"
+             data. To keep this node's data, start it without peers, run `warrenmq backup`, and run `warrenmq restore` \
+             in the cluster. Then start this node with an empty data directory"
         );
         return Err(StartError::Links(text));
     }

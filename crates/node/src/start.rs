@@ -160,8 +160,9 @@ impl Node {
         if accept_damage && !cluster.is_recovering() {
             let members = cluster::stored_members(self.store.log(), durable::METADATA)?;
             if members.map_or(cluster.founders().len(), |members| members.members().len()) > 1 {
-                let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the lost data; \
-                     start this node with an empty data directory";
+                let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the \
+                     lost data; start this node with an empty data directory. If the other nodes are permanently lost, \
+                     keep the data directory, run `warrenmq recover`, and then start with --accept-damage";
                 return Err(StartError::Links(text.to_owned()));
             }
         }

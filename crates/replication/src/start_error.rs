@@ -17,8 +17,9 @@ pub enum StartError {
     FirstUser(#[from] topology::auth::AuthError),
     /// A node of a cluster has lost something, and must not answer for it any more.
     #[error(
-        "{0}. If the cluster has other nodes, start this node with an empty data directory to resynchronize it. If \
-         it is the only node, start it once with --accept-damage to discard the lost data"
+        "{0}. If a majority of the cluster is running, start this node with an empty data directory to resynchronize \
+         it. If the other nodes are permanently lost, keep this data directory and run `warrenmq recover`. If this is \
+         the only node, start it once with --accept-damage to discard the lost data"
     )]
     Replica(String),
     /// This node cannot take part in its cluster.

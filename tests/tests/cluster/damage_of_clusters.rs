@@ -83,6 +83,7 @@ fn a_node_with_damage_refuses_to_start_and_gets_everything_from_the_others() {
             Err(refusal) => refusal.reason().to_owned(),
         };
         assert!(said.contains("with an empty data directory"), "{said}");
+        assert!(attempt != 1 || said.contains("`warrenmq recover`"), "{said}");
         // Damage in what was written last looks like a write that was cut off: then the node knows that something is missing, not where.
         let names_it = said.contains(newest.to_str().expect("ASCII")) || said.contains("log ends at");
         assert!(attempt > 0 || names_it, "{said}");

@@ -241,3 +241,22 @@ fn streams_of_three_nodes_open_complete() {
     cluster.nodes().into_iter().for_each(has_streams);
     continues_to_publish(cluster.node(1));
 }
+
+/// Node `a` of a three-node cluster after `warrenmq recover`: `pending` before its next start, and `recovered` after that start and a restore.
+#[test]
+fn data_of_a_recovered_node_opens_without_its_former_cluster() {
+    for (name, queues) in [("pending", &[("orders", 10)][..]), ("recovered", &[("orders", 10), ("restored", 3)])] {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let data = directory.path().join("data");
+        unpack("c310cd6-recovered", name, &data);
+        let node = Node::start_as(Setup::on(&data));
+        let mut client = Wire::open(&node);
+        client.has_ready("events", 5);
+        for &(queue, count) in queues {
+            client.has_ready(queue, count);
+            let bodies: Vec<_> = std::iter::from_fn(|| client.take_text(queue)).collect();
+            let expected: Vec<_> = (1..=count).map(|number| format!("{:x<3}", format!("{number} "))).collect();
+            assert_eq!(bodies, expected, "{queue} in {name}");
+        }
+    }
+}
