@@ -57,6 +57,7 @@ fn a_node_without_a_majority_is_not_ready_and_reports_unknown_numbers() {
         (&overview["object_totals"], "connections"),
         (&vhost, "messages_ready"),
         (&queue, "messages"),
+        (&http.get("/api/exchanges/%2F/amq.topic")["message_stats"]["publish_in_details"], "rate"),
         (&queue["messages_details"], "rate"),
         (&http.get("/api/nodes/a"), "replication_lag"),
     ] {

@@ -42,11 +42,14 @@ fn a_drained_node_leads_nothing_and_serves_nobody_until_it_is_revived() {
     assert!(TcpStream::connect(node.addr()).is_err(), "nobody listens");
     assert!(leads_nothing(node, "a"));
     assert!(cluster.node(1).ctl_ok(&["cluster_status"]).contains("Node: a, status: marked for maintenance"));
+    let is_a_problem = || cluster.node(1).ctl_ok(&["problems"]).contains("Node a is in maintenance mode");
+    eventually("other nodes report the drained node", is_a_problem);
     assert!(Wire::open(cluster.node(1)).try_call(queue_declare("q").with(|m| m.durable = true)).is_some());
 
     assert_eq!(tool(node, "rabbitmq-upgrade", &["revive"]).0, 0);
     eventually("clients are served again", || TcpStream::connect(node.addr()).is_ok());
     Wire::open(node).has_ready("q", 0);
+    assert!(!is_a_problem());
     eventually("it leads its share again", || !leads_nothing(node, "a"));
 
     cluster.kill(2);

@@ -1,4 +1,4 @@
-//! Resource problems of a node: alarms, file descriptors and certificates.
+//! Problems of a node: maintenance mode, alarms, file descriptors and certificates.
 
 use queue::{Figures, QueueId};
 
@@ -26,6 +26,23 @@ impl Admin {
             weight: 0,
         };
         let mut problems = Vec::new();
+        if self.node.is_closed_to_clients() {
+            problems.push(problem(
+                "maintenance",
+                Severity::Warning,
+                format!("Node {node} is in maintenance mode"),
+                "The node was drained or is shutting down, and accepts no clients".to_owned(),
+                "When the maintenance is complete, run on that node: rabbitmq-upgrade revive".to_owned(),
+            ));
+        } else if self.node.are_listeners_suspended() {
+            problems.push(problem(
+                "listeners_suspended",
+                Severity::Warning,
+                format!("The listeners of node {node} are suspended"),
+                "The node accepts no new clients since suspend_listeners was run".to_owned(),
+                "Run on that node: rabbitmqctl resume_listeners".to_owned(),
+            ));
+        }
         let alarms = self.local_alarms();
         if alarms.contains(&"memory") {
             let largest = self.largest(figures, |figures| figures.bodies_in_memory);
@@ -45,15 +62,17 @@ impl Admin {
         if alarms.contains(&"disk") {
             let on_disk = |figures: &Figures| figures.ready_bytes + figures.unacked_bytes;
             let largest = self.largest(figures, on_disk);
+            let (free, limit) = (number("disk_free"), number("disk_free_limit"));
+            let reason = if free >= limit && self.node.store().is_full() {
+                "which is not enough for the next write-ahead log file or stream segment".to_owned()
+            } else {
+                format!("and the limit is {}", size(limit))
+            };
             problems.push(problem(
                 "disk_alarm",
                 Severity::Critical,
                 format!("Publishers are blocked: disk alarm on node {node}"),
-                format!(
-                    "Free disk space is {} and the limit is {}{largest}",
-                    size(number("disk_free")),
-                    size(number("disk_free_limit"))
-                ),
+                format!("Free disk space is {}, {reason}{largest}", size(free)),
                 format!(
                     "Free space on the file system of {}: delete other files, or consume the queued messages",
                     own.get("db_dir").and_then(serde_json::Value::as_str).unwrap_or_default()

@@ -39,19 +39,27 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     Ok(Answer::Object(exchange.into()))
 }
 
-/// What was published to exchanges, by virtual host and name.
-type Published = BTreeMap<(String, String), Row>;
+/// The publish counters of exchanges.
+struct Published {
+    /// By virtual host and name. Unused exchanges are omitted.
+    by_exchange: BTreeMap<(String, String), Row>,
+    is_complete: bool,
+}
 
 async fn published(call: &mut Call) -> Published {
-    if call.is_without_stats() { Published::new() } else { call.admin.published().await }
+    let by_exchange = if call.is_without_stats() { BTreeMap::new() } else { call.admin.published().await };
+    Published { by_exchange, is_complete: call.admin.has_quorum() }
 }
 
 fn exchange(call: &Call, vhost: &str, mut row: Row, published: &Published) -> Result<Value, Failure> {
     let name = row["name"].as_str().unwrap_or_default().to_owned();
     let subject = exchange_subject(vhost, &name);
-    if let Some(stats) = published.get(&(vhost.to_owned(), name)) {
-        row.insert("message_stats".to_owned(), stats.clone().into());
-        add_message_stats_if(call.admin.has_quorum(), call, &subject, &mut row)?;
+    // Without a quorum, an exchange that is unused here may be in use on an unreachable node.
+    let unknown = || Row::from_iter(["publish_in", "publish_out"].map(|name| (name.to_owned(), Value::Null)));
+    let stats = published.by_exchange.get(&(vhost.to_owned(), name)).cloned();
+    if let Some(stats) = stats.or_else(|| (!published.is_complete).then(unknown)) {
+        row.insert("message_stats".to_owned(), stats.into());
+        add_message_stats_if(published.is_complete, call, &subject, &mut row)?;
     }
     let arguments = values::untyped(&row["arguments"]);
     row.insert("arguments".to_owned(), arguments);
