@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Lints the files that `cargo fmt` and `cargo clippy` do not cover: tests/lint/run.sh shell|python|go|java|fuzz|kubernetes
+# Lints the files that `cargo fmt` and `cargo clippy` do not cover: tests/lint/run.sh shell|python|go|java|fuzz|kubernetes|alerts
 #
 # With --list, prints the files instead. `./test lint` installs the linters and runs this for every language.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-language=${1:?usage: tests/lint/run.sh shell|python|go|java|fuzz|kubernetes [--list]}
+language=${1:?usage: tests/lint/run.sh shell|python|go|java|fuzz|kubernetes|alerts [--list]}
 
 tracked() { git ls-files --cached --others --exclude-standard -- "$@"; }
 
@@ -19,6 +19,7 @@ candidates() {
     java) tracked '*.java' ;;
     fuzz) tracked 'fuzz/*.rs' ;;
     kubernetes) tracked 'deploy/kubernetes/*.yaml' ':!*/kustomization.yaml' ;;
+    alerts) tracked 'deploy/monitoring/*.test.yml' ;;
     *) echo "unknown language: $language" >&2 && return 2 ;;
   esac
 }
@@ -44,4 +45,5 @@ case $language in
   java) checkstyle -c tests/lint/checkstyle.xml "${files[@]}" ;;
   fuzz) rustfmt --check "${files[@]}" ;;
   kubernetes) kubernetes-validate --strict "${files[@]}" ;;
+  alerts) promtool test rules "${files[@]}" ;;
 esac
