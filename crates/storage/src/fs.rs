@@ -292,9 +292,28 @@ pub fn free_name(fs: &dyn FileSystem, path: &Path, extension: &str) -> Result<Pa
     Ok(aside)
 }
 
+/// A read buffer.
+///
+/// For `calloc`, jemalloc clears a large recycled block by returning its pages to the kernel. The read then faults each
+/// page in again, which costs more than the read itself. Filling the block keeps its pages.
+fn zeroed(length: usize) -> Vec<u8> {
+    /// jemalloc does not recycle the pages of blocks from this size on.
+    const OVERSIZE_BYTES: usize = 8 << 20;
+    if length >= OVERSIZE_BYTES {
+        return vec![0; length];
+    }
+    // `resize` is slow in unoptimized builds, and an optimized build may turn it into `calloc`.
+    static ZEROS: [u8; 4096] = [0; 4096];
+    let mut bytes = Vec::with_capacity(length);
+    while bytes.len() < length {
+        bytes.extend_from_slice(&ZEROS[..ZEROS.len().min(length - bytes.len())]);
+    }
+    bytes
+}
+
 /// Reads exactly `length` bytes, or as many as there are.
 pub(crate) fn read_up_to(file: &dyn File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; length];
+    let mut bytes = zeroed(length);
     let read = file.read_at(&mut bytes, offset)?;
     bytes.truncate(read);
     Ok(bytes)
