@@ -55,6 +55,7 @@ pub use cluster::GroupCounts;
 pub use connection::{AckMode, Client, Got, MAX_GOT_BYTES, NewExchange, NewQueue, Refusal};
 pub use dead_letter::DeadLetters;
 pub use metadata::{CHURN, Counted, MESSAGE_SIZES, Tally};
+pub use parameters::DEFINITIONS_HASH;
 pub use storage::{LATENCY_BOUNDS_US, LatencyCounts, LogActivity, LogUsage};
 pub use stream::OffsetSpec;
 pub use topology::values;

@@ -15,6 +15,10 @@ const MAX_VALUE_BYTES: usize = 64 * 1024;
 /// The name of the limits of a virtual host among its parameters.
 const LIMITS: &str = "limits";
 
+/// The global parameter with the hash of the definitions that were imported at startup. It describes this cluster only,
+/// so it is neither listed nor exported.
+pub const DEFINITIONS_HASH: &str = "warrenmq_definitions_hash";
+
 impl Admin {
     /// Sets a policy. `value` has `pattern`, `definition`, and if they are not the default `apply-to` and `priority`.
     ///
@@ -138,8 +142,16 @@ impl Admin {
     #[must_use]
     pub fn global_parameters(&self) -> Vec<Row> {
         let parameters = self.node.directory().parameters();
-        let global = parameters.iter().filter(|(vhost, component, ..)| vhost.is_empty() && *component != USER_LIMITS);
+        let global = parameters.iter().filter(|(vhost, component, name, _)| {
+            vhost.is_empty() && *component != USER_LIMITS && *name != DEFINITIONS_HASH
+        });
         global.map(|(_, _, name, value)| row([("name", name.into()), ("value", value.clone())])).collect()
+    }
+
+    /// The value of one global parameter, including an unlisted one.
+    #[must_use]
+    pub fn global_parameter(&self, name: &str) -> Option<Value> {
+        self.node.directory().parameters().get("", "", name).cloned()
     }
 
     /// Sets the limits of a virtual host, in place of all that were set.
@@ -182,7 +194,9 @@ fn component(author: Author) -> &'static str {
 /// The change that sets a parameter of a virtual host.
 pub(crate) fn set_parameter(component: &str, name: &str, value: &Value) -> Result<AdminOp, AdminError> {
     if let Some(author) = author(component) {
-        Policy::from_value(name, value, author).map_err(AdminError::Invalid)?;
+        let value = with_integer_priority(value);
+        Policy::from_value(name, &value, author).map_err(AdminError::Invalid)?;
+        return checked(component, name, &value);
     } else if component == VHOST_LIMITS {
         VhostLimits::from_value(value).map_err(AdminError::Invalid)?;
     } else if component == SHOVEL {
@@ -193,6 +207,18 @@ pub(crate) fn set_parameter(component: &str, name: &str, value: &Value) -> Resul
         return Err(AdminError::Invalid(format!("component {component} not found")));
     }
     checked(component, name, value)
+}
+
+/// Converts a priority such as `1.0`, which some JSON generators write, to an integer. This happens before replication,
+/// so that nodes of earlier releases can apply the policy.
+fn with_integer_priority(policy: &Value) -> Value {
+    let mut policy = policy.clone();
+    if let Some(priority) = policy.get_mut("priority").filter(|priority| priority.is_f64())
+        && let Some(number) = priority.as_f64().filter(|number| number.fract() == 0.0)
+    {
+        *priority = (number as i64).into();
+    }
+    policy
 }
 
 /// The change that sets a parameter that belongs to no virtual host.

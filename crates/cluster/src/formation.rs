@@ -14,7 +14,8 @@
 //! ([`Action::Join`]): the cluster adds them. A node that agreed to a cluster that can no longer be, as another one is, has to start over
 //! with an empty data directory, in which there is nothing to lose ([`Action::StartOver`]).
 //!
-//! A list with one name has that node begin alone, and all others join it.
+//! A list with one name has that node begin alone, and all others join it. The caller can also let a node of a longer list
+//! begin alone, outside these rules, once it has established that no other listed node is running.
 //!
 //! A node that has its groups needs none of this: the whole cluster comes back from its logs, in any order.
 

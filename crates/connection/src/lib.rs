@@ -34,6 +34,7 @@ mod event_publisher;
 mod exchange_methods;
 mod fan_out;
 mod handshake;
+mod interceptors;
 mod local;
 mod methods;
 mod moving;

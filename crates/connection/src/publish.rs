@@ -52,6 +52,7 @@ impl Session {
             None => {
                 self.address_request(number, &mut record)?;
                 mark_history(&mut record);
+                self.intercept(&mut record);
                 self.route_record(number, &mut record)?
             }
         };

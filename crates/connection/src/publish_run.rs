@@ -76,6 +76,7 @@ impl Session {
         self.phase == Phase::Running
             && self.user().authority().is_none()
             && !self.is_traced()
+            && self.node.settings().interceptors.is_empty()
             && !self.node.alarms().block_publishers()
     }
 }

@@ -92,6 +92,11 @@ impl Session {
     /// Looks for the queue of a declare.
     fn look_for_queue(&self, request: &QueueDeclare<'_>) -> Result<Found, Exception> {
         let (vhost, node) = (self.vhost(), &self.node);
+        if node.settings().relaxed_redeclaration
+            && let Some(record) = vhost.read().check_relaxed_redeclaration(request)?
+        {
+            return Ok(Found::There(record));
+        }
         if node.settings().limits.queues.is_some() {
             let is_new = matches!(vhost.read().check_declare_queue(request)?, Declared::New);
             if is_new {

@@ -285,7 +285,8 @@ impl Consul {
                 Err(error) => Some(error),
             };
             if let Some(failure) = failure {
-                self.end(&session).await?;
+                // The session expires by itself, and the first error is the informative one.
+                let _ = self.end(&session).await;
                 return Err(failure);
             }
             sleep(LOCK_INTERVAL).await;
@@ -307,8 +308,9 @@ impl Consul {
 
 /// The address of a network interface: IPv4, if it has one.
 fn address_of_interface(name: &str) -> Result<String, Error> {
-    let found = if_addrs::get_if_addrs()
-        .map_err(|error| Error::Settings(format!("cannot list the local IP addresses: {error}")))?;
+    let found = if_addrs::get_if_addrs().map_err(|error| {
+        Error::Settings(format!("cannot list the local IP addresses: {error}. A systemd unit must allow AF_NETLINK"))
+    })?;
     let ips = found.iter().filter(|one| one.name == name).map(if_addrs::Interface::ip);
     ips.min_by_key(std::net::IpAddr::is_ipv6).map(|ip| ip.to_string()).ok_or_else(|| {
         let mut names: Vec<&str> = found.iter().map(|one| one.name.as_str()).collect();

@@ -32,7 +32,11 @@ impl Dns {
         let found = lookup_host((self.hostname.as_str(), self.port)).await;
         let addresses = addresses(&self.hostname, found.map(Iterator::collect))?;
         let own: Vec<IpAddr> = if_addrs::get_if_addrs()
-            .map_err(|error| Error::Settings(format!("cannot list the local IP addresses: {error}")))?
+            .map_err(|error| {
+                Error::Settings(format!(
+                    "cannot list the local IP addresses: {error}. A systemd unit must allow AF_NETLINK"
+                ))
+            })?
             .iter()
             .map(if_addrs::Interface::ip)
             .collect();

@@ -1,4 +1,4 @@
-//! Nodes as keys in etcd (3.4 and later), by the JSON form of its API.
+//! Nodes as keys in etcd 3.4 and later. Requests use the JSON gateway, or gRPC if the gateway is unusable ([`grpc`]).
 //!
 //! A key belongs to a lease, which the node keeps alive; it goes when the node does. Nodes come in the order in which their keys were made. The keys are those of
 //! RabbitMQ: `/rabbitmq/discovery/PREFIX/clusters/NAME/nodes/NODE`, and `/rabbitmq/locks/PREFIX/clusters/NAME/registration` for the lock.
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::http::{PATIENCE, Server};
-use crate::{Error, Own, Peer, TlsOptions, address_of, tls};
+use crate::{Error, Own, Peer, TlsOptions, address_of, grpc, tls};
 
 /// etcd's port.
 const PORT: u16 = 2379;
@@ -76,6 +76,8 @@ pub(crate) struct Etcd {
 struct State {
     /// Which of the servers answered last.
     server: usize,
+    /// Whether the last response came through gRPC.
+    uses_grpc: bool,
     token: Option<String>,
     /// The lease of this node's key.
     lease: Option<String>,
@@ -137,11 +139,13 @@ impl Etcd {
             (state.server, state.token.clone())
         };
         let token = token.as_deref().map(|token| ("authorization", token));
-        let path = format!("/v3/{method}");
         let mut last = None;
         for number in (first..first + self.servers.len()).map(|number| number % self.servers.len()) {
-            match self.servers[number].ask(Method::POST, &path, token.as_slice(), Some(body), patience).await {
-                Err(error @ Error::Unreachable { .. }) => last = Some(error),
+            match self.send_to(&self.servers[number], method, token.as_slice(), body, patience).await {
+                // A member without a quorum responds with a server error.
+                Err(error @ (Error::Unreachable { .. } | Error::Refused { status: 408 | 500.., .. })) => {
+                    last = Some(error);
+                }
                 answer => {
                     self.state.lock().server = number;
                     return answer;
@@ -149,6 +153,31 @@ impl Etcd {
             }
         }
         Err(last.expect("there is a server"))
+    }
+
+    /// Calls a method of one endpoint, through the API that works there.
+    async fn send_to(
+        &self,
+        server: &Server,
+        method: &str,
+        headers: &[(&'static str, &str)],
+        body: &Value,
+        timeout: Duration,
+    ) -> Result<Value, Error> {
+        let mut gateway_error = None;
+        if !self.state.lock().uses_grpc {
+            match server.ask(Method::POST, &format!("/v3/{method}"), headers, Some(body), timeout).await {
+                Err(error) if is_gateway_unusable(&error) => gateway_error = Some(error),
+                response => return response,
+            }
+        }
+        let response = grpc::call(server, method, headers, body, timeout).await;
+        let uses_grpc = matches!(response, Ok(_) | Err(Error::Refused { .. }));
+        self.state.lock().uses_grpc = uses_grpc;
+        match gateway_error {
+            Some(error) if !uses_grpc => Err(error),
+            _ => response,
+        }
     }
 
     async fn lease(&self, ttl_s: u64) -> Result<String, Error> {
@@ -271,6 +300,18 @@ impl Etcd {
 
     async fn end(&self, lease: &str) -> Result<(), Error> {
         self.call("lease/revoke", &json!({"ID": lease}), PATIENCE).await.map(drop)
+    }
+}
+
+/// Whether an error may come from the JSON gateway instead of from etcd's API.
+///
+/// The gateway is absent if it is disabled (404). It refuses client certificates with a common name (400). It cannot reach
+/// its own server if the server's certificate is invalid for client authentication (503).
+fn is_gateway_unusable(error: &Error) -> bool {
+    match error {
+        Error::Refused { status: 400 | 404, said, .. } => !said.starts_with('{'),
+        Error::Refused { status: 503, said, .. } => !said.contains("etcdserver:"),
+        _ => false,
     }
 }
 

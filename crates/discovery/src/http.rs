@@ -10,6 +10,7 @@ use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -19,9 +20,9 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use crate::Error;
 
 /// Largest answer in bytes: a thousand nodes with all that Consul says of each.
-const MAX_ANSWER_BYTES: usize = 4 << 20;
+pub(crate) const MAX_ANSWER_BYTES: usize = 4 << 20;
 /// Most characters of a refusal that are told on.
-const MAX_SAID: usize = 300;
+pub(crate) const MAX_SAID: usize = 300;
 /// What is escaped in names: all that may have a meaning where they stand (RFC 3986, 3.3).
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 /// How long an answer may take, unless the server is asked to wait.
@@ -41,7 +42,7 @@ impl Server {
     }
 
     /// Its URL, for messages.
-    fn url(&self, path: &str) -> String {
+    pub(crate) fn url(&self, path: &str) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         format!("{scheme}://{}{}", self.authority(), path.split('?').next().unwrap_or_default())
     }
@@ -88,18 +89,25 @@ impl Server {
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<(u16, Bytes), String> {
+        send(TokioIo::new(self.connect(None).await?), request).await
+    }
+
+    /// Opens a connection. With TLS, it offers the application protocol `alpn`.
+    pub(crate) async fn connect(&self, alpn: Option<&[u8]>) -> Result<Box<dyn Connection>, String> {
         let text = |error: std::io::Error| error.to_string();
         let socket = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(text)?;
-        match &self.tls {
-            None => send(TokioIo::new(socket), request).await,
-            Some(config) => {
-                let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
-                let socket = TlsConnector::from(Arc::clone(config)).connect(name, socket).await.map_err(text)?;
-                send(TokioIo::new(socket), request).await
-            }
-        }
+        let Some(config) = &self.tls else { return Ok(Box::new(socket)) };
+        let mut config = ClientConfig::clone(config);
+        config.alpn_protocols = alpn.into_iter().map(<[u8]>::to_vec).collect();
+        let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
+        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(text)?))
     }
 }
+
+/// A connection with or without TLS.
+pub(crate) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 async fn send<S>(socket: TokioIo<S>, request: Request<Full<Bytes>>) -> Result<(u16, Bytes), String>
 where

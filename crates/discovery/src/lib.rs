@@ -9,6 +9,7 @@
 mod consul;
 mod dns;
 mod etcd;
+mod grpc;
 mod http;
 mod tls;
 
@@ -97,7 +98,10 @@ pub enum Error {
 
 /// A place where the nodes of a cluster stand.
 #[derive(Debug)]
-pub struct Registry(Backend);
+pub struct Registry {
+    backend: Backend,
+    registers: bool,
+}
 
 #[derive(Debug)]
 enum Backend {
@@ -117,17 +121,30 @@ impl Registry {
     /// # Errors
     /// [`Error::Settings`].
     pub fn new(settings: &Settings, own: Own) -> Result<Self, Error> {
-        Ok(Self(match settings {
+        let backend = match settings {
             Settings::Dns(settings) => Backend::Dns(dns::Dns::new(settings.clone(), &own)),
             Settings::Consul(settings) => Backend::Consul(consul::Consul::new(settings.clone(), own)?),
             Settings::Etcd(settings) => Backend::Etcd(etcd::Etcd::new(settings.clone(), own)?),
-        }))
+        };
+        Ok(Self { backend, registers: true })
     }
 
-    /// Whether nodes say there who they are, and that they run.
+    /// Leaves the registration to another program, such as Nomad. The node then only lists its peers.
+    #[must_use]
+    pub fn without_registration(self) -> Self {
+        Self { registers: false, ..self }
+    }
+
+    /// Whether the backend lists nodes by name.
+    #[must_use]
+    pub fn has_node_names(&self) -> bool {
+        !matches!(self.backend, Backend::Dns(_))
+    }
+
+    /// Whether this node registers itself with the backend.
     #[must_use]
     pub fn takes_registrations(&self) -> bool {
-        !matches!(self.0, Backend::Dns(_))
+        self.registers && self.has_node_names()
     }
 
     /// Waits until no other node decides anything.
@@ -135,7 +152,7 @@ impl Registry {
     /// # Errors
     /// The registry's, and [`Error::Locked`].
     pub async fn lock(&self) -> Result<Lock, Error> {
-        Ok(Lock(match &self.0 {
+        Ok(Lock(match &self.backend {
             Backend::Dns(_) => None,
             Backend::Consul(consul) => Some(consul.lock().await?),
             Backend::Etcd(etcd) => Some(etcd.lock().await?),
@@ -145,7 +162,7 @@ impl Registry {
     /// Gives the lock back. If the registry does not hear of it the lock ends after a while.
     pub async fn unlock(&self, lock: Lock) {
         let Some(id) = lock.0 else { return };
-        let ended = match &self.0 {
+        let ended = match &self.backend {
             Backend::Dns(_) => Ok(()),
             Backend::Consul(consul) => consul.unlock(&id).await,
             Backend::Etcd(etcd) => etcd.unlock(&id).await,
@@ -160,7 +177,8 @@ impl Registry {
     /// # Errors
     /// The registry's.
     pub async fn register(&self, is_member: bool) -> Result<(), Error> {
-        match &self.0 {
+        match &self.backend {
+            _ if !self.registers => Ok(()),
             Backend::Dns(_) => Ok(()),
             Backend::Consul(consul) => consul.register(is_member).await,
             Backend::Etcd(etcd) => etcd.register(is_member).await,
@@ -172,7 +190,7 @@ impl Registry {
     /// # Errors
     /// The registry's.
     pub async fn nodes(&self) -> Result<Vec<Peer>, Error> {
-        match &self.0 {
+        match &self.backend {
             Backend::Dns(dns) => dns.nodes().await,
             Backend::Consul(consul) => consul.nodes().await,
             Backend::Etcd(etcd) => etcd.nodes().await,
@@ -184,7 +202,7 @@ impl Registry {
     /// # Errors
     /// The registry's.
     pub async fn keep(&self) -> Result<(), Error> {
-        match &self.0 {
+        match &self.backend {
             Backend::Dns(_) => Ok(()),
             Backend::Consul(consul) => consul.keep().await,
             Backend::Etcd(etcd) => etcd.keep().await,
@@ -194,7 +212,8 @@ impl Registry {
     /// How often [`Registry::keep`] is wanted. `None`: never.
     #[must_use]
     pub fn keep_interval(&self) -> Option<Duration> {
-        match &self.0 {
+        match &self.backend {
+            _ if !self.registers => None,
             Backend::Dns(_) => None,
             Backend::Consul(consul) => consul.keep_interval(),
             Backend::Etcd(etcd) => Some(etcd.keep_interval()),
@@ -206,7 +225,8 @@ impl Registry {
     /// # Errors
     /// The registry's. It finds out by itself after a while.
     pub async fn unregister(&self) -> Result<(), Error> {
-        match &self.0 {
+        match &self.backend {
+            _ if !self.registers => Ok(()),
             Backend::Dns(_) => Ok(()),
             Backend::Consul(consul) => consul.unregister().await,
             Backend::Etcd(etcd) => etcd.unregister().await,

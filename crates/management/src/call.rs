@@ -196,8 +196,9 @@ impl Call {
         if matches!(&*self.body, b"" | b"null" | b"undefined") {
             return Ok(Map::new());
         }
-        check_json_structure(&self.body, MAX_JSON_STRUCTURE_BYTES)?;
-        match serde_json::from_slice(&self.body) {
+        let body = text_input::to_utf8(&self.body);
+        check_json_structure(&body, MAX_JSON_STRUCTURE_BYTES)?;
+        match serde_json::from_slice(&body) {
             Ok(Value::Object(fields)) => Ok(fields),
             Ok(Value::String(_)) => Err(Failure::bad_request(
                 "invalid payload: the request body JSON-decoded to a string. Is the input doubly-JSON-encoded?",

@@ -158,7 +158,8 @@ pub(crate) fn add_to(router: Router, prefix: &str) -> Router {
     if !prefix.is_empty() {
         // Addresses in the page are relative: without the slash they would lead beside the prefix.
         let to = [(header::LOCATION, format!("{prefix}/"))];
-        router = router.route(prefix, get(move || async { (StatusCode::MOVED_PERMANENTLY, to) }));
+        let redirect = get(move || async { (StatusCode::MOVED_PERMANENTLY, to) });
+        router = router.route(prefix, redirect.clone()).route("/", redirect);
     }
     router
 }

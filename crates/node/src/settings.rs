@@ -32,6 +32,40 @@ pub struct Limits {
     pub queues: Option<u64>,
 }
 
+/// The headers that the node adds to published messages. `Some` enables an interceptor; its value tells whether the
+/// interceptor overwrites what the publisher has set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Interceptors {
+    /// The `timestamp` property and the `timestamp_in_ms` header.
+    pub timestamp: Option<bool>,
+    /// The `x-routed-by` header.
+    pub routing_node: Option<bool>,
+}
+
+impl Interceptors {
+    /// Whether no interceptor is enabled.
+    #[must_use]
+    #[inline]
+    pub fn is_empty(self) -> bool {
+        self.timestamp.is_none() && self.routing_node.is_none()
+    }
+}
+
+/// The limits of an AMQP 1.0 connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Amqp10Limits {
+    /// Sessions per connection, from 1 to 65,534.
+    pub sessions: u16,
+    /// Links per session, at least 1.
+    pub links: u32,
+}
+
+impl Default for Amqp10Limits {
+    fn default() -> Self {
+        Self { sessions: 64, links: 256 }
+    }
+}
+
 /// Settings of a node.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -61,6 +95,12 @@ pub struct Settings {
     pub login_name: LoginName,
     /// The type of durable queues whose declares name none, in virtual hosts that have no default of their own.
     pub default_queue_type: Option<QueueKind>,
+    /// Whether the declaration of a classic queue matches an existing quorum queue.
+    pub relaxed_redeclaration: bool,
+    /// The message interceptors.
+    pub interceptors: Interceptors,
+    /// The limits of AMQP 1.0 connections.
+    pub amqp10_limits: Amqp10Limits,
     /// Static shovels: those of the configuration, which all nodes of a cluster share.
     pub shovels: Vec<shovel::StaticShovel>,
     /// Channels count what they do by exchange and by queue, not only together.
@@ -135,6 +175,9 @@ impl Default for Settings {
             limits: Limits::default(),
             login_name: LoginName::default(),
             default_queue_type: None,
+            relaxed_redeclaration: false,
+            interceptors: Interceptors::default(),
+            amqp10_limits: Amqp10Limits::default(),
             shovels: Vec::new(),
             counts_by_exchange_and_queue: true,
             initial_frame_max: 8192,

@@ -36,6 +36,8 @@ use crate::start_error::StartError;
 pub(crate) const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
 /// Shorter ones can be guessed from one recorded handshake.
 const MIN_SECRET_BYTES: usize = 16;
+/// A larger secret file is a mistake, such as the path of a device.
+const MAX_SECRET_FILE_BYTES: u64 = 1 << 20;
 /// Between two attempts to connect: short, because a node that comes back is wanted back.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 /// Handshakes of strangers at a time: each holds a socket and half a kilobyte.
@@ -461,20 +463,26 @@ impl Credentials {
     /// What is wrong with which file.
     pub fn load(settings: &ClusterSettings) -> Result<Self, StartError> {
         let file = settings.secret_file.display();
-        let secret = std::fs::read(&settings.secret_file).map_err(|error| {
+        let contents = std::fs::File::open(&settings.secret_file)
+            .and_then(|file| text_input::read_bytes(file, MAX_SECRET_FILE_BYTES));
+        let contents = contents.map_err(|error| {
             StartError::Links(format!(
                 "cannot read the cluster secret from {file}: {error}. Copy the file from another node, or generate \
                  it (head -c 32 /dev/urandom | base64), and make it readable by the node's user"
             ))
         })?;
-        if secret.trim_ascii().len() < MIN_SECRET_BYTES {
+        let secret = text_input::to_utf8(&contents);
+        if contents.trim_ascii().len() < MIN_SECRET_BYTES {
             return Err(StartError::Links(format!(
                 "{file}: the cluster secret must be at least {MIN_SECRET_BYTES} bytes long. Generate one (head -c 32 \
                  /dev/urandom | base64) and copy it to all nodes"
             )));
         }
         let tls = settings.tls.as_ref().map(Tls::load).transpose().map_err(StartError::Links)?;
-        Ok(Self { secret: Secret::new(&secret), tls: tls.map(Arc::new) })
+        // Earlier releases use the file's bytes with their byte order mark. Both nodes of a pair try to connect, so
+        // accepting that form is enough for a rolling upgrade.
+        let secret = Secret::new(&secret).also_accepting(Secret::new(&contents));
+        Ok(Self { secret, tls: tls.map(Arc::new) })
     }
 
     /// Has both ends of a connection prove that they may take part.

@@ -6,6 +6,7 @@
 //! | .. | 1 and 2: the agreement. 3: the cluster ID, then names and addresses of its nodes, each with a length (1). 4 and 5: the cluster ID, then the IDs that the cluster had before |
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,6 +43,8 @@ pub struct StoredFormation {
     state: Mutex<State>,
     /// What others have agreed to: this node may be among the founders though it had no time to agree.
     agreements: Mutex<Vec<Agreement>>,
+    /// A pending request from [`Cluster::form_without_peers`].
+    may_found_alone: AtomicBool,
 }
 
 enum State {
@@ -141,7 +144,8 @@ impl StoredFormation {
                 _ => return Err(damaged()),
             },
         };
-        Ok(Self { own, list, is_patient, snapshots, state: Mutex::new(state), agreements: Mutex::default() })
+        let (state, may_found_alone) = (Mutex::new(state), AtomicBool::new(false));
+        Ok(Self { own, list, is_patient, snapshots, state, agreements: Mutex::default(), may_found_alone })
     }
 
     /// The cluster; zeros before there is one.
@@ -276,12 +280,15 @@ impl StoredFormation {
     /// The disk.
     pub(crate) async fn wait(&self, cluster: &Arc<Cluster>) -> Result<Configuration, StorageError> {
         loop {
+            let is_alone = self.may_found_alone.swap(false, Ordering::Relaxed) && cluster.connected().is_empty();
             let action = match &mut *self.state.lock() {
                 State::Member { founders, .. } => {
                     return Ok(Configuration::of_voters(founders.iter().map(|founder| MemberId::of(founder.node))));
                 }
                 State::Recovered { .. } => return Ok(Configuration::of_voters([cluster.me()])),
-                State::Forming(formation) => formation.poll(cluster.now()),
+                State::Forming(formation) => {
+                    formation.poll(cluster.now()).or_else(|| is_alone.then(|| self.begin_alone(formation))?)
+                }
             };
             if let Some(action) = action {
                 self.act(action)?;
@@ -290,6 +297,22 @@ impl StoredFormation {
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
         }
+    }
+
+    /// Makes this node the only founder, unless it has agreed to another cluster.
+    fn begin_alone(&self, formation: &mut Formation) -> Option<Action> {
+        if formation.announcement().standing != Standing::Free {
+            return None;
+        }
+        let agreement = Agreement::of(vec![self.own.clone()]);
+        // A peer that connects before the record is stored must not propose a cluster that includes this node.
+        formation.agreed(agreement.clone());
+        Some(Action::Begin(agreement))
+    }
+
+    /// See [`Cluster::form_without_peers`].
+    pub(crate) fn allow_founding_alone(&self) {
+        self.may_found_alone.store(true, Ordering::Relaxed);
     }
 
     /// What the founders of a cluster agreed to, if this node is one of them.

@@ -1,29 +1,43 @@
-//! Definitions that are imported when the node starts, before any client is served.
+//! The definitions that a node applies at startup, before it serves clients: `load_definitions` and `cluster_tags`.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use broker::Broker;
-use broker::admin::MAX_DEFINITIONS_BYTES;
+use broker::admin::{DEFINITIONS_HASH, MAX_DEFINITIONS_BYTES};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
-/// Imports a file, or all `*.json` files of a directory in the order of their names. Items that cannot be are logged, and the node starts without them.
+use crate::config::Config;
+
+/// The global parameter that holds the cluster tags, as in RabbitMQ.
+const CLUSTER_TAGS: &str = "cluster_tags";
+
+/// Imports a file, or the `*.json` files of a directory in name order. Invalid items are logged and left out.
+///
+/// With `skip_if_unchanged`, the files are imported only if their hash differs from the one that the cluster has stored.
 ///
 /// # Errors
-/// A file that cannot be read, or that is no definitions.
-pub(crate) async fn load(broker: &Arc<Broker>, path: &Path) -> anyhow::Result<()> {
-    let unreadable =
-        |file: &Path| format!("load_definitions: cannot read {} (correct the path, or remove the key)", file.display());
-    for file in files(path).with_context(|| unreadable(path))? {
-        // Where a disk does not answer the node can still be told to stop.
-        let reading = tokio::task::spawn_blocking({
-            let file = file.clone();
-            move || read(&file)
-        });
-        let document = reading.await.context("the task that reads the file panicked")?;
-        let document = document.with_context(|| unreadable(&file))?;
-        let imported = broker.admin().import_definitions(&document).await;
+/// A file is unreadable or contains no definitions.
+pub(crate) async fn load(broker: &Arc<Broker>, path: &Path, skip_if_unchanged: bool) -> anyhow::Result<()> {
+    let files = files(path).with_context(|| unreadable(path))?;
+    let stored = broker.admin().global_parameter(DEFINITIONS_HASH);
+    if skip_if_unchanged && stored.is_some() {
+        let mut hash = Hash::default();
+        for file in &files {
+            hash.add(&read_in_background(file).await?);
+        }
+        if stored == Some(hash.finish()) {
+            tracing::info!(path = %path.display(), "definitions are unchanged since the last import; skipping them");
+            return Ok(());
+        }
+    }
+    let mut hash = Hash::default();
+    for file in &files {
+        let document = read_in_background(file).await?;
+        hash.add(&document);
+        let imported = broker.admin().import_definitions(document.as_bytes()).await;
         let report = imported.with_context(|| format!("load_definitions: {}", file.display()))?;
         let file = file.display();
         for problem in &report.problems {
@@ -34,7 +48,51 @@ pub(crate) async fn load(broker: &Arc<Broker>, path: &Path) -> anyhow::Result<()
         }
         tracing::info!(%file, imported = report.imported, failed = report.failed, "definitions imported");
     }
+    // A stored hash must describe the latest import, even if the key has been disabled since.
+    if skip_if_unchanged || stored.is_some() {
+        let saved = broker.admin().set_global_parameter(DEFINITIONS_HASH, &hash.finish()).await;
+        saved.context("load_definitions: cannot store the hash of the definitions")?;
+    }
     Ok(())
+}
+
+/// The hash of a sequence of documents.
+#[derive(Default)]
+struct Hash(Sha256);
+
+impl Hash {
+    fn add(&mut self, document: &str) {
+        self.0.update(Sha256::digest(document));
+    }
+
+    fn finish(self) -> Value {
+        format!("{:x}", self.0.finalize()).into()
+    }
+}
+
+/// Stores the configured cluster tags, if there are any.
+///
+/// # Errors
+/// The cluster does not accept the change.
+pub(crate) async fn set_cluster_tags(broker: &Arc<Broker>, config: &Config) -> anyhow::Result<()> {
+    let (mut admin, tags) = (broker.admin(), json!(config.cluster_tags));
+    if !config.cluster_tags.is_empty() && admin.global_parameter(CLUSTER_TAGS).as_ref() != Some(&tags) {
+        admin.set_global_parameter(CLUSTER_TAGS, &tags).await.context("cannot store cluster_tags")?;
+    }
+    Ok(())
+}
+
+/// Logs a warning if no client can authenticate.
+pub(crate) fn warn_if_no_users(broker: &Arc<Broker>, config: &Config) {
+    if config.auth_backends.are_internal() && broker.admin().users().is_empty() {
+        let cause = match config.load_definitions {
+            Some(_) => " The default user is not created when load_definitions is set.",
+            None => "",
+        };
+        tracing::warn!(
+            "the node has no users, so no client can log in.{cause} Create a user with `rabbitmqctl add_user`"
+        );
+    }
 }
 
 /// Checks that the files can be read and contain JSON objects. Only an import validates their contents.
@@ -43,11 +101,8 @@ pub(crate) async fn load(broker: &Arc<Broker>, path: &Path) -> anyhow::Result<()
 /// The first file that fails the check.
 pub(crate) fn check_syntax(path: &Path) -> anyhow::Result<()> {
     for file in files(path).with_context(|| format!("load_definitions: {}", path.display()))? {
-        let parsed = read(&file).and_then(|document| {
-            let document = document.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&document);
-            Ok(serde_json::from_slice::<serde_json::Map<_, _>>(document)?)
-        });
-        parsed.with_context(|| format!("load_definitions: {}", file.display()))?;
+        let context = || format!("load_definitions: {}", file.display());
+        serde_json::from_str::<serde_json::Map<_, _>>(&read(&file).with_context(context)?).with_context(context)?;
     }
     Ok(())
 }
@@ -67,12 +122,17 @@ fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
-    let mut document = Vec::new();
-    let limit = MAX_DEFINITIONS_BYTES as u64 + 1;
-    std::fs::File::open(file)?.take(limit).read_to_end(&mut document)?;
-    if document.len() > MAX_DEFINITIONS_BYTES {
-        bail!("the file exceeds {MAX_DEFINITIONS_BYTES} bytes");
-    }
-    Ok(document)
+fn read(file: &Path) -> std::io::Result<String> {
+    text_input::read_file(file, MAX_DEFINITIONS_BYTES as u64)
+}
+
+/// Reads on another thread, so that the node can shut down while a disk hangs.
+async fn read_in_background(file: &Path) -> anyhow::Result<String> {
+    let path = file.to_owned();
+    let document = tokio::task::spawn_blocking(move || read(&path)).await;
+    document.context("the task that reads the file panicked")?.with_context(|| unreadable(file))
+}
+
+fn unreadable(path: &Path) -> String {
+    format!("load_definitions: cannot read {} (correct the path, or remove the key)", path.display())
 }

@@ -1,4 +1,4 @@
-//! Erlang's cookie, which nodes of a RabbitMQ cluster share, as the secret of this one: so a list of nodes and a cookie are all that a compose file needs.
+//! The Erlang cookie as the cluster secret, so that a node list and a cookie are enough to form a cluster.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -70,6 +70,18 @@ pub(crate) fn own_secret_file(environment: &Environment, data_dir: &Path) -> any
 /// The same for a node that can be alone: others can join it if it has a cookie that is good enough.
 pub(crate) fn good_secret_file(environment: &Environment, data_dir: &Path) -> Option<PathBuf> {
     secret_file(environment, data_dir).ok()?.filter(|file| is_good(file))
+}
+
+/// Explains why the configured Erlang cookie is not used as the cluster secret. `None`: it is usable, or there is none.
+pub(crate) fn rejection(environment: &Environment) -> Option<String> {
+    let source = match environment.erlang_cookie() {
+        Some(cookie) => (cookie.trim().len() < MIN_BYTES).then_some("RABBITMQ_ERLANG_COOKIE")?,
+        None => (File::open(USUAL_FILE).is_ok() && !is_good(Path::new(USUAL_FILE))).then_some(USUAL_FILE)?,
+    };
+    Some(format!(
+        "{source} is too short to serve as the cluster secret: it must be at least {MIN_BYTES} bytes long. Generate one \
+         (head -c 32 /dev/urandom | base64), set it on all nodes and restart them"
+    ))
 }
 
 fn is_good(file: &Path) -> bool {

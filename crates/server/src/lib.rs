@@ -22,6 +22,7 @@ mod listeners;
 mod logging;
 mod management_api;
 mod node;
+mod node_list;
 mod node_settings;
 mod open_files;
 mod peer_discovery;
@@ -159,13 +160,11 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
     let reloader = Reloader::new(args.clone(), loaded.clone());
     let Loaded { mut config, files, warnings, .. } = loaded;
     start_errors::prepare(&config.data_dir, config.log.file.as_ref().map(|(file, _)| file.as_path()))?;
-    let mut is_alone = false;
     if config.cluster.secret_file.is_none() {
         if !config.cluster.peers.is_empty() || config.cluster.discovery.is_some() {
             config.cluster.secret_file = erlang_cookie::secret_file(&environment, &config.data_dir)?;
         } else if config.cluster.founder.is_some() {
             config.cluster.secret_file = erlang_cookie::good_secret_file(&environment, &config.data_dir);
-            is_alone = config.cluster.secret_file.is_none();
         }
     }
     config.cluster.is_own_secret_shared = config.cluster.secret_file.is_none()
@@ -185,11 +184,18 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
         Ok(file) => config.cluster.own_secret_file = file,
         Err(error) => tracing::warn!("clustering is disabled: {error:#}"),
     }
-    if is_alone {
-        tracing::warn!(
-            "clustering is disabled: RABBITMQ_ERLANG_COOKIE must be at least 16 bytes long to serve as the cluster \
-             secret"
-        );
+    if config.cluster.secret_file.is_none() {
+        config.cluster.cookie_rejection = erlang_cookie::rejection(&environment);
+        match (&config.cluster.cookie_rejection, &config.cluster.founder) {
+            (Some(reason), Some(_)) => tracing::warn!("clustering is disabled: {reason}"),
+            (Some(reason), None) => {
+                tracing::warn!("the Erlang cookie is ignored, so other nodes cannot join with it: {reason}")
+            }
+            (None, Some(_)) => tracing::warn!(
+                "clustering is disabled: set RABBITMQ_ERLANG_COOKIE or cluster.secret_file to a secret of at least 16 bytes"
+            ),
+            (None, None) => {}
+        }
     }
     apply_plugins(&mut config, &environment)?;
     run_node(config, files, reloader, &environment)

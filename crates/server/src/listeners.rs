@@ -6,22 +6,27 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 
-use crate::config::ListenAddress;
+use crate::config::{ListenAddress, SocketOptions};
 
 /// Connections that may wait to be accepted: thousands of clients come back at the same moment after a restart. The kernel cuts it to `somaxconn`.
 const BACKLOG: i32 = 4096;
 
 /// An address that is taken, at which nobody listens yet: who connects is refused.
 #[derive(Debug)]
-pub(crate) struct Bound(Socket);
+pub(crate) struct Bound(Socket, SocketOptions);
 
 impl Bound {
+    /// The options that the socket was bound with.
+    pub(crate) fn options(&self) -> SocketOptions {
+        self.1
+    }
+
     /// Lets clients in. Must be called on the runtime.
     ///
     /// # Errors
     /// The system's. Another one that had bound the address, too, may have been quicker.
     pub(crate) fn listen(self) -> io::Result<TcpListener> {
-        self.0.listen(BACKLOG)?;
+        self.0.listen(self.1.backlog.unwrap_or(BACKLOG))?;
         TcpListener::from_std(self.0.into())
     }
 }
@@ -31,21 +36,29 @@ impl Bound {
 /// # Errors
 /// The system's: address in use, not permitted, not there.
 pub(crate) fn bind(address: ListenAddress) -> io::Result<Bound> {
+    bind_with(address, SocketOptions::default())
+}
+
+/// Like [`bind`], with options that accepted sockets inherit.
+///
+/// # Errors
+/// See [`bind`].
+pub(crate) fn bind_with(address: ListenAddress, options: SocketOptions) -> io::Result<Bound> {
     match address {
-        ListenAddress::Ip(address) => bind_to(address),
-        ListenAddress::Any(port) => match bind_to((Ipv6Addr::UNSPECIFIED, port).into()) {
+        ListenAddress::Ip(address) => bind_to(address, options),
+        ListenAddress::Any(port) => match bind_to((Ipv6Addr::UNSPECIFIED, port).into(), options) {
             // No IPv6 in this kernel or container. A port in use is an error in both families.
             Err(error)
                 if error.kind() != io::ErrorKind::AddrInUse && error.kind() != io::ErrorKind::PermissionDenied =>
             {
-                bind_to((Ipv4Addr::UNSPECIFIED, port).into())
+                bind_to((Ipv4Addr::UNSPECIFIED, port).into(), options)
             }
             bound => bound,
         },
     }
 }
 
-fn bind_to(address: SocketAddr) -> io::Result<Bound> {
+fn bind_to(address: SocketAddr, options: SocketOptions) -> io::Result<Bound> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.ip() == Ipv6Addr::UNSPECIFIED {
         // "::" also takes IPv4, whatever the system's default is.
@@ -55,9 +68,16 @@ fn bind_to(address: SocketAddr) -> io::Result<Bound> {
     socket.set_reuse_address(true)?;
     // Accepted sockets inherit it: a small delivery must not wait for the acknowledgement of the one before.
     socket.set_tcp_nodelay(true)?;
+    socket.set_keepalive(options.keepalive)?;
+    if let Some(bytes) = options.send_buffer_bytes {
+        socket.set_send_buffer_size(bytes)?;
+    }
+    if let Some(bytes) = options.receive_buffer_bytes {
+        socket.set_recv_buffer_size(bytes)?;
+    }
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    Ok(Bound(socket))
+    Ok(Bound(socket, options))
 }
 
 /// The address that a listener got, in the form in which it was wanted: where it can be bound again.
@@ -86,6 +106,19 @@ mod tests {
             tokio::join!(tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)), listener.accept());
         assert!(client.is_ok());
         assert!(accepted.expect("accepted").0.nodelay().expect("readable"), "inherited from the listener");
+    }
+
+    #[tokio::test]
+    async fn accepted_sockets_have_the_configured_options() {
+        let options = SocketOptions { keepalive: true, send_buffer_bytes: Some(20_000), ..SocketOptions::default() };
+        let address = ListenAddress::Ip((Ipv4Addr::LOCALHOST, 0).into());
+        let listener = bind_with(address, options).and_then(Bound::listen).expect("a free port");
+        let _client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        let accepted = socket2::SockRef::from(&accepted);
+        assert!(accepted.keepalive().unwrap());
+        // Linux doubles the value.
+        assert!((20_000..=40_000).contains(&accepted.send_buffer_size().unwrap()));
     }
 
     #[tokio::test]

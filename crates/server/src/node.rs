@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::config::{Config, Environment, ListenAddress};
+use crate::config::{Config, Environment, ListenAddress, SocketOptions};
 use crate::connection_rate::ConnectionRate;
 use crate::ctl::{self, Listener, NodeFacts, RunTime};
 use crate::listeners::Bound;
@@ -26,7 +26,9 @@ use crate::node_settings::{log_settings, settings, total_memory_bytes};
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
 use crate::start_errors::{cannot_listen, cannot_listen_for, of_broker};
-use crate::{definitions, listeners, management_api, open_files, peer_discovery, proxy_protocol, tls, web_amqp};
+use crate::{
+    definitions, listeners, management_api, node_list, open_files, peer_discovery, proxy_protocol, tls, web_amqp,
+};
 
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -85,6 +87,8 @@ struct Entrance {
     proxies: Option<Duration>,
     /// How many come in within a second.
     rate: Option<Arc<ConnectionRate>>,
+    /// The options with which a suspended listener is bound again.
+    options: SocketOptions,
     language: Language,
 }
 
@@ -117,7 +121,8 @@ pub(crate) async fn run(
     // Whether it can listen is known at once; it does when it can serve.
     for (address, tls) in config.listeners.iter().map(|address| (*address, None)).chain(with_tls) {
         let key = if tls.is_some() { "listeners.ssl.default" } else { "listeners.tcp.default or --listen" };
-        let socket = listeners::bind(address).map_err(|error| cannot_listen(key, address, &error))?;
+        let socket = listeners::bind_with(address, config.socket_options);
+        let socket = socket.map_err(|error| cannot_listen(key, address, &error))?;
         bound.push((socket, address, tls, Language::Amqp));
     }
     for (address, tls) in web_amqp::addresses(config)? {
@@ -142,11 +147,16 @@ pub(crate) async fn run(
         place.clean_up(wanted, &broker);
     }
     let get_ready = async {
-        broker.ready().await.context("the node cannot join its cluster")?;
+        tokio::select! {
+            ready = broker.ready() => ready.context("the node cannot join its cluster")?,
+            never = node_list::form_alone_if_peers_are_down(&broker, config) => match never {},
+        }
         if let Some(path) = &config.load_definitions {
             phase.send_replace(Phase::Waiting(Arc::clone(&broker), Need::Definitions(path.clone())));
-            definitions::load(&broker, path).await?;
+            definitions::load(&broker, path, config.skip_unchanged_definitions).await?;
         }
+        definitions::set_cluster_tags(&broker, config).await?;
+        definitions::warn_if_no_users(&broker, config);
         anyhow::Ok(())
     };
     tokio::select! {
@@ -163,6 +173,7 @@ pub(crate) async fn run(
     let mut entrances = Vec::with_capacity(bound.len());
     for (bound, address, tls, language) in bound {
         let _watched_by = entrance.enter();
+        let options = bound.options();
         let listener = match bound.listen() {
             Err(error) if matches!(language, Language::Stream) && config.stream.is_optional && tls.is_none() => {
                 start_without_streams(address, &error);
@@ -173,7 +184,7 @@ pub(crate) async fn run(
         let proxies = config.proxy_protocol.then_some(config.handshake_timeout);
         let rate = rate.clone();
         let address = listeners::bound_to(&listener, address);
-        entrances.push(Entrance { address, listener, tls, proxies, rate, language });
+        entrances.push(Entrance { address, listener, tls, proxies, rate, options, language });
     }
     let (is_open, _) = watch::channel(true);
     let addresses = |with_tls: bool| {
@@ -299,7 +310,7 @@ fn start_without_streams(address: ListenAddress, error: &io::Error) {
 async fn accept(
     broker: Arc<Broker>,
     handlers: Handlers,
-    Entrance { listener, address, tls, proxies, rate, .. }: Entrance,
+    Entrance { listener, address, tls, proxies, rate, options, .. }: Entrance,
     mut is_open: watch::Receiver<bool>,
 ) {
     let mut listener = Some(listener);
@@ -311,7 +322,7 @@ async fn accept(
             if is_open.wait_for(|open| *open).await.is_err() {
                 return;
             }
-            match listeners::bind(address).and_then(Bound::listen) {
+            match listeners::bind_with(address, options).and_then(Bound::listen) {
                 Ok(bound) => listener = Some(bound),
                 Err(error) => {
                     tracing::error!(%address, "cannot resume a listener: {error}");

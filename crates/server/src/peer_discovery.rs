@@ -61,7 +61,8 @@ pub(crate) async fn enter(config: &Config, settings: &Settings) -> anyhow::Resul
          cluster.secret_file to the same secret on all nodes",
     )?;
     let own = Own { name: own.name.clone(), address: own.address.clone() };
-    let registry = Arc::new(Registry::new(&wanted.registry, own).context("cluster_formation")?);
+    let registry = Registry::new(&wanted.registry, own).context("cluster_formation")?;
+    let registry = Arc::new(if wanted.registers { registry } else { registry.without_registration() });
     if broker::is_unused(&config.data_dir) {
         find(&registry, wanted, settings).await?;
     }
@@ -80,7 +81,7 @@ impl Registration {
     /// Starts the periodic check for members that are down and no longer registered.
     pub(crate) fn clean_up(&mut self, wanted: &PeerDiscovery, broker: &Arc<Broker>) {
         let Some(cleanup) = wanted.cleanup else { return };
-        if self.registry.takes_registrations() {
+        if self.registry.has_node_names() {
             self.tasks.push(tokio::spawn(clean_up(Arc::clone(&self.registry), cleanup, Arc::downgrade(broker))));
         } else {
             tracing::warn!("cluster_formation.node_cleanup has no effect: the DNS backend provides no node names");
@@ -154,9 +155,12 @@ async fn attempt(
     let lock = registry.lock().await?;
     let decided = async {
         let nodes = register(registry, false).await?;
-        // Registrations are current, but DNS records can lag behind.
-        let is_dns = !registry.takes_registrations();
-        let is_retrying = round < wanted.retries && (is_dns || nodes.len() < wanted.nodes);
+        let is_dns = !registry.has_node_names();
+        // Only this node's kind of registration shows whether a peer has a cluster. Otherwise it must ask the peers.
+        let is_settling = !registry.takes_registrations() && round < wanted.settle_attempts;
+        // An orchestrator that registers the nodes may not have registered this one yet.
+        let is_unlisted = !is_dns && !nodes.iter().any(|node| node.is_self);
+        let is_retrying = is_settling || (round < wanted.retries && (is_unlisted || nodes.len() < wanted.nodes));
         // A Kubernetes service hides pods that are not ready. If they stopped waiting, each would create a cluster.
         let is_incomplete = is_dns && has_ip_name && nodes.len() < wanted.nodes.max(1);
         let expects_more = is_retrying || is_incomplete;
@@ -183,7 +187,7 @@ async fn register(registry: &Registry, is_member: bool) -> Result<Vec<Peer>, dis
             return Ok(nodes);
         }
         if begin.elapsed() > LISTING_TIMEOUT {
-            let problem = "the backend does not list this node after its registration; check for another node with the same name or ID";
+            let problem = "the backend does not list this node after its registration; check for another node with the same name or ID, for failing health checks, and that the ACL token can read services and nodes";
             return Err(discovery::Error::Settings(problem.to_owned()));
         }
         sleep(POLL_INTERVAL).await;

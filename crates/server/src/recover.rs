@@ -77,8 +77,10 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     if !args.yes {
         write!(out, "Make this node the only cluster member? Type 'yes' to continue: ")?;
         out.flush()?;
-        let mut answer = String::new();
-        std::io::stdin().lock().take(MAX_ANSWER_BYTES).read_line(&mut answer).context("cannot read the answer")?;
+        let mut answer = Vec::new();
+        let read = std::io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer);
+        read.context("cannot read the answer")?;
+        let answer = text_input::decode_lossy(&answer);
         writeln!(out)?;
         ensure!(answer.trim() == "yes", "recovery was not confirmed, and nothing was changed. In a script, pass --yes");
     }

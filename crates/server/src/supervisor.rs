@@ -472,8 +472,10 @@ impl Supervisor {
                 Refused::Unreachable(target.to_owned(), format!("{address}: {reason}"))
             }
             JoinError::Secret { .. } if self.config.cluster.secret_file.is_none() => {
-                let file = own.secret_file.display();
-                Refused::Because(format!("{error}. Copy the other node's secret to {file}"))
+                Refused::Because(match &self.config.cluster.cookie_rejection {
+                    Some(reason) => reason.clone(),
+                    None => format!("{error}. Copy the other node's secret to {}", own.secret_file.display()),
+                })
             }
             other => Refused::Because(other.to_string()),
         })?;

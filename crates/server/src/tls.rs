@@ -26,9 +26,13 @@ pub(crate) fn for_clients(config: &Config) -> anyhow::Result<Option<Arc<TlsAccep
             "all client listeners use TLS, but TLS is misconfigured, so no client could connect: {problem}"
         );
         let then = if acceptor.is_some() { ". TLS clients will be accepted once the files are fixed" } else { "" };
+        let mut keys = config.tls.listener_keys.clone();
+        if !config.stream.tls_listeners.is_empty() {
+            keys.push("stream.listeners.ssl".to_owned());
+        }
         tracing::error!(
-            "TLS is misconfigured, so listeners.ssl.* have no effect and only plaintext clients are served: \
-             {problem}{then}"
+            "TLS is misconfigured, so {} has no effect and only plaintext clients are served: {problem}{then}",
+            keys.join(", ")
         );
     }
     let asks_clients = config.tls.options.as_ref().is_some_and(|tls| tls.clients != ClientCertificates::Ignored);

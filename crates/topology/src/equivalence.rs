@@ -42,6 +42,23 @@ pub(super) fn check_queue(current: &QueueRecord, d: &QueueDeclare<'_>, label: &s
     Ok(())
 }
 
+/// The arguments that a relaxed redeclaration compares.
+const RELAXED_ARGUMENTS: [&str; 7] = [
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-expires",
+    "x-max-length",
+    "x-max-length-bytes",
+    "x-single-active-consumer",
+    "x-message-ttl",
+];
+
+/// Compares the declaration of a classic queue with an existing quorum queue. The type and the flags may differ.
+pub(super) fn check_relaxed(current: &QueueRecord, d: &QueueDeclare<'_>, label: &str) -> Result<(), Exception> {
+    let at = Place { label, method: method::QUEUE_DECLARE };
+    RELAXED_ARGUMENTS.iter().try_for_each(|name| at.check_argument(name, d.arguments, &current.arguments))
+}
+
 /// What is compared, for the texts.
 struct Place<'a> {
     label: &'a str,

@@ -271,6 +271,20 @@ impl Topology {
         Ok(Declared::New)
     }
 
+    /// Returns the existing quorum queue if a non-exclusive declaration asks for a classic queue of its name.
+    ///
+    /// # Errors
+    /// 406 if an argument that both queue types support differs.
+    pub fn check_relaxed_redeclaration(&self, d: &QueueDeclare<'_>) -> Result<Option<Arc<QueueRecord>>, Exception> {
+        let is_classic = !d.passive && !d.exclusive && QueueKind::of(d.arguments) == Some(QueueKind::Classic);
+        let Some(record) = self.find_queue(d.name).filter(|record| is_classic && record.kind == QueueKind::Quorum)
+        else {
+            return Ok(None);
+        };
+        equivalence::check_relaxed(record, d, &self.queue_text(d.name))?;
+        Ok(Some(Arc::clone(record)))
+    }
+
     /// Makes the record of a queue whose declare was checked and found [`Declared::New`]. If the name has been taken
     /// meanwhile, the record that has it is returned and nothing changes.
     ///

@@ -175,6 +175,72 @@ fn nodes_find_each_other_in_etcd_and_one_that_is_gone_for_good_is_forgotten() {
 }
 
 #[test]
+fn nodes_use_grpc_if_the_etcd_gateway_is_disabled_and_skip_a_failing_member() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let words = "--data-dir etcd --listen-client-urls http://{address} --advertise-client-urls http://{address} \
+                 --listen-peer-urls http://{other} --initial-advertise-peer-urls http://{other} \
+                 --initial-cluster default=http://{other} --enable-grpc-gateway=false";
+    let Some(etcd) = Registry::start("etcd", words, directory.path()) else { return };
+    eventually("etcd is healthy", || etcd.answers("GET /health"));
+    let without_quorum = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let failing = without_quorum.local_addr().expect("an address");
+    std::thread::spawn(move || {
+        for mut socket in without_quorum.incoming().flatten() {
+            let _ = std::io::Read::read(&mut socket, &mut [0; 4096]);
+            let _ = socket.write_all(b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 2\r\n\r\n{}");
+        }
+    });
+    let nodes = ["one", "two"].map(|name| {
+        let config = format!(
+            "cluster_formation.peer_discovery_backend = etcd\ncluster_formation.etcd.endpoints.1 = {failing}\n\
+             cluster_formation.etcd.endpoints.2 = {}\ncluster.listen = {}\n",
+            etcd.address,
+            free_address()
+        );
+        Node::start_as(setup(directory.path(), name, &config))
+    });
+    nodes[0].ctl_ok(&["await_online_nodes", "2", "-t", "30"]);
+}
+
+/// The setup of a node in a list of three. It waits 10 ms for its peers.
+fn listed(directory: &Path, addresses: &[std::net::SocketAddr; 3], number: usize) -> Setup {
+    let mut config = format!(
+        "cluster_formation.discovery_retry_limit = 1\ncluster_formation.discovery_retry_interval = 10\n\
+         cluster.listen = {}\nlog.file = node.log\n",
+        addresses[number]
+    );
+    for (peer, address) in addresses.iter().enumerate() {
+        config.push_str(&format!("cluster_formation.classic_config.nodes.{peer} = rabbit@n{peer}={address}\n"));
+    }
+    setup(directory, &format!("n{number}"), &config)
+}
+
+#[test]
+fn listed_nodes_that_start_one_at_a_time_form_one_cluster() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let addresses = [(); 3].map(|()| free_address());
+    let first = Node::start_as(listed(directory.path(), &addresses, 2));
+    Wire::open(&first).call(queue_declare("q").with(|m| m.durable = true));
+    for node in [0, 1].map(|number| Node::start_as(listed(directory.path(), &addresses, number))).iter() {
+        Wire::open(node).call(queue_declare("q").with(|m| m.passive = true));
+        node.ctl_ok(&["await_online_nodes", "3", "-t", "30"]);
+    }
+}
+
+#[test]
+fn a_listed_node_does_not_form_a_cluster_alone_while_a_peer_may_be_running() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let addresses = [(); 3].map(|()| free_address());
+    let silent_peer = std::net::TcpListener::bind(addresses[1]).expect("a free port");
+    let starting = Starting::begin(listed(directory.path(), &addresses, 0));
+    let log = || std::fs::read_to_string(directory.path().join("n0/node.log")).unwrap_or_default();
+    eventually("the node logs why it waits", || log().contains("other listed nodes may be running"));
+    assert!(!log().contains("cluster formed"), "{}", log());
+    drop(silent_peer);
+    starting.end().expect("it starts once the peer is down");
+}
+
+#[test]
 fn a_registry_that_is_not_there_is_told_with_the_cure() {
     let directory = tempfile::tempdir().expect("a directory");
     let config = format!(

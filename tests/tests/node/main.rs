@@ -15,6 +15,7 @@ mod browsing;
 mod command_line;
 mod config_reload;
 mod configuration;
+mod configured_behaviour;
 mod confirms;
 mod conformance;
 mod consumer_timeout;

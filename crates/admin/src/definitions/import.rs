@@ -48,9 +48,7 @@ impl Admin {
         if document.len() > MAX_DEFINITIONS_BYTES {
             return Err(not_definitions(format_args!("the document exceeds {MAX_DEFINITIONS_BYTES} bytes")));
         }
-        // Some editors put a byte order mark in front.
-        let text = document.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(document);
-        self.import_document(serde_json::from_slice(text).map_err(not_definitions)?).await
+        self.import_document(serde_json::from_slice(&text_input::to_utf8(document)).map_err(not_definitions)?).await
     }
 
     /// Imports a parsed document of any size.

@@ -41,17 +41,28 @@ const REFUSED: u8 = 3;
 
 /// What all nodes of a cluster know, and nobody else.
 #[derive(Clone)]
-pub struct Secret(Vec<u8>);
+pub struct Secret {
+    key: Vec<u8>,
+    /// Another key that a listener accepts.
+    alternative: Option<Vec<u8>>,
+}
 
 impl Secret {
     /// From the contents of the secret file, without the line end.
     pub fn new(bytes: &[u8]) -> Secret {
-        Secret(bytes.trim_ascii_end().to_vec())
+        Secret { key: bytes.trim_ascii_end().to_vec(), alternative: None }
+    }
+
+    /// Makes a listener also accept a connector that uses `other`, and answer with it.
+    #[must_use]
+    pub fn also_accepting(self, other: Secret) -> Secret {
+        Secret { alternative: Some(other.key).filter(|key| *key != self.key), ..self }
     }
 
     /// The secret for one channel: `channel` is what only its two ends know of it. Its proof is of no use on another.
     pub fn bound_to(&self, channel: &[u8; 32]) -> Secret {
-        Secret([&self.0[..], channel].concat())
+        let bind = |key: &[u8]| [key, channel].concat();
+        Secret { key: bind(&self.key), alternative: self.alternative.as_deref().map(bind) }
     }
 }
 
@@ -239,6 +250,12 @@ impl Handshake {
                     Role::Listener => Role::Connector,
                     Role::Connector => Role::Listener,
                 };
+                if self.role == Role::Listener
+                    && let Some(alternative) = self.secret.alternative.take()
+                    && self.mac(theirs).verify_slice(message).is_err()
+                {
+                    self.secret.key = alternative;
+                }
                 // Compared in constant time.
                 self.mac(theirs).verify_slice(message).map_err(|_| HandshakeError::Secret)?;
                 if self.role == Role::Listener {
@@ -271,7 +288,7 @@ impl Handshake {
             Role::Connector => (&self.own_hello[..], peer),
             Role::Listener => (peer, &self.own_hello[..]),
         };
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret.0).expect("HMAC accepts keys of any length");
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret.key).expect("HMAC accepts keys of any length");
         mac.update(b"warrenmq link 1");
         mac.update(&[u8::from(side == Role::Listener)]);
         for hello in [connector, listener] {
@@ -373,6 +390,16 @@ mod tests {
         let (mut connector, mut listener) = (side(Role::Connector, 1, 9, "good"), side(Role::Listener, 2, 9, "bad"));
         let (a, b) = talk(&mut connector, &mut listener, 1000);
         assert_eq!((a, b), (Err(HandshakeError::Refused), Err(HandshakeError::Secret)));
+    }
+
+    #[test]
+    fn a_listener_accepts_its_alternative_secret() {
+        for (offered, is_accepted) in [("current", true), ("alternative", true), ("other", false)] {
+            let secret = Secret::new(b"current").also_accepting(Secret::new(b"alternative"));
+            let mut listener = Handshake::new(Role::Listener, local(2, 0), secret, [2; NONCE_BYTES]);
+            let outcomes = talk(&mut side(Role::Connector, 1, 0, offered), &mut listener, 64);
+            assert_eq!(matches!(outcomes, (Ok(Some(_)), Ok(Some(_)))), is_accepted, "{offered}");
+        }
     }
 
     #[test]

@@ -48,11 +48,6 @@ use crate::channel::{ChannelState, Fault};
 use crate::confirms::Confirms;
 use crate::session::{Phase, Session};
 
-/// Most sessions of a connection, as with RabbitMQ.
-const SESSIONS_MAX: u16 = 64;
-/// Highest number of a link on a session, as with RabbitMQ.
-const HANDLE_MAX: u32 = 255;
-
 /// What only connections of AMQP 1.0 have.
 #[derive(Debug)]
 pub(crate) struct Amqp10 {
@@ -258,7 +253,7 @@ impl Session {
 
     /// A session that waits for an answer takes no frame before it has it.
     fn must_wait_for_answer(&mut self, frame: &Frame<'_>) -> bool {
-        let number = channel_of(frame.channel.min(SESSIONS_MAX));
+        let number = channel_of(frame.channel.min(self.node.settings().amqp10_limits.sessions));
         let waits =
             self.phase == Phase::Running && self.channels.get(&number).is_some_and(|channel| channel.pending.is_some());
         if waits {
@@ -292,7 +287,7 @@ impl Session {
             // The client is alive.
             return Ok(());
         }
-        let number = channel_of(frame.channel.min(SESSIONS_MAX));
+        let number = channel_of(frame.channel.min(self.node.settings().amqp10_limits.sessions));
         let result = match self.phase {
             Phase::Start => {
                 self.sasl_frame(frame.body);
@@ -344,13 +339,14 @@ impl Session {
         }
         let number = channel_of(session);
         if let Performative::Begin(begin) = &performative {
+            let handle_max = self.node.settings().amqp10_limits.links - 1;
             if self.amqp10().conversations.contains_key(&number) {
                 let text = format!("session {session} has already begun");
                 return Err(Said::Session(Error::new(Condition::IllegalState, text)).into());
             }
             let is_closed = self.node.alarms().block_publishers();
             let amqp10 = self.amqp10();
-            let talk = Talk::new(session, begin, HANDLE_MAX, amqp10.max_frame_size, is_closed);
+            let talk = Talk::new(session, begin, handle_max, amqp10.max_frame_size, is_closed);
             let conversation = Conversation {
                 talk,
                 links: BTreeMap::new(),

@@ -12,7 +12,7 @@ use amqp10::performative::Open;
 use bytes::BytesMut;
 use rustc_hash::FxHashMap;
 
-use super::{Amqp10, Fault10, SESSIONS_MAX};
+use super::{Amqp10, Fault10};
 use crate::handshake::server_properties;
 use crate::session::{Phase, Session};
 
@@ -129,7 +129,7 @@ impl Session {
     fn limits(&mut self) -> Limits {
         let idle_time = Duration::from_secs(self.node.settings().heartbeat_secs.into()) / 2;
         let max_frame_size = self.amqp10().decoder.max_frame_size;
-        Limits { max_frame_size, channel_max: SESSIONS_MAX - 1, idle_time }
+        Limits { max_frame_size, channel_max: self.node.settings().amqp10_limits.sessions - 1, idle_time }
     }
 
     /// The connection is open: says what the server takes, and who it is.

@@ -94,6 +94,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
         }
         _ => return Err(Failure::silent(StatusCode::UNSUPPORTED_MEDIA_TYPE)),
     };
+    let document = &*text_input::to_utf8(document);
     check_json_structure(document, MAX_JSON_STRUCTURE_BYTES + STRUCTURE_PER_BYTE * document.len())?;
     let unreadable = |_| Failure::bad_request("failed_to_parse_json");
     let document: Value = serde_json::from_slice(document).map_err(unreadable)?;

@@ -51,7 +51,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         "product_version": version,
         "rabbitmq_version": version,
         "cluster_name": status["cluster_name"],
-        "cluster_tags": {},
+        "cluster_tags": call.admin.global_parameter("cluster_tags").filter(Value::is_object).unwrap_or(json!({})),
         "node_tags": {},
         // There is no Erlang here, but clients want to hear of it.
         "erlang_version": "none",

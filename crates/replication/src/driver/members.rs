@@ -15,6 +15,17 @@ impl Cluster {
         self.formation.founders()
     }
 
+    /// Whether this node has neither created nor joined a cluster yet.
+    pub fn is_forming(&self) -> bool {
+        self.formation.is_forming()
+    }
+
+    /// Makes a new node create the cluster without a majority of its listed peers. The request lapses if a peer is
+    /// connected. The caller must have established that no peer is running, or two clusters can result.
+    pub fn form_without_peers(&self) {
+        self.formation.allow_founding_alone();
+    }
+
     /// Who belongs to the cluster.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
         self.nodes.write().clone_from(nodes);

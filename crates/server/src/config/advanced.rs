@@ -14,6 +14,9 @@ use super::{ConfigError, Place, Warning, static_shovels, token_terms};
 const OF_ERLANG: [&str; 12] =
     ["aten", "kernel", "lager", "mnesia", "os_mon", "osiris", "ra", "ranch", "sasl", "ssl", "stdlib", "syslog"];
 
+/// The value that [`flatten`] gives to a term that `rabbitmq.conf` cannot express. No file can contain it.
+const UNSUPPORTED_TERM: &str = "\0";
+
 /// Applies a file.
 ///
 /// # Errors
@@ -40,6 +43,10 @@ pub(super) fn apply_file(
         let interface = settings.iter().filter_map(pair).find(|(_, key, _)| name == "kernel" && *key == INTERFACE_KEY);
         if let Some((line, _, address)) = interface {
             draft.distribution.set_interface(address).map_err(|problem| ConfigError::new(at(line), problem))?;
+            for (line, key, _) in settings.iter().filter_map(pair).filter(|(_, key, _)| *key != INTERFACE_KEY) {
+                let text = format!("kernel: {key} has no effect: WarrenMQ does not use Erlang");
+                warnings.push(ConfigError::new(at(line), text));
+            }
             continue;
         }
         if !is_known(name) {
@@ -75,7 +82,10 @@ fn apply_shovels(
                     shovels.map_err(|(its_line, problem)| ConfigError::new(at(its_line.unwrap_or(line)), problem))?;
             }
             Some((line, key, _)) => {
-                warnings.push(ConfigError::new(at(line), format!("rabbitmq_shovel: {key} has no effect")));
+                warnings.push(ConfigError::new(
+                    at(line),
+                    format!("rabbitmq_shovel: {key} has no effect: set it on each shovel"),
+                ));
             }
             None => {}
         }
@@ -191,10 +201,18 @@ pub(super) fn apply(
         _ => flatten(&[words, renamed(application, key)].concat(), value, &mut lines),
     }
     if lines.is_empty() {
-        warnings.push(ConfigError::new(place.clone(), format!("{application}: {key} has no effect")));
+        warnings.push(ConfigError::new(
+            place.clone(),
+            format!("{application}: {key} has no effect: its value is empty or unsupported"),
+        ));
     }
     for (key, value) in lines {
         let entry = Entry { place: place.clone(), key, value, cut: false };
+        if entry.value == UNSUPPORTED_TERM {
+            let text = format!("{} has no effect: this form of its value is not supported", entry.key_text());
+            warnings.push(ConfigError::new(place.clone(), text));
+            continue;
+        }
         warnings.extend(draft.apply(&entry)?.map(|warning| ConfigError::new(place.clone(), warning)));
     }
     Ok(())
@@ -221,6 +239,15 @@ fn renamed(application: &str, key: &str) -> Vec<String> {
         ("rabbitmq_stream", "tcp_listeners") => "listeners.tcp",
         ("rabbit", "cluster_nodes") => "cluster_formation.classic_config.nodes",
         ("rabbit", "log_levels") => "log",
+        ("rabbit", "incoming_message_interceptors") => "message_interceptors.incoming",
+        ("rabbit", "permit_deprecated_features") => "deprecated_features.permit",
+        ("rabbit", "product_name") => "product.name",
+        ("rabbit", "product_version") => "product.version",
+        ("rabbit", "quorum_cluster_size") => "quorum_queue.initial_cluster_size",
+        ("rabbit", "quorum_relaxed_checks_on_redeclaration") => {
+            "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration"
+        }
+        ("rabbitmq_management", "disable_management_stats") => "disable_stats",
         ("rabbitmq_management" | "rabbitmq_prometheus", "tcp_config") => "tcp",
         ("rabbitmq_management" | "rabbitmq_prometheus", "ssl_config") => "ssl",
         ("rabbitmq_management", "cors_allow_origins") => "cors.allow_origins",
@@ -250,7 +277,7 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
     if key.last().is_some_and(|last| ["verify_fun", "partial_chain"].contains(&last.as_str())) {
         return lines.push((key.to_vec(), String::new()));
     }
-    let Term::List(items) = value else { return };
+    let Term::List(items) = value else { return lines.push((key.to_vec(), UNSUPPORTED_TERM.to_owned())) };
     for (item, number) in items.iter().zip(1..) {
         match (pair(item), item) {
             // `{file, [{file, "x.log"}, {level, info}]}`, `{console, [{enabled, true}]}`.

@@ -4,13 +4,15 @@
 //! `rabbit@server-0.nodes.mq`. As in RabbitMQ 4.1, the first pod creates the cluster and the others join it, in any
 //! order and at any time.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::environment::Environment;
 use super::file::Entry;
 use super::registries::{Kind, Registries};
 use super::settings::{CLUSTER_PORT, Cleanup, Config, PeerDiscovery};
-use super::value::{boolean, integer};
+use super::value::{boolean, integer, parse_peer};
 use super::{ConfigError, Place, Warning};
 
 /// The error for an unsupported backend.
@@ -22,8 +24,24 @@ const UNSUPPORTED_BACKEND: &str = "unsupported peer discovery backend: expected 
 const API_UNUSED: &str = "has no effect: peers are derived from pod ordinals, without the Kubernetes API";
 
 /// The default number of discovery attempts and the pause between them, as in RabbitMQ.
-const DEFAULT_RETRIES: u32 = 10;
-const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const DEFAULT_RETRIES: u32 = 30;
+const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The value of `discovery_retry_limit = unlimited`.
+const UNLIMITED: u32 = u32::MAX;
+/// The default number of attempts to join a node that DNS lists, before the first node creates the cluster. Every new
+/// cluster waits this long, so it is lower than the number of attempts after a failure.
+const DEFAULT_SETTLE_ATTEMPTS: u32 = 5;
+
+/// The sections of `cluster_formation` that belong to one backend.
+const BACKEND_SECTIONS: [&str; 4] = ["consul", "dns", "etcd", "k8s"];
+/// The most important environment variables of RabbitMQ's Consul plugin, with the keys that replace them.
+const CONSUL_VARIABLES: [(&str, &str); 5] = [
+    ("CONSUL_ACL_TOKEN", "acl_token"),
+    ("CONSUL_HOST", "host"),
+    ("CONSUL_SCHEME", "scheme"),
+    ("CONSUL_SVC", "svc"),
+    ("CONSUL_SVC_ADDR", "svc_addr"),
+];
 
 /// The longest retry or cleanup interval, in milliseconds: one day.
 const MAX_INTERVAL_MS: u64 = 86_400_000;
@@ -49,6 +67,12 @@ pub(super) struct Discovery {
     first: u64,
     /// The domain for node names that have none, such as `.nodes.mq.svc.cluster.local`.
     suffix: String,
+    /// `cluster_formation.k8s.seed_node`: the name and address of the node that creates the cluster.
+    seed: Option<(String, String)>,
+    /// `cluster_formation.registration.enabled = false`.
+    skips_registration: bool,
+    /// The first key that was applied in each of the [`BACKEND_SECTIONS`].
+    sections: BTreeMap<&'static str, (Place, String)>,
 }
 
 /// The warning about a known key, if any.
@@ -62,7 +86,14 @@ impl Discovery {
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Remark>, ConfigError> {
         let words: Vec<&str> = entry.key.iter().map(String::as_str).collect();
         let ["cluster_formation", key @ ..] = words.as_slice() else { return Ok(None) };
-        self.set(key, &entry.value, &entry.place).map_err(|expected| {
+        let applied = self.set(key, &entry.value, &entry.place);
+        let section = key.first().map(|word| word.trim_start_matches("peer_discovery_"));
+        if let (Ok(Some(None)), Some(section)) =
+            (&applied, BACKEND_SECTIONS.into_iter().find(|it| Some(*it) == section))
+        {
+            self.sections.entry(section).or_insert_with(|| (entry.place.clone(), entry.key_text()));
+        }
+        applied.map_err(|expected| {
             // Errors appear in logs.
             let is_secret = key.last().is_some_and(|word| ["password", "acl_token"].contains(word));
             let value = if is_secret { "..." } else { &entry.value };
@@ -81,7 +112,7 @@ impl Discovery {
                     _ => return Err(UNSUPPORTED_BACKEND.to_owned()),
                 };
             }
-            ["discovery_retry_limit"] if value == "unlimited" => self.retries = Some(u32::MAX),
+            ["discovery_retry_limit"] if value == "unlimited" => self.retries = Some(UNLIMITED),
             ["discovery_retry_limit"] => {
                 self.retries = Some(integer(value, "unlimited, or a number of attempts", 1..=u64::from(u32::MAX))?);
             }
@@ -97,6 +128,15 @@ impl Discovery {
             ["target_cluster_size_hint"] => {
                 self.size = integer(value, "a number of nodes", 1..=u64::from(u32::MAX))?;
             }
+            ["registration", "enabled"] | ["perform_registration"] => self.skips_registration = !boolean(value)?,
+            ["peer_discovery_k8s", rest @ ..] => return self.set(&[&["k8s"], rest].concat(), value, place),
+            ["k8s", "seed_node"] => match parse_peer(value.trim_matches('"')) {
+                Ok(seed) => self.seed = Some(seed),
+                Err(_) => {
+                    let warning = "cluster_formation.k8s.seed_node has no effect: expected a name such as rabbit@host";
+                    return Ok(Some(Some(warning.to_owned())));
+                }
+            },
             ["k8s", "ordinal_start"] => {
                 self.first = integer(value, "the ordinal of the first pod", 0..=u64::from(u32::MAX))?;
             }
@@ -105,6 +145,35 @@ impl Discovery {
             _ => return self.registries.set(key, value),
         }
         Ok(Some(None))
+    }
+
+    /// The total time of all discovery attempts. `None`: they are unlimited.
+    pub(super) fn retry_time(&self) -> Option<Duration> {
+        let retries = Some(self.retries.unwrap_or(DEFAULT_RETRIES)).filter(|retries| *retries != UNLIMITED)?;
+        Some(self.retry_interval.unwrap_or(DEFAULT_RETRY_INTERVAL).saturating_mul(retries))
+    }
+
+    /// Warnings about the settings of backends that are not in use.
+    pub(super) fn unused_settings(&self, config: &Config, environment: &Environment) -> Vec<Warning> {
+        let of_registry = self.registry.as_ref().map(|(kind, place)| (kind.name(), place));
+        let selected = of_registry.or(self.kubernetes.as_ref().map(|place| ("k8s", place)));
+        let name = selected.map(|(name, _)| name);
+        let mut warnings = Vec::new();
+        for (section, (place, key)) in self.sections.iter().filter(|(section, _)| Some(**section) != name) {
+            let text = format!("{key} has no effect: cluster_formation.peer_discovery_backend is not {section}");
+            warnings.push(ConfigError::new(place.clone(), text));
+        }
+        if let Some((_, place)) = selected.filter(|_| !config.cluster.peers.is_empty()) {
+            let text = "cluster_formation.peer_discovery_backend has no effect: the list of nodes overrides it";
+            warnings.push(ConfigError::new(place.clone(), text));
+        }
+        for (variable, key) in CONSUL_VARIABLES.into_iter().filter(|_| name == Some("consul")) {
+            if environment.variable(variable).is_some() {
+                let text = format!("has no effect by itself; set cluster_formation.consul.{key} = $({variable})");
+                warnings.push(ConfigError::new(environment.place(variable), text));
+            }
+        }
+        warnings
     }
 
     /// Configures peer discovery, unless the configuration lists the nodes.
@@ -123,13 +192,39 @@ impl Discovery {
                     registry,
                     nodes: usize::try_from(self.size).unwrap_or(usize::MAX),
                     retries: self.retries.unwrap_or(DEFAULT_RETRIES),
+                    settle_attempts: self
+                        .retries
+                        .filter(|limit| *limit != UNLIMITED)
+                        .unwrap_or(DEFAULT_SETTLE_ATTEMPTS),
+                    registers: !self.skips_registration,
                     retry_interval: self.retry_interval.unwrap_or(DEFAULT_RETRY_INTERVAL),
                     cleanup,
                 });
             }
             return Ok(None);
         }
-        let Some(place) = self.kubernetes.filter(|_| config.cluster.peers.is_empty()) else { return Ok(None) };
+        let Some(place) = self.kubernetes.clone().filter(|_| config.cluster.peers.is_empty()) else { return Ok(None) };
+        let derived = self.derive_peers(config, place);
+        let Some((seed, address)) = self.seed else { return derived };
+        // A seed node makes ordinals optional. Without them, this node knows only the seed.
+        let cluster = &mut config.cluster;
+        let with_suffix = |address: String| match address.rsplit_once(':') {
+            Some((host, port)) if !host.contains(['.', ':']) => format!("{host}{}:{port}", self.suffix),
+            _ => address,
+        };
+        if seed != config.node_name || !cluster.peers.is_empty() {
+            for (name, address) in parse_peer(&config.node_name).into_iter().chain([(seed.clone(), address)]) {
+                if cluster.peers.iter().all(|(known, _)| *known != name) {
+                    cluster.peers.push((name, with_suffix(address)));
+                }
+            }
+        }
+        cluster.founder = Some(seed);
+        Ok(None)
+    }
+
+    /// Sets the peers and the founder from the ordinal in the node name.
+    fn derive_peers(&self, config: &mut Config, place: Place) -> Result<Option<Warning>, ConfigError> {
         let (prefix, host) = config.node_name.split_once('@').unwrap_or(("rabbit", &config.node_name));
         let (pod, domain) = host.split_at(host.find('.').unwrap_or(host.len()));
         let numbered =
@@ -238,6 +333,16 @@ mod tests {
             assert_eq!((single.cluster.founder, warning), (None, None), "{name}");
         }
         assert!(found("rabbit@laptop", &[K8S]).expect("a single node").1.is_some(), "a warning");
+    }
+
+    #[test]
+    fn the_seed_node_creates_the_cluster() {
+        let cluster = |name: &str, seed: &str| found(name, &[K8S, ("k8s.seed_node", seed)]).expect("valid").0.cluster;
+        let names = |name, seed| cluster(name, seed).peers.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+        assert_eq!(cluster("rabbit@server-0.mq", "rabbit@server-1.mq").founder.as_deref(), Some("rabbit@server-1.mq"));
+        assert_eq!(names("rabbit@server-0.mq", "rabbit@server-1.mq"), ["rabbit@server-0.mq", "rabbit@server-1.mq"]);
+        assert_eq!(names("rabbit@worker", "rabbit@seed"), ["rabbit@worker", "rabbit@seed"]);
+        assert_eq!(names("rabbit@seed", "rabbit@seed"), [""; 0]);
     }
 
     #[test]

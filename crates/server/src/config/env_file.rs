@@ -17,7 +17,6 @@ pub(super) struct Assignment {
 /// Reads the assignments of a file. `variable` knows those that are set already.
 pub(super) fn parse(content: &str, variable: &dyn Fn(&str) -> Option<String>) -> Vec<Assignment> {
     let mut found: Vec<Assignment> = Vec::new();
-    let content = content.trim_start_matches('\u{feff}');
     for (line, text) in statements(content) {
         let text = text.trim();
         let text = text.strip_prefix("export ").map_or(text, str::trim_start);

@@ -4,7 +4,6 @@
 //! line up to a `#`, without the spaces around it. A value in single quotes may have a `#` in it (RabbitMQ 3.13 and later), and one between `'''` line
 //! ends. `include PATH` stands for the lines of other files. Of two lines with the same key the later counts.
 
-use std::io::{self, Read as _};
 use std::path::Path;
 
 use super::{ConfigError, Place};
@@ -46,14 +45,8 @@ pub(super) enum Line {
 /// # Errors
 /// What is wrong with it, for the operator.
 pub(super) fn read(path: &Path) -> Result<String, String> {
-    let cannot_read = |error: io::Error| format!("cannot read the file: {error}");
-    let file = std::fs::File::open(path).map_err(cannot_read)?;
-    let mut bytes = Vec::new();
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(format!("the configuration file exceeds {MAX_FILE_BYTES} bytes"));
-    }
-    let content = String::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8".to_owned())?;
+    let content =
+        text_input::read_file(path, MAX_FILE_BYTES).map_err(|error| format!("cannot read the file: {error}"))?;
     Ok(if content.contains('\r') { content.replace("\r\n", "\n").replace('\r', "\n") } else { content })
 }
 
@@ -63,7 +56,6 @@ pub(super) fn read(path: &Path) -> Result<String, String> {
 /// The first line that is neither empty, a comment, nor a setting.
 pub(super) fn parse(path: &Path, content: &str) -> Result<Vec<Line>, ConfigError> {
     let mut found = Vec::new();
-    let content = content.strip_prefix('\u{feff}').unwrap_or(content);
     let mut lines = content.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
         let line = line.trim();
@@ -183,7 +175,7 @@ mod tests {
 
     #[test]
     fn spaces_comments_and_line_ends_do_not_matter() {
-        let content = "\u{feff}# comment\n\n  \t\na.b=1\r\n\tc  =  x y \t # comment\n   ## e = 3\nd = 4";
+        let content = "# comment\n\n  \t\na.b=1\r\n\tc  =  x y \t # comment\n   ## e = 3\nd = 4";
         let expected = [("a|b", "1"), ("c", "x y"), ("d", "4")];
         assert_eq!(entries(content), expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
     }
@@ -258,7 +250,7 @@ mod tests {
     fn all_line_ends_are_one() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("x.conf");
-        std::fs::write(&file, "# one\ra = 1\r\nb = 2\n").expect("written");
+        std::fs::write(&file, "\u{feff}# one\ra = 1\r\nb = 2\n").expect("written");
         assert_eq!(read(&file).as_deref(), Ok("# one\na = 1\nb = 2\n"));
     }
 

@@ -18,7 +18,8 @@ use super::identity::Identity;
 use super::log_keys::LogDraft;
 use super::names::{self, Unknown};
 use super::settings::{
-    Config, DATA_DIR, DiskLimit, HttpAddress, MANAGEMENT_PORT, MIN_REPLICAS, PROMETHEUS_PORT, short_host_name,
+    Config, DATA_DIR, DiskLimit, HttpAddress, MANAGEMENT_PORT, MIN_REPLICAS, PROMETHEUS_PORT, SocketOptions,
+    short_host_name,
 };
 use super::sign_in::SignInDraft;
 use super::stream::StreamDraft;
@@ -26,13 +27,19 @@ use super::tls::TlsDraft;
 use super::value::{ListenAddress, at_most, boolean, frame_size, integer, parse_peer, ratio, size};
 use super::vhost_defaults::Defaults;
 use super::web_amqp::WebAmqpDraft;
-use super::{ConfigError, Place, Warning};
+use super::{ConfigError, Place, Warning, unsupported};
 
 /// Largest frame that may be configured, in bytes; what 0, "no limit", stands for. A frame is read into memory whole.
 const MAX_FRAME_BYTES: u64 = 128 << 20;
 
 /// Of a value with a `#` in it.
 const CUT: &str = "the value ends before '#', which starts a comment; put the value in single quotes to keep the rest";
+
+/// The names of the only supported `definitions.import_backend`.
+const LOCAL_BACKEND: [&str; 3] = ["local_filesystem", "local", "rabbit_definitions_import_local_filesystem"];
+
+/// The sections with the TLS defaults of shovels and federation links.
+const OUTGOING_CLIENTS: [&str; 2] = ["amqp_client", "amqp10_client"];
 
 /// Smallest largest frame: the specification's `frame-min-size`.
 const MIN_FRAME_BYTES: u64 = 4096;
@@ -78,6 +85,12 @@ const MAX_CORS_AGE_S: u64 = 86_400;
 /// Longest login to the management page, in minutes: a year.
 const MAX_LOGIN_MINUTES: u64 = 525_600;
 
+/// The largest value of an integer socket option.
+const MAX_SOCKET_OPTION: u64 = i32::MAX as u64;
+
+/// The most AMQP 1.0 sessions of a connection. Each needs a channel number, and one more marks an invalid session.
+const MAX_SESSIONS: u64 = u16::MAX as u64 - 1;
+
 /// The usual port of AMQP: the other ports are so much higher than it.
 pub(super) const AMQP_PORT: u16 = 5672;
 
@@ -96,6 +109,8 @@ impl HttpPlace {
             [] if value == "none" => self.is_off = true,
             [] => return Err("expected none, or .port after the key".to_owned()),
             // 0 is any free port, which the log names.
+            ["listener"] if value == "none" => self.is_off = true,
+            ["listener"] => self.place(ListenAddress::parse(value)?),
             ["port"] => self.port = Some(integer(value, "a port", 0..=u64::from(u16::MAX))?),
             ["ip"] => self.ip = Some(value.parse().map_err(|_| "expected an IP address".to_owned())?),
             _ => return Ok(false),
@@ -218,10 +233,11 @@ impl Draft {
             let problem = format!("{key} is an unknown or unsupported security setting. Correct or remove it");
             return Err(ConfigError::new(entry.place.clone(), problem));
         }
+        if let Some(reason) = unsupported::reason(&words) {
+            return Ok(Some(format!("{key} has no effect: {reason}")));
+        }
         let meant = match names::unknown(&words) {
-            Unknown::OfRabbitMq => {
-                return Ok(Some(format!("{key} has no effect: this RabbitMQ setting is not supported")));
-            }
+            Unknown::OfRabbitMq => return Ok(Some(format!("{key} has no effect: unknown or unsupported key"))),
             Unknown::Misspelt(None) => return Ok(Some(format!("{key} has no effect: unknown key"))),
             Unknown::Misspelt(Some(meant)) => meant,
         };
@@ -263,6 +279,7 @@ impl Draft {
             ["data_dir"] => config.data_dir = value.into(),
             ["accept_damage"] => config.accept_damage = boolean(value)?,
             ["cluster_name"] => value.clone_into(&mut config.cluster_name),
+            ["cluster_tags", name] => _ = config.cluster_tags.insert((*name).to_owned(), value.to_owned()),
             ["listeners", "tcp"] if value == "none" => self.no_listeners = true,
             ["listeners", "tcp"] => {
                 return Err("expected none, or a name after the key: listeners.tcp.default".to_owned());
@@ -355,12 +372,11 @@ impl Draft {
             ["cluster_formation" | "cluster", ..] => return self.set_cluster(key, value),
             // RabbitMQ's three names for the same, in the order in which they came up.
             ["management", "load_definitions"] | ["load_definitions"] | ["definitions", "local", "path"] => {
-                config.load_definitions = Some(value.into());
+                config.load_definitions = (value != "none").then(|| value.into());
             }
-            ["definitions", "import_backend"] if matches!(value, "local_filesystem" | "local") => {}
+            ["definitions", "import_backend"] if LOCAL_BACKEND.contains(&value) => {}
             ["definitions", "import_backend"] => return Err("expected local_filesystem".to_owned()),
-            // Definitions that are there already change nothing, so there is no need to remember them.
-            ["definitions", "skip_if_unchanged"] => drop(boolean(value)?),
+            ["definitions", "skip_if_unchanged"] => config.skip_unchanged_definitions = boolean(value)?,
             ["management", rest @ ..] => return self.set_management(rest, value),
             ["web_amqp", rest @ ..] => return self.web_amqp.set(rest, value),
             ["prometheus", "tcp", rest @ ..] => return self.prometheus.set(rest, value),
@@ -373,6 +389,47 @@ impl Draft {
             | ["quorum_queue", "continuous_membership_reconciliation", "target_group_size"] => {
                 let replicas: usize = integer(value, "a number of nodes", 1..=MAX_REPLICAS)?;
                 config.cluster.replicas = replicas.max(MIN_REPLICAS);
+            }
+            _ => return self.set_client_behaviour(key, value),
+        }
+        Ok(true)
+    }
+
+    /// The keys about client sockets, declarations and published messages.
+    fn set_client_behaviour(&mut self, key: &[&str], value: &str) -> Result<bool, String> {
+        let config = &mut self.config;
+        let socket = &mut config.socket_options;
+        match key {
+            ["tcp_listen_options"] if value == "none" => *socket = SocketOptions::default(),
+            ["tcp_listen_options", "backlog"] => {
+                socket.backlog = Some(integer(value, "a number of connections", 0..=MAX_SOCKET_OPTION)?);
+            }
+            ["tcp_listen_options", "keepalive"] => socket.keepalive = boolean(value)?,
+            ["tcp_listen_options", "sndbuf"] => socket.send_buffer_bytes = Some(size(value, 0..=MAX_SOCKET_OPTION)?),
+            ["tcp_listen_options", "recbuf"] => socket.receive_buffer_bytes = Some(size(value, 0..=MAX_SOCKET_OPTION)?),
+            ["session_max_per_connection"] => {
+                let sessions = at_most(value, "a number of sessions", MAX_SESSIONS, &mut self.remark)?;
+                config.amqp10_limits.sessions = sessions.max(1) as u16;
+            }
+            ["link_max_per_session"] => {
+                let links = at_most(value, "a number of links", u64::from(u32::MAX), &mut self.remark)?;
+                config.amqp10_limits.links = links.max(1) as u32;
+            }
+            ["quorum_queue", "property_equivalence", "relaxed_checks_on_redeclaration"] => {
+                config.relaxed_redeclaration = boolean(value)?;
+            }
+            // `advanced.config` has no third level.
+            ["message_interceptors", "incoming", name, rest @ ..] if rest.is_empty() || rest == ["overwrite"] => {
+                match *name {
+                    "set_header_timestamp" => config.interceptors.timestamp = Some(boolean(value)?),
+                    "set_header_routing_node" => config.interceptors.routing_node = Some(boolean(value)?),
+                    _ => return Ok(false),
+                }
+            }
+            [client, "ssl_options", "crl_check"]
+                if OUTGOING_CLIENTS.contains(client) && matches!(value, "true" | "peer") =>
+            {
+                return Err("revocation checks are not supported for outgoing connections. Set it to false".to_owned());
             }
             _ => return self.identity.set(config, key, value),
         }
@@ -398,6 +455,7 @@ impl Draft {
             ["login_session_timeout"] => {
                 management.login_minutes = integer(value, "a number of minutes", 1..=MAX_LOGIN_MINUTES)?;
             }
+            ["cors", "allow_origins"] if value == "none" => self.allow_origins.clear(),
             ["cors", "allow_origins", number] => {
                 self.allow_origins.insert((*number).to_owned(), value.trim_end_matches('/').to_owned());
             }
@@ -449,6 +507,11 @@ impl Draft {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Whether the peers come from `cluster_formation.classic_config.nodes`.
+    pub(super) fn has_node_list(&self) -> bool {
+        self.peers.len() > 1
     }
 
     /// Takes these nodes in place of all that the files say.

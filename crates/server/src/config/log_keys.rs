@@ -16,6 +16,8 @@ pub(super) struct LogDraft {
     level: Option<LogLevel>,
     directory: Option<PathBuf>,
     no_console: bool,
+    /// An unsupported output, syslog or journald, is enabled.
+    wants_other_output: bool,
     console_level: Option<LogLevel>,
     console_format: Option<LogFormat>,
     pub(super) file: Option<PathBuf>,
@@ -52,6 +54,10 @@ impl LogDraft {
             ["exchange"] => self.exchange = boolean(value)?,
             ["exchange", "level"] => self.exchange_level = Some(value.parse()?),
             ["exchange", "formatter"] => self.exchange_format = Some(value.parse()?),
+            [output] if matches!(*output, "syslog" | "journald") => {
+                self.wants_other_output |= value == "true";
+                return Ok(false);
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -73,7 +79,9 @@ impl LogDraft {
             level: level.or(self.level).unwrap_or(LogLevel::Info),
             format: format.unwrap_or_default(),
         };
-        let console = (!self.no_console).then(|| output(self.console_level, self.console_format));
+        // The console replaces an unsupported output, so that the node does not run without a log.
+        let has_console = !self.no_console || (self.wants_other_output && self.file.is_none());
+        let console = has_console.then(|| output(self.console_level, self.console_format));
         let directory = self.directory.as_deref().map_or(data_dir.to_owned(), |directory| data_dir.join(directory));
         let file = self.file.as_deref().map(|file| (directory.join(file), output(self.file_level, self.file_format)));
         let exchange = self.exchange.then(|| output(self.exchange_level, self.exchange_format));

@@ -34,6 +34,7 @@ mod stream;
 mod terms;
 mod tls;
 mod token_terms;
+mod unsupported;
 mod value;
 mod vhost_defaults;
 mod web_amqp;
@@ -52,7 +53,7 @@ pub(crate) use environment::Environment;
 pub(crate) use exposure::restrict_default_listeners;
 pub(crate) use settings::{
     Cleanup, ClusterTls, Config, DiskLimit, HttpAddress, HttpsConfig, LogConfig, LogFormat, LogLevel, LogOutput,
-    ManagementConfig, PeerDiscovery, PrometheusConfig, Rotation,
+    ManagementConfig, PeerDiscovery, PrometheusConfig, Rotation, SocketOptions,
 };
 #[cfg(test)]
 pub(crate) use settings::{Period, Schedule};
@@ -176,6 +177,7 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     let (external, backends) = (draft.external.take(), std::mem::take(&mut draft.backends));
     let sign_in = std::mem::take(&mut draft.sign_in);
     let distribution = std::mem::take(&mut draft.distribution);
+    let has_node_list = draft.has_node_list();
     let mut config = draft.finish(&mut warnings);
     if let Err(error) = distribution.finish(&mut config.cluster) {
         refused.get_or_insert(error);
@@ -190,6 +192,10 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     let place = files.last().map_or_else(|| Place::File("configuration".into()), |file| Place::File(file.clone()));
     let mut warn = |warning| warnings.push(ConfigError::new(place.clone(), warning));
     config.management.sign_ins = sign_in.finish(&config.auth_backends.oauth2, &mut warn);
+    warnings.extend(discovery.unused_settings(&config, environment));
+    if has_node_list {
+        config.cluster.form_alone_after = discovery.retry_time();
+    }
     match discovery.finish(&mut config) {
         Ok(warning) => warnings.extend(warning),
         Err(error) => _ = refused.get_or_insert(error),

@@ -100,7 +100,8 @@ pub(super) fn unknown(key: &[&str]) -> Unknown {
     Unknown::Misspelt(nearest.map(|(_, name)| name).or_else(|| whole().find(begins)))
 }
 
-fn fits(key: &[&str], name: &str) -> bool {
+/// Whether a key matches a pattern in the syntax of [`KEYS`].
+pub(super) fn fits(key: &[&str], name: &str) -> bool {
     let mut words = key.iter();
     for part in name.split('.') {
         match (part, words.next()) {

@@ -23,6 +23,15 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    /// The section of the backend's keys.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Dns => "dns",
+            Self::Consul => "consul",
+            Self::Etcd => "etcd",
+        }
+    }
+
     /// The registry of a value of `cluster_formation.peer_discovery_backend`.
     pub(super) fn from_name(name: &str) -> Option<Self> {
         match name.strip_prefix("rabbit_peer_discovery_").unwrap_or(name) {
@@ -128,6 +137,7 @@ impl Registries {
             ["lock_wait_time" | "lock_timeout"] => {
                 consul.lock_wait_s = integer(value, "a number of seconds", 0..=MAX_S)?;
             }
+            ["ssl_options"] if value == "none" => self.consul_tls = TlsOptions::default(),
             ["ssl_options", rest @ ..] => return set_tls(&mut self.consul_tls, "consul", rest, value),
             _ => return Ok(None),
         }
@@ -228,9 +238,14 @@ fn set_tls(tls: &mut TlsOptions, of: &str, key: &[&str], value: &str) -> Result<
         }
         ["fail_if_no_peer_cert" | "crl_check"] => {}
         _ => {
-            let key = key.join(".");
-            let text =
-                format!("cluster_formation.{of}.ssl_options.{key} has no effect: the TLS library's default applies");
+            let reason = match key {
+                ["ciphers" | "versions", ..] => {
+                    "the list is not enforced; TLS 1.2 and 1.3 are offered with all supported ciphers"
+                }
+                ["cert" | "key", ..] => "certificates and keys are read only from certfile, keyfile and cacertfile",
+                _ => "the TLS library's default applies",
+            };
+            let text = format!("cluster_formation.{of}.ssl_options.{} has no effect: {reason}", key.join("."));
             return Ok(Some(Some(text)));
         }
     }

@@ -11,7 +11,7 @@ use broker::auth::{LoginRules, Tag};
 use broker::memory::Watermark;
 use broker::tls::{LoginName, TlsSettings};
 use broker::topology::QueueKind;
-use broker::{Limits, LinkTls, VhostDefaults};
+use broker::{Amqp10Limits, Interceptors, Limits, LinkTls, VhostDefaults};
 
 use super::sign_in::SignIns;
 use super::stream::StreamConfig;
@@ -53,6 +53,18 @@ pub(crate) struct Config {
     pub vhost_defaults: VhostDefaults,
     /// Definitions to import at each start: a file, or a directory of `*.json` files. With one, nothing of `first_start` is created.
     pub load_definitions: Option<PathBuf>,
+    /// `definitions.skip_if_unchanged`.
+    pub skip_unchanged_definitions: bool,
+    /// `cluster_tags.NAME`.
+    pub cluster_tags: BTreeMap<String, String>,
+    /// `tcp_listen_options`, for the AMQP listeners.
+    pub socket_options: SocketOptions,
+    /// Whether the declaration of a classic queue matches an existing quorum queue.
+    pub relaxed_redeclaration: bool,
+    /// `message_interceptors`.
+    pub interceptors: Interceptors,
+    /// `session_max_per_connection` and `link_max_per_session`.
+    pub amqp10_limits: Amqp10Limits,
     /// Users who may only log in over loopback.
     pub loopback_users: Vec<String>,
     /// How clients log in, and what passwords may be.
@@ -119,11 +131,26 @@ pub(crate) struct Config {
     pub log: LogConfig,
 }
 
+/// The options of a listening socket. `None` selects the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SocketOptions {
+    /// The length of the accept queue.
+    pub backlog: Option<i32>,
+    /// `SO_KEEPALIVE`.
+    pub keepalive: bool,
+    /// `SO_SNDBUF`.
+    pub send_buffer_bytes: Option<usize>,
+    /// `SO_RCVBUF`.
+    pub receive_buffer_bytes: Option<usize>,
+}
+
 /// Where clients are served with TLS.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct TlsConfig {
     /// Where to listen for AMQP with TLS.
     pub listeners: Vec<ListenAddress>,
+    /// The keys that configure TLS listeners for AMQP, such as `listeners.ssl.default`.
+    pub listener_keys: Vec<String>,
     /// Certificates and more for these. `None`: no certificate is named.
     pub options: Option<TlsSettings>,
     /// The management HTTP API.
@@ -156,6 +183,10 @@ pub(crate) struct ClusterConfig {
     pub peers: Vec<(String, String)>,
     /// The one of them that begins it, if the others are to wait for it.
     pub founder: Option<String>,
+    /// How long the first node in `peers` waits for the others before it may create the cluster alone. `None`: forever.
+    pub form_alone_after: Option<Duration>,
+    /// Why the Erlang cookie is not the cluster secret, if there is one.
+    pub cookie_rejection: Option<String>,
     /// `own_secret_file` holds an Erlang cookie that other nodes may have, not a generated secret.
     pub is_own_secret_shared: bool,
     /// Where a new node finds the others, if it is not told their names.
@@ -181,7 +212,7 @@ impl ClusterConfig {
     }
 }
 
-/// Where nodes find each other, and how patient they are.
+/// A peer discovery backend, and the retry settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerDiscovery {
     /// Where they stand.
@@ -190,6 +221,10 @@ pub(crate) struct PeerDiscovery {
     pub nodes: usize,
     /// How often a registry that fails is asked again.
     pub retries: u32,
+    /// The attempts before the first node creates a cluster, with a backend that does not show whether one exists.
+    pub settle_attempts: u32,
+    /// `cluster_formation.registration.enabled`.
+    pub registers: bool,
     /// The time between two attempts.
     pub retry_interval: Duration,
     /// Nodes that are gone and stand there no longer are looked for.
@@ -476,6 +511,12 @@ impl Default for Config {
             },
             vhost_defaults: VhostDefaults::default(),
             load_definitions: None,
+            skip_unchanged_definitions: false,
+            cluster_tags: BTreeMap::new(),
+            socket_options: SocketOptions::default(),
+            relaxed_redeclaration: false,
+            interceptors: Interceptors::default(),
+            amqp10_limits: Amqp10Limits::default(),
             loopback_users: vec!["guest".to_owned()],
             logins: LoginRules::default(),
             auth_backends: auth_backends::Settings::default(),
@@ -511,6 +552,8 @@ impl Default for Config {
                 standby: None,
                 peers: Vec::new(),
                 founder: None,
+                form_alone_after: None,
+                cookie_rejection: None,
                 is_own_secret_shared: false,
                 discovery: None,
                 secret_file: None,

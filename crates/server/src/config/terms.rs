@@ -26,13 +26,13 @@ pub(super) struct SyntaxError {
 
 /// Whether a file is in this format, and not in that of `rabbitmq.conf`.
 pub(super) fn is_terms(content: &str) -> bool {
-    let mut lines = content.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let mut lines = content.lines().map(str::trim);
     lines.find(|line| !line.is_empty() && !line.starts_with('%')).is_some_and(|line| line.starts_with('['))
 }
 
 /// Reads a file: one term with a dot behind it. An empty one has an empty list.
 pub(super) fn parse_file(content: &str) -> Result<Term, SyntaxError> {
-    let mut reader = Reader::new(content.trim_start_matches('\u{feff}'));
+    let mut reader = Reader::new(content);
     reader.skip_space();
     if reader.rest.is_empty() {
         return Ok(Term::List(Vec::new()));

@@ -13,6 +13,7 @@ use super::*;
 
 mod brought;
 mod image;
+mod rabbitmq_keys;
 mod security;
 
 /// A directory with `main.conf` and, under their names, the files of `conf.d`.
@@ -178,10 +179,9 @@ fn unknown_key_is_a_warning_with_its_place() {
     let loaded = loaded("heartbeat = 5\nmirroring_sync_batch_size = 4096\nlog.syslog = true\nhartbeat = 7\n");
     let warnings = texts(&loaded);
     assert_eq!(warnings.len(), 3);
-    assert!(
-        warnings[0]
-            .ends_with("main.conf:2: mirroring_sync_batch_size has no effect: this RabbitMQ setting is not supported")
-    );
+    assert!(warnings[0].ends_with(
+        "main.conf:2: mirroring_sync_batch_size has no effect: all durable queues are replicated with Raft"
+    ));
     assert!(warnings[1].contains("main.conf:3: log.syslog has no effect"));
     assert!(warnings[2].contains("main.conf:4: unknown key hartbeat. Did you mean heartbeat?"));
     assert_eq!(loaded.config.heartbeat_s, 5);
@@ -361,6 +361,12 @@ fn example_file_has_known_keys_alone_and_the_defaults_it_claims() {
         "data_dir",
         "cluster_name",
         "cluster_formation.classic_config",
+        "cluster_formation.consul",
+        "cluster_formation.dns",
+        "cluster_formation.etcd",
+        "cluster_formation.k8s",
+        "message_interceptors",
+        "tcp_listen_options",
         "cluster.secret_file",
         "cluster.ssl_options",
         "load_definitions",
@@ -399,7 +405,10 @@ fn example_file_has_known_keys_alone_and_the_defaults_it_claims() {
     for line in settings {
         // A port with TLS needs a certificate.
         let certificate = line.split_once(".ssl.port").map(|(what, _)| format!("{what}.ssl.certfile = /c.pem"));
-        assert_eq!(loaded(&format!("{line}\n{}\n", certificate.unwrap_or_default())).warnings, [], "{line}");
+        let mut warnings = texts(&loaded(&format!("{line}\n{}\n", certificate.unwrap_or_default())));
+        // The example shows the keys of every peer discovery backend.
+        warnings.retain(|warning| !warning.contains("peer_discovery_backend is not"));
+        assert_eq!(warnings, [""; 0], "{line}");
         count += 1;
         if !samples.iter().chain(&alternatives).any(|sample| line.starts_with(sample)) {
             defaults.push_str(line);

@@ -183,6 +183,7 @@ impl TlsDraft {
         };
         let tls = &mut config.tls;
         if !self.no_listeners {
+            tls.listener_keys = self.listeners.keys().map(|name| format!("listeners.ssl.{name}")).collect();
             tls.listeners = self.listeners.into_values().collect();
         }
         if !tls.listeners.is_empty() || !config.stream.tls_listeners.is_empty() {
@@ -337,7 +338,7 @@ impl Options {
                 self.lists.by_http = true;
                 None
             }
-            ["crl_sources", _, "timeout"] => None,
+            ["crl_sources", _, "timeout"] => Some(no_effect(key, "revocation lists are not fetched over HTTP")),
             ["crl_sources", _, "path"] | ["crl_cache", "dir"] => {
                 if self.lists.directory.as_ref().is_some_and(|known| known.as_os_str() != value) {
                     return Err("only one CRL directory is supported; put all revocation lists in it".to_owned());

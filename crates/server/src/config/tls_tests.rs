@@ -116,7 +116,7 @@ fn what_has_no_effect_is_said_with_the_reason() {
         ("ssl_options.cert = x", "read only from certfile"),
         ("ssl_options.key.RSAPrivateKey = x", "read only from certfile"),
         ("ssl_handshake_timeout = 5000", "handshake_timeout"),
-        ("ssl_options.unheard_of = 1", "is not supported"),
+        ("ssl_options.unheard_of = 1", "unknown or unsupported key"),
     ] {
         let first = "ssl_options.versions.1 = tlsv1.2\nssl_options.ciphers.1 = ECDHE-RSA-AES256-GCM-SHA384\n";
         let (_, warnings) = load(&format!("{LISTENER}{first}{line}\n")).expect(line);

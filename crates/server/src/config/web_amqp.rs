@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::keys::{HttpPlace, path};
 use super::settings::WebAmqpConfig;
-use super::value::{ListenAddress, integer};
+use super::value::ListenAddress;
 
 /// The usual port.
 const PORT: u16 = 15678;
@@ -31,9 +31,11 @@ impl WebAmqpDraft {
     pub(super) fn set(&mut self, key: &[&str], value: &str) -> Result<bool, String> {
         match key {
             ["tcp", "listener"] if value == "none" => return self.tcp.set(&[], value),
-            ["tcp", "listener"] => self.tcp.place(ListenAddress::parse(value)?),
-            // Connections wait in the same line as those of other listeners.
-            ["tcp", "backlog"] => drop(integer::<u64>(value, "a number of connections", 0..=u64::MAX)?),
+            // The key enables the listener, and is then logged as having no effect.
+            ["tcp", "backlog"] => {
+                self.is_on = true;
+                return Ok(false);
+            }
             ["tcp", rest @ ..] => {
                 if !self.tcp.set(rest, value)? {
                     return Ok(false);
@@ -68,7 +70,7 @@ impl Default for WebAmqpConfig {
 
 impl HttpPlace {
     /// Names port and address together.
-    fn place(&mut self, listener: ListenAddress) {
+    pub(super) fn place(&mut self, listener: ListenAddress) {
         self.port = Some(listener.port());
         self.ip = match listener {
             ListenAddress::Any(_) => None,

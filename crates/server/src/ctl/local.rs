@@ -1,6 +1,6 @@
 //! What is done on this side: passwords from standard input, documents from and to files, hashes, and names of hosts.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::net::ToSocketAddrs as _;
 use std::path::Path;
 use std::time::Duration;
@@ -30,13 +30,11 @@ pub(super) fn read(command: &str, line: &mut CommandLine) -> Result<(), (Missing
         | "decrypt_conf_value"
             if line.arguments.len() == 1 =>
         {
-            let mut password = String::new();
-            let _ = std::io::stdin().take(MAX_PASSWORD_BYTES).read_to_string(&mut password);
-            let password = password.trim_end_matches(['\r', '\n']);
+            let password = read_password().map_err(|text| (Missing::Input, text))?;
             if password.is_empty() {
                 return Err((Missing::Input, "Password is not provided via argument or stdin".to_owned()));
             }
-            line.arguments.push(password.to_owned());
+            line.arguments.push(password);
         }
         "export_definitions" => {
             let directory = Path::new(&line.arguments[0]).parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -51,8 +49,8 @@ pub(super) fn read(command: &str, line: &mut CommandLine) -> Result<(), (Missing
             }
         }
         "eval" if line.arguments.is_empty() => {
-            let mut expression = String::new();
-            let _ = std::io::stdin().take(MAX_DOCUMENT_BYTES).read_to_string(&mut expression);
+            let expression = text_input::read(std::io::stdin(), MAX_DOCUMENT_BYTES)
+                .map_err(|error| (Missing::Input, format!("cannot read the expression from stdin: {error}")))?;
             if expression.trim().is_empty() {
                 let text = "Expression to evaluate is not provided via argument or stdin";
                 return Err((Missing::Input, text.to_owned()));
@@ -61,14 +59,20 @@ pub(super) fn read(command: &str, line: &mut CommandLine) -> Result<(), (Missing
         }
         "eval_file" => {
             let file = &line.arguments[0];
-            let read = std::fs::File::open(file)
-                .and_then(|file| std::io::read_to_string(std::io::Read::take(file, MAX_DOCUMENT_BYTES)));
+            let read = text_input::read_file(Path::new(file), MAX_DOCUMENT_BYTES);
             let text = read.map_err(|error| (Missing::File, format!("File {file} cannot be read: {error}")))?;
             line.arguments = vec![text];
         }
         _ => {}
     }
     Ok(())
+}
+
+/// Reads a password from standard input, without its line ending.
+fn read_password() -> Result<String, String> {
+    let text = text_input::read(std::io::stdin(), MAX_PASSWORD_BYTES);
+    let text = text.map_err(|error| format!("cannot read the password from stdin: {error}"))?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// What is missing on this side.
@@ -98,16 +102,14 @@ fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 pub(super) fn import(node: &Node, line: &CommandLine, timeout: Option<Duration>) -> Outcome {
-    let mut document = String::new();
     let read = match line.arguments.first().map(String::as_str) {
-        None | Some("-") => std::io::stdin().take(MAX_DOCUMENT_BYTES + 1).read_to_string(&mut document),
-        Some(path) => {
-            std::fs::File::open(path).and_then(|file| file.take(MAX_DOCUMENT_BYTES + 1).read_to_string(&mut document))
-        }
+        None | Some("-") => text_input::read(std::io::stdin(), MAX_DOCUMENT_BYTES),
+        Some(path) => text_input::read_file(Path::new(path), MAX_DOCUMENT_BYTES),
     };
-    if let Err(error) = read {
-        return Outcome::error(exit::DATA, &format!("cannot read the definitions: {error}"));
-    }
+    let document = match read {
+        Ok(document) => document,
+        Err(error) => return Outcome::error(exit::DATA, &format!("cannot read the definitions: {error}")),
+    };
     if document.trim().is_empty() {
         return Outcome::error(exit::DATA, "the input contains no definitions");
     }
@@ -144,7 +146,10 @@ pub(super) fn import(node: &Node, line: &CommandLine, timeout: Option<Duration>)
 pub(super) fn hash_password(line: &CommandLine) -> Outcome {
     let mut password = line.arguments.first().cloned().unwrap_or_default();
     if password.is_empty() {
-        let _ = std::io::stdin().take(MAX_PASSWORD_BYTES).read_to_string(&mut password);
+        password = match read_password() {
+            Ok(password) => password,
+            Err(text) => return Outcome::error(exit::DATA, &text),
+        };
     }
     let password = password.trim_end_matches(['\r', '\n']);
     if line.option("hashing-algorithm").is_some_and(|name| !matches!(name, "sha256" | "sha-256")) {

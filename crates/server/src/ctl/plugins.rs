@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -177,14 +176,12 @@ fn names(list: &Value) -> BTreeSet<String> {
 
 /// What is in the file: one list of atoms. A file that is not there has none.
 fn read(path: &Path) -> Result<BTreeSet<String>, String> {
-    let mut text = String::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_string(&mut text));
-    match read {
-        Ok(_) => {}
+    let text = match text_input::read_file(path, MAX_FILE_BYTES) {
+        Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(format!("Could not read enabled plugins file at {}: {error}", path.display())),
-    }
-    let text: String = text.lines().map(|line| line.split('%').next().unwrap_or_default()).collect();
+    };
+    let text: String = text.split(['\n', '\r']).map(|line| line.split('%').next().unwrap_or_default()).collect();
     let list = text.trim().strip_suffix('.').map(str::trim).and_then(|text| text.strip_prefix('[')?.strip_suffix(']'));
     let list =
         list.ok_or_else(|| format!("The file {} contains no list of plugins: expected [a,b].", path.display()))?;

@@ -11,6 +11,8 @@ use super::format::cell;
 use super::outcome::{Outcome, print};
 use super::output::TIMEOUT;
 
+/// The largest PID file. It contains one number.
+const MAX_PID_FILE_BYTES: u64 = 1024;
 /// How long a node may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often a node that is awaited is looked for.
@@ -106,7 +108,8 @@ pub(super) fn wait(node: &Node, line: &CommandLine, timeout: Duration) -> Outcom
         return Outcome::error(exit::UNAVAILABLE, &text);
     }
     let deadline = Instant::now() + timeout;
-    let pid_in = |file: &str| std::fs::read_to_string(file).ok().map(|text| text.trim().to_owned());
+    let pid_in =
+        |file: &str| text_input::read_file(file.as_ref(), MAX_PID_FILE_BYTES).ok().map(|text| text.trim().to_owned());
     let pid = loop {
         let pid = match (line.option("pid"), line.arguments.first()) {
             (Some(pid), _) => Some(pid.to_owned()),

@@ -1,0 +1,77 @@
+//! No key of RabbitMQ is silently ignored. `rabbitmq_keys.txt` lists every key with its outcome.
+
+use super::*;
+
+/// Loads these lines on a node with a StatefulSet name.
+fn load_lines(lines: &str) -> Result<Loaded, ConfigError> {
+    let directory = directory(lines, &[]);
+    let args = ServerArgs { node_name: Some("rabbit@server-1".to_owned()), ..args_for(&directory) };
+    load(&args, &Environment::default())
+}
+
+/// What a line does to the configuration `base`, in the terms of the table.
+fn outcome(base: &str, unchanged: &Config, line: &str) -> &'static str {
+    let Ok(loaded) = load_lines(&format!("{base}{line}\n")) else { return "refused" };
+    let warnings = texts(&loaded);
+    match warnings.iter().find_map(|warning| warning.split_once(" has no effect: ")) {
+        Some((_, reason)) if reason.starts_with("unknown") => "unknown",
+        Some(_) => "logged",
+        None if loaded.config != *unchanged => "applied",
+        None if warnings.is_empty() => "satisfied",
+        None => "unknown",
+    }
+}
+
+#[test]
+fn every_key_of_rabbitmq_has_its_listed_outcome() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/config/tests/rabbitmq_keys.txt");
+    let table = fs::read_to_string(path).expect("the table");
+    let (mut base, mut unchanged) = (String::new(), Config::default());
+    let (mut rows, mut wrong) = (0, Vec::new());
+    for row in table.lines().filter(|row| !row.is_empty() && !row.starts_with('#')) {
+        if let Some(lines) = row.strip_prefix("given") {
+            base = lines.replace(';', "\n") + "\n";
+            let loaded = load_lines(&base).expect(row);
+            assert_eq!(loaded.warnings, [], "{row}");
+            unchanged = loaded.config;
+            continue;
+        }
+        let (listed, line) = row.split_once(' ').expect(row);
+        let actual = outcome(&base, &unchanged, line);
+        if actual != listed || actual == "unknown" {
+            wrong.push(format!("{actual:9} {}", line.trim()));
+        }
+        rows += 1;
+    }
+    assert!(wrong.is_empty(), "the actual outcomes differ from the table:\n{}", wrong.join("\n"));
+    assert!(rows > 1100, "the table has only {rows} rows");
+}
+
+#[test]
+fn keys_of_a_backend_that_is_not_selected_are_logged() {
+    let warning = |lines: &str| texts(&loaded(lines)).concat();
+    assert!(warning("cluster_formation.consul.host = a\n").contains("peer_discovery_backend is not consul"));
+    let both = "cluster_formation.peer_discovery_backend = k8s\ncluster_formation.classic_config.nodes.1 = rabbit@a\n";
+    assert!(warning(both).contains("the list of nodes overrides it"));
+}
+
+#[test]
+fn terms_that_cannot_be_converted_are_logged() {
+    let loaded = loaded(
+        "[{kernel, [{inet_dist_use_interface, {127,0,0,1}}, {net_ticktime, 30}]},
+          {rabbit, [{tcp_listen_options, [{keepalive, true}, {linger, {true, 0}}]},
+                    {quorum_relaxed_checks_on_redeclaration, true},
+                    {incoming_message_interceptors, [{set_header_timestamp, false}]}]}].",
+    );
+    let (warnings, config) = (texts(&loaded), loaded.config);
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert!(warnings[0].contains("net_ticktime has no effect") && warnings[1].contains("linger has no effect"));
+    assert!(config.socket_options.keepalive && config.relaxed_redeclaration);
+    assert_eq!(config.interceptors.timestamp, Some(false));
+}
+
+#[test]
+fn the_console_replaces_an_unsupported_log_output() {
+    assert!(loaded("log.console = false\nlog.syslog = true\n").config.log.console.is_some());
+    assert!(loaded("log.console = false\nlog.syslog = true\nlog.file = a.log\n").config.log.console.is_none());
+}

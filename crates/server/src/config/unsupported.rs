@@ -1,0 +1,125 @@
+//! The RabbitMQ keys that have no effect, each with the reason that is logged.
+//!
+//! A key belongs here only if ignoring it weakens neither access control nor durability. The parsers refuse the others.
+//! `tests/rabbitmq_keys.txt` lists the outcome of every key in RabbitMQ's schemas.
+
+use super::names::fits;
+
+/// Key patterns and their reason. `*` matches one word, and a final `**` one or more. The first match applies.
+#[rustfmt::skip]
+const REASONS: &[(&str, &str)] = &[
+    // Protocols and plugins
+    ("mqtt.** web_mqtt.**", "MQTT is not supported"),
+    ("stomp.** web_stomp.**", "STOMP is not supported"),
+    ("tracing.**", "traces are not written to files; bind a queue to amq.rabbitmq.trace"),
+    ("aws.** cluster_formation.aws.**", "peer discovery through the AWS API is not supported"),
+    ("channel_interceptor.**", "Erlang plugins are not supported"),
+    ("message_interceptors.**",
+     "only the incoming interceptors set_header_timestamp and set_header_routing_node are supported"),
+    ("event_exchange.vhost", "amq.rabbitmq.event is always in the default virtual host"),
+    ("event_exchange.protocol", "events always have the AMQP 0-9-1 format"),
+    ("amqp_client.** amqp10_client.**", "shovels and federation links take their TLS options only from their URIs"),
+    ("shovel.topology.predeclared", "set src-predeclared and dest-predeclared on each shovel"),
+    ("shovel.**", "shovels have no node-wide settings"),
+    ("federation.**", "federation links have no node-wide settings"),
+    // Erlang
+    ("background_gc_enabled background_gc_target_interval credentials_obfuscation.** default_worker_pool_size \
+      delegate_count erlang.** hipe_compile lazy_queue_explicit_gc_run_operation_threshold \
+      log.error_logger_format_depth log.summarize_process_state management.delegate_count socket_writer.** \
+      sysmon_handler.** vhost_restart_strategy",
+     "WarrenMQ does not use Erlang"),
+    // Listeners and connections
+    ("num_acceptors.* stream.num_acceptors.*", "one thread accepts the connections of all listeners"),
+    ("ranch_connection_max", "use connection_max"),
+    ("listeners.startup_delay", "the listeners open as soon as the node is ready"),
+    ("reverse_dns_lookups", "clients are always shown by IP address"),
+    ("tcp_listen_options.nodelay stream.tcp_listen_options.nodelay", "TCP_NODELAY is always set"),
+    ("tcp_listen_options.**", "only the socket options backlog, keepalive, sndbuf and recbuf are supported"),
+    ("stream.tcp_listen_options stream.tcp_listen_options.** web_amqp.tcp.backlog management.ssl.backlog \
+      prometheus.ssl.backlog",
+     "socket options can be set only for AMQP listeners"),
+    ("stream.ssl_cert_login", "add EXTERNAL to auth_mechanisms for authentication by certificate"),
+    ("stream.credits_required_for_unblocking stream.initial_credits quorum_queue.commands_soft_limit",
+     "flow control is not configurable"),
+    ("channel_tx_message_max",
+     "transactions have no message limit; uncommitted messages count towards the memory alarm"),
+    ("motd_file", "a message of the day is not supported"),
+    // Queues and definitions
+    ("queue_leader_locator queue_master_locator", "queue leaders are balanced automatically"),
+    ("node_tags.*", "node tags are not supported"),
+    ("queue_types.** exchange_types.**", "queue and exchange types cannot be disabled"),
+    ("deprecated_features.**", "the availability of this feature is not configurable"),
+    ("consumer_disconnected_timeout", "the requeue delay for consumers on a disconnected node is not configurable"),
+    ("runtime_parameters.limits.*", "the number of runtime parameters is not limited"),
+    ("mirroring_flow_control mirroring_sync_batch_size mirroring_sync_max_throughput \
+      default_policies.operator.*.classic_queues.ha_mode default_policies.operator.*.classic_queues.ha_params \
+      default_policies.operator.*.classic_queues.ha_sync_mode",
+     "all durable queues are replicated with Raft"),
+    ("default_policies.operator.*.max_in_memory_bytes default_policies.operator.*.max_in_memory_length \
+      vm_memory_high_watermark_paging_ratio",
+     "use body_budget to limit the message bodies in memory"),
+    ("definitions.hashing.algorithm definitions.hashing_algorithm", "definitions are always hashed with SHA-256"),
+    ("definitions.https.** definitions.tls.**", "definitions are imported only from local files"),
+    // Clustering
+    ("cluster_partition_handling cluster_partition_handling.**",
+     "the majority always continues during a network partition, and the minority waits"),
+    ("cluster_keepalive_interval net_ticktime raft.adaptive_failure_detector.*",
+     "use cluster.election_timeout to tune failure detection"),
+    ("distribution.listener.port_range.* stream.replication.**",
+     "all inter-node traffic uses one port; set it with cluster.listen"),
+    ("cluster_formation.node_type", "all nodes store their data on disk"),
+    ("cluster_formation.internal_lock_retries cluster_formation.lock_retry_limit \
+      cluster_formation.lock_retry_timeout cluster_formation.randomized_startup_delay_range.*",
+     "only Consul and etcd need a lock for cluster formation; set their lock_timeout"),
+    ("cluster_formation.proxy.**", "peer discovery connects to its backend without a proxy"),
+    ("mnesia_table_loading_retry_limit mnesia_table_loading_retry_timeout",
+     "a starting node waits for a majority without a timeout"),
+    ("prevent_startup_if_node_was_reset",
+     "a node with an empty data directory always starts, and rejoins its cluster if it finds it"),
+    ("quorum_queue.continuous_membership_reconciliation.*",
+     "replicas always follow the cluster membership, and no node is removed automatically"),
+    // Storage and memory
+    ("raft.data_dir stream.data_dir",
+     "all data is in the data directory; make sure that data_dir is on a persistent volume"),
+    ("quorum_queue.compute_checksums quorum_queue.segment_compute_checksums quorum_queue.wal_compute_checksums",
+     "checksums are always computed"),
+    ("classic_queue.** default_policies.operator.*.classic_queues.queue_version message_store_shutdown_timeout \
+      metadata_store.** msg_store_credit_disc_bound.** msg_store_file_size_limit msg_store_index_module \
+      queue_index_embed_msgs_below queue_index_max_journal_entries quorum_queue.compress_mem_tables \
+      quorum_queue.max_append_entries_rpc_batch_size quorum_queue.segment_max_entries \
+      quorum_queue.segment_max_size_bytes quorum_queue.snapshot_chunk_size quorum_queue.wal_max_batch_size \
+      quorum_queue.wal_max_entries quorum_queue.wal_max_size_bytes raft.* stream.read_ahead stream.read_ahead_limit",
+     "it tunes RabbitMQ's storage engine; see the message_log keys"),
+    ("disk_monitor_failure_retries disk_monitor_failure_retry_interval memory_monitor_interval \
+      vm_memory_calculation_strategy",
+     "the measurement of memory and disk space is not configurable"),
+    // Logging
+    ("log.syslog log.syslog.** log.journald log.journald.** syslog.**",
+     "only console, file and exchange logging are supported; the console stays enabled if there is no log file"),
+    ("log.console.stdio", "console logs always go to standard error"),
+    ("log.console.use_colors log.console.color_esc_seqs.* log.*.formatter.**", "the log formats are fixed"),
+    ("log.file.rotation.compress", "rotated log files are not compressed"),
+    ("log.*.level log.*.file log.*.rotation.* log.categories.**",
+     "there are no log categories; use log.level, log.file and log.file.rotation"),
+    // HTTP API and metrics
+    ("collect_statistics collect_statistics_interval management.db_cache_multiplier management.enable_queue_totals \
+      management.sample_retention_policies.** management_agent.disable_metrics_collector",
+     "the collection and retention of statistics are not configurable"),
+    ("management_agent.filter_aggregated_queue_metrics_pattern prometheus.filter_aggregated_queue_metrics_pattern",
+     "aggregated metrics always include all queues"),
+    ("management.http_log_dir http_dispatch.access_log_dir", "there is no HTTP access log"),
+    ("management.credential_encryption_secret",
+     "the management UI does not encrypt stored credentials with a configured secret"),
+    ("management.definitions.require_json_extension",
+     "uploaded definitions are validated by content, not by file name"),
+    ("management.http.hide_allow_header", "the Allow header is always sent"),
+    ("management.listener.server.* *.*.compress *.*.idle_timeout *.*.inactivity_timeout *.*.max_connections \
+      *.*.max_keepalive *.*.request_timeout *.*.shutdown_timeout",
+     "the timeouts, connection limit and compression of the HTTP listeners are fixed"),
+];
+
+/// Why a key that no parser accepts has no effect. `None`: the key is unknown.
+pub(super) fn reason(key: &[&str]) -> Option<&'static str> {
+    let matches = |patterns: &str| patterns.split_whitespace().any(|pattern| fits(key, pattern));
+    REASONS.iter().find(|(patterns, _)| matches(patterns)).map(|(_, reason)| *reason)
+}
