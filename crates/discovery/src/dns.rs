@@ -47,12 +47,20 @@ impl Dns {
 /// How glibc, musl and the BSDs report that a name has no address. The standard library passes on only the resolver's text.
 const NO_SUCH_NAME: [&str; 4] = ["not known", "No address associated", "does not resolve", "no usable address"];
 
+/// Whether a lookup failed because the name does not exist, and not because DNS is unavailable.
+pub fn is_no_such_name(error: &std::io::Error) -> bool {
+    let reason = error.to_string();
+    NO_SUCH_NAME.iter().any(|text| reason.contains(text))
+}
+
 /// A name that does not exist has no nodes yet. After any other failure nodes may exist, and this one must not found a cluster.
 fn addresses(hostname: &str, found: std::io::Result<Vec<SocketAddr>>) -> Result<Vec<SocketAddr>, Error> {
-    match found.map_err(|error| error.to_string()) {
+    match found {
         Ok(addresses) => Ok(addresses),
-        Err(reason) if NO_SUCH_NAME.iter().any(|text| reason.contains(text)) => Ok(Vec::new()),
-        Err(reason) => Err(Error::Unreachable { url: format!("the DNS server for {hostname}"), reason }),
+        Err(error) if is_no_such_name(&error) => Ok(Vec::new()),
+        Err(error) => {
+            Err(Error::Unreachable { url: format!("the DNS server for {hostname}"), reason: error.to_string() })
+        }
     }
 }
 

@@ -16,7 +16,7 @@ mod tls;
 use std::time::Duration;
 
 pub use consul::{ConsulSettings, ServiceAddress};
-pub use dns::DnsSettings;
+pub use dns::{DnsSettings, is_no_such_name};
 pub use etcd::EtcdSettings;
 pub use tls::TlsOptions;
 

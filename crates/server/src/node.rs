@@ -27,7 +27,8 @@ use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
 use crate::start_errors::{cannot_listen, cannot_listen_for, of_broker};
 use crate::{
-    definitions, listeners, management_api, node_list, open_files, ordered_start, peer_discovery, proxy_protocol, tls, web_amqp,
+    definitions, listeners, management_api, node_list, open_files, ordered_start, peer_discovery, proxy_protocol, tls,
+    web_amqp,
 };
 
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.

@@ -27,14 +27,14 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 enum Probe {
     /// The peer's host refuses the connection.
     Refused,
-    /// The peer's host name does not resolve, as for a container that does not exist yet.
+    /// The peer's host name does not exist, as for a container that was not created yet.
     Unresolved,
-    /// The peer accepts the connection, or its host is unreachable.
+    /// The peer accepts the connection, its host is unreachable, or DNS is unavailable.
     MayBeRunning,
 }
 
 impl Probe {
-    /// Whether the peer counts as down. A DNS outage looks the same on all nodes, so only one of them may act on it.
+    /// Whether the peer counts as down. A missing DNS zone looks the same on all nodes, so only one of them may act on it.
     fn is_down(self, is_first_node: bool) -> bool {
         self == Self::Refused || (self == Self::Unresolved && is_first_node)
     }
@@ -74,7 +74,11 @@ pub(crate) async fn form_alone_if_peers_are_down(broker: &Broker, config: &Confi
 
 /// Connects to every address of a peer.
 async fn probe(address: &str) -> Probe {
-    let Ok(addresses) = lookup_host(address).await else { return Probe::Unresolved };
+    let addresses = match lookup_host(address).await {
+        Ok(addresses) => addresses,
+        Err(error) if discovery::is_no_such_name(&error) => return Probe::Unresolved,
+        Err(_) => return Probe::MayBeRunning,
+    };
     let mut result = Probe::Unresolved;
     for address in addresses {
         match timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await {
