@@ -29,6 +29,8 @@ impl Session {
         }
         let mut arguments = declare.arguments.clone();
         arguments.insert(DECLARED_BY.into(), AMQPValue::LongString(self.user().name().into()));
+        let is_supported = self.node.cluster().all_support(inboxes::FeatureLevel::LARGE_CLUSTERS);
+        topology::select_hashing(declare.kind.as_str(), &mut arguments, is_supported);
         let asked = ExchangeDeclare {
             name: &name,
             kind: declare.kind.as_str(),

@@ -317,10 +317,10 @@ impl Topology {
         arguments: &FieldTable,
     ) {
         let (target, name) = (self.target(destination), Arc::clone(self.name_of(destination)));
-        let since = self.version + 1;
+        let (since, is_durable) = (self.version + 1, self.joins_durable(source, destination));
         if let Some(binding) = self.bindings.insert(source, destination, routing_key, arguments, since) {
             let id = binding.id;
-            self.exchanges.get_mut(source).table.add(binding, &name, target);
+            self.exchanges.get_mut(source).table.add(binding, &name, is_durable, target);
             self.note_binding(id, true);
             self.changed();
         }

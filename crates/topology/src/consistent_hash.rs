@@ -1,9 +1,7 @@
-//! Consistent hashing: a message goes to one of the bound queues and exchanges, always the same for the same routing key, header or
-//! property, and the binding key says how large a share of the messages it gets.
+//! The arguments and binding keys of `x-consistent-hash` exchanges, and the routing table of those that earlier releases created.
 //!
-//! Each destination draws a lot for each message, made of both their hashes and weighted; the best one has it (rendezvous hashing). So the
-//! shares are exact, nothing depends on the order in which bindings were made, and a destination that comes or goes moves only messages
-//! that are to be or were its own. The price is one look at each destination, which is a few nanoseconds.
+//! That table uses weighted rendezvous hashing: each destination gets a score from its name and the message's hash, and the best score
+//! wins. Stored exchanges depend on this mapping for per-key order, so it must never change. New exchanges use `hash_ring.rs`.
 
 use std::collections::BTreeMap;
 
@@ -70,7 +68,7 @@ impl HashOn {
 }
 
 /// Numbers and texts that read the same have the same hash.
-fn hash_value(value: &HeaderValue<'_>) -> u64 {
+pub(super) fn hash_value(value: &HeaderValue<'_>) -> u64 {
     match value {
         HeaderValue::Str(bytes) | HeaderValue::Bytes(bytes) => stable_hash(bytes),
         HeaderValue::Int(number) => stable_hash(number.to_string().as_bytes()),

@@ -9,6 +9,7 @@ use super::bindings::Destination;
 use super::consistent_hash::HashOn;
 use super::delays;
 use super::duplicates::{self, Seen};
+use super::hash_ring::RABBITMQ_HASHING;
 use super::history::{self, History};
 use super::routing_table::RoutingTable;
 use super::{Clock, ExchangeKind, Presence, RESERVED_PREFIX, Topology, equivalence, field_value, method};
@@ -90,6 +91,7 @@ impl Exchange {
         };
         let mut arguments = d.arguments.inner().clone();
         arguments.remove(DECLARED_BY);
+        arguments.remove(RABBITMQ_HASHING);
         let history = (routes_as == ExchangeKind::RecentHistory).then(|| Arc::new(History::new(&name, d.arguments)));
         Self {
             name,
@@ -114,6 +116,9 @@ impl Exchange {
         let mut arguments = self.arguments.clone();
         if let Some(user) = &self.declared_by {
             arguments.insert(DECLARED_BY.into(), AMQPValue::LongString((&**user).into()));
+        }
+        if matches!(self.table, RoutingTable::Ring(_)) {
+            arguments.insert(RABBITMQ_HASHING.into(), AMQPValue::Boolean(true));
         }
         arguments
     }

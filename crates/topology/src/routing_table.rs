@@ -10,6 +10,7 @@ use super::bindings::Binding;
 use super::choice::{By, Choice, Dice};
 use super::consistent_hash::{HashOn, Shares};
 use super::delays;
+use super::hash_ring::{HashRing, Hashing, RABBITMQ_HASHING};
 use super::headers::{HeaderSource, HeadersTable};
 use super::route::Found;
 use super::targets::{Target, Targets};
@@ -23,6 +24,7 @@ pub(super) enum RoutingTable {
     Topic(TopicTrie),
     Headers(HeadersTable),
     Shares(Shares),
+    Ring(HashRing),
     Choice(Choice),
 }
 
@@ -36,6 +38,8 @@ pub(super) struct Scratch {
 impl RoutingTable {
     /// An empty table for an exchange with these arguments, which were checked.
     pub(super) fn new(kind: ExchangeKind, arguments: &FieldTable) -> Self {
+        let hash_on = || HashOn::of(arguments).unwrap_or(HashOn::RoutingKey);
+        let is_ring = arguments.contains_key(RABBITMQ_HASHING);
         match kind {
             ExchangeKind::Direct => Self::Direct(HashMap::new()),
             ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::Deduplication => {
@@ -43,9 +47,9 @@ impl RoutingTable {
             }
             ExchangeKind::Topic => Self::Topic(TopicTrie::default()),
             ExchangeKind::Headers => Self::Headers(HeadersTable::default()),
-            ExchangeKind::ConsistentHash => {
-                Self::Shares(Shares::new(HashOn::of(arguments).unwrap_or(HashOn::RoutingKey)))
-            }
+            ExchangeKind::ConsistentHash if is_ring => Self::Ring(HashRing::new(Hashing::Consistent(hash_on()))),
+            ExchangeKind::ModulusHash if is_ring => Self::Ring(HashRing::new(Hashing::Modulus)),
+            ExchangeKind::ConsistentHash => Self::Shares(Shares::new(hash_on())),
             ExchangeKind::Random => Self::Choice(Choice::new(By::Chance)),
             ExchangeKind::LocalRandom => Self::Choice(Choice::new(By::ChanceNearby)),
             ExchangeKind::ModulusHash => Self::Choice(Choice::new(By::RoutingKey)),
@@ -56,13 +60,14 @@ impl RoutingTable {
     }
 
     /// Adds a binding; `name` is that of its destination.
-    pub(super) fn add(&mut self, binding: &Binding, name: &str, target: Target) {
+    pub(super) fn add(&mut self, binding: &Binding, name: &str, is_durable: bool, target: Target) {
         match self {
             Self::Direct(keys) => keys.entry(Arc::clone(&binding.routing_key)).or_default().add(&target),
             Self::Fanout(targets) => targets.add(&target),
             Self::Topic(trie) => trie.add(&binding.routing_key, &target),
             Self::Headers(table) => table.add(binding.id, &binding.arguments, target),
             Self::Shares(shares) => shares.add(binding.id, binding.destination, name, &binding.routing_key, target),
+            Self::Ring(ring) => ring.add(binding, name, is_durable, target),
             Self::Choice(choice) => choice.add(binding.id, target),
         }
     }
@@ -80,6 +85,7 @@ impl RoutingTable {
             Self::Topic(trie) => trie.remove(&binding.routing_key, target),
             Self::Headers(table) => table.remove(binding.id),
             Self::Shares(shares) => shares.remove(binding.id, binding.destination),
+            Self::Ring(ring) => ring.remove(binding.id),
             Self::Choice(choice) => choice.remove(binding.id),
         }
     }
@@ -107,6 +113,7 @@ impl RoutingTable {
             }
             Self::Headers(table) => any = table.collect(message, found),
             Self::Shares(shares) => any = shares.collect(keys, message, found),
+            Self::Ring(ring) => any = ring.collect(keys, message, found),
             Self::Choice(choice) => any = choice.collect(keys, &mut scratch.dice, found),
         }
         any
@@ -120,6 +127,7 @@ impl RoutingTable {
             Self::Topic(trie) => trie.is_empty(),
             Self::Headers(table) => table.is_empty(),
             Self::Shares(shares) => shares.is_empty(),
+            Self::Ring(ring) => ring.is_empty(),
             Self::Choice(choice) => choice.is_empty(),
         }
     }

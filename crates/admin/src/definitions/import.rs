@@ -329,6 +329,8 @@ impl Admin {
         let vhost = self.node.vhost(vhost_name).ok_or_else(|| AdminError::NoSuchVhost(vhost_name.to_owned()))?;
         let mut arguments = arguments(item)?;
         arguments.insert(DECLARED_BY.into(), amqp::AMQPValue::LongString(self.link.user().into()));
+        let is_supported = self.node.cluster().all_support(inboxes::FeatureLevel::LARGE_CLUSTERS);
+        topology::select_hashing(text(item, "type")?, &mut arguments, is_supported);
         let declare = ExchangeDeclare {
             name: &name,
             kind: text(item, "type")?,

@@ -48,6 +48,64 @@ fn consistent_hash_gives_shares_by_weight() {
     }
 }
 
+/// An exchange with RabbitMQ's mapping. The bindings are not in alphabetical order.
+fn ring(kind: &'static str, mut arguments: FieldTable) -> Vhost {
+    crate::select_hashing(kind, &mut arguments, true);
+    let mut v = with(kind, &arguments).expect("declared");
+    bind(&mut v, &[("c", "2"), ("a", "1"), ("d", "30"), ("b", "20")]);
+    v
+}
+
+/// The queue of each of 61 routing keys.
+fn queues_of_keys(v: &Vhost) -> String {
+    let keys = (0..60).map(|n| format!("{}{n}", "k".repeat(n % 30))).chain([String::new()]);
+    keys.flat_map(|key| v.route("x", &key)).collect()
+}
+
+/// The expected queues were recorded from RabbitMQ 4.3.6.
+#[test]
+fn hash_exchanges_choose_the_same_queues_as_rabbitmq() {
+    let by_key = queues_of_keys(&ring("x-consistent-hash", none()));
+    assert_eq!(by_key, "bbcbdddbdcddcbdbdbddddbdddbddddbbbdbbddddbdadbbddddbbdbbddbdb");
+    let by_modulus = queues_of_keys(&ring("x-modulus-hash", none()));
+    assert_eq!(by_modulus, "acdacbddcbadacbaacacbbddddaaaccbbbabdaccbddacdadddbadadcabdbb");
+    let v = ring("x-consistent-hash", table([("hash-header", text("h"))]));
+    let queue = |value| v.route_headers("x", "", &table([("h", value)])).concat();
+    let others =
+        [AMQPValue::Boolean(true), AMQPValue::Boolean(false), AMQPValue::Void, text("t1"), text("t2"), text("t3")];
+    let by_header: String =
+        (0..40).map(|n| AMQPValue::LongInt(n * 1_000_003 - 20_000_000)).chain(others).map(queue).collect();
+    assert_eq!(by_header + &v.route("x", "").concat(), "ddbcbdbdcdddbdddddbddcddddddddddddbdddbbbbbdbbb");
+    let by_time: String = (0..20).map(|n| AMQPValue::Timestamp(1_700_000_000 + n)).map(queue).collect();
+    assert_eq!(by_time, "ddbddddbdbdbdddbdbdd");
+}
+
+#[test]
+fn the_hashing_marker_is_stored_but_not_shown_and_cannot_be_forged() {
+    let v = ring("x-consistent-hash", none());
+    let exchange = v.topology.find_exchange("x").expect("declared");
+    assert_eq!(exchange.arguments, none());
+    let mut stored = exchange.declared_arguments();
+    let mut restored = with("x-consistent-hash", &stored).expect("declared");
+    bind(&mut restored, &[("c", "2"), ("a", "1"), ("d", "30"), ("b", "20")]);
+    assert_eq!(queues_of_keys(&restored), queues_of_keys(&v));
+    crate::select_hashing("x-consistent-hash", &mut stored, false);
+    assert_eq!(stored, none());
+}
+
+/// The expected queues were recorded from the last release that had only this mapping.
+#[test]
+fn exchanges_of_earlier_releases_keep_their_mapping() {
+    for (kind, expected) in [
+        ("x-consistent-hash", "dbdbdbbdbcdddddddcddbbddddbddbbddbdddbbdcddbbdbbdbdbdbdddbbdb"),
+        ("x-modulus-hash", "ddccccabacaccbbabbabaaccdbdbbbdbbbacdbccaaccdadbcccdaadcdddcb"),
+    ] {
+        let mut v = with(kind, &none()).expect("declared");
+        bind(&mut v, &[("c", "2"), ("a", "1"), ("d", "30"), ("b", "20")]);
+        assert_eq!(queues_of_keys(&v), expected);
+    }
+}
+
 #[test]
 fn consistent_hash_moves_only_messages_of_the_queue_that_goes() {
     let mut v = with("x-consistent-hash", &none()).expect("declared");
