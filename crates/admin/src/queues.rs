@@ -361,6 +361,13 @@ impl Admin {
         Ok(rows.collect())
     }
 
+    /// The number of messages that wait in a delayed exchange. `None` means another exchange type, or that a queue did not respond.
+    pub async fn delayed_messages(&mut self, vhost: &str, exchange: &str) -> Option<u64> {
+        let records = self.node.vhost(vhost)?.read().delays_of(exchange)?.to_vec();
+        let counts = self.retry_counts(records).await.into_values();
+        counts.map(|counts| counts.map(|counts| counts.ready + counts.unacked + counts.delayed)).sum()
+    }
+
     /// The bindings of a virtual host: first those of every queue to the default exchange, then those that were made.
     ///
     /// # Errors

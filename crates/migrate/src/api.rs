@@ -46,12 +46,17 @@ pub(crate) enum ApiError {
 }
 
 impl ApiError {
-    /// It may be another answer in a moment: the broker is gone, or just starting.
-    pub(crate) fn may_pass(&self) -> bool {
+    /// Whether a retry can succeed, because the broker may be restarting.
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable(_) => true,
             Self::Refused { status, .. } => status.is_server_error(),
         }
+    }
+
+    /// Whether the request was not processed. RabbitMQ also uses status 500 for some invalid definitions.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.is_transient() && !matches!(self, Self::Refused { status: StatusCode::INTERNAL_SERVER_ERROR, .. })
     }
 
     /// The broker has no such thing.
@@ -84,18 +89,20 @@ impl Address {
     /// # Errors
     /// What is wrong with it.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        // The text can contain a password, so errors do not repeat it.
+        const EXPECTED: &str = "expected http://HOST:PORT as the URL of the management API";
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let has_tls = match scheme {
             "http" => false,
             "https" => true,
-            _ => return Err(format!("{text}: expected http://HOST:PORT")),
+            _ => return Err(EXPECTED.to_owned()),
         };
         let (authority, query) = rest.split_once('?').unwrap_or((rest, ""));
         // What people copy from their browser.
         let authority = authority.split('/').next().unwrap_or_default();
         let amqp = format!("{}://{authority}?{query}", if has_tls { "amqps" } else { "amqp" });
-        let uri = Uri::parse(&amqp, "/").map_err(|_| format!("{text}: expected http://HOST:PORT"))?;
-        let remote = uri.remote.ok_or_else(|| format!("{text}: expected a host"))?;
+        let uri = Uri::parse(&amqp, "/").map_err(|_| EXPECTED)?;
+        let remote = uri.remote.ok_or(EXPECTED)?;
         let host = authority.rsplit('@').next().unwrap_or_default();
         let has_port = host.rsplit(']').next().is_some_and(|behind| behind.contains(':'));
         let port = if has_port { remote.port } else { PORTS[usize::from(has_tls)] };
@@ -165,8 +172,20 @@ impl Api {
         self.ask(Method::POST, path, Some(body)).await
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Result<Value, ApiError> {
-        self.ask(Method::DELETE, path, None).await
+    /// Gets a listing. Any other response is an error, so that it is never mistaken for an empty listing.
+    pub(crate) async fn list(&self, path: &str) -> Result<Vec<Value>, ApiError> {
+        match self.get(path).await? {
+            Value::Array(rows) => Ok(rows),
+            _ => Err(ApiError::Unreachable(format!("{}/api/{path}: the response is not a JSON list", self.base))),
+        }
+    }
+
+    /// Deletes a resource. It is not an error if the resource does not exist.
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), ApiError> {
+        match self.ask(Method::DELETE, path, None).await {
+            Err(error) if !error.is_not_found() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Sends a request and waits for the whole answer; one without content is `null`.

@@ -1,236 +1,399 @@
-//! What is declared at a broker: read from its definitions, compared with another's, and brought there item by item.
+//! A broker's definitions in a normal form, so that those of RabbitMQ and WarrenMQ can be compared.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+use shovel::ENTRY_EXCHANGE_PREFIX;
 
-use crate::api::{Api, ApiError};
+use crate::baseline::PARAMETER_PREFIX;
 use crate::side::OWN_USER;
 
-/// Sections of the document, in the order in which their items can be made.
-const SECTIONS: [&str; 10] = [
-    "vhosts",
-    "users",
-    "permissions",
-    "topic_permissions",
-    "global_parameters",
-    "parameters",
-    "policies",
-    "exchanges",
-    "queues",
-    "bindings",
-];
-/// Items that are sent at once: an answer comes before anybody loses patience.
-const AT_ONCE: usize = 250;
 /// The component of dynamic shovels.
 const SHOVEL: &str = "shovel";
-/// Global parameters that are a broker's own.
-const OWN_PARAMETERS: [&str; 2] = ["internal_cluster_id", COPIED];
-/// Says at the WarrenMQ that the old broker's definitions have been copied: what is changed there from then on stays.
-pub(crate) const COPIED: &str = "warrenmq-migrate";
+pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
+pub(crate) const VHOST_LIMITS: &str = "vhost-limits";
+const QUEUE_TYPE: &str = "x-queue-type";
+pub(crate) const CLASSIC: &str = "classic";
+pub(crate) const QUORUM: &str = "quorum";
+pub(crate) const STREAM: &str = "stream";
 
-/// Something that is declared. Ordered as it can be made.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
-    /// A place in [`SECTIONS`].
-    section: usize,
-    /// What tells it from others of the section.
-    parts: Vec<String>,
+/// A section of a definitions document. Objects can be created in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Section {
+    Vhosts,
+    Users,
+    Permissions,
+    GlobalParameters,
+    Parameters,
+    Policies,
+    Exchanges,
+    /// RabbitMQ 4.3 requires the exchange to exist.
+    TopicPermissions,
+    Queues,
+    Bindings,
 }
 
-/// All that is declared, as JSON by key.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Definitions(BTreeMap<Key, Value>);
+impl Section {
+    pub(crate) const ALL: [Self; 10] = [
+        Self::Vhosts,
+        Self::Users,
+        Self::Permissions,
+        Self::GlobalParameters,
+        Self::Parameters,
+        Self::Policies,
+        Self::Exchanges,
+        Self::TopicPermissions,
+        Self::Queues,
+        Self::Bindings,
+    ];
 
-/// An item that a broker did not take.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
-    pub(crate) what: String,
-    pub(crate) why: String,
+    /// The name in the document, the fields that identify an object, and the fields that are compared.
+    fn layout(self) -> (&'static str, &'static [&'static str], &'static [&'static str]) {
+        match self {
+            Self::Vhosts => ("vhosts", &["name"], &["metadata"]),
+            Self::Users => ("users", &["name"], &["password_hash", "tags", "limits"]),
+            Self::Permissions => ("permissions", &["vhost", "user"], &["configure", "write", "read"]),
+            Self::TopicPermissions => ("topic_permissions", &["vhost", "user", "exchange"], &["write", "read"]),
+            Self::GlobalParameters => ("global_parameters", &["name"], &["value"]),
+            Self::Parameters => ("parameters", &["vhost", "component", "name"], &["value"]),
+            Self::Policies => ("policies", &["vhost", "name"], &["pattern", "apply-to", "priority", "definition"]),
+            Self::Exchanges => {
+                ("exchanges", &["vhost", "name"], &["type", "durable", "auto_delete", "internal", "arguments"])
+            }
+            Self::Queues => ("queues", &["vhost", "name"], &["type", "durable", "auto_delete", "arguments"]),
+            Self::Bindings => {
+                ("bindings", &["vhost", "source", "destination_type", "destination", "routing_key", "arguments"], &[])
+            }
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        self.layout().0
+    }
+}
+
+/// The identity of an object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Key {
+    pub(crate) section: Section,
+    /// The values of the section's identifying fields.
+    pub(crate) parts: Vec<String>,
 }
 
 impl Key {
-    fn of(section: usize, item: &Value) -> Self {
-        let fields: &[&str] = match SECTIONS[section] {
-            "permissions" => &["vhost", "user"],
-            "topic_permissions" => &["vhost", "user", "exchange"],
-            "parameters" => &["vhost", "component", "name"],
-            "vhosts" | "users" | "global_parameters" => &["name"],
-            "bindings" => &["vhost", "source", "destination_type", "destination", "routing_key", "arguments"],
-            _ => &["vhost", "name"],
-        };
-        let part = |field: &&str| match &item[*field] {
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        Self { section, parts: fields.iter().map(part).collect() }
+    pub(crate) fn new(section: Section, parts: &[&str]) -> Self {
+        Self { section, parts: parts.iter().map(|&part| part.to_owned()).collect() }
     }
 
-    /// The section of the document.
-    pub(crate) fn section(&self) -> &'static str {
-        SECTIONS[self.section]
+    fn of(section: Section, value: &Value) -> Self {
+        let part =
+            |field: &&str| value[*field].as_str().map_or_else(|| canonical(&value[*field]).to_string(), str::to_owned);
+        Self { section, parts: section.layout().1.iter().map(part).collect() }
+    }
+
+    /// The virtual host that the object is or belongs to.
+    pub(crate) fn vhost(&self) -> Option<&str> {
+        (!matches!(self.section, Section::Users | Section::GlobalParameters)).then(|| self.parts[0].as_str())
+    }
+
+    /// The user that the object is or belongs to.
+    pub(crate) fn user(&self) -> Option<&str> {
+        match self.section {
+            Section::Users => Some(&self.parts[0]),
+            Section::Permissions | Section::TopicPermissions => Some(&self.parts[1]),
+            _ => None,
+        }
+    }
+
+    /// The source and the destination of a binding.
+    pub(crate) fn ends(&self) -> Option<[Key; 2]> {
+        let (Section::Bindings, [vhost, source, kind, destination, ..]) = (self.section, &self.parts[..]) else {
+            return None;
+        };
+        let section = if kind == "queue" { Section::Queues } else { Section::Exchanges };
+        Some([Key::new(Section::Exchanges, &[vhost, source]), Key::new(section, &[vhost, destination])])
+    }
+
+    /// The objects whose deletion also deletes this one.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = Key> {
+        let vhost = self.vhost().map(|vhost| Key::new(Section::Vhosts, &[vhost]));
+        let user = self.user().map(|user| Key::new(Section::Users, &[user]));
+        let ends = self.ends().into_iter().flatten().filter(|end| !end.is_system_exchange());
+        vhost.into_iter().chain(user).chain(ends).filter(move |owner| owner != self)
+    }
+
+    /// Brokers create these exchanges themselves.
+    pub(crate) fn is_system_exchange(&self) -> bool {
+        self.section == Section::Exchanges && (self.parts[1].is_empty() || self.parts[1].starts_with("amq."))
+    }
+
+    /// Whether the object is a policy or an operator policy.
+    pub(crate) fn is_policy(&self) -> bool {
+        self.section == Section::Policies || (self.section == Section::Parameters && self.parts[1] == OPERATOR_POLICY)
+    }
+
+    /// Objects of a broker itself, or of the migration.
+    fn is_internal(&self) -> bool {
+        let name = self.parts[0].as_str();
+        match self.section {
+            Section::GlobalParameters => name.starts_with("internal") || name.starts_with(PARAMETER_PREFIX),
+            Section::Exchanges => self.is_system_exchange() || self.parts[1].starts_with(ENTRY_EXCHANGE_PREFIX),
+            Section::Bindings => self.parts[1].is_empty() || self.parts[1].starts_with(ENTRY_EXCHANGE_PREFIX),
+            _ => self.user() == Some(OWN_USER),
+        }
     }
 }
 
-/// How people know an item.
-pub(crate) fn label(section: &str, item: &Value) -> String {
-    let field = |name: &str| item[name].as_str().unwrap_or_default();
-    let kind = section.trim_end_matches('s').replace('_', " ").replace("policie", "policy");
-    let name = match section {
-        "permissions" | "topic_permissions" => format!("{kind}s of user '{}'", field("user")),
-        "parameters" => format!("{} '{}'", field("component"), field("name")),
-        "bindings" => format!("{kind} of '{}' to '{}'", field("destination"), field("source")),
-        _ => format!("{kind} '{}'", field("name")),
-    };
-    match item["vhost"].as_str() {
-        Some("/") | None => name,
-        Some(vhost) => format!("{name} in vhost '{vhost}'"),
+/// The description of an object in messages.
+impl std::fmt::Display for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let part = |index: usize| &self.parts[index];
+        match self.section {
+            Section::Vhosts => return write!(f, "vhost '{}'", part(0)),
+            Section::Users => write!(f, "user '{}'", part(0)),
+            Section::Permissions => write!(f, "permissions of user '{}'", part(1)),
+            Section::TopicPermissions => write!(f, "topic permissions of user '{}' for '{}'", part(1), part(2)),
+            Section::GlobalParameters => write!(f, "global parameter '{}'", part(0)),
+            Section::Parameters => write!(f, "{} '{}'", part(1), part(2)),
+            Section::Policies => write!(f, "policy '{}'", part(1)),
+            Section::Exchanges => write!(f, "exchange '{}'", part(1)),
+            Section::Queues => write!(f, "queue '{}'", part(1)),
+            Section::Bindings => write!(f, "binding of '{}' to '{}' with key '{}'", part(3), part(1), part(4)),
+        }?;
+        self.vhost().filter(|vhost| *vhost != "/").map_or(Ok(()), |vhost| write!(f, " in vhost '{vhost}'"))
     }
 }
+
+/// One object.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Item {
+    /// The object as it is imported.
+    pub(crate) value: Value,
+    /// Equal on both brokers if the object is equivalent.
+    pub(crate) fingerprint: String,
+    /// The position in its section. The mapping of a consistent-hash exchange depends on the order of its bindings.
+    pub(crate) position: usize,
+}
+
+impl Item {
+    /// A field that is a string, or else the empty string.
+    pub(crate) fn text(&self, field: &str) -> &str {
+        self.value[field].as_str().unwrap_or_default()
+    }
+
+    pub(crate) fn flag(&self, field: &str) -> bool {
+        self.value[field] == true
+    }
+}
+
+/// Objects by identity.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Definitions(pub(crate) BTreeMap<Key, Item>);
 
 impl Definitions {
-    /// Asks a broker. `vhosts`: only these, if there are any.
-    pub(crate) async fn of(api: &Api, vhosts: &[String]) -> Result<Self, ApiError> {
-        Ok(Self::read(&api.get("definitions").await?, vhosts))
-    }
-
-    fn read(document: &Value, vhosts: &[String]) -> Self {
-        let is_meant = |section: &str, item: &Value| {
-            let vhost = if section == "vhosts" { &item["name"] } else { &item["vhost"] };
-            vhosts.is_empty() || vhost.as_str().is_none_or(|name| vhosts.iter().any(|meant| meant == name))
-        };
-        let is_own = |section: &str, item: &Value| match section {
-            "users" => item["name"] == OWN_USER,
-            "permissions" | "topic_permissions" => item["user"] == OWN_USER,
-            "global_parameters" => item["name"].as_str().is_some_and(|name| OWN_PARAMETERS.contains(&name)),
-            _ => false,
-        };
-        let mut all = BTreeMap::new();
-        for (section, name) in SECTIONS.into_iter().enumerate() {
-            for item in document[name].as_array().into_iter().flatten() {
-                if is_meant(name, item) && !is_own(name, item) {
-                    all.insert(Key::of(section, item), item.clone());
-                }
+    /// Reads a definitions document.
+    pub(crate) fn read(document: &Value) -> Self {
+        let mut all = Self::default();
+        for section in Section::ALL {
+            for (position, value) in document[section.name()].as_array().into_iter().flatten().enumerate() {
+                all.insert(section, value, position);
             }
         }
-        Self(all)
+        all
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, &Value)> {
+    /// Adds an object from a document or a listing, unless it is internal.
+    pub(crate) fn insert(&mut self, section: Section, value: &Value, position: usize) {
+        let key = Key::of(section, value);
+        if key.is_internal() || !value.is_object() {
+            return;
+        }
+        let mut value = value.clone();
+        match section {
+            Section::Vhosts => self.normalize_vhost(&mut value),
+            Section::Users => normalize_user(&mut value),
+            Section::Parameters if key.is_policy() && value["value"].is_object() => {
+                value["value"]["definition"] = as_object(&value["value"]["definition"]);
+            }
+            Section::Exchanges => value["internal"] = (value["internal"] == true).into(),
+            Section::Queues => self.normalize_queue(&key, &mut value),
+            _ => {}
+        }
+        let fingerprint = fingerprint(section, &value);
+        self.0.insert(key, Item { value, fingerprint, position });
+    }
+
+    /// RabbitMQ imports limits only as a parameter, and WarrenMQ exports them only as a field.
+    fn normalize_vhost(&mut self, value: &mut Value) {
+        let limits = as_object(&value["limits"]);
+        if limits.as_object().is_some_and(|limits| !limits.is_empty()) {
+            let parameter =
+                json!({"vhost": value["name"], "component": VHOST_LIMITS, "name": "limits", "value": limits});
+            self.insert(Section::Parameters, &parameter, 0);
+        }
+        let mut metadata = Map::new();
+        for field in ["description", "tags", "default_queue_type", "protected_from_deletion"] {
+            let found = value["metadata"].get(field).or_else(|| value.get(field));
+            metadata.extend(
+                found.filter(|it| !it.is_null() && *it != "undefined").map(|it| (field.to_owned(), it.clone())),
+            );
+        }
+        *value = json!({"name": value["name"], "metadata": metadata});
+    }
+
+    /// RabbitMQ's import ignores `type`, and gives a queue without `x-queue-type` the default type of its virtual host.
+    fn normalize_queue(&self, key: &Key, value: &mut Value) {
+        value["arguments"] = as_object(&value["arguments"]);
+        let declared = value["type"].as_str().or_else(|| value["arguments"][QUEUE_TYPE].as_str());
+        let kind = declared.unwrap_or(CLASSIC).trim_start_matches("rabbit_").trim_end_matches("_queue").to_owned();
+        let vhost = self.get(&Key::new(Section::Vhosts, &[&key.parts[0]]));
+        let default = vhost.and_then(|vhost| vhost.value["metadata"]["default_queue_type"].as_str());
+        if kind != CLASSIC || default.is_some_and(|default| default != CLASSIC) {
+            value["arguments"][QUEUE_TYPE] = kind.as_str().into();
+        }
+        value["type"] = kind.into();
+    }
+
+    pub(crate) fn get(&self, key: &Key) -> Option<&Item> {
+        self.0.get(key)
+    }
+
+    pub(crate) fn contains(&self, key: &Key) -> bool {
+        self.0.contains_key(key)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, &Item)> {
         self.0.iter()
     }
 
-    pub(crate) fn section(&self, name: &str) -> impl Iterator<Item = &Value> {
-        self.iter().filter(move |(key, _)| key.section() == name).map(|(_, item)| item)
+    /// The objects of a section whose identifying fields start with `prefix`.
+    pub(crate) fn under(&self, section: Section, prefix: &[&str]) -> impl Iterator<Item = (&Key, &Item)> + use<'_> {
+        let first = Key::new(section, prefix);
+        let range = self.0.range(first.clone()..);
+        range.take_while(move |(key, _)| key.section == section && key.parts.starts_with(&first.parts))
     }
 
-    /// What the others do not have.
-    pub(crate) fn without(&self, others: &Self) -> Self {
-        Self(
-            self.iter()
-                .filter(|(key, _)| !others.0.contains_key(key))
-                .map(|(key, item)| (key.clone(), item.clone()))
-                .collect(),
-        )
+    pub(crate) fn section(&self, section: Section) -> impl Iterator<Item = (&Key, &Item)> {
+        self.under(section, &[])
     }
 
-    /// Takes out the dynamic shovels, which may run at one broker only.
+    /// Removes and returns the objects that match.
+    pub(crate) fn take(&mut self, is_taken: impl Fn(&Key) -> bool) -> Self {
+        Self(self.0.extract_if(.., |key, _| is_taken(key)).collect())
+    }
+
+    /// Removes and returns the dynamic shovels, which must run on only one broker.
     pub(crate) fn take_shovels(&mut self) -> Self {
-        let is_shovel = |key: &Key, item: &mut Value| key.section() == "parameters" && item["component"] == SHOVEL;
-        Self(self.0.extract_if(.., is_shovel).collect())
-    }
-
-    /// Has a broker make all of this. What it refuses is named, and the rest is made.
-    ///
-    /// # Errors
-    /// The broker cannot be asked.
-    pub(crate) async fn bring_to(&self, api: &Api) -> Result<Vec<Refusal>, ApiError> {
-        let mut refused = Vec::new();
-        for name in SECTIONS {
-            let items: Vec<&Value> = self.section(name).collect();
-            // The last first, as the others are put behind.
-            let mut parts: Vec<&[&Value]> = items.chunks(AT_ONCE).rev().collect();
-            while let Some(part) = parts.pop() {
-                match api.post("definitions", &json!({ name: part })).await {
-                    Ok(_) => {}
-                    Err(ApiError::Refused { reason, .. }) => match part {
-                        // A WarrenMQ says before the reason what it is about.
-                        [item] => {
-                            let why = reason.rsplit_once("': ").map_or(reason.as_str(), |(_, why)| why).to_owned();
-                            refused.push(Refusal { what: label(name, item), why });
-                        }
-                        // Some of them: smaller parts tell which.
-                        _ => parts.extend(part.chunks(part.len().div_ceil(2)).rev()),
-                    },
-                    Err(error) => return Err(error),
-                }
-            }
-        }
-        Ok(refused)
+        self.take(|key| key.section == Section::Parameters && key.parts[1] == SHOVEL)
     }
 }
 
-/// Names for people: the first few, and how many more.
-pub(crate) fn some<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    const SHOWN: usize = 5;
-    let names: BTreeSet<&str> = names.into_iter().collect();
-    let shown = names.iter().take(SHOWN).copied().collect::<Vec<_>>().join(", ");
-    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+/// RabbitMQ before 3.9 exports tags as one string.
+fn normalize_user(value: &mut Value) {
+    let mut tags: Vec<String> = match &value["tags"] {
+        Value::String(tags) => tags.split(',').map(|tag| tag.trim().to_owned()).collect(),
+        tags => tags.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect(),
+    };
+    tags.retain(|tag| !tag.is_empty());
+    tags.sort_unstable();
+    tags.dedup();
+    value["tags"] = tags.into();
+}
+
+fn fingerprint(section: Section, value: &Value) -> String {
+    let mut fields: Value = section.layout().2.iter().map(|&field| (field, value[field].clone())).collect();
+    match section {
+        Section::Vhosts => {
+            let is_default = |it: &Value| *it == CLASSIC || *it == false;
+            fields["metadata"]
+                .as_object_mut()
+                .into_iter()
+                .for_each(|metadata| metadata.retain(|_, it| !is_default(it)));
+        }
+        Section::Queues => fields["arguments"][QUEUE_TYPE] = Value::Null,
+        // WarrenMQ implements this type as a fanout exchange.
+        Section::Exchanges if fields["type"] == "x-federation-upstream" => fields["type"] = "fanout".into(),
+        _ => {}
+    }
+    canonical(&fields).to_string()
+}
+
+/// Sorts keys and removes empty values, which brokers and releases export in different forms. The values of arguments are kept, because
+/// an empty string is meaningful there: it names the default exchange.
+fn canonical(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let is_empty =
+                |name: &str, it: &Value| it.is_null() || (*it == "" && matches!(name, "description" | "password_hash"));
+            let fields = fields.iter().map(|(name, it)| (name.as_str(), canonical(it)));
+            let sorted: BTreeMap<_, _> = fields.filter(|(name, it)| !is_empty(name, it)).collect();
+            if sorted.is_empty() { Value::Null } else { sorted.into_iter().collect() }
+        }
+        Value::Array(items) if items.is_empty() => Value::Null,
+        Value::Array(items) => items.iter().map(canonical).collect(),
+        other => other.clone(),
+    }
+}
+
+/// Converts the lists that some releases export in place of an object: `[["key", 1]]` and `[{"name": "key", "value": 1}]`.
+fn as_object(value: &Value) -> Value {
+    let entry = |entry: &Value| {
+        let (name, value) = if entry.is_array() { (&entry[0], &entry[1]) } else { (&entry["name"], &entry["value"]) };
+        Some((name.as_str()?.to_owned(), value.clone()))
+    };
+    match value {
+        Value::Object(_) => value.clone(),
+        list => list.as_array().into_iter().flatten().filter_map(entry).collect(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn document() -> Value {
-        json!({
+    fn fingerprints(document: &Value) -> Vec<(String, String)> {
+        Definitions::read(document).iter().map(|(key, item)| (key.to_string(), item.fingerprint.clone())).collect()
+    }
+
+    #[test]
+    fn objects_of_the_broker_and_the_migration_are_omitted() {
+        let mut all = Definitions::read(&json!({
             "users": [{"name": "anna"}, {"name": OWN_USER}],
-            "vhosts": [{"name": "/"}, {"name": "v"}],
             "parameters": [{"vhost": "/", "component": "shovel", "name": "s"}, {"vhost": "v", "component": "x", "name": "s"}],
-            "global_parameters": [{"name": "cluster_name", "value": "a"}, {"name": "internal_cluster_id", "value": "b"}],
-            "queues": [{"vhost": "/", "name": "q"}, {"vhost": "v", "name": "q"}],
-            "bindings": [{"vhost": "v", "source": "x", "destination": "q", "destination_type": "queue", "routing_key": "k", "arguments": {}}],
-        })
-    }
-
-    fn labels(definitions: &Definitions) -> Vec<String> {
-        definitions.iter().map(|(key, item)| label(key.section(), item)).collect()
-    }
-
-    #[test]
-    fn what_a_broker_has_for_itself_does_not_count() {
-        let mut all = Definitions::read(&document(), &[]);
+            "global_parameters": [{"name": "internal_cluster_id"}, {"name": "warrenmq-migrate.0a.0"}],
+            "exchanges": [{"vhost": "/", "name": "amq.rabbitmq.log"}, {"vhost": "/", "name": "warrenmq-migrate.q"}],
+        }));
+        let labels = |all: &Definitions| all.iter().map(|(key, _)| key.to_string()).collect::<Vec<_>>();
         assert_eq!(labels(&all.take_shovels()), ["shovel 's'"]);
-        let expected = [
-            "vhost '/'",
-            "vhost 'v'",
-            "user 'anna'",
-            "global parameter 'cluster_name'",
-            "x 's' in vhost 'v'",
-            "queue 'q'",
-            "queue 'q' in vhost 'v'",
-            "binding of 'q' to 'x' in vhost 'v'",
-        ];
-        assert_eq!(labels(&all), expected);
+        assert_eq!(labels(&all), ["user 'anna'", "x 's' in vhost 'v'"]);
     }
 
     #[test]
-    fn one_virtual_host_comes_with_the_users() {
-        let all = Definitions::read(&document(), &["/".to_owned()]);
-        let expected = ["vhost '/'", "user 'anna'", "global parameter 'cluster_name'", "shovel 's'", "queue 'q'"];
-        assert_eq!(labels(&all), expected);
+    fn the_export_formats_of_both_brokers_are_equivalent() {
+        let policy = |definition| json!({"vhost": "v", "component": "operator_policy", "name": "p", "value": {"definition": definition}});
+        let rabbit = json!({
+            "vhosts": [{"name": "v", "limits": {"max-queues": 5}, "metadata": {"default_queue_type": "classic"}}],
+            "users": [{"name": "a", "password_hash": "x", "tags": "monitoring,management", "limits": {}}],
+            "parameters": [policy(json!([["expires", 1000]]))],
+            "queues": [{"vhost": "v", "name": "q", "durable": true, "arguments": {"x-queue-type": "classic"}}],
+        });
+        let warren = json!({
+            "vhosts": [{"name": "v", "limits": [{"name": "max-queues", "value": 5}], "metadata": {"description": "", "tags": []}}],
+            "users": [{"name": "a", "password_hash": "x", "tags": ["management", "monitoring"]}],
+            "parameters": [policy(json!({"expires": 1000}))],
+            "queues": [{"vhost": "v", "name": "q", "type": "classic", "durable": true, "arguments": []}],
+        });
+        assert_eq!(fingerprints(&rabbit), fingerprints(&warren));
     }
 
     #[test]
-    fn what_both_have_is_not_brought_again() {
-        let (all, one) = (Definitions::read(&document(), &[]), Definitions::read(&document(), &["v".to_owned()]));
-        assert_eq!(labels(&all.without(&one)), ["vhost '/'", "shovel 's'", "queue 'q'"]);
-        assert_eq!(one.without(&all), Definitions::default());
-    }
-
-    #[test]
-    fn many_names_are_told_in_short() {
-        assert_eq!(some(["b", "a"]), "a, b");
-        assert_eq!(some(["1", "2", "3", "4", "5", "6", "7"]), "1, 2, 3, 4, 5 and 2 more");
+    fn a_queue_keeps_its_type_under_any_default() {
+        let all = Definitions::read(&json!({
+            "vhosts": [{"name": "v", "metadata": {"default_queue_type": "quorum"}}],
+            "queues": [{"vhost": "v", "name": "a", "type": "classic"}, {"vhost": "w", "name": "b", "type": "quorum"}],
+        }));
+        let types: Vec<_> =
+            all.section(Section::Queues).map(|(_, it)| it.value["arguments"][QUEUE_TYPE].clone()).collect();
+        assert_eq!(types, ["classic", "quorum"]);
     }
 }

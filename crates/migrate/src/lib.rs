@@ -1,24 +1,36 @@
 //! `warrenmq migrate`: moves a running RabbitMQ to WarrenMQ, or back, while clients switch at their own pace.
 //!
-//! The command inspects both brokers through their HTTP APIs and prints a plan (`plan.rs`). It copies the definitions
-//! (`definitions.rs`) and then moves messages in rounds. Each round determines where a queue's consumers are (`way.rs`)
-//! and moves its messages there with [`shovel::Lanes`] (`vhost.rs`). The command keeps no state on disk, so it can be
-//! killed and restarted.
+//! The command surveys both brokers through their HTTP APIs (`survey.rs`) and prints a plan (`plan.rs`). It synchronizes the
+//! definitions (`sync.rs`, `changes.rs`) and determines which queues can move without loss (`safety.rs`). It then moves messages in
+//! rounds. Each round finds a queue's consumers (`way.rs`) and moves its messages to them with [`shovel::Lanes`] (`vhost.rs`). A final
+//! comparison (`verification.rs`) decides the exit code. The command keeps no local state, so it can be killed and restarted.
 //!
-//! "Old" means the source and "new" the target. With `--back`, RabbitMQ is the new broker.
+//! The source is RabbitMQ and the target is WarrenMQ. `--back` swaps them.
 
 #![forbid(unsafe_code)]
 
 mod api;
+mod apply;
+mod baseline;
+mod changes;
 mod definitions;
+mod hash_order;
+mod listing;
 mod migration;
 mod options;
 mod plan;
 mod progress;
+mod queue;
 mod report;
+mod safety;
+mod settings;
 mod side;
 mod streams;
+mod survey;
+mod sync;
 mod text;
+mod unsupported;
+mod verification;
 mod vhost;
 mod way;
 
@@ -30,22 +42,22 @@ use tokio_rustls::rustls::ClientConfig;
 
 pub use options::MigrateArgs;
 
-/// Makes of what a URI says of TLS what a client needs. The error is for people.
+/// Builds a TLS client configuration from the options of a URI. The error is a message for the operator.
 pub type TlsLoader = fn(&TlsOptions) -> Result<Arc<ClientConfig>, String>;
 
-/// How a migration ended.
+/// The result of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Everything is at the new broker, or this was a dry run.
+    /// The target has everything, or this was a dry run.
     Done,
-    /// It was stopped, or something did not come over.
+    /// The command was interrupted, or something was not migrated.
     Incomplete,
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// It cannot begin or go on, with what to do about it.
+/// The migration cannot start or continue. The error says what to do.
 pub fn run(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<Verdict> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.context("cannot start the runtime")?.block_on(migration::run(args, tls))

@@ -1,26 +1,23 @@
-//! What is said before anything is changed: what comes over, what does not and what to do about it, and how long it takes.
+//! The plan, which is printed before anything changes: what is migrated, what is not, and how long it takes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use serde_json::Value;
-
-use crate::api::ApiError;
-use crate::definitions::{Definitions, some};
+use crate::changes::{Changes, Difference, Problems};
+use crate::definitions::{Key, STREAM, Section};
+use crate::listing::{Listed, Listing};
+use crate::safety::{self, Rules};
+use crate::settings::{Settings, is_stricter};
 use crate::side::{Facts, Side};
-use crate::text::{bytes, duration, many};
+use crate::survey::Survey;
+use crate::text::{bytes, count, duration, many, some};
+use crate::{hash_order, unsupported};
 
-/// Messages a second that a RabbitMQ gives away, with confirms, as measured on two cores for both brokers: a first guess, until it is seen how fast it goes.
+/// The estimated throughput in messages per second. It was measured with RabbitMQ and WarrenMQ sharing two cores.
 const RATE: u64 = 20_000;
-/// The same in bytes.
+/// The same in bytes per second.
 const BYTE_RATE: u64 = 60_000_000;
-/// Keys of policies that RabbitMQ 4 has no more, and that mean nothing here.
-const MIRRORING: &str = "ha-";
-/// The type of exchanges that hold messages back.
-const DELAYED: &str = "x-delayed-message";
-/// The type of queues that are read and not emptied.
-pub(crate) const STREAM: &str = "stream";
-/// Protocols of plugins, by what listeners call them, with their names for people.
+/// The protocols of plugins, as listeners and as people name them.
 const PLUGINS: [(&str, &str); 6] = [
     ("mqtt", "MQTT"),
     ("stomp", "STOMP"),
@@ -30,233 +27,217 @@ const PLUGINS: [(&str, &str); 6] = [
     ("amqp/ws", "AMQP over WebSocket"),
 ];
 
-/// A queue as the API lists it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Listed {
-    pub(crate) vhost: String,
-    pub(crate) name: String,
-    pub(crate) kind: String,
-    pub(crate) messages: u64,
-    bytes: u64,
-    consumers: u64,
-    is_auto_delete: bool,
-    is_exclusive: bool,
-}
-
-impl Listed {
-    fn read(row: &Value) -> Self {
-        let text = |field: &str| row[field].as_str().unwrap_or_default().to_owned();
-        let number = |field: &str| row[field].as_u64().unwrap_or_default();
-        let flag = |field: &str| row[field].as_bool().unwrap_or_default();
-        // Releases before 3.8 do not say it. Types of plugins have the name of a module.
-        let kind = Some(text("type")).filter(|kind| !kind.is_empty()).unwrap_or_else(|| "classic".to_owned());
-        Self {
-            vhost: text("vhost"),
-            name: text("name"),
-            kind: kind.trim_start_matches("rabbit_").trim_end_matches("_queue").to_owned(),
-            messages: number("messages"),
-            bytes: number("message_bytes"),
-            consumers: number("consumers"),
-            is_auto_delete: flag("auto_delete"),
-            is_exclusive: flag("exclusive"),
-        }
-    }
-
-    /// Why the messages of a queue stay, if they do.
-    pub(crate) fn stays(&self) -> Option<&'static str> {
-        if self.is_exclusive {
-            Some("exclusive queues belong to one connection")
-        } else if self.is_auto_delete {
-            Some("auto-delete queues are deleted with their last consumer, and clients redeclare them")
-        } else {
-            None
-        }
-    }
-}
-
-/// All queues of a broker, or of some virtual hosts.
-///
-/// # Errors
-/// The broker cannot be asked.
-pub(crate) async fn list_queues(side: &Side, vhosts: &[String]) -> Result<Vec<Listed>, ApiError> {
-    let columns = "vhost,name,type,messages,message_bytes,consumers,auto_delete,exclusive";
-    let listed = side.api.get(&format!("queues?columns={columns}")).await?;
-    let queues = listed.as_array().into_iter().flatten().map(Listed::read);
-    Ok(queues.filter(|queue| vhosts.is_empty() || vhosts.contains(&queue.vhost)).collect())
-}
-
-/// What is to be done.
+/// The inputs of the plan.
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
     pub(crate) sides: &'a [Side; 2],
-    /// What the old broker has, and what of it the new one has not.
-    pub(crate) definitions: &'a Definitions,
-    pub(crate) missing: &'a Definitions,
-    pub(crate) queues: &'a [Listed],
+    pub(crate) survey: &'a Survey,
+    pub(crate) changes: &'a Changes,
+    /// The statistics of the source's queues.
+    pub(crate) statistics: &'a Listing,
     pub(crate) clients: &'a [String],
 }
 
+/// The names of queues, exchanges or policies.
+fn names<'a>(keys: impl IntoIterator<Item = &'a Key>) -> Option<String> {
+    Some(some(keys.into_iter().map(|key| key.parts[1].as_str()))).filter(|names| !names.is_empty())
+}
+
+fn write_list(out: &mut String, title: &str, lines: impl IntoIterator<Item = String>) {
+    for (index, line) in lines.into_iter().enumerate() {
+        if index == 0 {
+            let _ = writeln!(out, "\n{title}:");
+        }
+        let _ = writeln!(out, "  - {line}");
+    }
+}
+
 impl Plan<'_> {
-    /// For people.
     pub(crate) fn text(&self) -> String {
-        let mut out = String::new();
-        let [old, new] = self.sides;
+        let ([from, to], Survey { source, target, .. }) = (self.sides, self.survey);
+        let mut rejected = unsupported::find(&self.changes.put, &target.definitions, &to.facts);
+        rejected.extend(unsupported::find(&source.shovels, &target.definitions, &to.facts));
+        let mut accepted = self.changes.clone();
+        accepted.put.take(|key| rejected.contains_key(key));
+        let mut rules = safety::rules(self.survey, &safety::predict(&target.definitions, &accepted));
+        let held = self.held_queues(&rules);
+        rules.retain(|key, _| !held.contains_key(key));
+
+        let [old, new] = [&from.facts, &to.facts];
+        let mut out =
+            format!("From {} '{}' to {} '{}'\n", old.product, old.cluster_name, new.product, new.cluster_name);
+        let listed = || rules.keys().filter_map(|key| self.statistics.get(key));
+        let sum = |field: fn(&Listed) -> Option<u64>| listed().filter_map(field).sum::<u64>();
+        let (messages, size) =
+            (rules.keys().map(|key| source.messages(key)).sum::<u64>(), sum(|queue| queue.ready_bytes));
         let _ = writeln!(
             out,
-            "From {} '{}' to {} '{}'",
-            old.facts.product, old.facts.cluster_name, new.facts.product, new.facts.cluster_name
-        );
-        let moving: Vec<&Listed> = self.queues.iter().filter(|queue| queue.stays().is_none()).collect();
-        let sum = |of: fn(&Listed) -> u64| moving.iter().map(|queue| of(queue)).sum::<u64>();
-        let (messages, size) = (sum(|queue| queue.messages), sum(|queue| queue.bytes));
-        let _ = writeln!(out, "\nTo be migrated:");
-        let _ = writeln!(out, "  {}", self.declared());
-        let filled = moving.iter().filter(|queue| queue.messages > 0).count();
-        let seconds = (messages / RATE).max(size / BYTE_RATE).max(1);
-        let _ = writeln!(
-            out,
-            "  {} ({}) in {}: about {} in total",
+            "\nTo be migrated:\n  {}\n  {} ({}) in {}: about {} in total",
+            self.definition_counts(&accepted),
             many(messages, "message"),
             bytes(size),
-            many(filled as u64, "queue"),
-            duration(seconds)
+            many(rules.keys().filter(|key| source.messages(key) > 0).count() as u64, "queue"),
+            duration((messages / RATE).max(size / BYTE_RATE).max(1))
         );
-        let notes = self.notes();
-        if !notes.is_empty() {
-            let _ = writeln!(out, "\nNot migrated, or different afterwards:");
-            for note in notes {
-                let _ = writeln!(out, "  - {note}");
-            }
-        }
-        let consumed = moving.iter().filter(|queue| queue.consumers > 0).count();
+        let overwritten = accepted.put.iter().filter(|(key, _)| target.definitions.contains(key));
+        write_list(&mut out, &format!("To be overwritten on {}", to.name), overwritten.map(|(key, _)| key.to_string()));
+        let deleted = accepted.delete.iter().filter(|(key, _)| !source.definitions.contains(key));
+        write_list(&mut out, &format!("To be deleted from {}", to.name), deleted.map(|(key, _)| key.to_string()));
+        let definitions =
+            rejected.iter().chain(&self.changes.conflicts).map(|(key, reason)| format!("{key}: {reason}"));
+        let messages =
+            held.iter().map(|(key, reason)| format!("{} in {key}: {reason}", many(source.messages(key), "message")));
+        write_list(&mut out, "Cannot be migrated", definitions.chain(messages));
+        write_list(&mut out, "Not migrated, or different afterwards", self.notes(&rules, size));
         if !self.clients.is_empty() {
             let _ = writeln!(
                 out,
-                "\nConnected to {}: {}, from {}. Messages in {} with consumers are not moved until those consumers \
-                 switch.",
-                old.name,
+                "\nConnected to {}: {}, from {}. Messages in {} with consumers are not moved until those consumers switch.",
+                from.name,
                 many(self.clients.len() as u64, "client"),
                 some(self.clients.iter().map(String::as_str)),
-                many(consumed as u64, "queue")
+                many(listed().filter(|queue| queue.consumers > Some(0)).count() as u64, "queue")
             );
         }
         out
     }
 
-    fn declared(&self) -> String {
-        let mut numbers = BTreeMap::new();
-        for (key, _) in self.definitions.iter() {
-            *numbers.entry(key.section()).or_insert(0_u64) += 1;
-        }
-        let missing = self.missing.iter().count() as u64;
-        let sections = [
-            ("vhosts", "virtual host"),
-            ("users", "user"),
-            ("policies", "policy"),
-            ("exchanges", "exchange"),
-            ("queues", "queue"),
-            ("bindings", "binding"),
-        ];
-        let parts: Vec<String> =
-            sections.iter().filter_map(|(section, name)| Some(many(*numbers.get(section)?, name))).collect();
-        format!("{}, with passwords and permissions; {} to be created", parts.join(", "), many(missing, "definition"))
+    /// The queues whose messages will stay on the source, entirely or in part.
+    fn held_queues(&self, rules: &BTreeMap<Key, Rules>) -> Problems {
+        let reason = |key: &Key, rules: &Rules| {
+            let total = self.survey.source.messages(key) + self.survey.target.messages(key);
+            let is_too_long = rules.kind != STREAM && is_stricter(rules.settings[1].max_length, Some(total));
+            let too_long = is_too_long.then(|| {
+                "not all fit within the queue's max-length on the target, unless it is consumed there".to_owned()
+            });
+            rules.hold.clone().or_else(|| rules.hold_without_consumer.clone()).or(too_long)
+        };
+        rules.iter().filter_map(|(key, rules)| Some((key.clone(), reason(key, rules)?))).collect()
     }
 
-    /// What an operator should know, with what to do about it.
-    fn notes(&self) -> Vec<String> {
-        let [old, new] = [&self.sides[0].facts, &self.sides[1].facts];
-        let mut notes = Vec::new();
-        let mut staying: BTreeMap<&str, Vec<&Listed>> = BTreeMap::new();
-        for queue in self.queues {
-            if let Some(why) = queue.stays() {
-                staying.entry(why).or_default().push(queue);
-            }
-        }
-        for (why, queues) in staying {
-            let messages: u64 = queues.iter().map(|queue| queue.messages).sum();
-            let names = some(queues.iter().map(|queue| queue.name.as_str()));
-            let (queues, messages) = (many(queues.len() as u64, "queue"), many(messages, "message"));
-            notes.push(format!("{queues} with {messages} will not be drained ({names}): {why}"));
-        }
-        let streams: Vec<&Listed> = self.queues.iter().filter(|queue| queue.kind == STREAM).collect();
-        if !streams.is_empty() {
-            notes.push(format!(
-                "{} will be copied, not drained ({}): the old broker keeps the messages too. Switch consumers before \
-                 publishers",
-                many(streams.len() as u64, "stream"),
-                some(streams.iter().map(|stream| stream.name.as_str()))
-            ));
-        }
-        notes.extend(exchange_types(self.definitions, new));
-        let holds_back = |exchange: &&Value| exchange["type"] == DELAYED;
-        let delayed = self.definitions.section("exchanges").filter(holds_back).filter_map(|it| it["name"].as_str());
-        let delayed = some(delayed);
-        if !delayed.is_empty() {
-            notes.push(format!(
-                "Delayed messages in exchanges ({delayed}) cannot be moved before they are due. Keep the old broker \
-                 running until then, and run this command again"
-            ));
-        }
-        let size: u64 = self.queues.iter().filter(|queue| queue.stays().is_none()).map(|queue| queue.bytes).sum();
+    fn definition_counts(&self, changes: &Changes) -> String {
+        let sections = [
+            (Section::Vhosts, "virtual host"),
+            (Section::Users, "user"),
+            (Section::Policies, "policy"),
+            (Section::Exchanges, "exchange"),
+            (Section::Queues, "queue"),
+            (Section::Bindings, "binding"),
+        ];
+        let counts =
+            sections.map(|(section, name)| (self.survey.source.definitions.section(section).count() as u64, name));
+        let parts: Vec<String> =
+            counts.iter().filter(|(count, _)| *count > 0).map(|(count, name)| many(*count, name)).collect();
+        let created = changes.put.iter().filter(|(key, _)| !self.survey.target.definitions.contains(key)).count();
+        format!(
+            "{}, with passwords and permissions; {} to be created",
+            parts.join(", "),
+            many(created as u64, "definition")
+        )
+    }
+
+    /// What the operator should know. `rules` has the queues that move, and `size` is the size of their messages.
+    fn notes(&self, rules: &BTreeMap<Key, Rules>, size: u64) -> Vec<String> {
+        let mut notes = differences(self.changes, self.sides);
+        notes.extend(self.message_notes(rules).into_iter().flatten());
+        notes.extend(self.definition_notes().into_iter().flatten());
+        let [old, new] = self.sides.each_ref().map(|side| &side.facts);
         if let Some(free) = new.disk_free.filter(|&free| free < size) {
             notes.push(format!(
-                "Not enough disk space: {} is free, and {} is needed. Free up space first, because a full disk \
-                 blocks publishers",
+                "Not enough disk space: {} is free, and {} is needed. Free up space first, because a full disk blocks publishers",
                 bytes(free),
                 bytes(size)
             ));
         }
-        let has_mirrors = |policy: &&Value| {
-            policy["definition"].as_object().is_some_and(|keys| keys.keys().any(|key| key.starts_with(MIRRORING)))
-        };
-        let mirrored: BTreeSet<&str> = self
-            .definitions
-            .section("policies")
-            .filter(has_mirrors)
-            .filter_map(|policy| policy["name"].as_str())
-            .collect();
-        if !mirrored.is_empty() && new.is_warren {
-            notes.push(format!(
-                "Queue mirroring policies ({}) have no effect: all durable queues are replicated to all cluster nodes",
-                some(mirrored)
-            ));
-        }
         for (protocol, name) in PLUGINS {
-            let speaks = |facts: &Facts| facts.protocols.iter().any(|it| it.trim_end_matches("/ssl") == protocol);
-            if speaks(old) && !speaks(new) {
-                notes.push(format!("Clients that use {name} cannot switch: the new broker has no listener for it"));
+            let listens = |facts: &Facts| facts.protocols.iter().any(|it| it.trim_end_matches("/ssl") == protocol);
+            if listens(old) && !listens(new) {
+                notes.push(format!("Clients that use {name} cannot switch: the target has no listener for it"));
             }
-        }
-        let of_component = |component: &'static str| {
-            self.definitions.section("parameters").filter(move |item| item["component"] == component).count() as u64
-        };
-        let shovels = of_component("shovel");
-        if shovels > 0 {
-            notes.push(format!(
-                "{} will be moved after the last client has switched, because running on both brokers would \
-                 duplicate messages",
-                many(shovels, "dynamic shovel")
-            ));
         }
         notes
     }
+
+    fn message_notes(&self, rules: &BTreeMap<Key, Rules>) -> [Option<String>; 6] {
+        let Survey { source, client_queues, .. } = self.survey;
+        let [from, to] = self.sides;
+        let queues =
+            |is_meant: fn(&Rules) -> bool| names(rules.iter().filter(|(_, it)| is_meant(it)).map(|(key, _)| key));
+        let delayed =
+            source.delayed.values().copied().sum::<Option<u64>>().map_or_else(|| "an unknown number".to_owned(), count);
+        [
+            names(client_queues).map(|names| {
+                format!(
+                    "{} with {} will not be copied ({names}): exclusive queues and auto-delete queues with consumers end with \
+                     their clients, which declare them again",
+                    many(client_queues.len() as u64, "queue"),
+                    many(client_queues.iter().map(|key| source.messages(key)).sum(), "message")
+                )
+            }),
+            queues(|it| it.kind == STREAM).map(|names| {
+                format!(
+                    "Streams ({names}) are copied, not drained. Stored consumer offsets and compressed batches are not \
+                     migrated. Switch consumers before publishers"
+                )
+            }),
+            names(source.delayed.keys()).map(|names| {
+                format!(
+                    "Delayed messages ({delayed} in {names}) cannot be moved before they are due. Keep {} running until then, \
+                     and run this command again",
+                    from.name
+                )
+            }),
+            queues(|it| it.settings[0].message_ttl.is_some()).map(|names| format!("The TTL of moved messages restarts ({names})")),
+            (!to.facts.is_warren).then(|| "Moved messages keep their routing key, but consumers see another exchange name".to_owned()),
+            queues(|it| it.settings[0].dead_letter_exchange.is_some())
+                .filter(|_| !to.facts.is_warren && to.facts.version >= (4, 0))
+                .map(|names| format!("RabbitMQ 4 restarts the x-death count when it dead-letters a moved message ({names})")),
+        ]
+    }
+
+    fn definition_notes(&self) -> [Option<String>; 5] {
+        let (Survey { source, target, .. }, to) = (self.survey, &self.sides[1]);
+        let mirrored =
+            source.definitions.section(Section::Policies).filter(|(_, it)| unsupported::has_mirroring_keys(&it.value));
+        let settings = Settings::new(&source.definitions);
+        let objects = source.definitions.section(Section::Exchanges).chain(source.definitions.section(Section::Queues));
+        let ambiguous = objects.filter(|(key, item)| settings.is_ambiguous(key, item));
+        let guest = Key::new(Section::Users, &["guest"]);
+        let shovels = source.shovels.0.len() as u64;
+        [
+            names(mirrored.map(|(key, _)| key)).filter(|_| to.facts.is_warren).map(|names| {
+                format!("Queue mirroring policies ({names}) have no effect: WarrenMQ replicates durable queues by itself")
+            }),
+            names(ambiguous.map(|(key, _)| key)).map(|names| {
+                format!("Several policies of equal priority match ({names}), and the target may apply another one. Give them distinct priorities")
+            }),
+            names(hash_order::exchanges(&source.definitions)).filter(|_| !(source.has_ordered_bindings && target.has_ordered_bindings)).map(|names| {
+                format!("Message tracing is enabled briefly on RabbitMQ to measure the binding order of consistent-hash exchanges ({names})")
+            }),
+            (target.definitions.contains(&guest) && !source.definitions.contains(&guest))
+                .then(|| format!("The user 'guest' exists only on {}. Delete it there if you do not need it", to.name)),
+            (shovels > 0).then(|| {
+                format!(
+                    "{} will be moved after the last client has switched, because running on both brokers would duplicate messages",
+                    many(shovels, "dynamic shovel")
+                )
+            }),
+        ]
+    }
 }
 
-fn exchange_types(definitions: &Definitions, new: &Facts) -> Vec<String> {
-    let mut unknown: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for exchange in definitions.section("exchanges") {
-        let (kind, name) =
-            (exchange["type"].as_str().unwrap_or_default(), exchange["name"].as_str().unwrap_or_default());
-        if !new.exchange_types.is_empty() && !new.exchange_types.contains(kind) {
-            unknown.entry(kind).or_default().push(name);
-        }
-    }
-    let note = |(kind, names): (&str, Vec<&str>)| {
-        format!(
-            "Exchanges of type {kind} will not be migrated ({}): the new broker does not support the type. Declare \
-             them there with another type",
-            some(names)
-        )
+/// Describes the objects that deliberately differ between the brokers.
+pub(crate) fn differences(changes: &Changes, sides: &[Side; 2]) -> Vec<String> {
+    let [from, to] = sides.each_ref().map(|side| side.name);
+    let describe = |difference: Difference, key: &Key| match difference {
+        Difference::ChangedOnTarget => format!("{to} keeps its own version of {key}"),
+        Difference::DeletedOnTarget => format!("{key}: deleted on {to}, and not created again"),
+        Difference::DeletedOnSource => format!("{key}: deleted on {from}, but kept on {to}"),
+        Difference::Guest => format!("{key}: not copied, because guest is the default account of {from}"),
     };
-    unknown.into_iter().map(note).collect()
+    changes
+        .differences
+        .iter()
+        .flat_map(|(&difference, keys)| keys.iter().map(move |key| describe(difference, key)))
+        .collect()
 }

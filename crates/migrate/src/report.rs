@@ -1,12 +1,16 @@
-//! The end of a migration: both brokers side by side, queue by queue.
+//! The final report: both brokers side by side, queue by queue, and everything that was not migrated.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use shovel::Counts;
 
-use crate::definitions::{Definitions, Refusal, label};
+use crate::changes::Problems;
+use crate::definitions::Key;
+use crate::queue::Queue;
 use crate::text::{count, many};
-use crate::vhost::{Queue, Vhost};
+use crate::verification::Remainder;
+use crate::vhost::Vhost;
 
 /// A line of the table.
 struct Row {
@@ -14,58 +18,51 @@ struct Row {
     columns: [String; 7],
 }
 
-/// What came of it.
+/// The result of a migration.
 #[derive(Debug)]
 pub(crate) struct Report<'a> {
-    /// Of the old and the new broker.
+    /// The names of the source and the target.
     pub(crate) names: [&'static str; 2],
-    pub(crate) vhosts: Vec<&'a Vhost>,
-    /// What the new broker would not have.
-    pub(crate) refused: &'a [Refusal],
-    /// What it does not have, whatever the reason.
-    pub(crate) missing: &'a Definitions,
+    pub(crate) vhosts: &'a BTreeMap<String, Vhost>,
+    pub(crate) remainders: BTreeMap<Key, Remainder>,
+    pub(crate) problems: Problems,
+    /// What the operator should know although the migration is complete.
+    pub(crate) warnings: Vec<String>,
 }
 
 fn row(vhost: &str, name: &str, queue: &Queue) -> Row {
-    let [over, back] = queue.moved();
+    let [over, back] = queue.totals().moved;
     let ready = |counts: Option<Counts>| counts.map_or_else(|| "gone".to_owned(), |counts| count(counts.ready.into()));
-    let [old, new] = queue.counts;
-    let mut note = queue.trouble.clone().unwrap_or_default();
-    if queue.has_old_consumers() {
-        note = "has consumers".to_owned();
-    }
+    let [source, target] = queue.counts;
     let columns = [
-        queue.kind.clone(),
+        queue.rules.kind.clone(),
         count(queue.before.unwrap_or_default().into()),
         count(over),
         count(back),
-        ready(old),
-        ready(new),
-        note,
+        ready(source),
+        ready(target),
+        if queue.has_consumers(0) { "has consumers" } else { "" }.to_owned(),
     ];
-    // As in listings of `rabbitmqctl`, the usual virtual host goes without saying.
+    // As in `rabbitmqctl`, the default virtual host is not named.
     let name = if vhost == "/" { name.to_owned() } else { format!("{vhost}: {name}") };
     Row { name, columns }
 }
 
 impl Report<'_> {
-    /// Messages that are still at the old broker.
-    pub(crate) fn left(&self) -> u64 {
-        self.vhosts.iter().flat_map(|vhost| vhost.queues.values()).map(Queue::left).sum()
+    pub(crate) fn is_complete(&self) -> bool {
+        self.remainders.is_empty() && self.problems.is_empty()
     }
 
-    /// For people.
-    pub(crate) fn text(&self) -> String {
-        let [old, new] = self.names;
-        let head = ["type", "before", "moved", "back", &format!("in {old}"), &format!("in {new}"), ""];
+    fn table(&self) -> String {
+        let [source, target] = self.names;
+        let head = ["type", "before", "moved", "back", &format!("in {source}"), &format!("in {target}"), ""];
         let mut rows = vec![Row { name: "queue".to_owned(), columns: head.map(str::to_owned) }];
-        for vhost in &self.vhosts {
+        for vhost in self.vhosts.values() {
             rows.extend(vhost.queues.iter().map(|(name, queue)| row(&vhost.name, name, queue)));
         }
         let name_width = rows.iter().map(|row| row.name.chars().count()).max().unwrap_or_default();
-        let widths: Vec<usize> = (0..head.len())
-            .map(|place| rows.iter().map(|row| row.columns[place].len()).max().unwrap_or_default())
-            .collect();
+        let width = |column: usize| rows.iter().map(|row| row.columns[column].len()).max().unwrap_or_default();
+        let widths: Vec<usize> = (0..head.len()).map(width).collect();
         let mut out = String::new();
         for Row { name, columns } in &rows {
             let [kind, numbers @ .., note] = columns;
@@ -75,32 +72,36 @@ impl Report<'_> {
             }
             let _ = writeln!(out, "{}", format!("{line}  {note}").trim_end());
         }
-        let queues = || self.vhosts.iter().flat_map(|vhost| vhost.queues.values());
-        let moved: u64 = queues().map(|queue| queue.moved()[0]).sum();
-        let again: u64 = queues().map(Queue::again).sum();
-        let left = queues().filter(|queue| queue.left() > 0).count() as u64;
+        out
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let (source, mut out) = (self.names[0], self.table());
+        let totals = || self.vhosts.values().flat_map(|vhost| vhost.queues.values()).map(Queue::totals);
         let _ = writeln!(
             out,
-            "\n{} moved. {} left in {old}, in {} of {}.",
-            many(moved, "message"),
-            count(self.left()),
-            count(left),
-            many(queues().count() as u64, "queue")
+            "\n{} moved. {} left in {source}, in {} of {}.",
+            many(totals().map(|totals| totals.moved[0]).sum(), "message"),
+            count(self.remainders.values().filter_map(|remainder| remainder.messages).sum()),
+            count(self.remainders.len() as u64),
+            many(totals().count().max(self.remainders.len()) as u64, "queue")
         );
-        if again > 0 {
+        let redelivered: u64 = totals().map(|totals| totals.redelivered).sum();
+        if redelivered > 0 {
             let _ = writeln!(
                 out,
-                "{} had already been delivered by {old}. They have the x-redelivered header, and some may be \
-                 duplicates.",
-                many(again, "message")
+                "{} had already been delivered by {source}. They have the x-redelivered header, and some may be duplicates.",
+                many(redelivered, "message")
             );
         }
-        for Refusal { what, why } in self.refused {
-            let _ = writeln!(out, "Not migrated: {what}: {why}");
+        for warning in &self.warnings {
+            let _ = writeln!(out, "Note: {warning}");
         }
-        let is_told = |what: &String| self.refused.iter().any(|refusal| refusal.what == *what);
-        for what in self.missing.iter().map(|(key, item)| label(key.section(), item)).filter(|what| !is_told(what)) {
-            let _ = writeln!(out, "Missing from {new}: {what}");
+        for (key, reason) in &self.problems {
+            let _ = writeln!(out, "Not migrated: {key}: {reason}");
+        }
+        for (key, remainder) in &self.remainders {
+            let _ = writeln!(out, "Not migrated: {key}: {remainder}");
         }
         out
     }

@@ -1,29 +1,34 @@
-//! One of the two brokers: where it is, what it is, and a user there for the time of the migration.
+//! One of the two brokers: its addresses, its properties, and the temporary user of the migration.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-use shovel::{Connecting, Error, Mechanism, Network, TlsOptions, Uri};
+use shovel::{Connecting, Error, Inspector, Mechanism, Network, TlsOptions, Uri};
 use tokio_rustls::rustls::ClientConfig;
 
 use crate::TlsLoader;
 use crate::api::{Address, Api, ApiError, part};
 use crate::definitions::Definitions;
+use crate::options::Endpoint;
 
-/// The user that the migration has at both brokers: with access to all virtual hosts, and the right to pass on what others have published. It goes at the end.
+/// The temporary user on both brokers. It can access the selected virtual hosts and publish on behalf of other users.
 pub(crate) const OWN_USER: &str = "warrenmq-migrate";
-/// What connections are called in the brokers' listings.
+/// The name of the migration's connections.
 pub(crate) const CONNECTION_NAME: &str = "warrenmq migrate";
-/// Of connections on which now and then something is asked: a broker with much to do takes half a minute for other answers meanwhile, and waits for twice this before it hangs up.
-const QUIET_HEARTBEAT_S: u16 = 60;
-/// Bytes of its password before they are text.
+/// The heartbeat timeout of connections that are idle between requests. An API request in between can take half a minute.
+const IDLE_HEARTBEAT_S: u16 = 60;
+/// The random bytes in the temporary user's password.
 const PASSWORD_BYTES: usize = 24;
+/// AMQP reply codes.
+const ACCESS_REFUSED: u16 = 403;
+const NOT_ALLOWED: u16 = 530;
 
-/// How brokers are reached: never without a socket.
-#[derive(Clone, Copy)]
+/// Connects to brokers over TCP. The migration has no local node.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Sockets(pub(crate) TlsLoader);
 
 impl Network for Sockets {
@@ -40,168 +45,215 @@ impl Network for Sockets {
     }
 }
 
-/// What a broker says of itself.
+/// What a broker reports about itself.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
-    /// `RabbitMQ 3.10.8`
+    /// For example, `RabbitMQ 3.10.8`.
     pub(crate) product: String,
+    /// The major and minor RabbitMQ version that it is or is compatible with.
+    pub(crate) version: (u32, u32),
     pub(crate) cluster_name: String,
-    /// What tells its cluster from others, whatever they are called.
+    /// Identifies the cluster independently of its name.
     pub(crate) cluster_id: String,
-    /// It takes messages with all that they had.
     pub(crate) is_warren: bool,
-    pub(crate) exchange_types: BTreeSet<String>,
-    /// Protocols that clients speak to it.
+    exchange_types: BTreeSet<String>,
+    /// The protocols of its listeners.
     pub(crate) protocols: BTreeSet<String>,
-    /// Free on the disk of the node that has the least, in bytes, if it says so.
+    /// The lowest free disk space of its nodes, in bytes.
     pub(crate) disk_free: Option<u64>,
-    /// How long the node runs that was started last.
+    /// The lowest uptime of its nodes.
     pub(crate) uptime: Duration,
+    pub(crate) denies_transient_queues: bool,
+    pub(crate) has_message_statistics: bool,
+}
+
+impl Facts {
+    pub(crate) fn supports_exchange_type(&self, kind: &str) -> bool {
+        let is_federation = self.is_warren && kind == "x-federation-upstream";
+        self.exchange_types.is_empty() || self.exchange_types.contains(kind) || is_federation
+    }
+
+    /// Whether `basic.nack` counts towards the delivery limit of a quorum queue.
+    pub(crate) fn counts_requeues(&self) -> bool {
+        !self.is_warren && self.version < (4, 3)
+    }
 }
 
 /// A broker.
 #[derive(Clone, Debug)]
 pub(crate) struct Side {
-    /// `RabbitMQ` or `WarrenMQ`, as people are told of it.
+    /// `RabbitMQ` or `WarrenMQ`.
     pub(crate) name: &'static str,
-    /// As the command line names it.
+    /// The URI from the command line.
     uri: Uri,
+    /// The API user from the command line.
+    login: String,
     pub(crate) api: Api,
     pub(crate) facts: Facts,
-    /// The password of the migration's user, once there is one.
-    own: Option<String>,
+    /// The temporary user's password, if that user can log in.
+    own_password: Option<String>,
+    /// The virtual hosts that the temporary user can access.
+    granted: BTreeSet<String>,
+    /// While the migration has tracing enabled: the virtual host, and the request that disables it. It outlives an interrupted probe.
+    pub(crate) tracing: Arc<Mutex<Option<(String, Value)>>>,
 }
 
 impl Side {
-    /// Asks a broker what it is.
+    /// Connects to a broker's management API.
     ///
     /// # Errors
-    /// It cannot be asked, with what to do about it.
-    pub(crate) async fn reach(
-        name: &'static str,
-        uri: &str,
-        api: Option<&str>,
-        tls: TlsLoader,
-    ) -> anyhow::Result<Self> {
-        let text = if uri.contains("://") { uri.to_owned() } else { format!("amqp://{uri}") };
-        let uri =
+    /// The endpoint is invalid or the API does not respond. The error says what to do.
+    pub(crate) async fn reach(endpoint: Endpoint<'_>, tls: TlsLoader) -> anyhow::Result<Self> {
+        let name = endpoint.name;
+        let text =
+            if endpoint.uri.contains("://") { endpoint.uri.to_owned() } else { format!("amqp://{}", endpoint.uri) };
+        let mut uri =
             Uri::parse(&text, "/").map_err(|_| anyhow::anyhow!("{name}: expected amqp://USER:PASSWORD@HOST:PORT"))?;
         if uri.remote.is_none() {
             bail!("{name}: {uri} has no host");
         }
-        let address = match api {
-            Some(text) => Address::parse(text).map_err(anyhow::Error::msg)?,
+        let mut address = match endpoint.api {
+            Some(text) => Address::parse(text).map_err(anyhow::Error::msg).context(name)?,
             None => Address::beside(&uri),
         };
-        let api = Api::new(&address.or_login_of(&uri), tls).map_err(anyhow::Error::msg)?;
+        let password = endpoint.password()?;
+        uri.password = uri.password.or_else(|| password.clone());
+        address.password = address.password.or(password);
+        let address = address.or_login_of(&uri);
+        let api = Api::new(&address, tls).map_err(anyhow::Error::msg)?;
         let facts = match facts(&api).await {
             Ok(facts) => facts,
-            Err(error) => bail!("{name}: {error}\n{}", cure(&error, &api)),
+            Err(error) => bail!("{name}: {error}\n{}", advice(&error, &api)),
         };
-        Ok(Self { name, uri, api, facts, own: None })
+        let login = address.user.unwrap_or_else(|| "guest".to_owned());
+        Ok(Self { name, uri, login, api, facts, own_password: None, granted: BTreeSet::new(), tracing: Arc::default() })
     }
 
-    /// Where a virtual host is, for the migration's user if there is one.
+    pub(crate) fn login(&self) -> &str {
+        &self.login
+    }
+
+    /// The URI of a virtual host, with the temporary user if it exists.
     pub(crate) fn uris(&self, vhost: &str) -> [Uri; 1] {
         let mut uri = self.uri.clone();
         vhost.clone_into(&mut uri.vhost);
-        if let Some(password) = &self.own {
+        if let Some(password) = &self.own_password {
             (uri.user, uri.password) = (Some(OWN_USER.to_owned()), Some(password.clone()));
             uri.mechanisms = vec![Mechanism::Plain, Mechanism::AmqPlain];
         }
         [uri]
     }
 
-    /// The same for a connection that is silent between two questions.
+    /// The same for a connection that is idle between requests.
     pub(crate) fn quiet_uris(&self, vhost: &str) -> [Uri; 1] {
         let [mut uri] = self.uris(vhost);
-        uri.heartbeat_s = QUIET_HEARTBEAT_S;
+        uri.heartbeat_s = IDLE_HEARTBEAT_S;
         [uri]
     }
 
-    /// Makes the migration's user. From then on it is the one that asks: the login of the command line may change with the definitions.
-    ///
-    /// # Errors
-    /// The broker does not want to.
-    pub(crate) async fn make_user(&mut self, vhosts: &[String]) -> anyhow::Result<()> {
-        // The second time, after a broker did not answer, it is this user who asks, and its password must stay.
-        let password = match &self.own {
+    /// Checks that the AMQP URI leads to the same broker as the API. Unless `needs_access` is set, the operator's account may lack
+    /// access to the virtual host, because the temporary user will have it.
+    pub(crate) async fn check_amqp(&self, network: &Sockets, vhost: &str, needs_access: bool) -> anyhow::Result<()> {
+        let (name, uris) = (self.name, self.quiet_uris(vhost));
+        match Inspector::connect(network, &uris, CONNECTION_NAME).await {
+            Ok(inspector) => {
+                let other = inspector.cluster_name().filter(|it| *it != self.facts.cluster_name).map(str::to_owned);
+                inspector.close().await;
+                if let Some(other) = other {
+                    let (api, cluster) = (self.api.address(), &self.facts.cluster_name);
+                    bail!(
+                        "{name}: {} is cluster '{other}', but the API at {api} is cluster '{cluster}'. Check both addresses",
+                        self.uri
+                    );
+                }
+                Ok(())
+            }
+            Err(Error::Refused { code: NOT_ALLOWED, text }) if !needs_access && !text.contains("limit") => Ok(()),
+            // The credentials are in the URL of the API only.
+            Err(Error::Refused { code: ACCESS_REFUSED, .. }) if !needs_access && self.uri.user.is_none() => Ok(()),
+            Err(error) => bail!(
+                "{name}: cannot open an AMQP connection to {}, vhost '{vhost}': {error}\nCheck the host, the port and the credentials in the URI",
+                self.uri
+            ),
+        }
+    }
+
+    /// Creates the temporary user and switches to it, because copied definitions can change the operator's password.
+    pub(crate) async fn create_user(&mut self) -> anyhow::Result<()> {
+        // After a retry, the temporary user makes this request, so its password must not change.
+        let password = match &self.own_password {
             Some(password) => password.clone(),
             None => {
-                // With the user of a migration that was killed its connections end, and with them what they still had to say.
-                match self.delete_user().await {
-                    Err(error) if !error.is_not_found() => return Err(error.into()),
-                    _ => random_password()?,
-                }
+                // Deleting the user of a killed run closes its connections, which discards what they still had to send.
+                self.delete_user().await?;
+                random_password()?
             }
         };
         let user = json!({"password": password, "tags": "administrator,impersonator"});
-        let made = self.api.put(&format!("users/{OWN_USER}"), &user).await;
-        made.with_context(|| format!("{}: cannot create the user {OWN_USER}", self.name))?;
-        self.let_in(vhosts).await?;
+        let created = self.api.put(&format!("users/{OWN_USER}"), &user).await;
+        created.with_context(|| format!("{}: cannot create the user {OWN_USER}", self.name))?;
+        self.granted.clear();
         let own = self.api.by(OWN_USER, &password);
         match own.get("whoami").await {
-            Ok(_) => (self.api, self.own) = (own, Some(password)),
-            Err(error) if error.may_pass() => return Err(error.into()),
-            // Where users come from elsewhere alone nobody knows this one.
+            Ok(_) => (self.api, self.own_password) = (own, Some(password)),
+            Err(error) if error.is_transient() => return Err(error.into()),
+            // The broker does not use its internal user database.
             Err(_) => {}
         }
         Ok(())
     }
 
-    /// Gives the user access to virtual hosts.
-    ///
-    /// # Errors
-    /// The broker does not want to.
-    pub(crate) async fn let_in(&self, vhosts: &[String]) -> anyhow::Result<()> {
+    /// Gives the temporary user access to the first virtual host, which has the lock, and to the selected ones.
+    pub(crate) async fn grant_access(&mut self, selected: &[String]) -> anyhow::Result<()> {
+        let vhosts = self.vhosts().await.context(self.name)?;
+        self.granted.retain(|vhost| vhosts.contains(vhost));
         let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
-        for vhost in vhosts {
-            let path = format!("permissions/{}/{OWN_USER}", part(vhost));
-            let given = self.api.put(&path, &all).await;
-            given.with_context(|| format!("{}: cannot grant access to vhost {vhost}", self.name))?;
+        for (index, vhost) in vhosts.into_iter().enumerate() {
+            if (index == 0 || selected.is_empty() || selected.contains(&vhost)) && !self.granted.contains(&vhost) {
+                let granted = self.api.put(&format!("permissions/{}/{OWN_USER}", part(&vhost)), &all).await;
+                granted.with_context(|| format!("{}: cannot grant access to vhost {vhost}", self.name))?;
+                self.granted.insert(vhost);
+            }
         }
         Ok(())
     }
 
-    /// Whether the broker lets the migration publish for others.
-    pub(crate) fn may_impersonate(&self) -> bool {
-        self.own.is_some()
+    /// Makes the next [`Self::grant_access`] start over, in case a virtual host was deleted and created again.
+    pub(crate) fn forget_access(&mut self) {
+        self.granted.clear();
     }
 
-    /// Deletes the migration's user.
+    /// Whether the temporary user can log in. Only it may publish on behalf of other users.
+    pub(crate) fn has_own_user(&self) -> bool {
+        self.own_password.is_some()
+    }
+
     pub(crate) async fn delete_user(&self) -> Result<(), ApiError> {
-        self.api.delete(&format!("users/{OWN_USER}")).await.map(drop)
+        self.api.delete(&format!("users/{OWN_USER}")).await
     }
 
-    /// Names of the broker's virtual hosts.
+    /// The names of the broker's virtual hosts.
     pub(crate) async fn vhosts(&self) -> Result<Vec<String>, ApiError> {
-        let listed = self.api.get("vhosts?columns=name").await?;
-        let names = listed.as_array().into_iter().flatten().filter_map(|vhost| vhost["name"].as_str());
-        Ok(names.map(str::to_owned).collect())
+        let listed = self.api.list("vhosts?columns=name").await?;
+        Ok(listed.iter().filter_map(|vhost| vhost["name"].as_str()).map(str::to_owned).collect())
     }
 
-    /// Connections of clients, as people know them: where from, and who. A broker's own shovels are none: they change over when the last client has left.
+    /// The connections of clients, each as its address and name. The broker's own shovels are excluded, because they move last.
     pub(crate) async fn clients(&self, vhosts: &[String], shovels: &Definitions) -> Result<Vec<String>, ApiError> {
-        // As both brokers call them.
-        let name_of = |(_, shovel): (_, &Value)| format!("Shovel {}", shovel["name"].as_str().unwrap_or_default());
-        let shovels: BTreeSet<String> = shovels.iter().map(name_of).collect();
-        let listed = self.api.get("connections?columns=vhost,user,peer_host,peer_port,client_properties").await?;
-        let is_client = |row: &&Value| {
-            let vhost = row["vhost"].as_str().unwrap_or_default();
-            // Rows of connections that are just closed say nothing, and those within a broker have no peer.
-            row["peer_host"].is_string()
-                && row["user"] != OWN_USER
-                && row["client_properties"]["connection_name"]
-                    .as_str()
-                    .is_none_or(|name| name != CONNECTION_NAME && !shovels.contains(name))
-                && (vhosts.is_empty() || vhosts.iter().any(|meant| meant == vhost))
-        };
-        let described = |row: &Value| {
+        let shovels: BTreeSet<String> =
+            shovels.iter().map(|(_, shovel)| format!("Shovel {}", shovel.text("name"))).collect();
+        let listed = self.api.list("connections?columns=name,vhost,user,peer_host,client_properties").await?;
+        let client = |row: &Value| {
+            // Without statistics, RabbitMQ reports the peer only in the name. Connections within a broker have no peer.
+            let peer = row["peer_host"].as_str().or_else(|| Some(row["name"].as_str()?.split_once(" -> ")?.0))?;
             let name = row["client_properties"]["connection_name"].as_str();
-            let name = name.or_else(|| row["user"].as_str()).unwrap_or_default();
-            format!("{} ({name})", row["peer_host"].as_str().unwrap_or_default())
+            let is_own =
+                row["user"] == OWN_USER || name.is_some_and(|name| name == CONNECTION_NAME || shovels.contains(name));
+            let is_selected = vhosts.is_empty() || vhosts.iter().any(|vhost| row["vhost"] == **vhost);
+            (is_selected && !is_own)
+                .then(|| format!("{peer} ({})", name.or_else(|| row["user"].as_str()).unwrap_or_default()))
         };
-        Ok(listed.as_array().into_iter().flatten().filter(is_client).map(described).collect())
+        Ok(listed.iter().filter_map(client).collect())
     }
 }
 
@@ -219,8 +271,8 @@ async fn facts(api: &Api) -> Result<Facts, ApiError> {
         Err(error) if error.is_not_found() => false,
         Err(error) => return Err(error),
     };
-    let nodes = api.get("nodes?columns=disk_free,uptime").await.unwrap_or_default();
-    let least = |figure: &str| nodes.as_array().into_iter().flatten().filter_map(|node| node[figure].as_u64()).min();
+    let nodes = api.list("nodes?columns=disk_free,uptime").await.unwrap_or_default();
+    let lowest = |field: &str| nodes.iter().filter_map(|node| node[field].as_u64()).min();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let names = |section: &str, field: &str| -> BTreeSet<String> {
         overview[section].as_array().into_iter().flatten().map(|item| text(&item[field])).collect()
@@ -230,23 +282,30 @@ async fn facts(api: &Api) -> Result<Facts, ApiError> {
         Err(error) if error.is_not_found() => text(&overview["cluster_name"]),
         Err(error) => return Err(error),
     };
-    let product = if is_warren { "WarrenMQ" } else { overview["product_name"].as_str().unwrap_or("RabbitMQ") };
-    let version = overview["product_version"].as_str().or_else(|| overview["rabbitmq_version"].as_str());
+    // Releases before 3.13 have no such list.
+    let deprecated = api.list("deprecated-features").await.unwrap_or_default();
+    let is_denial = |feature: &Value| feature["name"] == "transient_nonexcl_queues" && feature["state"] == "denied";
+    let product = overview["product_name"].as_str().unwrap_or("RabbitMQ");
+    let version = text(&overview["rabbitmq_version"]);
+    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or_default());
     Ok(Facts {
-        // What a WarrenMQ says is the version of RabbitMQ that it stands for.
-        product: if is_warren { product.to_owned() } else { format!("{product} {}", version.unwrap_or_default()) },
+        // WarrenMQ reports the RabbitMQ version that it is compatible with.
+        product: if is_warren { "WarrenMQ".to_owned() } else { format!("{product} {version}") },
+        version: (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default()),
         cluster_name: text(&overview["cluster_name"]),
         cluster_id,
         is_warren,
         exchange_types: names("exchange_types", "name"),
         protocols: names("listeners", "protocol"),
-        disk_free: least("disk_free"),
-        uptime: Duration::from_millis(least("uptime").unwrap_or_default()),
+        disk_free: lowest("disk_free"),
+        uptime: Duration::from_millis(lowest("uptime").unwrap_or_default()),
+        denies_transient_queues: !is_warren && deprecated.iter().any(is_denial),
+        has_message_statistics: overview["disable_stats"] != true && overview["rates_mode"] != "none",
     })
 }
 
-/// What to do about an API that does not answer as it should.
-fn cure(error: &ApiError, api: &Api) -> String {
+/// What to do about a failed request to the API.
+fn advice(error: &ApiError, api: &Api) -> String {
     match error {
         ApiError::Unreachable(_) => format!(
             "Check that {} is the broker's management API, or specify it with --api or --to-api. On RabbitMQ, \

@@ -1,108 +1,112 @@
-//! Streams on their way: they are copied, and stay as they are at the old broker.
+//! The progress of a stream, which is copied and stays unchanged on the source.
 //!
-//! Where copying goes on after a break is read from the copy ([`shovel::copied_up_to`]), so nothing comes twice. That there is no more to copy can only be seen by nothing coming.
+//! The position at which copying resumes is read from the copy ([`shovel::copied_up_to`]), so nothing is duplicated.
 
 use std::time::{Duration, Instant};
 
-use shovel::{Error, LaneStatus, copied_up_to};
+use shovel::{Error, LaneStatus, copied_up_to, stream_end};
 use tokio::task::JoinSet;
 
 use crate::side::{CONNECTION_NAME, Side, Sockets};
 
-/// Streams of which it is looked at once how far they were copied: each takes a connection, and some seconds.
-const SOUGHT_AT_ONCE: usize = 16;
-/// When nothing has come for so long, a stream has no more.
+/// The number of concurrent searches. Each takes two connections and a few seconds.
+const MAX_SEARCHES: usize = 16;
+/// AMQP does not signal the end of a stream. A stream that delivers nothing for this long has no more messages.
 const QUIET: Duration = Duration::from_secs(2);
-/// The same when the broker has counted more: some messages are for clients of the stream protocol only.
+/// The same if the source's count is higher than the last offset. RabbitMQ's count includes stored consumer offsets.
 const LONG_QUIET: Duration = Duration::from_secs(15);
+
+/// The offset at which copying resumes, and an offset that the source has reached.
+type Found = Result<(u64, u64), Error>;
 
 /// How far a stream is copied.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StreamState {
-    /// Where copying begins, if that is known.
-    pub(crate) begins_at: Option<u64>,
-    is_sought: bool,
-    /// Behind the last message that came.
+    /// The offset for the next lane, if it is known.
+    pub(crate) resumes_at: Option<u64>,
+    is_searching: bool,
+    /// The offset after the last message that was read.
     next_offset: u64,
-    /// When the last one came, or was expected.
-    busy_at: Option<Instant>,
+    /// The copy is incomplete below this offset. Unlike the message count, it is also meaningful after retention has truncated the stream.
+    end: u64,
+    /// When the lane last made progress. `None` if no lane has opened, or if it failed.
+    active_at: Option<Instant>,
 }
 
 impl StreamState {
-    /// A lane has been opened.
+    /// Records that a lane has opened.
     pub(crate) fn began(&mut self) {
-        self.busy_at = Some(Instant::now());
+        self.active_at = Some(Instant::now());
     }
 
-    /// What the lane has done.
-    pub(crate) fn take(&mut self, status: &LaneStatus) {
-        if status.next_offset > self.next_offset || status.open > 0 {
+    pub(crate) fn update(&mut self, status: &LaneStatus) {
+        if status.next_offset > self.next_offset || status.unconfirmed > 0 {
             self.next_offset = self.next_offset.max(status.next_offset);
-            self.busy_at = Some(Instant::now());
+            self.active_at = Some(Instant::now());
         }
     }
 
-    /// The lane has ended: what of its messages is at the destination has to be looked at.
-    pub(crate) fn ended(&mut self) {
-        self.begins_at = None;
+    /// Records that the lane has ended. After a failure, the progress is unknown until the next search.
+    pub(crate) fn ended(&mut self, is_clean: bool) {
+        self.resumes_at = None;
+        if !is_clean {
+            (self.next_offset, self.active_at) = (0, None);
+        }
     }
 
-    /// Messages that are not copied, of so many that the old broker has.
+    /// Records the result of a search. Returns its error.
+    pub(crate) fn found(&mut self, found: Found) -> Option<String> {
+        self.is_searching = false;
+        let recorded =
+            found.map(|(offset, end)| (self.resumes_at, self.next_offset, self.end) = (Some(offset), offset, end));
+        recorded.err().map(|error| error.to_string())
+    }
+
+    /// The messages that are not copied yet. `messages` is the source's count.
     pub(crate) fn left(&self, messages: u64) -> u64 {
-        if self.is_quiet_for(LONG_QUIET) { 0 } else { messages.saturating_sub(self.next_offset) }
+        let end = if self.is_quiet_for(LONG_QUIET) { self.end } else { self.end.max(messages) };
+        end.saturating_sub(self.next_offset)
     }
 
-    /// Nothing more has come for a while.
     pub(crate) fn is_quiet(&self) -> bool {
         self.is_quiet_for(QUIET)
     }
 
     fn is_quiet_for(&self, time: Duration) -> bool {
-        self.busy_at.is_some_and(|at| at.elapsed() >= time)
+        self.active_at.is_some_and(|at| at.elapsed() >= time)
     }
 }
 
-/// Those of which it is being looked how far they were copied.
+/// The running searches for the positions of streams.
 #[derive(Debug, Default)]
-pub(crate) struct Sought(JoinSet<(String, Result<u64, Error>)>);
+pub(crate) struct Searches(JoinSet<(String, Found)>);
 
-impl Sought {
-    /// Begins to look, if that has not begun and others are not enough.
-    pub(crate) fn seek(
+impl Searches {
+    /// Starts a search, unless the stream has one or too many are running.
+    pub(crate) fn start(
         &mut self,
         network: Sockets,
-        sides: &[Side; 2],
+        [source, target]: &[Side; 2],
         vhost: &str,
         name: &str,
         state: &mut StreamState,
     ) {
-        if state.is_sought || self.0.len() >= SOUGHT_AT_ONCE {
+        if state.is_searching || self.0.len() >= MAX_SEARCHES {
             return;
         }
-        state.is_sought = true;
-        let [old, new] = sides;
-        let (uris, from, name) = (new.uris(vhost), old.facts.cluster_id.clone(), name.to_owned());
+        state.is_searching = true;
+        let (from, to, cluster, name) =
+            (source.uris(vhost), target.uris(vhost), source.facts.cluster_id.clone(), name.to_owned());
         self.0.spawn(async move {
-            let found = copied_up_to(&network, &uris, CONNECTION_NAME, &name, &from).await;
+            let offset = copied_up_to(&network, &to, CONNECTION_NAME, &name, &cluster);
+            let found = tokio::try_join!(offset, stream_end(&network, &from, CONNECTION_NAME, &name));
             (name, found)
         });
     }
 
-    /// The next stream of which that is known now, or why it is not.
-    pub(crate) fn next(&mut self) -> Option<(String, Result<u64, Error>)> {
-        // A thread that panics has said why.
+    /// The next finished search.
+    pub(crate) fn next(&mut self) -> Option<(String, Found)> {
+        // A task that panics has already printed the reason.
         self.0.try_join_next()?.ok()
-    }
-}
-
-/// Notes what was found.
-pub(crate) fn found(state: &mut StreamState, found: Result<u64, Error>) -> Option<String> {
-    state.is_sought = false;
-    match found {
-        Ok(offset) => {
-            (state.begins_at, state.next_offset) = (Some(offset), offset);
-            None
-        }
-        Err(error) => Some(error.to_string()),
     }
 }

@@ -1,4 +1,6 @@
-//! Numbers as people read them.
+//! Formats numbers and names for the operator.
+
+use std::collections::BTreeSet;
 
 /// `1,234,567`
 pub(crate) fn count(number: u64) -> String {
@@ -46,9 +48,23 @@ pub(crate) fn duration(seconds: u64) -> String {
     }
 }
 
+/// The first few names, and the number of the others.
+pub(crate) fn some<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    const SHOWN: usize = 5;
+    let names: BTreeSet<&str> = names.into_iter().collect();
+    let shown = names.iter().take(SHOWN).copied().collect::<Vec<_>>().join(", ");
+    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_lists_are_abbreviated() {
+        assert_eq!(some(["b", "a"]), "a, b");
+        assert_eq!(some(["1", "2", "3", "4", "5", "6", "7"]), "1, 2, 3, 4, 5 and 2 more");
+    }
 
     #[test]
     fn numbers_are_easy_to_read() {

@@ -3,13 +3,16 @@
 //! Who moves messages looks at [`Client::input`] and appends to [`Client::output`]: a body is copied once, from the one buffer to the other. Everything is done
 //! on one channel.
 
+use std::collections::BTreeSet;
 use std::future::{Future as _, poll_fn};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use amqp::methods::{AMQPClass, channel, connection};
-use amqp::{AMQPValue, DecodeError, FieldTable, FrameDecoder, FrameKind, Method, MethodId, PROTOCOL_HEADER, encode};
+use amqp::methods::{AMQPClass, basic, channel, connection};
+use amqp::{
+    AMQPValue, DecodeError, FieldTable, FrameDecoder, FrameKind, Method, MethodId, Name, PROTOCOL_HEADER, encode,
+};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::net::TcpStream;
@@ -33,6 +36,10 @@ const FIRST_FRAME_BYTES: u32 = 128 * 1024;
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
 /// How long the orderly end of a connection may take.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a broker may take to cancel consumers and requeue their messages before the connection is closed.
+const REQUEUE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The reply code with which older RabbitMQ releases reject `basic.nack` for a stream.
+const NOT_IMPLEMENTED: u16 = 540;
 
 /// How both sides know that the other is alive.
 #[derive(Clone, Copy)]
@@ -312,6 +319,42 @@ impl Client {
         Ok(())
     }
 
+    /// Cancels the consumer on each channel, requeues all unacknowledged messages, and closes the connection.
+    ///
+    /// A quorum queue counts a closed channel as a failed delivery of each unacknowledged message, and drops a message that exceeds the
+    /// delivery limit. WarrenMQ and RabbitMQ 4.3 do not count `basic.nack`.
+    ///
+    /// # Errors
+    /// As [`Self::close`].
+    pub(crate) async fn requeue_and_close(mut self, channels: &[u16], consumer_tag: &Name) -> Result<(), Error> {
+        let requeue = async {
+            // A consumer that is still active would receive the requeued messages again.
+            let cancel = basic::Cancel { consumer_tag: consumer_tag.to_short(), nowait: false };
+            let cancel = AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel));
+            channels.iter().for_each(|&number| self.send(number, &cancel));
+            let (mut open, mut consuming) = (channels.len(), BTreeSet::from_iter(channels));
+            while open > 0 {
+                match self.next_method().await? {
+                    (number, AMQPClass::Basic(basic::AMQPMethod::CancelOk(_))) if consuming.remove(&number) => {
+                        encode::nack(&mut self.output, number, 0, true, true);
+                        self.send(number, &channel_close());
+                    }
+                    (number, AMQPClass::Channel(channel::AMQPMethod::Close(_) | channel::AMQPMethod::CloseOk(_))) => {
+                        open -= usize::from(channels.contains(&number));
+                    }
+                    (_, method) => check_close(&method)?,
+                }
+            }
+            Ok(())
+        };
+        match timeout(REQUEUE_TIMEOUT, requeue).await {
+            // The broker has processed the earlier acknowledgements, and is closing the connection.
+            Ok(Err(Error::Refused { code: NOT_IMPLEMENTED, .. })) => Ok(()),
+            Ok(Err(error)) => Err(error),
+            Ok(Ok(())) | Err(_) => self.close().await,
+        }
+    }
+
     /// Closes the connection in order: what was sent before is worked off by the broker.
     ///
     /// # Errors
@@ -409,6 +452,11 @@ pub fn client_properties(name: &str) -> FieldTable {
     properties.insert("connection_name".into(), AMQPValue::LongString(name.into()));
     properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
     properties
+}
+
+pub(crate) fn channel_close() -> AMQPClass {
+    let close = channel::Close { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
+    AMQPClass::Channel(channel::AMQPMethod::Close(close))
 }
 
 fn connection_method(method: connection::AMQPMethod) -> AMQPClass {

@@ -35,6 +35,18 @@ impl Inspector {
         Client::open_any(network, uris, name).await.map(|client| Self { client })
     }
 
+    /// The cluster name that the broker announced, if any.
+    #[must_use]
+    pub fn cluster_name(&self) -> Option<&str> {
+        self.client.cluster_name.as_deref()
+    }
+
+    /// Closes the connection gracefully, so that the broker does not log a warning.
+    pub async fn close(self) {
+        // The broker releases everything in either case.
+        let _ = self.client.close().await;
+    }
+
     /// What these queues have; `None` for those that are not there, or belong to another connection.
     ///
     /// # Errors

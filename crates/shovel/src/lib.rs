@@ -21,6 +21,7 @@ mod host;
 mod inspector;
 mod lanes;
 mod message;
+mod route_probe;
 mod run;
 mod status;
 mod supervisor;
@@ -34,7 +35,11 @@ pub use error::Error;
 pub use federation::{UPSTREAM, UPSTREAM_SET, check_upstream, upstreams};
 pub use host::{Assigned, Binding, Connecting, Host, Job, Link, LinkKind, LocalStream, Network, Stream};
 pub use inspector::{Counts, Inspector};
-pub use lanes::{Copying, LaneState, LaneStatus, Lanes, Manner, copied_up_to};
+pub use lanes::{
+    Budget, Copying, ENTRY_EXCHANGE_PREFIX, LaneOptions, LaneState, LaneStatus, Lanes, Reading, copied_up_to,
+    stream_end,
+};
+pub use route_probe::probe_routes;
 pub use supervisor::Shovels;
 pub use tls_client::TlsOptions;
 pub use uri::{Mechanism, Remote, Uri, without_secrets};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::methods::{AMQPClass, basic, confirm, queue};
+use amqp::methods::{AMQPClass, basic, confirm, exchange, queue};
 use amqp::{FieldTable, Name, short_string};
 use tokio::sync::watch;
 
@@ -19,6 +19,7 @@ use crate::transfer::{Outcome, Plan, Transfer};
 const CONSUMER_TAG: &str = "shovel";
 /// The reply code for what is not there.
 pub(crate) const NOT_FOUND: u16 = 404;
+const ACCESS_REFUSED: u16 = 403;
 
 /// A shovel as it is told apart from others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,7 +49,7 @@ pub(crate) async fn run(
         Some(address) => bridges.source(&**host, &name, shovel, address).await?,
         None => Client::open_any(&**host, &from.uris, &name).await?,
     };
-    let (destination, rewriting) = if let Some(address) = &to.address {
+    let (mut destination, rewriting) = if let Some(address) = &to.address {
         let from = &source.uri;
         let amending =
             |uri: &str| to.amending.clone().with_way(if to.adds_forward_headers { way(from, uri) } else { Vec::new() });
@@ -68,6 +69,9 @@ pub(crate) async fn run(
     };
     if limit == Some(0) {
         return Ok(Outcome::Finished);
+    }
+    if let (true, None, None, Some(exchange)) = (messages > 0, &to.address, &to.queue, &to.exchange) {
+        require_exchange(&mut destination, exchange, shovel.ack_mode).await?;
     }
     // What comes behind the last message has to go back to the queue, which takes acknowledgements. So does the credit of a link.
     let needs_acks = limit.is_some() || from.address.is_some();
@@ -102,6 +106,7 @@ pub(crate) async fn run(
         rewriting: Box::new(rewriting),
         is_mandatory: shovel.destination.queue.is_some() && ack_mode == AckMode::OnConfirm,
         limit,
+        requeues: ack_mode != AckMode::NoAck && from.address.is_none(),
         consumer_tag: Name::new(CONSUMER_TAG)?,
     };
     Transfer::new(source, destination, plan, Arc::clone(&status.progress)).run(stop).await
@@ -114,6 +119,27 @@ async fn prepare_destination(client: &mut Client, to: &Destination, ack_mode: Ac
     if let Some(queue) = &to.queue {
         declare(client, queue, &to.queue_arguments, to.is_predeclared).await?;
     }
+    select_confirms(client, ack_mode).await
+}
+
+/// Fails before any message is consumed if the exchange does not exist. Older RabbitMQ releases count every requeue towards the
+/// source queue's delivery limit.
+async fn require_exchange(client: &mut Client, name: &str, ack_mode: AckMode) -> Result<(), Error> {
+    if name.is_empty() {
+        return Ok(());
+    }
+    let declare = exchange::Declare { exchange: short_string(name)?, passive: true, ..exchange::Declare::default() };
+    match client.call(CHANNEL, &AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare))).await {
+        // The user may be allowed to publish to the exchange, but not to inspect it.
+        Err(Error::Refused { code: ACCESS_REFUSED, .. }) => {
+            client.open_channel().await?;
+            select_confirms(client, ack_mode).await
+        }
+        found => found.map(drop),
+    }
+}
+
+async fn select_confirms(client: &mut Client, ack_mode: AckMode) -> Result<(), Error> {
     if ack_mode == AckMode::OnConfirm {
         let select = confirm::AMQPMethod::Select(confirm::Select { nowait: false });
         client.call(CHANNEL, &AMQPClass::Confirm(select)).await?;

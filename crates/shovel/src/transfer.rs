@@ -28,7 +28,7 @@ pub(crate) const OUTPUT_HIGH: usize = 1 << 20;
 /// Turns before other tasks of the thread get their chance.
 pub(crate) const TURNS_PER_POLL: usize = 16;
 /// After a message that the destination refused, as a full queue does. It comes again at once, and would be refused again.
-pub(crate) const REFUSED_PAUSE: Duration = Duration::from_millis(200);
+const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 /// How long a shovel that is to stop waits for confirms, so that nothing comes twice.
 const STOP_PATIENCE: Duration = Duration::from_secs(3);
 
@@ -49,6 +49,8 @@ pub(crate) struct Plan {
     pub(crate) is_mandatory: bool,
     /// How many are to be moved; `None`: all that come.
     pub(crate) limit: Option<u64>,
+    /// Unacknowledged messages must be requeued explicitly at the end. The bridge to an AMQP 1.0 source releases them itself.
+    pub(crate) requeues: bool,
     /// Of the consumer at the source.
     pub(crate) consumer_tag: amqp::Name,
 }
@@ -126,9 +128,10 @@ impl Transfer {
                 poll_fn(|context| self.poll(context)).await
             }
         };
-        // In order: when the source says so it has all acknowledgements, and what the destination did not confirm is at its place in the queue again; and the destination has all
-        // messages.
-        let closed = self.source.close().await;
+        // When the source has closed, it has all acknowledgements and has requeued the unconfirmed messages.
+        self.window.settle(&mut self.source.output, CHANNEL);
+        let channels: &[u16] = if self.plan.requeues { &[CHANNEL] } else { &[] };
+        let closed = self.source.requeue_and_close(channels, &self.plan.consumer_tag).await;
         let outcome = outcome?;
         closed?;
         self.destination.close().await?;

@@ -17,7 +17,8 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
     let mut all = Vec::new();
     let published = published(call).await;
     for vhost in call.vhosts()? {
-        for row in call.admin.exchanges(&vhost)? {
+        for mut row in call.admin.exchanges(&vhost)? {
+            add_delayed_messages(call, &vhost, &mut row).await;
             all.push(exchange(call, &vhost, row, &published)?);
         }
     }
@@ -28,8 +29,10 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let (vhost, name) = (call.vhost()?, call.exchange("exchange").to_owned());
     let found = call.admin.exchanges(&vhost)?.into_iter().find(|row| row["name"] == name);
+    let mut found = found.ok_or_else(Failure::not_found)?;
+    add_delayed_messages(call, &vhost, &mut found).await;
     let published = published(call).await;
-    let Value::Object(mut exchange) = exchange(call, &vhost, found.ok_or_else(Failure::not_found)?, &published)? else {
+    let Value::Object(mut exchange) = exchange(call, &vhost, found, &published)? else {
         unreachable!("an exchange is an object")
     };
     if !call.is_without_stats() {
@@ -37,6 +40,13 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         exchange.insert("outgoing".to_owned(), json!([]));
     }
     Ok(Answer::Object(exchange.into()))
+}
+
+/// Adds `messages_delayed` to a delayed exchange, as RabbitMQ's plugin does.
+async fn add_delayed_messages(call: &mut Call, vhost: &str, row: &mut Row) {
+    if let Some(count) = call.admin.delayed_messages(vhost, row["name"].as_str().unwrap_or_default()).await {
+        row.insert("messages_delayed".to_owned(), count.into());
+    }
 }
 
 /// What was published to exchanges, by virtual host and name.

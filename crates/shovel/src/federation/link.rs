@@ -55,6 +55,7 @@ pub(crate) async fn run(
         rewriting: received(&**host, link, upstream, &source),
         is_mandatory: false,
         limit: None,
+        requeues: upstream.ack_mode != AckMode::NoAck,
         consumer_tag: upstream.consumer_tag.clone(),
     };
     let state = State::Running { source: source.uri.clone(), destination: connection_name };

@@ -1,124 +1,180 @@
-//! One lane: a queue on its way, and what becomes of its messages.
+//! The state of one lane.
 //!
 //! ```text
-//!           order           cancel-ok          all confirmed
-//! Running ────────▶ Ending ───────────▶ Last ────────────────┐
-//!    │                 │                  │                  ▼       both close-ok
-//!    └─────────────────┴──────────────────┴── failure ──▶ Closing ────────────────▶ (gone)
+//!          stop or failure            no more deliveries            confirms received            both close-ok
+//! Running ────────────────▶ Stopping ───────────────────▶ Stopped ───────────────────▶ Closing ───────────────▶ (removed)
 //! ```
 
-use amqp::{AMQPValue, Assembler, Properties, PropertiesBuilder, Property, TableWriter};
+use amqp::methods::{AMQPClass, basic};
+use amqp::{AMQPValue, Assembler, Name, Properties, PropertiesBuilder, Property, TableWriter, encode};
+use bytes::BytesMut;
 
-use super::Manner;
-use super::stream::{Copying, StreamLane};
+use super::entry::Entry;
+use super::stream::StreamLane;
+use super::{Budget, CONSUMER_TAG, LaneOptions, Reading};
 use crate::window::Window;
 
-/// The header of messages that had been handed out before they moved.
+/// The header of messages that had been delivered before they moved.
 const REDELIVERED: &str = "x-redelivered";
-/// Further queues for a message. It has reached them already.
-const COPIES: &str = "CC";
+/// Indexes of [`Lane::is_open`].
+pub(super) const SOURCE: usize = 0;
+pub(super) const DESTINATION: usize = 1;
 
-/// Where a lane is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It moves messages.
+    /// The lane moves messages.
     Running,
-    /// The source was asked to send no more.
-    Ending,
-    /// It sends no more.
-    Last,
-    /// Its channels are being closed.
+    /// The lane requests no more messages, but some can still arrive.
+    Stopping,
+    /// No more messages arrive.
+    Stopped,
+    /// The channels are being closed.
     Closing,
 }
 
-/// A queue on its way.
+/// The progress of a [`Budget`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Fetch {
+    /// What the lane may still request.
+    pub(super) budget: Budget,
+    /// `basic.get` requests without a response.
+    pub(super) pending: u16,
+}
+
+/// One queue that is being moved.
 #[derive(Debug)]
 pub(super) struct Lane {
-    pub(super) queue: String,
+    pub(super) queue: Name,
     pub(super) phase: Phase,
     pub(super) window: Window,
-    /// Where the source is within a message.
+    /// The position within the current message.
     pub(super) assembler: Assembler,
-    /// Exchange and routing key of that message.
+    /// The exchange and routing key of the current message.
     pub(super) envelope: Vec<u8>,
     pub(super) is_redelivered: bool,
-    /// The default exchange and the name of the queue, if that is how messages come there.
-    own_envelope: Option<Vec<u8>>,
+    /// The current message is published to the destination.
+    pub(super) is_forwarded: bool,
+    /// `None` if the destination accepts the original envelope.
+    pub(super) entry: Option<Entry>,
     keeps_user_id: bool,
-    /// Whether the channel is open at the source, and at the destination.
+    has_consumer: bool,
+    pub(super) fetch: Option<Fetch>,
+    /// Whether the channel is open at the source and at the destination.
     pub(super) is_open: [bool; 2],
     pub(super) moved: u64,
-    pub(super) again: u64,
-    /// The destination has refused some, which go back to the source after a pause.
-    pub(super) has_refused: bool,
+    pub(super) redelivered: u64,
+    pub(super) expiring: u64,
     pub(super) failure: Option<String>,
-    /// Something has happened since it was last looked at.
+    /// The destination returned a message. Its confirms no longer prove that a message was stored.
+    pub(super) has_returned: bool,
+    /// The lane has changed since it was last settled.
     pub(super) is_touched: bool,
-    /// Of a stream.
     pub(super) stream: Option<StreamLane>,
 }
 
 impl Lane {
-    pub(super) fn new(queue: String, manner: Manner, copying: Option<Copying>) -> Self {
-        // The broker has refused longer names.
-        let length = u8::try_from(queue.len()).unwrap_or(u8::MAX);
-        let own_envelope = (!manner.keeps_envelope).then(|| [&[0, length], queue.as_bytes()].concat());
+    pub(super) fn new(queue: Name, options: LaneOptions, reading: Reading) -> Self {
         Self {
+            entry: (!options.keeps_envelope).then(|| Entry::new(&queue)),
             queue,
             phase: Phase::Running,
             window: Window::default(),
             assembler: Assembler::new(),
             envelope: Vec::new(),
             is_redelivered: false,
-            own_envelope,
-            keeps_user_id: manner.keeps_user_id,
+            is_forwarded: false,
+            keeps_user_id: options.keeps_user_id,
+            has_consumer: reading != Reading::Get,
+            fetch: None,
             is_open: [true; 2],
             moved: 0,
-            again: 0,
-            has_refused: false,
+            redelivered: 0,
+            expiring: 0,
             failure: None,
+            has_returned: false,
             is_touched: false,
-            stream: copying.map(StreamLane::new),
+            stream: if let Reading::Copy(copying) = reading { Some(StreamLane::new(copying)) } else { None },
         }
     }
 
-    /// Where the message that is coming is published.
-    pub(super) fn target(&self) -> &[u8] {
-        self.own_envelope.as_deref().unwrap_or(&self.envelope)
-    }
-
-    /// Whether the message that is coming goes on.
-    pub(super) fn is_sent(&self) -> bool {
-        self.stream.as_ref().is_none_or(|stream| !stream.is_there)
-    }
-
-    /// The properties of the message that is coming, if they are to be others.
+    /// The properties of the current message at the destination, if they differ.
     pub(super) fn properties(&self, properties: Properties<'_>) -> Option<Vec<u8>> {
-        let headers = properties.headers();
-        let has_copies = self.own_envelope.is_some() && headers.is_some_and(|headers| headers.get(COPIES).is_some());
-        let has_user_id = !self.keeps_user_id && properties.user_id().is_some();
-        if !self.is_redelivered && !has_copies && !has_user_id {
+        let drops_user_id = !self.keeps_user_id && properties.user_id().is_some();
+        if !self.is_redelivered && !drops_user_id {
             return None;
         }
         let mut builder = PropertiesBuilder::from(properties);
-        if has_user_id {
+        if drops_user_id {
             builder = builder.remove(Property::UserId);
         }
-        if self.is_redelivered || has_copies {
-            let mut table = TableWriter::new();
-            let replaced: &[&str] = if has_copies { &[REDELIVERED, COPIES] } else { &[REDELIVERED] };
-            table.copy_without(headers.unwrap_or_default(), replaced);
-            if self.is_redelivered {
-                table.put_value(REDELIVERED, &AMQPValue::Boolean(true));
-            }
-            return Some(builder.set_headers_raw(&table.finish()).build());
+        if !self.is_redelivered {
+            return Some(builder.build());
         }
-        Some(builder.build())
+        let mut table = TableWriter::new();
+        table.copy_without(properties.headers().unwrap_or_default(), &[REDELIVERED]);
+        table.put_value(REDELIVERED, &AMQPValue::Boolean(true));
+        Some(builder.set_headers_raw(&table.finish()).build())
     }
 
-    /// It ends, because of the first thing that went wrong.
+    /// Charges a message to the byte budget. The lane fails if the message does not fit.
+    pub(super) fn charge(&mut self, body_bytes: u64) {
+        let Some(bytes) = self.fetch.as_mut().and_then(|fetch| fetch.budget.bytes.as_mut()) else { return };
+        match bytes.checked_sub(body_bytes) {
+            Some(rest) => *bytes = rest,
+            None => self.fail("the next message would exceed the destination queue's max-length-bytes".to_owned()),
+        }
+    }
+
+    /// Records the first failure. The lane forwards no further messages.
     pub(super) fn fail(&mut self, reason: String) {
         self.failure.get_or_insert(reason);
+    }
+
+    /// Stops requesting messages. `out` is the output to the source.
+    pub(super) fn stop(&mut self, out: &mut BytesMut, channel: u16) {
+        if self.phase != Phase::Running {
+            return;
+        }
+        self.phase = Phase::Stopping;
+        if self.has_consumer && self.is_open[SOURCE] {
+            let cancel = basic::Cancel { consumer_tag: CONSUMER_TAG.into(), nowait: false };
+            encode::method(out, channel, &AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
+        }
+    }
+
+    /// Sends the `basic.get` requests that the budget and the prefetch limit allow. Returns true once, when the fetch is complete.
+    pub(super) fn request(&mut self, out: &mut BytesMut, channel: u16, prefetch: u16) -> bool {
+        let mut is_complete = false;
+        if let Some(Fetch { budget, pending }) = &mut self.fetch {
+            if self.phase != Phase::Running {
+                budget.messages = 0;
+            }
+            // The size of a message is unknown until it arrives, and one that does not fit has to be requeued.
+            let pipeline = if budget.bytes.is_some() { 1 } else { prefetch };
+            while budget.messages > 0
+                && *pending < pipeline
+                && u64::from(*pending) + self.window.open() < prefetch.into()
+            {
+                let get = basic::Get { queue: self.queue.to_short(), no_ack: false };
+                encode::method(out, channel, &AMQPClass::Basic(basic::AMQPMethod::Get(get)));
+                (budget.messages, *pending) = (budget.messages - 1, *pending + 1);
+            }
+            is_complete = budget.messages == 0 && *pending == 0 && self.assembler.is_idle();
+        }
+        if is_complete {
+            self.fetch = None;
+        }
+        if self.phase == Phase::Stopping && !self.has_consumer && self.fetch.is_none() {
+            self.phase = Phase::Stopped;
+        }
+        is_complete
+    }
+
+    /// Whether the lane expects no more deliveries or confirms.
+    pub(super) fn is_finished(&self) -> bool {
+        let awaits_confirms = self.window.open() > 0 && self.is_open[DESTINATION] && !self.has_returned;
+        // A channel cannot be closed in the middle of a message.
+        self.assembler.is_idle() && (!self.is_open[SOURCE] || (self.phase == Phase::Stopped && !awaits_confirms))
     }
 }
 
@@ -130,11 +186,11 @@ mod tests {
     use super::*;
 
     fn lane(keeps_all: bool) -> Lane {
-        let manner = Manner { keeps_envelope: keeps_all, keeps_user_id: keeps_all, prefetch: 1 };
-        Lane { envelope: b"\x01x\x01k".to_vec(), ..Lane::new("q1".to_owned(), manner, None) }
+        let options = LaneOptions { keeps_envelope: keeps_all, keeps_user_id: keeps_all, prefetch: 1 };
+        Lane::new(Name::new("q1").expect("a short name"), options, Reading::Get)
     }
 
-    /// What the properties are at the destination; `None`: as they were.
+    /// The properties at the destination; `None` if they are unchanged.
     fn sent(lane: &Lane, properties: &Value) -> Option<Value> {
         let raw = values::wire_properties(properties.as_object().expect("an object")).expect("valid");
         let sent = lane.properties(Properties::from_raw_trusted(&raw))?;
@@ -142,23 +198,14 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_as_it_was_where_the_broker_can_take_it_so() {
-        let lane = lane(true);
-        assert_eq!(lane.target(), b"\x01x\x01k");
-        assert_eq!(sent(&lane, &json!({"user_id": "u", "headers": {"CC": ["q2"]}})), None);
+    fn only_a_user_id_that_the_destination_would_reject_is_removed() {
+        let properties = json!({"user_id": "u", "priority": 3, "headers": {"CC": ["q2"]}});
+        assert_eq!(sent(&lane(true), &properties), None);
+        assert_eq!(sent(&lane(false), &properties), Some(json!({"priority": 3, "headers": {"CC": ["q2"]}})));
     }
 
     #[test]
-    fn elsewhere_it_goes_to_its_queue_alone() {
-        let lane = lane(false);
-        assert_eq!(lane.target(), b"\0\x02q1");
-        let properties = json!({"user_id": "u", "priority": 3, "headers": {"CC": ["q2"], "a": 1}});
-        assert_eq!(sent(&lane, &properties), Some(json!({"priority": 3, "headers": {"a": 1}})));
-        assert_eq!(sent(&lane, &json!({"priority": 3})), None);
-    }
-
-    #[test]
-    fn what_may_come_twice_says_so() {
+    fn a_possible_duplicate_is_marked() {
         let lane = Lane { is_redelivered: true, ..lane(true) };
         assert_eq!(
             sent(&lane, &json!({"headers": {"a": 1}})),

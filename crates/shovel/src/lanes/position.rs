@@ -26,6 +26,8 @@ const SILENCE: Duration = Duration::from_secs(2);
 struct Part {
     /// Of its first message.
     first_offset: Option<u64>,
+    /// The offset of the last message that was read.
+    last_offset: Option<u64>,
     /// The highest offset that a copy had in the cluster it is from.
     copied: Option<u64>,
 }
@@ -42,7 +44,7 @@ pub async fn copied_up_to(
     from: &str,
 ) -> Result<u64, Error> {
     let last = AMQPValue::LongString("last".into());
-    let Part { first_offset, mut copied } = read(network, uris, name, (stream, from), last, None).await?;
+    let Part { first_offset, mut copied, .. } = read(network, uris, name, (stream, from), last, None).await?;
     let (mut end, mut step) = (first_offset.unwrap_or_default(), FIRST_STEP);
     while copied.is_none() && end > 0 {
         let start = end.saturating_sub(step);
@@ -56,6 +58,15 @@ pub async fn copied_up_to(
         (end, step) = (start, step.saturating_mul(4));
     }
     Ok(copied.map_or(0, |offset| offset + 1))
+}
+
+/// An offset in or directly after the last chunk of a stream. A copy that has not reached it is incomplete.
+///
+/// # Errors
+/// The broker is unreachable, or the stream does not exist.
+pub async fn stream_end(network: &dyn Network, uris: &[Uri], name: &str, stream: &str) -> Result<u64, Error> {
+    let part = read(network, uris, name, (stream, ""), AMQPValue::LongString("last".into()), Some(0)).await?;
+    Ok(part.last_offset.map_or(0, |offset| offset + 1))
 }
 
 /// Reads a part of a stream, up to the offset `end` if there is one.
@@ -95,6 +106,7 @@ async fn read(
                 FrameKind::Header => {
                     let properties = ContentHeader::decode(frame.payload)?.properties;
                     last = offset(properties);
+                    part.last_offset = last;
                     part.first_offset = part.first_offset.or(last);
                     part.copied = part.copied.max(offset_at(properties, from));
                 }

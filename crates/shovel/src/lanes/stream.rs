@@ -40,8 +40,6 @@ pub(super) struct StreamLane {
     pub(super) copying: Copying,
     /// Behind the last message that came.
     pub(super) next_offset: u64,
-    /// The destination has the message that is coming.
-    pub(super) is_there: bool,
     /// Delivery tags of what was published and is not confirmed. Zero: it is.
     tags: VecDeque<u64>,
     /// Publishes before these.
@@ -51,15 +49,14 @@ pub(super) struct StreamLane {
 impl StreamLane {
     pub(super) fn new(copying: Copying) -> Self {
         let next_offset = copying.offset;
-        Self { copying, next_offset, is_there: false, tags: VecDeque::new(), confirmed: 0 }
+        Self { copying, next_offset, tags: VecDeque::new(), confirmed: 0 }
     }
 
     /// The properties of a message's copy. None: the destination has it, because it came from there.
     pub(super) fn copy(&mut self, delivery_tag: u64, properties: Properties<'_>) -> Option<Vec<u8>> {
         let offset = offset(properties).unwrap_or(self.next_offset);
         self.next_offset = offset + 1;
-        self.is_there = offset_at(properties, &self.copying.to).is_some();
-        if self.is_there {
+        if offset_at(properties, &self.copying.to).is_some() {
             return None;
         }
         self.tags.push_back(delivery_tag);
@@ -118,7 +115,7 @@ mod tests {
         let (mut lane, message) =
             (lane(), raw(&json!({"headers": {"x-copied-from": "there/1", "x-stream-offset": 7}})));
         assert_eq!(lane.copy(1, Properties::from_raw_trusted(&message)), None);
-        assert!(lane.is_there && lane.next_offset == 8);
+        assert_eq!(lane.next_offset, 8);
     }
 
     #[test]

@@ -1,69 +1,80 @@
-//! The task of lanes: frames from the source to the destination, confirms back, and what lanes are told to do in between.
+//! The task behind [`super::Lanes`]: it forwards frames to the destination, turns confirms into acknowledgements, and runs commands.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use amqp::methods::{AMQPClass, basic, channel, confirm, queue};
-use amqp::{AMQPValue, Delivery, FieldTable, FrameKind, Method, MethodId, Name, Properties, Step, encode};
-use bytes::Buf as _;
+use amqp::{
+    AMQPValue, ContentHeader, Delivery, FieldTable, FrameKind, Method, MethodId, Name, Properties, Step, encode,
+};
+use bytes::{Buf as _, BytesMut};
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
 
-use super::lane::{Lane, Phase};
+use super::lane::{DESTINATION, Fetch, Lane, Phase, SOURCE};
 use super::stream::OFFSET;
-use super::{Copying, END_PATIENCE, LaneState, Manner, Order, Statuses};
-use crate::client::{CHANNEL, Client, check_close, decode};
+use super::{CONSUMER_TAG, Command, LaneOptions, LaneState, Reading, SHUTDOWN_TIMEOUT, Statuses};
+use crate::client::{CHANNEL, Client, channel_close, check_close, decode};
 use crate::error::Error;
-use crate::transfer::{OUTPUT_HIGH, REFUSED_PAUSE, TURNS_PER_POLL};
+use crate::transfer::{OUTPUT_HIGH, TURNS_PER_POLL};
 
-/// Of a lane's consumer, where people who list consumers see it.
-const CONSUMER_TAG: &str = "warrenmq-migrate";
-/// Consumers of the source's own clients come first.
+/// The consumers of the source's clients are served first.
 const CONSUMER_PRIORITY: i32 = -10;
-/// Tells a WarrenMQ that what is published on this channel goes straight into the queue.
+/// Tells WarrenMQ to put every message on this channel into the declared queue, without routing it.
 const MOVES_HERE: &str = "x-moves-here";
-/// Places in [`Lane::is_open`].
-const SOURCE: usize = 0;
-const DESTINATION: usize = 1;
 
-/// What does the work.
 pub(super) struct Task {
     source: Client,
     destination: Client,
-    manner: Manner,
-    orders: mpsc::Receiver<Order>,
+    options: LaneOptions,
+    commands: mpsc::Receiver<Command>,
     statuses: Statuses,
-    /// By the number of the channel.
+    /// Indexed by channel number.
     lanes: Vec<Option<Box<Lane>>>,
-    /// Lanes in which something has happened.
+    /// The lanes that have changed since they were last settled.
     touched: Vec<u16>,
-    /// Until messages that were refused go back.
-    pause: Option<Pin<Box<Sleep>>>,
-    /// All lanes are to end, at the latest then.
-    ends_at: Option<Pin<Box<Sleep>>>,
+    /// Set when the shutdown has begun.
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl Task {
     pub(super) fn new(
         source: Client,
         destination: Client,
-        manner: Manner,
-        orders: mpsc::Receiver<Order>,
+        options: LaneOptions,
+        commands: mpsc::Receiver<Command>,
         statuses: Statuses,
     ) -> Self {
-        let (lanes, touched) = (Vec::new(), Vec::new());
-        Self { source, destination, manner, orders, statuses, lanes, touched, pause: None, ends_at: None }
+        Self {
+            source,
+            destination,
+            options,
+            commands,
+            statuses,
+            lanes: Vec::new(),
+            touched: Vec::new(),
+            deadline: None,
+        }
     }
 
-    /// Moves messages until somebody ends it.
+    /// Moves messages until the shutdown.
     ///
     /// # Errors
-    /// One of the connections ended.
+    /// A connection was lost.
     pub(super) async fn run(mut self) -> Result<(), Error> {
         let outcome = poll_fn(|context| self.poll(context)).await;
-        // Also when the destination has failed: what it did not confirm is in its queues again when the source says so, and the lane that moves them next finds them in order.
-        let closed = self.source.close().await;
+        // If the destination has failed, the source must requeue the unconfirmed messages before another lane starts.
+        let mut channels = Vec::new();
+        for (number, lane) in (0..).zip(&mut self.lanes) {
+            let is_usable =
+                |lane: &&mut Lane| lane.is_open[SOURCE] && lane.phase != Phase::Closing && lane.stream.is_none();
+            if let Some(lane) = lane.as_deref_mut().filter(is_usable) {
+                lane.window.settle(&mut self.source.output, number);
+                channels.push(number);
+            }
+        }
+        let closed = self.source.requeue_and_close(&channels, &Name::new(CONSUMER_TAG)?).await;
         outcome?;
         closed?;
         self.destination.close().await
@@ -71,30 +82,30 @@ impl Task {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         for _ in 0..TURNS_PER_POLL {
-            let mut has_more = self.take_orders(context);
+            let mut has_more = self.run_commands(context);
             if self.destination.poll_read(context)?.is_ready() {
-                self.take_destination()?;
+                self.read_destination()?;
                 has_more = true;
             }
-            let listens = self.listens();
-            if listens && self.source.poll_read(context)?.is_ready() {
-                self.take_source()?;
+            let has_room = self.has_room();
+            if has_room && self.source.poll_read(context)?.is_ready() {
+                self.read_source()?;
                 has_more = true;
             }
-            self.settle(context);
-            let is_sent = self.destination.poll_write(context)?.is_ready();
-            let is_told = self.source.poll_write(context)?.is_ready();
-            self.source.poll_tick(context, listens)?;
+            self.settle();
+            let is_published = self.destination.poll_write(context)?.is_ready();
+            let is_acknowledged = self.source.poll_write(context)?.is_ready();
+            self.source.poll_tick(context, has_room)?;
             self.destination.poll_tick(context, true)?;
-            if let Some(ends_at) = &mut self.ends_at {
-                if is_sent && is_told && self.lanes.iter().all(Option::is_none) {
+            if let Some(deadline) = &mut self.deadline {
+                if is_published && is_acknowledged && self.lanes.iter().all(Option::is_none) {
                     return Poll::Ready(Ok(()));
                 }
-                if ends_at.as_mut().poll(context).is_ready() {
-                    return Poll::Ready(Err(Error::Timeout(END_PATIENCE)));
+                if deadline.as_mut().poll(context).is_ready() {
+                    return Poll::Ready(Err(Error::Timeout(SHUTDOWN_TIMEOUT)));
                 }
             }
-            if !has_more && (listens || !self.listens()) {
+            if !has_more && (has_room || !self.has_room()) {
                 return Poll::Pending;
             }
         }
@@ -102,32 +113,39 @@ impl Task {
         Poll::Pending
     }
 
-    /// Whether the source is listened to: there is room for what it sends.
-    fn listens(&self) -> bool {
+    /// Whether the destination can take more data. The source is read only then.
+    fn has_room(&self) -> bool {
         !self.destination.is_blocked && self.destination.output.len() < OUTPUT_HIGH
     }
 
-    // ---- orders ---------------------------------------------------------------------------------------------------------
+    // ---- commands -------------------------------------------------------------------------------------------------------
 
-    /// Answers whether there was one.
-    fn take_orders(&mut self, context: &mut Context<'_>) -> bool {
+    /// Returns whether there was a command.
+    fn run_commands(&mut self, context: &mut Context<'_>) -> bool {
         let mut has_more = false;
-        while self.ends_at.is_none()
-            && let Poll::Ready(order) = self.orders.poll_recv(context)
+        while self.deadline.is_none()
+            && let Poll::Ready(command) = self.commands.poll_recv(context)
         {
             has_more = true;
-            match order {
-                Some(Order::Open(queue, copying)) => self.open(&queue, copying),
-                Some(Order::Close(queue)) => {
-                    if let Some(number) = self.numbers().find(|&number| self.has(number, &queue)) {
-                        self.end(number);
+            match command {
+                Some(Command::Open(queue, reading)) => self.open(queue, reading),
+                Some(Command::Fetch(queue, budget)) => {
+                    if let Some((number, lane)) = find(&mut self.lanes, &queue) {
+                        lane.fetch = Some(Fetch { budget, pending: 0 });
+                        touch(lane, number, &mut self.touched);
                     }
                 }
-                // Nobody is there any more to say what is to be done.
-                Some(Order::End) | None => {
-                    self.ends_at = Some(Box::pin(tokio::time::sleep(END_PATIENCE)));
-                    for number in self.numbers() {
-                        self.end(number);
+                Some(Command::Close(queue)) => {
+                    if let Some((number, lane)) = find(&mut self.lanes, &queue) {
+                        lane.stop(&mut self.source.output, number);
+                        touch(lane, number, &mut self.touched);
+                    }
+                }
+                Some(Command::Shutdown) | None => {
+                    self.deadline = Some(Box::pin(tokio::time::sleep(SHUTDOWN_TIMEOUT)));
+                    for (number, lane) in numbered(&mut self.lanes) {
+                        lane.stop(&mut self.source.output, number);
+                        touch(lane, number, &mut self.touched);
                     }
                 }
             }
@@ -135,35 +153,27 @@ impl Task {
         has_more
     }
 
-    fn numbers(&self) -> impl Iterator<Item = u16> + use<> {
-        0..u16::try_from(self.lanes.len()).unwrap_or(u16::MAX)
-    }
-
-    fn has(&self, number: u16, queue: &str) -> bool {
-        self.lanes[usize::from(number)].as_ref().is_some_and(|lane| lane.queue == queue)
-    }
-
-    fn open(&mut self, queue: &Name, copying: Option<Copying>) {
-        if self.numbers().any(|number| self.has(number, queue)) {
+    fn open(&mut self, queue: Name, reading: Reading) {
+        if find(&mut self.lanes, &queue).is_some() {
             return;
         }
-        // The first numbers are the connection's own and that of the channel that is open already.
+        // Channel 0 is the connection, and each client has already opened `CHANNEL`.
         let first = usize::from(CHANNEL) + 1;
         self.lanes.resize_with(self.lanes.len().max(first), || None);
-        let place = (first..self.lanes.len()).find(|&place| self.lanes[place].is_none()).unwrap_or(self.lanes.len());
-        let Ok(number) = u16::try_from(place) else { return };
-        if place == self.lanes.len() {
+        let index = (first..self.lanes.len()).find(|&index| self.lanes[index].is_none()).unwrap_or(self.lanes.len());
+        let Ok(number) = u16::try_from(index) else { return };
+        if index == self.lanes.len() {
             self.lanes.push(None);
         }
-        self.open_destination(number, queue);
-        self.open_source(number, queue, copying.as_ref().map(|copying| copying.offset));
-        self.lanes[place] = Some(Box::new(Lane::new(queue.to_string(), self.manner, copying)));
+        self.open_destination(number, &queue);
+        self.open_source(number, &queue, &reading);
+        self.lanes[index] = Some(Box::new(Lane::new(queue, self.options, reading)));
     }
 
-    /// Nothing of this is waited for: what comes first on a channel is done first, and an error closes it.
+    /// The task does not wait for the responses. A channel processes methods in order, and an error closes it.
     fn open_destination(&mut self, number: u16, queue: &Name) {
         let mut arguments = FieldTable::default();
-        if self.manner.keeps_envelope {
+        if self.options.keeps_envelope {
             arguments.insert(MOVES_HERE.into(), AMQPValue::Boolean(true));
         }
         let declare = queue::Declare {
@@ -181,13 +191,16 @@ impl Task {
         self.destination.send(number, &AMQPClass::Confirm(confirm::AMQPMethod::Select(select)));
     }
 
-    /// `offset`: where to begin in a stream.
-    fn open_source(&mut self, number: u16, queue: &Name, offset: Option<u64>) {
-        let mut arguments = FieldTable::default();
-        let (name, value) = match offset {
-            Some(offset) => (OFFSET, AMQPValue::LongLongInt(i64::try_from(offset).unwrap_or(i64::MAX))),
-            None => ("x-priority", AMQPValue::LongInt(CONSUMER_PRIORITY)),
+    fn open_source(&mut self, number: u16, queue: &Name, reading: &Reading) {
+        self.source.send(number, &AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})));
+        let (name, value) = match reading {
+            Reading::Get => return,
+            Reading::Consume => ("x-priority", AMQPValue::LongInt(CONSUMER_PRIORITY)),
+            Reading::Copy(copying) => {
+                (OFFSET, AMQPValue::LongLongInt(i64::try_from(copying.offset).unwrap_or(i64::MAX)))
+            }
         };
+        let mut arguments = FieldTable::default();
         arguments.insert(name.into(), value);
         let consume = basic::Consume {
             queue: queue.to_short(),
@@ -198,89 +211,43 @@ impl Task {
             nowait: false,
             arguments,
         };
-        let qos = basic::Qos { prefetch_count: self.manner.prefetch, global: false };
-        self.source.send(number, &AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})));
+        let qos = basic::Qos { prefetch_count: self.options.prefetch, global: false };
         self.source.send(number, &AMQPClass::Basic(basic::AMQPMethod::Qos(qos)));
         self.source.send(number, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume)));
     }
 
-    /// Asks the source for no more.
-    fn end(&mut self, number: u16) {
-        let Some(lane) = &mut self.lanes[usize::from(number)] else { return };
-        if lane.phase == Phase::Running {
-            lane.phase = Phase::Ending;
-            let cancel = basic::Cancel { consumer_tag: CONSUMER_TAG.into(), nowait: false };
-            self.source.send(number, &AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
-        }
-    }
+    // ---- input ----------------------------------------------------------------------------------------------------------
 
-    // ---- what comes -----------------------------------------------------------------------------------------------------
-
-    /// Works off what the source sent.
-    fn take_source(&mut self) -> Result<(), Error> {
+    fn read_source(&mut self) -> Result<(), Error> {
         let out = &mut self.destination.output;
         let mut used = 0;
-        let mut notices = Vec::new();
+        let mut methods = Vec::new();
         while let Some((frame, bytes)) = self.source.decoder.decode(&self.source.input[used..])? {
             let raw = &self.source.input[used..used + bytes];
             used += bytes;
-            let is_delivery =
-                frame.kind == FrameKind::Method && MethodId::of(frame.payload) == Some(MethodId::BASIC_DELIVER);
+            let id = MethodId::of(frame.payload).filter(|_| frame.kind == FrameKind::Method);
+            let is_delivery = matches!(id, Some(MethodId::BASIC_DELIVER | MethodId::BASIC_GET_OK));
             if frame.kind == FrameKind::Method && !is_delivery {
-                notices.extend(decode(frame.payload)?.map(|method| (frame.channel, method)));
+                methods.extend(decode(frame.payload)?.map(|method| (frame.channel, method)));
                 continue;
             }
-            // What still comes on a channel that is being closed goes back to its queue.
+            // The source requeues what arrives on a closing channel.
             let lane = self.lanes.get_mut(usize::from(frame.channel)).and_then(Option::as_deref_mut);
             let Some(lane) = lane.filter(|lane| lane.phase != Phase::Closing) else { continue };
             match frame.kind {
-                FrameKind::Method => {
-                    lane.assembler.method()?;
-                    let delivery = Delivery::decode(&frame.payload[4..]);
-                    let delivery = delivery.ok_or_else(|| Error::Protocol("malformed delivery".to_owned()))?;
-                    if delivery.delivery_tag != lane.window.next() {
-                        let (tag, next) = (delivery.delivery_tag, lane.window.next());
-                        return Err(Error::Protocol(format!("expected delivery tag {next}, got {tag}")));
-                    }
-                    lane.assembler.publish_started();
-                    lane.envelope.clear();
-                    lane.envelope.extend_from_slice(delivery.envelope);
-                    lane.is_redelivered = delivery.redelivered;
-                    lane.again += u64::from(delivery.redelivered);
-                    lane.window.sent();
-                }
+                FrameKind::Method => start_message(lane, id == Some(MethodId::BASIC_GET_OK), &frame.payload[4..])?,
                 FrameKind::Header => {
-                    let Step::Header { header, .. } = lane.assembler.header(frame.payload)? else { continue };
-                    let copy = match &mut lane.stream {
-                        Some(stream) => {
-                            let Some(copy) = stream.copy(lane.window.next() - 1, header.properties) else {
-                                lane.window.pass_over();
-                                touch(lane, frame.channel, &mut self.touched);
-                                continue;
-                            };
-                            Some(copy)
-                        }
-                        None => None,
-                    };
-                    let properties = copy.as_deref().map_or(header.properties, Properties::from_raw_trusted);
-                    encode::publish_method(out, frame.channel, true, lane.target());
-                    match lane.properties(properties).or(copy) {
-                        None => out.extend_from_slice(raw),
-                        Some(properties) => {
-                            let size = usize::try_from(header.body_size).unwrap_or(usize::MAX);
-                            encode::content_header(out, frame.channel, size, &properties, 0);
-                        }
+                    if let Step::Header { header, .. } = lane.assembler.header(frame.payload)? {
+                        lane.is_forwarded = forward_header(lane, &header, raw, out, frame.channel);
                     }
                 }
                 FrameKind::Body => {
                     let Step::Body { fragment, .. } = lane.assembler.body(frame.payload)? else { continue };
-                    if !lane.is_sent() {
-                        continue;
-                    }
-                    if raw.len() <= self.destination.frame_max as usize {
-                        out.extend_from_slice(raw);
-                    } else {
-                        encode::body(out, frame.channel, self.destination.frame_max, fragment);
+                    // A frame on a channel that the destination has closed would be a connection error.
+                    match lane.is_forwarded && lane.is_open[DESTINATION] {
+                        true if raw.len() <= self.destination.frame_max as usize => out.extend_from_slice(raw),
+                        true => encode::body(out, frame.channel, self.destination.frame_max, fragment),
+                        false => {}
                     }
                 }
                 FrameKind::Heartbeat => {}
@@ -288,60 +255,54 @@ impl Task {
             touch(lane, frame.channel, &mut self.touched);
         }
         self.source.input.advance(used);
-        notices.into_iter().try_for_each(|(number, method)| self.notice(SOURCE, number, method))
+        methods.into_iter().try_for_each(|(number, method)| self.handle_method(SOURCE, number, method))
     }
 
-    /// Works off what the destination sent.
-    fn take_destination(&mut self) -> Result<(), Error> {
-        let mut used = 0;
-        let mut notices = Vec::new();
-        while let Some((frame, bytes)) = self.destination.decoder.decode(&self.destination.input[used..])? {
-            used += bytes;
-            if frame.kind != FrameKind::Method {
-                continue;
+    fn read_destination(&mut self) -> Result<(), Error> {
+        while let Some((frame, bytes)) = self.destination.decoder.decode(&self.destination.input)? {
+            let number = frame.channel;
+            let (confirm, other) = match (frame.kind == FrameKind::Method).then(|| Method::decode(frame.payload)) {
+                None => (None, None),
+                Some(Ok(Method::Ack { delivery_tag, multiple })) => (Some((delivery_tag, multiple, false)), None),
+                Some(Ok(Method::Nack { delivery_tag, multiple, .. })) => (Some((delivery_tag, multiple, true)), None),
+                Some(Ok(Method::Other(_, method))) => (None, Some(method)),
+                Some(_) => return Err(Error::Protocol("the destination sent a client-only method".to_owned())),
+            };
+            self.destination.input.advance(bytes);
+            if let Some((last, is_multiple, is_rejected)) = confirm {
+                self.handle_confirm(number, last, is_multiple, is_rejected)?;
+            } else if let Some(method) = other {
+                self.handle_method(DESTINATION, number, method)?;
             }
-            let (last, is_multiple, is_refused) = match Method::decode(frame.payload) {
-                Ok(Method::Ack { delivery_tag, multiple }) => (delivery_tag, multiple, false),
-                Ok(Method::Nack { delivery_tag, multiple, .. }) => (delivery_tag, multiple, true),
-                Ok(Method::Other(_, method)) => {
-                    notices.push((frame.channel, method));
-                    continue;
-                }
-                _ => return Err(Error::Protocol("the destination sent a client-only method".to_owned())),
-            };
-            let lane = self.lanes.get_mut(usize::from(frame.channel)).and_then(Option::as_deref_mut);
-            // The confirm of a message that came back does not count.
-            let is_returned = |(number, method): &(u16, AMQPClass)| {
-                *number == frame.channel && matches!(method, AMQPClass::Basic(basic::AMQPMethod::Return(_)))
-            };
-            let Some(lane) = lane.filter(|lane| lane.failure.is_none() && !notices.iter().any(is_returned)) else {
-                continue;
-            };
-            let last = match &mut lane.stream {
-                None => last,
-                Some(stream) => match stream.delivery_tag(last, is_multiple) {
-                    Some(delivery_tag) => delivery_tag,
-                    None => continue,
-                },
-            };
-            let count = lane.window.confirm(last, is_multiple, is_refused)?;
-            if is_refused && lane.stream.is_some() {
-                // It does not come again by itself.
-                lane.fail("the destination rejected a message".to_owned());
-            } else if is_refused {
-                lane.has_refused = true;
-                self.pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(REFUSED_PAUSE)));
-            } else {
-                lane.moved += count;
-            }
-            touch(lane, frame.channel, &mut self.touched);
         }
-        self.destination.input.advance(used);
-        notices.into_iter().try_for_each(|(number, method)| self.notice(DESTINATION, number, method))
+        Ok(())
     }
 
-    /// What a broker says beside messages and confirms.
-    fn notice(&mut self, end: usize, number: u16, method: AMQPClass) -> Result<(), Error> {
+    fn handle_confirm(&mut self, number: u16, last: u64, is_multiple: bool, is_rejected: bool) -> Result<(), Error> {
+        let lane = self.lanes.get_mut(usize::from(number)).and_then(Option::as_deref_mut);
+        let Some(lane) = lane.filter(|lane| !lane.has_returned) else { return Ok(()) };
+        touch(lane, number, &mut self.touched);
+        if is_rejected {
+            lane.fail("the destination queue rejected a message".to_owned());
+        }
+        let last = match &mut lane.stream {
+            None => Some(last),
+            // A stream does not redeliver. The next lane finds the position in the copy.
+            Some(_) if is_rejected => {
+                lane.has_returned = true;
+                None
+            }
+            Some(stream) => stream.delivery_tag(last, is_multiple),
+        };
+        if let Some(last) = last {
+            let count = lane.window.confirm(last, is_multiple, is_rejected)?;
+            lane.moved += if is_rejected { 0 } else { count };
+        }
+        Ok(())
+    }
+
+    /// Handles a method other than a delivery or a confirm.
+    fn handle_method(&mut self, end: usize, number: u16, method: AMQPClass) -> Result<(), Error> {
         let client = if end == SOURCE { &mut self.source } else { &mut self.destination };
         if number == 0 {
             check_close(&method)?;
@@ -352,17 +313,25 @@ impl Task {
         let Some(lane) = lane else { return check_close(&method) };
         match &method {
             AMQPClass::Channel(channel::AMQPMethod::Close(close)) => {
-                let ok = AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {}));
-                client.send(number, &ok);
-                lane.is_open[end] = false;
+                client.send(number, &AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})));
+                // If both sides sent `channel.close`, the broker's `close-ok` is still to come.
+                lane.is_open[end] = lane.phase == Phase::Closing;
                 lane.fail(format!("{}: {}", close.reply_code, close.reply_text));
             }
             AMQPClass::Channel(channel::AMQPMethod::CloseOk(_)) => lane.is_open[end] = false,
             AMQPClass::Basic(basic::AMQPMethod::Cancel(_)) => {
                 lane.fail("consumer cancelled: the queue was deleted or has moved".to_owned());
             }
-            AMQPClass::Basic(basic::AMQPMethod::CancelOk(_)) if lane.phase == Phase::Ending => lane.phase = Phase::Last,
+            AMQPClass::Basic(basic::AMQPMethod::CancelOk(_)) if lane.phase == Phase::Stopping => {
+                lane.phase = Phase::Stopped
+            }
+            AMQPClass::Basic(basic::AMQPMethod::GetEmpty(_)) => {
+                if let Some(fetch) = &mut lane.fetch {
+                    (fetch.budget.messages, fetch.pending) = (0, fetch.pending.saturating_sub(1));
+                }
+            }
             AMQPClass::Basic(basic::AMQPMethod::Return(returned)) => {
+                lane.has_returned = true;
                 lane.fail(format!("the destination queue no longer exists ({})", returned.reply_text));
             }
             _ => return Ok(()),
@@ -371,71 +340,131 @@ impl Task {
         Ok(())
     }
 
-    // ---- what comes of it -----------------------------------------------------------------------------------------------
+    // ---- output ---------------------------------------------------------------------------------------------------------
 
-    /// Tells the source what is new of lanes in which something has happened, and closes those that have ended.
-    fn settle(&mut self, context: &mut Context<'_>) {
-        let mut is_paused = false;
-        if let Some(pause) = &mut self.pause {
-            is_paused = pause.as_mut().poll(context).is_pending();
-        }
-        if !is_paused && self.pause.take().is_some() {
-            for number in self.numbers() {
-                if let Some(lane) = self.lanes[usize::from(number)].as_deref_mut().filter(|lane| lane.has_refused) {
-                    touch(lane, number, &mut self.touched);
-                }
-            }
-        }
+    /// Sends the acknowledgements and requests of changed lanes, closes finished lanes, and publishes their statuses.
+    fn settle(&mut self) {
         if self.touched.is_empty() {
             return;
         }
         let mut statuses = self.statuses.lock();
         for number in std::mem::take(&mut self.touched) {
-            let place = &mut self.lanes[usize::from(number)];
-            let Some(lane) = place.as_deref_mut() else { continue };
+            let slot = &mut self.lanes[usize::from(number)];
+            let Some(lane) = slot.as_deref_mut() else { continue };
             lane.is_touched = false;
-            let waits = lane.has_refused && is_paused && lane.failure.is_none();
-            if lane.phase != Phase::Closing && lane.is_open[SOURCE] && !waits {
-                lane.window.settle(&mut self.source.output, number);
-                lane.has_refused = false;
+            let (out, mut is_fetched) = (&mut self.source.output, false);
+            if lane.phase != Phase::Closing && lane.is_open[SOURCE] {
+                if lane.failure.is_some() {
+                    lane.stop(out, number);
+                }
+                lane.window.settle(out, number);
+                is_fetched = lane.request(out, number, self.options.prefetch);
             }
-            let is_done = lane.phase == Phase::Last && lane.window.open() == 0 && !waits;
-            // No method may come into the middle of a message.
-            let may_close = lane.assembler.is_idle() || !lane.is_open[DESTINATION];
-            if lane.phase != Phase::Closing && may_close && (is_done || lane.failure.is_some()) {
+            if lane.phase != Phase::Closing && lane.is_finished() {
                 lane.phase = Phase::Closing;
+                if lane.failure.is_some() && lane.is_open[SOURCE] && lane.stream.is_none() {
+                    // Closing the channel would count as a failed delivery of each unacknowledged message.
+                    encode::nack(out, number, 0, true, true);
+                }
                 for (end, client) in [&mut self.source, &mut self.destination].into_iter().enumerate() {
                     if lane.is_open[end] {
-                        client.send(number, &close());
+                        client.send(number, &channel_close());
                     }
                 }
             }
-            let is_gone = lane.phase == Phase::Closing && lane.is_open == [false; 2];
-            if let Some(status) = statuses.get_mut(&lane.queue) {
-                (status.moved, status.again, status.open) = (lane.moved, lane.again, lane.window.open());
+            let is_closed = lane.phase == Phase::Closing && lane.is_open == [false; 2];
+            if let Some(status) = statuses.get_mut(&*lane.queue) {
+                (status.moved, status.redelivered, status.unconfirmed) =
+                    (lane.moved, lane.redelivered, lane.window.open());
+                status.expiring = lane.expiring;
+                status.is_fetching &= !is_fetched;
                 status.next_offset = lane.stream.as_ref().map_or(0, |stream| stream.next_offset);
-                if is_gone {
+                if is_closed {
                     status.state = lane.failure.take().map_or(LaneState::Closed, LaneState::Failed);
-                    status.open = 0;
+                    (status.unconfirmed, status.is_fetching) = (0, false);
                 }
             }
-            if is_gone {
-                *place = None;
+            if is_closed {
+                *slot = None;
             }
         }
     }
 }
 
-/// Notes that something has happened in a lane.
+/// Handles the arguments of `basic.deliver` or `basic.get-ok`.
+fn start_message(lane: &mut Lane, is_get: bool, arguments: &[u8]) -> Result<(), Error> {
+    lane.assembler.method()?;
+    let delivery = if is_get { decode_get_ok(arguments) } else { Delivery::decode(arguments) };
+    let delivery = delivery.ok_or_else(|| Error::Protocol("malformed delivery".to_owned()))?;
+    // A failed lane no longer counts deliveries.
+    if lane.failure.is_none() && delivery.delivery_tag != lane.window.next() {
+        let (tag, next) = (delivery.delivery_tag, lane.window.next());
+        return Err(Error::Protocol(format!("expected delivery tag {next}, got {tag}")));
+    }
+    if let Some(fetch) = &mut lane.fetch {
+        fetch.pending = fetch.pending.saturating_sub(1);
+    }
+    lane.assembler.publish_started();
+    lane.envelope.clear();
+    lane.envelope.extend_from_slice(delivery.envelope);
+    lane.is_redelivered = delivery.redelivered;
+    Ok(())
+}
+
+/// `basic.get-ok` has no consumer tag, and ends with a message count.
+fn decode_get_ok(arguments: &[u8]) -> Option<Delivery<'_>> {
+    let (tag, rest) = arguments.split_first_chunk::<8>()?;
+    let (bits, rest) = rest.split_first()?;
+    let (envelope, _count) = rest.split_last_chunk::<4>()?;
+    Some(Delivery { consumer_tag: &[], delivery_tag: u64::from_be_bytes(*tag), redelivered: bits & 1 != 0, envelope })
+}
+
+/// Starts the publish of the current message. `raw` is its header frame. Returns false if the message is not forwarded.
+fn forward_header(lane: &mut Lane, header: &ContentHeader<'_>, raw: &[u8], out: &mut BytesMut, number: u16) -> bool {
+    lane.charge(header.body_size);
+    if lane.failure.is_some() {
+        return false;
+    }
+    let delivery_tag = lane.window.next();
+    lane.window.sent();
+    let copy = match lane.stream.as_mut().map(|stream| stream.copy(delivery_tag, header.properties)) {
+        Some(None) => {
+            lane.window.pass_over();
+            return false;
+        }
+        copy => copy.flatten(),
+    };
+    lane.redelivered += u64::from(lane.is_redelivered);
+    lane.expiring += u64::from(header.properties.expiration().is_some());
+    let properties = copy.as_deref().map_or(header.properties, Properties::from_raw_trusted);
+    let envelope = match &mut lane.entry {
+        Some(entry) => entry.envelope(&lane.envelope, properties, out, number),
+        None => &lane.envelope,
+    };
+    encode::publish_method(out, number, true, envelope);
+    match lane.properties(properties).or(copy) {
+        None => out.extend_from_slice(raw),
+        Some(properties) => {
+            let size = usize::try_from(header.body_size).unwrap_or(usize::MAX);
+            encode::content_header(out, number, size, &properties, 0);
+        }
+    }
+    true
+}
+
+fn numbered(lanes: &mut [Option<Box<Lane>>]) -> impl Iterator<Item = (u16, &mut Lane)> {
+    (0..=u16::MAX).zip(lanes).filter_map(|(number, lane)| Some((number, lane.as_deref_mut()?)))
+}
+
+fn find<'a>(lanes: &'a mut [Option<Box<Lane>>], queue: &str) -> Option<(u16, &'a mut Lane)> {
+    numbered(lanes).find(|(_, lane)| *lane.queue == *queue)
+}
+
+/// Marks a lane as changed.
 #[inline]
 fn touch(lane: &mut Lane, number: u16, touched: &mut Vec<u16>) {
     if !lane.is_touched {
         lane.is_touched = true;
         touched.push(number);
     }
-}
-
-fn close() -> AMQPClass {
-    let close = channel::Close { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
-    AMQPClass::Channel(channel::AMQPMethod::Close(close))
 }

@@ -1,0 +1,77 @@
+//! Creates, updates and deletes definitions through a broker's management API.
+
+use serde_json::{Value, json};
+
+use crate::api::{Api, ApiError, part};
+use crate::changes::Problems;
+use crate::definitions::{Definitions, Item, Key, Section, VHOST_LIMITS};
+use crate::hash_order::is_hash_binding;
+
+/// Objects per import request. A larger request could time out on a busy broker.
+const BATCH: usize = 250;
+
+/// Imports objects. Returns those that the broker rejected; all others are imported.
+///
+/// `source` has the exchanges that the bindings refer to.
+pub(crate) async fn put(api: &Api, objects: &Definitions, source: &Definitions) -> Result<Problems, ApiError> {
+    let mut rejected = Problems::new();
+    for section in Section::ALL {
+        let (mut ordered, others): (Vec<_>, Vec<_>) =
+            objects.section(section).partition(|(key, _)| is_hash_binding(key, source));
+        // RabbitMQ imports the bindings of one request concurrently, so those whose order matters get a request each.
+        ordered.sort_by_key(|(_, item)| item.position);
+        let mut batches: Vec<&[(&Key, &Item)]> = others.chunks(BATCH).chain(ordered.chunks(1)).rev().collect();
+        while let Some(batch) = batches.pop() {
+            let values: Vec<&Value> = batch.iter().map(|(_, item)| &item.value).collect();
+            match (api.post("definitions", &json!({ section.name(): values })).await, batch) {
+                (Ok(_), _) => {}
+                (Err(error), _) if error.is_unavailable() => return Err(error),
+                (Err(error), [(key, _)]) => {
+                    // WarrenMQ puts the name of the object before the reason.
+                    let reason = error.to_string();
+                    rejected
+                        .insert((*key).clone(), reason.rsplit_once("': ").map_or(&*reason, |(_, why)| why).to_owned());
+                }
+                // Bisection finds the rejected objects.
+                (Err(_), _) => batches.extend(batch.chunks(batch.len().div_ceil(2)).rev()),
+            }
+        }
+    }
+    Ok(rejected)
+}
+
+/// Deletes an object. An exchange is deleted only if it has no bindings. The caller checks that a queue or virtual host is unused.
+pub(crate) async fn delete(api: &Api, key: &Key, item: &Item) -> Result<(), ApiError> {
+    let parts: Vec<String> = key.parts.iter().map(|name| part(name)).collect();
+    let path = match (key.section, &parts[..]) {
+        (Section::Bindings, [vhost, source, kind, destination, ..]) => {
+            let ends = format!("bindings/{vhost}/e/{source}/{}/{destination}", if kind == "queue" { "q" } else { "e" });
+            return delete_binding(api, &ends, key, item).await;
+        }
+        (Section::Parameters, [vhost, _, name]) if key.is_policy() => format!("operator-policies/{vhost}/{name}"),
+        (Section::Parameters, [vhost, component, _]) if component == VHOST_LIMITS => {
+            for limit in item.value["value"].as_object().into_iter().flat_map(|limits| limits.keys()) {
+                api.delete(&format!("vhost-limits/{vhost}/{}", part(limit))).await?;
+            }
+            return Ok(());
+        }
+        (Section::Parameters, [vhost, component, name]) => format!("parameters/{component}/{vhost}/{name}"),
+        (Section::Exchanges, [vhost, name]) => format!("exchanges/{vhost}/{name}?if-unused=true"),
+        (section, parts) => format!("{}/{}", section.name().replace('_', "-"), parts.join("/")),
+    };
+    api.delete(&path).await
+}
+
+/// The API identifies a binding by a key that the broker computes from its routing key and arguments.
+async fn delete_binding(api: &Api, ends: &str, key: &Key, item: &Item) -> Result<(), ApiError> {
+    let listed = match api.list(ends).await {
+        Err(error) if error.is_not_found() => return Ok(()),
+        listed => listed?,
+    };
+    for row in listed.iter().filter(|row| row["routing_key"] == item.value["routing_key"]) {
+        if Definitions::read(&json!({"bindings": [row]})).contains(key) {
+            api.delete(&format!("{ends}/{}", part(row["properties_key"].as_str().unwrap_or_default()))).await?;
+        }
+    }
+    Ok(())
+}
