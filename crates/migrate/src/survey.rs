@@ -40,7 +40,7 @@ impl Inventory {
         let mut inventory = Self {
             definitions: Definitions::read(&document),
             queues: listing::totals(&side.api, vhosts).await.context(side.name)?,
-            has_ordered_bindings: document["product_name"] == "WarrenMQ",
+            has_ordered_bindings: side.facts.is_warren,
             ..Self::default()
         };
         inventory.add_exchanges(side, vhosts).await.context(side.name)?;

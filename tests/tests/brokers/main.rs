@@ -1,4 +1,5 @@
 //! Several brokers that are no cluster: messages go from one to the other.
 
 mod migrating;
+mod migration_safety;
 mod shovel_ends;

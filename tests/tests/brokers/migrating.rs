@@ -14,7 +14,7 @@ use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 /// The command for these two, with further arguments.
-fn migrate(old: &Node, new: &Node, more: &[&str]) -> Command {
+pub(crate) fn migrate(old: &Node, new: &Node, more: &[&str]) -> Command {
     let api = |node: &Node| format!("http://{}", Http::of(node).address);
     let mut command = Command::new(binary());
     command.args(["migrate", &old.url(), "--api", &api(old), "--to", &new.url(), "--to-api", &api(new)]).args(more);
@@ -22,24 +22,24 @@ fn migrate(old: &Node, new: &Node, more: &[&str]) -> Command {
     command
 }
 
-fn said(output: &Output) -> String {
+pub(crate) fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 /// Runs it to its end, which must be this one.
 #[track_caller]
-fn run(old: &Node, new: &Node, more: &[&str], code: i32) -> String {
+pub(crate) fn run(old: &Node, new: &Node, more: &[&str], code: i32) -> String {
     let output = migrate(old, new, more).output().expect("the command runs");
     assert_eq!(output.status.code(), Some(code), "{}", said(&output));
     said(&output)
 }
 
-fn two() -> [Node; 2] {
+pub(crate) fn two() -> [Node; 2] {
     [Node::start_with(WITH_API), Node::start_with(WITH_API)]
 }
 
 /// A durable queue with numbered messages, confirmed.
-fn fill(node: &Node, queue: &str, messages: u64) -> Wire {
+pub(crate) fn fill(node: &Node, queue: &str, messages: u64) -> Wire {
     let mut c = Wire::open(node);
     c.call(queue_declare(queue).with(|m| m.durable = true));
     c.call(confirm::Select { nowait: false });
