@@ -94,8 +94,11 @@ pub(crate) async fn shortfalls(target: &Side, vhosts: &BTreeMap<String, Vhost>) 
     for vhost in vhosts.values().filter(|_| target.facts.has_message_statistics) {
         for (name, queue) in &vhost.queues {
             let (expected, ready) = (expected(queue), queue.counts[1].map_or(0, |counts| counts.ready.into()));
+            if ready >= expected {
+                continue;
+            }
             let path = format!("queues/{}/{}", part(&vhost.name), part(name));
-            while ready < expected {
+            loop {
                 match target.api.get(&path).await {
                     Ok(row) if row["message_stats"]["deliver_get"].as_u64() > Some(0) => break,
                     // A client has consumed from it and left.
