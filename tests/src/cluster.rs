@@ -93,6 +93,22 @@ impl Cluster {
         cluster
     }
 
+    /// Starts one node per configuration, named `a`, `b` and so on, and waits until all are ready. `change` adjusts each setup.
+    #[track_caller]
+    pub fn start_many(configs: &[String], change: impl Fn(&mut Setup)) -> Cluster {
+        let held: Vec<TcpListener> = configs.iter().map(|_| free_port()).collect();
+        let address = |listener: TcpListener| listener.local_addr().expect("it is bound").to_string();
+        let nodes: Vec<(char, String)> = ('a'..).zip(held.into_iter().map(address)).collect();
+        let peers: Vec<String> = nodes.iter().map(|(name, address)| format!("{name}={address}")).collect();
+        let mut cluster = Cluster::empty();
+        for ((name, address), config) in nodes.into_iter().zip(configs) {
+            cluster.add(&name.to_string(), address, config, &["--peers", &peers.join(",")]);
+        }
+        cluster.setups.iter_mut().for_each(change);
+        cluster.start_missing();
+        cluster
+    }
+
     /// No nodes yet: only what they share.
     pub fn empty() -> Cluster {
         let directory = tempfile::tempdir().expect("a temporary directory");

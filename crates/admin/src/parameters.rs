@@ -3,7 +3,7 @@
 use amqp::MAX_NAME_BYTES;
 use amqp::table::MAX_TABLE_DEPTH;
 use metadata::admin::author;
-use metadata::{AdminOp, Applied, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER, VhostLimits};
+use metadata::{AdminOp, Applied, PLACEMENT, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER, VhostLimits};
 use serde_json::{Value, json};
 use shovel::{SHOVEL, UPSTREAM, UPSTREAM_SET, check_shovel, check_upstream};
 use topology::policy::{Author, OPERATOR_POLICY, POLICY, Policy};
@@ -138,7 +138,9 @@ impl Admin {
     #[must_use]
     pub fn global_parameters(&self) -> Vec<Row> {
         let parameters = self.node.directory().parameters();
-        let global = parameters.iter().filter(|(vhost, component, ..)| vhost.is_empty() && *component != USER_LIMITS);
+        let global = parameters
+            .iter()
+            .filter(|(vhost, component, ..)| vhost.is_empty() && ![USER_LIMITS, PLACEMENT].contains(component));
         global.map(|(_, _, name, value)| row([("name", name.into()), ("value", value.clone())])).collect()
     }
 

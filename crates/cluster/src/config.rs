@@ -2,6 +2,16 @@
 
 use std::time::Duration;
 
+/// The election timeout for which the failure-detection timeouts are specified.
+const BASE_ELECTION_TIMEOUT_MS: u32 = 1000;
+
+/// Scales a failure-detection timeout in proportion to the election timeout. The result is never shorter than `timeout`, which also
+/// covers delays that do not depend on the network, such as reconnection intervals and scheduling.
+pub fn scale_timeout(timeout: Duration, election_timeout: Duration) -> Duration {
+    let election_ms = u32::try_from(election_timeout.as_millis()).unwrap_or(u32::MAX);
+    timeout.saturating_mul(election_ms.max(BASE_ELECTION_TIMEOUT_MS)) / BASE_ELECTION_TIMEOUT_MS
+}
+
 /// The settings of a node's consensus. All nodes of a cluster should have the same timings.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -63,6 +73,11 @@ impl Config {
     /// The least time for which a follower that heard of its leader elects no other.
     pub fn election_timeout(&self) -> Duration {
         self.tick * self.election_ticks
+    }
+
+    /// See [`scale_timeout`].
+    pub(crate) fn scaled(&self, timeout: Duration) -> Duration {
+        scale_timeout(timeout, self.election_timeout())
     }
 
     /// The longest time for which a follower can be bound: then it may elect another. It counts ticks, and the first may come right after it

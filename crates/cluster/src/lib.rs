@@ -129,9 +129,10 @@ pub mod link;
 mod logger;
 mod member;
 mod node;
+pub mod placement;
 pub mod wire;
 
-pub use config::Config;
+pub use config::{Config, scale_timeout};
 pub use error::{ClusterError, ProposeError};
 pub use event::{Committed, Event, Fault, Proposed, SnapshotId};
 #[doc(hidden)]
@@ -139,4 +140,4 @@ pub use group::fuzz_records;
 pub use group::{FIRST_INDEX, Fetch, GroupCounts, GroupStart, LeaseTerm, PROPOSED_TAG, stored_members};
 pub use input::Malformed;
 pub use member::{Configuration, ConfigurationChange, MAX_MEMBERS, MemberChange, MemberId};
-pub use node::{GroupView, LockedGroup, Node, Outputs, voters_of};
+pub use node::{GroupView, LockedGroup, Node, Outputs};

@@ -51,7 +51,7 @@ impl Session {
             };
             if needs_queues {
                 // First what it holds back must have a place. Then this is handled again.
-                let shard = self.node.cluster().shard_for_new_queue();
+                let shard = self.node.cluster().shard_for_new_queue(self.node.settings().leader_locator);
                 let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.as_ref().into() };
                 let again = AMQPClass::Exchange(AMQPMethod::Declare(declare.clone()));
                 self.log_change(number, op, Pending::Retry(Box::new(again)));

@@ -105,7 +105,7 @@ impl Session {
         drop(topology);
         node.shards().check_new_stream(request.name, request.arguments)?;
         let topology = vhost.read();
-        let op = declare_op(request, node);
+        let op = declare_op(request, node, &topology);
         check_queue_limit(vhost, &topology, request.name)?;
         Ok(Found::Missing(op))
     }
@@ -254,11 +254,11 @@ enum Found {
 }
 
 /// The change that makes a queue. Its identity is given when it is written.
-fn declare_op(request: &QueueDeclare<'_>, node: &Node) -> metadata::Op {
+fn declare_op(request: &QueueDeclare<'_>, node: &Node, topology: &Topology) -> metadata::Op {
     let cluster = node.cluster();
     let declare = DeclareQueue {
         id: QueueId(0),
-        shard: cluster.shard_for_new_queue(),
+        shard: node.shard_for_new_queue(topology, request),
         name: request.name.into(),
         auto_delete: request.auto_delete,
         arguments: request.arguments.clone(),

@@ -66,7 +66,7 @@ pub struct Moved {
 }
 
 /// A message in memory as a chunk of its own.
-pub(crate) fn chunk_of(
+pub fn chunk_of(
     sequence: queue::Sequence,
     message: &queue::Message,
     place: queue::Place,

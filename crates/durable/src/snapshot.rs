@@ -109,19 +109,7 @@ fn encode_queue(out: &mut Vec<u8>, id: QueueId, machine: &Machine, format: u32) 
     for number in [id.0, machine.next_sequence().0, machine.handed_out_up_to().0] {
         varint::put(out, number);
     }
-    let in_memory = machine
-        .messages()
-        .filter_map(|(sequence, message, place, stamp)| Some(chunk_of(sequence, message, place?, stamp)));
-    let mut all: Vec<Chunk> = in_memory.chain(machine.cold_chunks().copied()).collect();
-    // Some in memory lie behind others that are not.
-    all.sort_by_key(|chunk| chunk.first);
-    let mut chunks: Vec<Chunk> = Vec::new();
-    for chunk in all {
-        let follows = chunks.last().is_some_and(|last| last.end() == chunk.first);
-        if !follows || !chunks.last_mut().is_some_and(|last| last.absorb(&chunk)) {
-            chunks.push(chunk);
-        }
-    }
+    let chunks = machine.stored_chunks(chunk_of);
     varint::put(out, chunks.len() as u64);
     let mut end = 0;
     for chunk in &chunks {

@@ -30,6 +30,9 @@ pub const CLUSTER_NAME: &str = "cluster_name";
 /// this component out.
 pub const USER_LIMITS: &str = "user-limits";
 
+/// Component of the cluster's internal placement records, in no virtual host. Listings, exports and events omit it.
+pub const PLACEMENT: &str = "placement";
+
 /// Component of who made a virtual host, under the name `user`: its predeclared exchanges are that user's. Listings leave it out.
 pub const VHOST_MAKER: &str = "vhost-declared-by";
 

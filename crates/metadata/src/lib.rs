@@ -31,7 +31,7 @@ mod vhost_defaults;
 pub use admin_op::{AdminOp, VhostInfo};
 pub use apply::{Applied, apply_in_cluster, delete_used_up};
 pub use cluster_op::{ClusterOp, NodeRecord, OwnerNode};
-pub use directory::{CLUSTER_NAME, Directory, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER};
+pub use directory::{CLUSTER_NAME, Directory, PLACEMENT, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER};
 pub use directory_events::Before;
 pub use encoded::EncodedChange;
 pub use event_facts::{channel_pid, connection_pid};

@@ -9,6 +9,7 @@ mod first_changes;
 mod lone_data;
 mod metadata_task;
 mod node;
+pub mod placement;
 pub mod quota;
 pub mod recovery;
 mod settings;

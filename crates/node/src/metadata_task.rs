@@ -16,6 +16,7 @@ mod items;
 mod leases;
 mod members;
 mod pending;
+mod placement;
 mod queue_limits;
 mod reliance;
 mod side_effects;
@@ -51,6 +52,7 @@ use self::compaction::Compaction;
 use self::items::{FORMAT, Items, decodable, of_nobody, payload, placeholder};
 use self::leases::{Holders, Lease};
 use self::pending::{Kept, Validity, withdrawn};
+use self::placement::PlacementState;
 use self::queue_limits::DeclaredQueues;
 use self::state::Replicated;
 use crate::first_changes::first_changes;
@@ -104,6 +106,7 @@ pub(crate) struct ReplicatedMetadata {
     /// The last node for which there was no place in the cluster.
     refused: Option<u64>,
     declared_queues: DeclaredQueues,
+    placement: PlacementState,
     /// The last entry that was applied before it was committed.
     applied_early: Index,
     /// Changes may be missing before others of the same run, in damage that was accepted.
@@ -154,6 +157,7 @@ impl ReplicatedMetadata {
             lease: Lease::default(),
             refused: None,
             declared_queues: DeclaredQueues::default(),
+            placement: PlacementState::default(),
             applied_early: Index(0),
             has_gaps: false,
         }
@@ -233,6 +237,7 @@ impl ReplicatedMetadata {
             self.look_at = now + LOOK_INTERVAL;
             self.release_log_files();
             self.reconcile_members();
+            self.update_placement();
         }
         self.look_after_leases();
         self.cluster.set_propagating(!self.answers.is_known(self.state.applied));

@@ -17,6 +17,7 @@ use queue::{QueueId, Token};
 use replication::Cluster;
 use shards::Shards;
 use topology::auth::AccessControl;
+use topology::{QueueDeclare, Topology};
 
 use crate::alarms::Alarms;
 use crate::quota::Quotas;
@@ -162,6 +163,15 @@ impl Node {
     /// Sets [`Self::are_listeners_suspended`].
     pub fn set_listeners_suspended(&self, are_suspended: bool) {
         self.listeners_suspended.store(are_suspended, Ordering::Release);
+    }
+
+    /// The durable shard for a queue that is being declared; 0, which is ignored, for a transient queue.
+    pub fn shard_for_new_queue(&self, topology: &Topology, declare: &QueueDeclare<'_>) -> u32 {
+        if !declare.is_durable() {
+            return 0;
+        }
+        let locator = topology.leader_locator(declare.name, declare.arguments);
+        self.cluster.shard_for_new_queue(locator.unwrap_or(self.settings.leader_locator))
     }
 
     /// The name of the cluster, the same on all nodes: the configuration has the first one.

@@ -8,9 +8,10 @@ use auth_backends::Backends;
 use metadata::{Directory, VhostDefaults};
 use replication::ClusterSettings;
 use tls::LoginName;
-use topology::QueueKind;
 use topology::auth::{LoginRules, Tag};
+use topology::{LeaderLocator, QueueKind};
 
+use crate::placement::PlacementSettings;
 use crate::stream_settings::StreamSettings;
 use crate::threshold::Threshold;
 
@@ -115,6 +116,10 @@ pub struct Settings {
     pub shards: usize,
     /// What it takes to be one of several nodes; `None`: the node is alone.
     pub cluster: Option<ClusterSettings>,
+    /// Node tags, and how voters are placed.
+    pub placement: PlacementSettings,
+    /// The leader locator of queues for which neither a policy nor an argument sets one.
+    pub leader_locator: LeaderLocator,
     /// Shards of durable queues. Fixed when a data directory is made.
     pub durable_shards: u32,
 }
@@ -162,6 +167,8 @@ impl Default for Settings {
             accept_damage: false,
             shards: 0,
             cluster: None,
+            placement: PlacementSettings::default(),
+            leader_locator: LeaderLocator::default(),
             durable_shards: 12,
         }
     }

@@ -51,6 +51,11 @@ pub(crate) struct AnnotatedMessages {
 }
 
 impl AnnotatedMessages {
+    /// Discards the requested delays, which are logged only with the return of their messages.
+    pub(crate) fn forget_delays(&mut self) {
+        self.until_ms.clear();
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.of.is_empty() && self.until_ms.is_empty()
     }

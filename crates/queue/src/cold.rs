@@ -157,6 +157,9 @@ pub(crate) struct Cold {
     /// Numbers of the chunks, and bytes of their bodies: removed ones included.
     numbers: u64,
     body_bytes: u64,
+    /// Numbers of the chunks that are marked as timed, and as ranked.
+    timed: u64,
+    ranked: u64,
     /// Removed numbers within chunks, after the last look for dead ones; fewer as the front goes.
     swept: u64,
     /// Of those that are alive some may be with movers.
@@ -169,6 +172,8 @@ impl Cold {
             return;
         }
         self.numbers += u64::from(chunk.count);
+        self.timed += u64::from(chunk.count) * u64::from(chunk.marks.timed);
+        self.ranked += u64::from(chunk.count) * u64::from(chunk.marks.ranked);
         self.body_bytes += u64::from(chunk.body_bytes);
     }
 
@@ -177,6 +182,8 @@ impl Cold {
             return;
         }
         self.numbers -= u64::from(chunk.count);
+        self.timed -= u64::from(chunk.count) * u64::from(chunk.marks.timed);
+        self.ranked -= u64::from(chunk.count) * u64::from(chunk.marks.ranked);
         self.body_bytes -= u64::from(chunk.body_bytes);
     }
 
@@ -187,6 +194,11 @@ impl Cold {
         }
         let share = u128::from(self.body_bytes) * u128::from(self.live) / u128::from(self.numbers.max(1));
         u64::try_from(share).unwrap_or(u64::MAX)
+    }
+
+    /// The marks that at least one chunk has.
+    pub(crate) fn marks(&self) -> Marks {
+        Marks { timed: self.timed > 0, ranked: self.ranked > 0 }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -382,7 +394,7 @@ impl Cold {
         if lost > 0 {
             self.picks.retain(|number| !self.removed.contains(number));
         }
-        (self.numbers, self.body_bytes) = (0, 0);
+        (self.numbers, self.body_bytes, self.timed, self.ranked) = (0, 0, 0, 0);
         for chunk in std::mem::take(&mut self.chunks) {
             self.count_in(&chunk);
             self.chunks.push_back(chunk);

@@ -35,6 +35,7 @@ mod paging;
 mod picking;
 mod reservation;
 mod returns;
+mod role_change;
 mod settings;
 mod shard;
 mod tally;
@@ -55,10 +56,11 @@ pub use op::{
 };
 pub use reservation::Reserved;
 pub use returns::{Attempts, Return, Returned};
+pub use role_change::{FailoverTimeouts, Locate};
 pub use settings::{ConsumerStrategy, Order, Overflow, Priorities, QueueLimits, Retry, RetryOf, Settings};
 pub use shard::{CommittedMessage, MemoryChange, Shard, Taken};
 pub use tally::{Figures, Tally};
-pub use timers_and_limits::{CONSUMERS_RETURN_MS, LETTERS_IN_FLIGHT};
+pub use timers_and_limits::LETTERS_IN_FLIGHT;
 
 /// The identity of a queue: the metadata index of its creation, so a re-declared name is never the old queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

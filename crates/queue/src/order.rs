@@ -9,7 +9,7 @@
 
 use crate::line::Key;
 use crate::live::State;
-use crate::{Chunk, Machine, Order, Sequence, Stamp};
+use crate::{Machine, Marks, Order, Sequence, Stamp};
 
 /// The lane of returned messages.
 const RETURNED: u64 = 0;
@@ -64,13 +64,13 @@ impl Machine {
         self.settings.order() != Order::Arrival && self.lane_of(stamp) != self.normal_lane()
     }
 
-    /// Whether a chunk may have such messages.
-    fn may_stand_out(&self, chunk: &Chunk) -> bool {
+    /// Whether a chunk with these marks may have such messages.
+    fn may_stand_out(&self, marks: Marks) -> bool {
         match self.settings.order() {
             _ if self.is_whole() => true,
             Order::Arrival => false,
-            Order::Priority(_) => chunk.marks.ranked,
-            Order::Deadline => chunk.marks.timed || self.settings.rule(|limits| limits.message_ttl_ms).is_some(),
+            Order::Priority(_) => marks.ranked,
+            Order::Deadline => marks.timed || self.settings.rule(|limits| limits.message_ttl_ms).is_some(),
         }
     }
 
@@ -79,9 +79,12 @@ impl Machine {
     pub(crate) fn chunks_that_stand_out(&self) -> Vec<u64> {
         let known = self.returned().map(|(sequence, _)| sequence).chain(self.leaving().map(|(sequence, _)| sequence));
         let of_returns = known.filter_map(|sequence| self.cold.find(sequence.0));
-        let mut firsts: Vec<u64> = self
-            .cold_chunks()
-            .filter(|chunk| self.may_stand_out(chunk))
+        // Most backlogs have no such message, and their chunks are not scanned.
+        let candidates = self.may_stand_out(self.cold.marks()).then(|| self.cold_chunks());
+        let mut firsts: Vec<u64> = candidates
+            .into_iter()
+            .flatten()
+            .filter(|chunk| self.may_stand_out(chunk.marks))
             .chain(of_returns)
             .filter(|chunk| !chunk.is_held())
             .map(|chunk| chunk.first)

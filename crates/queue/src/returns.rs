@@ -100,6 +100,12 @@ impl Returns {
         self.of.insert(sequence.0, returned);
     }
 
+    /// Discards the failure counts and delays that only the current leader knows.
+    pub(crate) fn forget_unlogged(&mut self) {
+        self.failures.clear();
+        self.annotations.forget_delays();
+    }
+
     pub(crate) fn forget(&mut self, sequence: Sequence) {
         if !self.of.is_empty() {
             self.of.remove(&sequence.0);

@@ -6,7 +6,10 @@ use std::iter;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use crate::{Admission, Batch, Chunk, Effect, Enqueue, Machine, Op, Paged, QueueId, Release, Reply, Stamp, Token};
+use crate::{
+    Admission, Batch, Chunk, Effect, Enqueue, FailoverTimeouts, Machine, Op, Paged, QueueId, Release, Reply, Stamp,
+    Token,
+};
 
 mod logged;
 
@@ -35,6 +38,7 @@ pub struct Shard {
     ended: Option<FxHashMap<QueueId, Machine>>,
     /// See [`Shard::set_restoring`].
     is_restoring: bool,
+    failover_timeouts: FailoverTimeouts,
 }
 
 /// How much memory the messages of a shard's durable queues took and gave back, in bytes.
@@ -230,6 +234,7 @@ impl Shard {
                 self.now,
                 up_since_ms,
                 after_start,
+                self.failover_timeouts,
             );
             self.look_at(queue);
         }

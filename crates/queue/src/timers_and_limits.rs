@@ -14,7 +14,8 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::duplicates::Keys;
 use crate::live::{Slot, State};
 use crate::{
-    Chunk, Effect, Intervals, Journal, Letter, Machine, Message, Overflow, Place, Reason, Sequence, Stamp, Tally,
+    Chunk, Effect, FailoverTimeouts, Intervals, Journal, Letter, Machine, Message, Overflow, Place, Reason, Sequence,
+    Stamp, Tally,
 };
 
 /// Dead letters of a queue that are on their way at a time: each is in memory twice, in its queue and with its new headers.
@@ -23,13 +24,6 @@ pub const LETTERS_IN_FLIGHT: usize = 1000;
 /// A use is in the log as one for this part of the queue's time to live longer, so that not each of many uses has to be: the next leader
 /// keeps the queue for so much longer at most.
 const USE_ROUNDED_TO: u64 = 16;
-
-/// The node that led a queue before may have letters of it on their way. The next one sends none for so long, in which it hears which have arrived: that takes
-/// milliseconds, or as long as an election if the leader of their target is gone, too.
-const LETTERS_ARRIVE_MS: u64 = 1000;
-
-/// When an auto-delete queue has another leader, those who consumed from it have so long to be heard of there. Then it goes without them.
-pub const CONSUMERS_RETURN_MS: u64 = 6000;
 
 /// The state that only some queues have.
 #[derive(Debug, Default)]
@@ -42,6 +36,8 @@ pub(crate) struct TimersAndLimits {
     used_at: u64,
     /// Until when the log says that it is; 0: it does not say.
     used_until_ms: u64,
+    /// [`FailoverTimeouts::consumers_return_ms`] at the last leader change.
+    consumers_return_ms: Option<u64>,
     /// Cold chunks that are to be brought back before anything is delivered.
     to_hold: Vec<u64>,
     /// Messages that stood in the line beyond the cursor were handed out up to here.
@@ -131,7 +127,7 @@ impl Machine {
 
     /// The node takes the queue over. Its time without use goes on, but for the time before `up_since`, when the node started. `after_start`: its
     /// consumers ended with the nodes, and it waits for new ones, whether or not it goes with them.
-    pub(crate) fn begin(&mut self, now: u64, up_since: u64, after_start: bool) {
+    pub(crate) fn begin(&mut self, now: u64, up_since: u64, after_start: bool, timeouts: FailoverTimeouts) {
         self.begin_to_hand_out();
         if after_start {
             // What was read from the disk is no news.
@@ -142,10 +138,13 @@ impl Machine {
         }
         self.begun = (self.next_sequence(), now);
         if !after_start && self.settings.dead_letters() {
-            self.need_upkeep().letters.held_until_ms = now.saturating_add(LETTERS_ARRIVE_MS);
+            self.need_upkeep().letters.held_until_ms = now.saturating_add(timeouts.dead_letters_arrive_ms);
+        }
+        if let Some(timers) = &mut self.timers {
+            timers.consumers_return_ms = Some(timeouts.consumers_return_ms);
         }
         let to_hold = self.chunks_that_stand_out();
-        if !to_hold.is_empty() || self.cold_chunks().any(|chunk| chunk.marks.timed) {
+        if !to_hold.is_empty() || self.cold.marks().timed {
             self.need_upkeep().to_hold = to_hold;
         }
         match &mut self.timers {
@@ -246,7 +245,8 @@ impl Machine {
         let expires_ms = self.settings.rule(|limits| limits.expires_ms);
         // Here the last consumer would have taken it along: it went when another node led.
         let is_left_over = self.settings.auto_delete && timers.used_until_ms == Journal::IN_USE;
-        let patience_ms = is_left_over.then_some(CONSUMERS_RETURN_MS);
+        let return_ms = timers.consumers_return_ms.unwrap_or(FailoverTimeouts::DEFAULT.consumers_return_ms);
+        let patience_ms = is_left_over.then_some(return_ms);
         Some(timers.used_at.saturating_add(expires_ms.into_iter().chain(patience_ms).min()?))
     }
 

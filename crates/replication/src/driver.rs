@@ -5,6 +5,7 @@ mod members;
 mod others;
 mod recovery;
 mod restores;
+mod shard_choice;
 mod start;
 mod turns;
 
@@ -14,8 +15,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster::placement::{Assignment, Rules};
 use cluster::{GroupView, LeaseTerm, MAX_MEMBERS, MemberId, Node, ProposeError, Proposed};
-use durable::shard_group;
 use inboxes::MetadataInput;
 use inboxes::{DirectReplies, ShardInput};
 use metadata::{NodeRecord, OwnerNode};
@@ -35,6 +36,9 @@ use crate::questions::{Asked, Question, StreamQuestions};
 use crate::run_histories::RunHistories;
 use crate::settings::ClusterSettings;
 use crate::stored_formation::StoredFormation;
+use crate::timeouts::Timeouts;
+
+pub use self::shard_choice::ShardLoad;
 
 /// Other nodes that a cluster can have: each has a place among the shards, for the queues in its memory.
 pub const MAX_OTHER_NODES: u32 = MAX_MEMBERS as u32 - 1;
@@ -42,13 +46,6 @@ pub const MAX_OTHER_NODES: u32 = MAX_MEMBERS as u32 - 1;
 pub const INCOMING_GROUP_OFFSET: u32 = 1 << 16;
 /// Longest address of a node: it is a short string in the metadata.
 pub const MAX_ADDRESS_BYTES: usize = 255;
-/// A node that has closed its links and is not back after this is taken for dead: what was in its memory is gone, and what its clients held goes
-/// back to the queues. Twice the time after which somebody has tried to connect again.
-const CLOSED_PATIENCE: Duration = Duration::from_millis(600);
-/// The same for one that has fallen silent: the network may be back any moment, and its clients may be well.
-const SILENT_PATIENCE: Duration = Duration::from_secs(5);
-// By then it is known who of a queue's consumers is still there.
-const _: () = assert!(queue::CONSUMERS_RETURN_MS as u128 > SILENT_PATIENCE.as_millis());
 /// A node that was stopped for so long has missed something: a new leader does not wait much longer for news of what clients hold.
 const STOPPED: Duration = Duration::from_millis(200);
 /// All tasks that had something to do have run when a node is up again for so long.
@@ -185,7 +182,14 @@ pub struct Cluster {
     /// Who belongs to the cluster.
     nodes: RwLock<BTreeMap<u64, NodeRecord>>,
     /// Those of them that have been away for so long that others have their votes.
-    lost: RwLock<BTreeSet<u64>>,
+    lost: RwLock<BTreeSet<MemberId>>,
+    /// `None` until this node's metadata is current.
+    rules: RwLock<Option<Rules>>,
+    /// The placement of each group, by its number. Locked before `node`.
+    assignments: Mutex<Vec<Assignment>>,
+    shard_loads: Box<[ShardLoad]>,
+    /// When this node last chose a shard for a queue.
+    queue_assigned_at: Mutex<Duration>,
     /// There may be other nodes to connect to.
     pub(crate) new_peers: Notify,
     /// Who said that this node was taken out of the cluster.
@@ -262,7 +266,11 @@ impl Cluster {
             started: Instant::now(),
             runtime: Handle::current(),
             log,
+            shard_loads: (0..inboxes.durable_shards).map(|_| ShardLoad::default()).collect(),
             inboxes,
+            rules: RwLock::default(),
+            assignments: Mutex::default(),
+            queue_assigned_at: Mutex::default(),
             node: RwLock::default(),
             replicas: RwLock::default(),
             links: RwLock::default(),
@@ -384,6 +392,11 @@ impl Cluster {
         Duration::from_millis(self.settings.election_timeout_ms)
     }
 
+    /// The failure-detection timeouts.
+    pub fn timeouts(&self) -> Timeouts {
+        Timeouts { election: self.election_timeout() }
+    }
+
     /// A new number for a session between a forwarder and a leader.
     pub fn next_session(&self) -> u64 {
         self.next_session.fetch_add(1, Ordering::Relaxed)
@@ -453,20 +466,6 @@ impl Cluster {
             Ok(())
         });
         proposed.unwrap_or(Err(ProposeError::NoGroup))
-    }
-
-    /// The durable shard that a new queue is to be on: one that is led here, so that the client that declares it has a short way; else any.
-    pub fn shard_for_new_queue(&self) -> u32 {
-        let shards = self.inboxes.durable_shards;
-        let any = self.next_queue.fetch_add(1, Ordering::Relaxed);
-        let led: Vec<u32> = match &*self.node.read() {
-            Some(node) => {
-                let leads = |shard: &u32| node.view(shard_group(*shard)).is_some_and(|view| view.leading);
-                (0..shards).filter(leads).collect()
-            }
-            None => Vec::new(),
-        };
-        if led.is_empty() { any % shards } else { led[any as usize % led.len()] }
     }
 
     /// Where what is in this node's memory lives.

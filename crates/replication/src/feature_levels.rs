@@ -30,6 +30,11 @@ impl KnownLevels {
         self.levels.get(&member).copied().unwrap_or_default()
     }
 
+    /// Whether a node is known to have a lower level.
+    pub(crate) fn is_below(&self, member: u64, level: FeatureLevel) -> bool {
+        self.levels.get(&member).is_some_and(|known| *known < level)
+    }
+
     pub(crate) fn list(&self) -> Vec<(u64, FeatureLevel)> {
         self.levels.iter().map(|(&member, &level)| (member, level)).collect()
     }

@@ -17,10 +17,11 @@ mod run_histories;
 mod settings;
 mod start_error;
 pub mod stored_formation;
+mod timeouts;
 
 pub use driver::{
     Cluster, ClusterNode, INCOMING_GROUP_OFFSET, Inboxes, InlineTurn, MAX_ADDRESS_BYTES, MAX_INLINE_STEPS,
-    MAX_MESSAGE_BYTES, MAX_OTHER_NODES, Payload,
+    MAX_MESSAGE_BYTES, MAX_OTHER_NODES, Payload, ShardLoad,
 };
 pub use inboxes::FeatureLevel;
 pub use invitation::{Caller, FormerCluster, asked_to_join};
@@ -31,3 +32,4 @@ pub use questions::{MAX_QUESTIONS, Question, STREAM_QUESTION};
 pub use settings::ClusterSettings;
 pub use start_error::StartError;
 pub use stored_formation::{StoredFormation, store_joined};
+pub use timeouts::Timeouts;

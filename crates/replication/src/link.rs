@@ -40,8 +40,6 @@ const MIN_SECRET_BYTES: usize = 16;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 /// Handshakes of strangers at a time: each holds a socket and half a kilobyte.
 const MAX_HANDSHAKES: usize = 64;
-/// A node that says nothing for so long is not there: the network has lost it, or it does not run.
-const SILENCE: Duration = Duration::from_secs(5);
 /// Written at once: what is gathered while the socket takes this.
 const WRITE_BYTES: usize = 256 * 1024;
 /// Pieces that go into one system call.
@@ -240,7 +238,7 @@ impl Cluster {
                 }
             }
             // Now and then without news, too: a seeker may have gone just when its node came back into the cluster.
-            let _ = timeout(SILENCE, self.new_peers.notified()).await;
+            let _ = timeout(self.timeouts().silence(), self.new_peers.notified()).await;
         }
     }
 
@@ -255,7 +253,7 @@ impl Cluster {
         while let Some(address) = self.neighbours().remove(&name) {
             let known = self.peers().iter().any(|peer| *peer.name == *name && peer.is_up);
             if !known {
-                match timeout(HANDSHAKE_PATIENCE, TcpStream::connect(&*address)).await {
+                match timeout(self.timeouts().scale(HANDSHAKE_PATIENCE), TcpStream::connect(&*address)).await {
                     Ok(Ok(socket)) => {
                         silent = false;
                         let peer = socket.peer_addr();
@@ -292,7 +290,7 @@ impl Cluster {
         let accepts_any = is_looking || role == Role::Listener && !former_ids.is_empty();
         let local =
             Local { node: self.id, cluster: if accepts_any { [0; 16] } else { own }, name: self.settings.name.clone() };
-        match timeout(HANDSHAKE_PATIENCE, credentials.open(socket, role, local.clone())).await {
+        match timeout(self.timeouts().scale(HANDSHAKE_PATIENCE), credentials.open(socket, role, local.clone())).await {
             Ok(Ok((reader, writer, established))) if former_ids.contains(&established.cluster) => {
                 self.refuse_former_member(reader, writer, &established).await;
             }
@@ -374,7 +372,7 @@ impl Cluster {
             let mut space = inbox.space();
             tokio::select! {
                 biased;
-                read = timeout(SILENCE, reader.read_buf(&mut space)) => match read {
+                read = timeout(self.timeouts().silence(), reader.read_buf(&mut space)) => match read {
                     Ok(Ok(0) | Err(_)) => break true,
                     Ok(Ok(_)) => {}
                     // A node that is there says so every second.

@@ -23,9 +23,7 @@ pub struct ClusterSettings {
     pub secret_file: PathBuf,
     /// Where the certificates are, if links have TLS.
     pub tls: Option<LinkTls>,
-    /// Nodes whose majority decides about a message, in a cluster that has more; the same on all nodes.
-    pub replicas: usize,
-    /// Who is away for so long, in milliseconds, gives its votes to others, if there are more nodes than `replicas`.
+    /// Who is away for so long, in milliseconds, gives its votes to others, if there are more nodes than voters.
     pub lost_after_ms: u64,
     /// How long a leader may be silent before it is replaced, in milliseconds. Longer on links that are slow or lose much.
     pub election_timeout_ms: u64,
@@ -42,7 +40,6 @@ impl ClusterSettings {
             founder: None,
             secret_file: PathBuf::new(),
             tls: None,
-            replicas: 3,
             lost_after_ms: 60_000,
             election_timeout_ms: 1000,
         }

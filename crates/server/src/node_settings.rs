@@ -35,6 +35,8 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
         limits: config.limits,
         login_name: config.login_name,
         default_queue_type: config.default_queue_type,
+        placement: config.placement.clone(),
+        leader_locator: config.leader_locator,
         shovels: config.shovels.clone(),
         counts_by_exchange_and_queue: config.management.rates_mode != "none",
         initial_frame_max: config.initial_frame_max_bytes,
@@ -125,7 +127,6 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         founder: cluster.founder.clone(),
         secret_file,
         tls,
-        replicas: cluster.replicas,
         lost_after_ms: cluster.lost_after_ms,
         election_timeout_ms: cluster.election_timeout_ms,
     }))

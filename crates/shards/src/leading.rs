@@ -13,6 +13,7 @@ mod settings;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::{MemberId, Proposed};
@@ -29,7 +30,6 @@ use crate::entry_builder::{EntryBuilder, bytes_of, is_entry_by_itself};
 use crate::forwarded_clients::{self, ForwardedBatch};
 use crate::forwarder::PendingBatch;
 use crate::replica::Replica;
-use crate::replica_snapshot::rebuild;
 use crate::shards::Shards;
 
 /// An entry with so many bytes of messages is closed.
@@ -42,8 +42,6 @@ const RETRY_MS: u64 = 10;
 const FULL_LOG_MS: u64 = 100;
 /// The entry that a batch waits for whose messages are held back: there is none yet.
 pub(crate) const HELD: u64 = u64::MAX;
-/// A new leader waits so long for nodes to say what their clients hold; each has been told of it as quickly as of the leader.
-const HELLO_PATIENCE_MS: u64 = 300;
 
 /// A batch that is not done.
 pub(crate) struct Open {
@@ -99,11 +97,11 @@ pub(crate) struct Leading {
 }
 
 impl Leading {
-    fn new(awaited: BTreeSet<MemberId>, next_own: u64) -> Self {
+    fn new(awaited: BTreeSet<MemberId>, timeout: Duration) -> Self {
         Self {
             awaited,
-            open_at: clock::now_ms() + HELLO_PATIENCE_MS,
-            next_own,
+            open_at: clock::now_ms() + u64::try_from(timeout.as_millis()).unwrap_or(0),
+            next_own: 0,
             entry: EntryBuilder::default(),
             ending: Vec::new(),
             journals: Vec::new(),
@@ -202,11 +200,11 @@ impl Replica {
         let settings_version = self.shards.settings_version();
         let (known_up_to, records) = self.shards.queues_of_shard(self.index);
         let records: FxHashMap<QueueId, Settings> = records.into_iter().collect();
-        self.replace_shard(rebuild(&self.shard, |queue| {
-            records.get(&queue).cloned().unwrap_or_else(follower_settings)
-        }));
+        self.reset_shard(|queue| records.get(&queue).cloned().unwrap_or_else(follower_settings));
+        let timeouts = self.cluster.timeouts();
+        self.shard.set_failover_timeouts(timeouts.of_queues());
         self.shard.keep_ended();
-        let mut leading = Leading::new(self.cluster.connected().into_iter().collect(), 0);
+        let mut leading = Leading::new(self.cluster.connected().into_iter().collect(), timeouts.forwarder_hello());
         let gone: Vec<QueueId> = self
             .shard
             .queues()
@@ -258,7 +256,7 @@ impl Replica {
         let in_memory: usize =
             self.shard.queues().flat_map(|(_, machine)| machine.messages()).map(|(_, m, ..)| m.len()).sum();
         self.shards.bodies.fetch_sub(in_memory as u64, std::sync::atomic::Ordering::Relaxed);
-        self.replace_shard(rebuild(&self.shard, |_| follower_settings()));
+        self.reset_shard(|_| follower_settings());
     }
 
     // ---- turns --------------------------------------------------------------------------------------------------------

@@ -72,7 +72,9 @@ impl RemoteTransientQueues {
 
     /// When waiting requests fail; `None` while the owner node is connected or nothing waits.
     fn deadline(&self) -> Option<Instant> {
-        self.unreachable_since.filter(|_| self.forwarder.is_in_use()).map(|since| since + UNREACHABLE_TIMEOUT)
+        self.unreachable_since
+            .filter(|_| self.forwarder.is_in_use())
+            .map(|since| since + self.shards.cluster().timeouts().scale(UNREACHABLE_TIMEOUT))
     }
 
     /// Fails requests that the owner node will not answer. While it is connected it answers itself, also for its earlier incarnations.

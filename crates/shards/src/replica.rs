@@ -177,6 +177,7 @@ impl Replica {
         }
         self.report_usage();
         self.dispatch();
+        self.cluster.shard_load(self.durable_shard).set_queues(self.shard.len());
         // Behind confirms and deliveries, which need not wait for it.
         if let Some(up_to) = self.unreported.take() {
             self.cluster.applied(self.group, up_to);
@@ -379,7 +380,7 @@ impl Replica {
         self.shard.set_restoring(false);
         let may_deliver = self.may_serve();
         let (mut batch, mut place_in_batch) = ((0, 0), 0);
-        let mut retained = 0;
+        let (mut retained, mut messages) = (0, 0);
         for op in decoded.ops {
             match op {
                 LogOp::Batch { run, number } => {
@@ -413,6 +414,7 @@ impl Replica {
                         self.refused(batch, place_in_batch);
                     }
                     place_in_batch += 1;
+                    messages += 1;
                 }
                 LogOp::Remove { queue, sequences } => self.shard.remove(queue, &sequences),
                 // The leader counted these when they happened.
@@ -459,6 +461,7 @@ impl Replica {
             }
         }
         self.finish_appends(decoded.now_ms);
+        self.cluster.shard_load(self.durable_shard).add_messages(messages);
         if retained > 0
             && let FileKind::Log(file) = location.file.kind()
         {
@@ -509,6 +512,12 @@ impl Replica {
     pub(crate) fn replace_shard(&mut self, shard: Shard) -> Shard {
         self.is_listed = false;
         std::mem::replace(&mut self.shard, shard)
+    }
+
+    /// Reduces the queues to their replicated state, with these settings.
+    pub(crate) fn reset_shard(&mut self, settings: impl FnMut(QueueId) -> queue::Settings) {
+        self.is_listed = false;
+        self.shard.reset(settings, moving::chunk_of);
     }
 
     /// Has what the shard needs of these files copied.

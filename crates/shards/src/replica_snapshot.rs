@@ -1,4 +1,4 @@
-//! The state of a replica on disk, and the same state without what only a leader knows.
+//! The state of a replica on disk.
 //!
 //! If there are streams, it begins with how far these are: `crate::stream_states`.
 //!
@@ -95,18 +95,6 @@ pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Re
         shard.restore(id, queue.into_machine(settings(id)));
     }
     Some(Restored { shard, runs, streams, applied, lost: Lost::default() })
-}
-
-/// The same shard without consumers, with all messages where they lie on disk, and with these settings.
-pub(crate) fn rebuild(shard: &Shard, settings: impl Fn(QueueId) -> Settings) -> Shard {
-    let bytes = snapshot::encode(shard, 0);
-    let (_, saved) = snapshot::decode(&bytes).expect("a snapshot that was just encoded is decodable");
-    let mut rebuilt = Shard::new();
-    for queue in saved {
-        let id = queue.id;
-        rebuilt.restore(id, queue.into_machine(settings(id)));
-    }
-    rebuilt
 }
 
 /// Reads all replicas of a node. Each on a thread of its own: while one waits for the disk, others compute.

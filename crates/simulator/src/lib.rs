@@ -100,6 +100,8 @@ fn describe(world: &World) -> String {
 mod tests {
     use super::*;
 
+    const ELECTION_TIMEOUT: Duration = world::TICK.saturating_mul(world::ELECTION_TICKS);
+
     fn leads(world: &World, host: usize) -> bool {
         term_of_lead(world, host) > 0
     }
@@ -249,6 +251,80 @@ mod tests {
             moved += 1;
         }
         assert!(moved > 5, "the test tests: {moved}");
+    }
+
+    /// Messages are lost in one direction between two nodes, and their connection stays open. The clients of both nodes need leaders
+    /// that they can reach.
+    #[test]
+    fn one_way_loss_moves_all_leaders_to_other_nodes_within_three_election_timeouts() {
+        let mut tested = 0;
+        for seed in 0..40 {
+            let Some((mut world, leader)) = calm(seed) else { continue };
+            let later = world.now + Duration::from_secs(1);
+            world.run(later, |_| false);
+            let other = (leader + 1) % world.hosts.len();
+            world.blocked.insert(if seed % 2 == 0 { (leader, other) } else { (other, leader) });
+            let is_led_by_others = |world: &World| {
+                let others = world.hosts.iter().enumerate().filter(|(host, _)| ![leader, other].contains(host));
+                let mut groups = (0..world.groups).map(GroupId);
+                groups.all(|group| others.clone().any(|(_, host)| view(host, group).is_some_and(|view| view.leading)))
+            };
+            for delay in [ELECTION_TIMEOUT * 3, Duration::from_secs(3)] {
+                let later = world.now + delay;
+                world.run(later, |_| false);
+                assert!(is_led_by_others(&world), "seed {seed}: {}", describe(&world));
+            }
+            tested += 1;
+        }
+        assert!(tested > 10, "only {tested} seeds have three or more nodes");
+    }
+
+    fn view(host: &world::Host, group: GroupId) -> Option<cluster::GroupView> {
+        host.process.as_ref()?.node.view(group)
+    }
+
+    /// Tells every node that these hosts should vote in group 0, and lets the leader act on it.
+    fn request_voters(world: &mut World, hosts: &[usize]) {
+        let all: Vec<_> = world.hosts.iter().map(|host| host.member).collect();
+        let voters: Vec<_> = hosts.iter().map(|host| all[*host]).collect();
+        for process in world.hosts.iter_mut().filter_map(|host| host.process.as_mut()) {
+            process.node.set_members(GroupId(0), voters.clone(), all.clone());
+        }
+        let later = world.now + Duration::from_secs(3);
+        world.run(later, |_| false);
+    }
+
+    /// The number of voters of group 0, if it has a leader and no membership change is in progress.
+    fn settled_voters(world: &World) -> Option<usize> {
+        let leading = world.hosts.iter().filter_map(|host| view(host, GroupId(0))).find(|view| view.leading)?;
+        (!leading.configuration.is_joint()).then_some(leading.configuration.voters.len())
+    }
+
+    #[test]
+    fn voters_change_only_if_the_new_voters_are_reachable() {
+        let mut tested = 0;
+        for seed in (0..60).filter(|seed| World::new(*seed).hosts.len() == 5) {
+            let (mut world, leader) = calm(seed).expect("it has five nodes");
+            let [a, b, c, d, e] = [0, 1, 2, 3, 4].map(|offset| (leader + offset) % 5);
+            let isolate = |world: &mut World| {
+                for (down, up) in [d, e].into_iter().flat_map(|down| [a, b, c].map(|up| (down, up))) {
+                    world.blocked.extend([(down, up), (up, down)]);
+                }
+                let later = world.now + Duration::from_secs(2);
+                world.run(later, |_| false);
+            };
+            isolate(&mut world);
+            request_voters(&mut world, &[a, d, e]);
+            assert_eq!(settled_voters(&world), Some(5), "seed {seed}: {}", describe(&world));
+            request_voters(&mut world, &[a, b, c]);
+            assert_eq!(settled_voters(&world), Some(3), "seed {seed}: {}", describe(&world));
+            request_voters(&mut world, &[a, b, c, d, e]);
+            assert_eq!(settled_voters(&world), Some(3), "seed {seed}: {}", describe(&world));
+            world.blocked.clear();
+            assert!(world.run(world.now + RECOVERY, is_well), "seed {seed}: {}", describe(&world));
+            tested += 1;
+        }
+        assert!(tested > 3, "only {tested} seeds have five nodes");
     }
 
     /// A leader hands over, and hears nothing more: neither that it worked, nor that it did not.

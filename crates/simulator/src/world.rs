@@ -21,8 +21,8 @@ use crate::{
 };
 
 /// Shorter than in the product, so that more happens in a run.
-const ELECTION_TICKS: u32 = 10;
-const TICK: Duration = Duration::from_millis(50);
+pub(crate) const ELECTION_TICKS: u32 = 10;
+pub(crate) const TICK: Duration = Duration::from_millis(50);
 
 /// What happens.
 pub(crate) enum Happening {

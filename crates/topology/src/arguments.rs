@@ -49,7 +49,7 @@ const LEADER_LOCATORS: &[&str] = &["client-local", "balanced", "random", "least-
 const OVERFLOWS: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
 const RETRIES: &[&str] = &["disabled", "all", "failed", "returned"];
 
-/// For what RabbitMQ knows and means nothing here.
+/// For arguments that are no queue settings: they have no effect, or `placement.rs` reads them.
 fn nothing(_: &mut QueueSettings, _: Given<'_>) {}
 
 /// All arguments, in the order in which RabbitMQ checks them. `x-queue-leader-locator` on a classic queue is of later versions than the

@@ -18,6 +18,7 @@ mod other_nodes;
 mod outages;
 mod partitions;
 mod peer_discovery;
+mod placement;
 mod queues_of_clusters;
 mod races;
 mod recovery;

@@ -308,7 +308,7 @@ impl Admin {
         let cluster = self.node.cluster();
         let declare = DeclareQueue {
             id: QueueId(0),
-            shard: cluster.shard_for_new_queue(),
+            shard: self.node.shard_for_new_queue(&vhost.read(), &request),
             name: name.as_ref().into(),
             auto_delete: request.auto_delete,
             arguments: arguments.clone(),
@@ -348,7 +348,7 @@ impl Admin {
         let mut steps = Vec::new();
         if kind == ExchangeKind::Delayed && topology.delays_of(&name).is_none() {
             // Without its internal queues, a delayed exchange would route messages immediately.
-            let shard = self.node.cluster().shard_for_new_queue();
+            let shard = self.node.cluster().shard_for_new_queue(self.node.settings().leader_locator);
             let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.as_ref().into() };
             steps.push(Step::Change(Change { vhost: vhost_name.into(), op }));
         }

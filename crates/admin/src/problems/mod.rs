@@ -164,6 +164,20 @@ impl Admin {
                 problems.push(replication_lag(&node.name, progress.lag(node.member, true)));
             }
         }
+        let placement = self.placement();
+        let warnings = placement["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        problems.extend(warnings.map(|warning| Problem {
+            kind: "zone_placement",
+            severity: Severity::Warning,
+            object: ("cluster", None, self.node.cluster_name()),
+            title: warning.to_owned(),
+            cause: "Queues and the metadata survive the loss of a zone only if a majority of their voters is in other zones"
+                .to_owned(),
+            next_step: "Run nodes in at least three zones, and tag every node. List the zones with: rabbitmqctl cluster_status"
+                .to_owned(),
+            since_ms: None,
+            weight: 0,
+        }));
         let has_metadata_leader = cluster.view(METADATA).is_some_and(|view| view.leader.is_some());
         if !has_quorum || !has_metadata_leader || self.shard_leaders().contains(&None) {
             let running = nodes.iter().filter(|node| node.is_running).count();

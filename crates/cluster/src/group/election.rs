@@ -12,7 +12,6 @@ use super::{Group, Output, Stamp, admits, open::LONGEST_ELECTION, writes::Write}
 use crate::{
     event::{Event, Fault},
     member::MemberId,
-    node::preferred_leader,
 };
 
 /// After a leader's link was closed, a member asks for votes again so often: the others may learn of it a little later.
@@ -52,7 +51,6 @@ impl Group {
         }
         self.after_raft();
         self.watch_transfer();
-        self.reconcile();
         self.remember_commit(now);
     }
 
@@ -67,7 +65,7 @@ impl Group {
             self.campaign_at = Some(self.deaf_until);
             return;
         }
-        let again = now + CAMPAIGN_AGAIN + self.disk.delay() * WRITES;
+        let again = now + self.config.scaled(CAMPAIGN_AGAIN) + self.disk.delay() * WRITES;
         if !self.may_stand() {
             self.campaign_at = Some(again);
             return;
@@ -122,14 +120,14 @@ impl Group {
     fn stagger(&mut self, dead: MemberId) -> Duration {
         let rank = self.rank(Some(dead));
         // The candidate that was first remembers its own vote on disk before it asks for others.
-        let apart = STAGGER + self.disk.delay();
+        let apart = self.config.scaled(STAGGER) + self.disk.delay();
         apart * u32::try_from(rank).unwrap_or(0) + Duration::from_micros(self.draw() % 3000)
     }
 
     /// This member's place among those who may follow a leader. The first is who should lead then, so that nothing has to be moved afterwards.
     fn rank(&self, leader: Option<MemberId>) -> usize {
         let voters = &self.configuration().voters;
-        let first = preferred_leader(self.id, voters, |voter| Some(voter) != leader);
+        let first = self.preferred_leader(|voter| Some(voter) != leader);
         let left: Vec<MemberId> = voters.iter().copied().filter(|voter| Some(*voter) != leader).collect();
         let place = |member: Option<MemberId>| left.iter().position(|voter| Some(*voter) == member).unwrap_or(0);
         (place(Some(self.me)) + left.len() - place(first)) % left.len().max(1)

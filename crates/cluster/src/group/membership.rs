@@ -1,7 +1,8 @@
 //! Who is in the group: the leader brings the configuration, step by step, to what is desired.
 
 use super::Group;
-use crate::member::{ConfigurationChange, MemberChange, MemberId};
+use crate::member::{Configuration, ConfigurationChange, MemberChange, MemberId};
+use crate::placement::leader_by_number;
 
 /// A learner has caught up when it lacks no more entries than this. It then votes without holding commits up for long.
 const CAUGHT_UP: u64 = 256;
@@ -22,9 +23,23 @@ impl Group {
         self.desired = (!voters.is_empty()).then_some(Desired { voters, learners });
     }
 
+    pub(crate) fn set_preferred_leader(&mut self, leader: MemberId) {
+        self.assigned_leader = Some(leader);
+    }
+
+    /// The voter that should lead, among those for which `may_lead` holds.
+    pub(crate) fn preferred_leader(&self, may_lead: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+        let voters = &self.configuration().voters;
+        let assigned = self.assigned_leader.filter(|leader| voters.contains(leader) && may_lead(*leader));
+        assigned.or_else(|| leader_by_number(self.id, voters, may_lead))
+    }
+
     /// One step towards the desired members, if none is under way. New ones learn first; when all that are to vote have caught up they
     /// begin to, and in the same change others cease to vote, or leave.
-    pub(super) fn reconcile(&mut self) {
+    ///
+    /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
+    /// `is_reachable` holds for that majority and for every learner that it promotes.
+    pub(crate) fn reconcile(&mut self, is_reachable: impl Fn(MemberId) -> bool) {
         if !self.is_leader() || !self.leading || self.hold.is_some() || self.raft.raft.has_pending_conf() {
             return;
         }
@@ -46,7 +61,8 @@ impl Group {
         let caught_up = |member: MemberId| {
             self.matched(member).is_some_and(|matched| matched > 0 && matched + CAUGHT_UP >= committed)
         };
-        if !learning.iter().all(|member| caught_up(**member)) {
+        let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(&is_reachable);
+        if !has_quorum || !learning.iter().all(|member| is_reachable(**member) && caught_up(**member)) {
             return;
         }
         let mut changes: Vec<_> = learning.into_iter().map(|member| MemberChange::Voter(*member)).collect();
@@ -62,7 +78,7 @@ impl Group {
         };
         if changes.iter().any(is_own) {
             // A member that ceases to vote cannot lead; the heir will see to that.
-            if let Some(transferee) = self.transferee(|member| voters.contains(&member)) {
+            if let Some(transferee) = self.transferee(|member| voters.contains(&member) && is_reachable(member)) {
                 self.transfer(transferee);
                 return;
             }

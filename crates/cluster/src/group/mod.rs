@@ -138,6 +138,8 @@ pub(crate) struct Group {
     ticks_since_commit: u32,
     /// Who should be in the group, if somebody said so.
     desired: Option<Desired>,
+    /// The voter that should lead, if one was set.
+    assigned_leader: Option<MemberId>,
     inherited: Option<Inherited>,
     dirty: bool,
     failed: bool,

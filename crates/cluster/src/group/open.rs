@@ -162,6 +162,7 @@ impl Group {
             commit_written,
             ticks_since_commit: 0,
             desired: None,
+            assigned_leader: None,
             inherited: (!is_new).then_some(Inherited { last, is_protected: false }),
             dirty: true,
             failed: false,

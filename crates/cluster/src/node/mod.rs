@@ -24,11 +24,9 @@ use crate::{
     group::{Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload},
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
-    wire::{self, Class, NodeStatus, Outgoing, PeerMessage},
+    wire::{self, Class, Outgoing, PeerMessage},
 };
 
-pub(crate) use balance::preferred_leader;
-pub use balance::voters_of;
 use locked_group::Deferred;
 pub use locked_group::LockedGroup;
 use peers::Peers;
@@ -98,10 +96,8 @@ pub struct Node {
     transfers: Transfers,
     outputs: Outputs,
     next_tick: Duration,
-    /// How many members it hears, itself among them.
+    /// See [`wire::NodeStatus::reach`].
     reach: u8,
-    /// What this node last told of itself.
-    status: NodeStatus,
     draining: bool,
     stalled_at: Option<Duration>,
     balanced_at: Duration,
@@ -141,8 +137,7 @@ impl Node {
             peers: Peers::default(),
             transfers: Transfers::default(),
             outputs: Outputs::default(),
-            reach: 1,
-            status: NodeStatus::default(),
+            reach: 0,
             draining: false,
             stalled_at: None,
             balanced_at: now,
@@ -234,6 +229,9 @@ impl Node {
             self.poll_transfers(now);
             self.watch_disk(now);
             self.watch_peers(now);
+            for group in self.groups.values_mut() {
+                group.get_mut().reconcile(|member| member == self.me || self.peers.is_reachable(member));
+            }
             self.balance(now);
         }
     }
@@ -290,7 +288,7 @@ impl Node {
             self.link_down(peer, false, now);
         }
         self.peers.up(peer, now);
-        self.outputs.sends.push((peer, wire::encode_status(self.status)));
+        self.announce();
         self.each_group(|group, _| group.ping());
         self.resume_transfers(peer, now);
     }
@@ -404,6 +402,11 @@ impl Node {
     /// Who should vote in a group, and who should have its entries without a vote. Its leader makes it so, step by step: tell all nodes.
     pub fn set_members(&mut self, group: GroupId, voters: Vec<MemberId>, learners: Vec<MemberId>) {
         self.with_group(group, |group, _| group.set_desired(voters, learners));
+    }
+
+    /// Sets the voter that should lead a group while it is healthy. All nodes must agree. Without one, the group's number decides.
+    pub fn set_preferred_leader(&mut self, group: GroupId, leader: MemberId) {
+        self.with_group(group, |group, _| group.set_preferred_leader(leader));
     }
 
     /// One change of a group's members, at once.

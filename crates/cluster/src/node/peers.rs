@@ -8,7 +8,7 @@ use storage::GroupId;
 
 use crate::{
     member::MemberId,
-    wire::{Class, NodeStatus, Outgoing, RaftBatch},
+    wire::{Class, NodeStatus, Outgoing, RaftBatch, encode_status},
 };
 
 #[derive(Debug, Default)]
@@ -20,6 +20,10 @@ struct Peer {
     good_since: Duration,
     /// When it said something last.
     heard_at: Mutex<Duration>,
+    /// Nothing has arrived from it for an election timeout.
+    is_silent: bool,
+    /// The last status that this node sent to it.
+    sent_status: Option<NodeStatus>,
     batches: Batches,
 }
 
@@ -48,10 +52,6 @@ impl Peers {
         self.0.get(&peer).is_some_and(|peer| peer.up)
     }
 
-    pub(super) fn connected(&self) -> Vec<MemberId> {
-        self.0.iter().filter(|(_, peer)| peer.up).map(|(member, _)| *member).collect()
-    }
-
     pub(super) fn set_status(&mut self, peer: MemberId, status: NodeStatus, now: Duration) {
         if let Some(peer) = self.0.get_mut(&peer) {
             if !peer.status.is_good() && status.is_good() {
@@ -73,9 +73,29 @@ impl Peers {
         }
     }
 
-    /// There is a link, and something comes out of it: everybody says how it is, again and again. An earlier release does so only when that changes.
-    pub(super) fn is_heard(&self, peer: MemberId, since: Duration) -> bool {
-        self.0.get(&peer).is_some_and(|peer| peer.up && (peer.status.reach == 0 || *peer.heard_at.lock() >= since))
+    /// Marks the peers from which nothing has arrived since this time. A release that reports no reach sends no periodic status either.
+    pub(super) fn mark_silent(&mut self, since: Duration) {
+        for peer in self.0.values_mut() {
+            peer.is_silent = peer.status.reach != 0 && *peer.heard_at.get_mut() < since;
+        }
+    }
+
+    /// Whether messages pass in both directions.
+    pub(super) fn is_reachable(&self, peer: MemberId) -> bool {
+        self.0
+            .get(&peer)
+            .is_some_and(|peer| peer.up && !peer.is_silent && peer.status.reach != NodeStatus::NOT_RECEIVING)
+    }
+
+    /// Sends this node's status to the peers for which it has changed, or to all if `is_due`.
+    pub(super) fn send_status(&mut self, status: NodeStatus, is_due: bool, sends: &mut Vec<(MemberId, Outgoing)>) {
+        for (member, peer) in self.0.iter_mut().filter(|(_, peer)| peer.up) {
+            let reach = if peer.is_silent { NodeStatus::NOT_RECEIVING } else { status.reach };
+            let status = NodeStatus { reach, ..status };
+            if peer.sent_status.replace(status) != Some(status) || is_due {
+                sends.push((*member, encode_status(status)));
+            }
+        }
     }
 
     /// How many members it hears; 0 if it does not say.

@@ -88,11 +88,15 @@ pub struct NodeStatus {
     pub draining: bool,
     /// Its disk stalls, or is full.
     pub stalled: bool,
-    /// How many members it hears, itself among them. 0: an earlier release, which does not say.
+    /// The number of members with which it can communicate, including itself; at least 2, or [`Self::NOT_RECEIVING`]. 0 from a release
+    /// that does not report it.
     pub reach: u8,
 }
 
 impl NodeStatus {
+    /// The reach that tells the recipient that its messages do not arrive. Earlier releases send it when they receive from no peer.
+    pub const NOT_RECEIVING: u8 = 1;
+
     /// It can lead.
     pub fn is_good(self) -> bool {
         !self.draining && !self.stalled

@@ -52,7 +52,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         "rabbitmq_version": version,
         "cluster_name": status["cluster_name"],
         "cluster_tags": {},
-        "node_tags": {},
+        "node_tags": call.site.administration.node().settings().placement.tags,
         // There is no Erlang here, but clients want to hear of it.
         "erlang_version": "none",
         "erlang_full_version": "none",

@@ -86,8 +86,9 @@ pub(crate) async fn shrink(call: &mut Call) -> Outcome {
     Err(Failure::bad_request(EVERYWHERE))
 }
 
-/// Leaders are to be spread over the nodes, which the cluster does by itself.
-pub(crate) async fn rebalance(_: &mut Call) -> Outcome {
+/// Spreads the leaders over the nodes by load.
+pub(crate) async fn rebalance(call: &mut Call) -> Outcome {
+    call.admin.rebalance().await?;
     Ok(Answer::Done)
 }
 

@@ -27,7 +27,7 @@ impl ReplicatedMetadata {
         }
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
         let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
-        let could_reconnect = self.leads_since.elapsed() >= RECONNECT_GRACE;
+        let could_reconnect = self.leads_since.elapsed() >= self.cluster.timeouts().scale(RECONNECT_GRACE);
         for (run, member) in homes {
             let is_known = could_reconnect || is_up(member) || member == self.cluster.me().raw();
             if is_known && self.cluster.is_over(OwnerNode { run, member }) {

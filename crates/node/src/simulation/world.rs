@@ -214,7 +214,6 @@ fn settings(host: &Host, index: usize) -> Settings {
         name: name.clone(),
         listen: Some(nowhere()),
         address: name.clone(),
-        replicas: 3,
         lost_after_ms: 60_000,
         tls: None,
         peers,

@@ -4,8 +4,8 @@ use std::iter;
 
 use super::{Entry, MemoryChange, Shard};
 use crate::{
-    Admission, Annotations, Chunk, ConsumerId, Effect, Intervals, Journal, Machine, Message, Op, Outcome, Place,
-    QueueId, Release, Reserved, Sequence, Settings, Stamp,
+    Admission, Annotations, Chunk, ConsumerId, Effect, FailoverTimeouts, Intervals, Journal, Locate, Machine, Message,
+    Op, Outcome, Place, QueueId, Release, Reserved, Sequence, Settings, Stamp,
 };
 
 /// A message that is in the log, on its way into queues.
@@ -226,6 +226,22 @@ impl Shard {
     }
 
     // ---- replicas -------------------------------------------------------------------------------------------------------
+
+    /// Reduces every queue to its replicated state and gives it new settings. A replica does this when it gains or loses leadership.
+    pub fn reset(&mut self, mut settings: impl FnMut(QueueId) -> Settings, locate: Locate) {
+        self.revive_ended();
+        let (mut queues, accounts) = (std::mem::take(&mut self.queues), std::mem::take(&mut self.accounts));
+        for (&queue, entry) in &mut queues {
+            entry.machine.reset(settings(queue), locate);
+            (entry.dirty, entry.timer, entry.is_unreadable) = (false, None, false);
+        }
+        *self = Self { queues, accounts, ..Self::default() };
+    }
+
+    /// Sets the timeouts that [`Shard::begin`] applies.
+    pub fn set_failover_timeouts(&mut self, timeouts: FailoverTimeouts) {
+        self.failover_timeouts = timeouts;
+    }
 
     /// From now on queues that end are kept until the log says that they are gone: a leader may lose its place before. No client finds them, but what the
     /// log says of them is done, as on all replicas.

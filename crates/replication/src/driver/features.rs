@@ -25,6 +25,13 @@ impl Cluster {
         !self.has_links() || FeatureLevel(self.common_level.load(Ordering::Acquire)) >= level
     }
 
+    /// Whether a member has announced a lower level. A member whose level is unknown does not count.
+    pub fn has_member_known_below(&self, level: FeatureLevel) -> bool {
+        let nodes = self.nodes.read();
+        let known = self.levels.known.read();
+        nodes.keys().any(|member| *member != self.me.raw() && known.is_below(*member, level))
+    }
+
     /// The name of a member that is not known to have this level.
     pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
         let nodes = self.nodes.read();

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster::{GroupView, MemberId, Node, voters_of};
+use cluster::placement::{Assignment, Rules};
+use cluster::{GroupView, MemberId, Node};
 use metadata::NodeRecord;
 use storage::GroupId;
 
@@ -23,16 +24,34 @@ impl Cluster {
         self.set_members();
     }
 
-    /// The core is told who should vote: it matters where this node leads. The others have everything, too, and can take a vote over at any time.
-    pub(super) fn set_members(&self) {
-        let members = self.members();
-        if members.is_empty() || self.is_recovering() {
-            return;
+    /// Sets the placement rules. Until the first call this node changes no group's members, because its metadata may be out of date.
+    pub fn set_placement_rules(&self, rules: Rules) {
+        if self.rules.write().replace(rules.clone()) != Some(rules) {
+            self.set_members();
         }
-        let groups = (0..=self.inboxes.durable_shards).map(GroupId);
-        let voters: Vec<_> = groups.map(|group| (group, self.voters(group, &members))).collect();
+    }
+
+    /// The placement rules in force on this node.
+    pub fn placement_rules(&self) -> Rules {
+        self.rules.read().clone().unwrap_or_default()
+    }
+
+    /// The preferred leader of each durable shard; empty until the placement is known.
+    pub fn preferred_leaders(&self) -> Vec<MemberId> {
+        self.assignments.lock().iter().skip(1).map(|assignment| assignment.leader).collect()
+    }
+
+    /// Recomputes the placement and passes it to the core, which acts on it in the groups that this node leads.
+    pub(super) fn set_members(&self) {
+        let mut assignments = self.assignments.lock();
+        let members = self.members();
+        let Some(rules) = self.rules.read().clone().filter(|_| !self.is_recovering()) else { return };
+        *assignments = rules.assign(self.inboxes.durable_shards, &members, &self.lost.read());
         self.with(|node, _| {
-            voters.into_iter().for_each(|(group, voters)| node.set_members(group, voters, members.clone()));
+            for (group, Assignment { voters, leader }) in (0..).map(GroupId).zip(assignments.iter()) {
+                node.set_members(group, voters.clone(), members.clone());
+                node.set_preferred_leader(group, *leader);
+            }
         });
     }
 
@@ -41,22 +60,17 @@ impl Cluster {
         self.nodes.read().keys().copied().filter_map(MemberId::from_raw).collect()
     }
 
-    /// Who should vote in a group.
-    pub(super) fn voters(&self, group: GroupId, members: &[MemberId]) -> Vec<MemberId> {
-        let lost = self.lost.read();
-        voters_of(group, members, self.settings.replicas, |member| lost.contains(&member.raw()))
-    }
-
     /// Who is away for too long gives its votes to others, and gets them again when it is back.
     pub(super) fn update_lost_voters(&self) {
         let (now, patience) = (self.now(), Duration::from_millis(self.settings.lost_after_ms));
-        let lost: BTreeSet<u64> = {
+        let lost: BTreeSet<MemberId> = {
+            let members = self.members();
             let peers = self.peers.read();
-            let is_lost = |member: u64| match peers.iter().find(|peer| peer.member.raw() == member) {
+            let is_lost = |member: MemberId| match peers.iter().find(|peer| peer.member == member) {
                 Some(peer) => !peer.is_up && now.saturating_sub(peer.seen_at) > patience,
                 None => now > patience,
             };
-            self.nodes.read().keys().copied().filter(|&node| node != self.me.raw() && is_lost(node)).collect()
+            members.into_iter().filter(|&node| node != self.me && is_lost(node)).collect()
         };
         if *self.lost.read() != lost {
             *self.lost.write() = lost;
@@ -90,8 +104,12 @@ impl Cluster {
 
     /// The nodes of the cluster, by name.
     pub fn nodes(&self) -> Vec<ClusterNode> {
-        let members = self.members();
-        let with_voters = |group| Some((self.view(group)?, self.voters(group, &members)));
+        let assignments = self.assignments.lock().clone();
+        let with_voters = |group: GroupId| {
+            let view = self.view(group)?;
+            let voters = assignments.get(group.0 as usize).map_or(&view.configuration.voters, |it| &it.voters).clone();
+            Some((view, voters))
+        };
         let groups: Vec<(GroupView, Vec<MemberId>)> =
             (0..=self.inboxes.durable_shards).map(GroupId).filter_map(with_voters).collect();
         let up = self.connected();

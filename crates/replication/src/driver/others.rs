@@ -13,7 +13,7 @@ use metadata::{NodeRecord, OwnerNode};
 use runtime::Mailbox;
 use storage::GroupId;
 
-use super::{CLOSED_PATIENCE, Cluster, MAX_ADDRESS_BYTES, MAX_OTHER_NODES, PeerState, SILENT_PATIENCE};
+use super::{Cluster, MAX_ADDRESS_BYTES, MAX_OTHER_NODES, PeerState};
 use crate::questions::Question;
 use crate::stored_formation::StoredFormation;
 
@@ -188,9 +188,9 @@ impl Cluster {
 
     /// The link is gone, and there is no other.
     pub(crate) fn link_down(&self, member: MemberId, closed_by_peer: bool) {
-        let patience = if closed_by_peer { CLOSED_PATIENCE } else { SILENT_PATIENCE };
+        let timeout = self.timeouts().node_dead(closed_by_peer);
         let (id, name) = self.with_peer(member, |peer, _| {
-            (peer.is_up, peer.dead_at, peer.seen_at) = (false, Some(self.now() + patience), self.now());
+            (peer.is_up, peer.dead_at, peer.seen_at) = (false, Some(self.now() + timeout), self.now());
             (peer.id, peer.name.clone())
         });
         tracing::warn!(node = name, %member, closed_by_peer, "node down: the inter-node connection is gone");
@@ -225,7 +225,7 @@ impl Cluster {
         if home.member == self.me.raw() {
             return home.run != self.run;
         }
-        let long_since = self.now() > SILENT_PATIENCE;
+        let long_since = self.now() > self.timeouts().node_dead(false);
         let peers = self.peers.read();
         match peers.iter().find(|peer| peer.member.raw() == home.member) {
             Some(peer) if peer.is_up => peer.run != 0 && peer.run != home.run,

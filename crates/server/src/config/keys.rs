@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use broker::auth::Mechanism;
 use broker::memory::Watermark;
+use broker::placement::{MAX_NODE_TAG_BYTES, MAX_NODE_TAGS};
+use broker::topology::LeaderLocator;
 use broker::topology::QueueKind;
 
 use super::backends::BackendsDraft;
@@ -372,7 +374,19 @@ impl Draft {
             ["quorum_queue", "initial_cluster_size"]
             | ["quorum_queue", "continuous_membership_reconciliation", "target_group_size"] => {
                 let replicas: usize = integer(value, "a number of nodes", 1..=MAX_REPLICAS)?;
-                config.cluster.replicas = replicas.max(MIN_REPLICAS);
+                config.placement.voters = Some(replicas.max(MIN_REPLICAS));
+            }
+            ["quorum_queue", "member_placement_tag"] => config.placement.zone_tag = Some(node_tag(value)?),
+            ["node_tags"] if value == "none" => config.placement.tags.clear(),
+            ["node_tags", name] => {
+                let tags = &mut config.placement.tags;
+                tags.insert(node_tag(name)?, node_tag(value)?);
+                if tags.len() > MAX_NODE_TAGS {
+                    return Err(format!("a node can have at most {MAX_NODE_TAGS} tags"));
+                }
+            }
+            ["queue_leader_locator" | "queue_master_locator"] => {
+                config.leader_locator = LeaderLocator::from_name(value).ok_or("expected client-local or balanced")?;
             }
             _ => return self.identity.set(config, key, value),
         }
@@ -567,4 +581,12 @@ fn limit(value: &str, what: &str) -> Result<Option<u64>, String> {
         return Ok(None);
     }
     integer(value, &format!("infinity, or a number of {what}"), 0..=u64::MAX).map(Some)
+}
+
+/// The name or the value of a node tag.
+fn node_tag(text: &str) -> Result<String, String> {
+    if text.is_empty() || text.len() > MAX_NODE_TAG_BYTES || text.contains(char::is_control) {
+        return Err(format!("expected 1 to {MAX_NODE_TAG_BYTES} bytes without control characters"));
+    }
+    Ok(text.to_owned())
 }

@@ -33,7 +33,7 @@ const KEYS: &str = "
     msg_store_credit_disc_bound.** msg_store_file_size_limit msg_store_index_module net_ticktime node_tags.* num_acceptors.ssl num_acceptors.tcp
     password_hashing_module peer_discovery.** prevent_startup_if_node_was_reset product.name product.version prometheus.** prometheus.tcp.port
     proxy_protocol queue_index_embed_msgs_below queue_index_max_journal_entries queue_leader_locator queue_master_locator queue_types.**
-    quorum_queue.** raft.** ranch_connection_max reverse_dns_lookups runtime_parameters.** session_max_per_connection shovel.** socket_writer.**
+    quorum_queue.** quorum_queue.member_placement_tag raft.** ranch_connection_max reverse_dns_lookups runtime_parameters.** session_max_per_connection shovel.** socket_writer.**
     ssl_allow_poodle_attack ssl_cert_login_from ssl_cert_login_san_index ssl_cert_login_san_type ssl_handshake_timeout ssl_options.** stomp.** stream.**
     sysmon_handler.** syslog.** tcp_listen_options tcp_listen_options.** total_memory_available_override_value tracing.** trust_store.** vhost_max
     vhost_restart_strategy vhosts.* vm_memory_calculation_strategy vm_memory_high_watermark.absolute vm_memory_high_watermark.relative

@@ -81,6 +81,10 @@ pub(crate) struct Config {
     pub limits: Limits,
     /// The type of durable queues whose declares name none.
     pub default_queue_type: Option<QueueKind>,
+    /// Node tags, and how voters are placed.
+    pub placement: broker::placement::PlacementSettings,
+    /// `queue_leader_locator`.
+    pub leader_locator: broker::topology::LeaderLocator,
     /// Shovels that run as long as the node does.
     pub shovels: Vec<shovel::StaticShovel>,
     /// Largest message body, in bytes.
@@ -166,8 +170,6 @@ pub(crate) struct ClusterConfig {
     pub own_secret_file: Option<PathBuf>,
     /// Certificates for TLS between the nodes: of the authority, of this node, and its key.
     pub tls: ClusterTls,
-    /// Nodes whose majority decides about a message.
-    pub replicas: usize,
     /// How long a node may be away before others have its votes, in milliseconds.
     pub lost_after_ms: u64,
     /// How long a leader may be silent, in milliseconds.
@@ -491,6 +493,8 @@ impl Default for Config {
             connections_per_second: None,
             limits: Limits::default(),
             default_queue_type: None,
+            placement: broker::placement::PlacementSettings::default(),
+            leader_locator: broker::topology::LeaderLocator::default(),
             shovels: Vec::new(),
             // RabbitMQ 4 lowered it to 16 MiB; clients of 3.x send larger ones, so it stays what it was.
             max_message_bytes: 134_217_728,
@@ -516,7 +520,6 @@ impl Default for Config {
                 secret_file: None,
                 own_secret_file: None,
                 tls: ClusterTls::default(),
-                replicas: MIN_REPLICAS,
                 lost_after_ms: 60_000,
                 election_timeout_ms: 1000,
             },

@@ -150,6 +150,7 @@ fn every_key_sets_what_it_names() {
 fn bad_value_is_refused_with_file_line_and_what_is_expected() {
     let bad = [
         ("default_queue_type = stream", "expected classic or quorum"),
+        ("queue_leader_locator = nearest", "expected client-local or balanced"),
         ("heartbeat = often", "expected a number of seconds"),
         ("frame_max = 100", "expected a size from 4096 to"),
         ("listeners.tcp.default = localhost:5672", "expected PORT or ADDRESS:PORT"),
@@ -386,6 +387,8 @@ fn example_file_has_known_keys_alone_and_the_defaults_it_claims() {
         "prometheus.tcp.port",
         "consumer_timeout",
         "default_queue_type",
+        "quorum_queue.",
+        "node_tags",
         "stream.listeners",
         "cluster.listen",
         "stream.advertised",

@@ -146,6 +146,7 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         | "endangered"
         | "quorum_status"
         | "rebalance"
+        | "transfer_leadership"
         | "post_upgrade"
         | "grow"
         | "grow_to_count"
@@ -478,8 +479,11 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
         "rebalance" if !matches!(request.argument(0)?, "all" | "quorum" | "stream" | "classic") => {
             return refuse("this type is not supported. Try one of all, quorum, stream");
         }
-        // Leaders move by themselves when the balance is lost: this says how it is.
+        "transfer_leadership" => {
+            admin.transfer_leadership(request.vhost(), request.argument(0)?, request.argument(1)?).await?;
+        }
         "rebalance" | "post_upgrade" => {
+            admin.rebalance().await?;
             let is_alone = admin.nodes().len() < 2;
             let columns = if is_alone { &LEADER_FIELDS[..LEADER_FIELDS.len() - 1] } else { LEADER_FIELDS };
             return Ok(listing(columns, admin.leaders()));

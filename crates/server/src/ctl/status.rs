@@ -281,6 +281,21 @@ fn replication(node: &Value) -> String {
     }
 }
 
+/// The section of `cluster_status` about voters and zones. Empty for a single node, and for a node of an earlier release.
+fn placement_text(status: &Value) -> String {
+    let placement = &status["placement"];
+    if placement.is_null() || items(&status["nodes"]).len() < 2 {
+        return String::new();
+    }
+    let (voters, failures) = (cell(&placement["voters"]), cell(&placement["tolerated_node_failures"]));
+    let zones = placement["zones"].as_object().into_iter().flatten();
+    let zones =
+        zones.map(|(node, zone)| format!("Node: {node}, zone: {}={}\n", cell(&placement["zone_tag"]), cell(zone)));
+    let warnings = items(&placement["warnings"]).iter().map(|warning| format!("Warning: {}\n", cell(warning)));
+    let lines: String = zones.chain(warnings).collect();
+    format!("Placement\n\nVoters per Raft group: {voters}\nSimultaneous node failures tolerated: {failures}\n{lines}\n")
+}
+
 /// The answer to `cluster_status`.
 fn cluster_text(status: &Value) -> String {
     let listed = items(&status["nodes"]);
@@ -320,10 +335,11 @@ fn cluster_text(status: &Value) -> String {
         .map(|flag| format!("Flag: {}, state: {}\n", cell(&flag["name"]), cell(&flag["state"])))
         .collect();
     let or_none = |text: String| if text.is_empty() { "(none)\n".to_owned() } else { text };
+    let placement = placement_text(status);
     format!(
         "{awaited}Basics\n\nCluster name: {}\nTotal CPU cores available cluster-wide: {cores}\n\nCluster Tags\n\n(none)\n\n\
          Disk Nodes\n\n{all}\n\nRunning Nodes\n\n{running}\n\nVersions\n\n{versions}\nCPU Cores\n\n{cores_by_node}\n\
-         Maintenance status\n\n{maintenance}\n{led}Alarms\n\n{}\nNetwork Partitions\n\n(none)\n\nListeners\n\n{}\nFeature flags\n\n{}",
+         Maintenance status\n\n{maintenance}\n{led}Alarms\n\n{}\nNetwork Partitions\n\n(none)\n\n{placement}Listeners\n\n{}\nFeature flags\n\n{}",
         cell(&status["cluster_name"]),
         or_none(alarms),
         or_none(listeners),

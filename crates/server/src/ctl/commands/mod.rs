@@ -75,7 +75,6 @@ const fn query(
 /// Commands of RabbitMQ's tools that are not here, and why.
 const ABSENT: &[(&str, &str)] = &[
     ("peek", "use browse_messages, which shows the messages of any queue type without removing them"),
-    ("transfer_leadership", "leaders are balanced automatically"),
     ("exec", "WarrenMQ does not use Elixir"),
     ("remote_shell", "WarrenMQ does not use Erlang"),
     ("observer", "WarrenMQ does not use Erlang"),

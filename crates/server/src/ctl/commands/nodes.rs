@@ -236,7 +236,7 @@ const CLUSTER: &[Command] = &[
         "Fails if cluster nodes are missing",
         "Checking if target cluster size has been reached on node {node} ...",
     ),
-    command("post_upgrade", "", 0, 0, "Shows how many queues each node leads", "Executing post upgrade tasks..."),
+    command("post_upgrade", "", 0, 0, "Rebalances the queue leaders", "Executing post upgrade tasks..."),
     query("rename_cluster_node", "<old node> <new node>...", 2, MANY, "No-op, as in RabbitMQ 4", ""),
     query("update_cluster_nodes", "<node>", 1, 1, "No-op, as in RabbitMQ 4", ""),
 ];

@@ -120,8 +120,16 @@ const REPLICAS: &[Command] = &[
         "quorum|classic|all",
         1,
         1,
-        "Shows how many queues each node leads; leaders are balanced automatically",
+        "Spreads the leaders of all durable queues and streams over the nodes by load",
         "Re-balancing leaders of {0} queues...",
+    ),
+    command(
+        "transfer_leadership",
+        "[-p <vhost>] <queue> <node>",
+        2,
+        2,
+        "Makes a node the leader of a durable queue or stream, and of the other queues in its shard",
+        "Transferring leadership of queue {0} to node {1}...",
     ),
     command(
         "add_member",

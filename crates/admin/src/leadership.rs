@@ -1,0 +1,125 @@
+//! `rebalance` and `transfer_leadership`. Both record their choice of shard leaders in the metadata, and the current leaders act on it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cluster::MemberId;
+use cluster::placement::{Rules, rebalance};
+use durable::shard_group;
+use metadata::Change;
+use node::placement::choose_leader;
+use replication::FeatureLevel;
+use tokio::time::{Instant, sleep};
+
+use crate::{Admin, AdminError};
+
+/// How long `rebalance` measures the publish rates.
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
+/// A total publish rate below this, per sample, has proportionally less weight, so that a few messages do not decide the placement.
+const SIGNIFICANT_MESSAGES: u64 = 100;
+/// The load that all queues of the cluster contribute together, and likewise all published messages.
+const LOAD_UNITS: u64 = 1 << 30;
+/// How long a command waits for the transfers. A node must have been healthy for five seconds before it receives leadership.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Admin {
+    /// Spreads the shard leaders over the nodes by load, and waits for the transfers to running nodes. Does nothing on a single node,
+    /// and while a member runs a release that balances only by shard count.
+    ///
+    /// # Errors
+    /// The metadata cannot be changed.
+    pub async fn rebalance(&mut self) -> Result<(), AdminError> {
+        let cluster = self.node.cluster();
+        if cluster.members().len() < 2 || !cluster.all_support(FeatureLevel::LARGE_CLUSTERS) {
+            return Ok(());
+        }
+        let loads = self.shard_loads().await;
+        let (cluster, shards) = (self.node.cluster(), self.node.settings().durable_shards);
+        let (nodes, current) = (cluster.members(), cluster.preferred_leaders());
+        let rules = Rules { leaders: BTreeMap::new(), ..cluster.placement_rules() };
+        let default: Vec<MemberId> =
+            rules.assign(shards, &nodes, &[].into()).iter().skip(1).map(|group| group.leader).collect();
+        let current = if current.len() == default.len() { &current } else { &default };
+        let leaders = rebalance(&nodes, &loads, &default, current);
+        // Without a recorded choice, the leaders adapt when a node joins.
+        let choices = (0..).zip(&leaders).map(|(shard, leader)| (shard, (leaders != default).then_some(*leader)));
+        self.choose_leaders(choices.collect()).await?;
+        self.await_leaders(&(0..).zip(leaders).collect::<Vec<_>>()).await;
+        Ok(())
+    }
+
+    /// Makes a node the leader of a durable queue or stream, and of the other queues in its shard.
+    ///
+    /// # Errors
+    /// The queue or the node does not exist, the queue is transient, or the node does not take over.
+    pub async fn transfer_leadership(&mut self, vhost: &str, queue: &str, node: &str) -> Result<(), AdminError> {
+        let record = self.find_queue(vhost, queue)?;
+        let refused =
+            |reason: &str| AdminError::Refused(format!("cannot transfer leadership to node {node}: {reason}"));
+        let shard = record.shard.checked_sub(self.node.shards().durable_shard(0)).filter(|_| record.durable);
+        let shard = shard.ok_or_else(|| refused("a non-durable or exclusive queue stays on its node"))?;
+        let nodes = self.node.cluster().nodes();
+        let target = nodes.iter().find(|it| it.name == node).ok_or_else(|| refused("it is not a cluster member"))?;
+        if nodes.len() == 1 {
+            return Ok(());
+        }
+        if !target.is_running || target.is_draining {
+            return Err(refused("it is down or in maintenance mode"));
+        }
+        if let Some(old) = self.node.cluster().member_below(FeatureLevel::LARGE_CLUSTERS) {
+            return Err(refused(&format!("node {old} must be upgraded first")));
+        }
+        let (before, rules) = (self.node.cluster().preferred_leaders(), self.node.cluster().placement_rules());
+        // The other shards keep their leaders, although the default would compensate for this one.
+        let mut choices: BTreeMap<u32, Option<MemberId>> = (0..).zip(before.into_iter().map(Some)).collect();
+        choices.insert(shard, Some(target.member));
+        self.choose_leaders(choices.clone()).await?;
+        if self.await_leaders(&[(shard, target.member)]).await {
+            return Ok(());
+        }
+        let earlier = choices.into_keys().map(|shard| (shard, rules.leaders.get(&shard_group(shard)).copied()));
+        self.choose_leaders(earlier.collect()).await?;
+        Err(refused("it did not take over in time; check its replication lag, disk and network"))
+    }
+
+    /// The load of each durable shard: its share of all queues plus its share of the publish rate.
+    async fn shard_loads(&self) -> Vec<u64> {
+        let shards = 0..self.node.settings().durable_shards;
+        let loads: Vec<_> = shards.map(|shard| self.node.cluster().shard_load(shard)).collect();
+        let before: Vec<u64> = loads.iter().map(|load| load.messages()).collect();
+        sleep(SAMPLE_TIME).await;
+        let samples: Vec<(u64, u64)> =
+            loads.iter().zip(before).map(|(load, before)| (load.queues(), load.messages() - before)).collect();
+        let all_queues = samples.iter().map(|(queues, _)| queues).sum::<u64>().max(1);
+        let all_messages = samples.iter().map(|(_, messages)| messages).sum::<u64>().max(SIGNIFICANT_MESSAGES);
+        let load = |(queues, messages)| queues * LOAD_UNITS / all_queues + messages * LOAD_UNITS / all_messages;
+        samples.into_iter().map(load).collect()
+    }
+
+    async fn choose_leaders(&mut self, choices: BTreeMap<u32, Option<MemberId>>) -> Result<(), AdminError> {
+        let change = |(shard, leader)| Change { vhost: "".into(), op: choose_leader(shard, leader).into() };
+        for result in self.link.changes(choices.into_iter().map(change).collect()).await {
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Waits until each shard is led by its node, or that node is unavailable. Returns whether all shards are led by their nodes.
+    async fn await_leaders(&self, leaders: &[(u32, MemberId)]) -> bool {
+        let cluster = self.node.cluster();
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        loop {
+            let is_led = |(shard, leader): &&(u32, MemberId)| {
+                cluster.view(shard_group(*shard)).is_some_and(|view| view.leader == Some(*leader))
+            };
+            let pending: Vec<MemberId> = leaders.iter().filter(|it| !is_led(it)).map(|(_, leader)| *leader).collect();
+            let nodes = cluster.nodes();
+            let can_progress = nodes.iter().any(|it| pending.contains(&it.member) && it.is_running && !it.is_draining);
+            if !can_progress || Instant::now() >= deadline {
+                return pending.is_empty();
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

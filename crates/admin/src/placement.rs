@@ -1,0 +1,50 @@
+//! Reports which failures the current voters tolerate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::Configuration;
+use node::placement::PublishedSettings;
+use serde_json::{Value, json};
+use storage::GroupId;
+
+use crate::Admin;
+
+impl Admin {
+    /// The placement for `cluster_status`: `voters` of the smallest Raft group, `tolerated_node_failures`, `zone_tag`, the `zones` and
+    /// `node_tags` by node name, and `warnings`.
+    #[must_use]
+    pub fn placement(&self) -> Value {
+        let (cluster, directory) = (self.node.cluster(), self.node.directory());
+        let published = PublishedSettings::read(directory, cluster);
+        let (nodes, rules, zone_tag) = (cluster.nodes(), cluster.placement_rules(), published.zone_tag(directory));
+        let views = (0..=self.node.settings().durable_shards).filter_map(|group| cluster.view(GroupId(group)));
+        let groups: Vec<Configuration> = views.map(|view| view.configuration).collect();
+        let voters = groups.iter().map(|group| group.voters.len()).min().unwrap_or(0);
+
+        let mut warnings = Vec::new();
+        if let Some(tag) = zone_tag.as_ref().filter(|_| nodes.len() > 1) {
+            let critical: BTreeSet<&str> = groups.iter().flat_map(|group| rules.critical_zones(group)).collect();
+            warnings.extend(critical.into_iter().map(|zone| {
+                format!("The cluster cannot survive the loss of zone {tag}={zone}: the other zones lack a majority of the voters")
+            }));
+            let untagged = nodes.iter().filter(|node| !rules.zones.contains_key(&node.member));
+            warnings.extend(
+                untagged.map(|node| format!("The zone of node {} is unknown: node_tags.{tag} is not set", node.name)),
+            );
+        }
+        let zones: BTreeMap<&str, &str> =
+            nodes.iter().filter_map(|node| Some((node.name.as_str(), &**rules.zones.get(&node.member)?))).collect();
+        let tags = nodes.iter().filter_map(|node| {
+            let own = (node.member == cluster.me()).then_some(&self.node.settings().placement);
+            Some((node.name.as_str(), &own.or(published.0.get(&node.member))?.tags))
+        });
+        json!({
+            "voters": voters,
+            "tolerated_node_failures": voters.saturating_sub(1) / 2,
+            "zone_tag": zone_tag,
+            "zones": zones,
+            "node_tags": tags.collect::<BTreeMap<_, _>>(),
+            "warnings": warnings,
+        })
+    }
+}

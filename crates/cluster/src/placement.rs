@@ -1,0 +1,143 @@
+//! Placement: which nodes vote in each group, and which voter leads it.
+//!
+//! The functions are pure. Every node computes the same result from the same replicated [`Rules`], so a change of leader does not
+//! change the voters.
+
+mod rebalance;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use storage::GroupId;
+
+use crate::member::{Configuration, MemberId};
+
+pub use rebalance::rebalance;
+
+/// The voters of a group in a cluster of three or four nodes. They tolerate one failure.
+pub const MIN_VOTERS: usize = 3;
+/// The voters of a group in a larger cluster. They tolerate two failures; more voters would add latency for little gain.
+pub const LARGE_CLUSTER_VOTERS: usize = 5;
+
+/// The inputs of the placement that operators control.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rules {
+    /// The number of voters per group. `None`: chosen by the size and the zones of the cluster.
+    pub voters: Option<usize>,
+    /// The zone of each node. A node without one counts as a zone of its own.
+    pub zones: BTreeMap<MemberId, Box<str>>,
+    /// Leaders that an operator has chosen.
+    pub leaders: BTreeMap<GroupId, MemberId>,
+    /// Other leaders follow from the group's number alone, as on nodes of earlier releases.
+    pub leads_by_number: bool,
+}
+
+/// The placement of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Assignment {
+    /// The voters, sorted. All other nodes are learners.
+    pub voters: Vec<MemberId>,
+    /// The node that leads while it is healthy.
+    pub leader: MemberId,
+}
+
+impl Rules {
+    /// The placement of the groups `0..=shards`; empty if there are no nodes. `nodes` is sorted. `lost` are the nodes that have been down
+    /// for so long that other nodes replace them as voters.
+    pub fn assign(&self, shards: u32, nodes: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<Assignment> {
+        let count = self.voter_count(nodes);
+        let remaining = nodes.iter().filter(|node| !lost.contains(node)).count();
+        // Three remaining nodes tolerate another failure only if they are the only voters.
+        let drops_lost = self.voters.is_none() && remaining == MIN_VOTERS;
+        let mut led: BTreeMap<MemberId, u32> = BTreeMap::new();
+        let assign = |group: GroupId| {
+            let chosen = self.leaders.get(&group).copied().filter(|leader| nodes.contains(leader));
+            let (mut voters, spare) = self.select(candidates(group, nodes, count, chosen), count);
+            voters.sort_unstable();
+            let in_turn = voters.iter().cycle().skip(group.0 as usize % voters.len().max(1)).take(voters.len());
+            let load = |voter: &MemberId| led.get(voter).copied().filter(|_| !self.leads_by_number).unwrap_or(0);
+            let leader = chosen.or_else(|| in_turn.copied().min_by_key(load))?;
+            // Group 0 holds the metadata, which carries little load.
+            *led.entry(leader).or_default() += u32::from(group.0 > 0);
+            self.replace_lost(&mut voters, spare, lost);
+            voters.retain(|voter| !(drops_lost && lost.contains(voter)));
+            voters.sort_unstable();
+            let leader = if self.leads_by_number { leader_by_number(group, &voters, |_| true)? } else { leader };
+            Some(Assignment { voters, leader })
+        };
+        (0..=shards).map(GroupId).filter_map(assign).collect()
+    }
+
+    /// The zones whose loss would leave these voters without a majority.
+    pub fn critical_zones(&self, configuration: &Configuration) -> BTreeSet<&str> {
+        let zones = self.zones.values().map(|zone| &**zone);
+        zones.filter(|zone| !configuration.quorum(|voter| self.zone_of(voter) != Some(zone))).collect()
+    }
+
+    fn zone_of(&self, node: MemberId) -> Option<&str> {
+        self.zones.get(&node).map(|zone| &**zone)
+    }
+
+    /// Five voters where there are five nodes, unless only three voters can survive the loss of a zone, as with 3+1+1 nodes.
+    fn voter_count(&self, nodes: &[MemberId]) -> usize {
+        let survives_zone = |count| {
+            let (voters, _) = self.select(nodes.to_vec(), count);
+            self.critical_zones(&Configuration::of_voters(voters)).is_empty()
+        };
+        let is_large = || {
+            nodes.len() >= LARGE_CLUSTER_VOTERS && (survives_zone(LARGE_CLUSTER_VOTERS) || !survives_zone(MIN_VOTERS))
+        };
+        self.voters.unwrap_or_else(|| if is_large() { LARGE_CLUSTER_VOTERS } else { MIN_VOTERS }).max(1)
+    }
+
+    /// Splits the candidates into `count` voters and the rest.
+    fn select(&self, mut candidates: Vec<MemberId>, count: usize) -> (Vec<MemberId>, Vec<MemberId>) {
+        let mut voters = Vec::new();
+        while voters.len() < count
+            && let Some(next) = self.take_next(&mut candidates, &voters)
+        {
+            voters.push(next);
+        }
+        (voters, candidates)
+    }
+
+    /// Removes the first candidate whose zone has the fewest voters.
+    fn take_next(&self, candidates: &mut Vec<MemberId>, voters: &[MemberId]) -> Option<MemberId> {
+        let in_zone = |zone| voters.iter().filter(|voter| self.zone_of(**voter) == Some(zone)).count();
+        let next = (0..candidates.len()).min_by_key(|at| self.zone_of(candidates[*at]).map_or(0, in_zone))?;
+        Some(candidates.remove(next))
+    }
+
+    fn replace_lost(&self, voters: &mut Vec<MemberId>, mut spare: Vec<MemberId>, lost: &BTreeSet<MemberId>) {
+        spare.retain(|node| !lost.contains(node));
+        let missing: Vec<MemberId> = voters.extract_if(.., |voter| lost.contains(voter)).collect();
+        for voter in missing {
+            voters.push(self.take_next(&mut spare, voters).unwrap_or(voter));
+        }
+    }
+}
+
+/// The nodes in the order in which a group prefers them as voters. Each run of `count` groups starts `count` nodes further on, which
+/// spreads the votes. A chosen leader comes first, so that it votes.
+fn candidates(group: GroupId, nodes: &[MemberId], count: usize, leader: Option<MemberId>) -> Vec<MemberId> {
+    let mut candidates = nodes.to_vec();
+    candidates.rotate_left(group.0 as usize / count * count % nodes.len().max(1));
+    candidates.sort_by_key(|node| Some(*node) != leader);
+    candidates
+}
+
+/// The leader that follows from a group's number. The groups of a voter that cannot lead are spread over the other voters.
+pub(crate) fn leader_by_number(
+    group: GroupId,
+    voters: &[MemberId],
+    may_lead: impl Fn(MemberId) -> bool,
+) -> Option<MemberId> {
+    let count = voters.len().max(1);
+    let first = *voters.get(group.0 as usize % count)?;
+    if may_lead(first) {
+        return Some(first);
+    }
+    let others: Vec<MemberId> = voters.iter().copied().filter(|voter| may_lead(*voter)).collect();
+    others.get(group.0 as usize / count % others.len().max(1)).copied()
+}

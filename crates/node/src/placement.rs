@@ -1,0 +1,158 @@
+//! The replicated inputs of voter and leader placement.
+//!
+//! They are runtime parameters of the internal component [`PLACEMENT`], so they are logged and stored like other metadata. Each node
+//! publishes its own settings, and every node derives the same [`Rules`] from all of them. `docs/formats.md` has the layout.
+
+use std::collections::BTreeMap;
+
+use cluster::placement::{MIN_VOTERS, Rules};
+use cluster::{MAX_MEMBERS, MemberId};
+use durable::shard_group;
+use metadata::{AdminOp, Directory, PLACEMENT};
+use replication::{Cluster, FeatureLevel};
+use serde_json::{Value, json};
+
+/// A node's tags are published in one parameter of at most 64 KiB.
+pub const MAX_NODE_TAGS: usize = 32;
+/// The limit of a tag's name and of its value, for the same reason.
+pub const MAX_NODE_TAG_BYTES: usize = 128;
+
+const NODE_PREFIX: &str = "node-";
+const LEADER_PREFIX: &str = "leader-";
+
+/// The placement settings of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementSettings {
+    /// `node_tags.*`.
+    pub tags: BTreeMap<String, String>,
+    /// `quorum_queue.member_placement_tag`: the tag whose values are the zones.
+    pub zone_tag: Option<String>,
+    /// `quorum_queue.initial_cluster_size`.
+    pub voters: Option<usize>,
+}
+
+impl PlacementSettings {
+    /// The change that publishes these settings as those of `member`.
+    pub(crate) fn publish(&self, member: MemberId) -> AdminOp {
+        let value = json!({"tags": self.tags, "zone_tag": self.zone_tag, "voters": self.voters});
+        AdminOp::SetParameter { component: PLACEMENT.into(), name: node_key(member), value: value.to_string().into() }
+    }
+
+    /// Ignores fields that are missing or invalid.
+    fn from_json(value: &Value) -> Self {
+        let tags = value["tags"].as_object().into_iter().flatten();
+        let voters = value["voters"].as_u64().and_then(|voters| usize::try_from(voters).ok());
+        Self {
+            tags: tags.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect(),
+            zone_tag: value["zone_tag"].as_str().map(str::to_owned),
+            voters: voters.map(|voters| voters.clamp(MIN_VOTERS, MAX_MEMBERS)),
+        }
+    }
+}
+
+fn node_key(member: MemberId) -> Box<str> {
+    format!("{NODE_PREFIX}{member}").into()
+}
+
+fn leader_key(shard: u32) -> Box<str> {
+    format!("{LEADER_PREFIX}{shard}").into()
+}
+
+/// The change that deletes the settings of a removed node; `None` if there are none.
+pub(crate) fn unpublish(directory: &Directory, member: MemberId) -> Option<AdminOp> {
+    let name = node_key(member);
+    directory.parameters().get("", PLACEMENT, &name)?;
+    Some(AdminOp::ClearParameter { component: PLACEMENT.into(), name })
+}
+
+/// The change that chooses the leader of a durable shard. `None` restores the default.
+pub fn choose_leader(shard: u32, leader: Option<MemberId>) -> AdminOp {
+    let (component, name) = (PLACEMENT.into(), leader_key(shard));
+    match leader {
+        Some(leader) => AdminOp::SetParameter { component, name, value: leader.raw().to_string().into() },
+        None => AdminOp::ClearParameter { component, name },
+    }
+}
+
+/// The placement settings that the current members have published.
+#[derive(Debug)]
+pub struct PublishedSettings(pub BTreeMap<MemberId, PlacementSettings>);
+
+impl PublishedSettings {
+    /// Reads them from the metadata.
+    pub fn read(directory: &Directory, cluster: &Cluster) -> Self {
+        let members = cluster.members();
+        let parameters = directory.parameters();
+        let of =
+            |member| Some((member, PlacementSettings::from_json(parameters.get("", PLACEMENT, &node_key(member))?)));
+        Self(members.into_iter().filter_map(of).collect())
+    }
+
+    /// The tag whose values are the zones: the configured one, or else a node tag that a queue's policy or argument names. Voters are
+    /// placed per shard, so one tag applies to all queues. Of several, the first in alphabetical order is used.
+    pub fn zone_tag(&self, directory: &Directory) -> Option<String> {
+        let configured = self.0.values().filter_map(|node| node.zone_tag.clone()).min();
+        if configured.is_some() || self.0.values().all(|node| node.tags.is_empty()) {
+            return configured;
+        }
+        let exists = |tag: &&str| self.0.values().any(|node| node.tags.contains_key(*tag));
+        let vhosts = directory.vhosts();
+        vhosts
+            .iter()
+            .filter_map(|vhost| vhost.read().member_placement_tags().filter(exists).min().map(str::to_owned))
+            .min()
+    }
+
+    /// The rules for the cluster. `own` applies until a node has published its settings, and while a member runs an earlier release:
+    /// such a member would undo any other placement in the groups that it leads.
+    pub(crate) fn rules(
+        &self,
+        zone_tag: Option<&str>,
+        own: &PlacementSettings,
+        shards: u32,
+        directory: &Directory,
+        cluster: &Cluster,
+    ) -> Rules {
+        let level = FeatureLevel::LARGE_CLUSTERS;
+        // The level of a joining node is briefly unknown, which must not change the voters.
+        let stays_enabled = !self.0.is_empty() && !cluster.has_member_known_below(level);
+        if !stays_enabled && !cluster.all_support(level) {
+            return Rules { voters: own.voters.or(Some(MIN_VOTERS)), leads_by_number: true, ..Rules::default() };
+        }
+        let zone = |(member, node): (&MemberId, &PlacementSettings)| {
+            Some((*member, node.tags.get(zone_tag?)?.as_str().into()))
+        };
+        let parameters = directory.parameters();
+        let leader = |shard| {
+            let raw = parameters.get("", PLACEMENT, &leader_key(shard))?.as_u64()?;
+            Some((shard_group(shard), MemberId::from_raw(raw)?))
+        };
+        Rules {
+            voters: if self.0.is_empty() { own.voters } else { self.0.values().filter_map(|node| node.voters).max() },
+            zones: self.0.iter().filter_map(zone).collect(),
+            leaders: (0..shards).filter_map(leader).collect(),
+            leads_by_number: false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        const STORED: &str = r#"{"tags":{"az":"a"},"zone_tag":"az","voters":5}"#;
+        let stored: Value = serde_json::from_str(STORED).unwrap();
+        let tags = [("az".to_owned(), "a".to_owned())].into();
+        let settings = PlacementSettings { tags, zone_tag: Some("az".to_owned()), voters: Some(5) };
+        assert_eq!(PlacementSettings::from_json(&stored), settings);
+        let member = MemberId::from_raw(0xab).unwrap();
+        let AdminOp::SetParameter { name, value, .. } = settings.publish(member) else { panic!("not a parameter") };
+        assert_eq!((&*name, serde_json::from_str::<Value>(&value).unwrap()), ("node-ab", stored));
+        let chosen =
+            AdminOp::SetParameter { component: "placement".into(), name: "leader-3".into(), value: "171".into() };
+        assert_eq!(choose_leader(3, Some(member)), chosen);
+        assert_eq!(PlacementSettings::from_json(&json!({"tags": 1, "voters": "x"})), PlacementSettings::default());
+    }
+}
