@@ -18,7 +18,7 @@ impl FeatureLevel {
     pub const NEGOTIATED: Self = Self(3);
     /// [`queue::Op::Restore`], and stream records with restored chunks and publishing IDs.
     pub const RESTORE: Self = Self(4);
-    /// Hash exchanges that map keys as RabbitMQ does.
+    /// Five voters by default, zones, chosen leaders, and hash exchanges that map keys as RabbitMQ does.
     pub const LARGE_CLUSTERS: Self = Self(5);
     /// The level of this build.
     pub const CURRENT: Self = Self::LARGE_CLUSTERS;

@@ -38,6 +38,8 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
         relaxed_redeclaration: config.relaxed_redeclaration,
         interceptors: config.interceptors,
         amqp10_limits: config.amqp10_limits,
+        placement: config.placement.clone(),
+        leader_locator: config.leader_locator,
         shovels: config.shovels.clone(),
         counts_by_exchange_and_queue: config.management.rates_mode != "none",
         initial_frame_max: config.initial_frame_max_bytes,
@@ -128,7 +130,6 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         founder: cluster.founder.clone(),
         secret_file,
         tls,
-        replicas: cluster.replicas,
         lost_after_ms: cluster.lost_after_ms,
         election_timeout_ms: cluster.election_timeout_ms,
     }))
