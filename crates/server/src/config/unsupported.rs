@@ -45,8 +45,6 @@ const REASONS: &[(&str, &str)] = &[
      "transactions have no message limit; uncommitted messages count towards the memory alarm"),
     ("motd_file", "a message of the day is not supported"),
     // Queues and definitions
-    ("queue_leader_locator queue_master_locator", "queue leaders are balanced automatically"),
-    ("node_tags.*", "node tags are not supported"),
     ("queue_types.** exchange_types.**", "queue and exchange types cannot be disabled"),
     ("deprecated_features.**", "the availability of this feature is not configurable"),
     ("consumer_disconnected_timeout", "the requeue delay for consumers on a disconnected node is not configurable"),
