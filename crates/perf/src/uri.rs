@@ -39,6 +39,8 @@ impl FromStr for Uri {
             Some((rest, has_tls, port))
         });
         let (rest, has_tls, default_port) = scheme.unwrap_or((text, false, DEFAULT_PORT));
+        // Client libraries take options such as `heartbeat` from the query. The load generator has flags for them.
+        let rest = rest.split_once('?').map_or(rest, |(rest, _query)| rest);
         if rest.contains("://") {
             return Err("expected amqp://user:password@host:port/vhost".to_owned());
         }
@@ -110,6 +112,9 @@ mod tests {
             ("broker:5673", uri("broker", 5673, "guest", "guest", "/")),
             ("amqp://a:b%40c@h:1/%2f", uri("h", 1, "a", "b@c", "/")),
             ("amqp://a@h/tenant", uri("h", 5672, "a", "", "tenant")),
+            ("amqp://h/%2F?heartbeat=10", uri("h", 5672, "guest", "guest", "/")),
+            ("amqp://h:1?cacertfile=/ca.pem", uri("h", 1, "guest", "guest", "/")),
+            ("amqp://h/a%3Fb", uri("h", 5672, "guest", "guest", "a?b")),
             ("amqps://h", uri("h", 5671, "guest", "guest", "/")),
             ("rabbitmq-stream://h", uri("h", 5552, "guest", "guest", "/")),
             ("rabbitmq-stream+tls://u:p@h/v", uri("h", 5551, "u", "p", "v")),
