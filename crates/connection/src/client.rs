@@ -234,7 +234,7 @@ impl Client {
                 AMQPClass::Basic(basic::AMQPMethod::Return(_)) => is_routed = false,
                 AMQPClass::Basic(basic::AMQPMethod::Ack(_)) => return Ok(is_routed),
                 AMQPClass::Basic(basic::AMQPMethod::Nack(_)) => {
-                    let text = "rejected - Unable to publish message. Check queue limits.".to_owned();
+                    let text = "rejected Unable to publish message. Check queue limits.".to_owned();
                     return Err(Refusal { code: 0, text });
                 }
                 _ => {}

@@ -94,12 +94,13 @@ impl Session {
 
     /// Authorizes a passive declare, for which any permission on the resource is enough.
     pub(crate) fn authorize_question(&self, resource: Resource<'_>, method: MethodId) -> Result<(), Fault> {
-        for permission in [Permission::Configure, Permission::Write] {
-            if self.is_allowed(self.vhost().name(), Access::Resource(resource, permission))? {
+        let vhost = self.vhost().name();
+        for permission in [Permission::Configure, Permission::Write, Permission::Read] {
+            if self.is_allowed(vhost, Access::Resource(resource, permission))? {
                 return Ok(());
             }
         }
-        self.authorize(resource, Permission::Read, method)
+        Err(Access::Resource(resource, Permission::Configure).refusal(self.user().name(), vhost, method).into())
     }
 
     /// Authorizes a binding key. On a topic exchange it needs the topic read permission.

@@ -39,6 +39,9 @@ impl Session {
             }
             authorized?;
         }
+        // An AMQP 1.0 client may inspect the exclusive queue of another connection.
+        let is_inspection = declare.passive && self.amqp10.is_some();
+        let owner = is_inspection.then(|| self.vhost().read().find_queue(&name)?.exclusive_owner).flatten();
         let request = QueueDeclare {
             name: &name,
             server_named,
@@ -47,7 +50,7 @@ impl Session {
             exclusive: declare.exclusive,
             auto_delete: declare.auto_delete,
             arguments: &declare.arguments,
-            connection: self.handle.id,
+            connection: owner.unwrap_or(self.handle.id),
         };
         let found = self.look_for_queue(&request)?;
         self.open(number).last_queue = Some(name.as_ref().into());

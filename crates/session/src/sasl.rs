@@ -43,9 +43,9 @@ impl Origin<'_> {
     pub fn mechanisms(&self, settings: &Settings) -> Vec<Mechanism> {
         let configured = &settings.logins.mechanisms;
         let others = Mechanism::ALL.iter().filter(|mechanism| !configured.contains(mechanism));
-        let is_near = self.protocol != ProtocolKind::Amqp091 && self.peer.ip().to_canonical().is_loopback();
+        let is_loopback = self.peer.ip().to_canonical().is_loopback();
         let is_offered = |mechanism: &Mechanism| {
-            (*mechanism != Mechanism::External || self.tls.is_some()) && settings.logins.offers(*mechanism, is_near)
+            (*mechanism != Mechanism::External || self.tls.is_some()) && settings.logins.offers(*mechanism, is_loopback)
         };
         configured.iter().chain(others).copied().filter(is_offered).collect()
     }

@@ -19,7 +19,7 @@ fn regular_expressions_cost_linear_time_or_end_after_so_many_steps() {
     }
     let mut anna = Wire::open_with(&node, &Options { user: "anna", password: "anna", ..Options::default() });
     anna.send(queue_declare(&name(0)));
-    let text = format!("ACCESS_REFUSED - access to queue '{}' in vhost '/' refused for user 'anna'", name(0));
+    let text = format!("ACCESS_REFUSED - configure access to queue '{}' in vhost '/' refused for user 'anna'", name(0));
     anna.fails_with(403, &text, (50, 10));
     anna.call(queue_declare(&"a".repeat(40)));
 

@@ -61,7 +61,7 @@ fn users_vhosts_and_permissions_survive_a_kill() {
     let mut c = Wire::open_with(&node, &options("anna", "v"));
     durable(&mut c, "a1");
     c.send(queue_declare("b1"));
-    c.fails_with(403, "ACCESS_REFUSED - access to queue 'b1' in vhost 'v' refused for user 'anna'", (50, 10));
+    c.fails_with(403, "ACCESS_REFUSED - configure access to queue 'b1' in vhost 'v' refused for user 'anna'", (50, 10));
     let mut c = Wire::greeted(&node);
     c.send_on(0, warrenmq_tests::bytes::start_ok(&Options::default()));
     assert_eq!(c.connection_close().reply_code, 403, "guest has another password");
@@ -86,12 +86,12 @@ fn changed_permissions_count_on_open_channels() {
     c.publish("", "q", "2");
     c.fails_with(
         403,
-        "ACCESS_REFUSED - access to exchange 'amq.default' in vhost '/' refused for user 'anna'",
+        "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused for user 'anna'",
         (60, 40),
     );
     node.ctl_ok(&["clear_permissions", "anna"]);
     c.send(get("q"));
-    c.fails_with(403, "ACCESS_REFUSED - access to queue 'q' in vhost '/' refused for user 'anna'", (60, 70));
+    c.fails_with(403, "ACCESS_REFUSED - read access to queue 'q' in vhost '/' refused for user 'anna'", (60, 70));
 }
 
 #[test]
@@ -102,13 +102,15 @@ fn topic_permissions_limit_routing_keys() {
     c.call(queue_declare("q"));
     c.call(queue_bind("q", "amq.topic", "open.#"));
     c.send(queue_bind("q", "amq.topic", "#"));
-    let refused = |key: &str| {
-        format!("ACCESS_REFUSED - access to topic '{key}' in exchange 'amq.topic' in vhost '/' refused for user 'anna'")
+    let refused = |permission: &str, key: &str| {
+        format!(
+            "ACCESS_REFUSED - {permission} access to topic '{key}' in exchange 'amq.topic' in vhost '/' refused for user 'anna'"
+        )
     };
-    c.fails_with(403, &refused("#"), (50, 20));
+    c.fails_with(403, &refused("read", "#"), (50, 20));
     c.publish("amq.topic", "anna.1", "allowed");
     c.publish("amq.topic", "bad.key", "refused");
-    c.fails_with(403, &refused("bad.key"), (60, 40));
+    c.fails_with(403, &refused("write", "bad.key"), (60, 40));
     c.publish("amq.direct", "bad.key", "another exchange");
     node.ctl_ok(&["clear_topic_permissions", "anna", "amq.topic"]);
     c.publish("amq.topic", "open.1", "allowed now");
@@ -404,7 +406,7 @@ fn who_may_publish_may_not_declare() {
     c.send(publish("", "q"));
     c.send_frame(2, 1, &[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     c.send(queue_declare("q"));
-    c.fails_with(403, "ACCESS_REFUSED - access to queue 'q' in vhost '/' refused for user 'anna'", (50, 10));
+    c.fails_with(403, "ACCESS_REFUSED - configure access to queue 'q' in vhost '/' refused for user 'anna'", (50, 10));
 }
 
 /// Clients that come at the same time through all nodes of a cluster. Answers what they have, without those that were refused.
@@ -489,8 +491,9 @@ fn only_those_with_a_right_on_it_learn_whether_something_is_there() {
         node.ctl_ok(&["set_permissions", "anna", rights[0], rights[1], rights[2]]);
         let mut anna = Wire::open_with(&node, &USER);
         for name in ["there", "missing"] {
-            let refused =
-                |kind: &str| format!("ACCESS_REFUSED - access to {kind} '{name}' in vhost '/' refused for user 'anna'");
+            let refused = |kind: &str| {
+                format!("ACCESS_REFUSED - configure access to {kind} '{name}' in vhost '/' refused for user 'anna'")
+            };
             anna.send(queue_declare(name).with(|m| m.passive = true));
             anna.fails_with(403, &refused("queue"), (50, 10));
             anna.send(exchange_declare(name, "direct").with(|m| m.passive = true));

@@ -40,7 +40,7 @@ fn links_and_messages_are_asked_about_at_the_server_that_knows_the_user() {
     let read = "/resource?username=anna&vhost=%2F&resource=queue&name=q&permission=read&tags=management";
     assert!(asked.iter().any(|asked| asked == read), "{asked:#?}");
     let ended = c.transfer_as(1, &about("secret"));
-    let text = "access to topic 'secret' in exchange 'x' in vhost '/' refused for user 'anna'";
+    let text = "write access to topic 'secret' in exchange 'x' in vhost '/' refused for user 'anna'";
     assert!(ended.starts_with(b"\0\x53\x17") && contains(&ended, text), "{}", ended.escape_ascii());
 }
 
@@ -58,7 +58,7 @@ fn queues_of_links_and_of_requests_need_permission_too() {
     let mut c = Client::log_in(&node, "anna", "right one").expect("let in");
     let refused = c.attach_sender("secret");
     let refused = if contains(&refused, "refused") { refused } else { c.frame() };
-    let text = "access to queue 'secret' in vhost '/' refused for user 'anna'";
+    let text = "read access to queue 'secret' in vhost '/' refused for user 'anna'";
     assert!(contains(&refused, text), "{}", refused.escape_ascii());
 }
 
@@ -85,7 +85,7 @@ fn new_token_keeps_a_connection_and_without_one_it_ends() {
     let mut reader = Client::log_in(&node, "", token(HOUR, ALL)).expect("let in");
     reader.attach_receiver("/queues/q");
     assert!(contains(&renew(&mut reader, token(HOUR, "rabbitmq.write:*/*")), "204"));
-    assert!(contains(&reader.next(0x17), "access to queue 'q' in vhost '/' refused for user 'anna'"));
+    assert!(contains(&reader.next(0x17), "read access to queue 'q' in vhost '/' refused for user 'anna'"));
 
     let mut other = Client::log_in(&node, "", token(HOUR, ALL)).expect("let in");
     let bert = issuer.token(HOUR, json!({"sub": "bert", "scope": ALL}));

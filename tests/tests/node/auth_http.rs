@@ -76,7 +76,7 @@ fn user_of_another_server_may_do_what_that_says() {
     assert_eq!(close.reply_code, 403);
     assert_eq!(
         close.reply_text.as_str(),
-        "ACCESS_REFUSED - access to queue 'secret' in vhost '/' refused for user 'anna'"
+        "ACCESS_REFUSED - configure access to queue 'secret' in vhost '/' refused for user 'anna'"
     );
 }
 
@@ -101,7 +101,7 @@ fn topics_and_copies_are_asked_about_before_a_message_is_routed() {
     let close = c.expect::<channel::Close>();
     assert_eq!(
         close.reply_text.as_str(),
-        "ACCESS_REFUSED - access to topic 'secret' in exchange 'x' in vhost '/' refused for user 'anna'"
+        "ACCESS_REFUSED - write access to topic 'secret' in exchange 'x' in vhost '/' refused for user 'anna'"
     );
 }
 

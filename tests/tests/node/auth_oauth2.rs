@@ -103,7 +103,7 @@ fn token_says_who_somebody_is_and_what_it_may_do() {
     c.call(queue_declare("q2"));
     c.publish("x", "b", "");
     let close = c.expect::<channel::Close>();
-    let text = "ACCESS_REFUSED - access to topic 'b' in exchange 'x' in vhost '/' refused for user 'anna'";
+    let text = "ACCESS_REFUSED - write access to topic 'b' in exchange 'x' in vhost '/' refused for user 'anna'";
     assert_eq!(close.reply_text.as_str(), text);
 
     let forged = format!("{}x", &token[..token.len() - 1]);

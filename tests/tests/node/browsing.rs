@@ -127,7 +127,7 @@ fn who_may_not_read_a_queue_does_not_see_its_messages() {
     http.done("PUT", "/api/users/anna", r#"{"password": "anna", "tags": "management"}"#);
     http.done("PUT", "/api/permissions/%2F/anna", r#"{"configure": ".*", "write": ".*", "read": "^own"}"#);
     let refused = http.by("anna:anna").ask("GET", "/api/queues/%2F/q/messages", "");
-    let reason = "ACCESS_REFUSED - access to queue 'q' in vhost '/' refused for user 'anna'";
+    let reason = "ACCESS_REFUSED - read access to queue 'q' in vhost '/' refused for user 'anna'";
     assert_eq!((refused.status, refused.reason().as_str()), (401, reason));
     assert_eq!(http.ask("GET", "/api/queues/%2F/none/messages", "").status, 404);
     for (query, reason) in [

@@ -30,7 +30,7 @@ fn protocol_header_is_answered_with_start() {
     let mechanisms = start.mechanisms.to_string();
     let mut mechanisms: Vec<&str> = mechanisms.split(' ').collect();
     mechanisms.sort_unstable();
-    assert_eq!(mechanisms, ["AMQPLAIN", "PLAIN"]);
+    assert_eq!(mechanisms, ["AMQPLAIN", "ANONYMOUS", "PLAIN"]);
     assert_eq!(start.locales.to_string(), "en_US");
 }
 

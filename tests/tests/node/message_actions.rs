@@ -151,8 +151,8 @@ fn who_may_not_read_here_or_write_there_moves_nothing() {
     let path = "/api/queues/%2F/from/messages/actions";
     let action = json!({"action": "move", "filter": {}, "to": {"exchange": "", "routing_key": "to"}}).to_string();
     for (read, write, reason) in [
-        ("^to", ".*", "ACCESS_REFUSED - access to queue 'from' in vhost '/' refused for user 'anna'"),
-        (".*", "^to", "ACCESS_REFUSED - access to exchange 'amq.default' in vhost '/' refused for user 'anna'"),
+        ("^to", ".*", "ACCESS_REFUSED - read access to queue 'from' in vhost '/' refused for user 'anna'"),
+        (".*", "^to", "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused for user 'anna'"),
     ] {
         let permissions = json!({"configure": "", "write": write, "read": read}).to_string();
         http.done("PUT", "/api/permissions/%2F/anna", &permissions);

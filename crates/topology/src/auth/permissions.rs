@@ -81,14 +81,17 @@ impl Access<'_> {
     /// The error for a user who is denied this access, with RabbitMQ's reply code and text.
     #[must_use]
     pub fn refusal(self, user: &str, vhost: &str, method: MethodId) -> Exception {
-        let (code, object) = match self {
-            Self::Vhost(_) => (ReplyCode::NotAllowed, String::new()),
-            Self::Resource(resource, _) => (ReplyCode::AccessRefused, format!("{resource} in ")),
-            Self::Topic { exchange, routing_key, .. } => {
-                (ReplyCode::AccessRefused, format!("topic '{routing_key}' in {} in ", Resource::Exchange(exchange)))
+        let (code, access) = match self {
+            Self::Vhost(_) => (ReplyCode::NotAllowed, "access to".to_owned()),
+            Self::Resource(resource, permission) => {
+                (ReplyCode::AccessRefused, format!("{permission} access to {resource} in"))
+            }
+            Self::Topic { exchange, routing_key, permission } => {
+                let exchange = Resource::Exchange(exchange);
+                (ReplyCode::AccessRefused, format!("{permission} access to topic '{routing_key}' in {exchange} in"))
             }
         };
-        Exception::new(code, format!("access to {object}vhost '{vhost}' refused for user '{user}'"), method)
+        Exception::new(code, format!("{access} vhost '{vhost}' refused for user '{user}'"), method)
     }
 }
 

@@ -43,7 +43,7 @@ pub struct LoginRules {
     pub mechanisms: Vec<Mechanism>,
     /// Name and password as which a client without any logs in.
     pub anonymous: (String, String),
-    /// Clients of AMQP 1.0 and of the stream protocol on the same machine may come without a name, though nobody has named that mechanism: many do, and RabbitMQ 4 lets them.
+    /// Offers `ANONYMOUS` to loopback clients even if it is not among the mechanisms. RabbitMQ 4 offers it by default.
     pub anonymous_over_loopback: bool,
     /// What passwords may be.
     pub passwords: PasswordRules,
@@ -61,11 +61,11 @@ impl Default for LoginRules {
 }
 
 impl LoginRules {
-    /// Whether a client may use a mechanism. `is_near`: it speaks AMQP 1.0 or the stream protocol, and from the same machine.
+    /// Whether a client may use a mechanism. `is_loopback`: it connects from a loopback address.
     #[must_use]
-    pub fn offers(&self, mechanism: Mechanism, is_near: bool) -> bool {
-        let may_be_nobody = mechanism == Mechanism::Anonymous && is_near && self.anonymous_over_loopback;
-        may_be_nobody || self.mechanisms.contains(&mechanism)
+    pub fn offers(&self, mechanism: Mechanism, is_loopback: bool) -> bool {
+        let allows_anonymous = mechanism == Mechanism::Anonymous && is_loopback && self.anonymous_over_loopback;
+        allows_anonymous || self.mechanisms.contains(&mechanism)
     }
 
     /// Who somebody says to be. `None`: this is no response of the mechanism, or it is the client's certificate that says so.
@@ -129,9 +129,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mechanisms_are_offered_that_are_named_and_anonymous_to_those_who_are_near() {
-        let offered = |rules: &LoginRules, is_near| -> Vec<Mechanism> {
-            Mechanism::ALL.into_iter().filter(|mechanism| rules.offers(*mechanism, is_near)).collect()
+    fn configured_mechanisms_are_offered_and_anonymous_to_loopback_clients() {
+        let offered = |rules: &LoginRules, is_loopback| -> Vec<Mechanism> {
+            Mechanism::ALL.into_iter().filter(|mechanism| rules.offers(*mechanism, is_loopback)).collect()
         };
         let rules = LoginRules::default();
         assert_eq!(offered(&rules, false), [Mechanism::AmqPlain, Mechanism::Plain]);

@@ -120,13 +120,13 @@ fn refusals_read_like_those_of_rabbitmq_and_close_the_channel() {
     let exception = refused(Resource::Queue("probe.none"), QUEUE_DECLARE);
     assert_eq!(
         exception.reply_text(),
-        "ACCESS_REFUSED - access to queue 'probe.none' in vhost '/' refused for user 'probe'"
+        "ACCESS_REFUSED - configure access to queue 'probe.none' in vhost '/' refused for user 'probe'"
     );
     assert_eq!((exception.code, exception.method), (ReplyCode::AccessRefused, QUEUE_DECLARE));
     assert!(!exception.whole_connection);
     assert_eq!(
         refused(Resource::Exchange(""), PUBLISH).reply_text(),
-        "ACCESS_REFUSED - access to exchange 'amq.default' in vhost '/' refused for user 'probe'"
+        "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused for user 'probe'"
     );
 }
 
@@ -144,7 +144,7 @@ fn topic_permissions_narrow_keys_of_their_exchange_only() {
     let refused = check(&access, "probe.c", "bad.key", Permission::Write).unwrap_err();
     assert_eq!(
         refused.reply_text(),
-        "ACCESS_REFUSED - access to topic 'bad.key' in exchange 'probe.c' in vhost '/' refused for user 'probe'"
+        "ACCESS_REFUSED - write access to topic 'bad.key' in exchange 'probe.c' in vhost '/' refused for user 'probe'"
     );
     access.clear_topic_permissions("/", "probe", Some("other")).unwrap();
     assert!(check(&access, "probe.c", "bad.key", Permission::Write).is_err());
