@@ -108,6 +108,21 @@ impl Admin {
     }
 }
 
+/// The authentication attempts by protocol, from a row of [`Admin::node_figures`].
+#[must_use]
+pub fn auth_attempts(node: &Row) -> Vec<Row> {
+    let of_protocol = |protocol: &str| {
+        let count = |place: usize| node.get("logins").and_then(|logins| logins[protocol][place].as_u64()).unwrap_or(0);
+        crate::row([
+            ("protocol", protocol.into()),
+            ("auth_attempts", (count(0) + count(1)).into()),
+            ("auth_attempts_succeeded", count(0).into()),
+            ("auth_attempts_failed", count(1).into()),
+        ])
+    };
+    ["amqp091", "http"].map(of_protocol).into()
+}
+
 /// What the clients of a node do in each virtual host: those that are here, and those that have gone.
 fn of_vhosts(node: &Node, connections: &[Arc<ConnectionHandle>]) -> Row {
     let mut all: HashMap<String, ([u64; 4], Tally)> = HashMap::new();
@@ -135,8 +150,17 @@ fn of_vhosts(node: &Node, connections: &[Arc<ConnectionHandle>]) -> Row {
 
 /// A queue in numbers, as nodes tell each other.
 fn queue_to_json((queue, figures): &(QueueId, Figures)) -> Value {
-    let Figures { counts, tally, ready_bytes, unacked_bytes, memory_bytes, on_disk, bodies_in_memory, head_timestamp } =
-        figures;
+    let Figures {
+        counts,
+        tally,
+        ready_bytes,
+        unacked_bytes,
+        memory_bytes,
+        on_disk,
+        bodies_in_memory,
+        head_timestamp,
+        ..
+    } = figures;
     json!([
         queue.0,
         counts.ready,
@@ -159,6 +183,9 @@ fn queue_to_json((queue, figures): &(QueueId, Figures)) -> Value {
         bodies_in_memory,
         // All that is here is a number for nodes of earlier releases: 0 says that there is none.
         head_timestamp.map_or(0, |seconds| seconds.saturating_add(1)),
+        figures.dead_letters,
+        figures.dead_letter_bytes,
+        figures.requeued,
     ])
 }
 
@@ -189,7 +216,8 @@ fn queue_from_json(value: &Value) -> Option<(QueueId, Figures)> {
     };
     let consumers = u32::try_from(consumers).ok()?;
     // Nodes of earlier releases do not say these.
-    let [on_disk, bodies_in_memory, head] = [17, 18, 19].map(|place: usize| numbers.get(place).copied().unwrap_or(0));
+    let [on_disk, bodies_in_memory, head, dead_letters, dead_letter_bytes, requeued] =
+        [17, 18, 19, 20, 21, 22].map(|place: usize| numbers.get(place).copied().unwrap_or(0));
     let head_timestamp = head.checked_sub(1);
     let counts = Counts { ready, unacked, delayed, consumers, active: None, is_waited_for: false };
     let tally = QueueTally {
@@ -205,7 +233,19 @@ fn queue_from_json(value: &Value) -> Option<(QueueId, Figures)> {
     };
     Some((
         QueueId(queue),
-        Figures { counts, tally, ready_bytes, unacked_bytes, memory_bytes, on_disk, bodies_in_memory, head_timestamp },
+        Figures {
+            counts,
+            tally,
+            ready_bytes,
+            unacked_bytes,
+            memory_bytes,
+            on_disk,
+            bodies_in_memory,
+            head_timestamp,
+            dead_letters,
+            dead_letter_bytes,
+            requeued,
+        },
     ))
 }
 

@@ -68,6 +68,7 @@ pub use definitions::{ImportReport, MAX_DEFINITIONS_BYTES};
 pub use elsewhere::answer_others;
 pub use elsewhere::{OrderError, Orders};
 pub use features::{DEPRECATED_FEATURE_FIELDS, FEATURE_FLAG_FIELDS, deprecated_features, feature_flags};
+pub use figures::auth_attempts;
 pub use health::NotReady;
 pub use looks::{QUEUE_STATS, QueueNumbers, UnavailableQueue};
 pub use message_actions::{ActionError, MAX_NAMED_MESSAGES};

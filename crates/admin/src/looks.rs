@@ -75,6 +75,9 @@ fn only_counts(counts: Counts) -> Figures {
         on_disk: 0,
         bodies_in_memory: 0,
         head_timestamp: None,
+        dead_letters: 0,
+        dead_letter_bytes: 0,
+        requeued: 0,
     }
 }
 

@@ -98,6 +98,12 @@ impl Admin {
         self.parameters_of(|component| component != POLICY)
     }
 
+    /// The policies of users in the form of parameters.
+    #[must_use]
+    pub fn policy_parameters(&self) -> Vec<Row> {
+        self.parameters_of(|component| component == POLICY)
+    }
+
     fn parameters_of(&self, is_meant: impl Fn(&str) -> bool) -> Vec<Row> {
         let parameters = self.node.directory().parameters();
         let is_listed = |vhost: &str, component: &str| !vhost.is_empty() && component != VHOST_MAKER;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use amqp::FieldTable;
 use metadata::VHOST_MAKER;
 use metadata::events::NODE_USER;
-use queue::{Counts, Figures, Op, QueueId, Reply, Token};
+use queue::{Counts, Figures, Op, QueueId, Reply, Retry, RetryOf, Token};
 use rustc_hash::FxHashMap;
 use serde_json::Value;
 use shards::Place;
 use stream::Status;
 use tokio::time::timeout;
-use topology::{BindingView, DestinationKind, Exchange, QueueRecord, values};
+use topology::{BindingView, DestinationKind, Exchange, QueueKind, QueueRecord, values};
 
 use crate::health::{Availability, availability};
 use crate::{Admin, AdminError, Row, looks, row};
@@ -61,6 +61,11 @@ pub const QUEUE_FIELDS: &[&str] = &[
     "message_stats",
     "segments",
     "committed_offset",
+    "delivery_limit",
+    "delayed_retry",
+    "messages_dlx",
+    "message_bytes_dlx",
+    "messages_ready_returned",
 ];
 /// The fields of [`Admin::exchanges`].
 pub const EXCHANGE_FIELDS: &[&str] = &["name", "type", "durable", "auto_delete", "internal", "arguments", "policy"];
@@ -75,7 +80,12 @@ const COUNTED: [&str; 5] = ["messages", "messages_ready", "messages_unacknowledg
 const SHORT_PATIENCE: Duration = Duration::from_millis(300);
 
 /// Fields for which all shards are asked at once.
-const SURVEYED: [&str; 10] = [
+const SURVEYED: [&str; 15] = [
+    "messages_dlx",
+    "message_bytes_dlx",
+    "messages_ready_returned",
+    "messages_ram",
+    "message_bytes_ram",
     "message_stats",
     "memory",
     "message_bytes",
@@ -87,6 +97,17 @@ const SURVEYED: [&str; 10] = [
     "consumer_capacity",
     "head_message_timestamp",
 ];
+
+/// The delayed retry settings in RabbitMQ's notation.
+fn describe_retry(retry: Option<Retry>) -> String {
+    let Some(Retry { returns, min_ms, max_ms }) = retry else { return "disabled".to_owned() };
+    let kind = match returns {
+        RetryOf::All => "all",
+        RetryOf::Failed => "failed",
+        RetryOf::Returned => "returned",
+    };
+    format!("{kind} (min: {min_ms}ms, max: {max_ms}ms)")
+}
 
 fn can_respond(record: &QueueRecord, places: &[Place]) -> bool {
     places.get(record.shard as usize).is_some_and(|place| availability(place).can_respond())
@@ -114,6 +135,11 @@ fn add_figures(record: &QueueRecord, figures: &Figures, row: &mut Row) {
         ("messages_persistent", persistent(all).into()),
         ("consumer_utilisation", capacity.clone()),
         ("consumer_capacity", capacity),
+        ("messages_ram", all.saturating_sub(figures.on_disk).into()),
+        ("message_bytes_ram", figures.bodies_in_memory.into()),
+        ("messages_dlx", figures.dead_letters.into()),
+        ("message_bytes_dlx", figures.dead_letter_bytes.into()),
+        ("messages_ready_returned", figures.requeued.into()),
         ("head_message_timestamp", figures.head_timestamp.map_or(Value::Null, Into::into)),
     ];
     for (name, value) in fields {
@@ -270,6 +296,10 @@ impl Admin {
                 Availability::Minority => "minority".into(),
                 Availability::Electing | Availability::OwnerDown => "down".into(),
             },
+            "delivery_limit" if record.kind == QueueKind::Quorum => {
+                record.settings.limits.delivery_limit.map_or_else(|| "unlimited".into(), Into::into)
+            }
+            "delayed_retry" => describe_retry(record.settings.limits.retry).into(),
             "type" => record.kind.name().into(),
             "leader" => node.into(),
             "members" => place.members.as_slice().into(),
@@ -284,6 +314,9 @@ impl Admin {
     /// Virtual host or queue are not there.
     pub async fn purge_queue(&mut self, vhost: &str, name: &str) -> Result<u64, AdminError> {
         let record = self.find_queue(vhost, name)?;
+        if record.kind == QueueKind::Stream {
+            return Err(AdminError::Refused("not_supported: a stream cannot be purged".to_owned()));
+        }
         let queue = record.id;
         let purge = move |token: Token| Op::Purge { queue, token: Some(token) };
         match self.link.ask([(record.shard, purge)]).await.pop().flatten() {

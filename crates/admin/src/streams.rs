@@ -204,7 +204,10 @@ impl Admin {
     /// There are none, or too many.
     pub fn check_partition_count(&self, count: usize) -> Result<(), AdminError> {
         let max = self.node.settings().stream.max_partitions.min(MAX_PARTITIONS);
-        if (1..=max).contains(&count) {
+        if count == 0 {
+            return Err(AdminError::Invalid("The partition number must be greater than 0".to_owned()));
+        }
+        if count <= max {
             return Ok(());
         }
         Err(AdminError::Invalid(format!("The partition number must be between 1 and {max}")))

@@ -113,6 +113,12 @@ impl Admin {
         self.node.access().user(name).is_some()
     }
 
+    /// Whether an internal user exists and has a tag.
+    #[must_use]
+    pub fn user_has_tag(&self, name: &str, tag: &Tag) -> bool {
+        self.node.access().user(name).is_some_and(|user| user.has_tag(tag))
+    }
+
     /// All users as definitions have them: `name`, `password_hash`, `hashing_algorithm`, `tags`, `limits`.
     #[must_use]
     pub fn user_records(&self) -> Vec<Row> {

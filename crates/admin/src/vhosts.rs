@@ -158,7 +158,7 @@ pub(crate) fn check(name: &str, info: &VhostInfo) -> Result<(), AdminError> {
     }
     match &info.default_queue_type {
         Some(kind) if QueueKind::from_name(kind.as_bytes()).is_none() => {
-            Err(AdminError::Invalid(format!("Unsupported default queue type: {kind}")))
+            Err(AdminError::Invalid(format!("{kind} is not a valid queue type")))
         }
         _ => Ok(()),
     }

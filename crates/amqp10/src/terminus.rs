@@ -194,7 +194,9 @@ fn put_outcomes(source: &mut encode::Writer<'_>, outcomes: Value<'_>) {
 /// Appends the end of a link for which the server has made a queue, or an address for answers. `outcomes`: those that its client uses; `None`: there are none.
 pub fn encode_temporary(out: &mut BytesMut, descriptor: u64, address: &str, outcomes: Option<Value<'_>>) {
     encode::composite(out, descriptor, |terminus| {
-        terminus.put(Value::String(address)).put(Value::Uint(0)).put(Value::Symbol(LINK_DETACH)).put(Value::Uint(0));
+        let is_volatile = descriptor == SOURCE && outcomes.is_none();
+        terminus.put(Value::String(address)).put(if is_volatile { Value::Null } else { Value::Uint(0) });
+        terminus.put(Value::Symbol(LINK_DETACH)).put(Value::Uint(0));
         terminus.put(Value::Bool(true));
         terminus.write(|out| {
             encode::map(out, |properties| {
@@ -214,9 +216,9 @@ pub fn encode_temporary(out: &mut BytesMut, descriptor: u64, address: &str, outc
                 Some(outcomes) => put_outcomes(terminus, outcomes),
                 None => _ = terminus.put(Value::Null).put(Value::Null),
             }
+        } else {
+            // RabbitMQ repeats the capability only in a target.
+            terminus.write(|out| encode::symbols(out, &[TEMPORARY_QUEUE]));
         }
-        let is_volatile = descriptor == SOURCE && outcomes.is_none();
-        let capability = if is_volatile { VOLATILE_QUEUE } else { TEMPORARY_QUEUE };
-        terminus.write(|out| encode::symbols(out, &[capability]));
     });
 }

@@ -65,8 +65,8 @@ pub(crate) enum Answer {
     Object(Value),
     /// Something that is sent as it is.
     Value(Value),
-    /// The same as a file with this name.
-    File(Value, String),
+    /// A document with an entity tag, and the file name to download it as.
+    Document(Value, Option<String>),
     List(Listing),
     /// A list in JSON, piece by piece.
     Stream(mpsc::Receiver<Bytes>),
@@ -140,21 +140,26 @@ impl Call {
         }
     }
 
+    /// The one virtual host that a listing is limited to, by its path or by the `x-vhost` header.
+    ///
+    /// # Errors
+    /// The virtual host in the path does not exist.
+    pub(crate) fn selected_vhost(&self) -> Result<Option<String>, Failure> {
+        if self.has_part("vhost") {
+            return self.vhost().map(Some);
+        }
+        let name = self.headers.get("x-vhost").map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
+        Ok(name.filter(|name| !name.is_empty()))
+    }
+
     /// The virtual hosts whose objects the user may list: all for an administrator, otherwise those to which it has access. The path or the
     /// `x-vhost` header narrows them to one.
     ///
     /// # Errors
     /// The virtual host in the path does not exist.
     pub(crate) fn vhosts(&self) -> Result<Vec<String>, Failure> {
-        let mut names = if self.has_part("vhost") {
-            vec![self.vhost()?]
-        } else {
-            let wanted =
-                self.headers.get("x-vhost").and_then(|name| name.to_str().ok()).filter(|name| !name.is_empty());
-            let mut names = self.admin.vhost_names();
-            names.retain(|name| wanted.is_none_or(|wanted| wanted == name));
-            names
-        };
+        let mut names = self.selected_vhost()?.map_or_else(|| self.admin.vhost_names(), |name| vec![name]);
+        names.retain(|name| self.admin.has_vhost(name));
         let user = self.user()?;
         names.retain(|name| is_administrator(user) || self.accessible.contains(name));
         Ok(names)
@@ -220,6 +225,21 @@ impl Call {
         if missing.is_empty() { Ok(fields) } else { Err(Failure::bad_request(format!("[{}]", missing.join(",")))) }
     }
 
+    /// Checks the optional `node` field of a declaration.
+    ///
+    /// # Errors
+    /// It names no cluster member.
+    pub(crate) fn check_node_field(&self, fields: &Map<String, Value>) -> Result<(), Failure> {
+        let Some(wanted) = fields.get("node").and_then(Value::as_str).filter(|name| !name.is_empty()) else {
+            return Ok(());
+        };
+        let is_named = |name: &str| name == wanted || name.split('@').next() == Some(wanted);
+        match self.admin.nodes().iter().any(|node| node["name"].as_str().is_some_and(is_named)) {
+            true => Ok(()),
+            false => Err(Failure::bad_request(format!("Node {wanted} is not a cluster member"))),
+        }
+    }
+
     /// A connection in the user's name.
     ///
     /// # Errors
@@ -259,6 +279,8 @@ pub(crate) fn integer(fields: &Map<String, Value>, name: &str) -> Result<Option<
     match fields.get(name) {
         None => Ok(None),
         Some(value @ Value::String(text)) => text.parse().map(Some).map_err(|_| wrong(value)),
+        // RabbitMQ truncates fractions.
+        Some(Value::Number(number)) if number.is_f64() => Ok(number.as_f64().map(|number| number as i64)),
         Some(value) => value.as_i64().map(Some).ok_or_else(|| wrong(value)),
     }
 }

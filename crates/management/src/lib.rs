@@ -18,6 +18,7 @@ mod login;
 mod metrics;
 mod page;
 mod pages;
+mod preconditions;
 mod query;
 mod resources;
 mod rest;

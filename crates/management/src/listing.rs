@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use axum::http::StatusCode;
-use regex::RegexBuilder;
 use serde_json::{Map, Value, json};
+use topology::auth::Pattern;
 
 use crate::failure::Failure;
 use crate::query::Query;
@@ -17,8 +17,6 @@ const PAGE_ROWS: usize = 100;
 const MAX_PAGE_ROWS: usize = 500;
 /// Longest regular expression for names, in bytes.
 const MAX_PATTERN_BYTES: usize = 1024;
-/// Most memory that it may take when it is compiled, in bytes.
-const MAX_PATTERN_MEMORY: usize = 1 << 20;
 
 /// A listing before anything was picked.
 #[derive(Clone, Debug)]
@@ -156,8 +154,9 @@ pub(crate) fn name_filter(query: &Query) -> Result<NameFilter, Failure> {
     if name.len() > MAX_PATTERN_BYTES {
         return Err(invalid_page("name filter regex is too long".to_owned()));
     }
-    let pattern = RegexBuilder::new(name).case_insensitive(true).size_limit(MAX_PATTERN_MEMORY).build();
-    Ok(Box::new(move |name| pattern.as_ref().is_ok_and(|pattern| pattern.is_match(name))))
+    // Autoscalers send look-ahead patterns. `Pattern` supports them and bounds their backtracking.
+    let pattern = Pattern::new(&format!("(?i){name}"));
+    Ok(Box::new(move |name| pattern.as_ref().is_ok_and(|pattern| pattern.matches(name))))
 }
 
 /// Sorts as the query says, and then by these fields.
@@ -191,6 +190,10 @@ fn by_kind(one: &Value, other: &Value) -> Ordering {
     match (one, other) {
         (Value::String(one), Value::String(other)) => one.cmp(other),
         (Value::Bool(one), Value::Bool(other)) => one.cmp(other),
+        (Value::Array(one), Value::Array(other)) => {
+            let differing = one.iter().zip(other).map(|(one, other)| by_kind(one, other)).find(|order| order.is_ne());
+            differing.unwrap_or_else(|| one.len().cmp(&other.len()))
+        }
         _ if rank(one) == 0 && rank(other) == 0 => number(one).total_cmp(&number(other)),
         _ => rank(one).cmp(&rank(other)),
     }
@@ -226,6 +229,7 @@ mod tests {
         assert_eq!(names("page=2&page_size=2"), "c");
         assert_eq!(names("page=1&name=a"), "A");
         assert_eq!(names("page=1&name=%5E[a-b]$&use_regex=true&pagination=false"), "Ab");
+        assert_eq!(names("page=1&name=%5E(?!a).$&use_regex=true"), "bc");
         assert_eq!(names("page=1&name=[&use_regex=true"), "");
         let page = answer("page=1&name=a&columns=x").expect("a page");
         let expected = json!({"total_count": 3, "filtered_count": 1, "item_count": 1, "page": 1, "page_size": 100, "page_count": 1, "items": [[]]});

@@ -23,14 +23,16 @@ use topology::auth::User;
 use crate::access::Role;
 use crate::bert;
 use crate::body::Reservation;
-use crate::call::{Answer, Call, Site};
+use crate::call::{Answer, Call, Outcome, Site};
 use crate::failure::Failure;
 use crate::listing::columns;
 use crate::login::{self, Credentials};
+use crate::preconditions::{self, Target};
 use crate::query::Query;
 use crate::routes::{Resource, Verb};
 use crate::samples::now_ms;
 use crate::slots::Slot;
+use crate::text::is_well_encoded;
 
 const JSON: &str = "application/json";
 const BERT: &str = "application/bert";
@@ -56,7 +58,9 @@ pub(crate) async fn respond(
         other => other.clone(),
     };
     let origin = request.headers().get(header::ORIGIN).cloned();
-    let mut response = if method == Method::OPTIONS {
+    let mut response = if !is_well_encoded(request.uri().path()) {
+        empty(StatusCode::BAD_REQUEST)
+    } else if method == Method::OPTIONS {
         let mut response = empty(StatusCode::OK);
         response.headers_mut().insert(header::ALLOW, allow.clone());
         let asked = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
@@ -73,8 +77,8 @@ pub(crate) async fn respond(
         match call(&site, verb, parts, request).await {
             Ok((mut call, _reservation)) => {
                 let _protection = slot.filter(|_| call.user.is_some()).map(Slot::protect);
-                match (verb.run)(&mut call).await {
-                    Ok(answer) => render(answer, &call, accept.as_ref()),
+                match run(resource, verb, &mut call).await {
+                    Ok(answer) => render_conditionally(answer, &call, accept.as_ref()),
                     Err(failure) => refuse(&failure),
                 }
             }
@@ -91,15 +95,40 @@ pub(crate) async fn respond(
         response.headers_mut().insert(header::ALLOW, allow);
         response
     };
-    add_headers(&site, origin.as_ref(), response.headers_mut());
+    add_headers(&site, origin.as_ref(), &mut response);
     response
 }
 
-/// Answers a request to a path that is not there.
-pub(crate) async fn nothing(site: Arc<Site>) -> Response {
-    let mut response = refuse(&Failure::not_found());
-    add_headers(&site, None, response.headers_mut());
+/// Responds to a request for an unknown path. RabbitMQ treats such a path as a missing static file, which can only be read.
+pub(crate) async fn unknown_path(site: Arc<Site>, method: Method) -> Response {
+    let mut response = match method {
+        Method::GET | Method::HEAD => refuse(&Failure::not_found()),
+        Method::OPTIONS => empty(StatusCode::OK),
+        _ => empty(StatusCode::METHOD_NOT_ALLOWED),
+    };
+    if response.status() != StatusCode::NOT_FOUND {
+        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("HEAD, GET, OPTIONS"));
+    }
+    add_headers(&site, None, &mut response);
     response
+}
+
+/// Runs a handler. A conditional PUT or DELETE first looks its target up.
+async fn run(resource: &Resource, verb: &Verb, call: &mut Call) -> Outcome {
+    if matches!(verb.method, Method::PUT | Method::DELETE)
+        && preconditions::is_conditional(&call.headers)
+        && let Some(get) = resource.verb(&Method::GET)
+    {
+        let target = match (get.run)(call).await {
+            Ok(_) => Target::Exists(None),
+            Err(failure) if failure.status == StatusCode::NOT_FOUND => Target::Missing,
+            Err(failure) => return Err(failure),
+        };
+        if let Some(status) = preconditions::failed_status(&call.headers, target, false) {
+            return Err(Failure::silent(status));
+        }
+    }
+    (verb.run)(call).await
 }
 
 enum Refused {
@@ -157,7 +186,8 @@ async fn call(
         call.user = Some(user);
     }
     let accept = call.headers.get(header::ACCEPT);
-    if verb.method != Method::GET && !accepts(accept, JSON) && !accepts(accept, BERT) {
+    let is_acceptable = |kind| accepts(accept, kind);
+    if !(is_acceptable(JSON) || is_acceptable(BERT) || verb.method == Method::GET && is_acceptable(TEXT)) {
         return Err(Failure::silent(StatusCode::NOT_ACCEPTABLE).into());
     }
     site.asked_at_ms.store(now_ms(), Ordering::Relaxed);
@@ -181,18 +211,38 @@ fn is_forged(site: &Site, method: &Method, headers: &HeaderMap) -> bool {
 
 // ---- answers ------------------------------------------------------------------------------------------------------------
 
+/// Renders a response, or the status of a failed precondition of a read.
+fn render_conditionally(answer: Answer, call: &Call, accept: Option<&HeaderValue>) -> Response {
+    let response = render(answer, call, accept);
+    if !matches!(call.method, Method::GET | Method::HEAD) || response.status() != StatusCode::OK {
+        return response;
+    }
+    let tag = response.headers().get(header::ETAG);
+    let Some(status) = preconditions::failed_status(&call.headers, Target::Exists(tag), true) else { return response };
+    let mut unchanged = empty(status);
+    unchanged.headers_mut().extend(tag.map(|tag| (header::ETAG, tag.clone())));
+    unchanged
+}
+
 fn render(answer: Answer, call: &Call, accept: Option<&HeaderValue>) -> Response {
-    let value = |status: StatusCode, value: &Value| match accept {
-        accept if accepts(accept, JSON) => with_body(status, JSON, value.to_string()),
-        accept if accepts(accept, BERT) => with_body(status, BERT, bert::encode(value)),
-        _ => empty(StatusCode::NOT_ACCEPTABLE),
+    let encode = |value: &Value| match accept {
+        accept if accepts(accept, JSON) => Some((JSON, Bytes::from(value.to_string()))),
+        accept if accepts(accept, BERT) => Some((BERT, Bytes::from(bert::encode(value)))),
+        _ => None,
+    };
+    let value = |status: StatusCode, value: &Value| match encode(value) {
+        Some((kind, body)) => with_body(status, kind, body),
+        None => empty(StatusCode::NOT_ACCEPTABLE),
     };
     match answer {
         Answer::Object(object) => value(StatusCode::OK, &columns(object, &call.query)),
         Answer::Value(object) => value(StatusCode::OK, &object),
-        Answer::File(object, name) => {
-            let mut response = value(StatusCode::OK, &object);
-            if let Ok(disposition) = HeaderValue::from_str(&format!("attachment; filename={name}")) {
+        Answer::Document(document, file) => {
+            let Some((kind, body)) = encode(&document) else { return empty(StatusCode::NOT_ACCEPTABLE) };
+            let tag = preconditions::entity_tag(&body);
+            let mut response = with_body(StatusCode::OK, kind, body);
+            response.headers_mut().insert(header::ETAG, tag);
+            if let Some(Ok(disposition)) = file.map(|name| format!("attachment; filename={name}").try_into()) {
                 response.headers_mut().insert(header::CONTENT_DISPOSITION, disposition);
             }
             response
@@ -273,9 +323,11 @@ pub(crate) fn takes_json(call: &Call) -> bool {
 }
 
 /// What RabbitMQ's answers have, which must not be kept by a proxy that passes them on.
-fn add_headers(site: &Site, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+fn add_headers(site: &Site, origin: Option<&HeaderValue>, response: &mut Response) {
+    let has_data = matches!(response.status().as_u16(), 200 | 304 | 503);
+    let headers = response.headers_mut();
     let fixed = [
-        (header::CACHE_CONTROL, "no-cache"),
+        (header::CACHE_CONTROL, if has_data { "no-cache" } else { "public, max-age=0, must-revalidate" }),
         (header::VARY, "accept, accept-encoding, origin"),
         (header::CONTENT_SECURITY_POLICY, "script-src 'self'; object-src 'self'"),
         (header::SERVER, "Cowboy"),

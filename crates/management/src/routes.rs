@@ -85,7 +85,10 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
     "/config/effective" { GET Administrator Global overview::config }
     "/auth/hash_password/{password}" { GET Administrator Global overview::hash_password }
     "/auth/attempts/{node}" { GET Monitoring Global nodes::logins, DELETE Administrator Global nodes::forget_logins }
-    "/auth/attempts/{node}/source" { GET Monitoring Global nodes::logins_by_source }
+    "/auth/attempts/{node}/source" {
+        GET Monitoring Global nodes::logins_by_source,
+        DELETE Administrator Global nodes::forget_logins,
+    }
     "/reset" { DELETE Administrator Global overview::reset }
     "/reset/{node}" { DELETE Administrator Global overview::reset }
     "/extensions" { GET Management Global features::extensions }
@@ -98,6 +101,9 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
     "/nodes/{node}" { GET Monitoring Global nodes::get }
     "/nodes/{node}/memory" { GET Monitoring Global nodes::memory }
     "/nodes/{node}/memory/relative" { GET Monitoring Global nodes::relative_memory }
+    "/nodes/{node}/memory/ets" { GET Monitoring Global nodes::ets_memory }
+    "/nodes/{node}/memory/ets/{filter}" { GET Monitoring Global nodes::ets_memory }
+    "/nodes/{node}/memory/ets/{filter}/relative" { GET Monitoring Global nodes::ets_memory }
 
     "/definitions" { GET Administrator Global definitions::get, POST Administrator Global definitions::post }
     "/definitions/{vhost}" { GET Administrator Managed definitions::get, POST Administrator Managed definitions::post }
@@ -138,7 +144,7 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
     "/users/{user}/topic-permissions" { GET Administrator Global permissions::list_topics }
     "/users/{user}/queues" { GET Management Filtered queues::of_user }
     "/user-limits" { GET Administrator Global users::limits }
-    "/user-limits/{user}" { GET Monitoring Global users::limits }
+    "/user-limits/{user}" { GET Management Global users::limits }
     "/user-limits/{user}/{name}" {
         PUT Administrator Global users::put_limit,
         DELETE Administrator Global users::delete_limit,
@@ -156,7 +162,11 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
         PUT Administrator Managed permissions::put_topic,
         DELETE Administrator Managed permissions::delete_topics,
     }
-    "/topic-permissions/{vhost}/{user}/{exchange}" { DELETE Administrator Managed permissions::delete_topics }
+    "/topic-permissions/{vhost}/{user}/{exchange}" {
+        GET Administrator Managed permissions::get_topics,
+        PUT Administrator Managed permissions::put_topic,
+        DELETE Administrator Managed permissions::delete_topics,
+    }
 
     "/policies" { GET Management Filtered parameters::policies }
     "/policies/{vhost}" { GET Management Managed parameters::policies }
@@ -212,7 +222,7 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
     "/exchanges/{vhost}/{exchange}/bindings/destination" { GET Management Managed bindings::to_exchange }
 
     "/queues" { GET Management Filtered queues::list }
-    "/queues/detailed" { GET Management Filtered queues::list }
+    "/queues/detailed" { GET Management Filtered queues::list_detailed }
     "/queues/{vhost}" { GET Management Managed queues::list }
     "/queues/{vhost}/{queue}" {
         GET Management Managed queues::get,
@@ -313,7 +323,7 @@ pub(crate) fn router(site: &Arc<Site>) -> Router {
             async move {
                 match parts {
                     // A name that is no text names nothing.
-                    Err(_) if resource.path.contains('{') => rest::nothing(site).await,
+                    Err(_) if resource.path.contains('{') => rest::unknown_path(site, Method::GET).await,
                     parts => rest::respond(site, resource, parts.ok(), request).await,
                 }
             }
@@ -326,7 +336,7 @@ pub(crate) fn router(site: &Arc<Site>) -> Router {
     }
     let (fallback, configured) = (Arc::clone(site), Arc::clone(site));
     page::add_to(router, prefix)
-        .fallback(move || rest::nothing(Arc::clone(&fallback)))
+        .fallback(move |method: Method| rest::unknown_path(Arc::clone(&fallback), method))
         .layer(map_response(move |response| ready(rest::add_configured_headers(&configured, response))))
         .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
 }

@@ -17,6 +17,11 @@ pub(crate) fn decoded(text: &str, is_query: bool) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
+/// Whether every `%` in a path is followed by two hexadecimal digits.
+pub(crate) fn is_well_encoded(path: &str) -> bool {
+    path.split('%').skip(1).all(|rest| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
+}
+
 fn hex(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }

@@ -48,6 +48,12 @@ pub struct Figures {
     pub bodies_in_memory: u64,
     /// The timestamp of the first message, if that names one and is in memory.
     pub head_timestamp: Option<u64>,
+    /// Dead-lettered messages that their target queues have not confirmed yet. They are included in [`Counts::delayed`].
+    pub dead_letters: u64,
+    /// Bytes in the bodies of those messages. Only durable queues report it.
+    pub dead_letter_bytes: u64,
+    /// Ready messages that were requeued. Only queues that track returns report it.
+    pub requeued: u64,
 }
 
 impl Tally {
@@ -70,6 +76,7 @@ impl Machine {
     pub fn figures(&self, timestamp_of: fn(&Message) -> Option<u64>) -> Figures {
         let mut first = self.live.iter().take(HEAD_PLACES);
         let head = first.find(|(_, slot)| !matches!(slot.state, State::Settled | State::Leaving));
+        let slot_in = |sequence, state| self.live.get(sequence).filter(|slot| slot.state == state);
         Figures {
             counts: self.counts(),
             tally: self.tally,
@@ -79,6 +86,13 @@ impl Machine {
             on_disk: self.cold_ready(),
             bodies_in_memory: self.ready_bytes + self.unacked_bytes,
             head_timestamp: head.and_then(|(_, slot)| timestamp_of(&slot.message)),
+            dead_letters: self.letters(),
+            dead_letter_bytes: self
+                .leaving()
+                .filter_map(|(sequence, _)| slot_in(sequence, State::Leaving))
+                .map(|slot| slot.message.body_len() as u64)
+                .sum(),
+            requeued: self.returns.iter().filter_map(|(sequence, _)| slot_in(sequence, State::Ready)).count() as u64,
         }
     }
 }

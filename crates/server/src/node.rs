@@ -222,10 +222,11 @@ pub(crate) async fn run(
         acceptors.spawn_on(accept, entrance);
     }
     let mut http_api = JoinSet::new();
-    if let Some(serving) = management_api::serve(http, config, files, &app)? {
+    // The HTTP API starts last, because it reports the listeners that exist at its start.
+    if let Some(serving) = management_api::serve_metrics(metrics, config, &app)? {
         http_api.spawn(serving);
     }
-    if let Some(serving) = management_api::serve_metrics(metrics, config, &app)? {
+    if let Some(serving) = management_api::serve(http, config, files, &app)? {
         http_api.spawn(serving);
     }
     let app = Arc::new(app);

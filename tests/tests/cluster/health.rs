@@ -38,9 +38,17 @@ fn a_node_without_a_majority_is_not_ready_and_reports_unknown_numbers() {
         http.get("/api/nodes?columns=has_all_data,replication_lag") == json!([expected, expected, expected])
     });
 
+    let peer_states = |node: &Node| {
+        let body = Http::told(node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
+        let samples = body.lines().filter(|line| line.starts_with("erlang_vm_dist_node_state{peer="));
+        samples.filter_map(|line| line.chars().last()).collect::<String>()
+    };
+    eventually("both peers are up", || peer_states(cluster.node(0)) == "33");
+
     cluster.kill(1);
     cluster.kill(2);
     let node = cluster.node(0);
+    eventually("both peers are down", || peer_states(node) == "11");
     eventually("the queue has no quorum", || http.get("/api/queues/%2F/q")["state"] == "minority");
     eventually("no group has a leader", || cluster.status(0).contains("a: leads 0 durable shards"));
     eventually("readiness fails", || readiness(node) == [false; 3]);

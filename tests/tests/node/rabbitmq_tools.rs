@@ -186,8 +186,8 @@ fn a_report_has_all_parts() {
 #[test]
 fn what_is_not_there_says_why_and_the_help_what_is() {
     let node = Node::start();
-    let (code, _, err) = tool(&node, "rabbitmqctl", &["peek"]);
-    assert!(code == 64 && err.contains("use browse_messages"), "{err}");
+    let (code, _, err) = tool(&node, "rabbitmqctl", &["log_tail_stream"]);
+    assert!(code == 64 && err.contains("follow the log file"), "{err}");
     let (code, help, _) = tool(&node, "rabbitmqctl", &["help"]);
     assert!(code == 0 && help.contains("\nUsers:\n\n   add_user "), "{help}");
     let (code, help, _) = tool(&node, "rabbitmqctl", &["list_exchanges", "--help"]);
@@ -219,4 +219,29 @@ fn rabbitmq_server_runs_a_node_also_in_the_background() {
     assert_eq!(ctl(&["check_running"]).0, 0);
     assert_eq!(ctl(&["shutdown"]).0, 0);
     assert_eq!(ctl(&["ping"]).0, 69);
+}
+
+#[test]
+fn peek_shows_the_message_at_a_position() {
+    let node = Node::start();
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("q"));
+    client.publish("", "q", "first").publish("", "q", "second");
+    client.has_ready("q", 2);
+    assert_eq!(json_of(&node, "rabbitmq-queues", &["peek", "q", "2"])["message"]["payload (max 64 bytes)"], "second");
+    assert_eq!(tool(&node, "rabbitmq-queues", &["peek", "q", "3"]).0, 69);
+    client.has_ready("q", 2);
+}
+
+#[test]
+fn authentication_attempts_are_listed_and_reset() {
+    let node = Node::start();
+    let _client = Wire::open(&node);
+    let attempts = || {
+        json_of(&node, "rabbitmq-diagnostics", &["list_node_auth_attempt_stats"])["attempts"][0]["auth_attempts"]
+            .clone()
+    };
+    assert_ne!(attempts().as_u64().expect("a number"), 0);
+    assert_eq!(tool(&node, "rabbitmq-diagnostics", &["reset_node_auth_attempt_metrics"]).0, 0);
+    assert_eq!(attempts(), 0);
 }

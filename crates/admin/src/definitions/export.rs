@@ -1,6 +1,6 @@
 //! What a node has, as definitions.
 
-use metadata::{VHOST_LIMITS, Vhost};
+use metadata::Vhost;
 use serde_json::{Map, Value, json};
 use topology::policy::Author;
 use topology::{Topology, values};
@@ -22,7 +22,8 @@ impl Admin {
             export_exchanges(&topology, &mut exchanges);
             export_bindings(&topology, &mut bindings);
         }
-        let parameters = self.parameters().into_iter().filter(|parameter| parameter["component"] != VHOST_LIMITS);
+        // Limits are exported twice. RabbitMQ imports them only from the `vhost-limits` parameters.
+        let parameters = self.parameters().into_iter();
         json!({
             "rabbit_version": settings.product_version,
             "rabbitmq_version": settings.product_version,

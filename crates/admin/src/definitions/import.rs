@@ -246,6 +246,10 @@ impl Admin {
     fn import_parameter(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
         let (vhost, component, name) = (text(item, "vhost")?, text(item, "component")?, text(item, "name")?);
         let mut value = item.get("value").cloned().unwrap_or_default();
+        // RabbitMQ exports limits that were all cleared as an empty list.
+        if component == VHOST_LIMITS && value.as_array().is_some_and(Vec::is_empty) {
+            value = Value::Object(Item::new());
+        }
         // Releases that had no such ends passed over all of these shovels: documents that they took are still taken.
         if component == SHOVEL
             && ["src-protocol", "dest-protocol"].iter().any(|end| value[end] == "amqp10")

@@ -63,24 +63,25 @@ pub enum Fate {
 
 impl Session {
     /// Attaches a link on which the client sends.
-    pub fn attach_sender(&mut self, link: &LinkRequest, target: End<'_>, max_message_size: u64, out: &mut BytesMut) {
-        self.attach_incoming(link, target, max_message_size, LINK_CREDIT, out);
+    pub fn attach_sender(
+        &mut self,
+        link: &LinkRequest,
+        target: End<'_>,
+        offered: &[&str],
+        max_message_size: u64,
+        out: &mut BytesMut,
+    ) {
+        self.answer_sender(link, target, offered, max_message_size, out);
+        self.add_incoming(link, max_message_size, LINK_CREDIT, out);
     }
 
     /// Attaches a link on which the client sends requests.
     pub fn attach_requests(&mut self, link: &LinkRequest, max_message_size: u64, out: &mut BytesMut) {
-        self.attach_incoming(link, End::AsAsked, max_message_size, REQUEST_CREDIT, out);
+        self.answer_sender(link, End::AsAsked, &[], max_message_size, out);
+        self.add_incoming(link, max_message_size, REQUEST_CREDIT, out);
     }
 
-    fn attach_incoming(
-        &mut self,
-        link: &LinkRequest,
-        target: End<'_>,
-        max_message_size: u64,
-        credit: u32,
-        out: &mut BytesMut,
-    ) {
-        self.answer_sender(link, target, max_message_size, out);
+    fn add_incoming(&mut self, link: &LinkRequest, max_message_size: u64, credit: u32, out: &mut BytesMut) {
         let delivery_count = link.initial_delivery_count;
         let settles = match link.sender_settles {
             Some(SENDER_SETTLED) => Some(true),

@@ -144,13 +144,21 @@ impl Session {
     }
 
     /// Answers an `attach` of a client that is to send.
-    pub(super) fn answer_sender(&self, link: &LinkRequest, target: End<'_>, max_message_size: u64, out: &mut BytesMut) {
+    pub(super) fn answer_sender(
+        &self,
+        link: &LinkRequest,
+        target: End<'_>,
+        offered: &[&str],
+        max_message_size: u64,
+        out: &mut BytesMut,
+    ) {
         performative(out, self.channel, code::ATTACH, |attach| {
             attach.put(Value::String(&link.name)).put(Value::Uint(link.handle)).put(Value::Bool(true));
             attach.put_some(link.sender_settles).put(Value::Ubyte(RECEIVER_FIRST));
             attach.put(encoded(&link.source)).put(end(target, &link.target));
             attach.put(Value::Null).put(Value::Null).put(Value::Null).put(Value::Ulong(max_message_size));
-            attach.put(Value::Null).put(Value::Null).put(self.properties_back(link));
+            put_capabilities(attach, offered);
+            attach.put(Value::Null).put(self.properties_back(link));
         });
     }
 
@@ -164,11 +172,7 @@ impl Session {
             let target = if let End::AsAsked = source { encoded(&link.target) } else { Value::Null };
             attach.put(end(source, &link.source)).put(target);
             attach.put(Value::Null).put(Value::Null).put(Value::Uint(0)).put_some(link.max_message_size);
-            if offered.is_empty() {
-                attach.put(Value::Null);
-            } else {
-                attach.write(|out| encode::symbols(out, offered));
-            }
+            put_capabilities(attach, offered);
             attach.put(Value::Null).put(self.properties_back(link));
         });
     }
@@ -177,6 +181,14 @@ impl Session {
     fn properties_back<'l>(&self, link: &'l LinkRequest) -> Value<'l> {
         let properties = link.properties();
         if properties.get("paired").is_some() { Value::Map(properties) } else { Value::Null }
+    }
+}
+
+fn put_capabilities(attach: &mut encode::Writer<'_>, offered: &[&str]) {
+    if offered.is_empty() {
+        attach.put(Value::Null);
+    } else {
+        attach.write(|out| encode::symbols(out, offered));
     }
 }
 

@@ -71,7 +71,7 @@ fn pumped(session: &mut Session) -> (Vec<(u64, String, usize)>, usize) {
 fn with_sender(settles: Option<u8>) -> Session {
     let mut session = session();
     let link = LinkRequest::new(&Attach { sender_settles: settles, ..attach(0, false) });
-    session.attach_sender(&link, End::AsAsked, 1000, &mut BytesMut::new());
+    session.attach_sender(&link, End::AsAsked, &[], 1000, &mut BytesMut::new());
     session
 }
 
@@ -83,7 +83,7 @@ fn transfer(id: u32) -> Transfer<'static> {
 fn a_link_to_send_gets_credit_and_more_when_half_is_used_and_outcomes_are_told() {
     let mut session = session();
     let link = LinkRequest::new(&attach(0, false));
-    let answer = written(|out| session.attach_sender(&link, End::AsAsked, 1000, out));
+    let answer = written(|out| session.attach_sender(&link, End::AsAsked, &[], 1000, out));
     assert_eq!(answer.iter().map(|(code, ..)| *code).collect::<Vec<_>>(), [code::ATTACH, code::FLOW]);
     assert_eq!(answer[1].1, "0ui 400ui 0ui 4294967295ui 0ui 0ui 170ui");
     for id in 0..84 {

@@ -11,7 +11,7 @@ use amqp10::semantics::{self, SourceNode};
 use amqp10::session::{End, LinkRequest};
 use amqp10::terminus::{self, Filter, Kind, Terminus};
 use amqp10::value::Value;
-use amqp10::{Condition, Error};
+use amqp10::{Condition, Error, Fault as Said};
 use bytes::BytesMut;
 use inboxes::{LinkCredit, names};
 use topology::QueueKind;
@@ -19,7 +19,7 @@ use topology::auth::{Permission, Resource};
 
 use super::held::What;
 use super::publish::{Key, Sender};
-use super::{Activity, Asked, Fault10, Link, error_of, rights, stream_filters};
+use super::{Activity, Asked, Fault10, Link, error_of, is_missing_permission, rights, stream_filters};
 use crate::channel::Fault;
 use crate::direct_reply;
 use crate::session::Session;
@@ -247,6 +247,9 @@ impl Session {
         if source.address == Value::String(MANAGEMENT) {
             return self.attach_answers(number, link);
         }
+        if source.kind == Kind::None {
+            return Err(refused(Condition::InvalidField, "Attach refused: source_required"));
+        }
         let unknown = source.unknown_outcomes();
         if !unknown.is_empty() {
             return Err(refused(Condition::NotImplemented, format!("Outcomes not supported: {unknown:?}")));
@@ -271,6 +274,11 @@ impl Session {
             self.check_read(&queue)?;
             self.check_owner(&queue)?;
             self.check_semantics(&source, &queue)?;
+            if self.is_stream(&queue) && stream_filters::has_invalid_offset(&source) {
+                let stream = self.vhost().read().queue_text(&queue);
+                let text = format!("failed consuming from stream {stream}: invalid_max_age");
+                return Err(refused(Condition::PreconditionFailed, text));
+            }
             return self.begin_attaching(number, link, vec![consume(link, &Name::new(&queue)?)], credit);
         }
         self.check_version_1(address)?;
@@ -304,8 +312,11 @@ impl Session {
 
     /// Checks that a queue delivers messages in the way that the source asks for.
     fn check_semantics(&self, source: &Terminus<'_>, queue: &str) -> Result<(), Error> {
-        let is_stream = self.vhost().read().find_queue(queue).is_some_and(|found| found.kind == QueueKind::Stream);
-        semantics::check_source(source, if is_stream { SourceNode::Stream } else { SourceNode::Queue })
+        semantics::check_source(source, if self.is_stream(queue) { SourceNode::Stream } else { SourceNode::Queue })
+    }
+
+    fn is_stream(&self, queue: &str) -> bool {
+        self.vhost().read().find_queue(queue).is_some_and(|found| found.kind == QueueKind::Stream)
     }
 
     fn check_read(&self, queue: &str) -> Result<(), Refusal> {
@@ -370,6 +381,10 @@ impl Session {
                 attaching.steps.iter_mut().for_each(|step| name_queue(step, &ok.queue));
             }
             Ok(_) => {}
+            // A missing permission ends the session, whichever step needed it.
+            Err(exception) if is_missing_permission(&exception) => {
+                return Err(Said::Session(error_of(&exception)).into());
+            }
             Err(exception) => {
                 self.refuse_link(number, &attaching.link, &error_of(&exception));
                 return Ok(());
@@ -397,8 +412,13 @@ impl Session {
                 }
                 sender.temporary = temporary;
                 let target = if end.is_empty() { End::AsAsked } else { End::Encoded(&end) };
+                let is_stream = match (sender.exchange.as_deref(), &sender.key) {
+                    (Some(""), Key::Fixed(queue)) => self.is_stream(queue),
+                    _ => false,
+                };
+                let offered = if is_stream { &stream_filters::CAPABILITIES[..] } else { &[] };
                 let (talk, out) = self.talk(number);
-                talk.attach_sender(&link, target, max_message_size, out);
+                talk.attach_sender(&link, target, offered, max_message_size, out);
                 Link::Sender(sender)
             }
             Purpose::Receive(credit) => {

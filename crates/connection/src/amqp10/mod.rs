@@ -135,6 +135,7 @@ fn error_of(exception: &Exception) -> Error {
         ReplyCode::AccessRefused => Condition::UnauthorizedAccess,
         ReplyCode::NotFound | ReplyCode::InvalidPath => Condition::NotFound,
         ReplyCode::ResourceLocked => Condition::ResourceLocked,
+        ReplyCode::PreconditionFailed if is_queue_limit(exception) => Condition::ResourceLimitExceeded,
         ReplyCode::PreconditionFailed => Condition::PreconditionFailed,
         ReplyCode::NotAllowed => Condition::NotAllowed,
         ReplyCode::ResourceError | ReplyCode::ContentTooLarge => Condition::ResourceLimitExceeded,
@@ -147,6 +148,20 @@ fn error_of(exception: &Exception) -> Error {
         return Error::new(condition, format!("Connection forced: {:?}", exception.text));
     }
     Error::new(condition, &*exception.text)
+}
+
+// AMQP 0-9-1 has one reply code for errors that AMQP 1.0 tells apart. These functions test only the start of the text, which no name
+// that a client chooses can influence.
+
+/// Whether a declare exceeded the queue limit of the virtual host or the cluster.
+fn is_queue_limit(exception: &Exception) -> bool {
+    exception.code == ReplyCode::PreconditionFailed && exception.text.starts_with("cannot declare queue ")
+}
+
+/// Whether the user lacks a permission. Other causes of `ACCESS_REFUSED` are reserved names and exclusive consumers.
+fn is_missing_permission(exception: &Exception) -> bool {
+    let starts = ["configure access to ", "write access to ", "read access to "];
+    exception.code == ReplyCode::AccessRefused && starts.iter().any(|start| exception.text.starts_with(start))
 }
 
 impl From<Exception> for Fault10 {

@@ -9,10 +9,10 @@ use amqp10::message::{binary_term, term};
 use amqp10::value::{Items, Value};
 use bytes::BytesMut;
 use topology::auth::{Permission, Resource};
-use topology::{DestinationKind, ExchangeKind, QueueRecord};
+use topology::{DestinationKind, ExchangeKind, QueueKind, QueueRecord, type_name};
 
 use super::management::Response;
-use super::{Fault10, rights};
+use super::{Fault10, is_queue_limit, rights};
 use crate::direct_reply;
 use crate::session::Session;
 
@@ -38,6 +38,9 @@ impl Then {
     /// What is said of a refusal.
     pub(super) fn refusal(&self, exception: &Exception) -> Response {
         let status = match (exception.code, self) {
+            _ if is_queue_limit(exception) => "403",
+            // The queue type does not support being exclusive, auto-delete or transient.
+            _ if exception.text.starts_with("invalid property ") => "400",
             (ReplyCode::PreconditionFailed, Self::Queue { .. }) => "409",
             (ReplyCode::PreconditionFailed, Self::Done) if exception.method == MethodId::EXCHANGE_DECLARE => "409",
             (ReplyCode::NotFound, Self::Queue { .. } | Self::Requester | Self::Count) => "404",
@@ -106,7 +109,11 @@ impl Session {
             ("DELETE", ["queues", queue, "messages"]) => {
                 let queue = name_in(queue)?;
                 rights(self.authorize(Resource::Queue(&queue), Permission::Read, MethodId::QUEUE_PURGE))?;
-                self.find(&queue).ok_or_else(|| no("404", format!("no {}", self.vhost().read().queue_text(&queue))))?;
+                let text = self.vhost().read().queue_text(&queue);
+                let found = self.find(&queue).ok_or_else(|| no("404", format!("no {text}")))?;
+                if found.kind == QueueKind::Stream {
+                    return Err(no("400", format!("purge not supported by {text}")));
+                }
                 let purge = queue::Purge { queue: queue.to_short(), nowait: false };
                 Ok((AMQPClass::Queue(queue::AMQPMethod::Purge(purge)), Then::Count))
             }
@@ -183,7 +190,11 @@ impl Session {
             return Err(no("403", format!("{text} starts with reserved prefix 'amq.'")));
         }
         rights(self.authorize(Resource::Queue(&name), Permission::Configure, MethodId::QUEUE_DECLARE))?;
-        let then = Then::Queue { is_new: self.find(&name).is_none(), durable: Some(declare.durable), name };
+        let is_new = self.find(&name).is_none();
+        if is_new {
+            check_exchange_argument(&declare.arguments, "x-dead-letter-exchange")?;
+        }
+        let then = Then::Queue { is_new, durable: Some(declare.durable), name };
         Ok((AMQPClass::Queue(queue::AMQPMethod::Declare(declare)), then))
     }
 
@@ -212,6 +223,7 @@ impl Session {
         if self.vhost().read().find_exchange(&name).is_none() {
             refuse_line_ends(&name)?;
             self.refuse_reserved_exchange(&name)?;
+            check_exchange_argument(&declare.arguments, "alternate-exchange")?;
         }
         Ok((AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare)), Then::Done))
     }
@@ -356,15 +368,21 @@ impl Session {
         map.write(|out| {
             encode::map(out, |map| {
                 write_arguments(map, &record.arguments);
-                // A queue that may be of any type says which it is, as if it had been declared with that.
-                let may_be_of_any_type = record.durable && !record.auto_delete && record.exclusive_owner.is_none();
-                if may_be_of_any_type && !record.arguments.contains_key("x-queue-type") {
+                if !record.arguments.contains_key("x-queue-type") {
                     map.entry(key("x-queue-type"), Value::String(record.kind.name()));
                 }
             });
         });
         let replicas: Vec<&str> = replicas.iter().map(String::as_str).collect();
         map.write(|out| encode::value(out, key("replicas"))).write(|out| encode::strings(out, &replicas));
+    }
+}
+
+/// Checks that an argument that names an exchange is a string.
+fn check_exchange_argument(arguments: &FieldTable, name: &str) -> Result<(), Answered> {
+    match arguments.inner().get(name).map(type_name) {
+        None | Some("longstr") => Ok(()),
+        Some(kind) => Err(no("400", format!("invalid type '{kind}' for arg '{name}'"))),
     }
 }
 

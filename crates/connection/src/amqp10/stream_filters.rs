@@ -14,6 +14,19 @@ use topology::age_ms;
 /// What a link from a stream offers: filters by what messages say, with properties and in SQL.
 pub(super) const CAPABILITIES: [&str; 2] = ["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"];
 
+const OFFSET_SPEC: &str = "rabbitmq:stream-offset-spec";
+
+/// Whether the offset is a string that is neither a keyword nor an age.
+pub(super) fn has_invalid_offset(source: &Terminus<'_>) -> bool {
+    source
+        .filters()
+        .any(|filter| filter.kind == OFFSET_SPEC && filter.value.text().is_some_and(|text| !is_offset(text)))
+}
+
+fn is_offset(text: &str) -> bool {
+    matches!(text, "first" | "last" | "next") || age_ms(text.as_bytes()).is_some()
+}
+
 /// Adds what the filters say. What makes no sense is not in force, as with RabbitMQ.
 pub(super) fn add_arguments(source: &Terminus<'_>, arguments: &mut FieldTable) {
     for filter in source.filters() {
@@ -31,17 +44,16 @@ pub(super) fn counts(filter: &Filter<'_>) -> bool {
 fn argument_of(filter: &str, value: Value<'_>) -> Option<(&'static str, AMQPValue)> {
     let text = |value: Value<'_>| value.text().map(|text| AMQPValue::LongString(text.into()));
     match filter {
-        "rabbitmq:stream-offset-spec" => {
+        OFFSET_SPEC => {
             let offset = match value {
                 Value::Ulong(offset) => AMQPValue::LongLongInt(i64::try_from(offset).unwrap_or(i64::MAX)),
-                Value::Long(offset) => AMQPValue::LongLongInt(offset),
+                Value::Long(offset) if offset >= 0 => AMQPValue::LongLongInt(offset),
+                Value::Int(offset) if offset >= 0 => AMQPValue::LongLongInt(offset.into()),
+                Value::Ushort(offset) => AMQPValue::LongLongInt(offset.into()),
+                Value::Ubyte(offset) => AMQPValue::LongLongInt(offset.into()),
                 Value::Uint(offset) => AMQPValue::LongLongInt(offset.into()),
                 Value::Timestamp(ms) => AMQPValue::Timestamp(u64::try_from(ms / 1000).unwrap_or(0)),
-                _ => {
-                    let is_known =
-                        |text: &&str| matches!(*text, "first" | "last" | "next") || age_ms(text.as_bytes()).is_some();
-                    AMQPValue::LongString(value.text().filter(is_known)?.into())
-                }
+                _ => AMQPValue::LongString(value.text().filter(|text| is_offset(text))?.into()),
             };
             Some(("x-stream-offset", offset))
         }

@@ -13,6 +13,15 @@ pub(super) async fn add(families: &mut Families, mut admin: Admin) {
     let unavailable = admin.unavailable_queue_count() as f64;
     families.add_whole("warrenmq_unavailable_queues".to_owned(), Kind::Gauge, help, [(Vec::new(), unavailable)]);
 
+    // RabbitMQ's alert rules and dashboards count the peers that are in state 3.
+    let help = "State of the inter-node connection to a peer: 3 if it is up, 1 while it is being established";
+    let nodes = admin.nodes();
+    let states = nodes.iter().filter(|node| node["is_self"] != true).map(|peer| {
+        let state = if peer["running"] == true { 3.0 } else { 1.0 };
+        (vec![("peer", peer["name"].as_str().unwrap_or_default())], state)
+    });
+    families.add_whole("erlang_vm_dist_node_state".to_owned(), Kind::Gauge, help, states);
+
     let help = "Committed log entries that a cluster member lacks, in all Raft groups; NaN if unknown";
     let lags = admin.replication_lags().await;
     let lags = lags.iter().map(|(node, lag)| (vec![("member", &**node)], lag.map_or(f64::NAN, |lag| lag as f64)));

@@ -24,7 +24,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use regex::{Regex, RegexBuilder};
+use topology::auth::{Pattern, PatternError};
 
 use families::{Families, Kind};
 
@@ -38,8 +38,6 @@ use crate::server::let_in_all;
 
 /// Most connections at a time: there are a few servers that ask, each with one.
 const MAX_CONNECTIONS: usize = 16;
-/// Largest program of a regular expression for names of queues, in bytes.
-const MAX_PATTERN_BYTES: usize = 256 * 1024;
 
 /// How metrics are told.
 #[derive(Clone, Debug)]
@@ -77,7 +75,7 @@ enum Form {
     Detailed {
         families: Vec<String>,
         vhosts: Vec<String>,
-        queues: Option<Regex>,
+        queues: Option<Pattern>,
     },
 }
 
@@ -143,12 +141,11 @@ async fn log_in(
     Role::Monitoring.check(&user)
 }
 
-fn detailed(query: &Query) -> Result<Form, regex::Error> {
-    let pattern = |text: &str| RegexBuilder::new(text).size_limit(MAX_PATTERN_BYTES).build();
+fn detailed(query: &Query) -> Result<Form, PatternError> {
     Ok(Form::Detailed {
         families: query.all("family"),
         vhosts: query.all("vhost"),
-        queues: query.get("queue").map(pattern).transpose()?,
+        queues: query.get("queue").map(Pattern::of_policy).transpose()?,
     })
 }
 
@@ -200,7 +197,7 @@ async fn collect(site: &Site, form: &Form) -> Families {
     if let Form::Detailed { vhosts, queues: pattern, .. } = form {
         queues.retain(|queue: &OwnQueue| {
             (vhosts.is_empty() || vhosts.iter().any(|vhost| **vhost == *queue.vhost))
-                && pattern.as_ref().is_none_or(|pattern| pattern.is_match(&queue.name))
+                && pattern.as_ref().is_none_or(|pattern| pattern.matches(&queue.name))
         });
     }
     // Without a quorum this node leads no queue, and a sum of 0 would look like the loss of all messages.

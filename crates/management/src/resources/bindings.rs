@@ -14,31 +14,27 @@ const ORDER: &[&str] = &["vhost", "source", "type", "destination", "routing_key"
 
 /// The bindings of a virtual host, or of all.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
+    call.selected_vhost()?;
     select(call, |_| true)
 }
 
 /// Those from an exchange.
 pub(crate) async fn from_exchange(call: &mut Call) -> Outcome {
-    let name = existing_exchange(call)?;
+    let name = call.exchange("exchange");
     select(call, |binding| binding["source_name"] == name)
 }
 
 /// Those to an exchange.
 pub(crate) async fn to_exchange(call: &mut Call) -> Outcome {
-    let name = existing_exchange(call)?;
+    let name = call.exchange("exchange");
     select(call, |binding| binding["destination_kind"] == "exchange" && binding["destination_name"] == name)
-}
-
-fn existing_exchange(call: &Call) -> Result<String, Failure> {
-    let (vhost, name) = (call.vhost()?, call.exchange("exchange"));
-    if call.admin.has_exchange(&vhost, name) { Ok(name.to_owned()) } else { Err(Failure::not_found()) }
 }
 
 /// Those to a queue. Every queue has one from the default exchange, also one that is not there.
 pub(crate) async fn to_queue(call: &mut Call) -> Outcome {
-    let (vhost, name) = (call.vhost()?, call.part("queue").to_owned());
-    if !call.admin.has_queue(&vhost, &name) {
-        return Ok(Answer::List(Listing::new(vec![default_binding(&vhost, &name)])));
+    let (vhost, name) = (call.part("vhost"), call.part("queue").to_owned());
+    if call.admin.has_vhost(vhost) && !call.admin.has_queue(vhost, &name) {
+        return Ok(Answer::List(Listing::new(vec![default_binding(vhost, &name)])));
     }
     select(call, |binding| binding["destination_kind"] == "queue" && binding["destination_name"] == name.as_str())
 }
@@ -54,9 +50,10 @@ pub(crate) async fn between(call: &mut Call) -> Outcome {
     })
 }
 
+/// Lists the matching bindings. As on RabbitMQ, a missing exchange or virtual host has none.
 fn select(call: &Call, is_meant: impl Fn(&Row) -> bool) -> Outcome {
     let mut all = Vec::new();
-    for vhost in call.vhosts()? {
+    for vhost in call.vhosts().unwrap_or_default() {
         let rows = call.admin.bindings(&vhost)?.into_iter().filter(|row| is_meant(row));
         all.extend(rows.map(|row| binding(&vhost, &row)));
     }

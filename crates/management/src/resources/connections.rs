@@ -41,7 +41,7 @@ fn page_wanted(call: &Call) -> Result<Option<Page>, Failure> {
 }
 
 fn a_page(call: &Call, page: &Page, all: &[Value], protocol: Option<&str>) -> Outcome {
-    let vhost = call.has_part("vhost").then(|| call.vhost()).transpose()?;
+    let vhost = call.selected_vhost()?;
     let user = call.user()?;
     let is_visible = |row: &&Value| {
         protocol.is_none_or(|protocol| row["protocol"] == protocol)
@@ -62,7 +62,7 @@ fn a_page(call: &Call, page: &Page, all: &[Value], protocol: Option<&str>) -> Ou
 }
 
 async fn visible(call: &mut Call) -> Result<Vec<Row>, Failure> {
-    let vhost = call.has_part("vhost").then(|| call.vhost()).transpose()?;
+    let vhost = call.selected_vhost()?;
     let mut rows = call.admin.connections().await;
     let user = call.user()?;
     rows.retain(|row| vhost.as_ref().is_none_or(|vhost| row["vhost"] == vhost.as_str()));
@@ -127,10 +127,10 @@ pub(super) fn check_owner(call: &Call, row: &Row) -> Result<(), Failure> {
     Err(Failure::not_authorised("User not authorised to access object"))
 }
 
-/// One connection.
+/// One connection. As on RabbitMQ, `columns` does not apply.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let row = find(call).await?;
-    Ok(Answer::Object(connection(call, row, &"".into())?))
+    Ok(Answer::Value(connection(call, row, &"".into())?))
 }
 
 fn reason(call: &Call) -> String {
@@ -176,7 +176,7 @@ fn own_name(call: &Call) -> Result<String, Failure> {
 
 /// The channels that the user may see, of a virtual host or of all.
 pub(crate) async fn channels(call: &mut Call) -> Outcome {
-    let vhost = call.has_part("vhost").then(|| call.vhost()).transpose()?;
+    let vhost = call.selected_vhost()?;
     let mut rows = call.admin.channels().await;
     let user = call.user()?;
     rows.retain(|row| vhost.as_ref().is_none_or(|vhost| row["vhost"] == vhost.as_str()));
@@ -196,6 +196,9 @@ pub(crate) async fn channels_of_connection(call: &mut Call) -> Outcome {
 /// The sessions of a connection: what AMQP 1.0 has in place of channels.
 pub(crate) async fn sessions_of_connection(call: &mut Call) -> Outcome {
     let connection = find(call).await?;
+    if connection["protocol"] != "{1,0}" {
+        return Err(Failure::bad_request("connection does not use AMQP 1.0"));
+    }
     let rows = call.admin.sessions().await.into_iter().filter(|row| row["connection"] == connection["pid"]);
     let sessions = rows.filter_map(|mut row| row.remove("session")).collect();
     Ok(Answer::List(Listing::new(sessions).ordered_by(&["channel_number"])))
@@ -241,7 +244,7 @@ pub(crate) fn add_message_stats_if(is_known: bool, call: &Call, name: &str, row:
     Ok(())
 }
 
-/// One channel, with its consumers.
+/// One channel, with its consumers. As on RabbitMQ, `columns` does not apply.
 pub(crate) async fn get_channel(call: &mut Call) -> Outcome {
     let name = call.part("channel").to_owned();
     let found = call.admin.channels().await.into_iter().find(|row| row["name"] == name.as_str());
@@ -259,7 +262,7 @@ pub(crate) async fn get_channel(call: &mut Call) -> Outcome {
         channel["publishes"] = json!([]);
         channel["deliveries"] = json!([]);
     }
-    Ok(Answer::Object(channel))
+    Ok(Answer::Value(channel))
 }
 
 // ---- consumers ----------------------------------------------------------------------------------------------------------
@@ -269,7 +272,9 @@ pub(crate) async fn consumers(call: &mut Call) -> Outcome {
     if call.is_without_stats() {
         return Err(Failure::bad_request("Stats in management UI are disabled on this node"));
     }
-    let vhosts = if call.has_part("vhost") { vec![call.vhost()?] } else { call.admin.vhost_names() };
+    let selected = call.selected_vhost()?;
+    let mut vhosts = call.admin.vhost_names();
+    vhosts.retain(|vhost| selected.as_ref().is_none_or(|selected| selected == vhost));
     let mut all = Vec::new();
     for vhost in vhosts {
         all.extend(consumers_in(call, &vhost).await?);

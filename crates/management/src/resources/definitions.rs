@@ -1,5 +1,7 @@
 //! Definitions: everything that is declared, as one document, of the cluster or of one virtual host.
 
+use std::collections::BTreeSet;
+
 use axum::http::{StatusCode, header};
 use serde_json::{Map, Value, json};
 
@@ -32,14 +34,8 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     }
     document["product_name"] = call.site.administration.node().settings().product.as_str().into();
     add_queue_types(&mut document);
-    match call
-        .query
-        .get("download")
-        .map(|name| name.replace(|c: char| !c.is_ascii_alphanumeric() && !".-_".contains(c), "_"))
-    {
-        Some(name) => Ok(Answer::File(document, name)),
-        None => Ok(Answer::Value(document)),
-    }
+    let is_unsafe = |c: char| !c.is_ascii_alphanumeric() && !".-_".contains(c);
+    Ok(Answer::Document(document, call.query.get("download").map(|name| name.replace(is_unsafe, "_"))))
 }
 
 /// Every queue says of which type it is, also to releases that know only the argument.
@@ -101,13 +97,19 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
     if call.has_part("vhost") {
         document = into_vhost(document, &call.vhost()?);
     }
+    let queues = document.get("queues").and_then(Value::as_array).into_iter().flatten();
+    let vhosts: BTreeSet<String> = queues.filter_map(|queue| queue["vhost"].as_str().map(str::to_owned)).collect();
     let report = call.admin.import_definitions(Value::Object(document).to_string().as_bytes()).await?;
     for skipped in &report.skipped {
         tracing::warn!("definition left out of the import: {skipped}");
     }
-    match report.problems.is_empty() {
-        true => Ok(Answer::Done),
-        false => Err(Failure::bad_request(report.problems.join("; "))),
+    let missing_vhost = vhosts.iter().find(|vhost| !call.admin.has_vhost(vhost));
+    match (report.problems.as_slice(), missing_vhost) {
+        ([], _) => Ok(Answer::Done),
+        ([_], Some(vhost)) => {
+            Err(Failure::bad_request(format!("Please create virtual host \"{vhost}\" prior to importing definitions.")))
+        }
+        (problems, _) => Err(Failure::bad_request(problems.join("; "))),
     }
 }
 

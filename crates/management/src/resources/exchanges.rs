@@ -65,8 +65,11 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     let fields = call.fields()?;
     let kind = text(&fields, "type")?;
     if !kind.is_empty() && topology::ExchangeKind::from_name(kind).is_none() {
-        return Err(Failure::bad_request(format!("invalid exchange type '{kind}'")));
+        // RabbitMQ says "unknown" for the type of a plugin that is not installed.
+        let problem = if kind.starts_with("x-") { "unknown" } else { "invalid" };
+        return Err(Failure::bad_request(format!("{problem} exchange type '{kind}'")));
     }
+    call.check_node_field(&fields)?;
     let new = NewExchange {
         name: call.exchange("exchange").to_owned(),
         kind: if kind.is_empty() { "direct" } else { kind }.to_owned(),

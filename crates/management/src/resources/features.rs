@@ -20,7 +20,7 @@ pub(crate) async fn enable_flag(call: &mut Call) -> Outcome {
     }
     match feature_flags().iter().any(|flag| flag["name"] == call.part("name")) {
         true => Ok(Answer::Done),
-        false => Err(Failure::bad_request("The feature flag is not supported by all nodes of the cluster")),
+        false => Err(Failure::bad_request("unsupported")),
     }
 }
 

@@ -44,8 +44,8 @@ pub(crate) async fn virtual_hosts(_: &mut Call) -> Outcome {
 
 /// The node listens on a port.
 pub(crate) async fn port(call: &mut Call) -> Outcome {
-    let wanted: u16 = call.part("port").parse().map_err(|_| Failure::bad_request("Invalid port"))?;
-    let ports: Vec<u16> = call.site.facts.listeners.iter().map(|one| one.address.port()).collect();
+    let wanted: i64 = call.part("port").parse().map_err(|_| Failure::bad_request("Invalid port"))?;
+    let ports: Vec<i64> = call.site.facts.listeners.iter().map(|one| one.address.port().into()).collect();
     if ports.contains(&wanted) {
         return Ok(Answer::Object(json!({"status": "ok", "port": wanted})));
     }
@@ -58,10 +58,14 @@ pub(crate) async fn protocols(call: &mut Call) -> Outcome {
     active.dedup();
     let wanted = call.part("protocols").to_lowercase();
     let usual = |protocol: &str| match protocol {
-        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0_9_1" => "amqp".to_owned(),
+        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0_9_1" | "amqp10" | "amqp1.0" | "amqp1-0" | "amqp1_0" => {
+            "amqp".to_owned()
+        }
         "amqps" | "amqp+ssl" | "amqp+tls" => "amqp/ssl".to_owned(),
         "http1" | "http1.1" | "http_api" | "management" | "management_ui" | "ui" => "http".to_owned(),
         "cli" | "distribution" => "clustering".to_owned(),
+        "mqtts" | "mqtt+ssl" | "mqtt+tls" => "mqtt/ssl".to_owned(),
+        "stomps" | "stomp+ssl" | "stomp+tls" => "stomp/ssl".to_owned(),
         other => other.to_owned(),
     };
     let missing: Vec<String> = wanted.split(',').map(usual).filter(|name| !active.contains(&name.as_str())).collect();
@@ -124,14 +128,19 @@ pub(crate) async fn cluster_size(call: &mut Call) -> Outcome {
     if members >= expected {
         return ok();
     }
-    failed("target cluster size is not reached", json!({"cluster_size": members, "target_cluster_size": expected}))
+    failed(
+        "target cluster size is not reached",
+        json!({"cluster_size": members, "target_cluster_size": expected, "online": members, "target": expected}),
+    )
 }
 
 /// No certificate expires within the given period.
 pub(crate) async fn certificates(call: &mut Call) -> Outcome {
-    let within: u32 = call.part("within").parse().map_err(|_| Failure::bad_request("Invalid expiration value."))?;
-    let seconds = seconds(within, call.part("unit"))
-        .ok_or_else(|| Failure::bad_request("Time unit not recognised. Use: days, weeks, months, years."))?;
+    let within: i64 = call.part("within").parse().map_err(|_| Failure::bad_request("Invalid expiration value."))?;
+    let within = u32::try_from(within.max(0)).unwrap_or(u32::MAX);
+    let seconds = seconds(within, call.part("unit")).ok_or_else(|| {
+        Failure::bad_request("Time unit not recognised. Supported units: days, weeks, months, years.")
+    })?;
     let node = &call.site.administration.node().settings().node_name;
     let ending = call.site.facts.listeners.iter().filter_map(|one| {
         let mut ending = one.tls.as_ref()?.ending(seconds)?;

@@ -21,9 +21,7 @@ fn with_code(refusal: &Refusal) -> Failure {
     if *code >= FIRST_OF_CONNECTIONS {
         return Failure::bad_request(format!("{code} {}", refusal.explanation()));
     }
-    // AMQP 0-9-1 says that access is refused, the API which one.
-    let text = text.replacen("ACCESS_REFUSED - access to ", "ACCESS_REFUSED - write access to ", 1);
-    Failure::bad_request(if *code == 0 { text } else { format!("{code} {text}") })
+    Failure::bad_request(if *code == 0 { text.clone() } else { format!("{code} {text}") })
 }
 
 /// Publishes a message in the user's name, and says whether a queue got it.
@@ -47,6 +45,8 @@ pub(crate) async fn publish(call: &mut Call) -> Outcome {
     let body = match fields["payload_encoding"].as_str() {
         Some("string") => Bytes::copy_from_slice(payload.as_bytes()),
         Some("base64") => {
+            // The `base64` program wraps its output in lines.
+            let payload = payload.replace(|c: char| c.is_ascii_whitespace(), "");
             STANDARD.decode(payload).map_err(|error| Failure::bad_request(format!("payload: {error}")))?.into()
         }
         _ => {
@@ -54,7 +54,12 @@ pub(crate) async fn publish(call: &mut Call) -> Outcome {
             return Err(Failure::bad_request(format!("payload_encoding: expected string or base64, got {encoding}")));
         }
     };
-    let published = call.client(&vhost)?.publish(&exchange, key, &properties, &body).await;
+    let mut client = call.client(&vhost)?;
+    // An AMQP publisher waits for the alarm to clear. A waiting HTTP request would keep its message in memory.
+    if let Some(resource) = call.admin.alarms().first() {
+        return Err(Failure::unavailable(format!("Publishers are blocked: a {resource} alarm is in effect")));
+    }
+    let published = client.publish(&exchange, key, &properties, &body).await;
     let is_routed = published.map_err(|refusal| with_code(&refusal))?;
     Ok(Answer::Object(json!({"routed": is_routed})))
 }
@@ -74,7 +79,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         _ => {
             return Err(Failure::bad_request(format!(
                 "Invalid ackmode value: {}. Valid values are: ack_requeue_true, ack_requeue_false, reject_requeue_true, reject_requeue_false",
-                fields["ackmode"]
+                fields["ackmode"].as_str().map_or_else(|| fields["ackmode"].to_string(), str::to_owned)
             )));
         }
     };

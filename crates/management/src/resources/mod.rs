@@ -16,6 +16,7 @@ pub(crate) mod overview;
 pub(crate) mod parameters;
 pub(crate) mod permissions;
 pub(crate) mod problems;
+mod queue_details;
 pub(crate) mod queues;
 pub(crate) mod replicas;
 pub(crate) mod shovels;

@@ -1,6 +1,6 @@
 //! The nodes of the cluster.
 
-use admin::{Admin, CHURN, LEADER_FIELDS, Row};
+use admin::{Admin, CHURN, LEADER_FIELDS, Row, auth_attempts};
 use serde_json::{Map, Value, json};
 use topology::auth::Mechanism;
 
@@ -91,7 +91,7 @@ pub(crate) fn facts(site: &Site) -> Row {
     };
     let is_api = |one: &&Served| matches!(one.protocol, "http" | "https");
     let mechanism = |one: Mechanism, description: &str| {
-        let is_enabled = site.administration.node().settings().logins.mechanisms.contains(&one);
+        let is_enabled = site.administration.node().settings().logins.offers(one, true);
         json!({"name": one.name(), "description": description, "enabled": is_enabled})
     };
     let version = settings.version.as_str();
@@ -107,6 +107,7 @@ pub(crate) fn facts(site: &Site) -> Row {
         "auth_mechanisms": [
             mechanism(Mechanism::Plain, "SASL PLAIN authentication mechanism"),
             mechanism(Mechanism::AmqPlain, "QPid AMQPLAIN mechanism"),
+            mechanism(Mechanism::Anonymous, "SASL ANONYMOUS authentication mechanism"),
             mechanism(Mechanism::External, "SASL EXTERNAL authentication with a client certificate"),
         ],
     });
@@ -256,16 +257,7 @@ fn binary_of(row: &Row) -> Value {
 /// How often somebody tried to log in to a node, by protocol.
 pub(crate) async fn logins(call: &mut Call) -> Outcome {
     let row = find_responsive(call).await?;
-    let protocol = |protocol: &str| {
-        let count = |place: usize| row.get("logins").and_then(|logins| logins[protocol][place].as_u64()).unwrap_or(0);
-        json!({
-            "protocol": protocol,
-            "auth_attempts": count(0) + count(1),
-            "auth_attempts_succeeded": count(0),
-            "auth_attempts_failed": count(1),
-        })
-    };
-    Ok(Answer::Value(["amqp091", "http"].into_iter().map(protocol).collect()))
+    Ok(Answer::Value(auth_attempts(&row).into()))
 }
 
 /// The same by address and user, of which no record is kept, as with RabbitMQ unless it is told to.
@@ -292,7 +284,13 @@ pub(crate) async fn memory(call: &mut Call) -> Outcome {
     Ok(Answer::Object(json!({"memory": memory_of(&row)})))
 }
 
-/// The same in percent.
+/// The memory of Erlang's ETS tables. The response is the one that RabbitMQ gives if no table matches.
+pub(crate) async fn ets_memory(call: &mut Call) -> Outcome {
+    find(call).await?;
+    Ok(Answer::Object(json!({"ets_tables_memory": "no_tables"})))
+}
+
+/// The memory of a node in percent.
 pub(crate) async fn relative_memory(call: &mut Call) -> Outcome {
     let memory = memory_of(&find_responsive(call).await?);
     let total = memory["total"]["rss"].as_u64().unwrap_or(0).max(1);

@@ -1,6 +1,8 @@
 //! The node and its cluster as a whole: what people see first.
 
 use admin::{CHURN, QueueNumbers, Row};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 use topology::auth::{Password, PasswordHash};
 
@@ -24,6 +26,10 @@ pub(crate) async fn version(call: &mut Call) -> Outcome {
 
 /// Who asks.
 pub(crate) async fn whoami(call: &mut Call) -> Outcome {
+    Ok(Answer::Object(describe_user(call)?))
+}
+
+fn describe_user(call: &Call) -> Result<Value, Failure> {
     let user = call.user()?;
     let mut tags: Vec<&str> = user.tags().iter().map(|tag| tag.as_str()).collect();
     tags.sort_unstable();
@@ -33,7 +39,7 @@ pub(crate) async fn whoami(call: &mut Call) -> Outcome {
     if minutes != LOGIN_MINUTES {
         answer["login_session_timeout"] = minutes.into();
     }
-    Ok(Answer::Object(answer))
+    Ok(answer)
 }
 
 /// Everything at a glance.
@@ -51,7 +57,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         "product_version": version,
         "rabbitmq_version": version,
         "cluster_name": status["cluster_name"],
-        "cluster_tags": {},
+        "cluster_tags": cluster_tags(call),
         "node_tags": {},
         // There is no Erlang here, but clients want to hear of it.
         "erlang_version": "none",
@@ -76,7 +82,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         "running_nodes": members.iter().filter(|node| node["running"] == true).count(),
     });
     overview.insert("cluster".to_owned(), cluster);
-    if is_monitor {
+    if is_monitor || is_quiet {
         overview.insert("node".to_owned(), status["node"].clone());
         if !is_quiet {
             overview.insert("listeners".to_owned(), of_nodes(&nodes, "listeners"));
@@ -136,6 +142,12 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     Ok(Answer::Object(overview.into()))
 }
 
+/// The global parameter `cluster_tags`.
+fn cluster_tags(call: &Call) -> Value {
+    let parameter = call.admin.global_parameters().into_iter().find(|parameter| parameter["name"] == "cluster_tags");
+    parameter.and_then(|mut parameter| parameter.remove("value")).filter(Value::is_object).unwrap_or_else(|| json!({}))
+}
+
 /// What all nodes have in a list, each item with the name of its node.
 fn of_nodes(nodes: &[Row], name: &str) -> Value {
     let items = nodes.iter().flat_map(|node| {
@@ -192,7 +204,10 @@ pub(crate) async fn log_in(call: &mut Call) -> Outcome {
     }
     let user = login::log_in(&call.admin, name, password, call.peer).await?;
     call.user = Some(user);
-    whoami(call).await
+    let mut answer = describe_user(call)?;
+    answer["user"] = answer.clone();
+    answer["token"] = json!({"type": "basic", "value": STANDARD.encode(format!("{name}:{password}"))});
+    Ok(Answer::Object(answer))
 }
 
 /// There is nothing to end.

@@ -3,7 +3,7 @@
 use admin::{AdminError, Row};
 use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
-use topology::policy::{Author, OPERATOR_POLICY};
+use topology::policy::{Author, OPERATOR_POLICY, POLICY};
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
@@ -110,7 +110,10 @@ fn select(call: &Call) -> Result<Vec<Value>, Failure> {
         let is_of_component = !call.has_part("component") || row["component"] == call.part("component");
         is_of_component && vhosts.iter().any(|vhost| row["vhost"] == vhost.as_str())
     };
-    let rows = call.admin.all_parameters().into_iter().filter(is_meant).map(|mut row| {
+    // Policies are listed as parameters only if the path names their component.
+    let all =
+        if call.part("component") == POLICY { call.admin.policy_parameters() } else { call.admin.all_parameters() };
+    let rows = all.into_iter().filter(is_meant).map(|mut row| {
         if row["value"] == json!({}) {
             // As RabbitMQ shows limits that were all taken away.
             row.insert("value".to_owned(), json!([]));

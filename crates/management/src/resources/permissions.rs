@@ -16,16 +16,15 @@ fn select(call: &Call, rows: Vec<Row>) -> Vec<Value> {
     rows.into_iter().filter(is_meant).map(Value::Object).collect()
 }
 
-/// The virtual host and user in the path are there.
+/// Checks that the virtual host and the user in the path exist.
 fn check(call: &Call) -> Result<(), Failure> {
-    if call.has_part("vhost") {
-        call.vhost()?;
+    let has_vhost = !call.has_part("vhost") || call.admin.has_vhost(call.part("vhost"));
+    let has_user = !call.has_part("user") || call.admin.has_user(call.part("user"));
+    match has_vhost && has_user {
+        true => Ok(()),
+        false if call.method == "PUT" => Err(Failure::bad_request("vhost_or_user_not_found")),
+        false => Err(Failure::not_found()),
     }
-    let user = call.part("user");
-    if !call.has_part("user") || call.admin.has_user(user) {
-        return Ok(());
-    }
-    Err(if call.method == "PUT" { Failure::missing("user_not_found") } else { Failure::not_found() })
 }
 
 /// The permissions of a virtual host, of a user, or all.
@@ -100,9 +99,7 @@ pub(crate) async fn put_topic(call: &mut Call) -> Outcome {
 pub(crate) async fn delete_topics(call: &mut Call) -> Outcome {
     check(call)?;
     let exchange = call.has_part("exchange").then(|| call.exchange("exchange").to_owned());
-    let rows = select(call, call.admin.topic_permissions());
-    let is_there = rows.iter().any(|row| exchange.as_ref().is_none_or(|exchange| row["exchange"] == exchange.as_str()));
-    if !is_there {
+    if select(call, call.admin.topic_permissions()).is_empty() {
         return Err(Failure::not_found());
     }
     let (vhost, user) = (call.part("vhost").to_owned(), call.part("user").to_owned());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use admin::{NewQueue, QUEUE_FIELDS, QUEUE_STATS, QueueList, QueueNumbers, QueueOrder, Row, values};
+use amqp::MAX_NAME_BYTES;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
@@ -10,6 +11,7 @@ use crate::call::{Answer, Call, Outcome, Site, boolean};
 use crate::failure::Failure;
 use crate::listing::{Listing, columns, name_filter, page};
 use crate::resources::connections;
+use crate::resources::queue_details::Details;
 use crate::rest::takes_json;
 use crate::sampler::queue_subject;
 use crate::samples::Kind;
@@ -24,9 +26,24 @@ const PORTION: usize = 500;
 
 /// The queues of a virtual host, or of all.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
+    let is_detailed = Details::are_among_columns(&call.query);
+    list_queues(call, is_detailed).await
+}
+
+/// All queues, with the [`Details`] that come from connections.
+pub(crate) async fn list_detailed(call: &mut Call) -> Outcome {
+    list_queues(call, true).await
+}
+
+async fn list_queues(call: &mut Call, is_detailed: bool) -> Outcome {
+    // Only the listings have a name of their own for this error.
+    for name in ["lengths", "msg_rates"] {
+        call.query.range(name).map_err(|failure| Failure { error: "invalid_range_parameters", ..failure })?;
+    }
     let page = page(&call.query)?;
     let is_wanted = if page.is_some() { name_filter(&call.query)? } else { Box::new(|_: &str| true) };
     let (vhosts, is_reversed) = (call.vhosts()?, call.query.is_true("sort_reverse"));
+    let details = if is_detailed { Details::of_vhosts(call, &vhosts).await? } else { Details::default() };
     let site = Arc::clone(&call.site);
     let column = call.query.get("sort").and_then(number_of);
     let number =
@@ -35,18 +52,18 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
         "" | "vhost" => QueueOrder::Vhost,
         "name" => QueueOrder::Name,
         _ if column.is_some() => QueueOrder::Number(&number),
-        _ => return list_by_any_column(call, &vhosts).await,
+        _ => return list_by_any_column(call, &vhosts, &details).await,
     };
     let mut list = call.admin.list_queues(&vhosts, &is_wanted, order, is_reversed).await;
     let fields = wanted_fields(call);
     let places = match &page {
         Some(page) => page.places(list.len())?,
-        None if list.len() > LONG && takes_json(call) => return stream(call, list, fields),
+        None if list.len() > LONG && takes_json(call) => return Ok(stream(call, list, fields, details)),
         None => 0..list.len(),
     };
     let mut items = Vec::new();
     for (vhost, row) in call.admin.queue_rows(&mut list, places, &fields).await {
-        items.push(columns(queue(call, &vhost, row)?, &call.query));
+        items.push(columns(queue(call, &vhost, row, &details)?, &call.query));
     }
     Ok(Answer::Value(match page {
         Some(page) => page.answer(list.total, list.len(), items),
@@ -55,22 +72,20 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 }
 
 /// The same, sorted by something for which all of every queue has to be known.
-async fn list_by_any_column(call: &mut Call, vhosts: &[String]) -> Outcome {
+async fn list_by_any_column(call: &mut Call, vhosts: &[String], details: &Details) -> Outcome {
     let fields = wanted_fields(call);
     let mut all = Vec::new();
     for vhost in vhosts {
         let rows = call.admin.queues(vhost, &fields).await?;
         for row in rows {
-            all.push(queue(call, vhost, row)?);
+            all.push(queue(call, vhost, row, details)?);
         }
     }
     Ok(Answer::List(Listing::new(all).in_pages()))
 }
 
 /// A long listing, piece by piece. A client that reads slowly has the next piece wait.
-fn stream(call: &Call, mut list: QueueList, fields: Vec<&'static str>) -> Outcome {
-    // What could be refused is refused before the answer begins.
-    ["lengths", "msg_rates"].into_iter().try_for_each(|name| call.query.range(name).map(drop))?;
+fn stream(call: &Call, mut list: QueueList, fields: Vec<&'static str>, details: Details) -> Answer {
     let (pieces, sent) = mpsc::channel(1);
     let mut call = call.again();
     tokio::spawn(async move {
@@ -79,7 +94,7 @@ fn stream(call: &Call, mut list: QueueList, fields: Vec<&'static str>) -> Outcom
         for start in (0..list.len()).step_by(PORTION) {
             let mut text = String::new();
             for (vhost, row) in call.admin.queue_rows(&mut list, start..start + PORTION, &fields).await {
-                let Ok(queue) = queue(&call, &vhost, row) else { return };
+                let Ok(queue) = queue(&call, &vhost, row, &details) else { return };
                 text.push(if start == 0 && text.is_empty() { '[' } else { ',' });
                 text.push_str(&columns(queue, &call.query).to_string());
             }
@@ -90,7 +105,7 @@ fn stream(call: &Call, mut list: QueueList, fields: Vec<&'static str>) -> Outcom
         }
         let _ = pieces.send("]".into()).await;
     });
-    Ok(Answer::Stream(sent))
+    Answer::Stream(sent)
 }
 
 /// A column with a number by which queues can be sorted.
@@ -155,19 +170,13 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     let (vhost, name) = (call.vhost()?, call.part("queue").to_owned());
     let row = call.admin.queue_named(&vhost, &name, QUEUE_FIELDS).await.ok_or_else(Failure::not_found)?;
     let owner = row["owner_pid"].clone();
-    let mut queue = queue(call, &vhost, row)?;
     if call.is_without_stats() {
-        return Ok(Answer::Object(queue));
+        return Ok(Answer::Object(queue(call, &vhost, row, &Details::default())?));
     }
     let mut consumers = connections::consumers_in(call, &vhost).await?;
     consumers.retain(|consumer| consumer["queue"]["name"] == name.as_str());
-    let tag = |is_meant: bool| {
-        consumers.iter().find(|one| is_meant && one["active"] == true).map(|one| one["consumer_tag"].clone())
-    };
-    let is_single = queue["arguments"]["x-single-active-consumer"] == true;
-    let is_exclusive = consumers.iter().any(|consumer| consumer["exclusive"] == true);
-    queue["single_active_consumer_tag"] = tag(is_single).unwrap_or_default();
-    queue["exclusive_consumer_tag"] = tag(is_exclusive).unwrap_or_default();
+    let details = Details::of_consumers(call, &consumers, row["type"] == "quorum").await;
+    let mut queue = queue(call, &vhost, row, &details)?;
     queue["consumer_details"] = consumers.into();
     if queue["type"] == "stream" {
         queue["first_timestamp"] = call.admin.first_timestamp_ms(&vhost, &name).await?.into();
@@ -184,7 +193,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
 }
 
 /// Fields of listings of which the API has nothing: processes, and what only mirrored queues had.
-const LEFT_OUT: [&str; 12] = [
+const LEFT_OUT: [&str; 11] = [
     "pid",
     "owner_pid",
     "exclusive_consumer_pid",
@@ -196,14 +205,23 @@ const LEFT_OUT: [&str; 12] = [
     "messages_ready_ram",
     "messages_unacknowledged_ram",
     "message_bytes_ram",
+];
+
+/// The fields that only quorum queues have.
+const QUORUM_FIELDS: [&str; 6] = [
+    "delivery_limit",
+    "delayed_retry",
     "messages_delayed",
+    "messages_dlx",
+    "message_bytes_dlx",
+    "messages_ready_returned",
 ];
 
 /// What only streams have.
 const OF_STREAMS: [&str; 2] = ["segments", "committed_offset"];
 
 /// A queue as the API has it.
-fn queue(call: &Call, vhost: &str, mut row: Row) -> Result<Value, Failure> {
+fn queue(call: &Call, vhost: &str, mut row: Row, details: &Details) -> Result<Value, Failure> {
     row.insert("vhost".to_owned(), vhost.into());
     let kind = row["type"].clone();
     let mut arguments = values::untyped(&row["arguments"]);
@@ -215,9 +233,12 @@ fn queue(call: &Call, vhost: &str, mut row: Row) -> Result<Value, Failure> {
     row.insert("node".to_owned(), node);
     row.insert("internal".to_owned(), false.into());
     row.insert("internal_owner".to_owned(), false.into());
+    let is_quorum = row["type"] == "quorum";
     row.retain(|name, value| {
         let name = name.as_str();
-        !(LEFT_OUT.contains(&name) || value.is_null() && OF_STREAMS.contains(&name))
+        let is_for_other_type =
+            value.is_null() && OF_STREAMS.contains(&name) || !is_quorum && QUORUM_FIELDS.contains(&name);
+        !(LEFT_OUT.contains(&name) || is_for_other_type)
     });
     if call.is_without_stats() {
         if row["type"] == "classic" {
@@ -230,6 +251,7 @@ fn queue(call: &Call, vhost: &str, mut row: Row) -> Result<Value, Failure> {
         });
         return Ok(row.into());
     }
+    details.add_to(vhost, &mut row);
     let range = call.query.range("lengths")?;
     let name = queue_subject(vhost, row["name"].as_str().unwrap_or_default());
     let now = LENGTHS.map(|name| (name, row[name].as_u64().unwrap_or(0)));
@@ -243,6 +265,11 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     let fields = call.fields()?;
     let name = call.part("queue").to_owned();
+    if name.len() > MAX_NAME_BYTES {
+        let text = format!("queue should be less than {MAX_NAME_BYTES} bytes, actually was {}\n", name.len());
+        return Err(Failure::bad_request(text));
+    }
+    call.check_node_field(&fields)?;
     let new = NewQueue {
         durable: boolean(&fields, "durable", false)?,
         auto_delete: boolean(&fields, "auto_delete", false)?,
@@ -295,7 +322,7 @@ pub(crate) async fn of_user(call: &mut Call) -> Outcome {
     for vhost in call.vhosts()? {
         for row in call.admin.queues(&vhost, QUEUE_FIELDS).await? {
             if owned.contains(&&row["owner_pid"]) {
-                all.push(queue(call, &vhost, row)?);
+                all.push(queue(call, &vhost, row, &Details::default())?);
             }
         }
     }

@@ -16,14 +16,23 @@ async fn kind(call: &mut Call) -> Result<Value, Failure> {
     found.map(|row| row["type"].clone()).ok_or_else(Failure::not_found)
 }
 
+/// RabbitMQ's reason for refusing a quorum queue operation on a queue of another type.
+fn not_quorum(kind: &Value) -> Option<&'static str> {
+    match kind.as_str() {
+        Some("quorum") => None,
+        Some("classic") => Some("classic_queue_not_supported"),
+        _ => Some("not_quorum_queue"),
+    }
+}
+
 fn is_member(call: &Call, node: &str) -> bool {
     call.admin.nodes().iter().any(|known| known["name"] == node)
 }
 
 /// The replicas of a queue, as each node sees its own.
 pub(crate) async fn status(call: &mut Call) -> Outcome {
-    if kind(call).await? != "quorum" {
-        return Ok(Answer::Failed(json!({"status": "failed", "reason": "classic_queue_not_supported"})));
+    if let Some(reason) = not_quorum(&kind(call).await?) {
+        return Ok(Answer::Failed(json!({"status": "failed", "reason": reason})));
     }
     let (vhost, name) = (call.vhost()?, call.part("queue").to_owned());
     let replicas = call.admin.replicas(&vhost, &name).await?.into_iter().map(|row| {
@@ -48,10 +57,11 @@ pub(crate) async fn status(call: &mut Call) -> Outcome {
 
 /// The node in the body of a request about a queue's replicas.
 async fn node_of_quorum_queue(call: &mut Call) -> Result<(), Failure> {
-    if kind(call).await? != "quorum" {
-        return Err(Failure::unavailable("classic_queue_not_supported"));
-    }
+    let kind = kind(call).await?;
     let fields = call.fields_with(&["node"])?;
+    if let Some(reason) = not_quorum(&kind) {
+        return Err(Failure::unavailable(reason));
+    }
     match is_member(call, fields["node"].as_str().unwrap_or_default()) {
         true => Ok(()),
         false => Err(Failure::bad_request("Node is not a cluster member")),
@@ -67,6 +77,9 @@ pub(crate) async fn add(call: &mut Call) -> Outcome {
 /// A node is to have none.
 pub(crate) async fn delete(call: &mut Call) -> Outcome {
     node_of_quorum_queue(call).await?;
+    if call.admin.nodes().len() == 1 {
+        return Err(Failure::unavailable("last_node"));
+    }
     Err(Failure::bad_request(EVERYWHERE))
 }
 
@@ -93,7 +106,9 @@ pub(crate) async fn rebalance(_: &mut Call) -> Outcome {
 
 /// What RabbitMQ 3 could do with mirrored queues, and 4 cannot.
 pub(crate) async fn act(call: &mut Call) -> Outcome {
-    kind(call).await?;
+    if !call.admin.has_queue(&call.vhost()?, call.part("queue")) {
+        return Err(Failure::missing("queue_not_found"));
+    }
     let fields = call.fields_with(&["action"])?;
     Err(Failure::bad_request(format!("unknown action {}", fields["action"])))
 }

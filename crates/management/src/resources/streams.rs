@@ -34,9 +34,11 @@ pub(crate) async fn consumers(call: &mut Call) -> Outcome {
 async fn list(call: &mut Call, mut rows: Vec<Row>) -> Outcome {
     if call.has_part("connection") {
         let connections = call.admin.connections().await;
-        if let Some(connection) = connections.iter().find(|row| row["name"] == call.part("connection")) {
-            check_owner(call, connection)?;
-        }
+        let connection = connections.iter().find(|row| row["name"] == call.part("connection"));
+        check_owner(call, connection.ok_or_else(Failure::not_found)?)?;
+    }
+    if call.has_part("queue") && !call.admin.has_queue(call.part("vhost"), call.part("queue")) {
+        return Err(Failure::not_found());
     }
     let vhosts = if call.has_part("vhost") { vec![call.vhost()?] } else { call.visible_vhosts()? };
     rows.retain(|row| vhosts.iter().any(|vhost| row["vhost"] == vhost.as_str()));
@@ -73,7 +75,9 @@ pub(crate) async fn tracking(call: &mut Call) -> Outcome {
 pub(crate) async fn put_super_stream(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     let fields = call.fields()?;
-    let (partitions, keys) = (integer(&fields, "partitions")?, text(&fields, "binding-keys")?);
+    let partitions =
+        integer(&fields, "partitions").map_err(|_| Failure::bad_request("The partitions must be a number"))?;
+    let keys = text(&fields, "binding-keys")?;
     let binding_keys: Vec<String> = match (partitions, keys) {
         (None, "") => return Err(Failure::bad_request("Must specify partitions or binding keys")),
         (None, keys) => {

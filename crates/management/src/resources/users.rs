@@ -1,10 +1,12 @@
 //! Users and their limits.
 
 use admin::Row;
+use metadata::UserLimits;
 use serde_json::{Map, Value, json};
-use topology::auth::{HashAlgorithm, Password, Tag};
+use topology::auth::{HashAlgorithm, Password, Pattern, Tag};
 
-use crate::call::{Answer, Call, Outcome, text};
+use crate::access::is_monitor;
+use crate::call::{Answer, Call, Outcome, boolean, text};
 use crate::failure::Failure;
 use crate::listing::Listing;
 
@@ -38,8 +40,12 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
 /// Makes a user, or puts another in its place: without a password it has none from then on.
 pub(crate) async fn put(call: &mut Call) -> Outcome {
     let name = call.part("user").to_owned();
+    check_unprotected(call, &name)?;
     let fields = call.fields()?;
     let tags = tags(&fields)?;
+    let limits = fields.get("limits").filter(|limits| limits.as_object().is_some_and(|limits| !limits.is_empty()));
+    limits.map(UserLimits::from_value).transpose().map_err(Failure::bad_request)?;
+    let permissions = permissions(call, &fields)?;
     let has = |name: &str| fields.contains_key(name);
     let password = match (has("password"), has("password_hash")) {
         (true, true) => return Err(Failure::bad_request("both_password_and_password_hash_are_provided")),
@@ -55,7 +61,38 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     };
     let was_there = call.admin.has_user(&name);
     call.admin.put_user(&name, password, tags).await?;
+    if let Some(limits) = limits {
+        call.admin.set_user_limits(&name, limits).await?;
+    }
+    // As on RabbitMQ, the permissions in the request apply only to a new user.
+    for (vhost, patterns) in permissions.into_iter().filter(|_| !was_there) {
+        call.admin.set_permissions(vhost, &name, patterns).await?;
+    }
     Ok(Answer::put(was_there))
+}
+
+/// The initial permissions of a user: the configure, write and read patterns for each virtual host.
+fn permissions<'a>(call: &Call, fields: &'a Map<String, Value>) -> Result<Vec<(&'a str, [&'a str; 3])>, Failure> {
+    let mut all = Vec::new();
+    for (vhost, patterns) in fields.get("permissions").and_then(Value::as_object).into_iter().flatten() {
+        let pattern = |name: &str| {
+            let invalid = || Failure::bad_request(format!("permissions: invalid '{name}' pattern for vhost '{vhost}'"));
+            patterns[name].as_str().filter(|pattern| Pattern::new(pattern).is_ok()).ok_or_else(invalid)
+        };
+        if !call.admin.has_vhost(vhost) {
+            return Err(Failure::bad_request(format!("permissions: virtual host '{vhost}' does not exist")));
+        }
+        all.push((vhost.as_str(), [pattern("configure")?, pattern("write")?, pattern("read")?]));
+    }
+    Ok(all)
+}
+
+/// Refuses to change or delete a user with the tag `protected`. The CLI can still do both.
+fn check_unprotected(call: &Call, name: &str) -> Result<(), Failure> {
+    match call.admin.user_has_tag(name, &Tag::from("protected")) {
+        true => Err(Failure::bad_request("Protected users cannot be modified via the HTTP API")),
+        false => Ok(()),
+    }
 }
 
 fn algorithm(fields: &Map<String, Value>) -> Result<HashAlgorithm, Failure> {
@@ -69,6 +106,10 @@ fn algorithm(fields: &Map<String, Value>) -> Result<HashAlgorithm, Failure> {
 /// A list, or words with commas.
 fn tags(fields: &Map<String, Value>) -> Result<Vec<Tag>, Failure> {
     let words: Vec<&str> = match fields.get("tags") {
+        // The field that preceded tags.
+        None if fields.contains_key("administrator") => {
+            boolean(fields, "administrator", false)?.then_some("administrator").into_iter().collect()
+        }
         None => return Err(Failure::bad_request("tags_not_present")),
         Some(Value::String(words)) => words.split(',').map(str::trim).collect(),
         Some(Value::Array(words)) if words.iter().all(Value::is_string) => {
@@ -82,6 +123,7 @@ fn tags(fields: &Map<String, Value>) -> Result<Vec<Tag>, Failure> {
 /// Deletes a user.
 pub(crate) async fn delete(call: &mut Call) -> Outcome {
     let name = call.part("user").to_owned();
+    check_unprotected(call, &name)?;
     call.admin.delete_user(&name).await?;
     Ok(Answer::Done)
 }
@@ -93,7 +135,7 @@ pub(crate) async fn bulk_delete(call: &mut Call) -> Outcome {
         fields["users"].as_array().and_then(|names| names.iter().map(Value::as_str).collect());
     let names = names.filter(|names| names.len() <= MAX_DELETED);
     for name in names.ok_or_else(|| Failure::bad_request("users: expected a list of names"))? {
-        if call.admin.has_user(name) {
+        if call.admin.has_user(name) && check_unprotected(call, name).is_ok() {
             call.admin.delete_user(name).await?;
         }
     }
@@ -105,6 +147,10 @@ pub(crate) async fn bulk_delete(call: &mut Call) -> Outcome {
 /// The limits of a user, or of all that have some.
 pub(crate) async fn limits(call: &mut Call) -> Outcome {
     let wanted = call.has_part("user").then(|| call.part("user"));
+    let user = call.user()?;
+    if !is_monitor(user) && wanted != Some(user.name()) {
+        return Err(Failure::not_authorised("User not authorised to access object"));
+    }
     if wanted.is_some_and(|name| !call.admin.has_user(name)) {
         return Err(Failure::not_found());
     }
@@ -121,7 +167,7 @@ pub(crate) async fn limits(call: &mut Call) -> Outcome {
 pub(crate) async fn put_limit(call: &mut Call) -> Outcome {
     let (user, name) = (call.part("user").to_owned(), call.part("name").to_owned());
     if !call.admin.has_user(&user) {
-        return Err(Failure::missing("user_not_found"));
+        return Err(Failure::bad_request("user_not_found"));
     }
     let fields = call.fields_with(&["value"])?;
     call.admin.set_user_limits(&user, &json!({name: fields["value"]})).await?;
@@ -131,6 +177,6 @@ pub(crate) async fn put_limit(call: &mut Call) -> Outcome {
 /// Takes one away.
 pub(crate) async fn delete_limit(call: &mut Call) -> Outcome {
     let (user, name) = (call.part("user").to_owned(), call.part("name").to_owned());
-    call.admin.clear_user_limits(&user, Some(&name)).await?;
+    call.admin.clear_user_limits(&user, Some(&*name).filter(|name| *name != "all")).await?;
     Ok(Answer::Done)
 }

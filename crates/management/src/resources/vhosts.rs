@@ -96,14 +96,18 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     let name = call.part("vhost").to_owned();
     let fields = call.fields()?;
     let is_traced = fields.contains_key("tracing").then(|| boolean(&fields, "tracing", false)).transpose()?;
-    let kind = match (fields.get("default_queue_type"), fields.get("defaultqueuetype")) {
-        (None, None) | (Some(Value::Null), _) => None,
-        (Some(_), _) => Some(text(&fields, "default_queue_type")?),
-        _ => Some(text(&fields, "defaultqueuetype")?),
+    let kind = match fields.get("default_queue_type").or_else(|| fields.get("defaultqueuetype")) {
+        None | Some(Value::Null) => None,
+        // RabbitMQ also accepts the names of its modules, such as `rabbit_quorum_queue`.
+        Some(Value::String(kind)) => {
+            Some(kind.strip_prefix("rabbit_").and_then(|kind| kind.strip_suffix("_queue")).unwrap_or(kind))
+        }
+        Some(other) => return Err(Failure::bad_request(format!("{other} is not a valid default_queue_type value"))),
     };
+    let description = if fields.get("description") == Some(&Value::Null) { "" } else { text(&fields, "description")? };
     let before = call.admin.vhost_info(&name).ok();
     let info = VhostInfo {
-        description: text(&fields, "description")?.into(),
+        description: description.into(),
         tags: words(&fields)?,
         default_queue_type: kind.filter(|kind| !matches!(*kind, "" | "undefined")).map(Into::into),
         protected: before.as_ref().is_some_and(|info| info.protected),
@@ -154,9 +158,8 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
 async fn protect(call: &mut Call, is_protected: bool) -> Outcome {
     let name = call.part("vhost").to_owned();
     let Ok(info) = call.admin.vhost_info(&name) else {
-        let what = if is_protected { "enable" } else { "disable" };
-        let text = format!("Cannot {what} deletion protection of virtual host '{name}' because it does not exist");
-        return Err(Failure::missing(text));
+        let text = format!("Cannot enable deletion protection of virtual host '{name}' because it does not exist");
+        return Err(if is_protected { Failure::missing(text) } else { Failure::not_found() });
     };
     call.admin.update_vhost(&name, VhostInfo { protected: is_protected, ..info }).await?;
     Ok(Answer::Done)
@@ -196,7 +199,9 @@ pub(crate) async fn start(call: &mut Call) -> Outcome {
 
 /// The limits of a virtual host, or of all that the user knows of and that were ever given some.
 pub(crate) async fn limits(call: &mut Call) -> Outcome {
-    let vhosts = if call.has_part("vhost") { vec![call.vhost()?] } else { call.visible_vhosts()? };
+    let selected = call.selected_vhost()?;
+    let mut vhosts = call.visible_vhosts()?;
+    vhosts.retain(|vhost| selected.as_ref().is_none_or(|selected| selected == vhost));
     let parameters = call.admin.parameters();
     let is_meant = |row: &Row| {
         let is_listed = vhosts.iter().any(|vhost| row["vhost"] == vhost.as_str());
@@ -217,7 +222,7 @@ pub(crate) async fn put_limit(call: &mut Call) -> Outcome {
 
 /// Takes one away.
 pub(crate) async fn delete_limit(call: &mut Call) -> Outcome {
-    let vhost = call.vhost()?;
+    let vhost = call.vhost().map_err(|_| Failure::missing("vhost_not_found"))?;
     change_limit(call, &vhost, None).await
 }
 

@@ -185,6 +185,7 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
             stream_answers::answer(&mut admin, request).await
         }
         "browse_messages"
+        | "peek"
         | "move_messages"
         | "copy_messages"
         | "return_messages"

@@ -221,7 +221,8 @@ fn port(node: &str, port: &str, status: &Value) -> Verdict {
 fn normal(name: &str) -> String {
     let name = name.to_ascii_lowercase();
     match name.as_str() {
-        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0_9_1" | "amqp-0-9-1" => "amqp",
+        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0_9_1" | "amqp-0-9-1" | "amqp10" | "amqp1.0" | "amqp1-0"
+        | "amqp1_0" => "amqp",
         "amqps" | "amqp+ssl" | "amqp+tls" => "amqp/ssl",
         "http1" | "http1.1" | "http_api" | "management" | "management_ui" | "ui" => "http",
         "prometheus" => "http/prometheus",

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use broker::admin::{
-    ActionError, Admin, Browse, Browsed, Chosen, Deed, MAX_PAGE_BYTES, MessageFilter, NewAction, Row, Visible,
+    ActionError, Admin, Browse, Browsed, Chosen, Deed, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, MessageFilter, NewAction,
+    Row, Visible,
 };
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::answers::{Answer, Refusal, Request, listing, usage};
 
@@ -28,6 +29,7 @@ const COLUMNS: &[&str] = &["sequence", "state", "timestamp", "exchange", "routin
 pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
     match request.command.as_str() {
         "browse_messages" => browse(admin, request).await,
+        "peek" => peek(admin, request).await,
         "problems" => Ok(listing(PROBLEM_COLUMNS, rows(admin.problems().await))),
         "search" => {
             let limit = number(request, "limit", FINDS)?;
@@ -135,6 +137,45 @@ fn filter(request: &Request) -> Result<MessageFilter, Refusal> {
     let condition = |name: &str| Some((name.to_owned(), request.options.get(&name.replace('_', "-"))?.clone()));
     let conditions: Map<String, Value> = MessageFilter::FIELDS.into_iter().filter_map(condition).collect();
     MessageFilter::read(&conditions).map_err(|text| usage(format!("--{text}")))
+}
+
+/// Shows the ready message at a position, as pairs of a key and a value.
+async fn peek(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
+    const PEEK_BYTES: usize = 64;
+    let refused = |text: String| Refusal { kind: "refused", text };
+    let (vhost, queue) = (request.vhost(), request.argument(0)?);
+    let position = request.argument(1)?.parse::<usize>().ok().filter(|position| *position > 0);
+    let mut remaining = position.ok_or_else(|| usage("position value must be a positive integer"))?;
+    if !admin.has_queue(vhost, queue) {
+        return Err(refused(format!("Target queue was not found in virtual host '{vhost}'")));
+    }
+    let (mut wanted, began) = (Browse { payload_bytes: PEEK_BYTES, ..Browse::default() }, Instant::now());
+    while began.elapsed() < PATIENCE {
+        wanted.count = remaining.min(MAX_PAGE_MESSAGES);
+        let page = admin.browse(vhost, queue, &wanted).await?;
+        let ready: Vec<&Browsed> = page.messages.iter().filter(|message| message.state == "ready").collect();
+        if let Some(message) = ready.get(remaining - 1) {
+            return Ok(listing(&["keys", "values"], peeked_pairs(&message.to_row())));
+        }
+        remaining -= ready.len();
+        wanted.from =
+            page.next.ok_or_else(|| refused("Target queue does not have a message at that position".to_owned()))?;
+    }
+    Err(refused("timed out before reaching that position; use browse_messages --from".to_owned()))
+}
+
+fn peeked_pairs(message: &Row) -> Vec<Row> {
+    let fields = |object: &Value| object.as_object().cloned().unwrap_or_default();
+    let mut properties = fields(&message["properties"]);
+    let headers = properties.remove("headers").as_ref().map(fields).unwrap_or_default();
+    let envelope = [
+        ("routing_keys", json!([message["routing_key"]])),
+        ("exchange", message["exchange"].clone()),
+        ("payload (max 64 bytes)", message["payload"].clone()),
+    ];
+    let pairs = properties.into_iter().chain(envelope.map(|(key, value)| (key.to_owned(), value)));
+    let pairs = pairs.chain(headers.into_iter().map(|(name, value)| (format!("header.{name}"), value)));
+    rows(pairs.map(|(key, value)| json!({"keys": key, "values": value})).collect())
 }
 
 async fn browse(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {

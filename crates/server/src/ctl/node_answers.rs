@@ -5,7 +5,7 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
 
-use broker::admin::{Admin, NotReady, Row, deprecated_features, feature_flags};
+use broker::admin::{Admin, NotReady, Row, auth_attempts, deprecated_features, feature_flags};
 use broker::tls::seconds;
 use serde_json::{Value, json};
 
@@ -113,6 +113,14 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             true => json!(["The disk is not responding"]),
             false => json!(["There are no stuck processes"]),
         })),
+        "list_node_auth_attempt_stats" => {
+            let columns = ["protocol", "auth_attempts", "auth_attempts_failed", "auth_attempts_succeeded"];
+            Ok(listing(&columns, auth_attempts(&admin.own_node())))
+        }
+        "reset_node_auth_attempt_metrics" => {
+            admin.forget_logins();
+            Ok(Answer::Done)
+        }
         "log_tail" => tail(app, request).await,
         other => Err(unknown(other)),
     }

@@ -128,6 +128,7 @@ fn default_format(command: &str) -> &'static str {
         | "rebalance"
         | "metadata_store_status"
         | "list_deprecated_features"
+        | "peek"
         | "list_policies_that_match" => "pretty_table",
         _ => "table",
     }
@@ -141,7 +142,7 @@ fn is_remark(command: &Command) -> bool {
 fn version(format: Format) -> Outcome {
     let version = broker::RABBITMQ_VERSION;
     Outcome::done(match format.is_json() {
-        true => format!("{}\n", json!({"version": version})),
+        true => format!("{}\n", json!({"result": "ok", "value": {"version": version}, "version": version})),
         false => format!("{version}\n"),
     })
 }
@@ -279,7 +280,7 @@ impl Call<'_> {
         match kind {
             "usage" => self.wrong(text),
             // It is gone, as wanted.
-            "no_such_user" if name == "delete_user" => Outcome::done(""),
+            "no_such_user" if matches!(name, "delete_user" | "clear_permissions") => Outcome::done(""),
             "no_such_user" => {
                 let has_code = name.ends_with("permissions") && !name.starts_with("list_");
                 let has_code =
@@ -307,12 +308,16 @@ impl Call<'_> {
             "login" => Outcome::error(exit::DATA, &format!("Error: failed to authenticate user \"{first}\"\n{text}")),
             "data" => Outcome::error(exit::DATA, text),
             "refused" if name == "delete_vhost" => Outcome::error(exit::DATA, text),
-            "invalid" if matches!(name, "add_vhost" | "update_vhost_metadata") => Outcome::error(exit::DATA, text),
+            "invalid" if matches!(name, "add_user" | "add_vhost" | "update_vhost_metadata") => {
+                Outcome::error(exit::DATA, text)
+            }
             "invalid" if name.contains("polic") || name.contains("parameter") || name.contains("limits") => {
                 Outcome::error(exit::UNAVAILABLE, &format!("Validation failed\n\n{text}\n"))
             }
             "not_found" if name == "delete_queue" => Outcome::error(exit::USAGE, "Queue not found"),
-            "not_found" if matches!(name, "purge_queue" | "quorum_status" | "reclaim_quorum_memory") => {
+            "not_found"
+                if matches!(name, "purge_queue" | "quorum_status" | "stream_status" | "reclaim_quorum_memory") =>
+            {
                 Outcome::error(exit::DATA, "not_found")
             }
             "refused" if matches!(name, "delete_queue" | "enable_feature_flag") => Outcome::error(exit::USAGE, text),
@@ -328,6 +333,9 @@ impl Call<'_> {
     fn show(&self, node: &Node, answer: Answer) -> Outcome {
         let (name, line, format) = (self.command.name, &self.line, self.format);
         let Some(value) = answer.value else {
+            if let Some(object) = format.is_json().then(|| listing_as_object(name, &node.name, &answer)).flatten() {
+                return Outcome::done(format!("{object}\n"));
+            }
             if !answer.fields.is_empty() {
                 // As with RabbitMQ, which leaves the names away here.
                 let has_names = name != "list_user_topic_permissions" || line.has("table-headers");
@@ -401,6 +409,23 @@ impl Call<'_> {
             answer["value"] = text.trim_end().into();
         }
         Outcome::done(format!("{answer}\n"))
+    }
+}
+
+/// The JSON output of the listings that RabbitMQ wraps in an object.
+fn listing_as_object(command: &str, node: &str, answer: &Answer) -> Option<Value> {
+    match command {
+        "peek" => {
+            let pairs =
+                answer.rows.iter().filter_map(|row| Some((row.first()?.as_str()?.to_owned(), row.get(1)?.clone())));
+            Some(json!({"result": "ok", "message": pairs.collect::<serde_json::Map<_, _>>()}))
+        }
+        "list_node_auth_attempt_stats" => {
+            let object =
+                |row: &Vec<Value>| Value::Object(answer.fields.iter().cloned().zip(row.iter().cloned()).collect());
+            Some(json!({"result": "ok", "node": node, "attempts": answer.rows.iter().map(object).collect::<Value>()}))
+        }
+        _ => None,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Health checks and diagnostics (`rabbitmq-diagnostics`).
 
-use super::{Command, Section, query};
+use super::{Command, Section, command, query};
 
 /// By subject, in the order of the help.
 pub(super) const SECTIONS: &[Section] = &[("Health checks and diagnostics", CHECKS)];
@@ -168,6 +168,22 @@ const CHECKS: &[Command] = &[
         0,
         "Prints the last lines of the log file",
         "Last {number} log lines on node {node} ...",
+    ),
+    query(
+        "list_node_auth_attempt_stats",
+        "",
+        0,
+        0,
+        "Lists the node's authentication attempts by protocol",
+        "Listing authentication attempts for node \"{node}\" ...",
+    ),
+    command(
+        "reset_node_auth_attempt_metrics",
+        "",
+        0,
+        0,
+        "Resets the node's counters of authentication attempts",
+        "Reset auth attempt metrics on node {node} ...",
     ),
     query("discover_peers", "", 0, 0, "Lists the nodes of the cluster", "Discovering peers nodes ..."),
     query(

@@ -1,4 +1,4 @@
-//! Messages in queues, what is wrong, and where something is: commands that RabbitMQ's tools do not have.
+//! Messages in queues, what is wrong, and where something is.
 
 use super::{Command, MANY, Section, command, query};
 
@@ -21,6 +21,14 @@ const MESSAGES: &[Command] = &[
         1,
         "Finds queues, exchanges, connections, users and other objects by part of their name",
         "Searching for '{0}' ...",
+    ),
+    query(
+        "peek",
+        "[-p <vhost>] <queue> <position>",
+        2,
+        2,
+        "Shows the ready message at a position of a queue, counted from 1 in the order of arrival",
+        "Peeking at quorum queue {0} at position {1} on node {node} ...",
     ),
     query(
         "browse_messages",

@@ -74,7 +74,6 @@ const fn query(
 
 /// Commands of RabbitMQ's tools that are not here, and why.
 const ABSENT: &[(&str, &str)] = &[
-    ("peek", "use browse_messages, which shows the messages of any queue type without removing them"),
     ("transfer_leadership", "leaders are balanced automatically"),
     ("exec", "WarrenMQ does not use Elixir"),
     ("remote_shell", "WarrenMQ does not use Erlang"),
@@ -90,8 +89,6 @@ const ABSENT: &[(&str, &str)] = &[
     ("erlang_cookie_sources", NO_COOKIE),
     ("resolver_info", "host names are resolved by the system resolver; see resolve_hostname"),
     ("list_network_interfaces", "run `ip address`"),
-    ("list_node_auth_attempt_stats", NO_ATTEMPTS),
-    ("reset_node_auth_attempt_metrics", NO_ATTEMPTS),
     ("enable_auth_attempt_source_tracking", NO_ATTEMPTS),
     ("disable_auth_attempt_source_tracking", NO_ATTEMPTS),
     ("set_channel_interceptor_priorities", "channel interceptors are not supported"),
