@@ -9,7 +9,7 @@ use axum::routing::get;
 
 use crate::routes::{RESOURCES, Resource, Verb};
 
-/// Adds it. Who asks for the beginning of the API is sent there.
+/// Adds the reference page and the redirects that RabbitMQ serves for `/api`, `/cli` and `/mgmt`.
 pub(crate) fn add_to(router: Router, prefix: &str) -> Router {
     let page = format!("{prefix}/api/index.html");
     let text = list();
@@ -18,7 +18,8 @@ pub(crate) fn add_to(router: Router, prefix: &str) -> Router {
         let to = [(header::LOCATION, page.clone())];
         router = router.route(&format!("{prefix}{path}"), get(move || async { (StatusCode::MOVED_PERMANENTLY, to) }));
     }
-    router
+    let to = [(header::LOCATION, format!("{prefix}/"))];
+    router.route(&format!("{prefix}/mgmt"), get(move || async { (StatusCode::MOVED_PERMANENTLY, to) }))
 }
 
 /// Every method of every path, with the tag and the virtual host permission that it requires.

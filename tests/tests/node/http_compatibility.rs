@@ -29,6 +29,8 @@ fn errors_have_the_status_and_reason_of_rabbitmq() {
         ("PUT", "/api/vhosts/v", r#"{"default_queue_type": "odd"}"#, 400, "odd is not a valid queue type"),
         ("PUT", "/api/queues/%2F/q", r#"{"node": "a@b"}"#, 400, "Node a@b is not a cluster member"),
         ("PUT", "/api/exchanges/%2F/e", r#"{"type": "x-odd"}"#, 400, "unknown exchange type 'x-odd'"),
+        ("PUT", "/api/queues/%2F/q", r#"{"passive": true}"#, 404, "no queue 'q' in vhost '/'"),
+        ("PUT", "/api/exchanges/%2F/e", r#"{"passive": true}"#, 404, "no exchange 'e' in vhost '/'"),
         ("POST", "/api/queues/%2F/none/actions", "{}", 404, "queue_not_found"),
     ] {
         let response = http.ask(method, path, body);

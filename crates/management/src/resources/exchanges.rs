@@ -79,7 +79,11 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         arguments: arguments(&fields)?,
     };
     let was_there = call.admin.has_exchange(&vhost, &new.name);
-    call.client(&vhost)?.declare_exchange(new).await?;
+    if !boolean(&fields, "passive", false)? {
+        call.client(&vhost)?.declare_exchange(new).await?;
+    } else if !was_there {
+        return Err(Failure::missing(format!("no exchange '{}' in vhost '{vhost}'", new.name)));
+    }
     Ok(Answer::put(was_there))
 }
 

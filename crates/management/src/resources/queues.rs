@@ -277,7 +277,11 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         name,
     };
     let was_there = call.admin.has_queue(&vhost, &new.name);
-    call.client(&vhost)?.declare_queue(new).await?;
+    if !boolean(&fields, "passive", false)? {
+        call.client(&vhost)?.declare_queue(new).await?;
+    } else if !was_there {
+        return Err(Failure::missing(format!("no queue '{}' in vhost '{vhost}'", new.name)));
+    }
     Ok(Answer::put(was_there))
 }
 

@@ -103,7 +103,7 @@ impl Policy {
         }
         let pattern = match fields.get("pattern") {
             Some(Value::String(pattern)) => pattern,
-            Some(other) => return Err(format!("pattern should be binary, actually was {}", keys::term(other))),
+            Some(other) => return Err(format!("pattern should be a binary but was {}", keys::term(other))),
             None => return Err("Key \"pattern\" not found in policy".to_owned()),
         };
         let pattern = Pattern::of_policy(pattern)
