@@ -53,14 +53,14 @@ mod tests {
 
     #[test]
     fn preconditions_are_evaluated_against_existence_and_the_entity_tag() {
-        let tag = entity_tag(b"{}");
+        let (tag, other) = (entity_tag(b"{}"), entity_tag(b"[]"));
         let listed = format!("\"other\", W/{}", tag.to_str().expect("ASCII"));
         let status = |name, value: &str, target, is_read| {
             let headers = HeaderMap::from_iter([(name, HeaderValue::from_str(value).expect("valid"))]);
             failed_status(&headers, target, is_read).map(|status| status.as_u16())
         };
         assert_eq!(status(header::IF_NONE_MATCH, &listed, Target::Exists(Some(&tag)), true), Some(304));
-        assert_eq!(status(header::IF_NONE_MATCH, &listed, Target::Exists(Some(&entity_tag(b"[]"))), true), None);
+        assert_eq!(status(header::IF_NONE_MATCH, &listed, Target::Exists(Some(&other)), true), None);
         assert_eq!(status(header::IF_NONE_MATCH, "*", Target::Exists(None), false), Some(412));
         assert_eq!(status(header::IF_NONE_MATCH, "*", Target::Missing, false), None);
         assert_eq!(status(header::IF_MATCH, "*", Target::Missing, false), Some(412));

@@ -58,7 +58,7 @@ fn queues_of_links_and_of_requests_need_permission_too() {
     let mut c = Client::log_in(&node, "anna", "right one").expect("let in");
     let refused = c.attach_sender("secret");
     let refused = if contains(&refused, "refused") { refused } else { c.frame() };
-    let text = "read access to queue 'secret' in vhost '/' refused for user 'anna'";
+    let text = "configure access to queue 'secret' in vhost '/' refused for user 'anna'";
     assert!(contains(&refused, text), "{}", refused.escape_ascii());
 }
 

@@ -14,6 +14,11 @@ fn start() -> (Node, Http) {
     (node, http)
 }
 
+fn post(http: &Http, path: &str, body: &str) {
+    let response = http.ask("POST", path, body);
+    assert_eq!(response.status, 200, "{response:?}");
+}
+
 fn message(queue: &str, payload: &str) -> String {
     json!({"routing_key": queue, "properties": {}, "payload": payload, "payload_encoding": "string"}).to_string()
 }
@@ -59,7 +64,7 @@ fn a_quorum_queue_reports_its_limits_clients_and_requeued_messages() {
     let mut client = Wire::open(&node);
     client.publish("", "q", "one");
     client.has_ready("q", 1);
-    http.done("POST", "/api/queues/%2F/q/get", r#"{"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"}"#);
+    post(&http, "/api/queues/%2F/q/get", r#"{"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"}"#);
     let fields = "/api/queues/%2F/q?columns=delivery_limit,delayed_retry,messages_ready_returned,publishers";
     let expected =
         json!({"delivery_limit": 20, "delayed_retry": "disabled", "messages_ready_returned": 1, "publishers": 1});
@@ -79,12 +84,8 @@ fn unconfirmed_dead_letters_are_counted() {
         "x-overflow": "reject-publish",
     });
     http.done("PUT", "/api/queues/%2F/q", &json!({"durable": true, "arguments": arguments}).to_string());
-    http.done("POST", PUBLISH, &message("q", "12345"));
-    http.done(
-        "POST",
-        "/api/queues/%2F/q/get",
-        r#"{"count": 1, "ackmode": "reject_requeue_false", "encoding": "auto"}"#,
-    );
+    post(&http, PUBLISH, &message("q", "12345"));
+    post(&http, "/api/queues/%2F/q/get", r#"{"count": 1, "ackmode": "reject_requeue_false", "encoding": "auto"}"#);
     eventually("the message waits for its exchange", || {
         http.get("/api/queues/%2F/q?columns=messages_dlx,message_bytes_dlx")
             == json!({"messages_dlx": 1, "message_bytes_dlx": 5})
@@ -101,7 +102,7 @@ fn publishing_is_refused_during_a_resource_alarm() {
     assert_eq!(http.ask("POST", PUBLISH, &message("q", "refused")).status, 503);
     node.ctl_ok(&["set_vm_memory_high_watermark", "0.9"]);
     eventually("the alarm is cleared", || alarms() == 200);
-    http.done("POST", PUBLISH, &message("q", "accepted"));
+    post(&http, PUBLISH, &message("q", "accepted"));
     assert_eq!(http.get("/api/queues/%2F/q")["messages"], 1);
 }
 
