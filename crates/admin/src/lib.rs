@@ -17,6 +17,7 @@ mod elsewhere;
 mod features;
 mod figures;
 mod health;
+mod integrity;
 mod link;
 mod looks;
 mod memory;

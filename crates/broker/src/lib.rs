@@ -10,7 +10,7 @@ pub use cluster::{MAX_MEMBERS, MemberId};
 pub use connection::{Acceptor, Pipe};
 pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused, mark_grown, read_aside, retire};
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
-pub use node::AlarmResource;
+pub use node::{AlarmResource, IntegritySettings};
 pub use node::{Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold, recovery};
 pub use replication::{
     Caller, ClusterSettings, FormerCluster, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError,

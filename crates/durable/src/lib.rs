@@ -4,11 +4,13 @@
 //! replica in the `shards` crate applies the entry when it is committed.
 //!
 //! [`Store`] is the open data directory. [`entry`] and [`snapshot`] define the formats. `recovery` runs at startup,
-//! [`moving`] copies live messages out of old log files, and `salvage` handles corruption.
+//! [`moving`] copies live messages out of old log files, and `salvage` handles corruption on a single node.
+//! In a cluster, [`stored`] and [`catch_up`] let replicas exchange messages.
 
 mod annotations;
 mod aside;
 mod capture;
+pub mod catch_up;
 pub mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -21,6 +23,7 @@ mod salvage;
 pub mod snapshot;
 pub mod stamps;
 mod store;
+pub mod stored;
 
 pub use annotations::annotations;
 pub use aside::{FoundMessage, read_aside};
@@ -28,7 +31,7 @@ pub use capture::{Capture, CaptureError, CapturedQueue};
 pub use looking::read_to_look;
 pub use moving::{Files, Guard, Moved};
 pub use reader::Reader;
-pub use recovery::{Lost, Recovered, account, replay, replay_own, replay_replica};
+pub use recovery::{Lost, Recovered, account, replay, replay_own, replay_replica, retain};
 pub use repair::repaired;
 pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
 pub use stamps::{stamp_of, timestamp_of};

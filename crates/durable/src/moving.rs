@@ -8,12 +8,18 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queue::{Chunk, ChunkKind, Machine, Marks, QueueId, Release, Shard};
+use queue::{Chunk, ChunkKind, Machine, Marks, Place, QueueId, Release, Shard};
 use runtime::background;
 use rustc_hash::FxHashMap;
-use storage::{Alive, FileId, FileKind, FileNumber, Interval, QueueKey, Run, SegmentNumber, StorageError, Survivor};
+use storage::{
+    Alive, FileId, FileKind, FileNumber, Interval, NewMessage, QueueKey, Run, SegmentNumber, StorageError, Survivor,
+};
 
 use crate::reader::{self, Reader};
+use crate::stored::Stored;
+
+/// A repair keeps about this many bytes of messages in memory.
+const REPAIR_BATCH_BYTES: u64 = 16 << 20;
 
 /// Files that are to go.
 #[derive(Clone, Debug)]
@@ -22,12 +28,20 @@ pub enum Files {
     Log(RangeInclusive<FileNumber>),
     /// Segments of the shard.
     Segments(Vec<SegmentNumber>),
+    /// A corrupt or missing file.
+    Corrupt {
+        /// The file.
+        file: FileId,
+        /// Messages from this offset on are not moved. The log can still be appending to the file.
+        end: u32,
+    },
 }
 
 impl Files {
-    /// Whether a file, as chunks name it, is one of them.
-    pub(crate) fn contains(&self, file: u64) -> bool {
-        match (self, FileId::from_raw(file).kind()) {
+    /// Whether a location is in one of them.
+    fn contains(&self, place: Place) -> bool {
+        match (self, FileId::from_raw(place.file).kind()) {
+            (Self::Corrupt { file, end }, _) => file.to_raw() == place.file && place.offset < *end,
             (Self::Log(files), FileKind::Log(file)) => files.contains(&file),
             (Self::Segments(segments), FileKind::Segment(segment)) => segments.contains(&segment),
             _ => false,
@@ -101,11 +115,12 @@ pub(crate) fn list(shard: &Shard, files: &Files) -> Vec<Listed> {
     let mut listed = Vec::new();
     for (queue, machine) in shard.queues() {
         let in_memory = machine.messages().filter_map(|(sequence, message, place, stamp)| {
-            let place = place.filter(|place| files.contains(place.file))?;
+            let place = place.filter(|place| files.contains(*place))?;
             let (chunk, alive) = (chunk_of(sequence, message, place, stamp), vec![(sequence.0, sequence.0)]);
             Some(Part { chunk, alive, starts_run: false })
         });
-        let cold = machine.cold_chunks().filter(|chunk| files.contains(chunk.file));
+        let cold =
+            machine.cold_chunks().filter(|chunk| files.contains(Place { file: chunk.file, offset: chunk.offset }));
         let cold = cold.map(|chunk| Part { chunk: *chunk, alive: machine.cold_alive(chunk), starts_run: true });
         let mut parts: Vec<_> = in_memory.chain(cold).collect();
         // Some in memory lie behind others that are not.
@@ -123,11 +138,11 @@ pub(crate) fn list(shard: &Shard, files: &Files) -> Vec<Listed> {
     listed
 }
 
-/// Has what a shard needs of these files copied. Its inbox hears when that is done.
-pub fn leave(shard: &Shard, reader: &Reader, files: Files, done: impl FnOnce(Option<Moved>) + Send + 'static) {
+/// Has what a shard needs of these files copied. Returns whether a copy has started, in which case `done` will be called.
+pub fn leave(shard: &Shard, reader: &Reader, files: Files, done: impl FnOnce(Option<Moved>) + Send + 'static) -> bool {
     let listed = list(shard, &files);
     if listed.is_empty() && matches!(files, Files::Log(_)) {
-        return;
+        return false;
     }
     let reader = reader.clone();
     background::run(move || {
@@ -137,6 +152,90 @@ pub fn leave(shard: &Shard, reader: &Reader, files: Files, done: impl FnOnce(Opt
         }
         done(moved.ok());
     });
+    true
+}
+
+/// Moves a shard's live messages out of a corrupt file. The caller fetches the unreadable ones from other replicas.
+#[derive(Debug)]
+pub struct Repair {
+    files: Files,
+    /// In order of queue and sequence number.
+    located: std::vec::IntoIter<Stored>,
+    /// The messages at which a new run must start, in the same order.
+    starts: Vec<(QueueKey, u64)>,
+    queues: Vec<QueueId>,
+    runs: Vec<Run>,
+}
+
+impl Repair {
+    /// Returns `None` if the shard has no messages in the file.
+    #[must_use]
+    pub fn of(shard: &Shard, file: FileId) -> Option<Self> {
+        let mut listed = list(shard, &Files::Corrupt { file, end: u32::MAX });
+        listed.sort_unstable_by_key(|listed| listed.queue);
+        let parts = || listed.iter().flat_map(|listed| listed.parts.iter().map(|part| (listed.queue, part)));
+        let end = parts().map(|(_, part)| part.chunk.offset.saturating_add(part.chunk.length.max(1))).max()?;
+        let starts = parts().filter(|(_, part)| part.starts_run);
+        Some(Self {
+            files: Files::Corrupt { file, end },
+            located: stored_of(&listed).into_iter(),
+            starts: starts.map(|(queue, part)| (QueueKey(queue.0), part.chunk.first)).collect(),
+            queues: listed.iter().map(|listed| listed.queue).collect(),
+            runs: Vec::new(),
+        })
+    }
+
+    /// The next messages to read. Empty at the end.
+    pub fn next_batch(&mut self) -> Vec<Stored> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < REPAIR_BATCH_BYTES
+            && let Some(stored) = self.located.next()
+        {
+            bytes += u64::from(stored.chunk.bytes);
+            batch.push(stored);
+        }
+        batch
+    }
+
+    /// Writes the messages of a batch to a new segment. Blocks.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub fn store(&mut self, reader: &Reader, mut messages: Vec<NewMessage>) -> Result<(), StorageError> {
+        messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
+        let mut previous = 0;
+        for message in &mut messages {
+            let run = self.starts.partition_point(|start| *start <= (message.queue, message.sequence));
+            message.starts_run = std::mem::replace(&mut previous, run) != run;
+        }
+        self.runs.extend(reader.segments().store(reader.group(), &messages)?);
+        Ok(())
+    }
+
+    /// The new locations of the batches that were stored. Pass them to [`arrive`] only if these are all batches.
+    #[must_use]
+    pub fn finish(self) -> Moved {
+        Moved::new(self.files, self.queues, &self.runs)
+    }
+}
+
+impl Moved {
+    fn new(files: Files, queues: Vec<QueueId>, runs: &[Run]) -> Self {
+        let mut queues: Vec<(QueueId, Vec<Chunk>)> = queues.into_iter().map(|queue| (queue, Vec::new())).collect();
+        queues.sort_unstable_by_key(|(queue, _)| *queue);
+        for run in runs {
+            let of_queue = queues.binary_search_by_key(&run.queue.0, |(queue, _)| queue.0);
+            if let (Ok(at), Some(chunk)) = (of_queue, chunk_of_run(run)) {
+                queues[at].1.push(chunk);
+            }
+        }
+        Self { files, queues }
+    }
+}
+
+fn stored_of(listed: &[Listed]) -> Vec<Stored> {
+    let parts = listed.iter().flat_map(|listed| listed.parts.iter().map(|part| (listed.queue, part)));
+    parts.map(|(queue, part)| Stored::new(queue, part.chunk, part.alive.iter().copied())).collect()
 }
 
 /// The messages of a shard lie in new places from now on. Returns what it needs no more in the old ones.
@@ -161,29 +260,39 @@ pub fn discard(reader: &Reader, moved: &Moved) {
     reader.segments().adopt(segments);
 }
 
-/// Copies what was listed into segments. Blocks.
+/// Copies what was listed into segments. Blocks. On a replicated shard, it copies all messages or none, and reports the corrupt files.
 pub(crate) fn copy(reader: &Reader, files: Files, listed: Vec<Listed>) -> Result<Moved, StorageError> {
-    let mut queues: Vec<(QueueId, Vec<Chunk>)> = listed.iter().map(|listed| (listed.queue, Vec::new())).collect();
-    queues.sort_unstable_by_key(|(queue, _)| *queue);
+    let parts = listed.iter().flat_map(|listed| &listed.parts);
+    let live = parts.flat_map(|part| &part.alive).map(|(first, last)| last - first + 1).sum();
+    let required = if reader.is_replicated() { live } else { 0 };
     let runs = match &files {
-        Files::Log(_) => reader.segments().copy_out(reader.log(), reader.group(), survivors(reader, listed)?)?,
         Files::Segments(segments) => {
-            let mut alive: FxHashMap<QueueKey, Alive> = listed.into_iter().map(alive_of).collect();
-            reader
-                .segments()
-                .rewrite(reader.group(), segments, &mut |queue| alive.remove(&queue).unwrap_or_default())?
+            let mut alive: FxHashMap<QueueKey, Alive> = listed.iter().map(alive_of).collect();
+            let mut alive = |queue| alive.remove(&queue).unwrap_or_default();
+            reader.segments().rewrite_at_least(reader.group(), segments, &mut alive, required)
         }
+        Files::Log(_) | Files::Corrupt { .. } => survivors(reader, &listed)
+            .and_then(|survivors| reader.segments().copy_out(reader.log(), reader.group(), survivors)),
     };
-    for run in &runs {
-        let of_queue = queues.binary_search_by_key(&run.queue.0, |(queue, _)| queue.0);
-        if let (Ok(at), Some(chunk)) = (of_queue, chunk_of_run(run)) {
-            queues[at].1.push(chunk);
+    let queues = listed.iter().map(|listed| listed.queue).collect();
+    let error = match runs {
+        Ok(runs) if runs.iter().map(|run| run.count).sum::<u64>() >= required => {
+            return Ok(Moved::new(files, queues, &runs));
         }
+        Ok(runs) => {
+            discard(reader, &Moved::new(files, queues, &runs));
+            StorageError::damaged(reader.log().path_of(reader.log().oldest_file()), 0, "live messages are unreadable")
+        }
+        Err(error) => error,
+    };
+    if required > 0 && !error.is_refusal() {
+        // Reading each part finds and reports the files that need a repair.
+        stored_of(&listed).chunks(1).for_each(|stored| _ = reader.read_stored(stored));
     }
-    Ok(Moved { files, queues })
+    Err(error)
 }
 
-fn alive_of(listed: Listed) -> (QueueKey, Alive) {
+fn alive_of(listed: &Listed) -> (QueueKey, Alive) {
     let mut alive = Alive::default();
     for part in &listed.parts {
         if let (Some(&(first, _)), true) = (part.alive.first(), part.starts_run) {
@@ -196,15 +305,12 @@ fn alive_of(listed: Listed) -> (QueueKey, Alive) {
 
 /// Where each listed message lies in the log. Entries are looked into in the order in which they lie there, so that those that several
 /// queues share are read once.
-fn survivors(reader: &Reader, listed: Vec<Listed>) -> Result<Vec<Survivor>, StorageError> {
-    let flat = listed.into_iter().flat_map(|listed| {
-        let queue = listed.queue;
-        listed.parts.into_iter().map(move |part| (queue, part))
-    });
-    let mut parts: Vec<(QueueId, Part)> = flat.collect();
+fn survivors(reader: &Reader, listed: &[Listed]) -> Result<Vec<Survivor>, StorageError> {
+    let flat = listed.iter().flat_map(|listed| listed.parts.iter().map(|part| (listed.queue, part)));
+    let mut parts: Vec<(QueueId, &Part)> = flat.collect();
     parts.sort_unstable_by_key(|(_, part)| (part.chunk.file, part.chunk.offset));
     let mut survivors = Vec::new();
-    for (queue, Part { chunk, alive, starts_run }) in parts {
+    for (queue, &Part { chunk, ref alive, starts_run }) in parts {
         let entry = reader::location(&chunk);
         let bytes = match chunk.kind {
             ChunkKind::Entry => reader.log().read(entry),
@@ -212,7 +318,7 @@ fn survivors(reader: &Reader, listed: Vec<Listed>) -> Result<Vec<Survivor>, Stor
         };
         let messages = match bytes {
             Ok(bytes) => reader::messages_of(queue, &chunk, &bytes),
-            Err(error @ StorageError::Damaged(_)) => {
+            Err(error @ StorageError::Damaged(_)) if !reader.is_replicated() => {
                 tracing::error!(?queue, ?chunk, %error, "stored messages are corrupt and were lost during compaction");
                 None
             }
@@ -220,7 +326,7 @@ fn survivors(reader: &Reader, listed: Vec<Listed>) -> Result<Vec<Survivor>, Stor
         };
         let Some(messages) = messages else { continue };
         let mut starts_run = starts_run;
-        for sequence in alive.into_iter().flat_map(|(first, last)| first..=last) {
+        for sequence in alive.iter().flat_map(|&(first, last)| first..=last) {
             let index = usize::try_from(sequence - chunk.first).ok();
             let Some(message) = index.and_then(|index| messages.get(index)) else { continue };
             survivors.push(Survivor {
@@ -274,8 +380,9 @@ fn relocate(
     releases: &mut Vec<Release>,
     alive: &mut FxHashMap<u64, u64>,
 ) {
-    let lost = machine.relocate(&|place| moved.files.contains(place.file), runs, releases, alive);
-    if lost > 0 {
+    let lost = machine.relocate(&|place| moved.files.contains(place), runs, releases, alive);
+    // A repair omits messages that the other replicas have already removed.
+    if lost > 0 && !matches!(moved.files, Files::Corrupt { .. }) {
         tracing::error!(?queue, lost, files = ?moved.files, "unreadable messages were lost during compaction");
     }
 }

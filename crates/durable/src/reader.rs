@@ -1,5 +1,6 @@
 //! Reading messages of a queue back from disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -29,8 +30,18 @@ pub struct Reader {
     log: Log,
     segments: Segments,
     group: GroupId,
-    has_lost: Arc<AtomicBool>,
+    defects: Arc<Defects>,
     outage: Arc<Outage>,
+}
+
+/// The corruption that reads have found.
+#[derive(Debug, Default)]
+struct Defects {
+    /// Other nodes have the shard's messages. Corrupt messages then wait for a repair instead of being dropped.
+    is_replicated: AtomicBool,
+    is_reported: AtomicBool,
+    /// At most one error for each file.
+    reported: Mutex<BTreeMap<FileId, StorageError>>,
 }
 
 /// A time in which the system refuses to read: it is told when it begins and when it is over, not for each try.
@@ -64,12 +75,31 @@ impl Outage {
 impl Reader {
     /// For the shard that has this group of the log.
     pub fn new(log: Log, segments: Segments, group: GroupId) -> Self {
-        Self { log, segments, group, has_lost: Arc::default(), outage: Arc::default() }
+        Self { log, segments, group, defects: Arc::default(), outage: Arc::default() }
     }
 
-    /// Whether messages that should be there could not be read. Clones know it of each other.
-    pub fn has_lost(&self) -> bool {
-        self.has_lost.load(Ordering::Relaxed) || self.segments.has_lost()
+    /// Sets whether other nodes have the shard's messages. It applies to all clones.
+    pub fn set_replicated(&self, is_replicated: bool) {
+        self.defects.is_replicated.store(is_replicated, Ordering::Relaxed);
+    }
+
+    /// Whether corrupt messages wait for a repair.
+    pub fn is_replicated(&self) -> bool {
+        self.defects.is_replicated.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn report_corrupt(&self, file: FileId, error: &StorageError) {
+        self.defects.reported.lock().entry(file).or_insert_with(|| error.clone());
+        self.defects.is_reported.store(true, Ordering::Release);
+    }
+
+    /// Takes the files that reads have found to be corrupt (`Damaged`) or absent (`Gone`). Cheap if there are none.
+    pub fn take_defects(&self) -> BTreeMap<FileId, StorageError> {
+        if !self.defects.is_reported.load(Ordering::Relaxed) {
+            return BTreeMap::new();
+        }
+        self.defects.is_reported.store(false, Ordering::Relaxed);
+        std::mem::take(&mut self.defects.reported.lock())
     }
 
     /// Whether the system has refused to read for longer than a shortage takes.
@@ -90,9 +120,6 @@ impl Reader {
     /// Reports what cannot be read. A file that is gone held nothing that is still wanted.
     fn report(&self, queue: QueueId, chunk: &Chunk, error: &StorageError) {
         tracing::error!(?queue, ?chunk, %error, "stored messages are unreadable and are lost on this node");
-        if !matches!(error, StorageError::Gone { .. }) {
-            self.has_lost.store(true, Ordering::Relaxed);
-        }
     }
 
     /// Where new messages lie.
@@ -136,7 +163,7 @@ impl Reader {
 
     /// Reads what a chunk holds for a queue, in order: one for each of its numbers. What is damaged is lost: it is reported, once,
     /// with file and place, and stands as `None`; so does what has no record. `None` in place of all: the system refuses to read at present,
-    /// which says nothing of the messages.
+    /// which says nothing of the messages. On a replicated shard, corruption also returns `None`, and the file is reported for repair.
     pub fn read_chunk(&self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
         let read = if let ChunkKind::Run { .. } = chunk.kind {
             self.read_run(queue, chunk)
@@ -155,8 +182,12 @@ impl Reader {
                 self.outage.is_over(self.group);
                 Some(messages)
             }
-            Err(error) => {
+            Err(error) if error.is_refusal() => {
                 self.outage.goes_on(self.group, &error);
+                None
+            }
+            Err(error) => {
+                self.report_corrupt(FileId::from_raw(chunk.file), &error);
                 None
             }
         }
@@ -168,15 +199,14 @@ impl Reader {
         let lost = || Ok(vec![None; chunk.count as usize]);
         let bytes = match self.log.read(location(chunk)) {
             Ok(bytes) => bytes,
-            Err(error) if error.is_refusal() => return Err(error),
+            Err(error) if error.is_refusal() || self.is_replicated() => return Err(error),
             Err(error) => {
                 self.report(queue, chunk, &error);
                 return lost();
             }
         };
         let Some(messages) = messages_of(queue, chunk, &bytes) else {
-            self.has_lost.store(true, Ordering::Relaxed);
-            return lost();
+            return if self.is_replicated() { Err(self.incomplete(chunk)) } else { lost() };
         };
 
         let page = |reference: &MessageRef| {
@@ -192,9 +222,12 @@ impl Reader {
     /// The system refuses to read.
     fn read_run(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<Paged>>, StorageError> {
         let mut found = vec![None; chunk.count as usize];
-        let (mut next, mut rewrites) = (chunk.first, 0);
+        let (mut next, mut rewrites, is_replicated) = (chunk.first, 0, self.is_replicated());
         while next < chunk.end() {
-            let read = self.segments.read_queue(self.group, QueueKey(queue.0), next, u64::from(chunk.bytes));
+            let read = match is_replicated {
+                true => Ok(self.read_intact_run(queue, chunk)?),
+                false => self.segments.read_queue(self.group, QueueKey(queue.0), next, u64::from(chunk.bytes)),
+            };
             let messages = match read {
                 Ok(messages) => messages,
                 Err(StorageError::Gone { .. }) if rewrites < MAX_REWRITES => {
@@ -208,7 +241,7 @@ impl Reader {
                 }
             };
             let Some(last) = messages.last() else { break };
-            next = last.sequence.saturating_add(1);
+            next = if is_replicated { chunk.end() } else { last.sequence.saturating_add(1) };
             for message in messages {
                 let index = usize::try_from(message.sequence - chunk.first).ok();
                 let Some(slot) = index.and_then(|index| found.get_mut(index)) else { break };
@@ -228,6 +261,26 @@ impl Reader {
             }
         }
         Ok(found)
+    }
+
+    /// Reads all records of a run from its own segment, or fails.
+    fn read_intact_run(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<storage::Message>, StorageError> {
+        let FileKind::Segment(segment) = FileId::from_raw(chunk.file).kind() else {
+            return Err(self.incomplete(chunk));
+        };
+        match self.segments.read_range(segment, QueueKey(queue.0), chunk.first..chunk.end())? {
+            (_, Some(corruption)) => Err(corruption),
+            (messages, None) if messages.len() < chunk.records() as usize => Err(self.incomplete(chunk)),
+            (messages, None) => Ok(messages),
+        }
+    }
+
+    fn incomplete(&self, chunk: &Chunk) -> StorageError {
+        let path = match FileId::from_raw(chunk.file).kind() {
+            FileKind::Log(file) => self.log.path_of(file),
+            FileKind::Segment(segment) => self.segments.path_of(segment),
+        };
+        StorageError::damaged(path, chunk.offset.into(), "it has fewer messages than the queue expects")
     }
 }
 

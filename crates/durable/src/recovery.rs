@@ -406,11 +406,16 @@ fn take_common(wanted: &mut Vec<Interval>, have: &[Interval]) -> Vec<Interval> {
     common
 }
 
-/// Tells the log and the segments what of theirs is needed.
+/// Retains a shard's messages at startup, and allows its other segments to be deleted.
 pub fn account(store: &Store, group: GroupId, shard: &Shard) {
+    retain(store, shard);
+    store.segments().release_uncounted(group);
+}
+
+/// Adds a shard's messages to the live counts of the log files and segments.
+pub fn retain(store: &Store, shard: &Shard) {
     let mut in_log: FxHashMap<FileNumber, u64> = FxHashMap::default();
-    let mut in_segments: FxHashMap<SegmentNumber, u64> =
-        store.segments().of_group(group).into_iter().map(|segment| (segment, 0)).collect();
+    let mut in_segments: FxHashMap<SegmentNumber, u64> = FxHashMap::default();
     for chunk in shard.queues().flat_map(|(_, machine)| machine.cold_chunks()) {
         match FileId::from_raw(chunk.file).kind() {
             FileKind::Log(file) => *in_log.entry(file).or_default() += u64::from(chunk.bytes),
@@ -418,7 +423,7 @@ pub fn account(store: &Store, group: GroupId, shard: &Shard) {
         }
     }
     in_log.into_iter().for_each(|(file, bytes)| store.log().retain(file, bytes));
-    store.segments().adopt(in_segments);
+    in_segments.into_iter().for_each(|(segment, messages)| store.segments().retain(segment, messages));
 }
 
 #[cfg(test)]

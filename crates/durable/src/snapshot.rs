@@ -51,14 +51,14 @@ const HEADER_BYTES: usize = MAGIC.len() + 4 + 8;
 const CRC_BYTES: usize = 4;
 
 /// A queue as a snapshot has it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct SavedQueue {
     /// The queue's identity.
     pub id: QueueId,
     next: Sequence,
     handed_out_up_to: Sequence,
-    chunks: Vec<Chunk>,
-    removed: Vec<(u64, u64)>,
+    pub(crate) chunks: Vec<Chunk>,
+    pub(crate) removed: Vec<(u64, u64)>,
     returned: Vec<(Sequence, Returned)>,
     leaving: Vec<(Sequence, Reason)>,
     used_until_ms: u64,

@@ -60,7 +60,7 @@ pub struct Store {
     threads: Mutex<Option<LogThreads>>,
     accept_damage: bool,
     listener: Arc<Listener>,
-    node: [u8; 16],
+    identity: Identity,
     _lock: Box<dyn Lock>,
 }
 
@@ -112,12 +112,14 @@ impl Store {
         claimed();
         let snapshots = Snapshots::open(Arc::clone(&fs), &dir.join("snapshots"), identity.node)?;
         let accept_damage = options.accept_damage;
-        let options_of_segments = SegmentOptions { accept_damage, ..SegmentOptions::default() };
-        let (segments, _) = Segments::open(Arc::clone(&fs), &dir.join("segments"), identity.node, options_of_segments)?;
         let streams = Streams::open(Arc::clone(&fs), &dir.join(STREAMS))?;
         let listener = Arc::new(Listener::default());
         let completion = Arc::clone(&listener) as Arc<dyn Completion>;
         let (log, writer, recovered) = Log::open(Arc::clone(&fs), &dir.join("log"), identity, options, completion)?;
+        let members = cluster::stored_members(&log, METADATA).ok().flatten();
+        let is_replicated = members.is_some_and(|members| members.members().len() > 1);
+        let options_of_segments = SegmentOptions { accept_damage, is_replicated, ..SegmentOptions::default() };
+        let (segments, _) = Segments::open(Arc::clone(&fs), &dir.join("segments"), identity.node, options_of_segments)?;
         // The directories that were just made: what is promised of their contents holds for them, too.
         fs.sync_dir(dir).map_err(io("sync", dir))?;
         let (dir, threads) = (dir.to_path_buf(), Mutex::new(None));
@@ -131,7 +133,7 @@ impl Store {
             threads,
             accept_damage,
             listener,
-            node: identity.node,
+            identity,
             _lock: lock,
         };
         Ok((store, writer, recovered))
@@ -199,7 +201,12 @@ impl Store {
 
     /// The UUID of the node.
     pub fn node_id(&self) -> [u8; 16] {
-        self.node
+        self.identity.node
+    }
+
+    /// The contents of the identity file.
+    pub fn identity(&self) -> Identity {
+        self.identity
     }
 
     /// Names who hears what became of submissions. Comes before the first.

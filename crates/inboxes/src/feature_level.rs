@@ -18,6 +18,8 @@ impl FeatureLevel {
     pub const NEGOTIATED: Self = Self(3);
     /// [`queue::Op::Restore`], and stream records with restored chunks and publishing IDs.
     pub const RESTORE: Self = Self(4);
+    /// Incremental catch-up, and requests for queue messages.
+    pub const LARGE_CLUSTERS: Self = Self(5);
     /// The level of this build.
-    pub const CURRENT: Self = Self::RESTORE;
+    pub const CURRENT: Self = Self::LARGE_CLUSTERS;
 }

@@ -49,6 +49,8 @@ pub enum MetadataInput {
     ExchangeStateSync(cluster::MemberId, crate::wire::ExchangeStateSync),
     /// A run of another node has ended.
     IncarnationEnded,
+    /// The snapshot on disk is corrupt and must be stored again.
+    StoreSnapshot,
     /// A snapshot up to this entry is on disk, or cannot be.
     Stored(Index, Result<(), StorageError>),
 }

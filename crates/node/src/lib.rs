@@ -21,5 +21,6 @@ mod threshold;
 pub use alarms::{AlarmResource, Alarms, Reservation};
 pub use node::{ANSWER_PATIENCE, Counters, Node, no_answer};
 pub use settings::{Limits, RABBITMQ_VERSION, Settings};
+pub use shards::IntegritySettings;
 pub use stream_settings::StreamSettings;
 pub use threshold::Threshold;

@@ -217,6 +217,7 @@ impl ReplicatedMetadata {
             MetadataInput::CatchUp(reply_to) => self.lease.wait(self.cluster.now(), reply_to),
             MetadataInput::Progress(from, progress) => self.progress(from, progress),
             MetadataInput::Group(event) => self.group_event(event),
+            MetadataInput::StoreSnapshot => self.save(),
             MetadataInput::Stored(index, result) => self.stored(index, result),
         }
     }

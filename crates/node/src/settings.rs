@@ -81,6 +81,8 @@ pub struct Settings {
     pub log_file_bytes: u32,
     /// Size of that log, in bytes, beyond which its oldest messages are moved to segments.
     pub log_budget_bytes: u64,
+    /// The limits of catch-up and scrubbing.
+    pub integrity: shards::IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
     /// Below this many free bytes on the data directory's disk publishers are blocked.
@@ -145,6 +147,7 @@ impl Default for Settings {
             body_budget_bytes: u64::MAX,
             log_file_bytes: 64 << 20,
             log_budget_bytes: 16 << 30,
+            integrity: shards::IntegritySettings::default(),
             sync_delay: Duration::ZERO,
             disk_free_limit_bytes: 50_000_000.into(),
             begins_empty: false,

@@ -125,8 +125,8 @@ impl Node {
         let completion = Arc::clone(&cluster) as Arc<dyn storage::Completion>;
         store.listen(&completion);
         let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));
-        let Settings { body_budget_bytes, log_file_bytes, .. } = settings;
-        let of_shards = ShardSettings { local_shards, durable_shards, body_budget_bytes, log_file_bytes };
+        let Settings { body_budget_bytes, log_file_bytes, integrity, .. } = settings;
+        let of_shards = ShardSettings { local_shards, durable_shards, body_budget_bytes, log_file_bytes, integrity };
         let shards =
             Arc::new(Shards::new(of_shards, Arc::clone(&store), Arc::clone(&directory), Arc::clone(&cluster), shards));
         let (settings, connections) = (Arc::new(settings), Arc::new(Connections::new(run)));
@@ -210,6 +210,7 @@ impl Node {
         );
         abort_on_panic::spawn(LogKeeper::new(Arc::clone(shards)).run());
         abort_on_panic::spawn(keep_streams(Arc::clone(shards)));
+        shards::start_integrity_tasks(shards);
         abort_on_panic::spawn(Arc::clone(cluster).tick());
         Ok(())
     }

@@ -202,6 +202,16 @@ impl Live {
         self.within(0, end.0)
     }
 
+    /// The live messages from `first` on, oldest first.
+    pub(crate) fn iter_from(&self, first: u64) -> impl Iterator<Item = (Sequence, &Slot)> {
+        let outlier = |(&sequence, slot)| (Sequence(sequence), slot);
+        let old = self.outliers.range(first.min(self.base)..self.base).map(outlier);
+        let ahead = self.outliers.range(first.max(self.base)..).map(outlier);
+        let skipped = usize::try_from(first.saturating_sub(self.base)).unwrap_or(usize::MAX).min(self.ring.len());
+        let young = (self.base + skipped as u64..).zip(self.ring.range(skipped..));
+        old.chain(young.filter_map(|(sequence, slot)| Some((Sequence(sequence), slot.as_ref()?)))).chain(ahead)
+    }
+
     /// Every live message from `first` to before `end`, those outside of the ring first.
     pub(crate) fn within(&mut self, first: u64, end: u64) -> impl Iterator<Item = (Sequence, &mut Slot)> {
         let base = self.base;

@@ -178,6 +178,16 @@ impl Machine {
         self.cold.chunks().filter(|chunk| !chunk.is_held())
     }
 
+    /// The cold chunks that contain `first` or later sequence numbers.
+    pub fn cold_chunks_from(&self, first: u64) -> impl Iterator<Item = &Chunk> {
+        self.cold.chunks_from(first).filter(|chunk| !chunk.is_held())
+    }
+
+    /// Like [`Machine::messages`], from `first` on.
+    pub fn messages_from(&self, first: u64) -> impl Iterator<Item = (Sequence, &crate::Message, Option<Place>, Stamp)> {
+        self.live.iter_from(first).map(|(sequence, slot)| (sequence, &slot.message, slot.place, slot.stamp))
+    }
+
     /// Runs of numbers of the cold part that are removed.
     pub fn cold_removed(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.cold.removed_runs()

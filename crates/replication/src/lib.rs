@@ -27,7 +27,7 @@ pub use invitation::{Caller, FormerCluster, asked_to_join};
 pub use joining::{JoinError, join_cluster, member_among_peers, running_nodes};
 pub use link::Credentials;
 pub use link_tls::{LinkIdentity, LinkTls};
-pub use questions::{MAX_QUESTIONS, Question, STREAM_QUESTION};
+pub use questions::{FETCH_QUESTION, MAX_QUESTIONS, Question, STREAM_QUESTION};
 pub use settings::ClusterSettings;
 pub use start_error::StartError;
 pub use stored_formation::{StoredFormation, store_joined};

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::Cluster;
 
-/// Longest answer in bytes that is taken: the connections of a node with 50,000 of them.
-pub(crate) const MAX_ANSWER_BYTES: usize = 64 << 20;
+/// The largest response that is accepted: a message of the maximum size, and the messages before it in the same response.
+pub(crate) const MAX_ANSWER_BYTES: usize = 160 << 20;
 const PIECE_BYTES: usize = 128 << 10;
 /// While so much waits for a node, its answer does, too: deliveries are not to wait behind it.
 const MAX_WAITING_BYTES: usize = 1 << 20;
@@ -23,10 +23,15 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// Questions that wait for their turn. Who asks more gets no answer.
 pub const MAX_QUESTIONS: usize = 256;
 
-/// The first byte of a request for stream chunks. All other questions are JSON.
-pub const STREAM_QUESTION: u8 = 1;
+/// How often [`Cluster::request_data`] checks the connection and the progress of the response.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Requests for stream chunks that wait for [`Cluster::next_stream_question`].
+/// The first byte of a request for stream chunks that repair a stream.
+pub const STREAM_QUESTION: u8 = 1;
+/// The first byte of a request for queue messages or stream chunks of a shard. Other requests are JSON.
+pub const FETCH_QUESTION: u8 = 2;
+
+/// Requests for stored data that wait for [`Cluster::next_stream_question`].
 pub(crate) struct StreamQuestions {
     sender: mpsc::Sender<Question>,
     receiver: tokio::sync::Mutex<mpsc::Receiver<Question>>,
@@ -44,7 +49,7 @@ impl Default for StreamQuestions {
 pub struct Question {
     pub(crate) from: MemberId,
     pub(crate) number: u64,
-    /// JSON, or a request that starts with [`STREAM_QUESTION`].
+    /// JSON, or a request that starts with [`STREAM_QUESTION`] or [`FETCH_QUESTION`].
     pub question: Bytes,
 }
 
@@ -83,6 +88,25 @@ impl Asked {
 impl Cluster {
     /// Asks another node. `None`: it is gone, or its answer is too long. It may never answer, so the caller has a deadline.
     pub async fn ask(&self, member: MemberId, question: Bytes) -> Option<Vec<u8>> {
+        self.send_question(member, question).1.await.ok()
+    }
+
+    /// Like [`Self::ask`], for a response that can be large. Fails when the node disconnects or sends nothing for `idle_timeout`.
+    pub async fn request_data(&self, member: MemberId, request: Bytes, idle_timeout: Duration) -> Option<Vec<u8>> {
+        let (number, mut response) = self.send_question(member, request);
+        let (mut received, mut idle) = (0, Duration::ZERO);
+        while idle < idle_timeout && self.connected().contains(&member) {
+            if let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, &mut response).await {
+                return response.ok();
+            }
+            let bytes = self.asked.open.lock().get(&number).map_or(0, |awaited| awaited.bytes.len());
+            let has_grown = std::mem::replace(&mut received, bytes) != bytes;
+            idle = if has_grown { Duration::ZERO } else { idle + PROGRESS_INTERVAL };
+        }
+        None
+    }
+
+    fn send_question(&self, member: MemberId, question: Bytes) -> (u64, oneshot::Receiver<Vec<u8>>) {
         let number = self.asked.next.fetch_add(1, Ordering::Relaxed);
         let (done, answer) = oneshot::channel();
         {
@@ -91,7 +115,7 @@ impl Cluster {
             open.insert(number, Awaited { of: member, bytes: Vec::new(), done });
         }
         self.tell(member, NodeMessage::Question { number, question }.encode());
-        answer.await.ok()
+        (number, answer)
     }
 
     /// Asks all nodes that there is a link to, at the same time. Returns the answers that came in time.
@@ -108,14 +132,14 @@ impl Cluster {
 
     /// Another node asks.
     pub(crate) fn hear_question(&self, question: Question) {
-        let is_for_streams = question.question.first() == Some(&STREAM_QUESTION);
-        let inbox = if is_for_streams { &self.stream_questions.sender } else { &self.inboxes.questions };
+        let is_for_data = matches!(question.question.first(), Some(&(STREAM_QUESTION | FETCH_QUESTION)));
+        let inbox = if is_for_data { &self.stream_questions.sender } else { &self.inboxes.questions };
         if let Err(error) = inbox.try_send(question) {
             tracing::warn!(%error, "dropped a request from another node: this node is overloaded or shutting down");
         }
     }
 
-    /// Waits for the next request for stream chunks.
+    /// Waits for the next request for stored data.
     pub async fn next_stream_question(&self) -> Option<Question> {
         self.stream_questions.receiver.lock().await.recv().await
     }

@@ -44,6 +44,7 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
         memory_high_watermark_bytes: config.memory_watermark.limit_bytes(total_memory_bytes).into(),
         log_file_bytes: config.log_file_bytes,
         log_budget_bytes: config.log_budget_bytes,
+        integrity: config.integrity,
         sync_delay: config.sync_delay,
         body_budget_bytes: config.body_budget.limit_bytes(total_memory_bytes),
         disk_free_limit_bytes: config.disk_free_limit.bytes(total_memory_bytes).into(),

@@ -22,7 +22,16 @@ use crate::shards::Shards;
 const MAX_INLINE_BYTES: usize = 64 * 1024;
 
 /// A replica behind its lock, whose holder makes a turn.
-struct SharedReplica(Mutex<Replica>);
+pub(crate) struct SharedReplica(Mutex<Replica>);
+
+impl Shards {
+    /// Calls a replica between two of its turns. Returns `None` if the shard has not started.
+    pub(crate) fn with_replica<T>(&self, durable_shard: u32, call: impl FnOnce(&mut Replica) -> T) -> Option<T> {
+        let replica = self.replicas.read().get(durable_shard as usize)?.upgrade()?;
+        let mut replica = replica.0.lock();
+        Some(call(&mut replica))
+    }
+}
 
 /// Starts the replica of the next durable shard.
 pub fn start_replica(shards: &Arc<Shards>, durable_shard: u32, restored: Restored) {
@@ -30,6 +39,7 @@ pub fn start_replica(shards: &Arc<Shards>, durable_shard: u32, restored: Restore
     let replica = Replica::new(Arc::clone(shards), Arc::clone(cluster), durable_shard, restored);
     let replica = Arc::new(SharedReplica(Mutex::new(replica)));
     cluster.add_replica(Arc::downgrade(&replica) as Weak<dyn InlineTurn>);
+    shards.replicas.write().push(Arc::downgrade(&replica));
     abort_on_panic::spawn(run(replica));
 }
 

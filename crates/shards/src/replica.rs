@@ -62,7 +62,11 @@ pub(crate) struct Replica {
     pub(crate) shard: Shard,
     /// What is being moved was listed in this very shard. One that was put together anew may have more: what a leader had settled and did not get into
     /// the log is there again.
-    is_listed: bool,
+    pub(crate) is_listed: bool,
+    /// Compaction or a repair is copying messages. Only one of them runs at a time.
+    pub(crate) is_moving: bool,
+    /// The last entry of the log at startup. Until it is applied, the state can refer to files that were deleted since.
+    pub(crate) replay_end: u64,
     pub(crate) peers: ShardConnections,
     pub(crate) effects: Vec<Effect>,
     pub(crate) forwarder: Forwarder,
@@ -100,12 +104,16 @@ impl Replica {
         let log = shards.store().log().clone();
         let group = shard_group(durable_shard);
         let reader = Reader::new(log.clone(), shards.store().segments().clone(), group);
-        let Restored { shard, runs, applied, .. } = restored;
+        let members = cluster::stored_members(&log, group).ok().flatten();
+        reader.set_replicated(members.map_or(cluster.has_links(), |members| members.members() != [cluster.me()]));
+        let Restored { shard, runs, applied, staged, .. } = restored;
         Self {
             inbox: shards.shard_inbox(index as usize),
             forwarder: Forwarder::new(Arc::clone(&cluster), index, index),
             peers: ShardConnections::new(Some(reader.clone())),
-            transfers: Transfers::new(&log, group),
+            transfers: Transfers::new(&log, group, staged),
+            replay_end: log.status(group).map_or(0, |status| status.last.0),
+            is_moving: false,
             stream_appends: StreamAppends::default(),
             read_barriers: Vec::new(),
             shards,
@@ -167,12 +175,8 @@ impl Replica {
             self.unsent = self.forwarder.send_from(self.unsent);
             self.forwarder.go_on(&mut self.peers);
         }
-        if self.is_damaged() {
-            self.shards.failure().give_up(
-                &"stored messages are unreadable, but other nodes have them; start this node with an empty data \
-                     directory",
-            );
-        } else if self.reader.is_cut_off() && self.has_others() {
+        self.report_defects();
+        if self.reader.is_cut_off() && self.has_others() {
             self.shards.failure().give_up(&"the disk has been unreadable for a minute; other nodes have its data");
         }
         self.report_usage();
@@ -264,11 +268,6 @@ impl Replica {
         }
     }
 
-    /// Messages cannot be read here that other nodes have: this one is to say nothing more of them.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.reader.has_lost() && self.has_others()
-    }
-
     fn has_others(&self) -> bool {
         self.cluster.view(self.group).is_some_and(|view| view.configuration.members().len() > 1)
     }
@@ -330,6 +329,7 @@ impl Replica {
             GroupEvent::Leading { term, lease } => {
                 tracing::debug!(shard = self.durable_shard, %term, "this node is now the leader of a shard");
                 (self.was_elected, self.lease) = (true, lease);
+                self.reader.set_replicated(self.has_others());
                 self.lead_if_ready();
             }
             GroupEvent::Following { leader, .. } => {
@@ -343,6 +343,7 @@ impl Replica {
                 }
                 self.connect(leader);
             }
+            GroupEvent::Members(members) => self.reader.set_replicated(members.members() != [self.cluster.me()]),
             // What had to wait for it is done in this turn.
             GroupEvent::Lease => {}
             GroupEvent::Failed(fault) => {
@@ -513,18 +514,20 @@ impl Replica {
 
     /// Has what the shard needs of these files copied.
     fn leave(&mut self, files: Files, guard: Guard) {
-        if self.is_being_copied() || self.shards.has_pinned_files() {
+        if self.is_being_copied() || self.is_moving || self.shards.has_pinned_files() {
             // What is being read for another node stays where it is; the files are tried again.
             return;
         }
         self.is_listed = true;
         let inbox = Arc::clone(&self.inbox);
-        moving::leave(&self.shard, &self.reader, files, move |moved| inbox.send(ShardInput::Moved { moved, guard }));
+        let done = move |moved| inbox.send(ShardInput::Moved { moved, guard });
+        self.is_moving = moving::leave(&self.shard, &self.reader, files, done);
     }
 
     /// The messages lie in new places from now on. The old ones are given up when the new ones are in the state on disk: entries behind that
     /// are applied again after a start, one after the other, and nobody could look for what is missing.
     fn moved(&mut self, moved: Option<Moved>, guard: Guard) {
+        self.is_moving = false;
         let Some(moved) = moved else { return };
         if !self.is_listed {
             return moving::discard(&self.reader, &moved);
@@ -578,6 +581,24 @@ impl Replica {
         self.reader.release_all(&shard.take_releases());
         let memory = shard.take_memory_change();
         self.shards.bodies.fetch_sub(memory.removed, Ordering::Relaxed);
+    }
+
+    /// Requests a snapshot if entries were applied since the last one.
+    pub(crate) fn save_soon(&mut self) {
+        if self.applied > self.saving.newest {
+            self.save_again();
+        }
+    }
+
+    /// Requests a snapshot.
+    pub(crate) fn save_again(&mut self) {
+        self.saving.is_due = true;
+        self.wake_task();
+    }
+
+    /// Whether a snapshot of this replica must exist on disk.
+    pub(crate) fn has_saved(&self) -> bool {
+        self.saving.newest > 0
     }
 
     /// Whether the state is being stored.

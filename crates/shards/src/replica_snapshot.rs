@@ -10,17 +10,21 @@
 //! | 4 | CRC32C of all before |
 //! | .. | the queues, as the snapshot of a durable shard ([`durable::snapshot`]) |
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cluster::MemberId;
+use durable::snapshot::SavedQueue;
 use durable::{Lost, Store, account, follower_settings, shard_group, snapshot};
 use queue::{QueueId, Settings, Shard};
 use replication::StartError;
 use rustc_hash::FxHashMap;
 use storage::{FileSystem, StorageError};
+use stream::State;
 
+use crate::incremental::{read_checkpoint, remove_checkpoint};
 use crate::stream_appends;
 use crate::stream_states::{StreamStates, put_in_front, states_of, streams_of, take_off};
 
@@ -45,6 +49,8 @@ pub struct Restored {
     pub applied: u64,
     /// Messages that lay in accepted damage.
     pub lost: Lost,
+    /// The streams that may have staged chunks from an interrupted catch-up.
+    pub(crate) staged: Vec<QueueId>,
 }
 
 /// The file of a shard's state in a data directory.
@@ -78,6 +84,17 @@ pub fn encode(shard: &Shard, runs: &Runs, streams: &StreamStates, applied: u64) 
 
 /// Reads the state; each queue is to behave as `settings` says.
 pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Restored> {
+    let (streams, runs, applied, saved) = decode_parts(bytes)?;
+    let mut shard = Shard::new();
+    for queue in saved {
+        let id = queue.id;
+        shard.restore(id, queue.into_machine(settings(id)));
+    }
+    Some(Restored { shard, runs, streams, applied, ..Restored::default() })
+}
+
+/// Reads the stream positions, the last batches, the applied index and the queues.
+pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec<SavedQueue>)> {
     let (streams, bytes) = take_off(bytes)?;
     let count = u32::from_le_bytes(bytes.get(MAGIC.len()..HEADER_BYTES)?.try_into().ok()?) as usize;
     let end = HEADER_BYTES.checked_add(count.checked_mul(RUN_BYTES)?)?;
@@ -89,12 +106,7 @@ pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Re
     let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
     let runs = head[HEADER_BYTES..].chunks_exact(RUN_BYTES).map(|run| (number(&run[..8]), number(&run[8..]))).collect();
     let (applied, saved) = snapshot::decode(queues)?;
-    let mut shard = Shard::new();
-    for queue in saved {
-        let id = queue.id;
-        shard.restore(id, queue.into_machine(settings(id)));
-    }
-    Some(Restored { shard, runs, streams, applied, lost: Lost::default() })
+    Some((streams, runs, applied, saved))
 }
 
 /// The same shard without consumers, with all messages where they lie on disk, and with these settings.
@@ -121,6 +133,7 @@ pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<V
         );
         return Err(StartError::Links(text));
     }
+    crate::transfer::remove_temporary_files(&**store.fs(), store.dir());
     std::thread::scope(|scope| {
         let restore = |durable_shard: u32| {
             scope.spawn(move || {
@@ -156,10 +169,9 @@ fn restore(store: &Store, durable_shard: u32, is_only_one: bool) -> Result<Resto
             restored = incoming;
         }
     }
-    for (queue, state) in &restored.streams {
-        let brought = store.streams().restore(queue.0, state.clone());
-        brought.map_err(StorageError::io("read", store.dir()))?;
-    }
+    let is_replicated = !is_only_one && !store.accepts_damage();
+    restored.staged = restore_streams(store, durable_shard, &restored.streams, is_replicated)
+        .map_err(StorageError::io("read", store.dir()))?;
     if store.accepts_damage() {
         if restored.applied >= compacted || compacted <= cluster::FIRST_INDEX.0 {
             stream_appends::forget_young(store, durable_shard, restored.applied)?;
@@ -177,8 +189,36 @@ fn restore(store: &Store, durable_shard: u32, is_only_one: bool) -> Result<Resto
         let ended = streams.extract_if(.., |(queue, _)| shard.queue(*queue).is_none());
         ended.for_each(|(queue, _)| store.streams().delete(queue.0));
     }
-    account(store, group, &restored.shard);
+    if is_replicated {
+        // Its other segments stay until it is clear that no catch-up needs them.
+        durable::retain(store, &restored.shard);
+    } else {
+        account(store, group, &restored.shard);
+    }
     Ok(restored)
+}
+
+/// Restores the streams of a shard. Returns those that keep the staged chunks of an interrupted catch-up.
+fn restore_streams(
+    store: &Store,
+    durable_shard: u32,
+    states: &StreamStates,
+    may_resume: bool,
+) -> io::Result<Vec<QueueId>> {
+    if !may_resume {
+        remove_checkpoint(store, durable_shard)?;
+    }
+    let mut checkpoint: BTreeMap<QueueId, State> = read_checkpoint(store, durable_shard).into_iter().collect();
+    let staged = checkpoint.keys().copied().collect();
+    for (queue, state) in states {
+        let position = checkpoint.remove(queue).filter(|position| position.generation == state.generation);
+        store.streams().restore_with_staged(queue.0, state.clone(), position.map_or(0, |it| it.next_offset))?;
+    }
+    // These streams were created after the stored state.
+    for (queue, State { next_offset, generation, .. }) in checkpoint {
+        store.streams().restore_with_staged(queue.0, State { generation, ..State::default() }, next_offset)?;
+    }
+    Ok(staged)
 }
 
 /// A replica that is the only one goes on without what is lost. The state behind it is stored: what the log has up to there is never applied again.
@@ -186,7 +226,7 @@ fn pass_over_damage(store: &Store, durable_shard: u32, restored: Restored) -> Re
     let Restored { mut shard, mut runs, streams, applied, .. } = restored;
     let replayed = durable::replay_replica(store, durable_shard, applied, &mut shard, &mut runs)?;
     let Some((last, lost)) = replayed else {
-        return Ok(Restored { shard, runs, streams, applied, lost: Lost::default() });
+        return Ok(Restored { shard, runs, streams, applied, ..Restored::default() });
     };
     stream_appends::replay(store, durable_shard, &shard, applied, last)?;
     let ids = streams_of(&shard);

@@ -1,7 +1,7 @@
 //! All shards of a node: how they are numbered and reached, and what their tasks share.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use durable::Store;
 use inboxes::MetadataInput;
@@ -10,10 +10,12 @@ use metadata::{Change, Directory};
 use parking_lot::{Mutex, RwLock};
 use queue::{Letter, Op, QueueId, Release};
 use replication::Cluster;
-use runtime::{Failure, Mailbox, MessageMemory};
+use runtime::{Failure, Mailbox, MessageMemory, background};
 use rustc_hash::{FxHashMap, FxHashSet};
 use topology::QueueRecord;
 
+use crate::inline::SharedReplica;
+use crate::integrity::{Integrity, IntegritySettings};
 use crate::letters::{DeadLetterInput, PendingDeadLetter};
 use crate::local_shard::LocalShard;
 
@@ -28,6 +30,8 @@ pub struct ShardSettings {
     pub body_budget_bytes: u64,
     /// The size of a file of the log.
     pub log_file_bytes: u32,
+    /// The limits of catch-up and scrubbing.
+    pub integrity: IntegritySettings,
 }
 
 /// The shards of a node.
@@ -62,6 +66,19 @@ pub struct Shards {
     is_log_of_others_full: AtomicBool,
     /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
     pub(crate) pins: Mutex<usize>,
+    /// The replicas of the durable shards. Their tasks own them.
+    pub(crate) replicas: RwLock<Vec<Weak<SharedReplica>>>,
+    integrity: Integrity,
+}
+
+/// Runs disk I/O on a background thread. Never completes if the runtime shuts down first.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let (done, result) = tokio::sync::oneshot::channel();
+    background::run(move || drop(done.send(work())));
+    match result.await {
+        Ok(result) => result,
+        Err(_) => std::future::pending().await,
+    }
 }
 
 impl Shards {
@@ -92,6 +109,8 @@ impl Shards {
             bodies: AtomicU64::new(0),
             is_log_of_others_full: AtomicBool::new(false),
             pins: Mutex::new(0),
+            replicas: RwLock::default(),
+            integrity: Integrity::new(settings.integrity),
         }
     }
 
@@ -99,6 +118,11 @@ impl Shards {
     #[inline]
     pub fn settings(&self) -> &ShardSettings {
         &self.settings
+    }
+
+    /// The state of scrubbing, repair and catch-up.
+    pub fn integrity(&self) -> &Integrity {
+        &self.integrity
     }
 
     /// The open data directory.

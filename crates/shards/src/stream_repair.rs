@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::STREAM_QUESTION;
-use runtime::background;
 use stream::{Defect, Patched, Stream};
 
-use crate::shards::Shards;
+use crate::integrity::Subject;
+use crate::shards::{self, Shards};
 
 /// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,11 +39,14 @@ pub(crate) async fn repair_streams(shards: Arc<Shards>) {
 
 async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> io::Result<()> {
     let Some(mut defect) = blocking(stream, move |stream| stream.find_defect(offset)).await? else { return Ok(()) };
-    let first = defect.offset;
+    let (first, path) = (defect.offset, stream.path_of(offset).unwrap_or_default());
+    let subject = Subject::Stream { id, offset };
+    shards.integrity().found(subject.clone(), path, &format!("the chunk at offset {first} is corrupt or missing"));
     while let Some(rest) = patch_from_any_node(shards, id, stream, defect).await? {
         defect = rest;
     }
     tracing::warn!(stream = id, offset = first, "repaired corrupt or missing stream chunks from another node");
+    shards.integrity().resolved(&subject);
     Ok(())
 }
 
@@ -69,17 +72,15 @@ async fn patch_from_any_node(
     Err(io::Error::other(format!("no connected node has an intact copy of offset {}", defect.offset)))
 }
 
-/// Answers the requests of other nodes. Runs for as long as the node does.
-pub(crate) async fn serve_chunks(shards: Arc<Shards>) {
-    while let Some(request) = shards.cluster().next_stream_question().await {
-        let wanted = decode_request(&request.question);
-        let chunks = match wanted.and_then(|(id, offset)| Some((shards.store().streams().find(id)?, offset))) {
-            Some((stream, offset)) => blocking(&stream, move |stream| stream.intact_chunks(offset)).await,
-            None => Ok(Vec::new()),
-        };
-        let chunks = chunks.inspect_err(|error| tracing::warn!(%error, "cannot read stream chunks for another node"));
-        shards.cluster().answer(&request, chunks.unwrap_or_default().into()).await;
-    }
+/// Answers the request of another node.
+pub(crate) async fn serve_chunks(shards: &Shards, request: &[u8]) -> Bytes {
+    let wanted = decode_request(request).and_then(|(id, offset)| Some((shards.store().streams().find(id)?, offset)));
+    let Some((stream, offset)) = wanted else { return Bytes::new() };
+    let chunks = blocking(&stream, move |stream| stream.intact_chunks(offset)).await;
+    chunks
+        .inspect_err(|error| tracing::warn!(%error, "cannot read stream chunks for another node"))
+        .unwrap_or_default()
+        .into()
 }
 
 fn decode_request(request: &[u8]) -> Option<(u64, u64)> {
@@ -92,7 +93,6 @@ async fn blocking<T: Send + 'static>(
     stream: &Arc<Stream>,
     work: impl FnOnce(&Stream) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let (stream, (done, result)) = (Arc::clone(stream), tokio::sync::oneshot::channel());
-    background::run(move || drop(done.send(work(&stream))));
-    result.await.map_err(io::Error::other)?
+    let stream = Arc::clone(stream);
+    shards::blocking(move || work(&stream)).await
 }

@@ -12,12 +12,11 @@ use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
 use inboxes::{ConnectionHandle, MetadataInput, ReplyTo};
 use metadata::Vhost;
 use queue::{QueueId, Token};
-use runtime::{abort_on_panic, background, clock};
+use runtime::{background, clock};
 use stream::{Settings, Status, Stream};
 use topology::{ConnectionId, QueueKind, QueueRecord, StreamSettings};
 
 use crate::shards::Shards;
-use crate::stream_repair::{repair_streams, serve_chunks};
 
 /// How often it is looked whether the oldest messages of streams are to go, if no segment becomes full before.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,10 +80,6 @@ impl Shards {
 /// Lets go of what streams need not keep any more, and writes what waited for the disk. Runs for as long as the node does.
 pub async fn keep_streams(shards: Arc<Shards>) {
     let store = shards.store();
-    if shards.cluster().has_links() {
-        abort_on_panic::spawn(repair_streams(Arc::clone(&shards)));
-        abort_on_panic::spawn(serve_chunks(Arc::clone(&shards)));
-    }
     let mut question = None;
     loop {
         _ = tokio::time::timeout(RETENTION_INTERVAL, shards.retention_is_due.notified()).await;

@@ -1,4 +1,4 @@
-//! The state of a replica on its way to a node that lacks too much for the log: one that is new, or was away for long.
+//! The full transfer of a replica's state with all its messages. It is used only with nodes of earlier releases.
 //!
 //! The sender freezes the state, and a thread writes it to a file with all messages in it, from which pieces are sent while it grows; the queues go
 //! on. The receiver puts the messages into its own log, in a group beside that of the shard, so that they lie on disk like any others, and
@@ -36,6 +36,19 @@ const ENTRY_BYTES: usize = 256 * 1024;
 /// A part is not longer than the largest entry, or a state of a million queues.
 const MAX_PART_BYTES: usize = 1 << 30;
 
+/// The directory of the sender's temporary files.
+const DIRECTORY: &str = "transfers";
+
+/// Deletes the temporary files of transfers that a crash has interrupted.
+pub(crate) fn remove_temporary_files(fs: &dyn FileSystem, dir: &Path) {
+    let dir = dir.join(DIRECTORY);
+    for path in fs.list(&dir).unwrap_or_default().into_iter().map(|file| dir.join(file.name)) {
+        if let Err(error) = fs.remove(&path) {
+            tracing::warn!(path = %path.display(), %error, "cannot delete a temporary snapshot file");
+        }
+    }
+}
+
 /// A state that is being sent.
 pub(crate) struct Outgoing {
     pub(crate) snapshot: SnapshotId,
@@ -67,7 +80,7 @@ impl Outgoing {
         streams: OutgoingStreams,
         more: impl Fn() + Send + 'static,
     ) -> io::Result<Self> {
-        let dir = dir.join("transfers");
+        let dir = dir.join(DIRECTORY);
         fs.create_dir(&dir)?;
         let path = dir.join(format!("{}-{}", reader.group(), snapshot.index));
         match fs.remove(&path) {
@@ -401,6 +414,3 @@ fn read_runs(input: &mut &[u8]) -> Option<Vec<Run>> {
     }
     Some(runs)
 }
-
-/// Nothing: what a receiver says that it has.
-pub(crate) const HAVE_NOTHING: Bytes = Bytes::from_static(&[]);

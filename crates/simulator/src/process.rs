@@ -107,7 +107,10 @@ fn options() -> StoreOptions {
         verify: Verify::All,
         ..LogOptions::default()
     };
-    StoreOptions { log, segments: SegmentOptions { segment_bytes: 16 << 10, merge_files: 4, accept_damage: false } }
+    StoreOptions {
+        log,
+        segments: SegmentOptions { segment_bytes: 16 << 10, merge_files: 4, ..SegmentOptions::default() },
+    }
 }
 
 /// The member that a disk makes its node.

@@ -58,7 +58,8 @@ pub use log::{
     Recovered, StoredEntry, Submission, TornTail, Turn, Verify, Writer, Written,
 };
 pub use segment::{
-    Alive, HEAD_BYTES, IndexRun, Message, RUN_BYTES, Run, SegmentOptions, Segments, SegmentsRecovered, Survivor,
+    Alive, HEAD_BYTES, IndexRun, Message, NewMessage, RUN_BYTES, Run, SegmentOptions, Segments, SegmentsRecovered,
+    Survivor,
 };
 pub use sim_fs::{SECTOR_BYTES, SimFault, SimFs};
 pub use sim_rng::SimRng;

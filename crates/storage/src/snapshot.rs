@@ -18,12 +18,14 @@
 //! log only up to the older of the two generations if it wants to survive the loss of the newer one.
 
 use std::{
-    io::IoSlice,
+    collections::BTreeMap,
+    io::{ErrorKind, IoSlice},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::{
     codec::{Input, Short, set},
@@ -41,6 +43,8 @@ const MAGIC: [u8; 8] = *b"WRNMQSNP";
 const KEPT: usize = 2;
 /// Read at once when a snapshot is read back.
 const CHECK_BYTES: usize = 1 << 20;
+/// Snapshots up to this size stay in memory, so that [`Snapshots::restore`] can rewrite them. Only the metadata can be larger.
+const MAX_CACHED_BYTES: usize = 1 << 20;
 
 /// Why bytes are not a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,6 +145,13 @@ pub struct Snapshots {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     node: [u8; 16],
+    /// The newest snapshot of each name that was stored or loaded since the start.
+    current: Arc<Mutex<BTreeMap<String, Current>>>,
+}
+
+struct Current {
+    generation: u64,
+    contents: Option<Bytes>,
 }
 
 impl Snapshots {
@@ -153,7 +164,7 @@ impl Snapshots {
                 fs.remove(&path).map_err(StorageError::io("remove", path))?;
             }
         }
-        Ok(Snapshots { fs, dir: dir.to_path_buf(), node })
+        Ok(Snapshots { fs, dir: dir.to_path_buf(), node, current: Arc::default() })
     }
 
     /// Stores a snapshot, given in parts, and returns its generation. It is durable when this returns.
@@ -165,7 +176,23 @@ impl Snapshots {
     /// If the name is not made of `a-z`, `0-9`, `-` and `_`.
     pub fn store(&self, name: &str, parts: &[Bytes]) -> Result<u64, StorageError> {
         let generations = self.generations(name)?;
-        let generation = generations.last().map_or(1, |last| last + 1);
+        // The file of the current generation may be missing.
+        let current = self.current.lock().get(name).map(|current| current.generation);
+        let generation = generations.last().copied().max(current).map_or(1, |last| last + 1);
+        self.write_generation(name, generation, parts)?;
+        self.remember(name, generation, parts);
+        for old in generations.iter().rev().skip(KEPT - 1) {
+            let path = self.path(name, *old);
+            match self.fs.remove(&path) {
+                // `restore` has deleted a corrupt generation.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                removed => removed.map_err(StorageError::io("remove", path))?,
+            }
+        }
+        Ok(generation)
+    }
+
+    fn write_generation(&self, name: &str, generation: u64, parts: &[Bytes]) -> Result<(), StorageError> {
         let path = self.path(name, generation);
         let aside = path.with_extension("new");
         let header = SnapshotHeader {
@@ -181,12 +208,67 @@ impl Snapshots {
             return Err(error);
         }
         self.fs.rename(&aside, &path).map_err(StorageError::io("rename", &aside))?;
-        self.fs.sync_dir(&self.dir).map_err(StorageError::io("sync", &self.dir))?;
-        for old in generations.iter().rev().skip(KEPT - 1) {
-            let path = self.path(name, *old);
-            self.fs.remove(&path).map_err(StorageError::io("remove", path))?;
+        self.fs.sync_dir(&self.dir).map_err(StorageError::io("sync", &self.dir))
+    }
+
+    fn remember(&self, name: &str, generation: u64, parts: &[Bytes]) {
+        let is_small = parts.iter().map(Bytes::len).sum::<usize>() <= MAX_CACHED_BYTES;
+        let mut current = self.current.lock();
+        if current.get(name).is_none_or(|known| known.generation <= generation) {
+            current.insert(name.to_owned(), Current { generation, contents: is_small.then(|| parts.concat().into()) });
         }
-        Ok(generation)
+    }
+
+    /// The names of the snapshots that are in use.
+    pub fn names(&self) -> Vec<String> {
+        self.current.lock().keys().cloned().collect()
+    }
+
+    /// Verifies all generations of a snapshot, and returns their size.
+    ///
+    /// # Errors
+    /// `Damaged` if a generation is corrupt, or the current one is missing. `Io` if a file is temporarily unreadable.
+    pub fn verify(&self, name: &str) -> Result<u64, StorageError> {
+        // The lock keeps `store` from deleting the current generation.
+        let all = self.current.lock();
+        let Some(current) = all.get(name) else { return Ok(0) };
+        let missing = || StorageError::damaged(self.path(name, current.generation), 0, "the file is missing");
+        let mut bytes = self.verify_generation(name, current.generation)?.ok_or_else(missing)?;
+        for other in self.generations(name)?.into_iter().filter(|other| *other != current.generation) {
+            bytes += self.verify_generation(name, other)?.unwrap_or(0);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the size of an intact file, or `None` if it does not exist.
+    fn verify_generation(&self, name: &str, generation: u64) -> Result<Option<u64>, StorageError> {
+        let path = self.path(name, generation);
+        match self.fs.read(&path) {
+            Ok(bytes) if decode_snapshot(&bytes).is_ok() => Ok(Some(bytes.len() as u64)),
+            Ok(_) => Err(StorageError::damaged(path, 0, "the snapshot is unreadable")),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(StorageError::io("read", path)(error)),
+        }
+    }
+
+    /// Rewrites the current generation of a snapshot from memory, and deletes other generations that are corrupt.
+    /// Returns `false` if the snapshot is too large to be in memory. Its owner must then store a new generation.
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub fn restore(&self, name: &str) -> Result<bool, StorageError> {
+        let all = self.current.lock();
+        let Some(Current { generation, contents }) = all.get(name) else { return Ok(true) };
+        if !matches!(self.verify_generation(name, *generation), Ok(Some(_))) {
+            let Some(contents) = contents else { return Ok(false) };
+            self.write_generation(name, *generation, std::slice::from_ref(contents))?;
+        }
+        for other in self.generations(name)?.into_iter().filter(|other| other != generation) {
+            if let Err(StorageError::Damaged(damage)) = self.verify_generation(name, other) {
+                self.fs.remove(&damage.file).map_err(StorageError::io("remove", &damage.file))?;
+            }
+        }
+        Ok(true)
     }
 
     /// The newest good snapshot of a name; `None` if there never was one.
@@ -210,7 +292,9 @@ impl Snapshots {
                     for Damage { file, .. } in &damaged {
                         tracing::error!(file = %file.display(), using = %path.display(), "snapshot is corrupt; using an older one");
                     }
-                    return Ok(Some(LoadedSnapshot { contents: bytes.slice_ref(contents), generation, damaged }));
+                    let contents = bytes.slice_ref(contents);
+                    self.remember(name, generation, std::slice::from_ref(&contents));
+                    return Ok(Some(LoadedSnapshot { contents, generation, damaged }));
                 }
                 Err(SnapshotFault::Newer(found)) => {
                     return Err(StorageError::NewerFormat { file: path, found, supported: SNAPSHOT_FORMAT });
@@ -226,6 +310,7 @@ impl Snapshots {
 
     /// Keeps all snapshots of a name under others, `*.damaged`: none of them is good, and new ones would take their place.
     pub fn set_aside(&self, name: &str) -> Result<(), StorageError> {
+        self.current.lock().remove(name);
         for generation in self.generations(name)? {
             let path = self.path(name, generation);
             let aside = free_name(&*self.fs, &path, "damaged")?;
@@ -236,6 +321,7 @@ impl Snapshots {
 
     /// Removes all snapshots of a name.
     pub fn remove(&self, name: &str) -> Result<(), StorageError> {
+        self.current.lock().remove(name);
         for generation in self.generations(name)? {
             let path = self.path(name, generation);
             self.fs.remove(&path).map_err(StorageError::io("remove", path))?;
@@ -334,6 +420,25 @@ mod tests {
             assert_eq!(loaded.damaged[0].file, newest);
             fs.damage(&Path::new(DIR).join("meta.00000000000000000001.snapshot"), at, 8);
             assert!(matches!(snapshots.load("meta"), Err(StorageError::Damaged(_))));
+        }
+    }
+
+    #[test]
+    fn a_corrupt_or_missing_generation_is_found_and_restored() {
+        let fs = SimFs::new(1);
+        let snapshots = open(&fs);
+        let path = |generation: u64| Path::new(DIR).join(format!("meta.{generation:020}.snapshot"));
+        for text in ["older", "newer"] {
+            snapshots.store("meta", &[Bytes::from(text)]).unwrap();
+        }
+        let faults: [&dyn Fn(); 3] =
+            [&|| _ = fs.damage(&path(1), 65, 1), &|| _ = fs.damage(&path(2), 65, 1), &|| fs.remove(&path(2)).unwrap()];
+        for fault in faults {
+            snapshots.verify("meta").unwrap();
+            fault();
+            assert!(matches!(snapshots.verify("meta"), Err(StorageError::Damaged(_))));
+            assert!(snapshots.restore("meta").unwrap());
+            assert_eq!(contents(&open(&fs)), "newer");
         }
     }
 

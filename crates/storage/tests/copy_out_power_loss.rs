@@ -209,7 +209,7 @@ impl Run_ {
         let events = Events::new();
         let options = StoreOptions {
             log: warrenmq_storage::LogOptions { budget_bytes: 96 << 10, slack_bytes: 32 << 10, ..small_options() },
-            segments: SegmentOptions { segment_bytes: 16 << 10, merge_files: 4, accept_damage: false },
+            segments: SegmentOptions { segment_bytes: 16 << 10, merge_files: 4, ..SegmentOptions::default() },
         };
         let (store, writer, _) = Store::open(Arc::new(self.fs.clone()), Path::new("data"), options, events.clone())?;
         Ok((store, writer, events))

@@ -79,7 +79,30 @@ struct Extent {
     is_closed: bool,
 }
 
+/// What a replica can supply at an offset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Supply {
+    /// Verified chunks in their on-disk form.
+    Chunks {
+        /// The chunks.
+        bytes: Vec<u8>,
+        /// The first chunk is the first of its segment.
+        starts_segment: bool,
+    },
+    /// Retention has deleted the offset. The stream starts at this later one.
+    Expired(u64),
+    /// The chunk is corrupt or missing. The next chunk that may be intact starts at this offset.
+    Corrupt(u64),
+    /// The replica has not written the offset yet.
+    Unavailable,
+}
+
 impl Streams {
+    /// Requests the repair of the chunk at an offset.
+    pub fn request_repair(&self, stream: u64, offset: u64) {
+        self.repairs.report(stream, offset);
+    }
+
     /// The stream and offset of a pending report. It stays pending until [`Self::end_repair`]. After the first call, readers wait for repairs.
     pub fn poll_corrupt(&self, context: &mut Context<'_>) -> Poll<(u64, u64)> {
         let mut pending = self.repairs.0.lock();
@@ -129,6 +152,40 @@ impl Stream {
             (position, offset) = (position + header.chunk_bytes(), header.next_offset());
         }
         Ok(chunks)
+    }
+
+    /// What this replica can supply to another one that needs the chunks from `offset` on. Requests a repair if they are corrupt.
+    ///
+    /// # Errors
+    /// The segment is temporarily unreadable.
+    pub fn supply(&self, offset: u64) -> io::Result<Supply> {
+        let bytes = match self.intact_chunks(offset) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read?,
+        };
+        let Some(Extent { segment, end_offset, .. }) = self.extent_of(offset) else {
+            let first = self.view.lock().first_offset();
+            return Ok(if offset < first { Supply::Expired(first) } else { Supply::Unavailable });
+        };
+        if !bytes.is_empty() {
+            return Ok(Supply::Chunks { bytes, starts_segment: segment.first_offset() == offset });
+        }
+        if self.find_defect(offset)?.is_none() {
+            // The chunk was written or repaired after the read above.
+            return Ok(Supply::Unavailable);
+        }
+        self.repairs.report(self.id, offset);
+        Ok(Supply::Corrupt(self.chunk_after(&segment, offset).unwrap_or(end_offset).min(end_offset)))
+    }
+
+    /// The first offset of the next chunk in a segment that can be located after the corrupt chunk at `offset`.
+    fn chunk_after(&self, segment: &Segment, offset: u64) -> Option<u64> {
+        let file = self.files.fs.open(&self.files.segment(segment.name)).ok()?;
+        let position = segment::find_offset(&self.files, segment, &*file, offset).ok()?.position;
+        match Scanner::new(&*file, segment.bytes).chunk(position).ok()? {
+            Some((header, _)) => Some(header.next_offset()).filter(|next| *next > offset),
+            None => segment::place_after(&self.files, segment, offset).map(|place| place.first_offset),
+        }
     }
 
     /// The defect that makes `offset` unreadable, if there is one.
@@ -226,7 +283,7 @@ impl Stream {
 }
 
 /// Takes the first chunk off `chunks` if it is complete and matches its checksums.
-fn take_intact<'a>(chunks: &mut &'a [u8]) -> Option<(Header, &'a [u8])> {
+pub(crate) fn take_intact<'a>(chunks: &mut &'a [u8]) -> Option<(Header, &'a [u8])> {
     let (header, _) = Header::from_disk(chunks)?;
     let (chunk, rest) = chunks.split_at_checked(usize::try_from(header.chunk_bytes()).ok()?)?;
     *chunks = rest;

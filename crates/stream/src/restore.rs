@@ -7,7 +7,8 @@ use std::task::Waker;
 use crate::files::{Files, Name};
 use crate::index::{self, PLACE_BYTES};
 use crate::segment::{self, FIRST_CHUNK, LastChunk, Segment};
-use crate::stream::Stream;
+use crate::staging::Staged;
+use crate::stream::{Stream, Writer};
 use crate::tracking::State;
 
 /// As the next offset of a stream whose state is lost: it has all that its files have.
@@ -16,6 +17,32 @@ pub(crate) const ALL: u64 = u64::MAX;
 impl Stream {
     /// Brings a stream to this state, which nobody appends to meanwhile. `found`: the files that there are for it, with their sizes, in order.
     pub(crate) fn restore(&self, found: &[(Name, u64)], state: State) -> io::Result<()> {
+        self.restore_before(found, state, Tail::Truncate)
+    }
+
+    /// Like [`Self::restore`], but the chunks from the end of `state` up to `staged_end` remain staged.
+    pub(crate) fn restore_with_staged(&self, found: &[(Name, u64)], state: State, staged_end: u64) -> io::Result<()> {
+        let (end, generation) = (state.next_offset, state.generation);
+        let is_kept = |(name, _): &&(Name, u64)| name.generation == generation && name.first_offset < staged_end;
+        let (kept, others): (Vec<(Name, u64)>, Vec<(Name, u64)>) = found.iter().partition(is_kept);
+        let Some(&(name, bytes)) = kept.last().filter(|_| staged_end > end) else { return self.restore(found, state) };
+        let cut = cut(&self.files, &Segment::new(name, bytes), staged_end, Tail::Truncate)?;
+        if cut.next_offset <= end || cut.last_chunk.is_none() {
+            let sizes =
+                found.iter().map(|&(other, size)| (other, if other == name { size.min(cut.end) } else { size }));
+            return self.restore(&sizes.collect::<Vec<_>>(), state);
+        }
+        others.iter().for_each(|(name, _)| self.files.remove(*name));
+        let mut segments: Vec<Segment> = kept.iter().map(|(name, bytes)| Segment::new(*name, *bytes)).collect();
+        segments.last_mut().into_iter().for_each(|last| last.bytes = cut.end);
+        let own = kept.partition_point(|(name, _)| name.first_offset < end);
+        self.restore_before(&kept[..own], state, Tail::Keep)?;
+        let (segments, writer) = (segments.split_off(own.saturating_sub(1)), Writer::at(cut.places, cut.indexed_at));
+        *self.staged.lock() = Some(Staged { segments, next_offset: cut.next_offset, writer });
+        Ok(())
+    }
+
+    fn restore_before(&self, found: &[(Name, u64)], state: State, tail: Tail) -> io::Result<()> {
         let State { mut next_offset, generation, tracking } = state;
         let end = next_offset;
         let counts = |name: &Name| name.generation == generation && name.first_offset < end;
@@ -31,7 +58,7 @@ impl Stream {
         let mut segments: Vec<Segment> = kept.iter().map(|(name, bytes)| Segment::new(*name, *bytes)).collect();
         let (mut last_chunk, mut places, mut indexed_at) = (None, 0, 0);
         if let Some(last) = segments.last_mut() {
-            let cut = cut(&self.files, last, next_offset)?;
+            let cut = cut(&self.files, last, next_offset, tail)?;
             (last_chunk, places, indexed_at) = (cut.last_chunk, cut.places, cut.indexed_at);
             (last.bytes, last.last_chunk) = (cut.end, cut.last_written);
             if next_offset == ALL {
@@ -60,6 +87,13 @@ impl Stream {
     }
 }
 
+/// What happens to the bytes after the restored end of a segment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tail {
+    Truncate,
+    Keep,
+}
+
 /// The last segment, up to an offset.
 #[derive(Debug, Default)]
 struct Cut {
@@ -72,7 +106,7 @@ struct Cut {
 }
 
 /// Cuts off what a segment has from an offset on. Only what is behind the last place that its index has before that is looked at.
-fn cut(files: &Files, last: &Segment, next_offset: u64) -> io::Result<Cut> {
+fn cut(files: &Files, last: &Segment, next_offset: u64, tail: Tail) -> io::Result<Cut> {
     let file = match files.fs.open(&files.segment(last.name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Ok(Cut { end: FIRST_CHUNK, next_offset: last.first_offset(), ..Cut::default() });
@@ -104,7 +138,11 @@ fn cut(files: &Files, last: &Segment, next_offset: u64) -> io::Result<Cut> {
         }
     }
     (cut.places, cut.indexed_at) = (places.len() as u64, places.last().map_or(0, |place| place.position));
-    if last.bytes > cut.end {
+    if tail == Tail::Keep {
+        return Ok(cut);
+    }
+    // A failed write can leave bytes after `last.bytes`.
+    if file.size()? > cut.end {
         file.truncate(cut.end)?;
     }
     index.truncate(cut.places * PLACE_BYTES as u64)?;

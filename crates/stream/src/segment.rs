@@ -130,6 +130,12 @@ pub(crate) fn last_place(files: &Files, segment: &Segment, before: impl Fn(&Plac
     places.partition_point(before).checked_sub(1).map(|last| places[last])
 }
 
+/// The first entry of the index for a chunk after `offset`.
+pub(crate) fn place_after(files: &Files, segment: &Segment, offset: u64) -> Option<Place> {
+    let places = files.fs.open(&files.index(segment.name)).and_then(|index| index::read(&*index, segment.bytes));
+    places.ok()?.into_iter().find(|place| place.first_offset > offset)
+}
+
 /// The position from which to search for the first chunk that is not `before`.
 pub(crate) fn look_from(files: &Files, segment: &Segment, before: impl Fn(&Place) -> bool) -> u64 {
     last_place(files, segment, before).map_or(FIRST_CHUNK, |place| place.position)

@@ -15,6 +15,7 @@ use crate::index::{EVERY_BYTES, Place};
 use crate::record::Record;
 use crate::repair::Repairs;
 use crate::segment::{FIRST_CHUNK, LastChunk, MAGIC, Segment};
+use crate::staging::Staged;
 use crate::tracking::{State, Tracking};
 use crate::unwritten::Unwritten;
 
@@ -64,10 +65,14 @@ pub struct Stream {
     /// What waits for the disk, of all streams of the node.
     pub(crate) unwritten_bytes: Arc<AtomicUsize>,
     pub(crate) repairs: Arc<Repairs>,
+    /// The chunks of a catch-up in progress. It is locked before `writer`.
+    pub(crate) staged: Mutex<Option<Staged>>,
     /// The replica that appends has this, and then for a moment `view`.
     pub(crate) writer: Mutex<Writer>,
     pub(crate) view: Mutex<View>,
     pub(crate) tracking: Mutex<Tracking>,
+    /// Held during a sync. A concurrent sync would find no unsynced files, and return before the data is durable.
+    syncing: Mutex<()>,
 }
 
 impl std::fmt::Debug for Stream {
@@ -147,9 +152,11 @@ impl Stream {
             files,
             unwritten_bytes,
             repairs,
+            staged: Mutex::default(),
             writer: Mutex::default(),
             view: Mutex::default(),
             tracking: Mutex::default(),
+            syncing: Mutex::default(),
         }
     }
 
@@ -162,6 +169,18 @@ impl Stream {
     #[must_use]
     pub fn settings(&self) -> Settings {
         self.view.lock().settings
+    }
+
+    /// The stream's ID.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The generation of the stream's files.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.view.lock().generation
     }
 
     /// The numbers of the stream.
@@ -222,6 +241,8 @@ impl Stream {
 
     /// Readers hear that there is nothing more to come.
     pub(crate) fn delete(&self) {
+        let mut staged = self.staged.lock();
+        staged.take().into_iter().flat_map(|it| it.segments).for_each(|segment| self.files.remove(segment.name));
         let (segments, waiting) = {
             let mut writer = self.writer.lock();
             self.forget_unwritten(&mut writer);
@@ -313,20 +334,27 @@ impl Stream {
     /// # Errors
     /// The disk. What it has is unknown then.
     pub(crate) fn sync(&self) -> io::Result<bool> {
-        let unsynced = self.writer.lock().take_unsynced();
+        let _exclusive = self.syncing.lock();
+        let mut unsynced = self.writer.lock().take_unsynced();
+        unsynced.extend(self.staged.lock().iter_mut().flat_map(|staged| staged.writer.take_unsynced()));
         unsynced.iter().try_for_each(|(_, file)| file.sync())?;
         Ok(!unsynced.is_empty())
     }
 }
 
 impl Writer {
+    /// A writer that continues a segment whose index has `places` entries, the last for the position `indexed_at`.
+    pub(crate) fn at(places: u64, indexed_at: u64) -> Self {
+        Self { places, indexed_at, ..Self::default() }
+    }
+
     /// Closes the files of a segment that goes: while they are open they keep their space.
     pub(crate) fn close(&mut self, name: Name) {
         self.unsynced.retain(|(of, _)| *of != name);
     }
 
     /// Goes on with a segment that is there.
-    fn open(&mut self, files: &Files, name: Name) -> io::Result<()> {
+    pub(crate) fn open(&mut self, files: &Files, name: Name) -> io::Result<()> {
         if self.active.is_none() {
             let segment = files.fs.open(&files.segment(name))?;
             let index = match files.fs.open(&files.index(name)) {
@@ -339,7 +367,7 @@ impl Writer {
     }
 
     /// Begins a segment.
-    fn begin(&mut self, files: &Files, name: Name) -> io::Result<()> {
+    pub(crate) fn begin(&mut self, files: &Files, name: Name) -> io::Result<()> {
         let segment = files.create(&files.segment(name))?;
         segment.write_at(&[IoSlice::new(&MAGIC)], 0)?;
         let index = files.create(&files.index(name))?;
@@ -349,7 +377,7 @@ impl Writer {
     }
 
     /// Writes a chunk there.
-    fn write(&mut self, chunk: &[IoSlice<'_>], place: Place) -> io::Result<()> {
+    pub(crate) fn write(&mut self, chunk: &[IoSlice<'_>], place: Place) -> io::Result<()> {
         let active = self.active.as_mut().expect("a segment was opened for it");
         if !std::mem::replace(&mut active.is_unsynced, true) {
             self.unsynced.extend([&active.segment, &active.index].map(|file| (active.name, Arc::clone(file))));

@@ -112,6 +112,15 @@ impl Streams {
         self.of(stream).restore(&found, state)
     }
 
+    /// Like [`Self::restore`], for a stream whose staged chunks were synced up to `staged_end`. They remain staged.
+    ///
+    /// # Errors
+    /// A segment cannot be read or truncated.
+    pub fn restore_with_staged(&self, stream: u64, state: State, staged_end: u64) -> io::Result<()> {
+        let found = self.found.lock().remove(&stream).unwrap_or_default();
+        self.of(stream).restore_with_staged(&found, state, staged_end)
+    }
+
     /// Whether an earlier run left streams that were not restored.
     #[must_use]
     pub fn has_found(&self) -> bool {

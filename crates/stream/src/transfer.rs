@@ -141,6 +141,7 @@ impl Streams {
     /// The disk.
     pub fn install(&self, stream: u64, arrived: &[Arrived], state: State) -> io::Result<()> {
         let known = self.of(stream);
+        known.discard_staged()?;
         let old: Vec<Name> = known.view.lock().segments.iter().map(|segment| segment.name).collect();
         let found: Vec<(Name, u64)> = arrived.iter().map(|arrived| (arrived.name, arrived.bytes)).collect();
         known.restore(&found, state)?;

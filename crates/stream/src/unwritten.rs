@@ -36,6 +36,8 @@ impl Stream {
         if chunk.is_empty() {
             return Ok(());
         }
+        let mut staged = self.staged.lock();
+        self.discard(&mut staged)?;
         let mut writer = self.writer.lock();
         let (bytes, unwritten) = (chunk.data_bytes, Unwritten { chunk, timestamp_ms, settings: self.settings() });
         let written =

@@ -4,6 +4,7 @@
 //! request merges the results and adds what it observes of the cluster. All checks use existing counters, so they are cheap.
 
 mod consumers;
+mod integrity;
 mod node;
 pub(crate) mod queues;
 
@@ -148,6 +149,7 @@ impl Admin {
         let mut problems = self.problems_of_queues(&figures);
         problems.extend(self.problems_of_consumers().await);
         problems.extend(self.problems_of_node(&figures));
+        problems.extend(self.problems_of_stored_data());
         worst(problems)
     }
 

@@ -7,6 +7,7 @@ mod backups;
 mod clients;
 mod cluster;
 mod families;
+mod integrity;
 mod latencies;
 mod node;
 mod queues;
@@ -225,6 +226,7 @@ async fn collect(site: &Site, form: &Form) -> Families {
         queues::add_global(&mut families, &queues);
         latencies::add(&mut families, &work);
         backups::add(&mut families, admin.last_backup());
+        integrity::add(&mut families, &admin);
         cluster::add(&mut families, Admin::in_a_hurry(&site.administration)).await;
         let help = "Events and log messages published to exchanges, or dropped because the buffer was full";
         for (name, number) in

@@ -239,6 +239,12 @@ impl Shard {
         self.queues().chain(ended)
     }
 
+    /// One of [`Self::logged_queues`].
+    #[must_use]
+    pub fn logged_queue(&self, queue: QueueId) -> Option<&Machine> {
+        self.queue(queue).or_else(|| self.ended.as_ref()?.get(&queue))
+    }
+
     /// Whether this queue has ended, and its end is not in the log yet.
     #[must_use]
     pub fn is_ended(&self, queue: QueueId) -> bool {

@@ -78,7 +78,10 @@ impl Cluster {
         for (group, fetch) in fetches {
             let Some(cluster) = self.this.upgrade() else { continue };
             background::run_in(&self.runtime, move || match cluster.log.entries(group, fetch.from, fetch.max_bytes) {
-                Err(error) if error.is_refusal() => cluster.fetch_later(group, fetch.from, &error),
+                // The log retires a corrupt file, and the follower then receives a snapshot instead.
+                Err(error) if error.is_refusal() || matches!(error, StorageError::Damaged(_)) => {
+                    cluster.fetch_later(group, fetch.from, &error);
+                }
                 entries => _ = cluster.with(|node, _| node.fetched(group, fetch.from, entries)),
             });
         }

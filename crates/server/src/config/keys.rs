@@ -340,6 +340,12 @@ impl Draft {
                 config.log_file_bytes = size(value, MIN_LOG_FILE_BYTES..=MAX_LOG_FILE_BYTES)?
             }
             ["message_log", "budget"] => config.log_budget_bytes = size(value, 0..=u64::MAX)?,
+            ["catch_up", "max_rate"] => config.integrity.catch_up_bytes_per_second = size(value, 0..=u64::MAX)?,
+            ["scrub", "max_rate"] => config.integrity.scrub_bytes_per_second = size(value, 0..=u64::MAX)?,
+            ["scrub", "interval"] => {
+                let milliseconds = integer(value, "a number of milliseconds", 0..=u64::from(u32::MAX))?;
+                config.integrity.scrub_interval = Duration::from_millis(milliseconds);
+            }
             ["message_log", "sync_delay"] => {
                 let milliseconds = integer(value, "a number of milliseconds", 0..=MAX_SYNC_DELAY_MS)?;
                 config.sync_delay = Duration::from_millis(milliseconds);

@@ -28,6 +28,7 @@ const KEYS: &str = "
     link_max_per_session listeners.ssl listeners.ssl.* listeners.tcp listeners.tcp.* load_definitions log.** log.console log.dir log.file log.level
     loopback_users loopback_users.* management.** management.load_definitions management.path_prefix management.tcp.ip management.tcp.port
     management_agent.** max_channels_per_connection max_connections max_message_size memory_monitor_interval message_interceptors.**
+    catch_up.max_rate scrub.interval scrub.max_rate
     message_log.budget message_log.file_size message_log.sync_delay message_store_shutdown_timeout metadata_store.** mirroring_flow_control
     mirroring_sync_batch_size mirroring_sync_max_throughput mnesia_table_loading_retry_limit mnesia_table_loading_retry_timeout motd_file mqtt.**
     msg_store_credit_disc_bound.** msg_store_file_size_limit msg_store_index_module net_ticktime node_tags.* num_acceptors.ssl num_acceptors.tcp

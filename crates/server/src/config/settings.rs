@@ -11,7 +11,7 @@ use broker::auth::{LoginRules, Tag};
 use broker::memory::Watermark;
 use broker::tls::{LoginName, TlsSettings};
 use broker::topology::QueueKind;
-use broker::{Limits, LinkTls, VhostDefaults};
+use broker::{IntegritySettings, Limits, LinkTls, VhostDefaults};
 
 use super::sign_in::SignIns;
 use super::stream::StreamConfig;
@@ -95,6 +95,8 @@ pub(crate) struct Config {
     pub log_file_bytes: u32,
     /// Size of the message log, in bytes, beyond which its oldest messages are moved to segments.
     pub log_budget_bytes: u64,
+    /// The limits of catch-up and scrubbing.
+    pub integrity: IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
     /// The memory to count as the node's own, in bytes, in place of what the system says.
@@ -500,6 +502,7 @@ impl Default for Config {
             body_budget: Watermark::Capped(BODY_BUDGET_SHARE, BODY_BUDGET_BYTES),
             log_file_bytes: 64 << 20,
             log_budget_bytes: 16 << 30,
+            integrity: IntegritySettings::default(),
             sync_delay: Duration::ZERO,
             total_memory_bytes: None,
             disk_free_limit: DiskLimit::Absolute(50_000_000),

@@ -56,6 +56,25 @@ impl Verdict {
     }
 }
 
+/// Fails if corruption remains, or if a file could not be read.
+fn scrub(node: &str, report: &Value) -> Verdict {
+    let list = |name: &str| report[name].as_array().map_or(&[][..], Vec::as_slice);
+    let (repaired, unrepaired, errors) = (list("repaired"), list("unrepaired"), list("errors"));
+    let mut text = format!(
+        "Node {node} verified {} bytes. Corruption repaired: {}. Not repaired: {}. Read errors: {}.",
+        report["verified_bytes"],
+        repaired.len(),
+        unrepaired.len(),
+        errors.len()
+    );
+    for (label, findings) in [("Repaired", repaired), ("Not repaired", unrepaired)] {
+        text.extend(findings.iter().map(|it| format!("\n{label}: {}: {}", cell(&it["file"]), cell(&it["detail"]))));
+    }
+    text.extend(errors.iter().map(|error| format!("\nRead error: {}", cell(error))));
+    let is_good = unrepaired.is_empty() && errors.is_empty();
+    Verdict { is_good, text, more: report.clone() }
+}
+
 /// Evaluates a node's response. Returns `None` if the command is not a check.
 pub(super) fn check(command: &str, node: &str, line: &CommandLine, value: &Value) -> Option<Verdict> {
     let argument = line.arguments.first().map_or("", String::as_str);
@@ -68,6 +87,7 @@ pub(super) fn check(command: &str, node: &str, line: &CommandLine, value: &Value
         "check_port_connectivity" => connectivity(node, line.option("address"), value),
         "check_port_listener" => port(node, argument, value),
         "check_protocol_listener" => protocol(node, argument, value),
+        "scrub" => scrub(node, value),
         "check_virtual_hosts" => Verdict::good(format!("Node {node} reported all vhosts as running")),
         "check_for_quorum_queues_without_an_elected_leader" => {
             let lines = texts(value);

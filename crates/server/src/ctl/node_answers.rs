@@ -113,6 +113,7 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             true => json!(["The disk is not responding"]),
             false => json!(["There are no stuck processes"]),
         })),
+        "scrub" => Ok(Answer::Value(admin.scrub().await)),
         "log_tail" => tail(app, request).await,
         other => Err(unknown(other)),
     }

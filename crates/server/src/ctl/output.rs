@@ -241,6 +241,11 @@ impl Call<'_> {
             }
             "import_definitions" => return local::import(node, line, timeout),
             "report" => return report::report(node, line, patience),
+            // The duration grows with the data, so there is no default timeout.
+            "scrub" => {
+                let answer = node.ask("scrub", &[], &json!({}), timeout.filter(|timeout| !timeout.is_zero()));
+                return answer.map_or_else(|error| self.unanswered(node, error), |answer| self.show(node, answer));
+            }
             "export_stream" => return self.export_stream(node, patience),
             _ => {}
         }

@@ -46,10 +46,6 @@ impl Replica {
     }
 
     pub(super) fn propose(&mut self, now: u64) {
-        if self.is_damaged() {
-            // No client is to hear that something is gone.
-            return;
-        }
         let Some(leading) = &mut self.leading else { return };
         let Leading { entries, proposed, retry_at, held, .. } = leading;
         *retry_at = (!held.is_empty()).then_some(now + FULL_LOG_MS);

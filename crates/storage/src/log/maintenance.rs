@@ -98,7 +98,7 @@ impl Log {
         // On a full disk whatever is not alive keeps publishers waiting.
         let times = if self.shared.pool.is_exhausted() { 1 } else { 2 };
         let allowed = live.saturating_mul(times).saturating_add(slack_bytes.unwrap_or(options.slack_bytes));
-        state.log_bytes().saturating_sub(allowed.min(options.budget_bytes))
+        state.log_bytes().saturating_sub(allowed.min(options.budget_bytes)).max(state.retired_bytes())
     }
 
     /// Whether the log has such a file. One that is missing left it, or was lost in damage that was accepted.
@@ -161,7 +161,10 @@ impl Log {
             let capacity = file.header.capacity;
             if file.is_damaged() {
                 let aside = free_name(&*shared.fs, &file.path, ASIDE)?;
-                shared.fs.rename(&file.path, &aside).map_err(StorageError::io("rename", &file.path))?;
+                match shared.fs.rename(&file.path, &aside) {
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                    renamed => renamed.map_err(StorageError::io("rename", &file.path))?,
+                }
                 tracing::warn!(file = %aside.display(), "quarantined a corrupt write-ahead log file that is no longer needed; you can delete it");
                 continue;
             }

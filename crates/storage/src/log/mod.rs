@@ -25,6 +25,7 @@ mod pool;
 mod reader;
 mod recovery;
 mod scan;
+mod scrub;
 mod spoilt;
 mod threads;
 mod writer;
@@ -278,6 +279,8 @@ enum Message {
     Resume(GroupId),
     /// From maintenance: files before this one will leave.
     Oldest(FileNumber),
+    /// Nothing more may be written to this corrupt file.
+    Retire(FileNumber),
 }
 
 #[derive(Default)]
@@ -300,6 +303,8 @@ struct State {
     accounted: bool,
     /// The durable announcement: files before this one may leave.
     oldest: FileNumber,
+    /// The newest corrupt file. Compaction is due until it has left the log.
+    retired: FileNumber,
 }
 
 struct Shared {
@@ -447,7 +452,7 @@ impl Log {
 impl State {
     fn new(chunk_bytes: u32) -> State {
         let (groups, files) = (BTreeMap::new(), BTreeMap::new());
-        State { chunk_bytes, groups, files, accounted: false, oldest: FileNumber(0) }
+        State { chunk_bytes, groups, files, accounted: false, oldest: FileNumber(0), retired: FileNumber(0) }
     }
 
     /// Records before this one are lost, in damage that was accepted: its group notes which entries are, so that it follows.

@@ -185,6 +185,7 @@ impl Writer {
                 Message::Submit(submission) => self.take(submission),
                 Message::Resume(group) => self.resume(group),
                 Message::Oldest(file) => self.announce_oldest(file),
+                Message::Retire(file) => self.retire(file),
             }
         }
         self.flush();
@@ -313,6 +314,15 @@ impl Writer {
         // If there is no room, maintenance asks again in the next file.
         if self.fits(FRAME_HEADER_BYTES as usize, 0) && self.stopped().is_none() {
             self.frame.add_own(record);
+        }
+    }
+
+    fn retire(&mut self, file: FileNumber) {
+        if self.file.number == file {
+            self.flush();
+            if let Err(error) = self.switch_file(false, 0) {
+                tracing::debug!(%error, "cannot replace a corrupt write-ahead log file yet");
+            }
         }
     }
 

@@ -14,6 +14,7 @@ pub mod format;
 pub(crate) mod mending;
 mod reading;
 mod rewriting;
+mod scrub;
 mod writer;
 
 use std::{
@@ -33,7 +34,7 @@ use crate::{
 
 pub use format::IndexRun;
 pub use reading::Message;
-pub use rewriting::RUN_BYTES;
+pub use rewriting::{NewMessage, RUN_BYTES};
 
 use format::{SEGMENT_FORMAT, SEGMENT_HEADER_BYTES, SEGMENT_RECORD_BYTES, SegmentFault, SegmentHeader, SegmentIndex};
 
@@ -46,11 +47,13 @@ pub struct SegmentOptions {
     pub merge_files: usize,
     /// Open in spite of damage; what is lost is reported.
     pub accept_damage: bool,
+    /// Other nodes have the same messages. A corrupt segment is quarantined at startup, and the caller fetches its messages.
+    pub is_replicated: bool,
 }
 
 impl Default for SegmentOptions {
     fn default() -> SegmentOptions {
-        SegmentOptions { segment_bytes: 64 << 20, merge_files: 8, accept_damage: false }
+        SegmentOptions { segment_bytes: 64 << 20, merge_files: 8, accept_damage: false, is_replicated: false }
     }
 }
 
@@ -196,6 +199,12 @@ impl Segments {
                 recovered.rebuilt.push(path.clone());
             }
             if let Some(damage) = loaded.damage {
+                if !options.accept_damage && options.is_replicated {
+                    let aside = free_name(&*fs, &path, ASIDE)?;
+                    fs.rename(&path, &aside).map_err(StorageError::io("rename", &path))?;
+                    tracing::error!(file = %aside.display(), error = %damage, "quarantined a corrupt segment; its messages will be fetched from other nodes");
+                    continue;
+                }
                 if !options.accept_damage {
                     return Err(StorageError::Damaged(Arc::new(damage)));
                 }
@@ -275,6 +284,27 @@ impl Segments {
         }
     }
 
+    /// Adds to the live messages of a segment. The number of a missing segment is never assigned again.
+    pub fn retain(&self, number: SegmentNumber, messages: u64) {
+        let mut state = self.shared.state.write();
+        state.next_number = state.next_number.max(number.0.min(MAX_SEGMENT_NUMBER) + 1);
+        if let Some(segment) = state.segments.get_mut(&number) {
+            *segment.live.get_or_insert(0) += messages;
+        }
+    }
+
+    /// The group's segments that have no live count. They are neither deleted nor rewritten.
+    pub fn uncounted(&self, group: GroupId) -> Vec<SegmentNumber> {
+        let state = self.shared.state.read();
+        let uncounted = state.segments.iter().filter(|(_, segment)| segment.group == group && segment.live.is_none());
+        uncounted.map(|(&number, _)| number).collect()
+    }
+
+    /// Allows the group's uncounted segments to be deleted.
+    pub fn release_uncounted(&self, group: GroupId) {
+        self.uncounted(group).into_iter().for_each(|number| self.retain(number, 0));
+    }
+
     /// Whether there is such a segment, of this group.
     pub fn has(&self, group: GroupId, number: SegmentNumber) -> bool {
         self.shared.state.read().segments.get(&number).is_some_and(|segment| segment.group == group)
@@ -345,7 +375,10 @@ impl Shared {
         let path = segment_path(&self.dir, number);
         if segment.is_damaged {
             let aside = free_name(&*self.fs, &path, ASIDE)?;
-            self.fs.rename(&path, &aside).map_err(StorageError::io("rename", path))?;
+            match self.fs.rename(&path, &aside) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+                renamed => renamed.map_err(StorageError::io("rename", path))?,
+            }
             tracing::warn!(file = %aside.display(), "quarantined a corrupt segment that is no longer needed; you can delete it");
             return Ok(());
         }

@@ -48,6 +48,36 @@ impl Segments {
         if message.location == location { Ok(message) } else { Err(gone()) }
     }
 
+    /// Reads the messages of a queue in `sequences` from one segment, including dead ones. Corrupt records are skipped,
+    /// and the first such error is returned with the intact messages.
+    ///
+    /// # Errors
+    /// `Gone` if the segment was deleted or rewritten. `Damaged` if its file is missing. `Io` if it is temporarily unreadable.
+    pub fn read_range(
+        &self,
+        segment: SegmentNumber,
+        queue: QueueKey,
+        sequences: std::ops::Range<u64>,
+    ) -> Result<(Vec<Message>, Option<StorageError>), StorageError> {
+        let cursor = self.shared.cursor_at(segment, queue, sequences.start);
+        let cursor = cursor.map_err(|error| self.shared.missing_if_known(segment, error))?;
+        let mut cursor = cursor.ok_or_else(|| StorageError::Gone { what: format!("segment {segment}") })?;
+        let (mut found, mut corruption) = (Vec::new(), None);
+        loop {
+            match self.shared.next_intact(&mut cursor, &mut corruption)? {
+                Some(message) if message.sequence < sequences.start => {}
+                Some(message) if message.sequence < sequences.end => {
+                    let is_last = message.sequence + 1 == sequences.end;
+                    found.push(message);
+                    if is_last {
+                        return Ok((found, corruption));
+                    }
+                }
+                _ => return Ok((found, corruption)),
+            }
+        }
+    }
+
     /// Whether a message was damaged and left out, here or when a segment was rewritten, since the start.
     #[must_use]
     pub fn has_lost(&self) -> bool {
@@ -114,8 +144,8 @@ pub(super) struct Cursor {
     file: Arc<dyn File>,
     path: std::path::PathBuf,
     /// Offset of the next record, and where the last one ends.
-    offset: u32,
-    end: u32,
+    pub(super) offset: u32,
+    pub(super) end: u32,
     buffer: Bytes,
     buffer_start: u32,
 }
@@ -172,34 +202,35 @@ impl Shared {
     /// # Errors
     /// The file cannot be read.
     pub(super) fn next_good(&self, cursor: &mut Cursor) -> Result<Option<Message>, StorageError> {
-        let error = match cursor.next() {
-            Err(error @ StorageError::Damaged(_)) => error,
+        let mut corruption = None;
+        let next = self.next_intact(cursor, &mut corruption);
+        if let Some(error) = corruption {
+            self.has_lost.store(true, Ordering::Relaxed);
+            tracing::error!(%error, resumed_at_offset = cursor.offset, "messages in a segment are unreadable and are lost on this node");
+        }
+        next
+    }
+
+    /// The next intact record. If corrupt records were skipped, `corruption` holds the first error afterwards.
+    fn next_intact(
+        &self,
+        cursor: &mut Cursor,
+        corruption: &mut Option<StorageError>,
+    ) -> Result<Option<Message>, StorageError> {
+        match cursor.next() {
+            Err(error @ StorageError::Damaged(_)) => _ = corruption.get_or_insert(error),
             other => return other,
-        };
-        self.has_lost.store(true, Ordering::Relaxed);
-        if let Some(segment) = self.state.write().segments.get_mut(&cursor.segment) {
-            segment.is_damaged = true;
         }
-        let mut at = cursor.offset;
-        if let Some(behind) = cursor.behind() {
-            cursor.offset = behind;
-            match cursor.next() {
-                Err(StorageError::Damaged(_)) => {}
-                other => {
-                    tracing::error!(%error, "message in a segment is unreadable and is lost on this node");
-                    return other;
-                }
-            }
-        }
+        self.mark_corrupt(cursor.segment);
+        let (mut at, mut behind) = (cursor.offset, cursor.behind());
         loop {
-            at = self.point_after(cursor.segment, at).map_or(cursor.end, |point| point.min(cursor.end));
-            cursor.offset = at;
+            cursor.offset = behind.take().unwrap_or_else(|| {
+                at = self.point_after(cursor.segment, at).map_or(cursor.end, |point| point.min(cursor.end));
+                at
+            });
             match cursor.next() {
                 Err(StorageError::Damaged(_)) => {}
-                other => {
-                    tracing::error!(%error, resumed_at_offset = at, "messages in a segment are unreadable and are lost on this node");
-                    return other;
-                }
+                other => return other,
             }
         }
     }

@@ -24,7 +24,33 @@ const GAP_BYTES: u64 = 4 << 10;
 /// Segments rewritten at once.
 const REWRITE_FILES: usize = 8;
 
+/// A message for [`Segments::store`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewMessage {
+    /// Its queue.
+    pub queue: QueueKey,
+    /// Its sequence number.
+    pub sequence: u64,
+    /// The body of its record.
+    pub body: bytes::Bytes,
+    /// A new run starts with this message.
+    pub starts_run: bool,
+}
+
 impl Segments {
+    /// Writes messages to new, uncounted segments, which are durable on return. The messages are sorted by queue and
+    /// sequence number, without duplicates.
+    ///
+    /// # Errors
+    /// A write failed. Nothing was kept.
+    pub fn store(&self, group: GroupId, messages: &[NewMessage]) -> Result<Vec<Run>, StorageError> {
+        let mut output = Output::new(&self.shared, group);
+        for message in messages {
+            output.add(message.queue, message.sequence, [&[], &message.body], message.starts_run)?;
+        }
+        output.finish(Vec::new())
+    }
+
     /// Copies messages out of the log into new segments of a group, sorted. Blocks for as long as the disk takes: call it
     /// from a background thread, with the survivors of the files that [`Log::copy_out_due`] names.
     ///
@@ -102,6 +128,17 @@ impl Segments {
         segments: &[SegmentNumber],
         alive: &mut dyn FnMut(QueueKey) -> Alive,
     ) -> Result<Vec<Run>, StorageError> {
+        self.rewrite_at_least(group, segments, alive, 0)
+    }
+
+    /// Like [`Segments::rewrite`], but changes nothing and returns `Damaged` if it finds fewer than `messages` live messages.
+    pub fn rewrite_at_least(
+        &self,
+        group: GroupId,
+        segments: &[SegmentNumber],
+        alive: &mut dyn FnMut(QueueKey) -> Alive,
+        messages: u64,
+    ) -> Result<Vec<Run>, StorageError> {
         // Each segment is sorted by queue and sequence, so they are merged; one message of each is in memory at a time.
         let mut sources = BinaryHeap::new();
         for &segment in segments {
@@ -125,6 +162,9 @@ impl Segments {
                 output.add(message.queue, message.sequence, [&[], &message.body], starts_run)?;
             }
             sources.extend(Source::next_of(&self.shared, cursor)?);
+        }
+        if output.runs.iter().map(|run| run.count).sum::<u64>() < messages {
+            return Err(StorageError::damaged(&self.shared.dir, 0, "live messages are unreadable"));
         }
         let runs = output.finish(segments.to_vec())?;
         for &segment in segments {

@@ -171,6 +171,14 @@ const CHECKS: &[Command] = &[
     ),
     query("discover_peers", "", 0, 0, "Lists the nodes of the cluster", "Discovering peers nodes ..."),
     query(
+        "scrub",
+        "",
+        0,
+        0,
+        "Verifies all data files of the node now, and repairs corruption from other nodes",
+        "Verifying the stored data of node {node} ...",
+    ),
+    query(
         "maybe_stuck",
         "",
         0,

@@ -1,0 +1,74 @@
+//! Problems with the stored data of a node: corruption, recent repairs and a catch-up in progress.
+
+use runtime::clock;
+
+use super::{Problem, Severity, size};
+use crate::Admin;
+
+/// A repair is listed for this many milliseconds, because it can be the first sign of a failing disk.
+const REPAIR_LISTED_MS: u64 = 24 * 3600 * 1000;
+
+impl Admin {
+    pub(super) fn problems_of_stored_data(&self) -> Vec<Problem> {
+        let (integrity, node) = (self.integrity(), self.own_name().unwrap_or_default());
+        let problem = |kind, severity, title: String, cause: String, next_step: &str, since_ms| Problem {
+            kind,
+            severity,
+            object: ("node", None, node.clone()),
+            title,
+            cause,
+            next_step: next_step.to_owned(),
+            since_ms,
+            weight: 0,
+        };
+        let next_step = match self.node.cluster().members().len() {
+            ..=1 => {
+                "No other node has a copy of the data. Check the disk, and restore a backup if the messages are needed"
+            }
+            _ => "The node repairs the file from another replica. Start all nodes that are down, and check the disk",
+        };
+        let mut problems = Vec::new();
+        for corruption in integrity.unrepaired() {
+            let title = format!("Node {node} has corrupt data");
+            let cause = format!("{}: {}", corruption.file.display(), corruption.detail);
+            problems.push(problem(
+                "corruption",
+                Severity::Critical,
+                title,
+                cause,
+                next_step,
+                Some(corruption.found_at_ms),
+            ));
+        }
+        let mut repaired = integrity.repaired();
+        repaired
+            .retain(|corruption| corruption.repaired_at_ms > Some(clock::now_ms().saturating_sub(REPAIR_LISTED_MS)));
+        if let Some(last) = repaired.last() {
+            problems.push(problem(
+                "corruption_repaired",
+                Severity::Note,
+                format!("Node {node} has repaired corrupt data"),
+                format!(
+                    "Repairs in the last 24 hours: {}. The last was {}: {}",
+                    repaired.len(),
+                    last.file.display(),
+                    last.detail
+                ),
+                "Check the disk: dmesg, smartctl -a. Verify all data of the node with: rabbitmqctl scrub",
+                last.repaired_at_ms,
+            ));
+        }
+        if let Some(remaining) = integrity.catch_up_remaining_bytes() {
+            let received = size(integrity.counts().catch_up_received_bytes);
+            problems.push(problem(
+                "catch_up",
+                Severity::Note,
+                format!("Node {node} is fetching the data that it missed"),
+                format!("It has received {received}, and about {} remain", size(remaining)),
+                "Wait until it has finished. The setting catch_up.max_rate limits its speed",
+                None,
+            ));
+        }
+        problems
+    }
+}

@@ -1,0 +1,203 @@
+//! Matches another replica's snapshot with the messages that this node already stores.
+//!
+//! The snapshot names the live messages of each queue, but its locations refer to the other node's files. A message can
+//! be local in two ways: the current replica still has it, or it is in an *uncounted* segment, which an earlier step of
+//! the catch-up has written. Everything else must be fetched.
+
+use queue::{Chunk, ChunkKind, QueueId, Shard};
+use storage::{FileId, SegmentNumber, StorageError};
+
+use crate::reader::Reader;
+use crate::snapshot::SavedQueue;
+use crate::stored::{Span, has_file, stored_from};
+
+/// The contents of a shard's uncounted segments.
+#[derive(Debug, Default)]
+pub struct Fetched {
+    /// Sorted and disjoint.
+    spans: Vec<Span>,
+    /// The segment of each span.
+    segments: Vec<SegmentNumber>,
+}
+
+impl Fetched {
+    /// Reads the indexes of the uncounted segments.
+    ///
+    /// # Errors
+    /// A segment is temporarily unreadable.
+    pub fn read(reader: &Reader) -> Result<Self, StorageError> {
+        let mut all = Vec::new();
+        for segment in reader.segments().uncounted(reader.group()) {
+            let index = match reader.segments().index(segment) {
+                Err(StorageError::Gone { .. }) => continue,
+                index => index?,
+            };
+            for run in index.runs {
+                let span =
+                    |it: &storage::Interval| Span { queue: QueueId(run.queue.0), first: it.first, end: it.last + 1 };
+                all.extend(run.intervals.iter().map(|interval| (span(interval), segment)));
+            }
+        }
+        Ok(Self::of(all))
+    }
+
+    fn of(mut all: Vec<(Span, SegmentNumber)>) -> Self {
+        all.sort_unstable();
+        let mut fetched = Self::default();
+        for (mut span, segment) in all {
+            // A message can be in two segments.
+            if let Some(last) = fetched.spans.last().filter(|last| last.queue == span.queue) {
+                span.first = span.first.max(last.end);
+            }
+            if span.first < span.end {
+                fetched.spans.push(span);
+                fetched.segments.push(segment);
+            }
+        }
+        fetched
+    }
+
+    /// Whether compaction has left all these segments alone since they were read.
+    #[must_use]
+    pub fn is_current(&self, reader: &Reader) -> bool {
+        let uncounted = reader.segments().uncounted(reader.group());
+        self.segments.iter().all(|segment| uncounted.binary_search(segment).is_ok())
+    }
+
+    fn segment_of(&self, span: Span) -> SegmentNumber {
+        self.segments[self.spans.partition_point(|other| (other.queue, other.end) <= (span.queue, span.first))]
+    }
+}
+
+/// The live messages of a snapshot that this node does not store.
+#[derive(Debug, Default)]
+pub struct Missing {
+    /// The messages.
+    pub spans: Vec<Span>,
+    /// An estimate of their size.
+    pub bytes: u64,
+}
+
+/// Changes the locations in `queues`, which are sorted by ID, to this node's. Missing messages become removed ones. The result
+/// is therefore valid only if the log removes all of them after the snapshot.
+pub fn localize(queues: &mut [SavedQueue], local: &Shard, reader: &Reader, fetched: &Fetched) -> Missing {
+    let mut missing = Missing::default();
+    for saved in queues {
+        localize_queue(saved, local, |chunk| has_file(reader, chunk), fetched, &mut missing);
+    }
+    missing
+}
+
+fn localize_queue(
+    saved: &mut SavedQueue,
+    local: &Shard,
+    has_file: impl Fn(&Chunk) -> bool,
+    fetched: &Fetched,
+    missing: &mut Missing,
+) {
+    let queue = saved.id;
+    let span_of = |chunk: &Chunk| Span { queue, first: chunk.first, end: chunk.end() };
+    let removed = Span::list(saved.removed.iter().map(|&(first, last)| Span { queue, first, end: last + 1 }));
+    let live = Span::subtract(&Span::list(saved.chunks.iter().map(span_of)), &removed);
+
+    // A local chunk is kept whole. If it lacks a live message, this replica already knows of its later removal.
+    let (mut chunks, mut present) = (Vec::new(), Vec::new());
+    let own = local.logged_queue(queue).into_iter().flat_map(|machine| stored_from(queue, machine, 0));
+    for stored in own.filter(|stored| has_file(&stored.chunk)) {
+        let before = present.len();
+        present.extend(stored.live.iter().flat_map(|span| span.within(&live)));
+        chunks.extend((present.len() > before).then_some(stored.chunk));
+    }
+
+    let wanted = Span::subtract(&live, &Span::list(chunks.iter().map(span_of)));
+    for remote in &saved.chunks {
+        for span in span_of(remote).within(&wanted) {
+            let found: Vec<Span> = span.within(&fetched.spans).collect();
+            chunks.extend(found.iter().map(|&piece| part_of(remote, piece, fetched.segment_of(piece))));
+            for gap in Span::subtract(&[span], &found) {
+                missing.bytes += u64::from(share(remote, remote.bytes, gap));
+                gap.append_to(&mut missing.spans);
+            }
+            present.extend(found);
+        }
+    }
+
+    chunks.sort_unstable_by_key(|chunk| chunk.first);
+    chunks.dedup_by(|next, last| last.absorb(next));
+    let absent = Span::subtract(&Span::list(chunks.iter().map(span_of)), &Span::list(present));
+    saved.removed = absent.into_iter().map(|span| (span.first, span.end - 1)).collect();
+    saved.chunks = chunks;
+}
+
+/// The chunk for a part of another node's chunk that is in a local segment.
+fn part_of(remote: &Chunk, part: Span, segment: SegmentNumber) -> Chunk {
+    let count = u32::try_from(part.end - part.first).expect("a part is not longer than its chunk");
+    Chunk {
+        kind: ChunkKind::Run { records: count },
+        first: part.first,
+        count,
+        bytes: share(remote, remote.bytes, part),
+        body_bytes: share(remote, remote.body_bytes, part),
+        file: FileId::segment(segment).to_raw(),
+        marks: remote.marks,
+        ..Chunk::default()
+    }
+}
+
+/// The share of a chunk's `bytes` that a part of it has, if all its messages have the same size.
+fn share(chunk: &Chunk, bytes: u32, part: Span) -> u32 {
+    let share = u64::from(bytes) * (part.end - part.first) / u64::from(chunk.records().max(1));
+    u32::try_from(share).map_or(bytes, |share| share.min(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use queue::{Intervals, Machine, Sequence};
+
+    use super::*;
+    use crate::{follower_settings, snapshot};
+
+    const QUEUE: QueueId = QueueId(5);
+
+    /// A queue of log entries with ten messages each.
+    fn shard(file: u64, entries: u32, removed: impl IntoIterator<Item = u64>) -> Shard {
+        let mut machine = Machine::new(QUEUE, follower_settings());
+        for offset in 0..entries {
+            machine.enqueue_cold(Chunk { count: 10, bytes: 1000, file, offset, ..Chunk::default() }, 0);
+        }
+        machine.remove(&removed.into_iter().map(Sequence).collect::<Intervals>(), &mut Vec::new());
+        let mut shard = Shard::new();
+        shard.restore(QUEUE, machine);
+        shard
+    }
+
+    fn span(first: u64, end: u64) -> Span {
+        Span { queue: QUEUE, first, end }
+    }
+
+    #[test]
+    fn only_messages_that_are_neither_local_nor_fetched_are_missing() {
+        let (remote, local) = (shard(9, 5, (0..12).chain([33])), shard(1, 2, 0..3));
+        let fetched = Fetched::of(vec![(span(15, 26), SegmentNumber(7)), (span(24, 36), SegmentNumber(8))]);
+        let mut saved = snapshot::decode(&snapshot::encode(&remote, 1)).unwrap().1.remove(0);
+        let mut missing = Missing::default();
+        localize_queue(&mut saved, &local, |_| true, &fetched, &mut missing);
+        assert_eq!((missing.spans, missing.bytes), (vec![span(36, 50)], 1400));
+
+        let machine = saved.into_machine(follower_settings());
+        let segment = |number| FileId::segment(SegmentNumber(number)).to_raw();
+        let chunks: Vec<_> = machine.cold_chunks().map(|it| (it.first, it.end(), it.records(), it.file)).collect();
+        assert_eq!(chunks, [(10, 20, 10, 1), (20, 26, 6, segment(7)), (26, 36, 9, segment(8))]);
+        let live: Vec<_> = machine.cold_chunks().flat_map(|chunk| machine.cold_alive(chunk)).collect();
+        assert_eq!(live, [(12, 19), (20, 25), (26, 32), (34, 35)]);
+        assert_eq!(machine.next_sequence(), Sequence(50));
+    }
+
+    #[test]
+    fn messages_in_a_missing_local_file_are_missing() {
+        let mut saved = snapshot::decode(&snapshot::encode(&shard(9, 3, []), 1)).unwrap().1.remove(0);
+        let mut missing = Missing::default();
+        localize_queue(&mut saved, &shard(1, 2, []), |chunk| chunk.first > 0, &Fetched::default(), &mut missing);
+        assert_eq!(missing.spans, [span(0, 10), span(20, 30)]);
+    }
+}

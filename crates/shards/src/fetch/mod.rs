@@ -1,0 +1,191 @@
+//! Fetches queue messages and stream chunks from other replicas. Catch-up and repair both use it.
+//!
+//! A replica supplies only data that passes its checksums. If its copy is corrupt, the next replica is asked. Data counts
+//! as lost only after every other member has reported that it has no intact copy.
+
+mod protocol;
+mod server;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::MemberId;
+use durable::stored::Span;
+use inboxes::FeatureLevel;
+use queue::QueueId;
+use storage::NewMessage;
+use stream::Supply;
+
+use crate::shards::Shards;
+use protocol::{Data, MAX_SPANS, Request, Response, Wanted};
+pub(crate) use server::serve;
+
+/// The next replica is asked after this many election timeouts without a byte of the response.
+const IDLE_ELECTION_TIMEOUTS: u32 = 5;
+/// The shortest such timeout. A busy disk can delay a read for longer than a short election timeout.
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Fetches the data of one shard.
+pub(crate) struct Fetcher {
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) durable_shard: u32,
+    /// The data is live after this log entry.
+    pub(crate) index: u64,
+    /// The replica to ask first.
+    pub(crate) preferred: Option<MemberId>,
+}
+
+/// The result for the first part of a list of spans.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    /// In order.
+    pub(crate) messages: Vec<NewMessage>,
+    /// The other messages of that part. The log removes them after [`Fetcher::index`], or they are lost on all replicas.
+    pub(crate) absent: Vec<Span>,
+}
+
+/// One replica's response to a request for messages.
+struct Supplied {
+    is_current: bool,
+    covered: Vec<Span>,
+    messages: Vec<NewMessage>,
+    /// The covered messages that another replica may have.
+    unresolved: Vec<Span>,
+}
+
+impl Fetcher {
+    fn sources(&self) -> Vec<MemberId> {
+        let cluster = self.shards.cluster();
+        let mut sources = cluster.connected();
+        sources.retain(|member| cluster.peer_supports(*member, FeatureLevel::LARGE_CLUSTERS));
+        sources.sort_by_key(|member| Some(*member) != self.preferred);
+        sources
+    }
+
+    fn are_all_other_members(&self, asked: &[MemberId]) -> bool {
+        let cluster = self.shards.cluster();
+        let was_asked = |member: &MemberId| *member == cluster.me() || asked.contains(member);
+        self.shards.directory().knows_metadata() && !asked.is_empty() && cluster.members().iter().all(was_asked)
+    }
+
+    async fn request(&self, source: MemberId, wanted: Wanted) -> Option<Response> {
+        let cluster = self.shards.cluster();
+        let request = Request { durable_shard: self.durable_shard, index: self.index, wanted }.encode();
+        let timeout = (cluster.election_timeout() * IDLE_ELECTION_TIMEOUTS).max(MIN_IDLE_TIMEOUT);
+        Response::decode(&Bytes::from(cluster.request_data(source, request, timeout).await?))
+    }
+
+    async fn request_messages(&self, source: MemberId, spans: &[Span]) -> Option<Supplied> {
+        let spans = &spans[..spans.len().min(MAX_SPANS)];
+        let response = self.request(source, Wanted::Messages(spans.to_vec())).await?;
+        let Response { is_current, data: Data::Messages { rest, unreadable, messages } } = response else {
+            return None;
+        };
+        let mut covered = spans.to_vec();
+        if let Some((queue, sequence)) = rest {
+            covered.retain(|span| (span.queue, span.first) < (queue, sequence));
+            let last = covered.last_mut()?;
+            last.end = if last.queue == queue { last.end.min(sequence) } else { last.end };
+        }
+        let received = Span::list(messages.iter().map(Span::of));
+        if !Span::subtract(&received, &covered).is_empty() {
+            return None;
+        }
+        let lacking = Span::subtract(&covered, &received);
+        let unresolved = match is_current {
+            true => lacking.iter().flat_map(|span| span.within(&unreadable)).collect(),
+            false => lacking,
+        };
+        Some(Supplied { is_current, covered, messages, unresolved })
+    }
+
+    /// Fetches about 1 MiB from the front of `spans`, and advances `spans`. Returns `None` if the caller must try again later.
+    pub(crate) async fn messages(&self, spans: &mut Remaining) -> Option<Batch> {
+        let sources = self.sources();
+        let mut first = None;
+        for &source in &sources {
+            if let Some(supplied) = self.request_messages(source, spans.as_slice()).await.filter(|it| it.is_current) {
+                first = Some((source, supplied));
+                break;
+            }
+        }
+        let (first, Supplied { covered, mut messages, mut unresolved, .. }) = first?;
+        let mut asked = vec![first];
+        for source in sources.into_iter().filter(|source| *source != first) {
+            let mut unasked = Remaining::new(std::mem::take(&mut unresolved));
+            while !unasked.is_empty()
+                && let Some(supplied) = self.request_messages(source, unasked.as_slice()).await
+            {
+                unasked.advance(&supplied.covered);
+                messages.extend(supplied.messages);
+                unresolved.extend(supplied.unresolved);
+            }
+            asked.extend(unasked.is_empty().then_some(source));
+            unresolved.extend(unasked.as_slice());
+        }
+        if let Some(span) = unresolved.first() {
+            if !self.are_all_other_members(&asked) {
+                return None;
+            }
+            let (queue, lost) = (span.queue, Span::count(&unresolved));
+            tracing::error!(?queue, messages = lost, "messages are corrupt on every replica and are lost");
+        }
+        messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
+        spans.advance(&covered);
+        Some(Batch { absent: Span::subtract(&covered, &Span::list(messages.iter().map(Span::of))), messages })
+    }
+
+    /// Fetches about 1 MiB of a stream. Returns `Corrupt` only if no member has an intact copy, and `Unavailable` if the caller must
+    /// try again later.
+    pub(crate) async fn chunks(&self, stream: QueueId, offset: u64) -> Supply {
+        let (mut asked, mut first_retained, mut next_intact) = (Vec::new(), None, None);
+        let lower = |known: Option<u64>, other: u64| Some(known.map_or(other, |known| known.min(other)));
+        for source in self.sources() {
+            let response = self.request(source, Wanted::Chunks { stream, offset }).await;
+            let Some(Response { is_current, data: Data::Chunks(supply) }) = response else { continue };
+            match supply {
+                Supply::Chunks { .. } => return supply,
+                _ if !is_current => {}
+                Supply::Expired(first) if first > offset => first_retained = lower(first_retained, first),
+                Supply::Corrupt(next) if next > offset => next_intact = lower(next_intact, next),
+                _ => continue,
+            }
+            asked.push(source);
+        }
+        match (first_retained, next_intact) {
+            (Some(first), _) => Supply::Expired(first),
+            (None, Some(next)) if self.are_all_other_members(&asked) => Supply::Corrupt(next),
+            _ => Supply::Unavailable,
+        }
+    }
+}
+
+/// A list of spans that is fetched from the front.
+#[derive(Debug)]
+pub(crate) struct Remaining {
+    spans: Vec<Span>,
+    next: usize,
+}
+
+impl Remaining {
+    pub(crate) fn new(spans: Vec<Span>) -> Self {
+        Self { spans, next: 0 }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.as_slice().is_empty()
+    }
+
+    fn as_slice(&self) -> &[Span] {
+        &self.spans[self.next..]
+    }
+
+    /// `covered` is a prefix of the list. Its last span can be shorter than the original.
+    fn advance(&mut self, covered: &[Span]) {
+        let Some(last) = covered.last() else { return };
+        self.next += covered.len() - 1;
+        self.spans[self.next].first = last.end;
+        self.next += usize::from(self.spans[self.next].end == last.end);
+    }
+}

@@ -1,0 +1,77 @@
+//! Answers the requests of other replicas from this node's current data.
+//!
+//! Nothing is copied or pinned for a requester. A request that races with compaction gets an empty response and is repeated.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use durable::stored::{self, Span, Stored};
+use queue::QueueId;
+use replication::STREAM_QUESTION;
+use runtime::abort_on_panic;
+use stream::Supply;
+use tokio::sync::Semaphore;
+
+use super::protocol::{Data, Request, Response, Wanted};
+use crate::shards::{Shards, blocking};
+use crate::stream_repair::serve_chunks;
+
+/// A response has about this many bytes of messages, so that other traffic between the nodes is not delayed.
+const RESPONSE_BYTES: u64 = 1 << 20;
+/// Requests that are served at the same time. A slow connection must not block the requests of other nodes.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+
+/// Runs for as long as the node does.
+pub(crate) async fn serve(shards: Arc<Shards>) {
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+    while let Some(question) = shards.cluster().next_stream_question().await {
+        let (shards, permit) = (Arc::clone(&shards), Arc::clone(&permits).acquire_owned().await);
+        abort_on_panic::spawn(async move {
+            let response = match question.question.first() {
+                Some(&STREAM_QUESTION) => serve_chunks(&shards, &question.question).await,
+                _ => respond(&shards, &question.question).await.map_or_else(Bytes::new, |response| response.encode()),
+            };
+            shards.cluster().answer(&question, response).await;
+            drop(permit);
+        });
+    }
+}
+
+async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
+    let Request { durable_shard, index, wanted } = Request::decode(request)?;
+    let state = shards.with_replica(durable_shard, |replica| (replica.applied >= index, replica.is_catching_up()));
+    // A replica that is behind, but follows the log, may have the data in entries that it has not applied yet.
+    let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up)?;
+    let data = match wanted {
+        Wanted::Messages(spans) => read_messages(shards, durable_shard, &spans).await?,
+        Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, durable_shard, stream, offset).await?),
+    };
+    Some(Response { is_current, data })
+}
+
+async fn read_messages(shards: &Shards, durable_shard: u32, spans: &[Span]) -> Option<Data> {
+    let locate = |spans: &[Span], max_bytes| {
+        shards.with_replica(durable_shard, |it| (stored::locate(&it.shard, spans, max_bytes), it.reader.clone()))
+    };
+    let ((located, rest), reader) = locate(spans, RESPONSE_BYTES)?;
+    let (messages, unreadable) = blocking(move || reader.read_stored(&located)).await.ok()?;
+    if !unreadable.is_empty() {
+        shards.wake_replicas();
+        // Messages that were removed during the read are not corrupt.
+        let ((located, _), _) = locate(&unreadable, u64::MAX)?;
+        if Stored::count(&located) != Span::count(&unreadable) {
+            return None;
+        }
+    }
+    Some(Data::Messages { rest, unreadable, messages })
+}
+
+async fn read_chunks(shards: &Shards, durable_shard: u32, id: QueueId, offset: u64) -> Option<Supply> {
+    if !shards.with_replica(durable_shard, |replica| replica.shard.logged_queue(id).is_some())? {
+        // The stream was deleted, and none of its offsets is needed.
+        return Some(Supply::Expired(u64::MAX));
+    }
+    let Some(stream) = shards.store().streams().find(id.0) else { return Some(Supply::Unavailable) };
+    let supply = blocking(move || stream.supply(offset)).await;
+    supply.inspect_err(|error| tracing::warn!(%error, "cannot read stream chunks for another node")).ok()
+}

@@ -1,0 +1,205 @@
+//! The shared state of scrubbing, repair and catch-up: the known corruption, the limits and the counters.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use runtime::{abort_on_panic, clock};
+use storage::{FileId, StorageError};
+use tokio::sync::{Notify, Semaphore};
+
+use crate::rate_limit::RateLimit;
+use crate::shards::Shards;
+
+/// The most unrepaired findings that are tracked. The next scrub finds the others again.
+const MAX_OPEN_FINDINGS: usize = 1024;
+/// The most repaired findings that are remembered for reports.
+const MAX_REPAIRED_FINDINGS: usize = 100;
+/// Catch-up requests that a node has in flight, over all shards. Two keep the connection busy without delaying Raft traffic much.
+const MAX_CATCH_UP_REQUESTS: usize = 2;
+
+/// The limits of catch-up and scrubbing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IntegritySettings {
+    /// The most bytes per second that a node fetches during catch-up. 0 means unlimited.
+    pub catch_up_bytes_per_second: u64,
+    /// The most bytes per second that the background scrub reads. 0 means unlimited.
+    pub scrub_bytes_per_second: u64,
+    /// The shortest pause between two background scrubs. Zero disables them.
+    pub scrub_interval: Duration,
+}
+
+impl Default for IntegritySettings {
+    fn default() -> Self {
+        let scrub_interval = Duration::from_secs(30);
+        Self { catch_up_bytes_per_second: 64 << 20, scrub_bytes_per_second: 16 << 20, scrub_interval }
+    }
+}
+
+/// What is corrupt.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    /// A write-ahead log file or a queue segment.
+    Messages(FileId),
+    /// A chunk of a stream.
+    Stream { id: u64, offset: u64 },
+    /// The snapshot of a durable shard.
+    ShardSnapshot(u32),
+    /// A named snapshot, such as the metadata's.
+    Snapshot(String),
+    /// A file that is rewritten as soon as its corruption is found.
+    Other(PathBuf),
+}
+
+/// Corruption in a file of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Corruption {
+    /// The file.
+    pub file: PathBuf,
+    /// What is wrong with it.
+    pub detail: String,
+    /// When it was found, in milliseconds since 1970.
+    pub found_at_ms: u64,
+    /// When it was repaired, in milliseconds since 1970.
+    pub repaired_at_ms: Option<u64>,
+}
+
+/// Counters since the start of the node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IntegrityCounts {
+    /// Findings of corruption.
+    pub found: u64,
+    /// Findings that were repaired.
+    pub repaired: u64,
+    /// Bytes that scrubs have verified.
+    pub scrubbed_bytes: u64,
+    /// Completed scrubs.
+    pub scrubs: u64,
+    /// When the last scrub completed, in milliseconds since 1970. 0 before the first.
+    pub last_scrub_ms: u64,
+    /// Bytes of messages and stream chunks that were received during catch-up.
+    pub catch_up_received_bytes: u64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    open: BTreeMap<Subject, Corruption>,
+    repaired: VecDeque<Corruption>,
+    counts: IntegrityCounts,
+    /// The estimated remaining bytes of each shard that is catching up.
+    remaining: BTreeMap<u32, u64>,
+}
+
+/// The state of scrubbing, repair and catch-up on this node.
+#[derive(Debug)]
+pub struct Integrity {
+    state: Mutex<State>,
+    /// Wakes the repair task.
+    pub(crate) new_finding: Notify,
+    pub(crate) catch_up_rate: RateLimit,
+    pub(crate) catch_up_requests: Semaphore,
+    /// Held during a scrub on request, so that repeated commands do not add up.
+    pub(crate) requested_scrub: tokio::sync::Mutex<()>,
+}
+
+impl Integrity {
+    pub(crate) fn new(settings: IntegritySettings) -> Self {
+        Self {
+            state: Mutex::default(),
+            new_finding: Notify::new(),
+            catch_up_rate: RateLimit::new(settings.catch_up_bytes_per_second),
+            catch_up_requests: Semaphore::new(MAX_CATCH_UP_REQUESTS),
+            requested_scrub: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// The counters.
+    pub fn counts(&self) -> IntegrityCounts {
+        self.state.lock().counts
+    }
+
+    /// The corruption that is not repaired yet.
+    pub fn unrepaired(&self) -> Vec<Corruption> {
+        self.state.lock().open.values().cloned().collect()
+    }
+
+    /// The most recent repairs, oldest first.
+    pub fn repaired(&self) -> Vec<Corruption> {
+        self.state.lock().repaired.iter().cloned().collect()
+    }
+
+    /// An estimate of the bytes that catch-up still has to fetch. `None` if no shard is catching up.
+    pub fn catch_up_remaining_bytes(&self) -> Option<u64> {
+        self.state.lock().remaining.values().copied().reduce(u64::saturating_add)
+    }
+
+    /// Records corruption, and has it repaired. Repeated reports have no effect.
+    pub(crate) fn found(&self, subject: Subject, file: PathBuf, detail: &str) {
+        let mut state = self.state.lock();
+        if state.open.len() >= MAX_OPEN_FINDINGS || state.open.contains_key(&subject) {
+            return;
+        }
+        tracing::error!(file = %file.display(), detail, "found corruption in stored data");
+        let corruption =
+            Corruption { file, detail: detail.to_owned(), found_at_ms: clock::now_ms(), repaired_at_ms: None };
+        state.open.insert(subject, corruption);
+        state.counts.found += 1;
+        self.new_finding.notify_one();
+    }
+
+    /// Records an error if it is corruption, and returns whether it is.
+    pub(crate) fn found_in(&self, subject: Subject, error: &StorageError) -> bool {
+        let StorageError::Damaged(damage) = error else { return false };
+        self.found(subject, damage.file.clone(), &format!("{} (at byte {})", damage.lost, damage.offset));
+        true
+    }
+
+    /// Records that the data is intact again, or is no longer needed.
+    pub(crate) fn resolved(&self, subject: &Subject) {
+        let mut state = self.state.lock();
+        let Some(corruption) = state.open.remove(subject) else { return };
+        tracing::warn!(file = %corruption.file.display(), "repaired corruption in stored data");
+        if state.repaired.len() == MAX_REPAIRED_FINDINGS {
+            state.repaired.pop_front();
+        }
+        state.repaired.push_back(Corruption { repaired_at_ms: Some(clock::now_ms()), ..corruption });
+        state.counts.repaired += 1;
+    }
+
+    pub(crate) fn open_subjects(&self) -> Vec<Subject> {
+        self.state.lock().open.keys().cloned().collect()
+    }
+
+    pub(crate) fn count_scrubbed(&self, bytes: u64) {
+        self.state.lock().counts.scrubbed_bytes += bytes;
+    }
+
+    pub(crate) fn count_scrub(&self) {
+        let counts = &mut self.state.lock().counts;
+        (counts.scrubs, counts.last_scrub_ms) = (counts.scrubs + 1, clock::now_ms());
+    }
+
+    pub(crate) fn count_received(&self, bytes: u64) {
+        self.state.lock().counts.catch_up_received_bytes += bytes;
+    }
+
+    pub(crate) fn set_remaining(&self, durable_shard: u32, bytes: Option<u64>) {
+        let remaining = &mut self.state.lock().remaining;
+        match bytes {
+            Some(bytes) => remaining.insert(durable_shard, bytes),
+            None => remaining.remove(&durable_shard),
+        };
+    }
+}
+
+/// Starts the scrubber, the repair tasks and the server for other replicas. They run for as long as the node does.
+pub fn start_integrity_tasks(shards: &Arc<Shards>) {
+    abort_on_panic::spawn(crate::scrubber::run(Arc::clone(shards)));
+    abort_on_panic::spawn(crate::repair::run(Arc::clone(shards)));
+    if shards.cluster().has_links() {
+        abort_on_panic::spawn(crate::stream_repair::repair_streams(Arc::clone(shards)));
+        abort_on_panic::spawn(crate::fetch::serve(Arc::clone(shards)));
+    }
+}

@@ -1,0 +1,158 @@
+//! Stages the chunks that a replica fetches during catch-up.
+//!
+//! Staged chunks are written where they belong: after the end of the last segment, and in new segments. Readers and
+//! snapshots do not see them until [`Stream::commit_staged`]. If the replica appends from its log instead, the staged
+//! chunks are discarded first. After a crash, they are truncated like any data after the stored state, unless the caller
+//! has recorded a checkpoint ([`Streams::restore_with_staged`](crate::Streams::restore_with_staged)).
+
+use std::io::{self, IoSlice};
+
+use crate::files::Name;
+use crate::index::Place;
+use crate::repair::take_intact;
+use crate::segment::{FIRST_CHUNK, Segment};
+use crate::stream::{Stream, Writer};
+use crate::tracking::State;
+
+/// The chunks after the end of a stream.
+pub(crate) struct Staged {
+    /// The segments with staged chunks. The first can be the stream's last segment, with a larger size.
+    pub(crate) segments: Vec<Segment>,
+    pub(crate) next_offset: u64,
+    pub(crate) writer: Writer,
+}
+
+impl Stream {
+    /// The offset after the last staged chunk, or the end of the stream.
+    #[must_use]
+    pub fn staged_end(&self) -> u64 {
+        self.staged.lock().as_ref().map_or_else(|| self.view.lock().next_offset, |staged| staged.next_offset)
+    }
+
+    /// Verifies and stages chunks in their on-disk form, up to the offset `end`. Stops at a chunk that is corrupt or does not
+    /// continue the stream. `starts_segment` repeats a segment boundary of the source. Returns whether anything was staged.
+    ///
+    /// # Errors
+    /// A write failed. The call can be repeated.
+    pub fn stage(&self, mut chunks: &[u8], mut starts_segment: bool, end: u64) -> io::Result<bool> {
+        self.with_staged(|staged| {
+            let (generation, segment_bytes) = (self.view.lock().generation, self.settings().segment_bytes);
+            let before = staged.next_offset;
+            while staged.next_offset < end
+                && let Some((header, chunk)) = take_intact(&mut chunks)
+                && header.first_offset == staged.next_offset
+            {
+                let name = Name { generation, first_offset: header.first_offset };
+                let is_full = |last: &Segment| last.is_sealed || starts_segment || last.bytes >= segment_bytes;
+                match staged.segments.last().filter(|last| last.name == name || !is_full(last)) {
+                    Some(last) => staged.writer.open(&self.files, last.name)?,
+                    None => {
+                        staged.writer.begin(&self.files, name)?;
+                        staged.segments.push(Segment::new(name, FIRST_CHUNK));
+                    }
+                }
+                let last = staged.segments.last_mut().expect("a segment was opened above");
+                let (first_offset, timestamp_ms) = (header.first_offset, header.timestamp_ms);
+                staged
+                    .writer
+                    .write(&[IoSlice::new(chunk)], Place { first_offset, timestamp_ms, position: last.bytes })?;
+                last.bytes += header.chunk_bytes();
+                (staged.next_offset, starts_segment) = (header.next_offset(), false);
+            }
+            Ok(staged.next_offset > before)
+        })
+    }
+
+    /// Continues staging at `offset`, because no replica has an intact copy of the chunks before it. Readers skip the gap.
+    ///
+    /// # Errors
+    /// Earlier chunks are waiting for disk space.
+    pub fn stage_gap(&self, offset: u64) -> io::Result<()> {
+        self.with_staged(|staged| {
+            if offset > staged.next_offset {
+                staged.next_offset = offset;
+                staged.segments.last_mut().into_iter().for_each(|last| last.is_sealed = true);
+            }
+            Ok(())
+        })
+    }
+
+    /// Continues staging at `offset`, because retention on the other replicas has deleted everything before it. Deletes all
+    /// local segments, which are older.
+    ///
+    /// # Errors
+    /// Earlier chunks are waiting for disk space.
+    pub fn stage_from(&self, offset: u64) -> io::Result<()> {
+        self.with_staged(|staged| {
+            if offset <= staged.next_offset {
+                return Ok(());
+            }
+            let mut writer = self.writer.lock();
+            let expired = {
+                let mut view = self.view.lock();
+                view.last_chunk = None;
+                std::mem::take(&mut view.segments)
+            };
+            writer.active = None;
+            for segment in expired.iter().chain(&staged.segments) {
+                writer.close(segment.name);
+                self.files.remove(segment.name);
+            }
+            *staged = Staged { segments: Vec::new(), next_offset: offset, writer: Writer::default() };
+            Ok(())
+        })
+    }
+
+    fn with_staged<T>(&self, change: impl FnOnce(&mut Staged) -> io::Result<T>) -> io::Result<T> {
+        let mut staged = self.staged.lock();
+        if let Some(staged) = &mut *staged {
+            return change(staged);
+        }
+        let new = {
+            let (writer, view) = (self.writer.lock(), self.view.lock());
+            if view.is_deleted {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            if !writer.unwritten.is_empty() {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            let segments = view.segments.back().into_iter().cloned().collect();
+            Staged { segments, next_offset: view.next_offset, writer: Writer::at(writer.places, writer.indexed_at) }
+        };
+        change(staged.insert(new))
+    }
+
+    /// Makes the staged chunks up to `state` part of the stream, and truncates the rest.
+    ///
+    /// # Errors
+    /// The last segment cannot be read or truncated.
+    pub fn commit_staged(&self, state: State) -> io::Result<()> {
+        self.end_staging(&mut self.staged.lock(), state)
+    }
+
+    /// Deletes the staged chunks.
+    ///
+    /// # Errors
+    /// The last segment cannot be read or truncated.
+    pub fn discard_staged(&self) -> io::Result<()> {
+        self.discard(&mut self.staged.lock())
+    }
+
+    pub(crate) fn discard(&self, staged: &mut Option<Staged>) -> io::Result<()> {
+        if staged.is_none() { Ok(()) } else { self.end_staging(staged, self.state()) }
+    }
+
+    fn end_staging(&self, staged: &mut Option<Staged>, state: State) -> io::Result<()> {
+        let added = staged.take().map(|staged| staged.segments).unwrap_or_default();
+        let found: Vec<(Name, u64)> = {
+            let mut view = self.view.lock();
+            // Suspends retention, so that `restore` does not register a deleted segment again.
+            view.copies += 1;
+            let older = view.segments.iter().filter(|old| added.first().is_none_or(|first| old.name < first.name));
+            older.chain(&added).map(|segment| (segment.name, segment.bytes)).collect()
+        };
+        let restored = self.restore(&found, state);
+        self.view.lock().copies -= 1;
+        restored
+    }
+}
