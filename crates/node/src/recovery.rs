@@ -63,6 +63,7 @@ pub struct GroupCopy {
 /// # Errors
 /// The directory is in use, unreadable or corrupt.
 pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
+    check_segments(settings)?;
     let (store, ..) = Store::open(Arc::new(DiskFs), &settings.data_dir, log_options(settings))?;
     let log = store.log();
     let mut groups = Vec::new();
@@ -81,6 +82,16 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     members.sort_by(|one, other| one.name.cmp(&other.name));
     let cluster = stored_formation(settings, store.snapshots().clone())?.cluster_id();
     Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups })
+}
+
+/// Fails on a corrupt segment. The store of a cluster member would quarantine it and rely on the other nodes.
+fn check_segments(settings: &Settings) -> Result<(), StorageError> {
+    let dir = &settings.data_dir;
+    let (_, _lock) = durable::open_snapshots(dir)?;
+    let Some(identity) = storage::Identity::load(&DiskFs, dir)?.filter(|_| !settings.accept_damage) else {
+        return Ok(());
+    };
+    storage::Segments::open(Arc::new(DiskFs), &dir.join("segments"), identity.node, Default::default()).map(drop)
 }
 
 fn last_write_ms(log: &Log, group: GroupId) -> Result<Option<u64>, StorageError> {

@@ -435,13 +435,11 @@ impl Replica {
 
     /// Deletes what a crash or a catch-up has left, once the replica follows its leader's log. Called periodically, and blocks.
     pub(crate) fn delete_leftovers(&mut self) {
-        if self.transfers.leftovers.is_none() {
-            return;
-        }
+        let Some(was_unused) = self.transfers.leftovers.as_ref().map(|it| it.unused_since.is_some()) else { return };
         let is_transferring =
             self.is_catching_up() || self.transfers.has_arrived() || self.transfers.task.try_lock().is_err();
         // A repair can find the messages of a missing segment in an uncounted one.
-        let is_unused = !is_transferring && self.has_replayed_log() && !self.report_missing_files();
+        let is_unused = !is_transferring && self.has_replayed_log() && (was_unused || self.has_all_files());
         let (now, Some(leftovers)) = (self.cluster.now(), &mut self.transfers.leftovers) else { return };
         leftovers.unused_since = is_unused.then(|| leftovers.unused_since.unwrap_or(now));
         if self.is_moving || leftovers.unused_since.is_none_or(|since| now < since + KEEP_UNUSED_FOR) {
@@ -455,6 +453,10 @@ impl Replica {
             Ok(()) => self.transfers.leftovers = None,
             Err(error) => tracing::debug!(%error, "cannot delete the data of an interrupted catch-up; will retry"),
         }
+    }
+
+    fn has_all_files(&self) -> bool {
+        !self.is_moving && !self.report_missing_files()
     }
 
     /// Whether [`Self::delete_leftovers`] has work to do.

@@ -53,6 +53,13 @@ pub(crate) enum Subject {
     Other(PathBuf),
 }
 
+impl Shards {
+    /// Whether this node can repair a subject. Messages and stream chunks need another replica.
+    pub(crate) fn can_repair(&self, subject: &Subject) -> bool {
+        !matches!(subject, Subject::Messages(_) | Subject::Stream { .. }) || self.cluster().members().len() > 1
+    }
+}
+
 /// Corruption in a file of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
@@ -166,6 +173,11 @@ impl Integrity {
         }
         state.repaired.push_back(Corruption { repaired_at_ms: Some(clock::now_ms()), ..corruption });
         state.counts.repaired += 1;
+    }
+
+    /// Removes a finding whose data was deleted without a repair.
+    pub(crate) fn forget(&self, subject: &Subject) {
+        self.state.lock().open.remove(subject);
     }
 
     pub(crate) fn open_subjects(&self) -> Vec<Subject> {

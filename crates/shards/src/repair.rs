@@ -47,10 +47,11 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         poll(&shards).await;
         let is_due = Instant::now() >= attempt_at;
         for subject in integrity.open_subjects() {
-            if is_resolved(&shards, &subject).await {
-                integrity.resolved(&subject);
-            } else if is_due {
-                repair(&shards, &subject).await;
+            match (is_resolved(&shards, &subject).await, shards.can_repair(&subject)) {
+                (true, true) => integrity.resolved(&subject),
+                (true, false) => integrity.forget(&subject),
+                (false, true) if is_due => repair(&shards, &subject).await,
+                (false, _) => {}
             }
         }
         if is_due {
@@ -98,10 +99,8 @@ async fn is_resolved(shards: &Arc<Shards>, subject: &Subject) -> bool {
 }
 
 async fn repair(shards: &Arc<Shards>, subject: &Subject) {
-    // Without another replica, compaction would drop the corrupt messages instead.
-    let has_others = shards.cluster().members().len() > 1;
     match *subject {
-        Subject::Messages(file) if has_others => {
+        Subject::Messages(file) => {
             if let FileKind::Log(number) = file.kind() {
                 shards.store().log().retire(number);
             }
@@ -109,7 +108,7 @@ async fn repair(shards: &Arc<Shards>, subject: &Subject) {
                 move_messages(shards, durable_shard, file).await;
             }
         }
-        Subject::Stream { id, offset } if has_others => shards.store().streams().request_repair(id, offset),
+        Subject::Stream { id, offset } => shards.store().streams().request_repair(id, offset),
         Subject::ShardSnapshot(durable_shard) => _ = shards.with_replica(durable_shard, Replica::save_again),
         Subject::Snapshot(ref name) => {
             let (snapshots, name) = (shards.store().snapshots().clone(), name.clone());
@@ -119,7 +118,7 @@ async fn repair(shards: &Arc<Shards>, subject: &Subject) {
                 Err(error) => tracing::warn!(%error, "cannot repair corruption yet; retrying"),
             }
         }
-        _ => {}
+        Subject::Other(_) => {}
     }
 }
 

@@ -34,6 +34,8 @@ const SAVE_AFTER_BYTES: u64 = 128 * 1024 * 1024;
 #[derive(Default)]
 struct Saving {
     is_under_way: bool,
+    /// A snapshot file was found at startup, or has been stored since.
+    has_file: bool,
     /// Bytes of entries since it was made.
     bytes: u64,
     /// The last entry in the newest state, and in the one before: the log keeps what followed that one.
@@ -107,6 +109,7 @@ impl Replica {
         let members = cluster::stored_members(&log, group).ok().flatten();
         reader.set_replicated(members.map_or(cluster.has_links(), |members| members.members() != [cluster.me()]));
         let Restored { shard, runs, applied, staged, .. } = restored;
+        let has_file = shards.store().fs().open(&replica_snapshot::path(shards.store().dir(), durable_shard)).is_ok();
         Self {
             inbox: shards.shard_inbox(index as usize),
             forwarder: Forwarder::new(Arc::clone(&cluster), index, index),
@@ -136,7 +139,7 @@ impl Replica {
             was_elected: false,
             lease: LeaseTerm::default(),
             deferred: Vec::new(),
-            saving: Saving { newest: applied, older: applied, ..Saving::default() },
+            saving: Saving { has_file, newest: applied, older: applied, ..Saving::default() },
             task_sleeps_until: None,
             capture: std::sync::Weak::new(),
         }
@@ -572,6 +575,7 @@ impl Replica {
     /// The state on disk is that of this entry, and the log begins behind it.
     pub(crate) fn saved_as(&mut self, applied: u64) {
         (self.saving.newest, self.saving.older, self.saving.bytes) = (applied, applied, 0);
+        self.saving.has_file = true;
     }
 
     /// Nothing of this shard is needed any more.
@@ -598,7 +602,7 @@ impl Replica {
 
     /// Whether a snapshot of this replica must exist on disk.
     pub(crate) fn has_saved(&self) -> bool {
-        self.saving.newest > 0
+        self.saving.has_file
     }
 
     /// Whether the state is being stored.
@@ -620,6 +624,7 @@ impl Replica {
         for (releases, _guard) in std::mem::take(&mut self.saving.storing) {
             self.reader.release_all(&releases);
         }
+        self.saving.has_file = true;
         self.saving.older = std::mem::replace(&mut self.saving.newest, applied);
         // Who is away gets what it lacks from the log. Where nobody can be, files are used again sooner.
         let is_enough = std::mem::take(&mut self.saving.is_pressed) || !self.has_others();

@@ -52,11 +52,8 @@ impl Shards {
         let started_ms = clock::now_ms();
         let Pass { bytes, errors, .. } = Pass::run(self, 0).await;
         integrity.new_finding.notify_one();
-        let is_repairable = |subject: &Subject| {
-            self.cluster().members().len() > 1 || !matches!(subject, Subject::Messages(_) | Subject::Stream { .. })
-        };
         let scrubbed_at = Instant::now();
-        while integrity.open_subjects().iter().any(is_repairable) && scrubbed_at.elapsed() < repair_timeout {
+        while integrity.open_subjects().iter().any(|it| self.can_repair(it)) && scrubbed_at.elapsed() < repair_timeout {
             tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
         }
         let (unrepaired, mut findings) = (integrity.unrepaired(), integrity.repaired());
@@ -87,7 +84,11 @@ impl Pass {
             pass.verify_file(FileId::log(number), move |shards, at| shards.store().log().verify(number, at)).await;
         }
         for number in store.segments().numbers() {
-            let verify = move |shards: &Shards, at| shards.store().segments().verify(number, at);
+            let verify = move |shards: &Shards, at| match shards.store().segments().verify(number, at) {
+                // Compaction has deleted the segment during the read.
+                Err(_) if !shards.store().segments().numbers().contains(&number) => Ok(None),
+                result => result,
+            };
             pass.verify_file(FileId::segment(number), verify).await;
         }
         for stream in store.streams().all() {

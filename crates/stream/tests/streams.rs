@@ -8,8 +8,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::Bytes;
 use storage::{FileSystem, SimFs, SimRng};
 use warrenmq_stream::{
-    ChunkBuilder, Entries, Entry, FilterSpec, OffsetSpec, Patched, ReadError, Reader, Record, RecordBuilder, Settings,
-    State, Stream, Streams,
+    ChunkBuilder, Entries, Entry, FilterSpec, Finding, OffsetSpec, Patched, ReadError, Reader, Record, RecordBuilder,
+    Settings, State, Stream, Streams, Supply,
 };
 
 const DIR: &str = "data/streams";
@@ -479,4 +479,120 @@ fn a_segment_that_was_written_without_settings_stays_until_later_ones_fill_the_l
         assert!(stream.status().bytes > 4000, "{:?}", stream.status());
     }
     assert!(stream.status().bytes <= 5000);
+}
+
+/// A stream with small segments and so many chunks of three messages.
+fn filled(streams: &Streams, chunks: i64) -> Arc<Stream> {
+    let stream = streams.of(7);
+    stream.configure(small_segments());
+    (0..chunks).for_each(|chunk| append(&stream, 3, 1000 + chunk));
+    streams.sync([7]).expect("the disk works");
+    stream
+}
+
+/// Stages one response of `source`.
+fn stage_next(source: &Stream, target: &Stream) -> std::io::Result<()> {
+    match source.supply(target.staged_end())? {
+        Supply::Chunks { bytes, starts_segment } => target.stage(&bytes, starts_segment, u64::MAX).map(drop),
+        Supply::Expired(first) => target.stage_from(first),
+        Supply::Corrupt(next) => target.stage_gap(next),
+        Supply::Unavailable => panic!("the source has the offset"),
+    }
+}
+
+fn stage_all(source: &Stream, target: &Stream) {
+    while target.staged_end() < source.status().next_offset {
+        stage_next(source, target).expect("the disk works");
+    }
+}
+
+fn contents(fs: &SimFs) -> std::collections::BTreeMap<String, Option<Vec<u8>>> {
+    let files = fs.list(Path::new(DIR)).expect("the directory exists").into_iter();
+    files.map(|file| (file.name.clone(), fs.contents(&Path::new(DIR).join(file.name)))).collect()
+}
+
+#[test]
+fn staged_chunks_are_invisible_until_they_are_committed_and_yield_to_the_log() {
+    let (source_fs, target_fs) = (SimFs::new(1), SimFs::new(2));
+    let (source, target) = (filled(&open(&source_fs), 30), filled(&open(&target_fs), 10));
+    stage_all(&source, &target);
+    assert_eq!(from(&target, OffsetSpec::First), (0..30).collect::<Vec<_>>());
+    append(&target, 3, 1010);
+    assert_eq!((target.staged_end(), target.status().next_offset), (33, 33));
+    stage_all(&source, &target);
+    target.commit_staged(source.state()).expect("the disk works");
+    assert_eq!(from(&target, OffsetSpec::First), (0..90).collect::<Vec<_>>());
+    assert_eq!(contents(&target_fs), contents(&source_fs));
+}
+
+#[test]
+fn staging_resumes_at_its_checkpoint_after_a_power_failure_at_any_point() {
+    let source_fs = SimFs::new(1);
+    let source = filled(&open(&source_fs), 30);
+    for seed in 0..200 {
+        let (fs, own_chunks) = (SimFs::new(seed), [0, 10][seed as usize % 2]);
+        let streams = open(&fs);
+        fs.sync_dir(Path::new("data")).expect("the disk works");
+        let target = filled(&streams, own_chunks);
+        let (state, mut checkpoint) = (target.state(), 0);
+        fs.lose_power_after(seed / 2);
+        while checkpoint < 90 && stage_next(&source, &target).is_ok() && streams.sync([7]).is_ok() {
+            checkpoint = target.staged_end();
+        }
+        fs.lose_power();
+
+        let streams = open(&fs);
+        streams.restore_with_staged(7, state.clone(), checkpoint).expect("the disk works");
+        let target = streams.of(7);
+        assert_eq!(target.staged_end(), checkpoint.max(state.next_offset), "seed {seed}");
+        assert_eq!(from(&target, OffsetSpec::First), (0..state.next_offset).collect::<Vec<_>>(), "seed {seed}");
+        stage_all(&source, &target);
+        target.commit_staged(source.state()).expect("the disk works");
+        assert_eq!(contents(&fs), contents(&source_fs), "seed {seed}");
+    }
+}
+
+#[test]
+fn staging_skips_what_retention_has_deleted_and_what_no_replica_can_supply() {
+    let (source_fs, target_fs) = (SimFs::new(1), SimFs::new(2));
+    let (source, target) = (filled(&open(&source_fs), 30), filled(&open(&target_fs), 2));
+    source.configure(Settings { max_bytes: Some(1500), ..small_segments() });
+    source.retain(0).expect("the disk works");
+    let first = source.status().first_offset;
+    assert!(first > 6 && source_fs.damage(&source.path_of(first).expect("it is retained"), 70, 1));
+    stage_all(&source, &target);
+    target.commit_staged(source.state()).expect("the disk works");
+    assert_eq!(from(&target, OffsetSpec::First), (first + 3..90).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_scrub_finds_every_flipped_bit_truncation_and_missing_file_and_the_repair_restores_the_bytes() {
+    let (source_fs, fs) = (SimFs::new(1), SimFs::new(2));
+    let (source, target) = (filled(&open(&source_fs), 7), filled(&open(&fs), 7));
+    let scrub_and_repair = || {
+        let (mut scrub, mut findings) = (target.scrub(), Vec::new());
+        while scrub.step(&mut findings).expect("the disk works").is_some() {}
+        for finding in &findings {
+            if let Finding::Corrupt(_, offset) = *finding {
+                let defect = target.find_defect(offset).expect("the disk works").expect("the scrub found it");
+                let chunks = source.intact_chunks(defect.offset).expect("the disk works");
+                assert_eq!(target.patch(defect, &chunks).expect("the disk works"), Patched::Completely);
+            }
+        }
+        findings.len()
+    };
+    assert_eq!(scrub_and_repair(), 0);
+    let intact = contents(&source_fs);
+    for (name, bytes) in &intact {
+        let (path, length) = (Path::new(DIR).join(name), bytes.as_ref().map_or(0, Vec::len) as u64);
+        for fault in 0..=2 * length {
+            match fault.checked_sub(length) {
+                None => assert!(fs.damage(&path, fault, 4)),
+                Some(size) if size < length => fs.open(&path).and_then(|file| file.truncate(size)).expect("it exists"),
+                Some(_) => fs.remove(&path).expect("it exists"),
+            }
+            assert!(scrub_and_repair() > 0, "{name}, fault {fault}");
+            assert!(contents(&fs) == intact, "{name}, fault {fault}");
+        }
+    }
 }

@@ -160,6 +160,7 @@ fn apply(injection: Injection, member: &mut Member, endpoints: &[Endpoint], prox
             // A node exits if it cannot write what the cluster has committed, and can still be on its way out.
             member.node.restart();
         }
+        FaultKind::BitRot => super::bit_rot::inject(&member.endpoint, random),
         FaultKind::Drain => {
             // The command fails if no other node can take over.
             member.endpoint.ctl(&["drain", "--timeout", "5"]);

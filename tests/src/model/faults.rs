@@ -71,7 +71,9 @@ fn random_kind(random: &mut Random, node: usize, nodes: usize, may_destroy: bool
         kinds.extend([false, false, true].map(|one_way| FaultKind::Partition { peer, one_way }));
         kinds.push(FaultKind::Reset { peer });
     }
-    kinds.extend([Wipe, Corruption, Replacement].into_iter().filter(|_| may_destroy));
+    kinds.extend(
+        [Wipe, Corruption, FaultKind::BitRot, FaultKind::BitRot, Replacement].into_iter().filter(|_| may_destroy),
+    );
     *random.one_of(&kinds)
 }
 

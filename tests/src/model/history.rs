@@ -230,6 +230,8 @@ pub enum FaultKind {
     Wipe,
     /// The node is killed and started with flipped bits in its files. It is wiped afterwards.
     Corruption,
+    /// Bits flip in the files of the running node, and files are truncated. The node must repair them.
+    BitRot,
     /// The node is stopped and removed from the cluster, and a new node joins in its place.
     Replacement,
     /// The node stopped responding for long enough that its peers noticed. An overloaded machine causes this.
@@ -239,9 +241,9 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// Whether the node loses its copy of the data.
+    /// Whether the node loses its copy of the data, or a part of it.
     pub fn destroys_data(self) -> bool {
-        matches!(self, FaultKind::Wipe | FaultKind::Corruption | FaultKind::Replacement)
+        matches!(self, FaultKind::Wipe | FaultKind::Corruption | FaultKind::BitRot | FaultKind::Replacement)
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) struct Endpoint {
     pub(super) amqp: SocketAddr,
     pub(super) stream: SocketAddr,
     pub(super) http: Http,
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
 }
 
 impl Endpoint {
@@ -118,9 +118,10 @@ impl Member {
 }
 
 /// Adds the path and length of each non-empty file below `directory`.
-fn list_files(directory: &Path, files: &mut Vec<(PathBuf, u64)>) {
+pub(super) fn list_files(directory: &Path, files: &mut Vec<(PathBuf, u64)>) {
     for entry in fs::read_dir(directory).expect("a directory of the node").flatten() {
-        let metadata = entry.metadata().expect("the node is stopped");
+        // A running node can delete the file.
+        let Ok(metadata) = entry.metadata() else { continue };
         if metadata.is_dir() {
             list_files(&entry.path(), files);
         } else if metadata.is_file() && metadata.len() > 0 {

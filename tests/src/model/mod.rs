@@ -11,6 +11,7 @@
 //! failing seed can need several attempts to fail again, so every failure keeps its complete history.
 
 mod audit;
+mod bit_rot;
 mod brokers;
 pub mod checker;
 mod client091;

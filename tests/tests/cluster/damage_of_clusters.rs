@@ -104,9 +104,8 @@ fn what_a_leader_cannot_read_any_more_comes_from_the_others() {
         flip(file, (50_000..1_000_000).step_by(50_000));
     }
     has_everything(cluster.node(1));
-    let said = cluster.gives_up(0);
-    assert!(said.contains("messages are unreadable, but other nodes have them"), "{said}");
-    cluster.lose_disk(0);
+    eventually("the corrupt files have left the log", || files[..files.len() - 1].iter().all(|file| !file.exists()));
+    cluster.stop(0);
     cluster.start_missing();
     cluster.is_whole();
 }

@@ -3,6 +3,7 @@
 //! One program for all of them: each program is linked by itself, with all that clients need.
 
 mod amqp10_links;
+mod catch_up_and_repair;
 mod damage_of_clusters;
 mod erlang_cookie;
 mod exchanges_of_clusters;

@@ -6,6 +6,7 @@
 //! happen is in `trouble.rs`, what clients do in `client.rs` and `scripts.rs`, what must hold in `checker.rs`. Below the links and the log's threads nothing is made up:
 //! `wire.rs` has the network's place, `storage::SimFs` the disk's.
 
+mod catch_up_and_repair;
 mod changes_of_leader;
 mod checker;
 mod client;

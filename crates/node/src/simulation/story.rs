@@ -105,6 +105,12 @@ pub(super) fn run(seed: u64) -> Summary {
     story.see_off();
     let replicas = story.compare_replicas();
     story.drain(&replicas);
+    for process in story.world.processes() {
+        // A crash during a rewrite leaves a snapshot that names deleted segments. Nothing else is corrupt.
+        let integrity = process.broker.shards().integrity();
+        assert_eq!(integrity.unrepaired(), []);
+        assert!(integrity.repaired().iter().all(|it| it.detail == "the file is missing"), "{:?}", integrity.repaired());
+    }
     Summary { confirmed: story.checker.confirmed, deliveries: story.checker.deliveries, trace: story.trace }
 }
 
@@ -358,7 +364,7 @@ impl Story {
         self.places = lasting;
     }
 
-    fn is_well(&self) -> bool {
+    pub(super) fn is_well(&self) -> bool {
         self.has_all_nodes()
             && self.has_all_leaders()
             && (0..SHARDS).map(shard_group).all(|group| {
@@ -368,7 +374,7 @@ impl Story {
     }
 
     /// All nodes have the same.
-    fn compare_replicas(&mut self) -> Replicas {
+    pub(super) fn compare_replicas(&mut self) -> Replicas {
         let mut all = Vec::new();
         self.until(RECOVERY_MS, "states are not stored", |story| {
             let world = &story.world;
@@ -391,7 +397,7 @@ impl Story {
     }
 
     /// One client takes all that is left.
-    fn drain(&mut self, replicas: &Replicas) {
+    pub(super) fn drain(&mut self, replicas: &Replicas) {
         let host = self.any_host();
         let process = self.world.process(host).expect("all are there");
         let client = process.within(|process| {

@@ -227,6 +227,12 @@ fn settings(host: &Host, index: usize) -> Settings {
         data_dir: DATA_DIR.into(),
         log_file_bytes: LOG_FILE_BYTES,
         log_budget_bytes: u64::from(LOG_FILE_BYTES) * 4,
+        // Catch-up lasts long enough for faults to interrupt it, and scrubs race with compaction.
+        integrity: shards::IntegritySettings {
+            catch_up_bytes_per_second: 256 << 10,
+            scrub_bytes_per_second: 0,
+            scrub_interval: Duration::from_secs(3),
+        },
         // As in a cluster: where clients find a queue stays the same when it grows.
         shards: 1,
         durable_shards: SHARDS,

@@ -1,0 +1,156 @@
+//! A returning node fetches only what it lacks, and a node with corrupt files repairs them from the other nodes.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use amq_protocol::protocol::{BasicProperties, confirm};
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::Http;
+use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, text};
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+/// Compaction starts after a few megabytes, and messages are delivered from disk. Only the command scrubs.
+const CONFIG: &str = "message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\nbody_budget.absolute = 0\nscrub.interval = 0\n\
+    prometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n";
+const BODY_BYTES: usize = 20_000;
+const NAMES: [&str; 2] = ["queue", "stream"];
+
+fn body(number: usize) -> String {
+    format!("{number:0BODY_BYTES$}")
+}
+
+fn declare(node: &Node) {
+    let mut c = Wire::open(node);
+    c.call(queue_declare("queue").with(|m| m.durable = true));
+    c.call(
+        queue_declare("stream").with(|m| (m.durable, m.arguments) = (true, table([("x-queue-type", text("stream"))]))),
+    );
+}
+
+/// Publishes these messages to both the queue and the stream.
+fn fill(node: &Node, numbers: std::ops::Range<usize>) {
+    let mut c = Wire::open(node);
+    c.call(confirm::Select::default());
+    for (round, number) in (0..).zip(numbers) {
+        for name in NAMES {
+            c.publish_with(publish("", name), BasicProperties::default().with_delivery_mode(2), body(number));
+        }
+        c.all_confirmed(2 * round + 1..=2 * round + 2);
+    }
+}
+
+fn assert_has_all(node: &Node, name: &str, count: usize) {
+    let mut c = Wire::open(node);
+    c.call(qos(50));
+    let arguments = if name == "stream" { table([("x-stream-offset", text("first"))]) } else { table([]) };
+    c.call(consume(name, "tag").with(|m| m.arguments = arguments));
+    for number in 0..count {
+        let message = c.delivery();
+        assert!(message.text() == body(number), "message {number} of {name}");
+        c.send(ack(message.method.delivery_tag));
+    }
+}
+
+/// The two other nodes lose their disks in turn, and must fetch the data that `source` has.
+fn assert_is_complete_source(cluster: &mut Cluster, source: usize, count: usize) {
+    assert_has_all(cluster.node(source), "stream", count);
+    let (wiped, stopped) = ((source + 1) % 3, (source + 2) % 3);
+    cluster.kill(wiped);
+    cluster.lose_disk(wiped);
+    cluster.start_missing();
+    cluster.is_whole();
+    cluster.kill(stopped);
+    NAMES.into_iter().for_each(|name| assert_has_all(cluster.node(wiped), name, count));
+}
+
+fn metric(node: &Node, name: &str) -> usize {
+    let metrics = Http::told(node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no metric {name}"))
+}
+
+/// The files of a directory whose names end with `suffix`, oldest first.
+fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(dir).expect("the directory exists").map(|entry| entry.expect("an entry").path());
+    let mut found: Vec<PathBuf> = all.filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
+    found.sort();
+    found
+}
+
+fn flip(path: &Path, offset: u64) {
+    let (file, mut byte) = (File::options().read(true).write(true).open(path).expect("the file exists"), [0]);
+    file.read_exact_at(&mut byte, offset).expect("the offset is in the file");
+    file.write_all_at(&[byte[0] ^ 1], offset).expect("the file is writable");
+}
+
+/// Waits until compaction has ended, so that no file is deleted while the test changes it.
+fn await_compaction(node: &Node) {
+    eventually("compaction ends", || files(&node.data_dir().join("log"), ".log").len() <= 2);
+}
+
+#[test]
+fn a_returning_node_receives_only_what_it_missed() {
+    let mut cluster = Cluster::start_with(CONFIG);
+    declare(cluster.node(0));
+    fill(cluster.node(0), 0..250);
+    cluster.is_whole();
+    cluster.stop(2);
+    fill(cluster.node(0), 250..350);
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    cluster.start_missing();
+    cluster.is_whole();
+    let received = metric(cluster.node(2), "warrenmq_catch_up_received_bytes_total");
+    assert!((1..2 * 110 * BODY_BYTES).contains(&received), "{received} bytes");
+    cluster.kill(2);
+    cluster.start_missing();
+    assert_is_complete_source(&mut cluster, 2, 350);
+}
+
+#[test]
+fn every_kind_of_file_is_repaired_while_the_node_runs() {
+    let mut cluster = Cluster::start_with(CONFIG);
+    declare(cluster.node(0));
+    fill(cluster.node(0), 0..150);
+    cluster.is_whole();
+    let (node, dir) = (cluster.node(0), cluster.node(0).data_dir());
+    await_compaction(node);
+    assert!(node.ctl_ok(&["scrub"]).contains("Corruption repaired: 0. Not repaired: 0"));
+
+    let newest_log = files(&dir.join("log"), ".log").pop().expect("the log has a file");
+    let corrupted = [
+        (files(&dir.join("segments"), ".segment").remove(0), 10_000),
+        (files(&dir.join("streams"), ".segment").remove(0), 10_000),
+        (files(&dir.join("streams"), ".index").remove(0), 3),
+        (files(&dir, ".snapshot").remove(0), 20),
+        (dir.join("identity"), 20),
+        (newest_log, 4100),
+    ];
+    corrupted.iter().for_each(|(path, offset)| flip(path, *offset));
+    let report = node.ctl_ok(&["scrub"]);
+    // An index is rewritten only from a segment without corruption, so it can take a second scrub.
+    let report = report + &node.ctl_ok(&["scrub"]);
+    for (path, _) in &corrupted {
+        assert!(report.contains(&format!("Repaired: {}", path.display())), "{}: {report}", path.display());
+    }
+    assert_eq!(metric(node, "warrenmq_corruptions_repaired_total"), corrupted.len());
+    assert!(cluster.node(1).ctl_ok(&["problems"]).contains("Node a has repaired corrupt data"));
+
+    cluster.kill(0);
+    cluster.start_missing();
+    assert!(cluster.node(0).ctl_ok(&["scrub"]).contains("Corruption repaired: 0. Not repaired: 0"));
+    assert_is_complete_source(&mut cluster, 0, 150);
+}
+
+#[test]
+fn a_single_node_reports_corruption_that_it_cannot_repair() {
+    let node = Node::start_with(CONFIG);
+    declare(&node);
+    fill(&node, 0..5);
+    let segment = files(&node.data_dir().join("streams"), ".segment").remove(0);
+    flip(&segment, 10_000);
+    let (_, report) = node.ctl_fails(&["scrub"]);
+    assert!(report.contains(&format!("Not repaired: {}", segment.display())), "{report}");
+    assert!(node.ctl_ok(&["problems"]).contains("has corrupt data"));
+    assert_eq!(metric(&node, "warrenmq_corruptions_unrepaired"), 1);
+}
