@@ -36,7 +36,7 @@ impl Stream {
     /// A write failed. The call can be repeated.
     pub fn stage(&self, mut chunks: &[u8], mut starts_segment: bool, end: u64) -> io::Result<bool> {
         self.with_staged(|staged| {
-            let (generation, segment_bytes) = (self.view.lock().generation, self.settings().segment_bytes);
+            let (generation, segment_bytes) = (self.generation(), self.settings().segment_bytes);
             let before = staged.next_offset;
             while staged.next_offset < end
                 && let Some((header, chunk)) = take_intact(&mut chunks)
