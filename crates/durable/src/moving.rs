@@ -220,6 +220,12 @@ impl Repair {
 }
 
 impl Moved {
+    /// Whether the old files are already deleted, so that these copies are the only local ones.
+    #[must_use]
+    pub fn is_only_copy(&self) -> bool {
+        matches!(self.files, Files::Segments(_))
+    }
+
     fn new(files: Files, queues: Vec<QueueId>, runs: &[Run]) -> Self {
         let mut queues: Vec<(QueueId, Vec<Chunk>)> = queues.into_iter().map(|queue| (queue, Vec::new())).collect();
         queues.sort_unstable_by_key(|(queue, _)| *queue);

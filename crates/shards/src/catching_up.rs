@@ -94,6 +94,11 @@ impl Transfers {
         Self { last_index, leftovers, ..Self::default() }
     }
 
+    /// Keeps the uncounted segments until the replica has all its files and follows the log.
+    pub(crate) fn keep_leftovers(&mut self) {
+        self.leftovers.get_or_insert_default().unused_since = None;
+    }
+
     fn incoming(&mut self) -> Option<&mut Incoming> {
         if let Some(Receiving::Full(incoming)) = &mut self.receiving { Some(incoming) } else { None }
     }

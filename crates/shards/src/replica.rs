@@ -532,6 +532,10 @@ impl Replica {
     fn moved(&mut self, moved: Option<Moved>, guard: Guard) {
         self.is_moving = false;
         let Some(moved) = moved else { return };
+        if !self.is_listed && moved.is_only_copy() {
+            // The queues still name the deleted segments. A repair moves their messages out of the new ones.
+            return self.transfers.keep_leftovers();
+        }
         if !self.is_listed {
             return moving::discard(&self.reader, &moved);
         }

@@ -22,10 +22,12 @@ pub(super) fn inject(endpoint: &Endpoint, random: &mut Random) {
     files.sort();
     for _ in 0..=random.below(MAX_FILES) {
         let (path, length) = random.one_of(&files);
+        // The end of a stream is spared: a chunk is not verified just after its write, and other nodes may not have it yet.
         // The node can delete or replace the file at any time.
-        let _ = corrupt(path, random.below(PREFIX_BYTES.min(*length)), random);
+        let _ = corrupt(path, random.below(PREFIX_BYTES.min(length.div_ceil(2))), random);
     }
-    eventually("the node repairs its files", || endpoint.ctl(&["scrub"]));
+    // The first scrub repairs the segments, and the second their indexes.
+    (0..2).for_each(|_| eventually("the node repairs its files", || endpoint.ctl(&["scrub"])));
 }
 
 fn corrupt(path: &Path, position: u64, random: &mut Random) -> std::io::Result<()> {

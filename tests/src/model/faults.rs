@@ -56,7 +56,13 @@ pub(super) fn random_groups(random: &mut Random, nodes: usize) -> Vec<Group> {
                 (FaultKind::Kill | FaultKind::Restart, _) if nodes == 1 => Duration::ZERO,
                 (_, duration) => duration,
             };
-            group.push(Injection { kind, node, delay, duration, seed: random.number() });
+            let injection = Injection { kind, node, delay, duration, seed: random.number() };
+            if kind == FaultKind::BitRot {
+                // A stream consumer skips a corrupt chunk if no other node can supply it, so the others stay healthy.
+                *group = vec![injection];
+                break;
+            }
+            group.push(injection);
         }
     }
     groups
