@@ -64,6 +64,13 @@ fn assert_is_complete_source(cluster: &mut Cluster, source: usize, count: usize)
     NAMES.into_iter().for_each(|name| assert_has_all(cluster.node(wiped), name, count));
 }
 
+/// Runs a scrub that must succeed, and returns its report.
+fn scrub(node: &Node) -> String {
+    let output = node.ctl(&["scrub"]);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
 fn metric(node: &Node, name: &str) -> usize {
     let metrics = Http::told(node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -115,7 +122,7 @@ fn every_kind_of_file_is_repaired_while_the_node_runs() {
     cluster.is_whole();
     let (node, dir) = (cluster.node(0), cluster.node(0).data_dir());
     await_compaction(node);
-    assert!(node.ctl_ok(&["scrub"]).contains("Corruption repaired: 0. Not repaired: 0"));
+    assert!(scrub(node).contains("Corruption repaired: 0. Not repaired: 0"));
 
     let newest_log = files(&dir.join("log"), ".log").pop().expect("the log has a file");
     let corrupted = [
@@ -127,9 +134,9 @@ fn every_kind_of_file_is_repaired_while_the_node_runs() {
         (newest_log, 4100),
     ];
     corrupted.iter().for_each(|(path, offset)| flip(path, *offset));
-    let report = node.ctl_ok(&["scrub"]);
+    let report = scrub(node);
     // An index is rewritten only from a segment without corruption, so it can take a second scrub.
-    let report = report + &node.ctl_ok(&["scrub"]);
+    let report = report + &scrub(node);
     for (path, _) in &corrupted {
         assert!(report.contains(&format!("Repaired: {}", path.display())), "{}: {report}", path.display());
     }
@@ -138,7 +145,7 @@ fn every_kind_of_file_is_repaired_while_the_node_runs() {
 
     cluster.kill(0);
     cluster.start_missing();
-    assert!(cluster.node(0).ctl_ok(&["scrub"]).contains("Corruption repaired: 0. Not repaired: 0"));
+    assert!(scrub(cluster.node(0)).contains("Corruption repaired: 0. Not repaired: 0"));
     assert_is_complete_source(&mut cluster, 0, 150);
 }
 
