@@ -9,6 +9,7 @@ use crate::index::{self, PLACE_BYTES};
 use crate::segment::{self, FIRST_CHUNK, LastChunk, Segment};
 use crate::staging::Staged;
 use crate::stream::{Stream, Writer};
+use crate::streams::Found;
 use crate::tracking::State;
 
 /// As the next offset of a stream whose state is lost: it has all that its files have.
@@ -24,7 +25,7 @@ impl Stream {
     pub(crate) fn restore_with_staged(&self, found: &[(Name, u64)], state: State, staged_end: u64) -> io::Result<()> {
         let (end, generation) = (state.next_offset, state.generation);
         let is_kept = |(name, _): &&(Name, u64)| name.generation == generation && name.first_offset < staged_end;
-        let (kept, others): (Vec<(Name, u64)>, Vec<(Name, u64)>) = found.iter().partition(is_kept);
+        let (kept, others): (Found, Found) = found.iter().partition(is_kept);
         let Some(&(name, bytes)) = kept.last().filter(|_| staged_end > end) else { return self.restore(found, state) };
         let cut = cut(&self.files, &Segment::new(name, bytes), staged_end, Tail::Truncate)?;
         if cut.next_offset <= end || cut.last_chunk.is_none() {
