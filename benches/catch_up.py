@@ -118,7 +118,7 @@ def measure(nodes, scale, stack):
     print(f"missed {sum(missed) / 1e6:.1f} MB of {13.5e9 * scale / 1e6:.0f} MB")
     print(f"received {received / 1e6:.1f} MB in {seconds:.1f} s")
     peak = max(*sizes, absent.disk_bytes())
-    print(f"peak disk use {peak / 1e6:.0f} MB, {peak / needed - 1:+.1%} relative to the earlier use plus the missed data")
+    print(f"peak disk use {peak / 1e6:.0f} MB, {peak / needed - 1:+.1%} beyond the earlier use plus the missed data")
 
     absent.stop()
     first.fill(*missed)
