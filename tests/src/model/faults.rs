@@ -56,7 +56,13 @@ pub(super) fn random_groups(random: &mut Random, nodes: usize) -> Vec<Group> {
                 (FaultKind::Kill | FaultKind::Restart, _) if nodes == 1 => Duration::ZERO,
                 (_, duration) => duration,
             };
-            group.push(Injection { kind, node, delay, duration, seed: random.number() });
+            let injection = Injection { kind, node, delay, duration, seed: random.number() };
+            if kind == FaultKind::BitRot {
+                // A stream consumer skips a corrupt chunk if no other node can supply it, so the others stay healthy.
+                *group = vec![injection];
+                break;
+            }
+            group.push(injection);
         }
     }
     groups
@@ -71,7 +77,9 @@ fn random_kind(random: &mut Random, node: usize, nodes: usize, may_destroy: bool
         kinds.extend([false, false, true].map(|one_way| FaultKind::Partition { peer, one_way }));
         kinds.push(FaultKind::Reset { peer });
     }
-    kinds.extend([Wipe, Corruption, Replacement].into_iter().filter(|_| may_destroy));
+    kinds.extend(
+        [Wipe, Corruption, FaultKind::BitRot, FaultKind::BitRot, Replacement].into_iter().filter(|_| may_destroy),
+    );
     *random.one_of(&kinds)
 }
 

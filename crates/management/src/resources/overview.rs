@@ -144,8 +144,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
 
 /// The global parameter `cluster_tags`.
 fn cluster_tags(call: &Call) -> Value {
-    let parameter = call.admin.global_parameters().into_iter().find(|parameter| parameter["name"] == "cluster_tags");
-    parameter.and_then(|mut parameter| parameter.remove("value")).filter(Value::is_object).unwrap_or_else(|| json!({}))
+    call.admin.global_parameter("cluster_tags").filter(Value::is_object).unwrap_or_else(|| json!({}))
 }
 
 /// What all nodes have in a list, each item with the name of its node.
