@@ -260,3 +260,21 @@ fn data_of_a_recovered_node_opens_without_its_former_cluster() {
         }
     }
 }
+
+/// Three nodes in three zones. Twelve keys were published to a hash exchange, and the leadership of `left` was moved to node `c`.
+#[test]
+fn a_chosen_leader_and_the_mapping_of_a_hash_exchange_are_kept() {
+    let cluster = Cluster::start_as("", |number, setup| {
+        unpack("a12d8b2-placement", NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
+    });
+    eventually("c leads the queue", || {
+        cluster.node(0).ctl_ok(&["list_queues", "-s", "name", "leader"]).lines().any(|line| line == "left\tc")
+    });
+    let mut c = Wire::open(cluster.node(0));
+    (0..12).map(|number| format!("key-{number}")).for_each(|key| _ = c.publish("hash", &key, &key));
+    for (queue, numbers) in [("left", &[4, 5, 6, 8, 10][..]), ("right", &[0, 1, 2, 3, 7, 9, 11])] {
+        let expected: Vec<_> = numbers.repeat(2).iter().map(|number| format!("key-{number}")).collect();
+        c.has_ready(queue, expected.len() as u32);
+        assert_eq!(std::iter::from_fn(|| c.take_text(queue)).collect::<Vec<_>>(), expected);
+    }
+}
