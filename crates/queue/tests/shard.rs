@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use queue::{
-    Admission, Batch, CONSUMERS_RETURN_MS, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, ConsumerStrategy, Effect,
-    Enqueue, Intervals, Journal, KeyOf, LETTERS_IN_FLIGHT, Machine, Marks, Message, MessageRef, Op, Order, Outcome,
-    Overflow, Paged, Place, Priorities, QueueId, QueueLimits, Reason, Reply, Sequence, Settings, Shard, Stamp, Targets,
-    Token,
+    Admission, Batch, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, ConsumerStrategy, Effect, Enqueue, Intervals,
+    Journal, KeyOf, LETTERS_IN_FLIGHT, Machine, Marks, Message, MessageRef, Op, Order, Outcome, Overflow, Paged, Place,
+    Priorities, QueueId, QueueLimits, Reason, Reply, Sequence, Settings, Shard, Stamp, Targets, Token,
 };
 use warrenmq_queue as queue;
 
@@ -660,7 +659,7 @@ fn an_auto_delete_queue_whose_last_consumer_went_with_its_leader_goes_unless_ano
         shard.deliver(&mut Gate::default(), &mut Vec::new());
         shard.queue(QUEUE).is_some()
     };
-    let late = 1000 + CONSUMERS_RETURN_MS;
+    let late = 1000 + queue::FailoverTimeouts::DEFAULT.consumers_return_ms;
     assert!(is_there(next(true, false), late - 1));
     assert!(!is_there(next(true, false), late));
     assert!(is_there(next(false, false), 10 * late), "it had no consumer");
