@@ -118,7 +118,8 @@ impl Cluster {
         let assignments = self.assignments.lock().clone();
         let with_voters = |group: GroupId| {
             let view = self.view(group)?;
-            let voters = assignments.get(group.0 as usize).map_or(&view.configuration.voters, |it| &it.voters).clone();
+            // Until this node knows the placement, any non-voting replica may still be waiting for its vote.
+            let voters = assignments.get(group.0 as usize).map_or_else(|| self.members(), |it| it.voters.clone());
             Some((view, voters))
         };
         let groups: Vec<(GroupView, Vec<MemberId>)> =
