@@ -284,6 +284,14 @@ fn used_bytes(path: &Path) -> u64 {
     bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
 }
 
+/// The offset of the last published message in a log file of the template. A recycled file has stale bytes after its data.
+fn end_of_messages(file: &Path) -> u64 {
+    let path = template().data.join(file);
+    let (bytes, last) = (fs::read(&path).expect("a file of the data directory"), text(QUEUES[2], PUBLISHED - 1));
+    let found = bytes.windows(last.len()).position(|bytes| bytes == last.as_bytes());
+    found.map_or_else(|| used_bytes(&path) / 2, |offset| offset as u64)
+}
+
 fn newest(kind: &'static str) -> &'static Path {
     of_kind(&template().files, kind).next_back().expect("the template has such a file")
 }
@@ -331,7 +339,7 @@ fn what_is_behind_the_end_of_a_file_means_nothing() {
 #[test]
 fn damaged_log_files_are_refused_or_reported() {
     let newest = newest("log/0");
-    let half = used_bytes(&template().data.join(newest)) / 2;
+    let half = end_of_messages(newest) / 2;
     for damage in [Damage::Cut(half), Damage::Zeroed(0, 4096), Damage::Zeroed(half, 4096)] {
         assert_ne!(case(newest, damage), Outcome::Whole, "{damage:?}");
     }
@@ -457,7 +465,7 @@ fn a_node_that_lost_messages_starts_again_when_their_file_is_gone() {
         c.publish_with(publish("", queue), BasicProperties::default(), "end");
         while c.delivery().text() != "end" {}
     }
-    assert!(node.log().contains("is lost"), "{}", node.log());
+    assert!(node.log().contains("lost on this node"), "{}", node.log());
     eventually("the damaged file to go", || !damaged.exists());
     node.restart_as(setup).expect("it starts without what is lost");
 }
@@ -465,8 +473,7 @@ fn a_node_that_lost_messages_starts_again_when_their_file_is_gone() {
 #[test]
 fn a_node_that_accepted_the_damage_of_its_log_goes_on_and_need_not_accept_it_again() {
     let newest = newest("log/0");
-    // The second half may be what is left of an earlier life of the file.
-    let within = used_bytes(&template().data.join(newest)) / 4;
+    let within = end_of_messages(newest) / 2;
     for damage in [Damage::Cut(within), Damage::Removed, Damage::Flipped(100)] {
         assert_eq!(case_and_after(newest, damage, true), Outcome::Refused, "{damage:?}");
     }
