@@ -126,7 +126,7 @@ fn refusals_read_like_those_of_rabbitmq_and_close_the_channel() {
     assert!(!exception.whole_connection);
     assert_eq!(
         refused(Resource::Exchange(""), PUBLISH).reply_text(),
-        "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused for user 'probe'"
+        "ACCESS_REFUSED - configure access to exchange 'amq.default' in vhost '/' refused for user 'probe'"
     );
 }
 
