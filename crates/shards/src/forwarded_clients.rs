@@ -224,8 +224,16 @@ pub(crate) fn take(
 
 /// A forwarder is gone for good, or its clients have another leader: what is out with them goes back.
 pub(crate) fn dismiss(from: MemberId, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
-    let Some(forwarder) = peers.forwarders.0.remove(&from) else { return };
-    for connection in forwarder.connections {
+    suspend(from, shard, peers, effects);
+    peers.forwarders.0.remove(&from);
+}
+
+/// Like [`dismiss`], but remembers which batches were applied. The node may only be partitioned, and then repeats its open batches.
+/// An in-memory shard has no log from which it could recognize them.
+pub(crate) fn suspend(from: MemberId, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
+    let Some(forwarder) = peers.forwarders.0.get_mut(&from) else { return };
+    forwarder.is_over = true;
+    for connection in std::mem::take(&mut forwarder.connections) {
         shard.forget_connection(connection, effects);
         peers.unregister(connection);
     }
@@ -264,6 +272,22 @@ mod tests {
         peers.forwarders.refuse_again(&again);
         let news = &peers.forwarders.0[&from].news;
         assert!(matches!(news[..], [(5, Event::Rejected { number: 3, publish: 9, .. })]), "{news:?}");
+    }
+
+    #[test]
+    fn a_batch_is_recognized_when_its_node_returns_from_a_partition() {
+        let from = MemberId::from_raw(7).expect("not zero");
+        let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
+        // The third session belongs to a new run of the node, which numbers its batches from the start.
+        for (session, run, is_repeated) in [(1, 1, false), (2, 1, true), (3, 2, false)] {
+            let hello = Request::Hello { run, holdings: Vec::new(), credits: Vec::new() };
+            take(from, session, hello, &mut shard, &mut peers, &mut effects);
+            let batch = Request::Batch(Batch { connection: 5, number: 3, ..Batch::default() });
+            let batch = take(from, session, batch, &mut shard, &mut peers, &mut effects).expect("a batch");
+            assert_eq!(peers.forwarders.is_repeated(&batch), is_repeated);
+            suspend(from, &mut shard, &mut peers, &mut effects);
+            assert!(!peers.has(5));
+        }
     }
 
     #[test]

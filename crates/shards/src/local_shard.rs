@@ -167,7 +167,7 @@ impl LocalShard {
                 ShardInput::Survey(only, answer) => _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of)),
                 ShardInput::Look(queue, from, answer) => _ = answer.send(self.shard.look(queue, from)),
                 ShardInput::ForwarderLost(member) => {
-                    forwarded_clients::dismiss(member, &mut self.shard, &mut self.peers, &mut self.effects);
+                    forwarded_clients::suspend(member, &mut self.shard, &mut self.peers, &mut self.effects);
                 }
                 ShardInput::Link { member, is_up: true } => self.peers.forwarders.await_hello(member),
                 ShardInput::FromLeader { .. } | ShardInput::Link { .. } | ShardInput::OwnerGone => {}
