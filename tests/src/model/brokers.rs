@@ -175,7 +175,7 @@ fn apply(injection: Injection, member: &mut Member, endpoints: &[Endpoint], prox
             }
             if kind == FaultKind::Replacement {
                 let peer = &endpoints[(node + 1) % endpoints.len()];
-                eventually("the node is removed", || peer.ctl(&["forget_cluster_node", NAMES[node], "--timeout", "5"]));
+                eventually("the node is removed", || peer.forget(NAMES[node]));
             }
             sleep(duration);
             if kind.destroys_data() {

@@ -41,6 +41,13 @@ impl Endpoint {
     pub(super) fn ctl(&self, words: &[&str]) -> bool {
         node::ctl_in(&self.data_dir, &node::binary(), &["ctl"], words).status.success()
     }
+
+    /// Removes a stopped node from the cluster. An earlier attempt may have done so after it timed out.
+    pub(super) fn forget(&self, name: &str) -> bool {
+        let output =
+            node::ctl_in(&self.data_dir, &node::binary(), &["ctl"], &["forget_cluster_node", name, "--timeout", "5"]);
+        output.status.success() || String::from_utf8_lossy(&output.stderr).contains("not_a_cluster_node")
+    }
 }
 
 /// The arguments that make a node a member of a cluster.
