@@ -48,7 +48,7 @@ fn handle(
                     link.source().encode_source(&mut source);
                     session.attach_receiver(&link, End::Encoded(&source), &["queue"], out);
                 }
-                Ok(()) => session.attach_sender(&link, End::AsAsked, 1000, out),
+                Ok(()) => session.attach_sender(&link, End::AsAsked, &[], 1000, out),
             }
         }
         Performative::Transfer(transfer) => {
