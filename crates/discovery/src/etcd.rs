@@ -110,15 +110,15 @@ impl Etcd {
     }
 
     /// Calls a method of the API, of whichever server answers.
-    async fn call(&self, method: &str, body: &Value, patience: Duration) -> Result<Value, Error> {
+    async fn call(&self, method: &str, body: &Value, timeout: Duration) -> Result<Value, Error> {
         if self.settings.login.is_some() && self.state.lock().token.is_none() {
             self.log_in().await?;
         }
-        match self.send(method, body, patience).await {
+        match self.send(method, body, timeout).await {
             // Tokens end after a few minutes.
             Err(Error::Refused { status: 401, .. }) if self.settings.login.is_some() => {
                 self.log_in().await?;
-                self.send(method, body, patience).await
+                self.send(method, body, timeout).await
             }
             answer => answer,
         }
@@ -133,7 +133,7 @@ impl Etcd {
         Ok(())
     }
 
-    async fn send(&self, method: &str, body: &Value, patience: Duration) -> Result<Value, Error> {
+    async fn send(&self, method: &str, body: &Value, timeout: Duration) -> Result<Value, Error> {
         let (first, token) = {
             let state = self.state.lock();
             (state.server, state.token.clone())
@@ -141,7 +141,7 @@ impl Etcd {
         let token = token.as_deref().map(|token| ("authorization", token));
         let mut last = None;
         for number in (first..first + self.servers.len()).map(|number| number % self.servers.len()) {
-            match self.send_to(&self.servers[number], method, token.as_slice(), body, patience).await {
+            match self.send_to(&self.servers[number], method, token.as_slice(), body, timeout).await {
                 // A member without a quorum responds with a server error.
                 Err(error @ (Error::Unreachable { .. } | Error::Refused { status: 408 | 500.., .. })) => {
                     last = Some(error);
@@ -277,19 +277,15 @@ impl Etcd {
     pub(crate) async fn lock(&self) -> Result<String, Error> {
         let EtcdSettings { key_prefix, cluster_name, lock_wait_s, .. } = &self.settings;
         let name = format!("/rabbitmq/locks/{key_prefix}/clusters/{cluster_name}/registration");
-        let patience = Duration::from_secs((*lock_wait_s).max(MIN_LOCK_WAIT_S));
-        let lease = self.lease(patience.as_secs()).await?;
-        let asked = self.call("lock/lock", &json!({"name": BASE64.encode(&name), "lease": lease}), patience).await;
+        let timeout = Duration::from_secs((*lock_wait_s).max(MIN_LOCK_WAIT_S));
+        let lease = self.lease(timeout.as_secs()).await?;
+        let asked = self.call("lock/lock", &json!({"name": BASE64.encode(&name), "lease": lease}), timeout).await;
         match asked {
             Ok(_) => Ok(lease),
             Err(error) => {
                 // It answers when the lock is free. A node that waits no longer leaves the line.
                 self.end(&lease).await?;
-                Err(if let Error::Unreachable { .. } = error {
-                    Error::Locked { name, waited: patience }
-                } else {
-                    error
-                })
+                Err(if let Error::Unreachable { .. } = error { Error::Locked { name, waited: timeout } } else { error })
             }
         }
     }

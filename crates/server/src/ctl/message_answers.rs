@@ -13,8 +13,8 @@ use super::answers::{Answer, Refusal, Request, listing, usage};
 /// How many messages are shown, and how much of each payload in bytes, unless somebody says.
 const COUNT: usize = 20;
 const PAYLOAD_BYTES: usize = 100;
-/// How long messages are looked for that meet the conditions: less than the client waits.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a command searches or waits for messages. It is shorter than the client's timeout.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often it is looked how far an action is.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// How many finds there are, unless somebody says.
@@ -111,7 +111,7 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
         ActionError::Refused(refusal) => Refusal { kind: "refused", text: refusal.text },
     })?;
     let began = Instant::now();
-    while action["state"] == "running" && began.elapsed() < PATIENCE {
+    while action["state"] == "running" && began.elapsed() < COMMAND_TIMEOUT {
         tokio::time::sleep(LOOK_INTERVAL).await;
         let all = admin.message_actions().await;
         if let Some(found) = all.into_iter().find(|other| other["id"] == action["id"]) {
@@ -150,7 +150,7 @@ async fn peek(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
         return Err(refused(format!("Target queue was not found in virtual host '{vhost}'")));
     }
     let (mut wanted, began) = (Browse { payload_bytes: PEEK_BYTES, ..Browse::default() }, Instant::now());
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < COMMAND_TIMEOUT {
         wanted.count = remaining.min(MAX_PAGE_MESSAGES);
         let page = admin.browse(vhost, queue, &wanted).await?;
         let ready: Vec<&Browsed> = page.messages.iter().filter(|message| message.state == "ready").collect();
@@ -194,7 +194,7 @@ async fn browse(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
     };
     let (mut rows, mut bytes, began): (Vec<Row>, usize, Instant) = (Vec::new(), 0, Instant::now());
     // A page may end without having found anything: what is looked for may be far behind.
-    while wanted.count > 0 && bytes < MAX_PAGE_BYTES && began.elapsed() < PATIENCE {
+    while wanted.count > 0 && bytes < MAX_PAGE_BYTES && began.elapsed() < COMMAND_TIMEOUT {
         let page = admin.browse(vhost, queue, &wanted).await?;
         wanted.count -= page.messages.len();
         bytes += page.messages.iter().map(|message| message.properties.len() + message.payload.len()).sum::<usize>();
