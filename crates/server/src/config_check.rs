@@ -19,7 +19,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::cli::ServerArgs;
 use crate::config::{self, Config, Environment, Loaded};
-use crate::{definitions, erlang_cookie, node_settings, start_errors, tls, web_amqp};
+use crate::{definitions, erlang_cookie, listener_table, node_settings, start_errors, tls};
 
 /// The arguments of `warrenmq check-config`.
 #[derive(Debug, Args)]
@@ -63,8 +63,7 @@ fn check(args: &ServerArgs) -> anyhow::Result<Vec<PathBuf>> {
         tracing::warn!("{warning}");
     }
     report(crate::apply_plugins(&mut config, &environment));
-    report(tls::for_clients(&config));
-    report(web_amqp::addresses(&config));
+    report(listener_table::of(&config));
     for (https, key) in [(&config.tls.management, "management.ssl"), (&config.tls.prometheus, "prometheus.ssl")] {
         report(https.as_ref().map(|https| tls::for_http(https, key)).transpose());
     }

@@ -11,6 +11,7 @@
 //! | `warrenmq perf` | 1 if the run failed; 3 if messages were lost or duplicated |
 //! | `warrenmq migrate` | 1 if it cannot continue; 3 if something remains on the source |
 
+mod accept;
 mod cli;
 mod config;
 mod config_check;
@@ -18,6 +19,7 @@ mod connection_rate;
 mod ctl;
 mod definitions;
 mod erlang_cookie;
+mod listener_table;
 mod listeners;
 mod logging;
 mod management_api;
@@ -35,7 +37,6 @@ mod shutdown;
 mod start_errors;
 mod supervisor;
 mod tls;
-mod web_amqp;
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;

@@ -24,11 +24,6 @@ impl Bound {
         self.0.listen(self.1.backlog.unwrap_or(BACKLOG))
     }
 
-    /// The options that the socket was bound with.
-    pub(crate) fn options(&self) -> SocketOptions {
-        self.1
-    }
-
     /// Lets clients in. Must be called on the runtime.
     ///
     /// # Errors

@@ -1,40 +1,30 @@
 //! Where the binary meets the broker: [`run`] is given the configuration, and returns when the broker has stopped.
 
-use std::io;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::tls::{ServerConfig, TlsAcceptor};
 use broker::topology::QueueKind;
-use broker::{Acceptor, Broker, Settings, Streaming};
+use broker::{Acceptor, Broker, Settings};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::config::{Config, Environment, ListenAddress, SocketOptions};
+use crate::config::{Config, Environment, ListenAddress};
 use crate::connection_rate::ConnectionRate;
 use crate::ctl::{self, Listener, NodeFacts, RunTime};
-use crate::listeners::Bound;
+use crate::listener_table::{self, Row};
 use crate::node_settings::{log_settings, settings, total_memory_bytes};
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
-use crate::start_errors::{cannot_listen, cannot_listen_for, of_broker};
-use crate::{
-    definitions, listeners, management_api, node_list, open_files, ordered_start, peer_discovery, proxy_protocol, tls,
-    web_amqp,
-};
+use crate::start_errors::of_broker;
+use crate::{accept, definitions, management_api, node_list, ordered_start, peer_discovery};
 
-/// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// So many clients may be let in before the first of them has a turn: the runtime has a task pause then.
-const ACCEPTED_AT_ONCE: usize = 128;
 /// How long clients get to answer the `connection.close` of a node that stops.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a node that is to leave its cluster waits for a majority of the nodes.
@@ -65,44 +55,6 @@ impl App {
     }
 }
 
-/// What clients speak at an entrance.
-#[derive(Clone)]
-enum Language {
-    /// AMQP, 0-9-1 or 1.0.
-    Amqp,
-    /// The same over WebSocket.
-    WebSocket(Arc<websocket::Settings>),
-    /// The stream protocol.
-    Stream,
-}
-
-/// An address that is this node's, though it does not listen yet: with the certificate, if there is one, and what clients speak there.
-type Reserved = (Bound, ListenAddress, Option<Arc<TlsAcceptor>>, Language);
-
-/// Where clients come in.
-struct Entrance {
-    listener: TcpListener,
-    address: ListenAddress,
-    tls: Option<Arc<TlsAcceptor>>,
-    /// Proxies say where clients come from, and have so long for it.
-    proxies: Option<Duration>,
-    /// How many come in within a second.
-    rate: Option<Arc<ConnectionRate>>,
-    /// The options with which a suspended listener is bound again.
-    options: SocketOptions,
-    language: Language,
-}
-
-/// What lets clients in who have reached an entrance.
-#[derive(Clone)]
-struct Handlers {
-    acceptor: Arc<Acceptor>,
-    streaming: Arc<Streaming>,
-    /// Where their connections are served.
-    workers: Handle,
-    language: Language,
-}
-
 /// Runs a broker on the caller's runtime. `phase` hears how far it is. Returns when a stop was requested and everything is in order. Clients come in on
 /// the runtime of `entrance`, which has one thread.
 ///
@@ -115,24 +67,7 @@ pub(crate) async fn run(
     mut shutdown: Shutdown,
     entrance: &Handle,
 ) -> anyhow::Result<()> {
-    let tls = tls::for_clients(config)?;
-    let with_tls =
-        tls.iter().flat_map(|tls| config.tls.listeners.iter().map(move |address| (*address, Some(Arc::clone(tls)))));
-    let mut bound = Vec::new();
-    // Whether it can listen is known at once; it does when it can serve.
-    for (address, tls) in config.listeners.iter().map(|address| (*address, None)).chain(with_tls) {
-        let key = if tls.is_some() { "listeners.ssl.default" } else { "listeners.tcp.default or --listen" };
-        let socket = listeners::bind_with(address, config.socket_options);
-        let socket = socket.map_err(|error| cannot_listen(key, address, &error))?;
-        bound.push((socket, address, tls, Language::Amqp));
-    }
-    for (address, tls) in web_amqp::addresses(config)? {
-        let key = if tls.is_some() { "web_amqp.ssl.port" } else { "web_amqp.tcp.port" };
-        let socket =
-            listeners::bind(address).map_err(|error| cannot_listen_for("AMQP over WebSocket", key, address, &error))?;
-        bound.push((socket, address, tls, Language::WebSocket(web_amqp::settings(config))));
-    }
-    bound.extend(bind_for_streams(config, tls.as_ref())?);
+    let bound = listener_table::bind(listener_table::of(config)?)?;
     let http = management_api::bind(config.management.at, config.tls.management.as_ref(), management_api::API)?;
     let metrics = management_api::bind(config.prometheus.at, config.tls.prometheus.as_ref(), management_api::METRICS)?;
     log_settings(config);
@@ -182,71 +117,34 @@ pub(crate) async fn run(
             return Ok(());
         }
     }
-    let rate = config.connections_per_second.map(|per_second| Arc::new(ConnectionRate::new(per_second)));
     crate::logging::publish_by(&broker);
-    let mut entrances = Vec::with_capacity(bound.len());
-    for (bound, address, tls, language) in bound {
-        let _watched_by = entrance.enter();
-        let options = bound.options();
-        let listener = match bound.listen() {
-            Err(error) if matches!(language, Language::Stream) && config.stream.is_optional && tls.is_none() => {
-                start_without_streams(address, &error);
-                continue;
-            }
-            listener => listener.map_err(|error| cannot_listen("the listener's configuration key", address, &error))?,
-        };
-        let is_proxied =
-            if matches!(language, Language::Stream) { config.stream.proxy_protocol } else { config.proxy_protocol };
-        let proxies = is_proxied.then_some(config.handshake_timeout);
-        let rate = rate.clone();
-        let address = listeners::bound_to(&listener, address);
-        entrances.push(Entrance { address, listener, tls, proxies, rate, options, language });
-    }
-    let (is_open, _) = watch::channel(true);
-    let addresses = |with_tls: bool| {
-        let is_meant = move |one: &&Entrance| matches!(one.language, Language::Amqp) && one.tls.is_some() == with_tls;
-        entrances.iter().filter(is_meant).map(|one| one.address).collect()
+    let open = {
+        let _runtime = entrance.enter();
+        listener_table::listen(bound)?
     };
-    let stream_port = |with_tls: bool| {
-        let is_meant = |one: &&Entrance| matches!(one.language, Language::Stream) && one.tls.is_some() == with_tls;
-        entrances.iter().find(is_meant).map(|one| one.address.port())
+    let addresses = |kind, with_tls: bool| -> Vec<ListenAddress> {
+        let rows = open.iter().map(|(_, row)| row);
+        rows.filter(|row| row.kind == kind && row.tls.is_some() == with_tls).map(|row| row.address).collect()
     };
+    let stream_port = |with_tls| addresses(listener_table::STREAM, with_tls).first().map(|address| address.port());
     broker.streaming().listens_for_streams([stream_port(false), stream_port(true)]);
     let app = App {
         broker: Arc::clone(&broker),
-        facts: facts(config, files, &entrances, broker.settings()),
-        listeners: addresses(false),
-        tls_listeners: addresses(true),
+        facts: facts(config, files, &open, broker.settings()),
+        listeners: addresses(listener_table::AMQP, false),
+        tls_listeners: addresses(listener_table::AMQP, true),
         runtime: Handle::current(),
-        is_open,
+        is_open: watch::channel(true).0,
     };
+    let shared = Arc::new(accept::Shared {
+        broker: Arc::clone(&broker),
+        acceptor: Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current())),
+        workers: Handle::current(),
+        rate: config.connections_per_second.map(ConnectionRate::new),
+    });
     let mut acceptors = JoinSet::new();
-    let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
-    for one in entrances {
-        match (&one.language, &one.tls) {
-            (Language::Amqp, None) => tracing::info!("started TCP listener on {} for AMQP", one.address),
-            (Language::Amqp, Some(_)) => tracing::info!("started TLS (SSL) listener on {} for AMQP", one.address),
-            (Language::WebSocket(_), None) => {
-                tracing::info!(address = %one.address, "listener started: AMQP over WebSocket")
-            }
-            (Language::WebSocket(_), Some(_)) => {
-                tracing::info!(address = %one.address, "listener started: AMQP over WebSocket with TLS")
-            }
-            (Language::Stream, None) => {
-                tracing::info!(address = %one.address, "listener started: stream protocol")
-            }
-            (Language::Stream, Some(_)) => {
-                tracing::info!(address = %one.address, "listener started: stream protocol with TLS")
-            }
-        }
-        let handlers = Handlers {
-            acceptor: Arc::clone(&acceptor),
-            streaming: Arc::clone(broker.streaming()),
-            workers: Handle::current(),
-            language: one.language.clone(),
-        };
-        let accept = accept(Arc::clone(&broker), handlers, one, app.is_open.subscribe());
-        acceptors.spawn_on(accept, entrance);
+    for (listener, row) in open {
+        acceptors.spawn_on(accept::run(Arc::clone(&shared), listener, row, app.is_open.subscribe()), entrance);
     }
     let mut http_api = JoinSet::new();
     // The HTTP API starts last, because it reports the listeners that exist at its start.
@@ -296,171 +194,11 @@ pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<()> {
     left
 }
 
-/// Takes the addresses for the stream protocol. The usual port may be another node's on the same machine: then this one does without.
-///
-/// # Errors
-/// An address that was asked for cannot be had.
-fn bind_for_streams(config: &Config, tls: Option<&Arc<TlsAcceptor>>) -> anyhow::Result<Vec<Reserved>> {
-    let stream = &config.stream;
-    let with_tls = tls.into_iter().flat_map(|tls| stream.tls_listeners.iter().map(|at| (*at, Some(Arc::clone(tls)))));
-    let mut bound = Vec::new();
-    for (address, tls) in stream.listeners.iter().map(|address| (*address, None)).chain(with_tls) {
-        match listeners::bind(address) {
-            Ok(socket) => bound.push((socket, address, tls, Language::Stream)),
-            Err(error) if stream.is_optional && tls.is_none() => start_without_streams(address, &error),
-            Err(error) => {
-                let key = if tls.is_some() { "stream.listeners.ssl.default" } else { "stream.listeners.tcp.default" };
-                return Err(cannot_listen_for("the stream protocol", key, address, &error));
-            }
-        }
-    }
-    Ok(bound)
-}
-
-fn start_without_streams(address: ListenAddress, error: &io::Error) {
-    tracing::warn!(
-        "started without the stream protocol: cannot listen on {address}: {error}. Set stream.listeners.tcp.default \
-         to use another address"
-    );
-}
-
-async fn accept(
-    broker: Arc<Broker>,
-    handlers: Handlers,
-    Entrance { listener, address, tls, proxies, rate, options, .. }: Entrance,
-    mut is_open: watch::Receiver<bool>,
-) {
-    let mut listener = Some(listener);
-    let (room, mut is_told) = (open_files::for_clients(), false);
-    // Sockets whose proxy has not said anything yet, or that have no WebSocket yet.
-    let mut announced = JoinSet::new();
-    loop {
-        let Some(open) = &listener else {
-            if is_open.wait_for(|open| *open).await.is_err() {
-                return;
-            }
-            match listeners::bind_with(address, options).and_then(Bound::listen) {
-                Ok(bound) => listener = Some(bound),
-                Err(error) => {
-                    tracing::error!(%address, "cannot resume a listener: {error}");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
-                }
-            }
-            continue;
-        };
-        let next = async {
-            if let Some(rate) = &rate {
-                // Before it is known whether somebody comes: a turn that nobody uses is the next one's.
-                rate.turn().await;
-            }
-            open.accept().await
-        };
-        let accepted = tokio::select! {
-            accepted = next => accepted,
-            closed = is_open.wait_for(|open| !*open) => {
-                if closed.is_ok() {
-                    listener = None;
-                    continue;
-                }
-                return;
-            }
-        };
-        while announced.try_join_next().is_some() {}
-        let connections = || broker.node().connections().count() + announced.len();
-        if connections().saturating_add(ACCEPTED_AT_ONCE) > room {
-            // Those that were let in are counted when they have had a turn.
-            tokio::task::yield_now().await;
-        }
-        match accepted {
-            // Without this the log would have no descriptor for its next file. A closed socket tells a client at once.
-            Ok((_, peer)) if connections() >= room => {
-                if !std::mem::replace(&mut is_told, true) {
-                    tracing::error!(%peer, connections = room, "file descriptor limit reached; refusing new connections");
-                }
-            }
-            Ok((socket, peer)) => {
-                is_told = is_told && connections() > room / 10 * 9;
-                let tls = match &tls {
-                    None => None,
-                    Some(tls) => match tls.current().await {
-                        Ok(config) => Some(config),
-                        Err(problem) => {
-                            tracing::error!(%peer, "TLS is misconfigured; closing the connection: {problem}");
-                            continue;
-                        }
-                    },
-                };
-                match proxies {
-                    None if !matches!(handlers.language, Language::WebSocket(_)) => handlers.accept(socket, peer, tls),
-                    None => {
-                        let handlers = handlers.clone();
-                        announced.spawn(async move { handlers.accept_over_http(socket, peer, tls).await });
-                    }
-                    Some(patience) => {
-                        _ = announced.spawn(accept_announced(handlers.clone(), socket, peer, tls, patience))
-                    }
-                }
-            }
-            Err(error) => {
-                tracing::error!("cannot accept a connection: {error}");
-                tokio::time::sleep(ACCEPT_RETRY).await;
-            }
-        }
-    }
-}
-
-impl Handlers {
-    fn accept(&self, socket: TcpStream, peer: SocketAddr, tls: Option<Arc<ServerConfig>>) {
-        match (&self.language, tls) {
-            (Language::Stream, tls) => self.streaming.accept(&self.workers, socket, peer, tls),
-            (_, None) => self.acceptor.accept(socket, peer),
-            (_, Some(config)) => self.acceptor.accept_with_tls(socket, peer, config),
-        }
-    }
-
-    /// Returns when the client has its WebSocket, or never will.
-    async fn accept_over_http(&self, socket: TcpStream, peer: SocketAddr, tls: Option<Arc<ServerConfig>>) {
-        let Language::WebSocket(web) = &self.language else { return self.accept(socket, peer, tls) };
-        let (acceptor, web) = (Arc::clone(&self.acceptor), Arc::clone(web));
-        let _ = self.workers.spawn(web_amqp::accept(acceptor, socket, peer, tls, web)).await;
-    }
-}
-
-/// Lets a client in under the address that its proxy says, within `patience`.
-async fn accept_announced(
-    handlers: Handlers,
-    mut socket: TcpStream,
-    proxy: SocketAddr,
-    tls: Option<Arc<ServerConfig>>,
-    patience: Duration,
-) {
-    match timeout(patience, proxy_protocol::read_source(&mut socket)).await {
-        Ok(Ok(client)) => handlers.accept_over_http(socket, client.unwrap_or(proxy), tls).await,
-        // A client that only looks whether somebody listens.
-        Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-        Ok(Err(error)) => {
-            tracing::warn!(peer = %proxy, "invalid PROXY protocol header; closing the connection: {error}. With proxy_protocol = true, all \
-                 clients must connect through the proxy");
-        }
-        Err(_) => {
-            tracing::warn!(peer = %proxy, "timed out waiting for the PROXY protocol header; closing the connection")
-        }
-    }
-}
-
 /// What `warrenmq ctl` can ask of the node beside the broker. No secrets are in it.
-fn facts(config: &Config, files: &[PathBuf], entrances: &[Entrance], settings: &Settings) -> NodeFacts {
-    let amqp = entrances.iter().filter_map(|one| {
-        let address = one.listener.local_addr().ok()?.to_string();
-        let (protocol, purpose) = match (&one.language, &one.tls) {
-            (Language::Amqp, None) => ("amqp", "AMQP 0-9-1"),
-            (Language::Amqp, Some(_)) => ("amqp/ssl", "AMQP 0-9-1 over TLS"),
-            (Language::WebSocket(_), None) => ("http/web-amqp", "AMQP over WebSockets"),
-            (Language::WebSocket(_), Some(_)) => ("https/web-amqp", "AMQP over WebSockets and TLS"),
-            (Language::Stream, None) => ("stream", "stream"),
-            (Language::Stream, Some(_)) => ("stream/ssl", "stream over TLS"),
-        };
-        Some(Listener { protocol, purpose, address, is_for_clients: true, tls: one.tls.clone() })
+fn facts(config: &Config, files: &[PathBuf], open: &[(TcpListener, Row)], settings: &Settings) -> NodeFacts {
+    let clients = open.iter().filter_map(|(listener, row)| {
+        let (address, (protocol, purpose)) = (listener.local_addr().ok()?.to_string(), row.name_and_purpose());
+        Some(Listener { protocol, purpose, address, is_for_clients: true, tls: row.tls.clone() })
     });
     let clustering = settings.cluster.as_ref().and_then(|cluster| cluster.listen).map(|address| Listener {
         protocol: "clustering",
@@ -472,7 +210,7 @@ fn facts(config: &Config, files: &[PathBuf], entrances: &[Entrance], settings: &
     let environment = Environment::of_process().unwrap_or_default();
     let first = &config.first_start;
     let facts = NodeFacts {
-        listeners: Mutex::new(amqp.collect()),
+        listeners: Mutex::new(clients.collect()),
         log_files: config.log.file.iter().map(|(path, _)| path.display().to_string()).collect(),
         enabled_plugins_file: ctl::enabled_plugins_file(&environment, &config.data_dir).display().to_string(),
         run_time: RunTime::new(total_memory_bytes(config), config.memory_watermark),

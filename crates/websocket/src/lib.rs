@@ -1,10 +1,9 @@
-//! AMQP over WebSocket: adapts a client's binary messages to a byte stream.
+//! Adapts a client's WebSocket messages (RFC 6455) to a byte stream.
 //!
-//! [`accept`] performs the HTTP upgrade with the subprotocol `amqp` (RFC 6455; AMQP WebSocket Binding 1.0).
-//! [`Client::into_bytes`] then relays data in both directions. Message boundaries are unrelated to AMQP frame
-//! boundaries. Both directions have bounded buffers, so a slow reader applies backpressure.
+//! [`accept`] performs the HTTP upgrade. [`Client::into_bytes`] then relays data in both directions. Both directions
+//! have bounded buffers, so a slow reader applies backpressure.
 //!
-//! This crate does not know about AMQP or the broker.
+//! This crate does not know the protocol on top. [`Settings`] has its path, subprotocols and framing.
 
 mod relay;
 mod request;
@@ -23,20 +22,51 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 /// Largest head of a request, in bytes: browsers send their cookies, too.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
-/// What clients have to ask for, and how much they may send at once.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The settings of a WebSocket listener.
+#[derive(Clone, Debug)]
 pub struct Settings {
-    /// The path of the address, as `/ws`.
+    /// The URL path, such as `/ws`.
     pub path: String,
-    /// The sites whose pages may connect, as `https://example.org`; empty: all. Clients that are no browsers name none, and come in.
+    /// The allowed origins, such as `https://example.org`. An empty list allows all. A request without an origin is always allowed.
     pub allow_origins: Vec<String>,
-    /// Largest message in bytes: it is in memory as a whole before it is taken.
+    /// The supported subprotocols, in order of preference.
+    pub subprotocols: &'static [&'static str],
+    /// Whether a client must offer one of them.
+    pub negotiation: Negotiation,
+    /// How bytes map to messages.
+    pub framing: Framing,
+    /// The size limit of an incoming message, which is buffered as a whole.
     pub max_message_bytes: usize,
-    /// How long a client may take until it has its WebSocket.
-    pub patience: Duration,
+    /// The time limit of the HTTP upgrade.
+    pub handshake_timeout: Duration,
 }
 
-/// Why there is no WebSocket.
+/// Whether a client must offer a supported subprotocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Negotiation {
+    /// It must.
+    Required,
+    /// It may offer none at all.
+    RequiredIfOffered,
+    /// Any offer is accepted.
+    Optional,
+}
+
+/// How bytes map to messages. The boundaries of incoming messages never matter.
+#[derive(Clone, Copy, Debug)]
+pub enum Framing {
+    /// All messages are binary, and their boundaries are arbitrary.
+    Binary,
+    /// Each outgoing message holds one frame of the protocol. Clients may send text or binary messages.
+    Frames {
+        /// Returns the length of the first frame in the server's output, or `None` if it is incomplete.
+        length: fn(&[u8]) -> Option<usize>,
+        /// Whether frames that are valid UTF-8 are sent as text.
+        prefer_text: bool,
+    },
+}
+
+/// Why the upgrade failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -51,14 +81,17 @@ pub enum Error {
     Http(#[from] hyper::Error),
 }
 
-/// A client that has its WebSocket.
+/// An upgraded connection.
 #[derive(Debug)]
-pub struct Client(WebSocketStream<TokioIo<Upgraded>>);
+pub struct Client {
+    stream: WebSocketStream<TokioIo<Upgraded>>,
+    framing: Framing,
+}
 
-/// Speaks HTTP with a client until it has its WebSocket.
+/// Performs the HTTP upgrade.
 ///
 /// # Errors
-/// There is none. The client was told why, if it speaks HTTP.
+/// The upgrade failed. An HTTP client has received the reason.
 pub async fn accept<T>(socket: T, settings: &Settings) -> Result<Client, Error>
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -73,23 +106,23 @@ where
         std::future::ready(Ok::<_, std::convert::Infallible>(answer))
     });
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(settings.patience).max_buf_size(MAX_HEAD_BYTES);
+    builder.timer(TokioTimer::new()).header_read_timeout(settings.handshake_timeout).max_buf_size(MAX_HEAD_BYTES);
     let connection = builder.serve_connection(TokioIo::new(socket), service).with_upgrades();
-    timeout(settings.patience, connection).await.map_err(|_| Error::Late)??;
+    timeout(settings.handshake_timeout, connection).await.map_err(|_| Error::Late)??;
     let upgrade = upgrade.try_recv().map_err(|_| Error::NotAsked)?;
     let limit = Some(settings.max_message_bytes);
     let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
     let socket = TokioIo::new(upgrade.await?);
-    Ok(Client(WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await))
+    let stream = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+    Ok(Client { stream, framing: settings.framing })
 }
 
 impl Client {
-    /// What the client says, and what it is told, as bytes. They end when the client goes, and the WebSocket when they are dropped. A task goes between, on the runtime
-    /// that this is called on.
+    /// Spawns the relay on the current runtime, and returns the byte stream. Closing either side closes the other.
     #[must_use]
     pub fn into_bytes(self) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(relay::BUFFER_BYTES);
-        tokio::spawn(relay::run(self.0, theirs));
+        tokio::spawn(relay::run(self.stream, theirs, self.framing));
         ours
     }
 }

@@ -1,4 +1,4 @@
-//! Goes between a WebSocket and a stream of bytes.
+//! Relays between a WebSocket and a byte stream.
 
 use std::time::Duration;
 
@@ -10,7 +10,9 @@ use tokio::time::{sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::{Error, Message};
+use tokio_tungstenite::tungstenite::{Error, Message, Utf8Bytes};
+
+use crate::Framing;
 
 /// Bytes that are buffered in each direction. When a buffer is full, its source is not read.
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
@@ -18,7 +20,7 @@ pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Relays until one side has closed.
-pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream)
+pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream, framing: Framing)
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
@@ -31,10 +33,15 @@ where
                 match message {
                     // After the server has closed the connection, input is discarded while its last output is sent.
                     Ok(Message::Binary(bytes)) => _ = to_server.lock().await.write_all(&bytes).await,
-                    Ok(Message::Text(_)) => {
-                        return Some((CloseCode::Unsupported, "AMQP requires binary WebSocket messages"));
+                    Ok(Message::Text(_)) if matches!(framing, Framing::Binary) => {
+                        return Some((CloseCode::Unsupported, "this protocol requires binary WebSocket messages"));
                     }
-                    Ok(Message::Close(_)) => return None,
+                    Ok(Message::Text(text)) => _ = to_server.lock().await.write_all(text.as_bytes()).await,
+                    Ok(Message::Close(_)) => {
+                        // The library has queued the reply.
+                        let _ = timeout(CLOSE_TIMEOUT, async { sink.lock().await.flush().await }).await;
+                        return None;
+                    }
                     // The library has queued a pong. Nothing more is read until the socket has taken it.
                     Ok(Message::Ping(_)) => sink.lock().await.flush().await.ok()?,
                     Ok(Message::Pong(_) | Message::Frame(_)) => {}
@@ -54,11 +61,15 @@ where
             let mut buffer = BytesMut::new();
             loop {
                 buffer.reserve(BUFFER_BYTES);
-                match from_server.read_buf(&mut buffer).await {
-                    Ok(1..) => {}
-                    Ok(0) | Err(_) => return sink.lock().await.close().await,
+                let read = from_server.read_buf(&mut buffer).await;
+                let mut sink = sink.lock().await;
+                if !matches!(read, Ok(1..)) {
+                    return sink.send(close(CloseCode::Normal, "")).await;
                 }
-                sink.lock().await.send(Message::Binary(buffer.split().freeze())).await?;
+                while let Some(message) = next_message(&mut buffer, framing) {
+                    sink.feed(message).await?;
+                }
+                sink.flush().await?;
             }
         };
         // A client that reads nothing blocks both directions, so neither notices that the server has closed the connection.
@@ -83,9 +94,24 @@ where
         }
     };
     if let Some((code, reason)) = refused {
-        let close = Message::Close(Some(CloseFrame { code, reason: reason.into() }));
-        let _ = timeout(CLOSE_TIMEOUT, sink.into_inner().send(close)).await;
+        let _ = timeout(CLOSE_TIMEOUT, sink.into_inner().send(close(code, reason))).await;
     }
+}
+
+fn close(code: CloseCode, reason: &'static str) -> Message {
+    Message::Close(Some(CloseFrame { code, reason: reason.into() }))
+}
+
+/// Takes the next complete message from the server's output.
+fn next_message(output: &mut BytesMut, framing: Framing) -> Option<Message> {
+    let (length, prefer_text) = match framing {
+        _ if output.is_empty() => return None,
+        Framing::Binary => (output.len(), false),
+        Framing::Frames { length, prefer_text } => (length(output)?, prefer_text),
+    };
+    let bytes = output.split_to(length).freeze();
+    let text = prefer_text.then(|| Utf8Bytes::try_from(bytes.clone()).ok()).flatten();
+    Some(text.map_or(Message::Binary(bytes), Message::Text))
 }
 
 #[cfg(test)]
@@ -100,8 +126,18 @@ mod tests {
         let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
         let config = WebSocketConfig::default().max_message_size(Some(max_message)).max_frame_size(Some(max_message));
         let server = WebSocketStream::from_raw_socket(server, Role::Server, Some(config)).await;
-        tokio::spawn(run(server, theirs));
+        tokio::spawn(run(server, theirs, Framing::Binary));
         (WebSocketStream::from_raw_socket(client, Role::Client, None).await, ours)
+    }
+
+    #[test]
+    fn each_complete_frame_becomes_a_message_that_is_text_if_possible() {
+        let length = |bytes: &[u8]| Some(bytes.iter().position(|byte| *byte == b';')? + 1);
+        let mut output = BytesMut::from(&b"a;\xff;b"[..]);
+        let framing = Framing::Frames { length, prefer_text: true };
+        let messages: Vec<_> = std::iter::from_fn(|| next_message(&mut output, framing)).collect();
+        assert_eq!(messages, [Message::text("a;"), Message::binary(&b"\xff;"[..])]);
+        assert_eq!(output, "b");
     }
 
     #[tokio::test]

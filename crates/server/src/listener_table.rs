@@ -1,0 +1,179 @@
+//! The table of client listeners: one row for each address, with its protocol, TLS, WebSocket and PROXY settings.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::tls::TlsAcceptor;
+use tokio::net::TcpListener;
+use websocket::{Framing, Negotiation};
+
+use crate::config::{Config, ListenAddress, SocketOptions};
+use crate::listeners::{self, Bound};
+use crate::start_errors::{cannot_listen, cannot_listen_for};
+use crate::tls;
+
+/// The limit of an AMQP WebSocket message, unless `frame_max` is larger. A message is buffered as a whole.
+const AMQP_WEBSOCKET_MESSAGE_BYTES: usize = 1 << 20;
+
+/// The protocol that a listener's clients speak.
+#[derive(Clone, Debug)]
+pub(crate) enum Protocol {
+    /// AMQP 0-9-1 or 1.0.
+    Amqp,
+    /// The stream protocol.
+    Stream,
+}
+
+/// The names of a kind of listener. In each pair, the second name applies to TLS.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Kind {
+    /// The name in log messages.
+    label: &'static str,
+    /// RabbitMQ's name in `status` and the HTTP API.
+    names: [&'static str; 2],
+    /// RabbitMQ's description in `status`.
+    purposes: [&'static str; 2],
+    /// The configuration key of the address.
+    keys: [&'static str; 2],
+}
+
+/// AMQP over TCP.
+pub(crate) const AMQP: &Kind = &Kind {
+    label: "AMQP",
+    names: ["amqp", "amqp/ssl"],
+    purposes: ["AMQP 0-9-1", "AMQP 0-9-1 over TLS"],
+    keys: ["listeners.tcp.default or --listen", "listeners.ssl.default"],
+};
+const WEB_AMQP: &Kind = &Kind {
+    label: "AMQP over WebSocket",
+    names: ["http/web-amqp", "https/web-amqp"],
+    purposes: ["AMQP over WebSockets", "AMQP over WebSockets and TLS"],
+    keys: ["web_amqp.tcp.port", "web_amqp.ssl.port"],
+};
+/// The stream protocol.
+pub(crate) const STREAM: &Kind = &Kind {
+    label: "stream protocol",
+    names: ["stream", "stream/ssl"],
+    purposes: ["stream", "stream over TLS"],
+    keys: ["stream.listeners.tcp.default", "stream.listeners.ssl.default"],
+};
+
+/// A row of the table.
+#[derive(Clone, Debug)]
+pub(crate) struct Row {
+    pub(crate) kind: &'static Kind,
+    pub(crate) protocol: Protocol,
+    pub(crate) address: ListenAddress,
+    pub(crate) tls: Option<Arc<TlsAcceptor>>,
+    pub(crate) websocket: Option<Arc<websocket::Settings>>,
+    /// If set, clients must send a PROXY protocol header within this time.
+    pub(crate) proxy_timeout: Option<Duration>,
+    pub(crate) options: SocketOptions,
+    /// No setting asked for the address, so the node starts without it if it is in use.
+    is_optional: bool,
+}
+
+/// Builds the table.
+///
+/// # Errors
+/// A required certificate cannot be used.
+pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
+    let shared_tls = tls::for_clients(config)?;
+    let template = |kind, protocol, is_proxied: bool| Row {
+        kind,
+        protocol,
+        address: ListenAddress::Any(0),
+        tls: None,
+        websocket: None,
+        proxy_timeout: is_proxied.then_some(config.handshake_timeout),
+        options: SocketOptions::default(),
+        is_optional: false,
+    };
+    let amqp = Row { options: config.socket_options, ..template(AMQP, Protocol::Amqp, config.proxy_protocol) };
+    let mut rows = amqp.at(&config.listeners, &config.tls.listeners, shared_tls.as_ref());
+    if config.web_amqp.is_on {
+        let web = &config.web_amqp;
+        let websocket = Some(Arc::new(websocket::Settings {
+            path: if web.path.is_empty() { "/".to_owned() } else { web.path.clone() },
+            allow_origins: web.allow_origins.clone(),
+            subprotocols: &["amqp"],
+            negotiation: Negotiation::RequiredIfOffered,
+            framing: Framing::Binary,
+            max_message_bytes: AMQP_WEBSOCKET_MESSAGE_BYTES.max(config.frame_max_bytes as usize),
+            handshake_timeout: config.handshake_timeout,
+        }));
+        let https = config.tls.web_amqp.as_ref();
+        let tls = https.map(|https| tls::for_http(https, WEB_AMQP.label)).transpose()?;
+        let row = Row { websocket, ..template(WEB_AMQP, Protocol::Amqp, config.proxy_protocol) };
+        rows.extend(row.at(web.at.listen.as_slice(), https.map(|https| https.listen).as_slice(), tls.as_ref()));
+    }
+    let stream = &config.stream;
+    let row = Row { is_optional: stream.is_optional, ..template(STREAM, Protocol::Stream, stream.proxy_protocol) };
+    rows.extend(row.at(&stream.listeners, &stream.tls_listeners, shared_tls.as_ref()));
+    Ok(rows)
+}
+
+/// Binds the addresses, so that a conflict is reported before the node reads its data.
+///
+/// # Errors
+/// A required address is not available.
+pub(crate) fn bind(rows: Vec<Row>) -> anyhow::Result<Vec<(Bound, Row)>> {
+    let mut bound = Vec::new();
+    for row in rows {
+        bound.extend(row.check(listeners::bind_with(row.address, row.options))?.map(|socket| (socket, row)));
+    }
+    Ok(bound)
+}
+
+/// Starts to listen. The returned rows have the ports that the system chose. Must be called on the runtime.
+///
+/// # Errors
+/// Another process has taken a required address since [`bind`].
+pub(crate) fn listen(bound: Vec<(Bound, Row)>) -> anyhow::Result<Vec<(TcpListener, Row)>> {
+    let mut open = Vec::new();
+    for (socket, mut row) in bound {
+        let Some(listener) = row.check(socket.listen())? else { continue };
+        row.address = listeners::bound_to(&listener, row.address);
+        let (label, address) = (row.kind.label, row.address);
+        match (row.kind == AMQP, row.tls.is_some()) {
+            (true, false) => tracing::info!("started TCP listener on {address} for AMQP"),
+            (true, true) => tracing::info!("started TLS (SSL) listener on {address} for AMQP"),
+            (false, false) => tracing::info!(%address, "listener started: {label}"),
+            (false, true) => tracing::info!(%address, "listener started: {label} with TLS"),
+        }
+        open.push((listener, row));
+    }
+    Ok(open)
+}
+
+impl Row {
+    /// RabbitMQ's name and description of the listener.
+    pub(crate) fn name_and_purpose(&self) -> (&'static str, &'static str) {
+        let index = usize::from(self.tls.is_some());
+        (self.kind.names[index], self.kind.purposes[index])
+    }
+
+    /// Copies the row for each address. The TLS addresses are omitted if there is no certificate.
+    fn at(&self, plain: &[ListenAddress], encrypted: &[ListenAddress], tls: Option<&Arc<TlsAcceptor>>) -> Vec<Self> {
+        let with_tls = |&address| Some(Self { address, tls: Some(tls?.clone()), is_optional: false, ..self.clone() });
+        let plain = plain.iter().map(|&address| Self { address, ..self.clone() });
+        plain.chain(encrypted.iter().filter_map(with_tls)).collect()
+    }
+
+    /// Turns a socket error into a startup error, or into a warning if the listener is optional.
+    fn check<T>(&self, result: io::Result<T>) -> anyhow::Result<Option<T>> {
+        let (label, key, address) = (self.kind.label, self.kind.keys[usize::from(self.tls.is_some())], self.address);
+        match result {
+            Ok(socket) => Ok(Some(socket)),
+            Err(error) if self.is_optional => {
+                tracing::warn!(
+                    "started without the {label}: cannot listen on {address}: {error}. Set {key} to use another address"
+                );
+                Ok(None)
+            }
+            Err(error) if self.kind == AMQP => Err(cannot_listen(key, address, &error)),
+            Err(error) => Err(cannot_listen_for(label, key, address, &error)),
+        }
+    }
+}
