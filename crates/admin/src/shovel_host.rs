@@ -16,10 +16,9 @@ use auth_backends::Attempt;
 use connection::LocalConnection;
 use serde_json::Value;
 use shovel::{
-    Assigned, Binding, Connecting, Error, Host, Job, Link, LinkKind, LocalStream, Network, SHOVEL, Shovels, TlsOptions,
-    UPSTREAM, UPSTREAM_SET, Uri, client_properties, upstreams,
+    Assigned, Binding, Connecting, Error, Host, Job, Link, LinkKind, LocalStream, Network, SHOVEL, Shovels, UPSTREAM,
+    UPSTREAM_SET, Uri, client_properties, upstreams,
 };
-use tokio_rustls::rustls::ClientConfig;
 use topology::auth::{Access, User};
 use topology::policy::Applied;
 use topology::{BindingView, QueueKind};
@@ -181,10 +180,6 @@ impl Network for ShovelHost {
             let stream = LocalConnection::open(&node, user, vhost, name, client_properties(name));
             Ok(LocalStream { stream: Box::new(stream), frame_max: node.settings().frame_max })
         })
-    }
-
-    fn tls(&self, options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
-        tls::client_config(options)
     }
 
     fn cluster_name(&self) -> String {

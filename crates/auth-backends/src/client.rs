@@ -1,5 +1,6 @@
 //! The HTTP client for authentication servers. It limits the duration, the response size and the redirects of a request.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,9 +10,11 @@ use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tls::client::TlsOptions;
+use tokio_rustls::rustls::ClientConfig;
 use url::Url;
 
-use crate::{SettingsError, TlsSettings};
+use crate::SettingsError;
 
 /// Longest answer in bytes: sets of keys have some kilobytes.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
@@ -54,7 +57,7 @@ pub(crate) struct Client {
 impl Client {
     /// `connects_within` and `answers_within`: how long each may take, the second with the first in it.
     pub(crate) fn new(
-        tls: &TlsSettings,
+        tls: &TlsOptions,
         connects_within: Duration,
         answers_within: Duration,
     ) -> Result<Self, SettingsError> {
@@ -62,7 +65,7 @@ impl Client {
         tcp.enforce_http(false);
         tcp.set_connect_timeout(Some(connects_within));
         tcp.set_nodelay(true);
-        let https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls.load()?);
+        let https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(Arc::unwrap_or_clone(tls_config(tls)?));
         let connector = https.https_or_http().enable_http1().wrap_connector(tcp);
         let mut builder = Pool::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE);
@@ -100,6 +103,14 @@ impl Client {
         let result = tokio::time::timeout(self.timeout, exchange).await;
         result.unwrap_or_else(|_| Err(format!("timed out after {:?}", self.timeout)))
     }
+}
+
+/// Loads the `ssl_options` of a backend.
+pub(crate) fn tls_config(options: &TlsOptions) -> Result<Arc<ClientConfig>, SettingsError> {
+    if let (Some(alone), None) | (None, Some(alone)) = (&options.certificate, &options.key) {
+        return Err(SettingsError(format!("{}: certfile and keyfile must be set together", alone.display())));
+    }
+    tls::client::config(options).map_err(SettingsError)
 }
 
 /// An error with what caused it: the first only says that there was one.
@@ -165,7 +176,7 @@ mod tests {
     fn redirects_keep_the_form_and_a_loop_ends() {
         let server = redirecting_server();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let tls = TlsSettings { verifies: false, ..TlsSettings::default() };
+        let tls = TlsOptions::unverified();
         let client = Client::new(&tls, Duration::from_secs(60), Duration::from_secs(60)).expect("a client");
         let post = |path: &str| {
             let request = Request::post(format!("{server}/{path}")).body(Full::from("a=1")).expect("a request");

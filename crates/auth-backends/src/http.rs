@@ -7,9 +7,10 @@ use bytes::Bytes;
 use form_urlencoded::byte_serialize;
 use http_body_util::Full;
 use hyper::{Request, StatusCode, Uri, header};
+use tls::client::TlsOptions;
 
 use crate::client::{Client, Redirects};
-use crate::{Attempt, Identity, Question, SettingsError, TlsSettings};
+use crate::{Attempt, Identity, Question, SettingsError};
 
 /// How requests carry what is asked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,7 +40,7 @@ pub struct HttpSettings {
     /// How long connecting may take. `None`: as long as an answer.
     pub connection_timeout: Option<Duration>,
     /// TLS, for addresses with https.
-    pub tls: TlsSettings,
+    pub tls: TlsOptions,
 }
 
 impl Default for HttpSettings {
@@ -53,7 +54,7 @@ impl Default for HttpSettings {
             topic_path: path("topic"),
             request_timeout: Duration::from_secs(15),
             connection_timeout: None,
-            tls: TlsSettings::default(),
+            tls: TlsOptions::default(),
         }
     }
 }

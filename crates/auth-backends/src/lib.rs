@@ -17,7 +17,6 @@ mod http;
 mod ldap;
 mod oauth2;
 mod question;
-mod tls;
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,7 +28,6 @@ pub use http::{HttpMethod, HttpSettings};
 pub use ldap::{BindAs, Encryption, LdapSettings, MAX_TIMEOUT as MAX_LDAP_TIMEOUT, Query, Text};
 pub use oauth2::{Begun, Grant, IssuerSettings, OAuth2Settings, ResourceServer, SignIn, SignInSettings, Tokens};
 pub use question::{Permission, Question, ResourceKind};
-pub use tls::TlsSettings;
 
 /// Something that knows users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

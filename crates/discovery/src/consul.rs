@@ -9,10 +9,11 @@ use std::time::Duration;
 use hyper::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tls::client::TlsOptions;
 use tokio::time::{Instant, sleep};
 
 use crate::http::{PATIENCE, Server, escaped};
-use crate::{Error, Own, Peer, TlsOptions, address_of, prefix, tls};
+use crate::{Error, Own, Peer, address_of, prefix};
 
 /// The node's name among what a service says of itself: RabbitMQ's word.
 const NAME: &str = "erlang-node-name";
@@ -130,7 +131,7 @@ pub(crate) struct Consul {
 
 impl Consul {
     pub(crate) fn new(settings: ConsulSettings, own: Own) -> Result<Self, Error> {
-        let tls = settings.tls.as_ref().map(tls::client).transpose()?;
+        let tls = settings.tls.as_ref().map(tls::client::config).transpose().map_err(Error::Settings)?;
         let server = Server::new(&settings.host, settings.port, tls);
         let address = match &settings.address {
             ServiceAddress::Unsaid => None,

@@ -10,9 +10,10 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tls::client::TlsOptions;
 
 use crate::http::{PATIENCE, Server};
-use crate::{Error, Own, Peer, TlsOptions, address_of, grpc, tls};
+use crate::{Error, Own, Peer, address_of, grpc};
 
 /// etcd's port.
 const PORT: u16 = 2379;
@@ -89,7 +90,7 @@ impl Etcd {
         let is_encrypted = |endpoint: &String| endpoint.starts_with("https://");
         let options = settings.tls.clone();
         let options = options.or_else(|| settings.endpoints.iter().any(is_encrypted).then(TlsOptions::default));
-        let tls = options.as_ref().map(tls::client).transpose()?;
+        let tls = options.as_ref().map(tls::client::config).transpose().map_err(Error::Settings)?;
         let server = |endpoint: &String| {
             let place = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, place)| place).trim_end_matches('/');
             let (host, port) = match place.rsplit_once(':') {

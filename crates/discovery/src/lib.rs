@@ -11,14 +11,12 @@ mod dns;
 mod etcd;
 mod grpc;
 mod http;
-mod tls;
 
 use std::time::Duration;
 
 pub use consul::{ConsulSettings, ServiceAddress};
 pub use dns::{DnsSettings, is_no_such_name};
 pub use etcd::EtcdSettings;
-pub use tls::TlsOptions;
 
 /// Where nodes are found.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,9 +14,8 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use shovel::{TlsOptions, Uri};
-
-use crate::TlsLoader;
+use shovel::Uri;
+use tls::client::TlsOptions;
 
 /// Longest answer in bytes: definitions of 200,000 queues with a binding each.
 const MAX_ANSWER_BYTES: usize = 128 << 20;
@@ -131,14 +130,14 @@ fn base(scheme: &str, host: &str, port: u16) -> String {
 impl Api {
     /// # Errors
     /// Files for TLS that cannot be used.
-    pub(crate) fn new(address: &Address, tls: TlsLoader) -> Result<Self, String> {
+    pub(crate) fn new(address: &Address) -> Result<Self, String> {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_connect_timeout(Some(CONNECT_PATIENCE));
         tcp.set_nodelay(true);
         // Without TLS no authority has to be there.
-        let trusting = TlsOptions { trusts_anybody: true, ..TlsOptions::default() };
-        let config = tls(address.tls.as_ref().unwrap_or(&trusting))?;
+        let trusting = TlsOptions::unverified();
+        let config = tls::client::config(address.tls.as_ref().unwrap_or(&trusting))?;
         let https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config((*config).clone());
         let connector = https.https_or_http().enable_http1().wrap_connector(tcp);
         let user = address.user.as_deref().unwrap_or("guest");
@@ -250,7 +249,7 @@ mod tests {
         }
         let secured = Address::parse("https://a:b%40@old?verify=verify_none").expect("valid");
         assert_eq!((secured.user.as_deref(), secured.password.as_deref()), (Some("a"), Some("b@")));
-        assert!(secured.tls.expect("with TLS").trusts_anybody);
+        assert!(secured.tls.expect("with TLS").verify_none);
         assert!(Address::parse("amqp://old").is_err() && Address::parse("http://").is_err());
     }
 

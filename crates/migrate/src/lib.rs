@@ -34,16 +34,9 @@ mod verification;
 mod vhost;
 mod way;
 
-use std::sync::Arc;
-
 use anyhow::Context as _;
-use shovel::TlsOptions;
-use tokio_rustls::rustls::ClientConfig;
 
 pub use options::MigrateArgs;
-
-/// Builds a TLS client configuration from the options of a URI. The error is a message for the operator.
-pub type TlsLoader = fn(&TlsOptions) -> Result<Arc<ClientConfig>, String>;
 
 /// The result of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +51,7 @@ pub enum Verdict {
 ///
 /// # Errors
 /// The migration cannot start or continue. The error says what to do.
-pub fn run(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<Verdict> {
+pub fn run(args: &MigrateArgs) -> anyhow::Result<Verdict> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.context("cannot start the runtime")?.block_on(migration::run(args, tls))
+    runtime.context("cannot start the runtime")?.block_on(migration::run(args))
 }

@@ -21,7 +21,7 @@ use crate::text::many;
 use crate::verification::{self, STATISTICS_LAG};
 use crate::vhost::{Round, Vhost};
 use crate::way::GRACE;
-use crate::{MigrateArgs, TlsLoader, Verdict, apply, hash_order, listing, safety};
+use crate::{MigrateArgs, Verdict, apply, hash_order, listing, safety};
 
 /// The pause between two rounds is this multiple of a round's duration, to limit the load on brokers with many queues.
 const PAUSE_FACTOR: u32 = 5;
@@ -83,9 +83,9 @@ impl Stall {
 ///
 /// # Errors
 /// The migration cannot start or continue. The error says what to do.
-pub(crate) async fn run(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<Verdict> {
-    let network = Sockets(tls);
-    let sides = connect(args, tls).await?;
+pub(crate) async fn run(args: &MigrateArgs) -> anyhow::Result<Verdict> {
+    let network = Sockets;
+    let sides = connect(args).await?;
     let survey = Survey::take(&network, &sides, &args.vhosts).await?;
     let is_unknown = |vhost: &&String| !survey.source.definitions.contains(&Key::new(Section::Vhosts, &[vhost]));
     if let Some(vhost) = args.vhosts.iter().find(is_unknown) {
@@ -128,9 +128,9 @@ pub(crate) async fn run(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<Ve
 }
 
 /// Returns the source and the target.
-async fn connect(args: &MigrateArgs, tls: TlsLoader) -> anyhow::Result<[Side; 2]> {
-    let rabbit = Side::reach(args.rabbit(), tls).await?;
-    let warren = Side::reach(args.warren(), tls).await?;
+async fn connect(args: &MigrateArgs) -> anyhow::Result<[Side; 2]> {
+    let rabbit = Side::reach(args.rabbit()).await?;
+    let warren = Side::reach(args.warren()).await?;
     let (product, address) = (&warren.facts.product, warren.api.address());
     if !warren.facts.is_warren {
         bail!("expected WarrenMQ at {address}, but found {product}. Specify the WarrenMQ node with --to and --to-api");

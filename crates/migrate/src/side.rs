@@ -7,10 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use shovel::{Connecting, Error, Inspector, Mechanism, Network, TlsOptions, Uri};
-use tokio_rustls::rustls::ClientConfig;
+use shovel::{Connecting, Error, Inspector, Mechanism, Network, Uri};
 
-use crate::TlsLoader;
 use crate::api::{Address, Api, ApiError, part};
 use crate::definitions::Definitions;
 use crate::options::Endpoint;
@@ -29,15 +27,11 @@ const NOT_ALLOWED: u16 = 530;
 
 /// Connects to brokers over TCP. The migration has no local node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sockets(pub(crate) TlsLoader);
+pub(crate) struct Sockets;
 
 impl Network for Sockets {
     fn connect<'a>(&'a self, uri: &'a Uri, _: &'a str) -> Connecting<'a> {
         Box::pin(async move { Err(Error::Impossible(format!("{uri} has no host"))) })
-    }
-
-    fn tls(&self, options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
-        (self.0)(options)
     }
 
     fn cluster_name(&self) -> String {
@@ -103,7 +97,7 @@ impl Side {
     ///
     /// # Errors
     /// The endpoint is invalid or the API does not respond. The error says what to do.
-    pub(crate) async fn reach(endpoint: Endpoint<'_>, tls: TlsLoader) -> anyhow::Result<Self> {
+    pub(crate) async fn reach(endpoint: Endpoint<'_>) -> anyhow::Result<Self> {
         let name = endpoint.name;
         let text =
             if endpoint.uri.contains("://") { endpoint.uri.to_owned() } else { format!("amqp://{}", endpoint.uri) };
@@ -120,7 +114,7 @@ impl Side {
         uri.password = uri.password.or_else(|| password.clone());
         address.password = address.password.or(password);
         let address = address.or_login_of(&uri);
-        let api = Api::new(&address, tls).map_err(anyhow::Error::msg)?;
+        let api = Api::new(&address).map_err(anyhow::Error::msg)?;
         let facts = match facts(&api).await {
             Ok(facts) => facts,
             Err(error) => bail!("{name}: {error}\n{}", advice(&error, &api)),

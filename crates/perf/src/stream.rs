@@ -1,15 +1,13 @@
 //! The socket of a connection, with or without TLS. Nothing here waits but [`Stream::ready`].
 
 use std::io::{self, Read as _, Write as _};
-use std::sync::Arc;
 
 use bytes::BytesMut;
+use tls::client::TlsOptions;
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
+use tokio_rustls::rustls::ClientConnection;
+use tokio_rustls::rustls::pki_types::ServerName;
 
 /// How much is taken out of TLS at a time, in bytes: a record.
 const RECORD_BYTES: usize = 16 * 1024;
@@ -26,17 +24,14 @@ impl Stream {
         Self { socket, tls: None }
     }
 
-    /// With TLS, to any server that is there: a load tool trusts all certificates, as PerfTest does.
+    /// Starts TLS. The server certificate is not verified, as in PerfTest.
     ///
     /// # Errors
-    /// The name of the host cannot be one.
+    /// The host name is invalid.
     pub(crate) fn with_tls(socket: TcpStream, host: &str) -> io::Result<Self> {
-        let provider = Arc::new(provider());
-        let anybody = Arc::new(Anybody(Arc::clone(&provider)));
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(anybody);
+        let config = tls::client::config(&TlsOptions::unverified()).map_err(io::Error::other)?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let tls = ClientConnection::new(Arc::new(builder.with_no_client_auth()), name).map_err(io::Error::other)?;
+        let tls = ClientConnection::new(config, name).map_err(io::Error::other)?;
         Ok(Self { socket, tls: Some(Box::new(tls)) })
     }
 
@@ -129,49 +124,5 @@ impl io::Write for Socket<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-#[expect(deprecated, reason = "the only other one needs cmake")]
-fn provider() -> CryptoProvider {
-    ring::default_provider()
-}
-
-/// Trusts every certificate.
-#[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for Anybody {
-    fn verify_server_cert(
-        &self,
-        _certificate: &CertificateDer<'_>,
-        _between: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
     }
 }

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use cluster::link::{Role, Secret};
 use parking_lot::Mutex;
-use tls_client::{Cipher, ClientVerifier, ServerVerifier, files, identity, provider};
+use tls::client::TlsOptions;
+use tls::{Cipher, ClientVerifier, files, identity, provider};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
@@ -55,15 +55,17 @@ impl std::fmt::Debug for LinkIdentity {
 }
 
 impl LinkIdentity {
-    fn load(&self) -> Result<Arc<SingleCertAndKey>, String> {
-        identity(&self.certificate, &self.key, self.password.as_deref(), Some(&self.authority))
-    }
-
-    fn client_config(&self) -> Result<ClientConfig, String> {
-        let verifier = Arc::new(ServerVerifier::for_any_host(files::roots(&self.authority)?));
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider(&self.ciphers)));
-        let builder = builder.with_protocol_versions(&[&TLS13]).map_err(|error| error.to_string())?;
-        Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_client_cert_resolver(self.load()?))
+    fn client_config(&self) -> Result<Arc<ClientConfig>, String> {
+        tls::client::config(&TlsOptions {
+            authorities: Some(self.authority.clone()),
+            certificate: Some(self.certificate.clone()),
+            key: Some(self.key.clone()),
+            key_password: self.password.clone(),
+            any_host: true,
+            versions: vec!["tlsv1.3".to_owned()],
+            ciphers: self.ciphers.clone(),
+            ..TlsOptions::default()
+        })
     }
 
     fn server_config(&self) -> Result<ServerConfig, String> {
@@ -74,7 +76,8 @@ impl LinkIdentity {
         let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]);
         let builder = builder.map_err(|error| error.to_string())?;
         let verifier = Arc::new(ClientVerifier { inner, depth: None });
-        Ok(builder.with_client_cert_verifier(verifier).with_cert_resolver(self.load()?))
+        let identity = identity(&self.certificate, &self.key, self.password.as_deref(), Some(&self.authority))?;
+        Ok(builder.with_client_cert_verifier(verifier).with_cert_resolver(identity))
     }
 }
 
@@ -148,5 +151,5 @@ impl LinkTls {
 }
 
 fn read(LinkTls { server, client }: &LinkTls) -> Result<Ends, String> {
-    Ok(Ends { connector: Arc::new(client.client_config()?).into(), acceptor: Arc::new(server.server_config()?).into() })
+    Ok(Ends { connector: client.client_config()?.into(), acceptor: Arc::new(server.server_config()?).into() })
 }

@@ -119,7 +119,7 @@ fn run(cli: Cli) -> ExitCode {
         Task::Serve(args) => start(&args).map(|()| ExitCode::SUCCESS),
         Task::CheckConfig(args) => Ok(config_check::run(&args)),
         Task::Perf(args) => perf(*args),
-        Task::Migrate(args) => migrate::run(&args, broker::tls::client_config).map(|verdict| match verdict {
+        Task::Migrate(args) => migrate::run(&args).map(|verdict| match verdict {
             migrate::Verdict::Done => ExitCode::SUCCESS,
             migrate::Verdict::Incomplete => ExitCode::from(INCOMPLETE),
         }),

@@ -2,13 +2,10 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 
 use amqp::FieldTable;
 use serde_json::Value;
-use tls_client::TlsOptions;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::rustls::ClientConfig;
 
 use crate::definition::StaticShovel;
 use crate::error::Error;
@@ -121,12 +118,6 @@ pub trait Network: Send + Sync + 'static {
     /// # Errors
     /// The virtual host is not there, or the user may not use it.
     fn connect<'a>(&'a self, uri: &'a Uri, name: &'a str) -> Connecting<'a>;
-
-    /// What clients with TLS need.
-    ///
-    /// # Errors
-    /// Files that cannot be used.
-    fn tls(&self, options: &TlsOptions) -> Result<Arc<ClientConfig>, String>;
 
     /// The name of the cluster.
     fn cluster_name(&self) -> String;

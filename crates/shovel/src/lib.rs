@@ -41,5 +41,4 @@ pub use lanes::{
 };
 pub use route_probe::probe_routes;
 pub use supervisor::Shovels;
-pub use tls_client::TlsOptions;
 pub use uri::{Mechanism, Remote, Uri, without_secrets};

@@ -46,14 +46,14 @@ pub(crate) async fn run(
     let (from, to) = (&shovel.source, &shovel.destination);
     let way = |source: &str, destination: &str| way(&**host, key, shovel, source, destination);
     let mut source = match &from.address {
-        Some(address) => bridges.source(&**host, &name, shovel, address).await?,
+        Some(address) => bridges.source(&name, shovel, address).await?,
         None => Client::open_any(&**host, &from.uris, &name).await?,
     };
     let (mut destination, rewriting) = if let Some(address) = &to.address {
         let from = &source.uri;
         let amending =
             |uri: &str| to.amending.clone().with_way(if to.adds_forward_headers { way(from, uri) } else { Vec::new() });
-        (bridges.destination(&**host, &name, shovel, address, amending).await?, Rewriting::default())
+        (bridges.destination(&name, shovel, address, amending).await?, Rewriting::default())
     } else {
         let mut destination = Client::open_any(&**host, &to.uris, &name).await?;
         prepare_destination(&mut destination, to, shovel.ack_mode).await?;

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use tls_client::TlsOptions;
+use tls::client::TlsOptions;
 
 /// How a client says who it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -224,7 +224,7 @@ impl Uri {
             "password" => tls.key_password = Some(value.to_owned()),
             "server_name_indication" if value != "disable" => tls.server_name = Some(value.to_owned()),
             "verify" => {
-                tls.trusts_anybody = match value {
+                tls.verify_none = match value {
                     "verify_peer" => false,
                     "verify_none" => true,
                     _ => return Err(format!("{{invalid_ssl_parameter,verify,\"{value}\"}}")),
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!((remote.host.as_str(), remote.port), ("::1", 99));
         let tls = remote.tls.as_ref().expect("with TLS");
         assert_eq!(tls.authorities.as_deref(), Some(std::path::Path::new("/ca.pem")));
-        assert!(tls.trusts_anybody && tls.server_name.as_deref() == Some("x") && tls.key_password.is_some());
+        assert!(tls.verify_none && tls.server_name.as_deref() == Some("x") && tls.key_password.is_some());
         assert_eq!((uri.user.as_deref(), uri.password.as_deref(), uri.vhost.as_str()), (Some("a"), Some("b@c"), "v/1"));
         assert_eq!(
             (uri.heartbeat_s, uri.patience, &uri.mechanisms[..]),

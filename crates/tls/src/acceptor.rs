@@ -8,7 +8,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tls_client::{ClientVerifier, identity, provider};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::ServerConfig;
@@ -19,7 +18,9 @@ use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier}
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::server::TlsStream;
 
-use crate::{ClientCertificates, TlsSession, TlsSettings, certificate, files, revocation};
+use crate::{
+    ClientCertificates, ClientVerifier, TlsSession, TlsSettings, certificate, files, identity, provider, revocation,
+};
 
 /// The files' times are looked at when a client comes and this has gone by.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

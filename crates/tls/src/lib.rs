@@ -1,23 +1,35 @@
-//! TLS support shared by client listeners, HTTP listeners and inter-node connections, built on rustls.
+//! TLS for listeners, inter-node connections and outgoing connections, built on rustls.
 //!
 //! [`TlsSettings`] holds the configuration. A [`TlsAcceptor`] builds a listener's state from it and reloads it when the
-//! files change. `TlsSession` describes an established connection.
+//! files change. `TlsSession` describes an established connection. [`client`] configures outgoing connections, and
+//! [`files`] reads PEM files.
 
 mod acceptor;
 mod certificate;
+mod ciphers;
+pub mod client;
+pub mod files;
+mod identity;
+mod provider;
 mod revocation;
 mod session;
+#[cfg(test)]
+mod tests;
+mod verify;
+mod version1;
 
 use std::path::PathBuf;
 
 pub use tokio_rustls::rustls::ServerConfig;
 
 pub use acceptor::{TlsAcceptor, accept, seconds};
-pub use certificate::{LoginName, NameType};
-pub use certificate::{PeerCertificate, login_name};
+pub use certificate::{LoginName, NameType, PeerCertificate, login_name};
+pub use ciphers::Cipher;
+pub use identity::identity;
+pub use provider::provider;
 pub use revocation::{Revocation, RevocationCheck};
 pub use session::TlsSession;
-pub use tls_client::{Cipher, client_config, files};
+pub use verify::ClientVerifier;
 
 /// What listeners with TLS are told.
 #[derive(Clone, PartialEq, Eq)]

@@ -178,7 +178,7 @@ mod tests {
         write("b.crl", new.der());
         write("0badcafe.r0", new.der());
         write("README", b"Lists of our authority.");
-        write("ca.pem", include_bytes!("../../tls-client/src/samples/certificate.pem"));
+        write("ca.pem", include_bytes!("samples/certificate.pem"));
         fs::create_dir(directory.path().join("old")).expect("made");
         assert_eq!(read(directory.path()), Ok(vec![new.der().clone(), old.der().clone()]));
         write("broken.crl", &new.der()[..40]);

@@ -1,8 +1,8 @@
 //! The parameters of an established TLS connection.
 
-use tls_client::Cipher;
 use tokio_rustls::rustls::{ProtocolVersion, ServerConnection};
 
+use crate::Cipher;
 use crate::certificate::PeerCertificate;
 
 /// What a client and the node have agreed on, for listings and logins.

@@ -71,8 +71,8 @@ impl Links {
         let tls = match settings.encryption {
             Encryption::None => None,
             _ => {
-                let config = settings.tls.load();
-                Some(Arc::new(config.map_err(|error| SettingsError(format!("auth_ldap.ssl_options: {error}")))?))
+                let config = crate::client::tls_config(&settings.tls);
+                Some(config.map_err(|error| SettingsError(format!("auth_ldap.ssl_options: {error}")))?)
             }
         };
         Ok(Self {

@@ -9,9 +9,10 @@ use std::time::Duration;
 use ldap3::{Scope, ldap_escape};
 
 pub use query::{Query, Text};
+use tls::client::TlsOptions;
 
 use crate::chain::{Found, No, Proof};
-use crate::{Attempt, Identity, Question, SettingsError, TlsSettings};
+use crate::{Attempt, Identity, Question, SettingsError};
 use link::{Bind, Link, Links, NoLink};
 use query::Context;
 use template::Variables;
@@ -64,7 +65,7 @@ pub struct LdapSettings {
     /// TLS or none.
     pub encryption: Encryption,
     /// Whom to trust.
-    pub tls: TlsSettings,
+    pub tls: TlsOptions,
     /// How long connecting and each answer may take.
     pub timeout: Duration,
     /// How long a connection waits for the next question.
@@ -103,7 +104,7 @@ impl Default for LdapSettings {
             servers: Vec::new(),
             port: 389,
             encryption: Encryption::None,
-            tls: TlsSettings::default(),
+            tls: TlsOptions::default(),
             timeout: MAX_TIMEOUT,
             idle_timeout: Duration::from_secs(300),
             pool_size: 64,

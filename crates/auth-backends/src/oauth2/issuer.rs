@@ -10,12 +10,13 @@ use http_body_util::Full;
 use hyper::{Request, StatusCode, Uri};
 use parking_lot::RwLock;
 use serde_json::Value;
+use tls::client::TlsOptions;
 use tokio::sync::Mutex;
 
 use super::keys::Key;
+use crate::SettingsError;
 use crate::chain::No;
 use crate::client::{Client, Redirects};
-use crate::{SettingsError, TlsSettings};
 
 /// How long an issuer may take to answer.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -46,7 +47,7 @@ pub struct IssuerSettings {
     /// The algorithms that signatures may have. None: all that there are.
     pub algorithms: Vec<String>,
     /// TLS, to ask it.
-    pub tls: TlsSettings,
+    pub tls: TlsOptions,
     /// Where it lets people in, gives out tokens and logs people out, if it does not say so itself.
     pub authorization_endpoint: Option<String>,
     #[allow(missing_docs, reason = "said above")]
@@ -65,7 +66,7 @@ impl Default for IssuerSettings {
             signing_keys: BTreeMap::new(),
             default_key: None,
             algorithms: Vec::new(),
-            tls: TlsSettings::default(),
+            tls: TlsOptions::default(),
             authorization_endpoint: None,
             token_endpoint: None,
             end_session_endpoint: None,
@@ -226,7 +227,7 @@ pub(super) fn check_address(address: &str) -> Result<(), String> {
 fn read(file: &Path) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
     let opened = File::open(file).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut content));
-    opened.map(|_| tls_client::files::text(&content).into_bytes()).map_err(|error| error.to_string())
+    opened.map(|_| tls::files::text(&content).into_bytes()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The keys about TLS towards other servers: `auth_http.ssl_options` and its like.
 
-use auth_backends::TlsSettings;
 use broker::tls::Cipher;
+use broker::tls::client::TlsOptions;
 
 use super::value::boolean;
 
@@ -9,11 +9,11 @@ use super::value::boolean;
 ///
 /// # Errors
 /// A bad value; a protection that this version does not have.
-pub(super) fn set(tls: &mut TlsSettings, key: &[&str], value: &str) -> Result<Option<Option<String>>, String> {
+pub(super) fn set(tls: &mut TlsOptions, key: &[&str], value: &str) -> Result<Option<Option<String>>, String> {
     let no_effect = |reason: &str| Some(format!("has no effect: {reason}"));
     let said = match key {
         [] if value == "none" => {
-            *tls = TlsSettings::default();
+            *tls = TlsOptions::default();
             None
         }
         [] => return Err("expected none, or an option such as .cacertfile after the key".to_owned()),
@@ -30,12 +30,12 @@ pub(super) fn set(tls: &mut TlsSettings, key: &[&str], value: &str) -> Result<Op
             None
         }
         ["verify" | "peer_verification"] => {
-            tls.verifies = match value {
-                "verify_peer" => true,
-                "verify_none" => false,
+            tls.verify_none = match value {
+                "verify_peer" => false,
+                "verify_none" => true,
                 _ => return Err("expected verify_peer or verify_none".to_owned()),
             };
-            (!tls.verifies)
+            tls.verify_none
                 .then(|| "disables certificate verification and permits man-in-the-middle attacks".to_owned())
         }
         ["password"] => {

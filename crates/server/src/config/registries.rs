@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use discovery::{ConsulSettings, DnsSettings, EtcdSettings, ServiceAddress, Settings, TlsOptions};
+use broker::tls::client::TlsOptions;
+use discovery::{ConsulSettings, DnsSettings, EtcdSettings, ServiceAddress, Settings};
 
 use super::settings::short_host_name;
 use super::value::{boolean, integer};
@@ -224,7 +225,7 @@ fn set_tls(tls: &mut TlsOptions, of: &str, key: &[&str], value: &str) -> Result<
         ["certfile"] => tls.certificate = Some(value.into()),
         ["keyfile"] => tls.key = Some(value.into()),
         ["verify"] => {
-            tls.trusts_everybody = match value {
+            tls.verify_none = match value {
                 "verify_peer" => false,
                 "verify_none" => true,
                 _ => return Err("expected verify_peer or verify_none".to_owned()),

@@ -27,7 +27,6 @@ use self::sender::Sender;
 use crate::client::{Client, first_that_opens};
 use crate::definition::{AckMode, Definition};
 use crate::error::Error;
-use crate::host::Network;
 use crate::transfer::{OUTPUT_HIGH, TURNS_PER_POLL};
 use crate::uri::Uri;
 
@@ -47,14 +46,8 @@ impl Bridges {
     ///
     /// # Errors
     /// The broker is not reached, or refuses the login or the address.
-    pub(crate) async fn source(
-        &mut self,
-        network: &dyn Network,
-        name: &str,
-        shovel: &Definition,
-        address: &str,
-    ) -> Result<Client, Error> {
-        let open = |uri| attach(network, uri, name, Role::Receiver(address), false);
+    pub(crate) async fn source(&mut self, name: &str, shovel: &Definition, address: &str) -> Result<Client, Error> {
+        let open = |uri| attach(uri, name, Role::Receiver(address), false);
         let (remote, attached) = first_that_opens(&shovel.source.uris, open).await?;
         let receiver = Receiver::new(&attached, shovel.source.prefetch, shovel.destination.address.is_some());
         Ok(self.start(remote, receiver))
@@ -66,14 +59,13 @@ impl Bridges {
     /// As [`Self::source`].
     pub(crate) async fn destination(
         &mut self,
-        network: &dyn Network,
         name: &str,
         shovel: &Definition,
         address: &str,
         amending: impl FnOnce(&str) -> Amending,
     ) -> Result<Client, Error> {
         let is_settled = shovel.ack_mode != AckMode::OnConfirm;
-        let open = |uri| attach(network, uri, name, Role::Sender(address), is_settled);
+        let open = |uri| attach(uri, name, Role::Sender(address), is_settled);
         let (remote, attached) = first_that_opens(&shovel.destination.uris, open).await?;
         let sender = Sender::new(&attached, amending(&remote.uri), is_settled, shovel.source.address.is_some());
         Ok(self.start(remote, sender))

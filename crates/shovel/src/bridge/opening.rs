@@ -12,7 +12,6 @@ use tokio::time::timeout;
 use super::{MAX_MESSAGE_BYTES, ended};
 use crate::client::{Client, Heartbeats, reach};
 use crate::error::Error;
-use crate::host::Network;
 use crate::uri::{Mechanism, Uri};
 
 /// Frames from the other broker. Larger messages come in several.
@@ -38,7 +37,6 @@ pub(super) struct Attached {
 /// # Errors
 /// The broker is not reached in the URI's time, or refuses a step.
 pub(super) async fn attach(
-    network: &dyn Network,
     uri: &Uri,
     name: &str,
     role: Role<'_>,
@@ -50,7 +48,7 @@ pub(super) async fn attach(
         ));
     };
     let opening = async {
-        let mut client = Client::new(reach(network, remote).await?, uri, DECODER.max_frame_size);
+        let mut client = Client::new(reach(remote).await?, uri, DECODER.max_frame_size);
         log_in(&mut client, uri).await?;
         exchange_headers(&mut client, AMQP_HEADER).await?;
         let of_path =

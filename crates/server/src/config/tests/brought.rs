@@ -223,7 +223,7 @@ fn erlang_terms_count_as_their_keys_do() {
     assert_eq!(settings.chain, [Link { authn: Backend::Ldap, ..Link::default() }, cached]);
     assert_eq!(settings.ldap.servers, ["a", "b"]);
     assert_eq!(settings.ldap.other_bind, BindAs::Entry("cn=x".to_owned(), "secret".to_owned()));
-    assert!(matches!(settings.ldap.vhost_access_query, Query::InGroup { .. }) && !settings.ldap.tls.verifies);
+    assert!(matches!(settings.ldap.vhost_access_query, Query::InGroup { .. }) && settings.ldap.tls.verify_none);
     assert!(!format!("{settings:?}").contains("secret"));
 }
 

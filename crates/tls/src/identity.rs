@@ -8,7 +8,8 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
-use crate::{files, ring_provider, version1};
+use crate::provider::ring_provider;
+use crate::{files, version1};
 
 /// Loads a certificate and its key. Intermediate certificates that are missing from the certificate's file are taken
 /// from `authorities`, as RabbitMQ does.

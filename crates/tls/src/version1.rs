@@ -69,7 +69,7 @@ pub(crate) fn sequence(parts: &[&[u8]]) -> Vec<u8> {
 /// The certificate signature algorithms of the provider, extended to certificates that [`as_version3`] converted.
 pub(crate) fn algorithms() -> &'static [&'static dyn SignatureVerificationAlgorithm] {
     static EXTENDED: LazyLock<Vec<Extended>> = LazyLock::new(|| {
-        crate::ring_provider().signature_verification_algorithms.all.iter().copied().map(Extended).collect()
+        crate::provider::ring_provider().signature_verification_algorithms.all.iter().copied().map(Extended).collect()
     });
     static REFERENCES: LazyLock<Vec<&dyn SignatureVerificationAlgorithm>> =
         LazyLock::new(|| EXTENDED.iter().map(|algorithm| algorithm as _).collect());

@@ -14,8 +14,9 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConnection, Connection, ServerConfig, ServerConnection};
 use x509_parser::der_parser::asn1_rs::{Any, FromDer as _};
 
+use crate::client::{self, TlsOptions};
 use crate::version1::{is_version1, sequence};
-use crate::{Cipher, ClientVerifier, TlsOptions, client_config, files, identity, provider};
+use crate::{Cipher, ClientVerifier, files, identity, provider};
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
@@ -106,7 +107,7 @@ fn client(own: &Path, bundle: &Path) -> TlsOptions {
 
 /// Connects to `localhost`. Returns the name of the negotiated cipher suite, or the first error.
 fn handshake(client: &TlsOptions, server: &Arc<ServerConfig>) -> Result<&'static str, String> {
-    let client = ClientConnection::new(client_config(client)?, "localhost".try_into().expect("a name"));
+    let client = ClientConnection::new(client::config(client)?, "localhost".try_into().expect("a name"));
     let mut from = Connection::from(client.expect("a client"));
     let mut to = Connection::from(ServerConnection::new(Arc::clone(server)).expect("a server"));
     while from.wants_write() {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::{Cipher, ServerVerifier, files, identity, provider};
+use crate::verify::{NameCheck, ServerVerifier};
+use crate::{Cipher, files, identity, provider};
 
 /// The TLS options of an outgoing connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,32 +20,45 @@ pub struct TlsOptions {
     pub key: Option<PathBuf>,
     /// The password of an encrypted key.
     pub key_password: Option<String>,
-    /// The server's certificate is not verified (`verify_none`).
-    pub trusts_anybody: bool,
+    /// The server's certificate is not verified, which permits man-in-the-middle attacks.
+    pub verify_none: bool,
+    /// A certificate from one of the `authorities` is accepted for any host name.
+    pub any_host: bool,
     /// The name that the server's certificate must have, if it differs from the host name.
     pub server_name: Option<String>,
-    /// TLS 1.2 is disabled.
-    pub requires_tls13: bool,
+    /// The permitted protocol versions, `tlsv1.2` and `tlsv1.3`. Empty: both. TLS 1.3 is always offered.
+    pub versions: Vec<String>,
     /// The permitted cipher suites in order of preference. Empty: all.
     pub ciphers: Vec<Cipher>,
+}
+
+impl TlsOptions {
+    /// Options that accept any server certificate and read no files.
+    #[must_use]
+    pub fn unverified() -> Self {
+        Self { verify_none: true, ..Self::default() }
+    }
 }
 
 /// Reads the files that `options` names.
 ///
 /// # Errors
 /// A file is unusable, or no cipher suite fits the enabled TLS versions.
-pub fn client_config(options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
+pub fn config(options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
     let provider = Arc::new(provider(&options.ciphers));
     let verifier = match &options.authorities {
-        _ if options.trusts_anybody => ServerVerifier::unverified(),
-        Some(path) => ServerVerifier::with_configured_roots(files::roots(path)?),
+        _ if options.verify_none => ServerVerifier::new(None, NameCheck::Disabled),
+        Some(path) if options.any_host => ServerVerifier::new(Some(files::roots(path)?), NameCheck::Disabled),
+        Some(path) => ServerVerifier::new(Some(files::roots(path)?), NameCheck::AlternativeOrCommonName),
         None => {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            ServerVerifier::with_system_roots(roots)
+            // Public CAs issue no version 1 certificates, so the common name never applies.
+            ServerVerifier::new(Some(roots), NameCheck::AlternativeName)
         }
     };
-    let versions = if options.requires_tls13 { &[&TLS13][..] } else { &[&TLS13, &TLS12] };
+    let has_tls12 = options.versions.is_empty() || options.versions.iter().any(|version| version == "tlsv1.2");
+    let versions = if has_tls12 { &[&TLS13, &TLS12][..] } else { &[&TLS13] };
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
     let builder =
         builder.map_err(|error| format!("no configured cipher works with the enabled TLS versions: {error}"))?;

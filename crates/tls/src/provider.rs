@@ -1,21 +1,8 @@
-//! TLS code shared by listeners and outgoing connections: PEM files, cipher suites, the node's certificate chain and
-//! the verification of peers.
-//!
-//! [`client_config`] builds the configuration of every outgoing connection except inter-node connections.
-
-mod ciphers;
-mod config;
-pub mod files;
-mod identity;
-mod verify;
-mod version1;
+//! The cryptographic algorithms of all TLS connections.
 
 use tokio_rustls::rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring};
 
-pub use ciphers::Cipher;
-pub use config::{TlsOptions, client_config};
-pub use identity::identity;
-pub use verify::{ClientVerifier, ServerVerifier};
+use crate::{Cipher, version1};
 
 /// The algorithms for TLS, restricted to `ciphers` in that order. An empty list enables all cipher suites.
 #[must_use]
@@ -31,9 +18,6 @@ pub fn provider(ciphers: &[Cipher]) -> CryptoProvider {
 }
 
 #[expect(deprecated, reason = "the only other provider needs cmake")]
-fn ring_provider() -> CryptoProvider {
+pub(crate) fn ring_provider() -> CryptoProvider {
     ring::default_provider()
 }
-
-#[cfg(test)]
-mod tests;

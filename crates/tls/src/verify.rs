@@ -17,7 +17,7 @@ use crate::version1::{as_version3, is_version1};
 
 /// Verifies the certificate of a server.
 #[derive(Debug)]
-pub struct ServerVerifier {
+pub(crate) struct ServerVerifier {
     /// `None`: any certificate is accepted.
     roots: Option<RootCertStore>,
     name_check: NameCheck,
@@ -26,7 +26,7 @@ pub struct ServerVerifier {
 
 /// Where a certificate must have the server's host name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NameCheck {
+pub(crate) enum NameCheck {
     Disabled,
     AlternativeName,
     /// A version 1 certificate has no alternative names, so its common name applies.
@@ -34,28 +34,8 @@ enum NameCheck {
 }
 
 impl ServerVerifier {
-    fn new(roots: Option<RootCertStore>, name_check: NameCheck) -> Self {
+    pub(crate) fn new(roots: Option<RootCertStore>, name_check: NameCheck) -> Self {
         Self { roots, name_check, algorithms: provider(&[]).signature_verification_algorithms }
-    }
-
-    /// Accepts any certificate, which permits man-in-the-middle attacks.
-    pub(crate) fn unverified() -> Self {
-        Self::new(None, NameCheck::Disabled)
-    }
-
-    /// Public CAs issue no version 1 certificates, so the common name never applies.
-    pub(crate) fn with_system_roots(roots: RootCertStore) -> Self {
-        Self::new(Some(roots), NameCheck::AlternativeName)
-    }
-
-    pub(crate) fn with_configured_roots(roots: RootCertStore) -> Self {
-        Self::new(Some(roots), NameCheck::AlternativeOrCommonName)
-    }
-
-    /// Accepts a certificate from one of these CAs for any host name.
-    #[must_use]
-    pub fn for_any_host(roots: RootCertStore) -> Self {
-        Self::new(Some(roots), NameCheck::Disabled)
     }
 }
 
