@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
 use form_urlencoded::byte_serialize;
-use http_body_util::Full;
-use hyper::{Request, StatusCode, Uri, header};
+use http_client::{Client, Redirects, Request, StatusCode, Uri, header};
 use tls::client::TlsOptions;
 
-use crate::client::{Client, Redirects};
+use crate::client::new_client;
 use crate::{Attempt, Identity, Question, SettingsError};
 
 /// How requests carry what is asked.
@@ -90,8 +88,8 @@ impl Http {
                 )));
             }
         }
-        let connects_within = settings.connection_timeout.unwrap_or(settings.request_timeout);
-        let client = Client::new(&settings.tls, connects_within, settings.request_timeout)
+        let connect_timeout = settings.connection_timeout.unwrap_or(settings.request_timeout);
+        let client = new_client(&settings.tls, connect_timeout)
             .map_err(|error| SettingsError(format!("auth_http.ssl_options: {error}")))?;
         Ok(Self { settings, client })
     }
@@ -157,16 +155,16 @@ impl Http {
         let request = match self.settings.method {
             HttpMethod::Get => {
                 let sign = if path.contains('?') { '&' } else { '?' };
-                Request::get(format!("{path}{sign}{form}")).body(Full::default())
+                Request::get(format!("{path}{sign}{form}")).body(String::new())
             }
-            HttpMethod::Post => Request::post(path)
-                .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
-                .body(Full::new(Bytes::from(form))),
+            HttpMethod::Post => {
+                Request::post(path).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
+            }
         };
         // Names may be longer than an address.
         let request = request.map_err(|error| format!("{path}: {error}"))?;
-        let (status, body) =
-            self.client.send(request, Redirects::SameServer).await.map_err(|error| format!("{path}: {error}"))?;
+        let response = self.client.send(request, Redirects::SameServer, self.settings.request_timeout).await;
+        let (status, body) = response.map_err(|error| format!("{path}: {error}"))?;
         if !matches!(status, StatusCode::OK | StatusCode::CREATED) {
             return Err(format!("{path}: status {status}"));
         }

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::Method;
+use http_client::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tls::client::TlsOptions;
 use tokio::time::{Instant, sleep};
 
-use crate::http::{PATIENCE, Server, escaped};
+use crate::http::{Server, TIMEOUT, escaped};
 use crate::{Error, Own, Peer, address_of, prefix};
 
 /// The node's name among what a service says of itself: RabbitMQ's word.
@@ -131,8 +131,7 @@ pub(crate) struct Consul {
 
 impl Consul {
     pub(crate) fn new(settings: ConsulSettings, own: Own) -> Result<Self, Error> {
-        let tls = settings.tls.as_ref().map(tls::client::config).transpose().map_err(Error::Settings)?;
-        let server = Server::new(&settings.host, settings.port, tls);
+        let server = Server::new(&settings.host, settings.port, settings.tls.as_ref())?;
         let address = match &settings.address {
             ServiceAddress::Unsaid => None,
             ServiceAddress::Fixed(address) | ServiceAddress::HostName(address) => Some(address.clone()),
@@ -144,7 +143,7 @@ impl Consul {
 
     async fn ask(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
         let token = self.settings.token.as_deref().map(|token| ("x-consul-token", token));
-        self.server.ask(method, path, token.as_slice(), body, PATIENCE).await
+        self.server.request(method, path, token.as_slice(), body, TIMEOUT).await
     }
 
     /// The service's id on its agent.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hyper::Method;
+use http_client::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tls::client::TlsOptions;
 
-use crate::http::{PATIENCE, Server};
+use crate::http::{Server, TIMEOUT};
 use crate::{Error, Own, Peer, address_of, grpc};
 
 /// etcd's port.
@@ -90,7 +90,6 @@ impl Etcd {
         let is_encrypted = |endpoint: &String| endpoint.starts_with("https://");
         let options = settings.tls.clone();
         let options = options.or_else(|| settings.endpoints.iter().any(is_encrypted).then(TlsOptions::default));
-        let tls = options.as_ref().map(tls::client::config).transpose().map_err(Error::Settings)?;
         let server = |endpoint: &String| {
             let place = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, place)| place).trim_end_matches('/');
             let (host, port) = match place.rsplit_once(':') {
@@ -100,7 +99,7 @@ impl Etcd {
                 }
                 _ => (place, PORT),
             };
-            Ok(Server::new(host, port, tls.clone()))
+            Server::new(host, port, options.as_ref())
         };
         let servers = settings.endpoints.iter().map(server).collect::<Result<Vec<_>, Error>>()?;
         if servers.is_empty() {
@@ -129,7 +128,7 @@ impl Etcd {
         let Some((name, password)) = &self.settings.login else { return Ok(()) };
         self.state.lock().token = None;
         let body = json!({"name": name, "password": password});
-        let answer = self.send("auth/authenticate", &body, PATIENCE).await?;
+        let answer = self.send("auth/authenticate", &body, TIMEOUT).await?;
         self.state.lock().token = answer["token"].as_str().map(str::to_owned);
         Ok(())
     }
@@ -167,7 +166,7 @@ impl Etcd {
     ) -> Result<Value, Error> {
         let mut gateway_error = None;
         if !self.state.lock().uses_grpc {
-            match server.ask(Method::POST, &format!("/v3/{method}"), headers, Some(body), timeout).await {
+            match server.request(Method::POST, &format!("/v3/{method}"), headers, Some(body), timeout).await {
                 Err(error) if is_gateway_unusable(&error) => gateway_error = Some(error),
                 response => return response,
             }
@@ -182,7 +181,7 @@ impl Etcd {
     }
 
     async fn lease(&self, ttl_s: u64) -> Result<String, Error> {
-        let answer = self.call("lease/grant", &json!({"TTL": ttl_s.to_string()}), PATIENCE).await?;
+        let answer = self.call("lease/grant", &json!({"TTL": ttl_s.to_string()}), TIMEOUT).await?;
         number(&answer["ID"])
             .ok_or_else(|| Error::Unreadable { url: "lease/grant".to_owned(), reason: format!("no ID in {answer}") })
     }
@@ -215,7 +214,7 @@ impl Etcd {
             let mut state = self.state.lock();
             (state.is_member, state.lease) = (is_member, Some(lease));
         }
-        let done = self.call("kv/put", &put, PATIENCE).await;
+        let done = self.call("kv/put", &put, TIMEOUT).await;
         if let Err(Error::Refused { .. }) = &done {
             // The lease may have ended: the next attempt has a new one.
             self.state.lock().lease = None;
@@ -233,7 +232,7 @@ impl Etcd {
             "sort_target": "CREATE",
             "sort_order": "ASCEND",
         });
-        let found = self.call("kv/range", &range, PATIENCE).await?;
+        let found = self.call("kv/range", &range, TIMEOUT).await?;
         Ok(found["kvs"].as_array().into_iter().flatten().filter_map(|pair| self.peer(pair)).collect())
     }
 
@@ -255,7 +254,7 @@ impl Etcd {
             (state.lease.clone(), state.is_member)
         };
         if let Some(lease) = lease {
-            let answer = self.call("lease/keepalive", &json!({"ID": lease}), PATIENCE).await?;
+            let answer = self.call("lease/keepalive", &json!({"ID": lease}), TIMEOUT).await?;
             // One that has ended has no time left.
             if number(&answer["result"]["TTL"]).is_some_and(|ttl| ttl != "0") {
                 return Ok(());
@@ -296,7 +295,7 @@ impl Etcd {
     }
 
     async fn end(&self, lease: &str) -> Result<(), Error> {
-        self.call("lease/revoke", &json!({"ID": lease}), PATIENCE).await.map(drop)
+        self.call("lease/revoke", &json!({"ID": lease}), TIMEOUT).await.map(drop)
     }
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::{Buf as _, Bytes};
-use hyper::{HeaderMap, Request};
+use http_client::{HeaderMap, Request};
 use serde_json::{Value, json};
 
 use crate::Error;
-use crate::http::{MAX_ANSWER_BYTES, MAX_SAID, Server};
+use crate::http::{MAX_ERROR_CHARS, MAX_RESPONSE_BYTES, Server};
 
 /// The bytes in front of a gRPC message: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
@@ -110,7 +110,7 @@ pub(crate) async fn call(
         "5" => 404,
         _ => 500,
     };
-    let said = text("grpc-message").unwrap_or_default().chars().take(MAX_SAID).collect();
+    let said = text("grpc-message").unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect();
     Err(Error::Refused { url, status, said })
 }
 
@@ -120,7 +120,7 @@ async fn exchange(
     request: Request<()>,
     message: &[u8],
 ) -> Result<(HeaderMap, Vec<u8>), Box<dyn std::error::Error + Send + Sync>> {
-    let (sender, connection) = h2::client::handshake(server.connect(Some(b"h2")).await?).await?;
+    let (sender, connection) = h2::client::handshake(server.connect_h2().await?).await?;
     // Dropping the set closes the connection.
     let mut driver = tokio::task::JoinSet::new();
     driver.spawn(connection);
@@ -134,8 +134,8 @@ async fn exchange(
         return Ok((head.headers, bytes));
     }
     while let Some(chunk) = body.data().await.transpose()? {
-        if bytes.len() + chunk.len() > MAX_ANSWER_BYTES {
-            return Err(format!("the response exceeds {MAX_ANSWER_BYTES} bytes").into());
+        if bytes.len() + chunk.len() > MAX_RESPONSE_BYTES {
+            return Err(format!("the response exceeds {MAX_RESPONSE_BYTES} bytes").into());
         }
         body.flow_control().release_capacity(chunk.len())?;
         bytes.extend_from_slice(&chunk);

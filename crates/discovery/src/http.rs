@@ -1,47 +1,50 @@
-//! Requests to a registry: HTTP/1.1, a connection for each, as there are few.
+//! Connections and HTTP requests to a peer discovery backend.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Method, Request};
-use hyper_util::rt::TokioIo;
+use http_client::header::{CONTENT_TYPE, HOST};
+use http_client::{Client, Limits, Method, Redirects, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
+use tls::client::TlsOptions;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::Error;
 
-/// Largest answer in bytes: a thousand nodes with all that Consul says of each.
-pub(crate) const MAX_ANSWER_BYTES: usize = 4 << 20;
-/// Most characters of a refusal that are told on.
-pub(crate) const MAX_SAID: usize = 300;
-/// What is escaped in names: all that may have a meaning where they stand (RFC 3986, 3.3).
+/// The maximum size of a response in bytes. It fits Consul's description of a thousand nodes.
+pub(crate) const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// The maximum number of characters of an error response that are reported.
+pub(crate) const MAX_ERROR_CHARS: usize = 300;
+/// The characters that are percent-encoded in names (RFC 3986, section 3.3).
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
-/// How long an answer may take, unless the server is asked to wait.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+/// The timeout of a request that does not wait for a lock.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A server that is asked.
+/// A Consul or etcd server.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
     host: String,
     port: u16,
     tls: Option<Arc<ClientConfig>>,
+    client: Client,
 }
 
 impl Server {
-    pub(crate) fn new(host: &str, port: u16, tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { host: host.trim_matches(['[', ']']).to_owned(), port, tls }
+    pub(crate) fn new(host: &str, port: u16, tls: Option<&TlsOptions>) -> Result<Self, Error> {
+        // Plain HTTP needs no CA certificates.
+        let config = tls::client::config(tls.unwrap_or(&TlsOptions::unverified())).map_err(Error::Settings)?;
+        // Requests are rare, so each one has its own connection.
+        let limits = Limits { connect_timeout: None, max_response_bytes: MAX_RESPONSE_BYTES, keep_alive: false };
+        let client = Client::new(&config, limits);
+        Ok(Self { host: host.trim_matches(['[', ']']).to_owned(), port, tls: tls.map(|_| config), client })
     }
 
-    /// Its URL, for messages.
+    /// The URL of a path without its query, for messages.
     pub(crate) fn url(&self, path: &str) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         format!("{scheme}://{}{}", self.authority(), path.split('?').next().unwrap_or_default())
@@ -55,50 +58,42 @@ impl Server {
         }
     }
 
-    /// Asks something, and reads the answer: JSON, or nothing.
-    pub(crate) async fn ask(
+    /// Sends a request and parses the JSON response. An empty body is `null`.
+    pub(crate) async fn request(
         &self,
         method: Method,
         path: &str,
         headers: &[(&'static str, &str)],
         body: Option<&Value>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Value, Error> {
-        let unreachable = |reason: String| Error::Unreachable { url: self.url(path), reason };
-        let mut request = Request::builder().method(method).uri(path).header(HOST, self.authority());
+        let url = self.url(path);
+        let mut request = Request::builder().method(method).uri(self.url("") + path).header(HOST, self.authority());
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let request = request
-            .header(CONTENT_TYPE, "application/json")
-            .body(Full::new(Bytes::from(body)))
-            .map_err(|error| Error::Settings(format!("{}: invalid request: {error}", self.url(path))))?;
-        let answered = timeout(patience, self.exchange(request)).await;
-        let (status, said) =
-            answered.map_err(|_| unreachable("the request timed out".to_owned()))?.map_err(unreachable)?;
-        if !(200..300).contains(&status) {
-            let said = String::from_utf8_lossy(&said).trim().chars().take(MAX_SAID).collect();
-            return Err(Error::Refused { url: self.url(path), status, said });
+        let request =
+            request.header(CONTENT_TYPE, "application/json").body(body.map(Value::to_string).unwrap_or_default());
+        let request = request.map_err(|error| Error::Settings(format!("{url}: invalid request: {error}")))?;
+        let response = self.client.send(request, Redirects::Never, timeout).await;
+        let (status, body) = response.map_err(|reason| Error::Unreachable { url: url.clone(), reason })?;
+        if !status.is_success() {
+            let said = String::from_utf8_lossy(&body).trim().chars().take(MAX_ERROR_CHARS).collect();
+            return Err(Error::Refused { url, status: status.as_u16(), said });
         }
-        if said.trim_ascii().is_empty() {
+        if body.trim_ascii().is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&said)
-            .map_err(|error| Error::Unreadable { url: self.url(path), reason: error.to_string() })
+        serde_json::from_slice(&body).map_err(|error| Error::Unreadable { url, reason: error.to_string() })
     }
 
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<(u16, Bytes), String> {
-        send(TokioIo::new(self.connect(None).await?), request).await
-    }
-
-    /// Opens a connection. With TLS, it offers the application protocol `alpn`.
-    pub(crate) async fn connect(&self, alpn: Option<&[u8]>) -> Result<Box<dyn Connection>, String> {
+    /// Opens a connection for gRPC. With TLS, it offers HTTP/2.
+    pub(crate) async fn connect_h2(&self) -> Result<Box<dyn Connection>, String> {
         let text = |error: std::io::Error| error.to_string();
         let socket = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(text)?;
         let Some(config) = &self.tls else { return Ok(Box::new(socket)) };
         let mut config = ClientConfig::clone(config);
-        config.alpn_protocols = alpn.into_iter().map(<[u8]>::to_vec).collect();
+        config.alpn_protocols = vec![b"h2".to_vec()];
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
         Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(text)?))
     }
@@ -109,31 +104,7 @@ pub(crate) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
-async fn send<S>(socket: TokioIo<S>, request: Request<Full<Bytes>>) -> Result<(u16, Bytes), String>
-where
-    TokioIo<S>: hyper::rt::Read + hyper::rt::Write + Unpin,
-{
-    let text = |error: hyper::Error| error.to_string();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await.map_err(text)?;
-    let answer = async {
-        let answer = sender.send_request(request).await.map_err(text)?;
-        let status = answer.status().as_u16();
-        let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect().await;
-        Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
-    };
-    tokio::pin!(connection, answer);
-    tokio::select! {
-        biased;
-        answer = &mut answer => answer,
-        ended = &mut connection => match ended {
-            // What was read before the end is still on its way to the reader.
-            Ok(()) => answer.await,
-            Err(error) => Err(error.to_string()),
-        },
-    }
-}
-
-/// A part of a path or query, with what has a meaning there escaped.
+/// Percent-encodes a path segment or a query value.
 pub(crate) fn escaped(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }

@@ -104,8 +104,8 @@ pub struct Registry {
 #[derive(Debug)]
 enum Backend {
     Dns(dns::Dns),
-    Consul(consul::Consul),
-    Etcd(etcd::Etcd),
+    Consul(Box<consul::Consul>),
+    Etcd(Box<etcd::Etcd>),
 }
 
 /// No other node decides anything while it is held. It ends by itself with its holder.
@@ -121,8 +121,8 @@ impl Registry {
     pub fn new(settings: &Settings, own: Own) -> Result<Self, Error> {
         let backend = match settings {
             Settings::Dns(settings) => Backend::Dns(dns::Dns::new(settings.clone(), &own)),
-            Settings::Consul(settings) => Backend::Consul(consul::Consul::new(settings.clone(), own)?),
-            Settings::Etcd(settings) => Backend::Etcd(etcd::Etcd::new(settings.clone(), own)?),
+            Settings::Consul(settings) => Backend::Consul(Box::new(consul::Consul::new(settings.clone(), own)?)),
+            Settings::Etcd(settings) => Backend::Etcd(Box::new(etcd::Etcd::new(settings.clone(), own)?)),
         };
         Ok(Self { backend, registers: true })
     }

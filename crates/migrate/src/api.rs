@@ -1,45 +1,41 @@
-//! A broker's management API, as RabbitMQ has had it since 3.8.
+//! A client of the management HTTP API of RabbitMQ 3.8 and later.
 
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
-use hyper::{Method, Request, StatusCode};
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use http_client::header::{AUTHORIZATION, CONTENT_TYPE};
+use http_client::{Client, Limits, Method, Redirects, Request, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use shovel::Uri;
 use tls::client::TlsOptions;
 
-/// Longest answer in bytes: definitions of 200,000 queues with a binding each.
-const MAX_ANSWER_BYTES: usize = 128 << 20;
-/// How long an answer may take: some brokers need half a minute to list many queues.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// How long connecting may take.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const LIMITS: Limits = Limits {
+    connect_timeout: Some(Duration::from_secs(10)),
+    // The definitions of 200,000 queues with one binding each.
+    max_response_bytes: 128 << 20,
+    keep_alive: true,
+};
+/// The timeout of a request. Some brokers need half a minute to list many queues.
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// What is escaped in names: all that may have a meaning in an address (RFC 3986, 2.3).
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-/// Where the API is, unless somebody says otherwise, without and with TLS.
+/// The default ports of the API, without and with TLS.
 const PORTS: [u16; 2] = [15672, 15671];
 
-/// Why there is no answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    /// No server can be asked, or does not answer.
+    /// The connection failed or the request timed out.
     #[error("{0}")]
     Unreachable(String),
-    /// The broker does not want to.
+    /// The broker responded with an error status.
     #[error("{reason}")]
     Refused {
-        /// What HTTP says of it.
+        /// The HTTP status.
         status: StatusCode,
-        /// The broker's words.
+        /// The broker's error message.
         reason: String,
     },
 }
@@ -58,7 +54,7 @@ impl ApiError {
         self.is_transient() && !matches!(self, Self::Refused { status: StatusCode::INTERNAL_SERVER_ERROR, .. })
     }
 
-    /// The broker has no such thing.
+    /// Whether the resource does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status: StatusCode::NOT_FOUND, .. })
     }
@@ -67,13 +63,13 @@ impl ApiError {
 /// The API of one broker, for one user.
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: Client,
     /// Scheme, host and port.
     base: String,
     authorization: String,
 }
 
-/// Where an API is, and who asks it.
+/// The URL and credentials of an API.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Address {
     pub(crate) base: String,
@@ -86,7 +82,7 @@ impl Address {
     /// Reads `http://user:password@host:port`, with the parameters for TLS that AMQP URIs have, too.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The URL is invalid.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         // The text can contain a password, so errors do not repeat it.
         const EXPECTED: &str = "expected http://HOST:PORT as the URL of the management API";
@@ -97,7 +93,7 @@ impl Address {
             _ => return Err(EXPECTED.to_owned()),
         };
         let (authority, query) = rest.split_once('?').unwrap_or((rest, ""));
-        // What people copy from their browser.
+        // A URL copied from the management UI has a path.
         let authority = authority.split('/').next().unwrap_or_default();
         let amqp = format!("{}://{authority}?{query}", if has_tls { "amqps" } else { "amqp" });
         let uri = Uri::parse(&amqp, "/").map_err(|_| EXPECTED)?;
@@ -108,13 +104,13 @@ impl Address {
         Ok(Self { base: base(scheme, &remote.host, port), tls: remote.tls, user: uri.user, password: uri.password })
     }
 
-    /// Where the API of a broker most likely is.
+    /// The default API address of the broker at an AMQP URI.
     pub(crate) fn beside(uri: &Uri) -> Self {
         let host = uri.remote.as_ref().map_or("localhost", |remote| remote.host.as_str());
         Self { base: base("http", host, PORTS[0]), tls: None, user: None, password: None }
     }
 
-    /// Whoever is not named is whom the AMQP URI names.
+    /// Uses the credentials of the AMQP URI if the address has none.
     pub(crate) fn or_login_of(self, uri: &Uri) -> Self {
         match self.user {
             Some(_) => self,
@@ -129,46 +125,39 @@ fn base(scheme: &str, host: &str, port: u16) -> String {
 
 impl Api {
     /// # Errors
-    /// Files for TLS that cannot be used.
+    /// A TLS file is unusable.
     pub(crate) fn new(address: &Address) -> Result<Self, String> {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(Some(CONNECT_PATIENCE));
-        tcp.set_nodelay(true);
-        // Without TLS no authority has to be there.
-        let trusting = TlsOptions::unverified();
-        let config = tls::client::config(address.tls.as_ref().unwrap_or(&trusting))?;
-        let https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config((*config).clone());
-        let connector = https.https_or_http().enable_http1().wrap_connector(tcp);
+        // A plain HTTP address needs no CA certificates.
+        let tls = tls::client::config(address.tls.as_ref().unwrap_or(&TlsOptions::unverified()))?;
         let user = address.user.as_deref().unwrap_or("guest");
         let password = address.password.as_deref().unwrap_or(if address.user.is_none() { "guest" } else { "" });
         Ok(Self {
-            client: Client::builder(TokioExecutor::new()).build(connector),
+            client: Client::new(&tls, LIMITS),
             base: address.base.clone(),
             authorization: authorization(user, password),
         })
     }
 
-    /// The same for another user.
+    /// Returns a client of the same API for another user.
     pub(crate) fn by(&self, user: &str, password: &str) -> Self {
         Self { authorization: authorization(user, password), ..self.clone() }
     }
 
-    /// Where it is, for people.
+    /// The base URL, for messages.
     pub(crate) fn address(&self) -> &str {
         &self.base
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Value, ApiError> {
-        self.ask(Method::GET, path, None).await
+        self.request(Method::GET, path, None).await
     }
 
     pub(crate) async fn put(&self, path: &str, body: &Value) -> Result<Value, ApiError> {
-        self.ask(Method::PUT, path, Some(body)).await
+        self.request(Method::PUT, path, Some(body)).await
     }
 
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value, ApiError> {
-        self.ask(Method::POST, path, Some(body)).await
+        self.request(Method::POST, path, Some(body)).await
     }
 
     /// Gets a listing. Any other response is an error, so that it is never mistaken for an empty listing.
@@ -181,31 +170,24 @@ impl Api {
 
     /// Deletes a resource. It is not an error if the resource does not exist.
     pub(crate) async fn delete(&self, path: &str) -> Result<(), ApiError> {
-        match self.ask(Method::DELETE, path, None).await {
+        match self.request(Method::DELETE, path, None).await {
             Err(error) if !error.is_not_found() => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Sends a request and waits for the whole answer; one without content is `null`.
-    async fn ask(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, ApiError> {
+    /// Sends a request and reads the response. An empty body is `null`.
+    async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, ApiError> {
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = Request::builder()
             .method(method)
             .uri(format!("{}/api/{path}", self.base))
             .header(AUTHORIZATION, &self.authorization)
             .header(CONTENT_TYPE, "application/json")
-            .body(Full::from(body))
+            .body(body)
             .map_err(|error| ApiError::Unreachable(error.to_string()))?;
-        let answer = async {
-            let response = self.client.request(request).await.map_err(|error| reasons(&error))?;
-            let status = response.status();
-            let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await;
-            Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
-        };
-        let answer = tokio::time::timeout(PATIENCE, answer).await;
-        let answer = answer.unwrap_or_else(|_| Err(format!("timed out after {} s", PATIENCE.as_secs())));
-        let (status, body) = answer.map_err(|reason| ApiError::Unreachable(format!("{}: {reason}", self.base)))?;
+        let response = self.client.send(request, Redirects::Never, TIMEOUT).await;
+        let (status, body) = response.map_err(|reason| ApiError::Unreachable(format!("{}: {reason}", self.base)))?;
         let value = serde_json::from_slice(&body).unwrap_or(Value::Null);
         if status.is_success() {
             return Ok(value);
@@ -218,12 +200,6 @@ impl Api {
 
 fn authorization(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
-}
-
-/// An error with what caused it: the first only says that there was one.
-fn reasons(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// A name as part of a path.

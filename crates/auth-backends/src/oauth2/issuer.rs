@@ -6,8 +6,7 @@ use std::io::Read as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use http_body_util::Full;
-use hyper::{Request, StatusCode, Uri};
+use http_client::{Client, Redirects, Request, StatusCode, Uri};
 use parking_lot::RwLock;
 use serde_json::Value;
 use tls::client::TlsOptions;
@@ -16,10 +15,10 @@ use tokio::sync::Mutex;
 use super::keys::Key;
 use crate::SettingsError;
 use crate::chain::No;
-use crate::client::{Client, Redirects};
+use crate::client::new_client;
 
-/// How long an issuer may take to answer.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// The timeout of a request to an issuer.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
 /// An issuer is asked for new keys so often at most: a token names its key, and anybody can make one up.
 const ASKED_AGAIN: Duration = Duration::from_secs(10);
 /// After an answer that was none it is asked again so soon.
@@ -124,7 +123,7 @@ impl Issuer {
             });
             Ok((name.clone(), key?))
         });
-        let client = Client::new(&settings.tls, PATIENCE, PATIENCE);
+        let client = new_client(&settings.tls, TIMEOUT);
         let client = client.map_err(|error| SettingsError(format!("auth_oauth2.https: {error}")))?;
         let in_files = in_files.collect::<Result<_, _>>()?;
         Ok(Self { in_files, client, settings, fetched: RwLock::default(), last_fetch: Mutex::default() })
@@ -194,10 +193,10 @@ impl Issuer {
 }
 
 pub(super) async fn get(client: &Client, address: &str) -> Result<Value, String> {
-    let request = Request::get(address).header("accept", "application/json").body(Full::default());
+    let request = Request::get(address).header("accept", "application/json").body("");
     let request = request.map_err(|error| format!("{address}: {error}"))?;
     let (status, body) =
-        client.send(request, Redirects::AnyHttpsHost).await.map_err(|error| format!("{address}: {error}"))?;
+        client.send(request, Redirects::AnyHttpsHost, TIMEOUT).await.map_err(|error| format!("{address}: {error}"))?;
     if status != StatusCode::OK {
         return Err(format!("{address}: status {status}"));
     }

@@ -9,21 +9,17 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
 use form_urlencoded::Serializer;
-use http_body_util::Full;
-use hyper::{Request, StatusCode, Uri};
+use http_client::{Client, Redirects, Request, StatusCode, Uri};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::issuer::{self, IssuerSettings};
-use crate::client::{Client, Redirects};
+use crate::client::new_client;
 use crate::{Refusal, SettingsError};
 
-/// How long an issuer may take to answer.
-const PATIENCE: Duration = Duration::from_secs(15);
 /// How long it counts where it takes logins.
 const ASKED_AGAIN: Duration = Duration::from_secs(600);
 /// Codes that are exchanged at a time: anybody can ask for it. More wait.
@@ -136,7 +132,7 @@ impl SignIn {
         for address in addresses.chain(&settings.issuer.token_endpoint) {
             issuer::check_address(address).map_err(wrong)?;
         }
-        let client = Client::new(&settings.issuer.tls, PATIENCE, PATIENCE)?;
+        let client = new_client(&settings.issuer.tls, issuer::TIMEOUT)?;
         Ok(Self { settings, client, endpoints: Mutex::default(), places: Semaphore::new(AT_ONCE) })
     }
 
@@ -181,11 +177,11 @@ impl SignIn {
         if let Some(origin) = origin(redirect).filter(|_| self.settings.client_secret.is_none()) {
             request = request.header("origin", origin);
         }
-        let request = request.body(Full::new(Bytes::from(self.question(grant, redirect))));
+        let request = request.body(self.question(grant, redirect));
         let request = request.map_err(|error| Refusal(format!("{token}: {error}")))?;
         let (status, body) = self
             .client
-            .send(request, Redirects::SameServer)
+            .send(request, Redirects::SameServer, issuer::TIMEOUT)
             .await
             .map_err(|error| Refusal(format!("{token}: {error}")))?;
         let said: Value = serde_json::from_slice(&body).unwrap_or_default();
