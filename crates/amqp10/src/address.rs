@@ -21,6 +21,8 @@
 
 use std::borrow::Cow;
 
+use text_input::percent;
+
 /// Where messages go.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
@@ -97,7 +99,7 @@ enum Old {
 
 fn old(address: &str) -> Option<Old> {
     let queue = |name: &str, is_declared| {
-        let name = decode_freely(name);
+        let name = percent::decode_lossy(name).into_owned();
         (!name.is_empty()).then_some(Old::Queue(Some(Queue { name, is_declared })))
     };
     let Some(path) = address.strip_prefix('/') else {
@@ -108,10 +110,12 @@ fn old(address: &str) -> Option<Old> {
         ["queue"] => Some(Old::Queue(None)),
         ["queue", name] => queue(name, true),
         ["amq", "queue", name] => queue(name, false),
-        ["topic", key] if !key.is_empty() => Some(Old::Exchange("amq.topic".to_owned(), Some(decode_freely(key)))),
-        ["exchange", name] if !name.is_empty() => Some(Old::Exchange(decode_freely(name), None)),
+        ["topic", key] if !key.is_empty() => {
+            Some(Old::Exchange("amq.topic".to_owned(), Some(percent::decode_lossy(key).into_owned())))
+        }
+        ["exchange", name] if !name.is_empty() => Some(Old::Exchange(percent::decode_lossy(name).into_owned(), None)),
         ["exchange", name, key] if !name.is_empty() => {
-            Some(Old::Exchange(decode_freely(name), Some(decode_freely(key))))
+            Some(Old::Exchange(percent::decode_lossy(name).into_owned(), Some(percent::decode_lossy(key).into_owned())))
         }
         _ => None,
     }
@@ -139,70 +143,17 @@ pub fn old_source(address: &str) -> Option<Source> {
     }
 }
 
-/// Percent-encodes all but letters, digits and `-._~` (RFC 3986, section 2.3).
+/// Percent-encodes a path segment.
 #[must_use]
-pub fn encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            encoded.push('%');
-            encoded.push(hex_digit(byte >> 4));
-            encoded.push(hex_digit(byte & 15));
-        }
-    }
-    encoded
+pub fn encode(segment: &str) -> String {
+    percent::encode(segment, &percent::RESERVED)
 }
 
-fn hex_digit(value: u8) -> char {
-    char::from(b"0123456789ABCDEF"[usize::from(value)])
-}
-
-/// Takes a segment of a path apart. `None`: it has characters that have to be encoded there, or is no text.
+/// Decodes a path segment. Returns `None` if it has a character that must be percent-encoded, or is not UTF-8.
 #[must_use]
 pub fn decode(segment: &str) -> Option<Cow<'_, str>> {
-    let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@".contains(&byte);
-    if segment.bytes().all(stays) {
-        return Some(Cow::Borrowed(segment));
-    }
-    let mut bytes = Vec::with_capacity(segment.len());
-    let mut rest = segment.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        if byte == b'%' {
-            let (digits, after) = rest.split_first_chunk::<2>()?;
-            let value = |digit: u8| char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok());
-            bytes.push(value(digits[0])? << 4 | value(digits[1])?);
-            rest = after;
-        } else if stays(byte) {
-            bytes.push(byte);
-        } else {
-            return None;
-        }
-    }
-    String::from_utf8(bytes).ok().map(Cow::Owned)
-}
-
-/// The same for version 1, which takes other characters as they are.
-fn decode_freely(segment: &str) -> String {
-    let mut text = Vec::with_capacity(segment.len());
-    let mut rest = segment.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        let digits = after.first_chunk::<2>().filter(|digits| byte == b'%' && digits.iter().all(u8::is_ascii_hexdigit));
-        let encoded = digits.and_then(|digits| str::from_utf8(digits).ok());
-        match encoded.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(decoded) => {
-                text.push(decoded);
-                rest = &after[2..];
-            }
-            None => {
-                text.push(byte);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&text).into_owned()
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"%-._~!$&'()*+,;=:@".contains(&byte);
+    percent::decode(segment).filter(|_| segment.bytes().all(is_allowed))
 }
 
 #[cfg(test)]

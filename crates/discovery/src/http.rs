@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use http_client::header::{CONTENT_TYPE, HOST};
 use http_client::{Client, Limits, Method, Redirects, Request};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
+use text_input::percent;
 use tls::client::TlsOptions;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -20,8 +20,6 @@ use crate::Error;
 pub(crate) const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// The maximum number of characters of an error response that are reported.
 pub(crate) const MAX_ERROR_CHARS: usize = 300;
-/// The characters that are percent-encoded in names (RFC 3986, section 3.3).
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 /// The timeout of a request that does not wait for a lock.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -106,5 +104,5 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 /// Percent-encodes a path segment or a query value.
 pub(crate) fn escaped(text: &str) -> String {
-    utf8_percent_encode(text, RESERVED).to_string()
+    percent::encode(text, &const { percent::RESERVED.remove(b':') })
 }

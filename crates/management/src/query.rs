@@ -24,7 +24,7 @@ impl Query {
         let pairs = text.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let pair = |pair: &str| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decoded(name, true), decoded(value, true))
+            (decoded(name), decoded(value))
         };
         Self(pairs.map(pair).collect())
     }

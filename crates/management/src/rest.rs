@@ -32,7 +32,6 @@ use crate::query::Query;
 use crate::routes::{Resource, Verb};
 use crate::samples::now_ms;
 use crate::slots::Slot;
-use crate::text::is_well_encoded;
 
 const JSON: &str = "application/json";
 const BERT: &str = "application/bert";
@@ -58,7 +57,7 @@ pub(crate) async fn respond(
         other => other.clone(),
     };
     let origin = request.headers().get(header::ORIGIN).cloned();
-    let mut response = if !is_well_encoded(request.uri().path()) {
+    let mut response = if !text_input::percent::is_well_formed(request.uri().path()) {
         empty(StatusCode::BAD_REQUEST)
     } else if method == Method::OPTIONS {
         let mut response = empty(StatusCode::OK);

@@ -6,9 +6,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http_client::header::{AUTHORIZATION, CONTENT_TYPE};
 use http_client::{Client, Limits, Method, Redirects, Request, StatusCode};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use shovel::Uri;
+use text_input::percent;
 use tls::client::TlsOptions;
 
 const LIMITS: Limits = Limits {
@@ -19,8 +19,6 @@ const LIMITS: Limits = Limits {
 };
 /// The timeout of a request. Some brokers need half a minute to list many queues.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// What is escaped in names: all that may have a meaning in an address (RFC 3986, 2.3).
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 /// The default ports of the API, without and with TLS.
 const PORTS: [u16; 2] = [15672, 15671];
 
@@ -202,9 +200,9 @@ fn authorization(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
 }
 
-/// A name as part of a path.
+/// Percent-encodes a path segment.
 pub(crate) fn part(name: &str) -> String {
-    utf8_percent_encode(name, RESERVED).to_string()
+    percent::encode(name, &percent::RESERVED)
 }
 
 #[cfg(test)]

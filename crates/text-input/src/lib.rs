@@ -8,6 +8,9 @@
 //! | Text | [`read_file`], [`read`], [`decode`] |
 //! | Text with comments in an unknown encoding, such as PEM | [`decode_lossy`] |
 //! | Text or binary data, such as a secret or a CRL | [`read_bytes`], [`to_utf8`] |
+//! | Parts of a URI | [`percent`] |
+
+pub mod percent;
 
 use std::borrow::Cow;
 use std::fs::File;

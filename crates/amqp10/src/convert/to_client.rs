@@ -1,9 +1,8 @@
 //! From the form in which messages are kept, that of AMQP 0-9-1, to 1.0.
 
-use std::fmt::Write as _;
-
 use amqp::{Properties, RawArray, RawTable, RawValue};
 use bytes::{BufMut, Bytes, BytesMut};
+use text_input::percent;
 
 use super::kept::data_front;
 use super::{AMQP10_TYPE, DEATHS, Kept, LONGEST_TEXT, OPT_DEATHS, death, uuid_of};
@@ -274,12 +273,7 @@ fn properties_of_091(out: &mut BytesMut, properties: Properties<'_>) {
 
 /// The address of a queue whose name need not be text.
 fn queue_address(name: &[u8]) -> String {
-    let mut address = "/queues/".to_owned();
-    for chunk in name.utf8_chunks() {
-        address.push_str(&crate::address::encode(chunk.valid()));
-        chunk.invalid().iter().for_each(|byte| _ = write!(address, "%{byte:02X}"));
-    }
-    address
+    format!("/queues/{}", percent::encode(name, &percent::RESERVED))
 }
 
 /// An id: a UUID where it says that it is one.

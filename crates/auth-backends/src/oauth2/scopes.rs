@@ -177,19 +177,9 @@ pub(super) fn fits(text: &str, pattern: &str) -> bool {
     Pattern::parse(pattern, &Claims::new()).is_some_and(|pattern| pattern.matches(text, ""))
 }
 
-/// A text as addresses have it.
+/// Decodes a part of a scope, in which `+` is a space.
 fn decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        let digit = |digit: Option<u8>| char::from(digit?).to_digit(16);
-        bytes.push(match byte {
-            b'%' => u8::try_from(digit(rest.next())? * 16 + digit(rest.next())?).ok()?,
-            b'+' => b' ',
-            other => other,
-        });
-    }
-    String::from_utf8(bytes).ok()
+    text_input::percent::decode(&text.replace('+', " ")).map(String::from)
 }
 
 #[cfg(test)]

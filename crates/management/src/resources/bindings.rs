@@ -116,7 +116,7 @@ fn find(call: &Call) -> Result<(String, FieldTable), Failure> {
         Some((key, hash)) => (key, Some(hash)),
         None => (name, None),
     };
-    let key = decoded(key, true);
+    let key = decoded(key);
     let (source, destination) = (call.exchange("source"), call.exchange("destination"));
     if source.is_empty() {
         let is_there = to_queue && key == destination && call.admin.has_queue(&vhost, destination);

@@ -9,7 +9,7 @@ use aes::cipher::block_padding::Pkcs7;
 use aes::cipher::{BlockDecryptMut as _, BlockEncryptMut as _, KeyIvInit as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hmac::{Hmac, Mac};
+use pbkdf2::pbkdf2_hmac;
 use sha2::{Sha256, Sha512};
 
 use super::arguments::CommandLine;
@@ -46,8 +46,8 @@ impl Scheme {
         let cipher = CIPHERS.into_iter().find(|(name, _)| *name == cipher);
         let (_, key_bytes) = cipher.ok_or("The requested cipher is not supported")?;
         let derive = match line.option("hash").unwrap_or("sha256") {
-            "sha256" => pbkdf2::<Hmac<Sha256>>,
-            "sha512" => pbkdf2::<Hmac<Sha512>>,
+            "sha256" => pbkdf2_hmac::<Sha256>,
+            "sha512" => pbkdf2_hmac::<Sha512>,
             _ => return Err("The requested hash is not supported"),
         };
         let iterations = line.option("iterations").unwrap_or("1").parse().ok();
@@ -96,20 +96,6 @@ impl Scheme {
                 .decrypt_padded_vec_mut::<Pkcs7>(text)
                 .ok(),
         }
-    }
-}
-
-/// PBKDF2: RFC 8018, section 5.2.
-fn pbkdf2<M: Mac + hmac::digest::KeyInit + Clone>(passphrase: &[u8], salt: &[u8], iterations: u32, key: &mut [u8]) {
-    let mac = <M as hmac::digest::KeyInit>::new_from_slice(passphrase).expect("keys of HMAC have any length");
-    for (block, number) in key.chunks_mut(M::output_size()).zip(1_u32..) {
-        let mut last = mac.clone().chain_update(salt).chain_update(number.to_be_bytes()).finalize().into_bytes();
-        let mut sum = last.clone();
-        for _ in 1..iterations {
-            last = mac.clone().chain_update(&last).finalize().into_bytes();
-            sum.iter_mut().zip(&last).for_each(|(sum, byte)| *sum ^= byte);
-        }
-        block.copy_from_slice(&sum[..block.len()]);
     }
 }
 

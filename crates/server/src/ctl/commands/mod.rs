@@ -143,23 +143,8 @@ pub(super) fn why_absent(name: &str) -> Option<&'static str> {
 pub(super) fn nearest(word: &str, tool: Tool) -> Option<&'static str> {
     const NEAR: usize = 3;
     let harmless = all(tool).filter(|command| !command.changes);
-    let candidates = harmless.map(|command| (distance(word, command.name), command.name));
+    let candidates = harmless.map(|command| (strsim::levenshtein(word, command.name), command.name));
     candidates.min().filter(|(distance, _)| *distance <= NEAR).map(|(_, name)| name)
-}
-
-/// How many letters are to be put in, taken out or replaced.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (i, a) in one.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, b) in other.iter().enumerate() {
-            let replaced = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[other.len()]
 }
 
 impl Command {
