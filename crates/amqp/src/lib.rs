@@ -37,6 +37,7 @@
 #![forbid(unsafe_code)]
 
 mod assembly;
+pub mod client;
 mod content;
 mod delivery;
 pub mod encode;
@@ -53,6 +54,7 @@ mod raw_table;
 mod reply;
 pub mod table;
 mod table_writer;
+mod uri;
 mod whole_publish;
 
 pub use amq_protocol::protocol as methods;
@@ -70,4 +72,5 @@ pub use properties_builder::PropertiesBuilder;
 pub use raw_table::{RawArray, RawEntries, RawItems, RawTable, RawValue};
 pub use reply::{Exception, MethodId, ReplyCode};
 pub use table_writer::{ArrayWriter, TableWriter};
+pub use uri::UriParts;
 pub use whole_publish::WholePublish;

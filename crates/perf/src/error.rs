@@ -2,6 +2,8 @@
 
 use std::io;
 
+use amqp::client::HandshakeError;
+
 /// Why a connection ended, or never came to be.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -35,4 +37,13 @@ pub enum Error {
     /// A task of the tool itself ended before its time.
     #[error("{0}")]
     Internal(&'static str),
+}
+
+impl From<HandshakeError> for Error {
+    fn from(error: HandshakeError) -> Self {
+        match error {
+            HandshakeError::Protocol(text) => Self::Protocol(text),
+            HandshakeError::Login(text) => Self::Ended(text),
+        }
+    }
 }

@@ -3,8 +3,9 @@
 use std::io;
 use std::time::Duration;
 
+use amqp::client::{self, Handshake, INITIAL_FRAME_BYTES, Login, Mechanism};
 use amqp::methods::{AMQPClass, channel, connection};
-use amqp::{AMQPValue, FieldTable, FrameDecoder, PROTOCOL_HEADER, encode};
+use amqp::{FrameDecoder, encode};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -90,44 +91,23 @@ impl Link {
     }
 
     async fn handshake(&mut self, uri: &Uri, options: &LinkOptions) -> Result<(), Error> {
-        // The limit before tuning is the broker's to keep; some send long server properties.
-        self.decoder.set_frame_max(READ_BYTES as u32);
-        self.output.extend_from_slice(&PROTOCOL_HEADER);
-        self.flush().await?;
-        match self.answer(0).await? {
-            AMQPClass::Connection(connection::AMQPMethod::Start(_)) => {}
-            other => return Err(unexpected(&other)),
-        }
-        let start_ok = connection::StartOk {
-            client_properties: client_properties(),
-            mechanism: "PLAIN".into(),
-            response: format!("\0{}\0{}", uri.user, uri.password).into(),
-            locale: "en_US".into(),
+        let login = Login {
+            user: &uri.user,
+            password: &uri.password,
+            mechanisms: &[Mechanism::Plain],
+            vhost: &uri.vhost,
+            properties: client::properties("warrenmq perf", &[]),
+            heartbeat_s: options.heartbeat_s,
+            frame_max: options.frame_max,
+            default_frame_max: READ_BYTES as u32,
         };
-        self.send(0, connection::AMQPMethod::StartOk(start_ok).into_class()).await?;
-        let tune = match self.answer(0).await? {
-            AMQPClass::Connection(connection::AMQPMethod::Tune(tune)) => tune,
-            other => return Err(unexpected(&other)),
-        };
-        self.frame_max = match (tune.frame_max, options.frame_max) {
-            // Neither sets a limit: one read's worth is enough.
-            (0, 0) => READ_BYTES as u32,
-            (0, ours) => ours,
-            (theirs, 0) => theirs,
-            (theirs, ours) => theirs.min(ours),
-        }
-        .clamp(amqp::FRAME_MIN_SIZE, MAX_FRAME_BYTES);
-        let heartbeat_s = options.heartbeat_s;
-        self.heartbeat = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
+        self.decoder.set_frame_max(INITIAL_FRAME_BYTES);
+        let mut handshake = Handshake::begin(&mut self.output);
+        while !handshake.handle(&login, &self.answer(0).await?, &mut self.output)? {}
+        self.frame_max = handshake.frame_max;
         self.decoder.set_frame_max(self.frame_max);
-        let tune_ok =
-            connection::TuneOk { channel_max: tune.channel_max, frame_max: self.frame_max, heartbeat: heartbeat_s };
-        encode::method(&mut self.output, 0, &connection::AMQPMethod::TuneOk(tune_ok).into_class());
-        let open = connection::Open { virtual_host: amqp::short_string(&uri.vhost).map_err(std::io::Error::other)? };
-        match self.call(0, connection::AMQPMethod::Open(open).into_class()).await? {
-            AMQPClass::Connection(connection::AMQPMethod::OpenOk(_)) => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        self.heartbeat = (options.heartbeat_s > 0).then(|| Duration::from_secs(options.heartbeat_s.into()));
+        Ok(())
     }
 
     /// Opens a channel.
@@ -140,8 +120,7 @@ impl Link {
         if self.is_amqp10 {
             return self.close_amqp10().await;
         }
-        let close = connection::Close { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
-        encode::method(&mut self.output, 0, &connection::AMQPMethod::Close(close).into_class());
+        encode::method(&mut self.output, 0, &client::close());
         self.flush().await?;
         // Deliveries may be under way; only the answer counts.
         loop {
@@ -160,13 +139,8 @@ impl Link {
     /// # Errors
     /// [`Error::Refused`] when the broker closes the channel or the connection in answer.
     pub(crate) async fn call(&mut self, channel: u16, method: AMQPClass) -> Result<AMQPClass, Error> {
-        self.send(channel, method).await?;
-        self.answer(channel).await
-    }
-
-    async fn send(&mut self, channel: u16, method: AMQPClass) -> Result<(), Error> {
         encode::method(&mut self.output, channel, &method);
-        self.flush().await
+        self.answer(channel).await
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), Error> {
@@ -178,7 +152,9 @@ impl Link {
         Ok(())
     }
 
+    /// Flushes the output and waits for the next method on a channel.
     async fn answer(&mut self, channel: u16) -> Result<AMQPClass, Error> {
+        self.flush().await?;
         let wait = async {
             loop {
                 let (on, method) = self.next_method().await?;
@@ -247,9 +223,6 @@ impl Link {
     }
 }
 
-/// Largest frame that is agreed to, in bytes: one is read into memory whole.
-const MAX_FRAME_BYTES: u32 = 16 << 20;
-
 /// The short way from a method to what the encoder takes.
 pub(crate) trait IntoClass {
     fn into_class(self) -> AMQPClass;
@@ -265,19 +238,11 @@ macro_rules! into_class {
     )*};
 }
 
-into_class! { connection Connection, channel Channel, exchange Exchange, queue Queue, basic Basic, confirm Confirm }
+into_class! { channel Channel, exchange Exchange, queue Queue, basic Basic, confirm Confirm }
 
-/// What the broker ended the conversation with, if it did.
+/// Returns an error if the method closes a channel or the connection.
 pub(crate) fn check_close(method: &AMQPClass) -> Result<(), Error> {
-    match method {
-        AMQPClass::Connection(connection::AMQPMethod::Close(close)) => {
-            Err(Error::Refused { code: close.reply_code, text: close.reply_text.to_string() })
-        }
-        AMQPClass::Channel(channel::AMQPMethod::Close(close)) => {
-            Err(Error::Refused { code: close.reply_code, text: close.reply_text.to_string() })
-        }
-        _ => Ok(()),
-    }
+    client::close_reason(method).map_or(Ok(()), |(code, text)| Err(Error::Refused { code, text }))
 }
 
 fn is_notice(method: &AMQPClass) -> bool {
@@ -285,28 +250,6 @@ fn is_notice(method: &AMQPClass) -> bool {
     matches!(method, AMQPClass::Connection(Blocked(_) | Unblocked(_)))
 }
 
-pub(crate) fn unexpected(method: &AMQPClass) -> Error {
-    Error::Protocol(format!("unexpected {method:?}"))
-}
-
 pub(crate) fn protocol(exception: amqp::Exception) -> Error {
     Error::Protocol(exception.to_string())
-}
-
-fn client_properties() -> FieldTable {
-    let mut capabilities = FieldTable::default();
-    for name in [
-        "publisher_confirms",
-        "basic.nack",
-        "consumer_cancel_notify",
-        "connection.blocked",
-        "authentication_failure_close",
-    ] {
-        capabilities.insert(name.into(), AMQPValue::Boolean(true));
-    }
-    let mut properties = FieldTable::default();
-    properties.insert("product".into(), AMQPValue::LongString("warrenmq perf".into()));
-    properties.insert("version".into(), AMQPValue::LongString(env!("CARGO_PKG_VERSION").into()));
-    properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
-    properties
 }

@@ -1,7 +1,9 @@
-//! URIs: `amqp://user:password@host:port/vhost`, with percent-encoding, or `amqps` with TLS; `rabbitmq-stream` and `rabbitmq-stream+tls` for the stream protocol;
-//! or simply `host:port`.
+//! The `--uri` option: an AMQP URI, a stream protocol URI, or `host:port`.
 
 use std::str::FromStr;
+
+use amqp::UriParts;
+use text_input::percent;
 
 /// Port of AMQP without TLS.
 const DEFAULT_PORT: u16 = 5672;
@@ -13,12 +15,12 @@ const SCHEMES: [(&str, bool, u16); 4] = [
     ("rabbitmq-stream+tls://", true, 5551),
 ];
 
-/// Where a broker is and who connects.
+/// The address of a broker and the credentials for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uri {
-    /// Whether to speak TLS.
+    /// Whether the connection uses TLS.
     pub has_tls: bool,
-    /// Host name or address; of an IPv6 address without brackets.
+    /// The host name or IP address, without brackets.
     pub host: String,
     /// TCP port.
     pub port: u16,
@@ -40,60 +42,27 @@ impl FromStr for Uri {
         });
         let (rest, has_tls, default_port) = scheme.unwrap_or((text, false, DEFAULT_PORT));
         // Client libraries take options such as `heartbeat` from the query. The load generator has flags for them.
-        let rest = rest.split_once('?').map_or(rest, |(rest, _query)| rest);
-        if rest.contains("://") {
+        let parts = UriParts::with_scheme("", rest);
+        if rest.strip_suffix(parts.query).is_some_and(|address| address.contains("://")) {
             return Err("expected amqp://user:password@host:port/vhost".to_owned());
         }
-        let (authority, vhost) = match rest.split_once('/') {
-            Some((authority, vhost)) => (authority, decode(vhost)?),
-            None => (rest, "/".to_owned()),
-        };
-        let (user, password, place) = match authority.rsplit_once('@') {
-            Some((login, place)) => {
-                let (user, password) = login.split_once(':').unwrap_or((login, ""));
-                (decode(user)?, decode(password)?, place)
-            }
-            None => ("guest".to_owned(), "guest".to_owned(), authority),
-        };
-        let (host, port) = split_place(place, default_port)?;
-        // A path that is only a slash is an empty name by RFC 3986, but everyone who writes it means the default.
-        let vhost = if vhost.is_empty() { "/".to_owned() } else { vhost };
-        Ok(Self { has_tls, host, port, user, password, vhost })
-    }
-}
-
-/// `host`, `host:port`, `[v6]`, `[v6]:port`.
-fn split_place(place: &str, default_port: u16) -> Result<(String, u16), String> {
-    let (host, port) = match place.strip_prefix('[') {
-        Some(rest) => {
-            let (host, after) = rest.split_once(']').ok_or("no ']' after an IPv6 address")?;
-            (host, after.strip_prefix(':'))
+        if parts.host.starts_with('[') && !parts.host.ends_with(']') {
+            return Err("no ']' after an IPv6 address".to_owned());
         }
-        None => place.rsplit_once(':').map_or((place, None), |(host, port)| (host, Some(port))),
-    };
-    let port = match port {
-        Some(port) => port.parse().map_err(|_| format!("{port}: not a port"))?,
-        None => default_port,
-    };
-    let host = if host.is_empty() { "127.0.0.1" } else { host };
-    Ok((host.to_owned(), port))
-}
-
-fn decode(text: &str) -> Result<String, String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        rest = after;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let digits = rest.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.ok_or("'%' without two hexadecimal digits")?);
-        rest = &rest[2..];
+        let decode = |part| percent::decode(part).map(String::from).ok_or("invalid percent-encoding or UTF-8");
+        let (user, password) = parts.user.map_or(("guest", "guest"), |user| (user, parts.password.unwrap_or_default()));
+        Ok(Self {
+            has_tls,
+            host: if parts.host_name().is_empty() { "127.0.0.1" } else { parts.host_name() }.to_owned(),
+            port: parts
+                .port
+                .map_or(Ok(default_port), |port| port.parse().map_err(|_| format!("{port}: not a port")))?,
+            user: decode(user)?,
+            password: decode(password)?,
+            // By RFC 3986 the path `/` is an empty name, but users mean the default virtual host.
+            vhost: decode(parts.vhost.filter(|vhost| !vhost.is_empty()).unwrap_or("/"))?,
+        })
     }
-    String::from_utf8(bytes).map_err(|_| "not UTF-8".to_owned())
 }
 
 #[cfg(test)]
@@ -125,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_uris_are_refused() {
         for text in ["http://h", "h:port", "h:70000", "amqp://h/%2", "amqp://h/%zz", "[::1"] {
             assert!(text.parse::<Uri>().is_err(), "{text}");
         }

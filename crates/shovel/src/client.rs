@@ -9,10 +9,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use amqp::client::{self, Handshake, INITIAL_FRAME_BYTES, Login, MAX_FRAME_BYTES};
 use amqp::methods::{AMQPClass, basic, channel, connection};
-use amqp::{
-    AMQPValue, DecodeError, FieldTable, FrameDecoder, FrameKind, Method, MethodId, Name, PROTOCOL_HEADER, encode,
-};
+use amqp::{AMQPValue, DecodeError, FieldTable, FrameDecoder, FrameKind, Method, MethodId, Name, encode};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::net::TcpStream;
@@ -22,20 +21,16 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::error::Error;
 use crate::host::{LocalStream, Network, Stream};
-use crate::uri::{Mechanism, Remote, Uri};
+use crate::uri::{Remote, Uri};
 
 /// The channel on which all is done.
 pub(crate) const CHANNEL: u16 = 1;
 /// Free room before each read, in bytes: a read takes more than a hundred small messages at once.
 const READ_BYTES: usize = 256 * 1024;
-/// Largest frame that is agreed to, in bytes: one is in memory whole.
-pub(crate) const MAX_FRAME_BYTES: u32 = 16 << 20;
-/// Largest frame before that is agreed: some brokers say a lot about themselves.
-const FIRST_FRAME_BYTES: u32 = 128 * 1024;
-/// How long a broker may take for the answer to a method: a queue may have to find a leader first.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
-/// How long the orderly end of a connection may take.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout of a method call. A queue may have to elect a leader first.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of a graceful close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a broker may take to cancel consumers and requeue their messages before the connection is closed.
 const REQUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The reply code with which older RabbitMQ releases reject `basic.nack` for a stream.
@@ -106,7 +101,7 @@ impl Client {
                     client
                 }
                 Some(remote) => {
-                    let mut client = Self::new(reach(remote).await?, uri, FIRST_FRAME_BYTES);
+                    let mut client = Self::new(reach(remote).await?, uri, INITIAL_FRAME_BYTES);
                     client.log_in(uri, name).await?;
                     client
                 }
@@ -114,7 +109,7 @@ impl Client {
             client.open_channel().await?;
             Ok(client)
         };
-        timeout(uri.patience, opening).await.map_err(|_| Error::Timeout(uri.patience))?
+        timeout(uri.connect_timeout, opening).await.map_err(|_| Error::Timeout(uri.connect_timeout))?
     }
 
     pub(crate) fn new(stream: Box<dyn Stream>, uri: &Uri, frame_max: u32) -> Self {
@@ -138,46 +133,26 @@ impl Client {
     }
 
     async fn log_in(&mut self, uri: &Uri, name: &str) -> Result<(), Error> {
-        self.output.extend_from_slice(&PROTOCOL_HEADER);
-        let start = match self.answer(0).await? {
-            AMQPClass::Connection(connection::AMQPMethod::Start(start)) => start,
-            other => return Err(unexpected(&other)),
+        let (user, password) = uri.credentials();
+        let login = Login {
+            user,
+            password,
+            mechanisms: &uri.mechanisms,
+            vhost: &uri.vhost,
+            properties: client_properties(name),
+            heartbeat_s: uri.heartbeat_s,
+            frame_max: uri.frame_max,
+            default_frame_max: MAX_FRAME_BYTES,
         };
-        let offered = String::from_utf8_lossy(start.mechanisms.as_bytes()).into_owned();
-        if let Some(AMQPValue::LongString(name)) = start.server_properties.inner().get("cluster_name") {
-            self.cluster_name = Some(String::from_utf8_lossy(name.as_bytes()).into_owned());
-        }
-        let (mechanism, response) = credentials(uri, &offered)?;
-        let start_ok = connection::StartOk {
-            client_properties: client_properties(name),
-            mechanism: mechanism.into(),
-            response: response.as_slice().into(),
-            locale: "en_US".into(),
-        };
-        let tune = match self.call(0, &connection_method(connection::AMQPMethod::StartOk(start_ok))).await? {
-            AMQPClass::Connection(connection::AMQPMethod::Tune(tune)) => tune,
-            other => return Err(unexpected(&other)),
-        };
-        // Zero is no limit, for either side.
-        let limits = [tune.frame_max, uri.frame_max, MAX_FRAME_BYTES];
-        let frame_max = limits.into_iter().filter(|&limit| limit > 0).min().unwrap_or(MAX_FRAME_BYTES);
-        self.frame_max = frame_max.max(amqp::FRAME_MIN_SIZE);
+        let mut handshake = Handshake::begin(&mut self.output);
+        while !handshake.handle(&login, &self.answer(0).await?, &mut self.output)? {}
+        (self.frame_max, self.channel_max) = (handshake.frame_max, handshake.channel_max);
+        self.cluster_name = handshake.cluster_name;
         self.decoder.set_frame_max(self.frame_max);
-        self.channel_max = if tune.channel_max == 0 { u16::MAX } else { tune.channel_max };
-        let heartbeat = uri.heartbeat_s;
-        let interval = Duration::from_secs(heartbeat.into());
-        self.heartbeats = (heartbeat > 0).then(|| Heartbeats {
-            every: interval / 4,
-            silence: interval * 2,
-            encode: encode::heartbeat,
-        });
-        let tune_ok = connection::TuneOk { channel_max: tune.channel_max, frame_max: self.frame_max, heartbeat };
-        self.send(0, &connection_method(connection::AMQPMethod::TuneOk(tune_ok)));
-        let open = connection::Open { virtual_host: amqp::short_string(&uri.vhost)? };
-        match self.call(0, &connection_method(connection::AMQPMethod::Open(open))).await? {
-            AMQPClass::Connection(connection::AMQPMethod::OpenOk(_)) => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        let interval = Duration::from_secs(uri.heartbeat_s.into());
+        let heartbeats = Heartbeats { every: interval / 4, silence: interval * 2, encode: encode::heartbeat };
+        self.heartbeats = (uri.heartbeat_s > 0).then_some(heartbeats);
+        Ok(())
     }
 
     /// Opens the channel: at the beginning, and when the broker has closed it.
@@ -217,7 +192,7 @@ impl Client {
                 }
             }
         };
-        timeout(ANSWER_PATIENCE, wait).await.map_err(|_| Error::Timeout(ANSWER_PATIENCE))?
+        timeout(REPLY_TIMEOUT, wait).await.map_err(|_| Error::Timeout(REPLY_TIMEOUT))?
     }
 
     /// Notes what the broker says of itself.
@@ -360,8 +335,7 @@ impl Client {
     /// # Errors
     /// The broker does not say that it has.
     pub(crate) async fn close(mut self) -> Result<(), Error> {
-        let close = connection::Close { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
-        self.send(0, &connection_method(connection::AMQPMethod::Close(close)));
+        self.send(0, &client::close());
         let closed = async {
             // Deliveries may be under way; only the answer counts.
             loop {
@@ -370,7 +344,7 @@ impl Client {
                 }
             }
         };
-        timeout(CLOSE_PATIENCE, closed).await.map_err(|_| Error::Timeout(CLOSE_PATIENCE))?
+        timeout(CLOSE_TIMEOUT, closed).await.map_err(|_| Error::Timeout(CLOSE_TIMEOUT))?
     }
 }
 
@@ -404,63 +378,17 @@ pub(crate) async fn reach(remote: &Remote) -> Result<Box<dyn Stream>, Error> {
     Ok(Box::new(connector.connect(name, stream).await?))
 }
 
-/// The first mechanism of the URI that the broker offers, and what is said with it.
-fn credentials(uri: &Uri, offered: &str) -> Result<(&'static str, Vec<u8>), Error> {
-    let user = uri.user.as_deref().unwrap_or("guest");
-    let password = uri.password.as_deref().unwrap_or(if uri.user.is_none() { "guest" } else { "" });
-    for mechanism in &uri.mechanisms {
-        let name = match mechanism {
-            Mechanism::Plain => "PLAIN",
-            Mechanism::AmqPlain => "AMQPLAIN",
-            Mechanism::External => "EXTERNAL",
-        };
-        if !offered.split(' ').any(|offered| offered == name) {
-            continue;
-        }
-        let response = match mechanism {
-            Mechanism::Plain => format!("\0{user}\0{password}").into_bytes(),
-            Mechanism::AmqPlain => {
-                let mut table = amqp::TableWriter::new();
-                table.put_value("LOGIN", &AMQPValue::LongString(user.into()));
-                table.put_value("PASSWORD", &AMQPValue::LongString(password.into()));
-                table.finish()
-            }
-            Mechanism::External => Vec::new(),
-        };
-        return Ok((name, response));
-    }
-    Err(Error::Impossible(format!("no usable SASL mechanism; the broker offers: {offered}")))
-}
-
-/// What a client can do and who it is.
+/// The client properties of a connection with this name.
 #[must_use]
 pub fn client_properties(name: &str) -> FieldTable {
-    let mut capabilities = FieldTable::default();
-    for name in [
-        "publisher_confirms",
-        "basic.nack",
-        "consumer_cancel_notify",
-        "connection.blocked",
-        "authentication_failure_close",
-        "exchange_exchange_bindings",
-    ] {
-        capabilities.insert(name.into(), AMQPValue::Boolean(true));
-    }
-    let mut properties = FieldTable::default();
-    properties.insert("product".into(), AMQPValue::LongString("WarrenMQ".into()));
-    properties.insert("version".into(), AMQPValue::LongString(env!("CARGO_PKG_VERSION").into()));
+    let mut properties = client::properties("WarrenMQ", &["exchange_exchange_bindings"]);
     properties.insert("connection_name".into(), AMQPValue::LongString(name.into()));
-    properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
     properties
 }
 
 pub(crate) fn channel_close() -> AMQPClass {
     let close = channel::Close { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
     AMQPClass::Channel(channel::AMQPMethod::Close(close))
-}
-
-fn connection_method(method: connection::AMQPMethod) -> AMQPClass {
-    AMQPClass::Connection(method)
 }
 
 /// A method that does not come with every message; `None` for those that do.
@@ -476,14 +404,9 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Option<AMQPClass>, Error> {
     }
 }
 
-/// What the broker ended the conversation with, if it did.
+/// Returns an error if the method closes a channel or the connection.
 pub(crate) fn check_close(method: &AMQPClass) -> Result<(), Error> {
-    let (code, text) = match method {
-        AMQPClass::Connection(connection::AMQPMethod::Close(close)) => (close.reply_code, &close.reply_text),
-        AMQPClass::Channel(channel::AMQPMethod::Close(close)) => (close.reply_code, &close.reply_text),
-        _ => return Ok(()),
-    };
-    Err(Error::Refused { code, text: text.to_string() })
+    client::close_reason(method).map_or(Ok(()), |(code, text)| Err(Error::Refused { code, text }))
 }
 
 pub(crate) fn unexpected(method: &AMQPClass) -> Error {

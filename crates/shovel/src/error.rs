@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use amqp::client::HandshakeError;
+
 /// Why a connection failed. The text is what operators see as the reason.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -41,6 +43,15 @@ pub enum Error {
 impl From<amqp::Exception> for Error {
     fn from(exception: amqp::Exception) -> Self {
         Self::Protocol(exception.to_string())
+    }
+}
+
+impl From<HandshakeError> for Error {
+    fn from(error: HandshakeError) -> Self {
+        match error {
+            HandshakeError::Protocol(text) => Self::Protocol(text),
+            HandshakeError::Login(text) => Self::Impossible(text),
+        }
     }
 }
 

@@ -29,6 +29,7 @@ mod transfer;
 mod uri;
 mod window;
 
+pub use amqp::client::Mechanism;
 pub use client::client_properties;
 pub use definition::{SHOVEL, StaticShovel, check_shovel, local_ends, without_passwords};
 pub use error::Error;
@@ -41,4 +42,4 @@ pub use lanes::{
 };
 pub use route_probe::probe_routes;
 pub use supervisor::Shovels;
-pub use uri::{Mechanism, Remote, Uri, without_secrets};
+pub use uri::{Remote, Uri, without_secrets};

@@ -1,4 +1,4 @@
-//! Where a broker is and how to log in there: URIs with all that RabbitMQ's Erlang client takes from them.
+//! The URIs of shovels and federation upstreams, with the query parameters of RabbitMQ's Erlang client.
 //!
 //! ```text
 //! amqp://user:password@host:port/vhost?heartbeat=10     another broker
@@ -8,18 +8,10 @@
 
 use std::time::Duration;
 
+use amqp::UriParts;
+use amqp::client::Mechanism;
+use text_input::percent;
 use tls::client::TlsOptions;
-
-/// How a client says who it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mechanism {
-    /// Name and password.
-    Plain,
-    /// The same in a table.
-    AmqPlain,
-    /// The certificate of the client says it.
-    External,
-}
 
 /// A broker that is reached over the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,110 +29,79 @@ pub struct Remote {
 pub struct Uri {
     /// `None`: this node.
     pub remote: Option<Remote>,
-    /// Who logs in. `None`: at another broker `guest`, and here the node itself.
+    /// The user name. `None`: `guest` on another broker, and the node's own identity on this node.
     pub user: Option<String>,
     /// The password.
     pub password: Option<String>,
     /// The virtual host.
     pub vhost: String,
-    /// What to try, in this order.
+    /// The acceptable SASL mechanisms in order of preference.
     pub mechanisms: Vec<Mechanism>,
-    /// Heartbeat to ask for, in seconds; 0: none.
+    /// The heartbeat timeout in seconds. 0 disables heartbeats.
     pub heartbeat_s: u16,
-    /// Largest frame to agree to, in bytes; 0: what the broker proposes.
+    /// The frame size limit in bytes. 0 accepts the broker's limit.
     pub frame_max: u32,
-    /// How long connecting and logging in may take.
-    pub patience: Duration,
-    /// Of AMQP 1.0: how to log in, if not as user and password suggest.
+    /// The timeout for connecting and authenticating.
+    pub connect_timeout: Duration,
+    /// AMQP 1.0: the SASL mechanism, which overrides the one that the credentials imply.
     pub sasl: Option<String>,
-    /// Of AMQP 1.0: the host that is asked for.
+    /// AMQP 1.0: the `hostname` field of the `open` frame.
     pub hostname: Option<String>,
-    /// Of AMQP 1.0: in place of the heartbeat, in milliseconds; 0: none.
+    /// AMQP 1.0: the idle timeout in milliseconds, which overrides the heartbeat. 0 disables it.
     pub idle_time_out_ms: Option<u32>,
     /// The URI without secrets.
     shown: String,
 }
 
-/// Passwords are for nobody's log.
+/// Omits secrets, as `Display` does.
 impl std::fmt::Debug for Uri {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.shown)
     }
 }
 
-/// Without the user, the password and what stands behind the virtual host.
+/// Omits the credentials and the query.
 impl std::fmt::Display for Uri {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.shown)
     }
 }
 
-/// What the Erlang client asks for where a URI says nothing.
+/// The default heartbeat timeout of the Erlang client.
 const HEARTBEAT_S: u16 = 10;
-/// The same for the time that connecting may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The default connection timeout of the Erlang client.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The parts of a URI, as they stand there.
-struct Parts<'a> {
-    scheme: &'a str,
-    login: Option<&'a str>,
-    host: &'a str,
-    port: Option<&'a str>,
-    path: Option<&'a str>,
-    query: &'a str,
-}
-
-impl<'a> Parts<'a> {
-    fn of(text: &'a str) -> Option<Self> {
-        let (scheme, rest) = text.split_once("://")?;
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = match rest.find('/') {
-            Some(slash) => (&rest[..slash], Some(&rest[slash..])),
-            None => (rest, None),
-        };
-        let (login, address) = match authority.rsplit_once('@') {
-            Some((login, address)) => (Some(login), address),
-            None => (None, authority),
-        };
-        let colon = address.rfind(':').filter(|&colon| !address[colon..].contains(']'));
-        let (host, port) = match colon {
-            Some(colon) => (&address[..colon], Some(&address[colon + 1..])),
-            None => (address, None),
-        };
-        Some(Self { scheme, login, host, port, path, query })
-    }
-
-    fn shown(&self) -> String {
-        let Self { scheme, host, path, .. } = self;
-        let port = self.port.map(|port| format!(":{port}")).unwrap_or_default();
-        format!("{scheme}://{host}{port}{}", path.unwrap_or_default())
-    }
-}
-
-/// A URI as it may be shown, whether it makes sense or not.
+/// Removes the credentials and the query from a URI, which may be invalid.
 #[must_use]
 pub fn without_secrets(text: &str) -> String {
-    Parts::of(text).map_or_else(|| "(invalid URI)".to_owned(), |parts| parts.shown())
+    UriParts::split(text).map_or_else(|| "(invalid URI)".to_owned(), |parts| parts.to_string())
 }
 
 impl Uri {
-    /// This node, as itself.
+    /// The URI of this node, with the node's own identity.
     #[must_use]
     pub fn local(vhost: &str) -> Self {
         let uri = Self::parse("amqp://", "").expect("the value is a valid URI");
         Self { shown: format!("amqp:///{vhost}"), vhost: vhost.to_owned(), ..uri }
     }
 
-    /// Reads a URI. Without a path it means `default_vhost`.
+    /// The user name and password for another broker. Both default to `guest` if the URI names no user.
+    #[must_use]
+    pub fn credentials(&self) -> (&str, &str) {
+        self.user.as_deref().map_or(("guest", "guest"), |user| (user, self.password.as_deref().unwrap_or_default()))
+    }
+
+    /// Parses a URI. One without a path selects `default_vhost`.
     ///
     /// # Errors
-    /// What is wrong, as RabbitMQ says it.
+    /// The URI is invalid. The text matches RabbitMQ's.
     pub fn parse(text: &str, default_vhost: &str) -> Result<Self, String> {
         Self::read(text, default_vhost).map_err(|reason| format!("{{{reason},\"{text}\"}}"))
     }
 
     fn read(text: &str, default_vhost: &str) -> Result<Self, String> {
-        let parts = Parts::of(text).ok_or("{unable_to_parse_uri,no_scheme}")?;
+        let parts = UriParts::split(text).ok_or("{unable_to_parse_uri,no_scheme}")?;
         let has_tls = match parts.scheme.to_ascii_lowercase().as_str() {
             "amqp" => false,
             "amqps" => true,
@@ -153,41 +114,35 @@ impl Uri {
                 Ok(port) => Some(port),
             },
         };
-        let vhost = match parts.path {
+        let vhost = match parts.vhost {
             None => default_vhost.to_owned(),
-            Some(path) if path[1..].contains('/') => return Err(format!("{{invalid_vhost,\"{}\"}}", &path[1..])),
-            Some(path) => unescape(&path[1..])?,
+            Some(vhost) if vhost.contains('/') => return Err(format!("{{invalid_vhost,\"{vhost}\"}}")),
+            Some(vhost) => unescape(vhost)?,
         };
         amqp::Name::check(&vhost).map_err(|error| format!("{{invalid_vhost,\"{error}\"}}"))?;
-        let (user, password) = match parts.login.map(|login| login.split_once(':').unwrap_or((login, ""))) {
-            None => (None, None),
-            Some((user, password)) => (Some(unescape(user)?), Some(unescape(password)?)),
-        };
-        // Without a colon there is a name and no password.
-        let password = password.filter(|_| parts.login.is_some_and(|login| login.contains(':')));
         let mut uri = Self {
             remote: None,
-            user,
-            password,
+            user: parts.user.map(unescape).transpose()?,
+            password: parts.password.map(unescape).transpose()?,
             vhost,
             mechanisms: Vec::new(),
             heartbeat_s: HEARTBEAT_S,
             frame_max: 0,
-            patience: PATIENCE,
+            connect_timeout: CONNECT_TIMEOUT,
             sasl: None,
             hostname: None,
             idle_time_out_ms: None,
-            shown: parts.shown(),
+            shown: parts.to_string(),
         };
         let mut tls = TlsOptions::default();
         for pair in parts.query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            uri.take(name, &unescape(value)?, &mut tls)?;
+            uri.set(name, &unescape(value)?, &mut tls)?;
         }
         if uri.mechanisms.is_empty() {
             uri.mechanisms = vec![Mechanism::Plain, Mechanism::AmqPlain];
         }
-        let host = unescape(parts.host.trim_start_matches('[').trim_end_matches(']'))?;
+        let host = unescape(parts.host_name())?;
         match (host.is_empty(), port, has_tls) {
             (true, Some(_), _) => return Err("port_requires_host".to_owned()),
             (true, None, true) => return Err("tls_requires_host".to_owned()),
@@ -200,14 +155,14 @@ impl Uri {
         Ok(uri)
     }
 
-    /// Takes a parameter. Those that mean nothing here are passed over, as RabbitMQ does.
-    fn take(&mut self, name: &str, value: &str, tls: &mut TlsOptions) -> Result<(), String> {
+    /// Applies a query parameter. Unknown parameters are ignored, as in RabbitMQ.
+    fn set(&mut self, name: &str, value: &str, tls: &mut TlsOptions) -> Result<(), String> {
         let wrong = || format!("{{invalid_amqp_params_parameter,{name},\"{value}\"}}");
         let number = || value.parse::<u64>().map_err(|_| wrong());
         match name {
             "heartbeat" => self.heartbeat_s = number()?.try_into().map_err(|_| wrong())?,
             "frame_max" => self.frame_max = number()?.try_into().map_err(|_| wrong())?,
-            "connection_timeout" => self.patience = Duration::from_millis(number()?),
+            "connection_timeout" => self.connect_timeout = Duration::from_millis(number()?),
             "channel_max" | "depth" => drop(number()?),
             "auth_mechanism" => self.mechanisms.push(match value.rsplit(':').next().unwrap_or_default() {
                 "plain" => Mechanism::Plain,
@@ -236,22 +191,12 @@ impl Uri {
     }
 }
 
-/// Text with `%2F` for a slash.
+/// Percent-decodes a part of a URI. The errors are RabbitMQ's.
 fn unescape(text: &str) -> Result<String, String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        rest = after;
-        if first != b'%' {
-            bytes.push(first);
-            continue;
-        }
-        let digits = rest.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.ok_or_else(|| format!("{{unterminated_entity,\"{text}\"}}"))?);
-        rest = &rest[2..];
+    if !percent::is_well_formed(text) {
+        return Err(format!("{{unterminated_entity,\"{text}\"}}"));
     }
-    String::from_utf8(bytes).map_err(|_| "not_utf8".to_owned())
+    percent::decode(text).map(String::from).ok_or_else(|| "not_utf8".to_owned())
 }
 
 #[cfg(test)]
@@ -289,7 +234,7 @@ mod tests {
         assert!(tls.verify_none && tls.server_name.as_deref() == Some("x") && tls.key_password.is_some());
         assert_eq!((uri.user.as_deref(), uri.password.as_deref(), uri.vhost.as_str()), (Some("a"), Some("b@c"), "v/1"));
         assert_eq!(
-            (uri.heartbeat_s, uri.patience, &uri.mechanisms[..]),
+            (uri.heartbeat_s, uri.connect_timeout, &uri.mechanisms[..]),
             (5, Duration::from_millis(1500), &[Mechanism::External][..])
         );
         assert_eq!(uri.to_string(), "amqps://[::1]:99/v%2f1", "without secrets");

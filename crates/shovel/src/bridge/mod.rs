@@ -33,7 +33,7 @@ use crate::uri::Uri;
 /// Bytes in the pipe, each way: one read.
 const PIPE_BYTES: usize = 256 * 1024;
 /// Largest frame in the pipe, in bytes: the largest that a broker at the other end may send.
-const PIPE_FRAME_BYTES: u32 = crate::client::MAX_FRAME_BYTES;
+const PIPE_FRAME_BYTES: u32 = amqp::client::MAX_FRAME_BYTES;
 /// Largest message in bytes: a bridge has it in memory whole. The most that RabbitMQ can be set to take.
 const MAX_MESSAGE_BYTES: usize = 512 << 20;
 

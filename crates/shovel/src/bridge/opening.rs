@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use amqp::client::Mechanism;
 use amqp10::client::{self, Role};
 use amqp10::frame::{AMQP_HEADER, FrameDecoder, FrameKind, MIN_MAX_FRAME_SIZE, SASL_HEADER, heartbeat, performative};
 use amqp10::performative::{Performative, code};
@@ -12,7 +13,7 @@ use tokio::time::timeout;
 use super::{MAX_MESSAGE_BYTES, ended};
 use crate::client::{Client, Heartbeats, reach};
 use crate::error::Error;
-use crate::uri::{Mechanism, Uri};
+use crate::uri::Uri;
 
 /// Frames from the other broker. Larger messages come in several.
 pub(super) const DECODER: FrameDecoder = FrameDecoder { kind: FrameKind::Amqp, max_frame_size: 1 << 20 };
@@ -90,7 +91,7 @@ pub(super) async fn attach(
             }
         }
     };
-    timeout(uri.patience, opening).await.map_err(|_| Error::Timeout(uri.patience))?
+    timeout(uri.connect_timeout, opening).await.map_err(|_| Error::Timeout(uri.connect_timeout))?
 }
 
 /// By the idle times that both sides named, in milliseconds.
