@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 use topology::{QueueKind, QueueRecord, values};
 
 use crate::message_filter::MessageFilter;
+use crate::request::{BrowseRequest, Request};
 use crate::{Admin, AdminError, Row};
 
 /// Most messages on a page.
@@ -200,16 +201,10 @@ impl Admin {
     /// # Errors
     /// Virtual host or queue are not there; nobody leads the queue at present.
     pub async fn browse(&mut self, vhost: &str, queue: &str, browse: &Browse) -> Result<Page, AdminError> {
-        let question = json!({
-            "about": "browse",
-            "vhost": vhost,
-            "queue": queue,
-            "from": browse.from,
-            "count": browse.count,
-            "payload_bytes": browse.payload_bytes,
-            "filter": browse.filter.to_json(),
-        });
-        let question = Bytes::from(question.to_string());
+        let Browse { from, count, payload_bytes, .. } = *browse;
+        let filter = browse.filter.to_json();
+        let request = BrowseRequest { vhost: vhost.into(), queue: queue.into(), from, count, payload_bytes, filter };
+        let question = Request::Browse(request).encode();
         for _ in 0..TRIES {
             let record = self.find_queue(vhost, queue)?;
             if record.kind == QueueKind::Stream {
@@ -249,20 +244,17 @@ impl Admin {
         page_from_json(&serde_json::from_slice(&answer).ok()?)
     }
 
-    /// What another node is answered that wants a page. `null`: the queue is not decided about here.
-    pub(crate) async fn answer_browse(&self, question: &Value) -> Value {
-        let text = |name: &str| question[name].as_str().unwrap_or_default();
-        let number = |name: &str| question[name].as_u64().unwrap_or(0);
-        let size = |name: &str| usize::try_from(number(name)).unwrap_or(usize::MAX);
-        let filter = question["filter"].as_object().and_then(|fields| MessageFilter::read(fields).ok());
-        let (Some(filter), Ok(record)) = (filter, self.find_queue(text("vhost"), text("queue"))) else {
+    /// Responds to another node with a page, or with `null` if this node does not lead the queue.
+    pub(crate) async fn answer_browse(&self, request: BrowseRequest) -> Value {
+        let BrowseRequest { vhost, queue, from, count, payload_bytes, filter } = request;
+        let filter = filter.as_object().and_then(|fields| MessageFilter::read(fields).ok());
+        let (Some(filter), Ok(record)) = (filter, self.find_queue(&vhost, &queue)) else {
             return Value::Null;
         };
         if self.host_of(record.shard).is_some() {
             return Value::Null;
         }
-        let browse =
-            Browse { from: number("from"), count: size("count"), payload_bytes: size("payload_bytes"), filter };
+        let browse = Browse { from, count, payload_bytes, filter };
         self.browse_here(&record, &browse).await.map_or(Value::Null, |page| page_to_json(&page))
     }
 

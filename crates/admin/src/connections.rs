@@ -5,25 +5,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use inboxes::{ChannelDescription, ConnectionHandle, ConnectionInfo, ConsumerDescription, Description, Event};
-use metadata::channel_pid;
-use metadata::connection_pid;
+use inboxes::{ChannelDescription, ConnectionHandle, ConnectionInfo, Description, Event};
+use metadata::{channel_pid, connection_pid};
 use queue::{ConsumerId, Counts, QueueId};
-use serde_json::{Value, json};
-use tls::{PeerCertificate, TlsSession};
+use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use topology::{QueueRecord, values};
 
-use crate::{Admin, AdminError, Row, row};
+use crate::request::Request;
+use crate::{Admin, AdminError, Connection, Consumer, Row, StreamPosition, row};
 
-/// Connections that are asked at a time what is open on them.
-const ASKED_AT_ONCE: usize = 256;
-/// How long these may take. One that does not answer is left out: it is on its end, or its task is stuck.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The number of connections that are queried concurrently.
+const DESCRIBE_BATCH: usize = 256;
+/// The timeout of one batch. A connection that misses it is closing or stuck, and is omitted.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long shards may take to say who is active, where somebody is in a hurry.
-const SHORT_PATIENCE: Duration = Duration::from_millis(300);
+/// The timeout for finding single active consumers in [`Admin::in_a_hurry`].
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The fields of [`Admin::connections`].
 pub const CONNECTION_FIELDS: &[&str] = &[
@@ -91,11 +90,19 @@ pub const CONSUMER_FIELDS: &[&str] = &[
     "arguments",
 ];
 
-/// An open connection with what is open on it.
+/// An open connection with its channels and consumers.
 type Described = (Arc<ConnectionHandle>, Description);
 
+/// The `connection_name` in the client properties.
+pub(crate) fn user_provided_name(info: &ConnectionInfo) -> Option<String> {
+    match info.client_properties.inner().get("connection_name")? {
+        amqp::AMQPValue::LongString(name) => Some(String::from_utf8_lossy(name.as_bytes()).into_owned()),
+        _ => None,
+    }
+}
+
 impl Admin {
-    /// How a connection is named to [`Admin::close_connection`].
+    /// The identifier of a connection for [`Admin::close_connection`].
     pub(crate) fn connection_pid(&self, connection: u64) -> String {
         connection_pid(&self.node.settings().node_name, connection)
     }
@@ -104,12 +111,12 @@ impl Admin {
         channel_pid(&self.node.settings().node_name, connection, channel)
     }
 
-    /// Asks all open connections what is open on them.
+    /// Queries the channels and consumers of all open connections of this node.
     pub(crate) async fn describe(&self) -> Vec<Described> {
         let mut handles = self.node.connections().all();
         handles.retain(|handle| handle.info.get().is_some());
         let mut all = Vec::with_capacity(handles.len());
-        for some in handles.chunks(ASKED_AT_ONCE) {
+        for some in handles.chunks(DESCRIBE_BATCH) {
             let asked: Vec<_> = some
                 .iter()
                 .map(|handle| {
@@ -118,7 +125,7 @@ impl Admin {
                     (handle, answered)
                 })
                 .collect();
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + DESCRIBE_TIMEOUT;
             for (handle, answered) in asked {
                 if let Ok(Ok(description)) = timeout_at(deadline, answered).await {
                     all.push((Arc::clone(handle), description));
@@ -129,76 +136,71 @@ impl Admin {
     }
 
     /// All open connections of all nodes, each node's oldest first.
-    pub async fn connections(&mut self) -> Vec<Row> {
-        let mut rows = self.own_connections().await;
-        rows.extend(self.rows_of_others(json!({"about": "connections"})).await);
-        rows
+    pub async fn connections(&mut self) -> Vec<Connection> {
+        let own = self.own_connections().await;
+        self.with_others(own, &Request::Connections).await
     }
 
-    pub(crate) async fn own_connections(&self) -> Vec<Row> {
+    pub(crate) async fn own_connections(&self) -> Vec<Connection> {
         let described = self.describe().await;
         let open = described.iter().filter_map(|(handle, description)| Some((handle, handle.info.get()?, description)));
         open.map(|(handle, info, description)| self.connection_row(handle, info, description)).collect()
     }
 
-    fn connection_row(&self, handle: &ConnectionHandle, info: &ConnectionInfo, description: &Description) -> Row {
-        let id = handle.id.0;
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed).into();
-        let named = match info.client_properties.inner().get("connection_name") {
-            Some(amqp::AMQPValue::LongString(name)) => String::from_utf8_lossy(name.as_bytes()).into(),
-            _ => Value::Null,
-        };
-        let local = |part: fn(std::net::SocketAddr) -> Value| info.local.map_or(Value::Null, part);
-        let tls = |part: fn(&TlsSession) -> &str| info.tls.as_deref().map_or(Value::Null, |tls| part(tls).into());
-        let certificate = |part: fn(&PeerCertificate) -> &str| {
-            let shown = info.tls.as_ref().and_then(|tls| tls.certificate.as_ref());
-            shown.map_or(Value::Null, |certificate| part(certificate).into())
-        };
-        let mut row = row([
-            ("pid", self.connection_pid(id).into()),
-            ("name", info.name().into()),
-            ("port", local(|address| address.port().into())),
-            ("host", local(|address| address.ip().to_string().into())),
-            ("peer_port", info.peer.port().into()),
-            ("peer_host", info.peer.ip().to_string().into()),
-            ("ssl", info.tls.is_some().into()),
-            ("ssl_protocol", tls(|tls| tls.protocol)),
-            ("ssl_key_exchange", tls(|tls| tls.key_exchange)),
-            ("ssl_cipher", tls(|tls| tls.cipher)),
-            ("ssl_hash", tls(|tls| tls.hash)),
-            ("peer_cert_subject", certificate(|certificate| &certificate.subject)),
-            ("peer_cert_issuer", certificate(|certificate| &certificate.issuer)),
-            ("peer_cert_validity", certificate(|certificate| &certificate.validity)),
-            ("state", if description.blocked { "blocked" } else { "running" }.into()),
-            ("channels", description.channels.len().into()),
-            ("protocol", info.protocol().into()),
-            ("auth_mechanism", info.mechanism.as_ref().into()),
-            ("user", info.user.as_ref().into()),
-            ("vhost", info.vhost.as_ref().into()),
-            ("timeout", info.heartbeat_secs.into()),
-            ("frame_max", info.frame_max.into()),
-            ("channel_max", info.channel_max.into()),
-            ("client_properties", values::triples(&info.client_properties)),
-            ("connected_at", info.connected_at_ms.into()),
-            ("node", self.node.settings().node_name.as_str().into()),
-            ("recv_oct", read(&handle.received[0])),
-            ("recv_cnt", read(&handle.received[1])),
-            ("send_oct", read(&handle.sent[0])),
-            ("send_cnt", read(&handle.sent[1])),
-            ("send_pend", handle.outstanding.load(Ordering::Relaxed).into()),
-            ("user_provided_name", named),
-        ]);
+    fn connection_row(
+        &self,
+        handle: &ConnectionHandle,
+        info: &ConnectionInfo,
+        description: &Description,
+    ) -> Connection {
+        let read = |counter: &AtomicU64| Some(counter.load(Ordering::Relaxed));
+        let tls = info.tls.as_deref();
+        let certificate = tls.and_then(|tls| tls.certificate.as_ref());
+        let mut extra = Row::new();
         if let Some(container) = &info.container {
-            row.insert("container_id".to_owned(), container.as_ref().into());
+            extra.insert("container_id".to_owned(), container.as_ref().into());
         }
-        row
+        Connection {
+            pid: self.connection_pid(handle.id.0),
+            name: info.name(),
+            node: self.node.settings().node_name.clone(),
+            user: info.user.to_string(),
+            vhost: info.vhost.to_string(),
+            protocol: info.protocol().into(),
+            state: if description.blocked { "blocked" } else { "running" }.into(),
+            host: info.local.map(|address| address.ip()),
+            port: info.local.map(|address| address.port()),
+            peer_host: info.peer.ip().to_string(),
+            peer_port: info.peer.port(),
+            ssl: tls.is_some(),
+            ssl_protocol: tls.map(|tls| tls.protocol.into()),
+            ssl_key_exchange: tls.map(|tls| tls.key_exchange.into()),
+            ssl_cipher: tls.map(|tls| tls.cipher.into()),
+            ssl_hash: tls.map(|tls| tls.hash.into()),
+            peer_cert_subject: certificate.map(|certificate| certificate.subject.to_string()),
+            peer_cert_issuer: certificate.map(|certificate| certificate.issuer.to_string()),
+            peer_cert_validity: certificate.map(|certificate| certificate.validity.to_string()),
+            auth_mechanism: info.mechanism.to_string(),
+            channels: description.channels.len(),
+            timeout: info.heartbeat_secs,
+            frame_max: info.frame_max,
+            channel_max: info.channel_max,
+            client_properties: values::triples(&info.client_properties),
+            user_provided_name: user_provided_name(info),
+            connected_at: info.connected_at_ms,
+            recv_oct: read(&handle.received[0]),
+            recv_cnt: read(&handle.received[1]),
+            send_oct: read(&handle.sent[0]),
+            send_cnt: read(&handle.sent[1]),
+            send_pend: Some(handle.outstanding.load(Ordering::Relaxed) as u64),
+            extra,
+        }
     }
 
     /// All channels of all nodes.
     pub async fn channels(&mut self) -> Vec<Row> {
-        let mut rows = self.own_channels().await;
-        rows.extend(self.rows_of_others(json!({"about": "channels"})).await);
-        rows
+        let own = self.own_channels().await;
+        self.with_others(own, &Request::Channels).await
     }
 
     pub(crate) async fn own_channels(&self) -> Vec<Row> {
@@ -238,9 +240,8 @@ impl Admin {
 
     /// All sessions of clients of AMQP 1.0, each with the `pid` of its connection.
     pub async fn sessions(&mut self) -> Vec<Row> {
-        let mut rows = self.own_sessions().await;
-        rows.extend(self.rows_of_others(json!({"about": "sessions"})).await);
-        rows
+        let own = self.own_sessions().await;
+        self.with_others(own, &Request::Sessions).await
     }
 
     pub(crate) async fn own_sessions(&self) -> Vec<Row> {
@@ -258,14 +259,13 @@ impl Admin {
     /// The consumers in a virtual host, on all nodes.
     ///
     /// # Errors
-    /// The virtual host is not there.
-    pub async fn consumers(&mut self, vhost: &str) -> Result<Vec<Row>, AdminError> {
-        let mut rows = self.own_consumers(vhost).await?;
-        rows.extend(self.rows_of_others(json!({"about": "consumers", "vhost": vhost})).await);
-        Ok(rows)
+    /// The virtual host does not exist.
+    pub async fn consumers(&mut self, vhost: &str) -> Result<Vec<Consumer>, AdminError> {
+        let own = self.own_consumers(vhost).await?;
+        Ok(self.with_others(own, &Request::Consumers { vhost: vhost.into() }).await)
     }
 
-    pub(crate) async fn own_consumers(&mut self, vhost: &str) -> Result<Vec<Row>, AdminError> {
+    pub(crate) async fn own_consumers(&mut self, vhost: &str) -> Result<Vec<Consumer>, AdminError> {
         let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
         let described = self.describe().await;
         let mut consumers = Vec::new();
@@ -285,19 +285,34 @@ impl Admin {
         let active = self.single_active(consumers.iter().map(|(_, record, _)| record)).await?;
         let rows = consumers.iter().filter_map(|&(handle, ref record, consumer)| {
             let id = ConsumerId { connection: handle.id.0, local: consumer.local };
-            let is_active = active.get(&record.id).is_none_or(|&active| active == Some(id));
-            let mut row = self.consumer_row(handle.id.0, handle.info.get()?, &record.name, consumer, is_active);
-            if let Some(next) = consumer.next_offset {
+            let info = handle.info.get()?;
+            let position = consumer.next_offset.map(|next| {
                 let end = self.node.shards().stream_status(record.id).map_or(next, |status| status.next_offset);
-                row.insert("offset".to_owned(), next.checked_sub(1).into());
-                row.insert("offset_lag".to_owned(), end.saturating_sub(next).into());
-            }
-            Some(row)
+                StreamPosition { offset: next.checked_sub(1), offset_lag: end.saturating_sub(next) }
+            });
+            Some(Consumer {
+                queue_name: record.name.to_string(),
+                consumer_tag: consumer.tag.to_string(),
+                ack_required: !consumer.no_ack,
+                exclusive: consumer.exclusive,
+                active: active.get(&record.id).is_none_or(|&active| active == Some(id)),
+                prefetch_count: consumer.prefetch,
+                consumer_timeout: Some(consumer.timeout_ms),
+                arguments: values::triples(&consumer.arguments),
+                channel_pid: self.channel_pid(handle.id.0, consumer.channel),
+                channel_number: Some(consumer.channel),
+                connection_name: Some(info.name()),
+                node: Some(self.node.settings().node_name.clone()),
+                user: Some(info.user.to_string()),
+                peer_host: Some(info.peer.ip().to_string()),
+                peer_port: Some(info.peer.port()),
+                position,
+            })
         });
         Ok(rows.collect())
     }
 
-    /// Who is active in those of the queues that have a single active consumer.
+    /// The active consumer of each queue that has the single active consumer setting.
     async fn single_active(
         &mut self,
         queues: impl Iterator<Item = &Arc<QueueRecord>>,
@@ -306,53 +321,23 @@ impl Admin {
         let records: BTreeMap<QueueId, Arc<QueueRecord>> =
             single.map(|record| (record.id, Arc::clone(record))).collect();
         let records: Vec<Arc<QueueRecord>> = records.into_values().collect();
-        let patience = if self.is_in_a_hurry { SHORT_PATIENCE } else { Duration::MAX };
-        let counts = match timeout(patience, self.counts(&records)).await {
+        let limit = if self.is_in_a_hurry { SHORT_TIMEOUT } else { Duration::MAX };
+        let counts = match timeout(limit, self.counts(&records)).await {
             Ok(counts) => counts?,
-            // No node leads them. Then nobody can say who is active.
+            // The queues have no leader, so the active consumers are unknown.
             Err(_) => return Ok(BTreeMap::new()),
         };
         let active = |counts: Option<Counts>| counts.and_then(|counts| counts.active);
         Ok(records.iter().map(|record| record.id).zip(counts.into_iter().map(active)).collect())
     }
 
-    fn consumer_row(
-        &self,
-        connection: u64,
-        info: &ConnectionInfo,
-        queue: &str,
-        consumer: &ConsumerDescription,
-        is_active: bool,
-    ) -> Row {
-        row([
-            ("node", self.node.settings().node_name.as_str().into()),
-            ("connection_name", info.name().into()),
-            ("peer_host", info.peer.ip().to_string().into()),
-            ("peer_port", info.peer.port().into()),
-            ("user", info.user.as_ref().into()),
-            ("channel_number", consumer.channel.into()),
-            ("consumer_timeout", consumer.timeout_ms.into()),
-            ("queue_name", queue.into()),
-            ("channel_pid", self.channel_pid(connection, consumer.channel).into()),
-            ("consumer_tag", consumer.tag.as_ref().into()),
-            ("ack_required", (!consumer.no_ack).into()),
-            ("exclusive", consumer.exclusive.into()),
-            ("prefetch_count", consumer.prefetch.into()),
-            ("active", is_active.into()),
-            ("arguments", values::triples(&consumer.arguments)),
-        ])
-    }
-
     /// Closes a connection, which is named as in [`Admin::connections`]: by `pid` or by `name`.
     ///
     /// # Errors
-    /// There is none.
+    /// The connection does not exist.
     pub async fn close_connection(&mut self, pid_or_name: &str, reason: &str) -> Result<(), AdminError> {
-        if self.close_own_connection(pid_or_name, reason) {
-            return Ok(());
-        }
-        let question = json!({"about": "close_connection", "connection": pid_or_name, "reason": reason});
-        if self.ask_others(question).await.contains(&true.into()) {
+        let request = Request::CloseConnection { connection: pid_or_name.into(), reason: reason.into() };
+        if self.close_own_connection(pid_or_name, reason) || self.any_other(&request).await {
             return Ok(());
         }
         Err(AdminError::NotFound(format!("connection {pid_or_name} not found")))
@@ -372,10 +357,14 @@ impl Admin {
         meant.is_some()
     }
 
-    /// Closes connections on all nodes: of a virtual host, of a user, or all. Returns how many were told.
+    /// Closes connections on all nodes: of a virtual host, of a user, or all. Returns their number.
     pub async fn close_connections(&mut self, vhost: Option<&str>, user: Option<&str>, reason: &str) -> u64 {
-        let question = json!({"about": "close_connections", "vhost": vhost, "user": user, "reason": reason});
-        let elsewhere: u64 = self.ask_others(question).await.iter().filter_map(Value::as_u64).sum();
+        let request = Request::CloseConnections {
+            vhost: vhost.map(Into::into),
+            user: user.map(Into::into),
+            reason: reason.into(),
+        };
+        let elsewhere: u64 = self.ask_others(&request).await.iter().filter_map(Value::as_u64).sum();
         elsewhere + self.close_own_connections(vhost, user, reason) as u64
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use inboxes::{ConnectionHandle, ShardInput};
 use metadata::{Counted, Happened, Tally};
 use node::Node;
-use queue::{Counts, Figures, QueueId, Tally as QueueTally};
+use queue::{Figures, QueueId};
 use rustc_hash::FxHashMap;
 use serde_json::{Value, json};
 use tls::TlsAcceptor;
@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use topology::QueueRecord;
 
+use crate::request::{QueueSelection, Request};
 use crate::{Admin, Row};
 
 /// How long shards may take to tell their numbers: less than another node waits for them.
@@ -36,8 +37,7 @@ impl Admin {
 
     /// The nodes of the cluster in numbers, this one first. Of those that do not answer there is the name.
     pub async fn node_figures(&mut self) -> Vec<Row> {
-        let mut rows = vec![self.own_figures()];
-        rows.extend(self.rows_of_others(json!({"about": "figures"})).await);
+        let mut rows = self.with_others(vec![self.own_figures()], &Request::Figures).await;
         for node in self.nodes() {
             if !rows.iter().any(|row| row["name"] == node["name"]) {
                 let is_running = node["running"] == true;
@@ -148,105 +148,57 @@ fn of_vhosts(node: &Node, connections: &[Arc<ConnectionHandle>]) -> Row {
     described.collect()
 }
 
-/// A queue in numbers, as nodes tell each other.
-fn queue_to_json((queue, figures): &(QueueId, Figures)) -> Value {
-    let Figures {
-        counts,
-        tally,
-        ready_bytes,
-        unacked_bytes,
-        memory_bytes,
-        on_disk,
-        bodies_in_memory,
+/// The number of values that every release reports for a queue.
+const REQUIRED_QUEUE_VALUES: usize = 17;
+
+/// The values of a queue in their inter-node order. New values are appended.
+///
+/// `others` holds the values that need a conversion: the queue ID, the consumer count, and the head timestamp plus one.
+fn queue_values<'a>(figures: &'a mut Figures, others: &'a mut [u64; 3]) -> [&'a mut u64; 23] {
+    let [queue, consumers, head_timestamp] = others;
+    let Figures { counts, tally, .. } = figures;
+    [
+        queue,
+        &mut counts.ready,
+        &mut counts.unacked,
+        &mut counts.delayed,
+        consumers,
+        &mut tally.published,
+        &mut tally.delivered,
+        &mut tally.delivered_no_ack,
+        &mut tally.got,
+        &mut tally.got_no_ack,
+        &mut tally.got_nothing,
+        &mut tally.redelivered,
+        &mut tally.acknowledged,
+        &mut figures.ready_bytes,
+        &mut figures.unacked_bytes,
+        &mut figures.memory_bytes,
+        &mut tally.read,
+        &mut figures.on_disk,
+        &mut figures.bodies_in_memory,
         head_timestamp,
-        ..
-    } = figures;
-    json!([
-        queue.0,
-        counts.ready,
-        counts.unacked,
-        counts.delayed,
-        counts.consumers,
-        tally.published,
-        tally.delivered,
-        tally.delivered_no_ack,
-        tally.got,
-        tally.got_no_ack,
-        tally.got_nothing,
-        tally.redelivered,
-        tally.acknowledged,
-        ready_bytes,
-        unacked_bytes,
-        memory_bytes,
-        tally.read,
-        on_disk,
-        bodies_in_memory,
-        // All that is here is a number for nodes of earlier releases: 0 says that there is none.
-        head_timestamp.map_or(0, |seconds| seconds.saturating_add(1)),
-        figures.dead_letters,
-        figures.dead_letter_bytes,
-        figures.requeued,
-    ])
+        &mut figures.dead_letters,
+        &mut figures.dead_letter_bytes,
+        &mut figures.requeued,
+    ]
 }
 
-fn queue_from_json(value: &Value) -> Option<(QueueId, Figures)> {
-    let numbers: Vec<u64> = value.as_array()?.iter().map(Value::as_u64).collect::<Option<_>>()?;
-    let &[
-        queue,
-        ready,
-        unacked,
-        delayed,
-        consumers,
-        published,
-        delivered,
-        delivered_no_ack,
-        got,
-        got_no_ack,
-        got_nothing,
-        redelivered,
-        acknowledged,
-        ready_bytes,
-        unacked_bytes,
-        memory_bytes,
-        read,
-        ..,
-    ] = numbers.as_slice()
-    else {
-        return None;
-    };
-    let consumers = u32::try_from(consumers).ok()?;
-    // Nodes of earlier releases do not say these.
-    let [on_disk, bodies_in_memory, head, dead_letters, dead_letter_bytes, requeued] =
-        [17, 18, 19, 20, 21, 22].map(|place: usize| numbers.get(place).copied().unwrap_or(0));
-    let head_timestamp = head.checked_sub(1);
-    let counts = Counts { ready, unacked, delayed, consumers, active: None, is_waited_for: false };
-    let tally = QueueTally {
-        published,
-        delivered,
-        delivered_no_ack,
-        got,
-        got_no_ack,
-        got_nothing,
-        redelivered,
-        acknowledged,
-        read,
-    };
-    Some((
-        QueueId(queue),
-        Figures {
-            counts,
-            tally,
-            ready_bytes,
-            unacked_bytes,
-            memory_bytes,
-            on_disk,
-            bodies_in_memory,
-            head_timestamp,
-            dead_letters,
-            dead_letter_bytes,
-            requeued,
-        },
-    ))
+fn encode_queue((queue, mut figures): (QueueId, Figures)) -> Vec<u64> {
+    // Earlier releases accept only numbers, so 0 means that there is no timestamp.
+    let head_timestamp = figures.head_timestamp.map_or(0, |seconds| seconds.saturating_add(1));
+    let mut others = [queue.0, figures.counts.consumers.into(), head_timestamp];
+    queue_values(&mut figures, &mut others).map(|value| *value).into()
+}
+
+/// Values that an earlier release omits are 0.
+fn decode_queue(values: Vec<u64>) -> Option<(QueueId, Figures)> {
+    let (mut figures, mut others) = (Figures::default(), [0; 3]);
+    queue_values(&mut figures, &mut others).into_iter().zip(&values).for_each(|(field, value)| *field = *value);
+    let [queue, consumers, head_timestamp] = others;
+    figures.counts.consumers = consumers.try_into().ok()?;
+    figures.head_timestamp = head_timestamp.checked_sub(1);
+    (values.len() >= REQUIRED_QUEUE_VALUES).then_some((QueueId(queue), figures))
 }
 
 impl Admin {
@@ -257,9 +209,7 @@ impl Admin {
             return Arc::clone(figures);
         }
         let mut all: FxHashMap<QueueId, Figures> = self.own_queue_figures(None).await.into_iter().collect();
-        for answer in self.ask_others(json!({"about": "queue_figures"})).await {
-            all.extend(answer.as_array().into_iter().flatten().filter_map(queue_from_json));
-        }
+        all.extend(self.queue_figures_of_others(None).await);
         let all = Arc::new(all);
         self.surveyed = Some(Arc::clone(&all));
         all
@@ -276,18 +226,20 @@ impl Admin {
         if found.len() < wanted.len() {
             let queues: Vec<u64> =
                 wanted.iter().filter(|queue| !found.contains_key(queue)).map(|queue| queue.0).collect();
-            for answer in self.ask_others(json!({"about": "queue_figures", "queues": queues})).await {
-                found.extend(answer.as_array().into_iter().flatten().filter_map(queue_from_json));
-            }
+            found.extend(self.queue_figures_of_others(Some(queues)).await);
         }
         Arc::new(found)
     }
 
-    /// What another node wants to know of the queues that are decided about here: of all, or of some.
-    pub(crate) async fn tell_queue_figures(&self, question: &Value) -> Value {
-        let wanted = question["queues"].as_array();
-        let wanted = wanted.map(|queues| queues.iter().filter_map(Value::as_u64).map(QueueId).collect());
-        self.own_queue_figures(wanted).await.iter().map(queue_to_json).collect()
+    async fn queue_figures_of_others(&mut self, queues: Option<Vec<u64>>) -> Vec<(QueueId, Figures)> {
+        let rows = self.with_others(Vec::new(), &Request::QueueFigures(QueueSelection { queues })).await;
+        rows.into_iter().filter_map(decode_queue).collect()
+    }
+
+    /// Responds to another node with the statistics of the selected queues that this node leads.
+    pub(crate) async fn tell_queue_figures(&self, selection: QueueSelection) -> Value {
+        let wanted = selection.queues.map(|queues| queues.into_iter().map(QueueId).collect());
+        self.own_queue_figures(wanted).await.into_iter().map(encode_queue).collect()
     }
 
     /// Forgets the attempts to log in to this node.
@@ -326,4 +278,43 @@ impl Admin {
 fn limits_of_process() -> (u64, u64) {
     let (files, threads) = platform::file_and_process_limits();
     (files.unwrap_or(u64::MAX >> 1), threads.unwrap_or(u64::MAX >> 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use queue::{Counts, Tally};
+
+    use super::*;
+
+    #[test]
+    fn queue_statistics_keep_their_inter_node_order() {
+        let figures = Figures {
+            counts: Counts { ready: 1, unacked: 2, delayed: 3, consumers: 4, ..Counts::default() },
+            tally: Tally {
+                published: 5,
+                delivered: 6,
+                delivered_no_ack: 7,
+                got: 8,
+                got_no_ack: 9,
+                got_nothing: 10,
+                redelivered: 11,
+                acknowledged: 12,
+                read: 16,
+            },
+            ready_bytes: 13,
+            unacked_bytes: 14,
+            memory_bytes: 15,
+            on_disk: 17,
+            bodies_in_memory: 18,
+            head_timestamp: Some(18),
+            dead_letters: 20,
+            dead_letter_bytes: 21,
+            requeued: 22,
+        };
+        assert_eq!(encode_queue((QueueId(0), figures)), Vec::from_iter(0..23));
+        assert_eq!(decode_queue((0..30).collect()), Some((QueueId(0), figures)), "a later release");
+        let (_, earlier) = decode_queue((0..17).collect()).expect("an earlier release");
+        assert_eq!((earlier.tally, earlier.on_disk, earlier.head_timestamp), (figures.tally, 0, None));
+        assert_eq!(decode_queue((0..16).collect()), None);
+    }
 }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use connection::Refusal;
-use serde_json::{Value, json};
+use serde_json::Value;
 use topology::QueueKind;
 use topology::auth::{Access, Permission, Resource};
 
 use crate::actions::{Chosen, Deed, NewAction, RUNNING_AT_ONCE, TooMany};
+use crate::request::Request;
 use crate::{Admin, AdminError};
 
 /// Messages that can be named one by one in an action. Others are meant by conditions.
@@ -100,10 +101,7 @@ impl Admin {
 
     /// The actions that run or have run on all nodes, each node's oldest first.
     pub async fn message_actions(&mut self) -> Vec<Value> {
-        let mut all = self.own_message_actions();
-        let others = self.ask_others(json!({"about": "message_actions"})).await;
-        all.extend(others.into_iter().filter_map(|answer| answer.as_array().cloned()).flatten());
-        all
+        self.with_others(self.own_message_actions(), &Request::MessageActions).await
     }
 
     pub(crate) fn own_message_actions(&self) -> Vec<Value> {
@@ -113,7 +111,6 @@ impl Admin {
 
     /// Has an action stop, on whatever node. What it is just moving arrives, or goes back. Returns whether there is one with this id.
     pub async fn stop_message_action(&mut self, id: &str) -> bool {
-        self.shared.message_actions.stop(id)
-            || self.ask_others(json!({"about": "stop_message_action", "id": id})).await.contains(&true.into())
+        self.shared.message_actions.stop(id) || self.any_other(&Request::StopMessageAction { id: id.into() }).await
     }
 }

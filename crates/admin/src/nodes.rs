@@ -6,13 +6,14 @@ use cluster::{GroupView, MemberId};
 use durable::{METADATA, shard_group};
 use metadata::{Change, ClusterOp};
 use replication::ClusterNode;
-use serde_json::{Value, json};
+use serde_json::Value;
 use shards::Place;
 use storage::GroupId;
 use topology::auth::Pattern;
 use topology::{QueueKind, QueueRecord};
 
 use crate::health::{Availability, availability};
+use crate::request::Request;
 use crate::{Admin, AdminError, Row, row};
 
 /// How long a node that is drained waits for others to take over what it leads.
@@ -262,8 +263,8 @@ impl Admin {
     }
 
     async fn replicas_of(&mut self, group: GroupId) -> Vec<Row> {
-        let mut rows: Vec<Row> = self.own_replica(group).into_iter().collect();
-        rows.extend(self.rows_of_others(json!({"about": "group", "group": group.0})).await);
+        let own = self.own_replica(group).into_iter().collect();
+        let mut rows = self.with_others(own, &Request::Group { group: group.0 }).await;
         for row in &mut rows {
             if let (None, Some(last)) = (row.get(LAST_INDEX), row.get(LAST_INDEX_BEFORE).cloned()) {
                 row.insert(LAST_INDEX.to_owned(), last);

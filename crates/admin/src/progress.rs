@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cluster::MemberId;
 use serde_json::{Value, json};
 use storage::GroupId;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::Admin;
+use crate::request::Request;
 
 /// How far a follower may be behind in time and still count as caught up.
 const CATCH_UP_WINDOW: Duration = Duration::from_secs(1);
@@ -128,7 +127,7 @@ impl Admin {
     }
 
     async fn update_progress(&mut self, progress: &mut Progress) {
-        let mut responses = self.ask_members(&json!({"about": "progress"})).await;
+        let mut responses = self.ask_members(&Request::Progress).await;
         responses.push((self.node.cluster().me(), self.own_progress()));
         progress.responsive = responses.iter().map(|(member, _)| *member).collect();
         let has_older_node = responses.iter().any(|(_, response)| response.is_null());
@@ -153,7 +152,7 @@ impl Admin {
 
     /// Builds a report from the `quorum_status` rows of a group, because an earlier release does not report as a leader.
     async fn report_from_replicas(&mut self, group: GroupId) -> Option<GroupReport> {
-        let mut rows = self.ask_members(&json!({"about": "group", "group": group.0})).await;
+        let mut rows = self.ask_members(&Request::Group { group: group.0 }).await;
         rows.push((self.node.cluster().me(), json!([self.own_replica(group)])));
         let number = |rows: &Value, field: &str| rows[0][field].as_u64().unwrap_or(0);
         let leaders = rows.iter().map(|(_, rows)| rows).filter(|rows| rows[0]["Raft State"] == "leader");
@@ -164,25 +163,12 @@ impl Admin {
     }
 
     /// Asks the other running members. One that has already timed out is not asked again.
-    async fn ask_members(&mut self, request: &Value) -> Vec<(MemberId, Value)> {
+    async fn ask_members(&mut self, request: &Request) -> Vec<(MemberId, Value)> {
         let cluster = self.node.cluster();
-        let request = Bytes::from(request.to_string());
-        let limit = if self.is_in_a_hurry { crate::elsewhere::SHORT_PATIENCE } else { RESPONSE_TIMEOUT };
-        let mut requests = JoinSet::new();
-        for node in cluster.nodes() {
-            if node.member != cluster.me() && node.is_running && !self.silent.contains(&node.name) {
-                let (cluster, request) = (Arc::clone(cluster), request.clone());
-                requests.spawn(async move { (timeout(limit, cluster.ask(node.member, request)).await, node) });
-            }
-        }
-        let mut responses = Vec::new();
-        for (response, node) in requests.join_all().await {
-            match response.ok().flatten().and_then(|bytes| serde_json::from_slice(&bytes).ok()) {
-                Some(response) => responses.push((node.member, response)),
-                None => self.silent.push(node.name),
-            }
-        }
-        responses
+        let mut nodes = cluster.nodes();
+        nodes.retain(|node| node.member != cluster.me() && node.is_running && !self.silent.contains(&node.name));
+        let limit = if self.is_in_a_hurry { crate::elsewhere::SHORT_TIMEOUT } else { RESPONSE_TIMEOUT };
+        self.ask_nodes(nodes.into_iter().map(|node| (node.member, node.name)).collect(), request, limit).await
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::collections::BinaryHeap;
 
-use inboxes::ConnectionInfo;
 use serde_json::{Value, json};
 use topology::QueueKind;
 use topology::policy::Author;
 
 use crate::Admin;
+use crate::connections::user_provided_name;
+use crate::request::Request;
 
 /// Most finds of a search: a user who wants more types another letter.
 pub const MAX_FINDS: usize = 200;
@@ -149,16 +150,13 @@ impl Admin {
     }
 
     async fn search_connections(&mut self, finds: &mut Finds, visible: &Visible) {
-        let mut all = self.own_connection_names();
-        let others = self.ask_others(json!({"about": "connection_names"})).await;
-        all.extend(others.into_iter().filter_map(|answer| answer.as_array().cloned()).flatten());
-        for connection in &all {
-            let part = |place: usize| connection[place].as_str().unwrap_or_default();
-            let (name, user, vhost, own_name) = (part(0), part(1), part(2), part(3));
-            if !visible.is_monitor && visible.user.as_deref() != Some(user) {
+        for [name, user, vhost, own_name] in
+            &self.with_others(self.own_connection_names(), &Request::ConnectionNames).await
+        {
+            if !visible.is_monitor && visible.user.as_deref() != Some(user.as_str()) {
                 continue;
             }
-            let detail = || match own_name {
+            let detail = || match own_name.as_str() {
                 "" => format!("user {user}"),
                 own_name => format!("{own_name}, user {user}"),
             };
@@ -166,15 +164,20 @@ impl Admin {
         }
     }
 
-    /// Names, users, virtual hosts and own names of the connections of this node.
-    pub(crate) fn own_connection_names(&self) -> Vec<Value> {
-        let own_name = |info: &ConnectionInfo| match info.client_properties.inner().get("connection_name") {
-            Some(amqp::AMQPValue::LongString(name)) => String::from_utf8_lossy(name.as_bytes()).into_owned(),
-            _ => String::new(),
-        };
+    /// The name, user, virtual host and client-provided name of each connection of this node.
+    pub(crate) fn own_connection_names(&self) -> Vec<[String; 4]> {
         let handles = self.node.connections().all();
         let infos = handles.iter().filter_map(|handle| handle.info.get());
-        infos.map(|info| json!([info.name(), info.user, info.vhost, own_name(info)])).collect()
+        infos
+            .map(|info| {
+                [
+                    info.name(),
+                    info.user.to_string(),
+                    info.vhost.to_string(),
+                    user_provided_name(info).unwrap_or_default(),
+                ]
+            })
+            .collect()
     }
 }
 

@@ -2,25 +2,24 @@
 
 use std::net::IpAddr;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use shovel::{SHOVEL, UPSTREAM, UPSTREAM_SET};
 use topology::auth::{Access, Tag, User};
 
+use crate::request::Request;
 use crate::{Admin, AdminError, Row};
 
 impl Admin {
     /// How all shovels are, in the words of RabbitMQ's API.
     pub async fn shovels(&mut self) -> Vec<Row> {
-        let mut all = self.own_shovels();
-        all.extend(self.rows_of_others(json!({"about": "shovels"})).await);
+        let mut all = self.with_others(self.own_shovels(), &Request::Shovels).await;
         all.sort_by_key(|row| ["vhost", "name"].map(|key| row.get(key).map(Value::to_string)));
         all
     }
 
     /// How the links of federation are, of all nodes, in the words of RabbitMQ's API.
     pub async fn federation_links(&mut self) -> Vec<Row> {
-        let mut all = self.own_federation_links();
-        all.extend(self.rows_of_others(json!({"about": "federation_links"})).await);
+        let mut all = self.with_others(self.own_federation_links(), &Request::FederationLinks).await;
         all.sort_by_key(|row| ["vhost", "type", "upstream", "id"].map(|key| row.get(key).map(Value::to_string)));
         all
     }
@@ -38,8 +37,7 @@ impl Admin {
 
     /// Stops a link and starts it again, on whatever node it runs. Returns whether there is one.
     pub async fn restart_federation_link(&mut self, id: &str) -> bool {
-        self.restart_own_link(id)
-            || self.ask_others(json!({"about": "restart_federation_link", "id": id})).await.contains(&Value::Bool(true))
+        self.restart_own_link(id) || self.any_other(&Request::RestartFederationLink { id: id.into() }).await
     }
 
     pub(crate) fn restart_own_link(&self, id: &str) -> bool {
@@ -59,11 +57,8 @@ impl Admin {
 
     /// Stops a shovel and starts it again, on whatever node it runs. Returns whether there is one.
     pub async fn restart_shovel(&mut self, vhost: &str, name: &str) -> bool {
-        if self.restart_own_shovel(vhost, name) {
-            return true;
-        }
-        let question = json!({"about": "restart_shovel", "vhost": vhost, "name": name});
-        self.ask_others(question).await.contains(&Value::Bool(true))
+        self.restart_own_shovel(vhost, name)
+            || self.any_other(&Request::RestartShovel { vhost: vhost.into(), name: name.into() }).await
     }
 
     pub(crate) fn restart_own_shovel(&self, vhost: &str, name: &str) -> bool {

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use topology::{QueueKind, QueueRecord};
 
 use crate::queues::no_queue;
+use crate::request::{Request, StreamClients};
 use crate::{Admin, AdminError, Row};
 
 /// Most partitions of one request when the configured limit is `infinity`. The names of all of them are built in memory.
@@ -97,7 +98,7 @@ impl Admin {
     /// There is no such stream, or it has no leader.
     pub async fn restart_stream(&mut self, vhost: &str, name: &str) -> Result<String, AdminError> {
         let record = self.restart_own_stream(vhost, name)?;
-        self.ask_others(json!({"about": "restart_stream", "vhost": vhost, "stream": name})).await;
+        self.ask_others(&Request::RestartStream { vhost: vhost.into(), stream: name.into() }).await;
         let (leader, _) = self.node.shards().places_of(&record);
         leader.ok_or_else(|| AdminError::Unavailable(format!("stream {name} has no leader")))
     }
@@ -128,9 +129,8 @@ impl Admin {
     /// There is no such stream.
     pub async fn stream_copies(&mut self, vhost: &str, name: &str) -> Result<Vec<Row>, AdminError> {
         let record = self.find_stream(vhost, name)?;
-        let mut rows = vec![self.own_stream_copy(&record)];
-        let question = json!({"about": "stream_copy", "vhost": vhost, "stream": name});
-        rows.extend(self.rows_of_others(question).await);
+        let request = Request::StreamCopy { vhost: vhost.into(), stream: name.into() };
+        let mut rows = self.with_others(vec![self.own_stream_copy(&record)], &request).await;
         rows.sort_by(|one, other| one["node"].as_str().cmp(&other["node"].as_str()));
         Ok(rows)
     }
@@ -161,25 +161,28 @@ impl Admin {
 
     /// All publishers of the stream protocol, on all nodes, each with its connection.
     pub async fn stream_publishers(&mut self) -> Vec<Row> {
-        self.stream_work("publishers").await
+        self.stream_work(StreamClients::Publishers).await
     }
 
     /// All consumers of the stream protocol, on all nodes, each with its connection.
     pub async fn stream_consumers(&mut self) -> Vec<Row> {
-        self.stream_work("consumers").await
+        self.stream_work(StreamClients::Consumers).await
     }
 
-    async fn stream_work(&mut self, of: &str) -> Vec<Row> {
-        let mut rows = self.own_stream_work(of).await;
-        rows.extend(self.rows_of_others(json!({"about": "stream_work", "of": of})).await);
-        rows
+    async fn stream_work(&mut self, of: StreamClients) -> Vec<Row> {
+        let own = self.own_stream_work(of).await;
+        self.with_others(own, &Request::StreamWork { of }).await
     }
 
-    pub(crate) async fn own_stream_work(&self, of: &str) -> Vec<Row> {
+    pub(crate) async fn own_stream_work(&self, of: StreamClients) -> Vec<Row> {
         let mut rows = Vec::new();
         for (handle, description) in self.describe().await {
             let Some(info) = handle.info.get().filter(|info| info.protocol == ProtocolKind::Stream) else { continue };
-            let work = if of == "publishers" { description.stream_publishers } else { description.stream_consumers };
+            let work = if of == StreamClients::Publishers {
+                description.stream_publishers
+            } else {
+                description.stream_consumers
+            };
             for item in work {
                 let Value::Object(mut row) = item else { continue };
                 row.insert("connection_pid".to_owned(), self.connection_pid(handle.id.0).into());

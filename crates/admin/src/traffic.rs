@@ -11,6 +11,7 @@ use rustc_hash::FxHashMap;
 use serde_json::{Value, json};
 use storage::{LatencyCounts, LogUsage};
 
+use crate::request::Request;
 use crate::{Admin, Row};
 
 /// A connection of this node.
@@ -220,7 +221,7 @@ impl Admin {
         let clients = self.own_clients().await;
         let mut all = BTreeMap::<(String, String), [u64; 2]>::new();
         let own = self.own_published(&clients);
-        let others = self.ask_others(json!({"about": "published"})).await;
+        let others = self.ask_others(&Request::Published).await;
         for answer in std::iter::once(own).chain(others) {
             for item in answer.as_array().into_iter().flatten() {
                 let (Some(vhost), Some(exchange)) = (item[0].as_str(), item[1].as_str()) else { continue };

@@ -1,9 +1,10 @@
 //! Virtual hosts.
 
 use metadata::{AdminOp, Applied, Change, VHOST_MAKER, VhostInfo};
-use serde_json::{Value, json};
+use serde_json::Value;
 use topology::QueueKind;
 
+use crate::request::Request;
 use crate::{Admin, AdminError, Row, row};
 
 /// Longest name in bytes: `connection.open` has it as a short string.
@@ -113,7 +114,7 @@ impl Admin {
     pub async fn trace(&mut self, vhost: &str, is_wanted: bool) -> Result<(), AdminError> {
         self.check_vhost(vhost)?;
         self.trace_own(vhost, is_wanted);
-        self.ask_others(json!({"about": "trace", "vhost": vhost, "on": is_wanted})).await;
+        self.ask_others(&Request::Trace { vhost: vhost.into(), on: is_wanted }).await;
         Ok(())
     }
 

@@ -1,30 +1,41 @@
-//! The list of all connections, kept for a moment: a client that scrolls through thousands of them asks for one page after the other, and each connection has to be asked what is
-//! open on it.
+//! A short-lived cache of the connection list. A client pages through thousands of connections, and each listing
+//! queries every connection.
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin::Admin;
+use admin::{Admin, Connection, to_row};
 use serde_json::Value;
 use tokio::sync::Mutex;
 
-/// It is kept for so many times as long as it took to make: the share of a core that listings take has a limit. RabbitMQ does it so, too.
-const TIMES: u32 = 5;
-/// Older than this it is never.
-const MOST: Duration = Duration::from_secs(3);
-/// One that was made so quickly is not kept: with a few connections everybody sees what is there now.
-const QUICK: Duration = Duration::from_millis(20);
+/// The cache lifetime as a multiple of the time that the listing took. It limits the CPU share of listings, as in RabbitMQ.
+const LIFETIME_FACTOR: u32 = 5;
+/// The maximum cache lifetime.
+const MAX_LIFETIME: Duration = Duration::from_secs(3);
+/// A faster listing is not cached, so a short list is always current.
+const MIN_LISTING_TIME: Duration = Duration::from_millis(20);
 
-/// A row for each connection, and until when they count.
-type Rows = (Arc<Vec<Value>>, Instant);
+/// A connection and its JSON, because a request can sort by any field.
+#[derive(Debug)]
+pub(crate) struct Cached(pub(crate) Connection, Value);
 
-/// The list.
+impl Borrow<Value> for &Cached {
+    fn borrow(&self) -> &Value {
+        &self.1
+    }
+}
+
+/// The connections and their expiry time.
+type Rows = (Arc<[Cached]>, Instant);
+
+/// The cache.
 #[derive(Debug, Default)]
 pub(crate) struct Kept(Arc<Mutex<Option<Rows>>>);
 
 impl Kept {
-    /// The connections of all nodes. A request that comes while they are asked waits for the same answer.
-    pub(crate) async fn of(&self, admin: &mut Admin) -> Arc<Vec<Value>> {
+    /// The connections of all nodes. Concurrent requests wait for the same listing.
+    pub(crate) async fn of(&self, admin: &mut Admin) -> Arc<[Cached]> {
         let mut kept = self.0.lock().await;
         if let Some((rows, until)) = &*kept
             && Instant::now() < *until
@@ -32,13 +43,15 @@ impl Kept {
             return Arc::clone(rows);
         }
         let began = Instant::now();
-        let rows: Arc<Vec<Value>> = Arc::new(admin.connections().await.into_iter().map(Value::Object).collect());
+        let connections = admin.connections().await.into_iter();
+        let rows: Arc<[_]> =
+            connections.map(|row| (to_row(&row), row)).map(|(json, row)| Cached(row, json.into())).collect();
         let took = began.elapsed();
-        if took > QUICK {
-            let lifetime = (took * TIMES).min(MOST);
+        if took > MIN_LISTING_TIME {
+            let lifetime = (took * LIFETIME_FACTOR).min(MAX_LIFETIME);
             *kept = Some((Arc::clone(&rows), Instant::now() + lifetime));
             let kept = Arc::clone(&self.0);
-            // Thousands of rows take megabytes, and nobody may ask again.
+            // Thousands of rows take megabytes, so they are freed without waiting for another request.
             tokio::spawn(async move {
                 tokio::time::sleep(lifetime).await;
                 kept.lock().await.take_if(|(_, until)| *until <= Instant::now());

@@ -186,9 +186,9 @@ async fn sample_details(look: &Look<'_>, admin: &mut Admin, source: Option<u32>)
         }
     }
     if admin.has_other_nodes() {
-        for row in &admin.connections().await {
-            let bytes = ["recv_oct", "send_oct"].map(|field| number(row, field));
-            note_data(look, text(row, "name"), &bytes, 0, 0, Number::Many);
+        for connection in admin.connections().await {
+            let bytes = [connection.recv_oct, connection.send_oct].map(Option::unwrap_or_default);
+            note_data(look, &connection.name, &bytes, 0, 0, Number::Many);
         }
     }
     let channels = admin.channels().await;

@@ -287,7 +287,7 @@ pub struct Delivery {
 }
 
 /// Ready messages and consumers of a queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Messages that are ready.
     pub ready: u64,

@@ -30,7 +30,7 @@ pub struct Tally {
 }
 
 /// A queue in numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
     /// Messages and consumers.
     pub counts: Counts,

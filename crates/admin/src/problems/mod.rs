@@ -13,6 +13,7 @@ use runtime::clock;
 use serde_json::{Value, json};
 
 use crate::Admin;
+use crate::request::Request;
 
 /// How many problems of one kind are listed, worst first. The rest are summarized.
 const MAX_PER_KIND: usize = 20;
@@ -121,7 +122,7 @@ impl Admin {
         let mut all = self.own_problems().await;
         all.extend(worst(self.problems_of_cluster().await));
         let asked_at_ms = clock::now_ms();
-        let answers = self.ask_others(json!({"about": "problems"})).await;
+        let answers = self.ask_others(&Request::Problems).await;
         let answered_at_ms = clock::now_ms();
         let mut apart = Vec::new();
         for answer in answers {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use admin::{NewQueue, QUEUE_FIELDS, QUEUE_STATS, QueueList, QueueNumbers, QueueOrder, Row, values};
+use admin::{Connection, NewQueue, QUEUE_FIELDS, QUEUE_STATS, QueueList, QueueNumbers, QueueOrder, Row, values};
 use amqp::MAX_NAME_BYTES;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
@@ -185,8 +185,8 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     queue["incoming"] = json!([]);
     queue["deliveries"] = json!([]);
     if !owner.is_null() {
-        let found = call.admin.connections().await.into_iter().find(|connection| connection["pid"] == owner);
-        let details = |connection: Row| json!({"name": connection["name"], "peer_host": connection["peer_host"], "peer_port": connection["peer_port"]});
+        let found = call.admin.connections().await.into_iter().find(|connection| owner == connection.pid);
+        let details = |Connection { name, peer_host, peer_port, .. }| json!({"name": name, "peer_host": peer_host, "peer_port": peer_port});
         queue["owner_pid_details"] = found.map(details).unwrap_or_default();
     }
     Ok(Answer::Object(queue))
@@ -320,12 +320,11 @@ pub(crate) async fn lengths(call: &mut Call, vhost: &str) -> ([(&'static str, u6
 pub(crate) async fn of_user(call: &mut Call) -> Outcome {
     let user = call.part("user").to_owned();
     let connections = call.admin.connections().await;
-    let owned: Vec<&Value> =
-        connections.iter().filter(|row| row["user"] == user.as_str()).map(|row| &row["pid"]).collect();
+    let owned: Vec<&str> = connections.iter().filter(|row| row.user == user).map(|row| row.pid.as_str()).collect();
     let mut all = Vec::new();
     for vhost in call.vhosts()? {
         for row in call.admin.queues(&vhost, QUEUE_FIELDS).await? {
-            if owned.contains(&&row["owner_pid"]) {
+            if row["owner_pid"].as_str().is_some_and(|pid| owned.contains(&pid)) {
                 all.push(queue(call, &vhost, row, &Details::default())?);
             }
         }

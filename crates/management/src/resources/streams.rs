@@ -34,8 +34,8 @@ pub(crate) async fn consumers(call: &mut Call) -> Outcome {
 async fn list(call: &mut Call, mut rows: Vec<Row>) -> Outcome {
     if call.has_part("connection") {
         let connections = call.admin.connections().await;
-        let connection = connections.iter().find(|row| row["name"] == call.part("connection"));
-        check_owner(call, connection.ok_or_else(Failure::not_found)?)?;
+        let connection = connections.iter().find(|row| row.name == call.part("connection"));
+        check_owner(call, &connection.ok_or_else(Failure::not_found)?.user)?;
     }
     if call.has_part("queue") && !call.admin.has_queue(call.part("vhost"), call.part("queue")) {
         return Err(Failure::not_found());

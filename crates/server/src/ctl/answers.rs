@@ -1,6 +1,6 @@
 //! What a node answers to each command.
 
-use broker::admin::{Admin, AdminError, LEADER_FIELDS, REPLICA_FIELDS, Row};
+use broker::admin::{Admin, AdminError, LEADER_FIELDS, REPLICA_FIELDS, Row, to_row};
 use broker::auth::{HashAlgorithm, Password, Tag};
 use broker::metadata::VhostInfo;
 use serde_json::{Map, Value, json};
@@ -427,7 +427,7 @@ async fn connections(admin: &mut Admin, request: &Request) -> Result<Answer, Ref
     match request.command.as_str() {
         "list_connections" => {
             let columns = request.columns()?;
-            Ok(listing(&columns, admin.connections().await))
+            Ok(listing(&columns, admin.connections().await.iter().map(to_row).collect()))
         }
         "list_channels" => {
             let columns = request.columns()?;
@@ -435,7 +435,7 @@ async fn connections(admin: &mut Admin, request: &Request) -> Result<Answer, Ref
         }
         "list_consumers" => {
             let columns = request.columns()?;
-            Ok(listing(&columns, admin.consumers(request.vhost()).await?))
+            Ok(listing(&columns, admin.consumers(request.vhost()).await?.iter().map(to_row).collect()))
         }
         "close_connection" => {
             admin.close_connection(request.argument(0)?, request.argument(1)?).await?;

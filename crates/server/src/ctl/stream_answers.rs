@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use broker::admin::{Admin, OffsetSpec, Row, STREAM_COPY_FIELDS, Stretch, StretchEnd, SuperStream};
+use broker::admin::{Admin, Connection, OffsetSpec, Row, STREAM_COPY_FIELDS, Stretch, StretchEnd, SuperStream, to_row};
 use broker::memory::parse_size;
 use broker::topology::age_ms;
 use serde_json::{Value, json};
@@ -83,14 +83,15 @@ fn tracking(tracked: &Value, request: &Request) -> Answer {
 }
 
 async fn connections(admin: &mut Admin) -> Vec<Row> {
-    let mut rows = only(admin.connections().await, "protocol", "stream");
-    for row in &mut rows {
-        for (name, known_as) in [("conn_name", "name"), ("heartbeat", "timeout"), ("connection_state", "state")] {
-            let value = row.get(known_as).cloned().unwrap_or_default();
-            row.insert(name.to_owned(), value);
-        }
-    }
-    rows
+    let connections = admin.connections().await.into_iter().filter(|connection| connection.protocol == "stream");
+    let row = |connection: Connection| {
+        let mut row = to_row(&connection);
+        row.insert("conn_name".to_owned(), connection.name.into());
+        row.insert("heartbeat".to_owned(), connection.timeout.into());
+        row.insert("connection_state".to_owned(), connection.state.into());
+        row
+    };
+    connections.map(row).collect()
 }
 
 /// Whether a consumer is one of a group, and of which.
