@@ -24,6 +24,7 @@ pub mod node;
 pub mod power;
 pub mod random;
 pub mod stream;
+pub mod stream_client;
 pub mod web_server;
 pub mod web_socket;
 pub mod wire;

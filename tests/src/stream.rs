@@ -5,9 +5,10 @@ use std::net::{SocketAddr, TcpStream};
 use stream_protocol::Code;
 use stream_protocol::answer::Answer;
 use stream_protocol::chunk::Chunk;
-use stream_protocol::client::{Client, Message, answer};
+use stream_protocol::client::answer;
 use stream_protocol::request::{Call, OffsetSpec, Request};
 
+use crate::stream_client::{Client, Message};
 use crate::{Http, Node, PATIENCE};
 
 /// The configuration of a node that takes clients of the stream protocol on a free port.

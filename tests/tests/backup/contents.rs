@@ -9,10 +9,10 @@ use std::process::Stdio;
 use amq_protocol::protocol::BasicProperties;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::Value;
-use stream_protocol::client::Message;
 use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::methods::{consume, exchange_declare, queue_bind, reject, table, text};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::stream_client::Message;
 use warrenmq_tests::{Http, Node, Setup, Wire, With as _, eventually};
 
 use crate::{

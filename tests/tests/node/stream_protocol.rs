@@ -5,10 +5,10 @@ use std::net::TcpStream;
 
 use stream_protocol::Code;
 use stream_protocol::answer::Answer;
-use stream_protocol::client::Message;
 use stream_protocol::request::{Call, OffsetSpec, Request};
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::stream_client::Message;
 use warrenmq_tests::{Http, Node, PATIENCE};
 
 fn node() -> Node {

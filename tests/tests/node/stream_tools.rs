@@ -4,10 +4,10 @@ use std::process::Command;
 
 use amq_protocol::protocol::BasicProperties;
 use serde_json::{Value, json};
-use stream_protocol::client::Message;
 use warrenmq_tests::methods::{publish, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::stream_client::Message;
 use warrenmq_tests::{Node, Wire};
 
 /// Runs `warrenmq perf stream`, which must go well, and answers its JSON.
