@@ -22,7 +22,7 @@ const BASIC_CLASS: u16 = 60;
 
 /// Where a channel is within a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum AssemblyState {
+enum AssemblyState {
     /// Between messages: a method comes next.
     #[default]
     Idle,
@@ -67,21 +67,10 @@ impl Assembler {
         Self::default()
     }
 
-    /// Where the channel is.
-    #[must_use]
-    pub fn state(&self) -> AssemblyState {
-        self.state
-    }
-
     /// Whether a method may come.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.state == AssemblyState::Idle
-    }
-
-    /// Forgets a message that was begun: the channel is closed.
-    pub fn reset(&mut self) {
-        self.state = AssemblyState::Idle;
     }
 
     /// A method frame came. To be called before the method is decoded, as a frame out of order goes before all that
@@ -212,7 +201,7 @@ mod tests {
     fn announced_size_is_counted_down_and_never_allocated() {
         let mut assembler = within_a_body(u64::MAX);
         assert_eq!(assembler.body(b"x"), Ok(Step::Body { fragment: b"x", complete: false }));
-        assert_eq!(assembler.state(), AssemblyState::ExpectBody { remaining: u64::MAX - 1 });
+        assert_eq!(assembler.state, AssemblyState::ExpectBody { remaining: u64::MAX - 1 });
     }
 
     #[test]
@@ -256,12 +245,5 @@ mod tests {
     fn body_longer_than_announced_is_501() {
         let refused = within_a_body(1).body(b"abc").unwrap_err();
         assert_eq!((refused.code, refused.method), (ReplyCode::FrameError, MethodId::BASIC_PUBLISH));
-    }
-
-    #[test]
-    fn reset_forgets_a_message_that_was_begun() {
-        let mut assembler = within_a_body(10);
-        assembler.reset();
-        assert!(assembler.method().is_ok());
     }
 }

@@ -59,7 +59,7 @@ mod whole_publish;
 
 pub use amq_protocol::protocol as methods;
 pub use amq_protocol::types::{AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString};
-pub use assembly::{Assembler, AssemblyState, Step};
+pub use assembly::{Assembler, Step};
 pub use content::ContentHeader;
 pub use delivery::Delivery;
 pub use frame::{FRAME_END, FRAME_HEADER_BYTES, FRAME_MIN_SIZE, FRAME_OVERHEAD_BYTES, Frame, FrameDecoder, FrameKind};

@@ -118,100 +118,62 @@ impl MethodId {
     }
 }
 
-/// The methods of AMQP 0-9-1 with RabbitMQ's extensions, by class.
+/// Methods of AMQP 0-9-1 and of RabbitMQ's extensions, by class. Most replies need no constant.
 impl MethodId {
     /// `connection.start`
     pub const CONNECTION_START: Self = Self::new(10, 10);
     /// `connection.start-ok`
     pub const CONNECTION_START_OK: Self = Self::new(10, 11);
-    /// `connection.secure`
-    pub const CONNECTION_SECURE: Self = Self::new(10, 20);
     /// `connection.secure-ok`
     pub const CONNECTION_SECURE_OK: Self = Self::new(10, 21);
-    /// `connection.tune`
-    pub const CONNECTION_TUNE: Self = Self::new(10, 30);
     /// `connection.tune-ok`
     pub const CONNECTION_TUNE_OK: Self = Self::new(10, 31);
     /// `connection.open`
     pub const CONNECTION_OPEN: Self = Self::new(10, 40);
-    /// `connection.open-ok`
-    pub const CONNECTION_OPEN_OK: Self = Self::new(10, 41);
     /// `connection.close`
     pub const CONNECTION_CLOSE: Self = Self::new(10, 50);
     /// `connection.close-ok`
     pub const CONNECTION_CLOSE_OK: Self = Self::new(10, 51);
-    /// `connection.blocked`
-    pub const CONNECTION_BLOCKED: Self = Self::new(10, 60);
-    /// `connection.unblocked`
-    pub const CONNECTION_UNBLOCKED: Self = Self::new(10, 61);
     /// `connection.update-secret`
     pub const CONNECTION_UPDATE_SECRET: Self = Self::new(10, 70);
-    /// `connection.update-secret-ok`
-    pub const CONNECTION_UPDATE_SECRET_OK: Self = Self::new(10, 71);
     /// `channel.open`
     pub const CHANNEL_OPEN: Self = Self::new(20, 10);
     /// `channel.open-ok`
     pub const CHANNEL_OPEN_OK: Self = Self::new(20, 11);
     /// `channel.flow`
     pub const CHANNEL_FLOW: Self = Self::new(20, 20);
-    /// `channel.flow-ok`
-    pub const CHANNEL_FLOW_OK: Self = Self::new(20, 21);
     /// `channel.close`
     pub const CHANNEL_CLOSE: Self = Self::new(20, 40);
     /// `channel.close-ok`
     pub const CHANNEL_CLOSE_OK: Self = Self::new(20, 41);
     /// `access.request`
     pub const ACCESS_REQUEST: Self = Self::new(30, 10);
-    /// `access.request-ok`
-    pub const ACCESS_REQUEST_OK: Self = Self::new(30, 11);
     /// `exchange.declare`
     pub const EXCHANGE_DECLARE: Self = Self::new(40, 10);
-    /// `exchange.declare-ok`
-    pub const EXCHANGE_DECLARE_OK: Self = Self::new(40, 11);
     /// `exchange.delete`
     pub const EXCHANGE_DELETE: Self = Self::new(40, 20);
-    /// `exchange.delete-ok`
-    pub const EXCHANGE_DELETE_OK: Self = Self::new(40, 21);
     /// `exchange.bind`
     pub const EXCHANGE_BIND: Self = Self::new(40, 30);
-    /// `exchange.bind-ok`
-    pub const EXCHANGE_BIND_OK: Self = Self::new(40, 31);
     /// `exchange.unbind`
     pub const EXCHANGE_UNBIND: Self = Self::new(40, 40);
-    /// `exchange.unbind-ok`
-    pub const EXCHANGE_UNBIND_OK: Self = Self::new(40, 51);
     /// `queue.declare`
     pub const QUEUE_DECLARE: Self = Self::new(50, 10);
     /// `queue.declare-ok`
     pub const QUEUE_DECLARE_OK: Self = Self::new(50, 11);
     /// `queue.bind`
     pub const QUEUE_BIND: Self = Self::new(50, 20);
-    /// `queue.bind-ok`
-    pub const QUEUE_BIND_OK: Self = Self::new(50, 21);
     /// `queue.purge`
     pub const QUEUE_PURGE: Self = Self::new(50, 30);
-    /// `queue.purge-ok`
-    pub const QUEUE_PURGE_OK: Self = Self::new(50, 31);
     /// `queue.delete`
     pub const QUEUE_DELETE: Self = Self::new(50, 40);
-    /// `queue.delete-ok`
-    pub const QUEUE_DELETE_OK: Self = Self::new(50, 41);
     /// `queue.unbind`
     pub const QUEUE_UNBIND: Self = Self::new(50, 50);
-    /// `queue.unbind-ok`
-    pub const QUEUE_UNBIND_OK: Self = Self::new(50, 51);
     /// `basic.qos`
     pub const BASIC_QOS: Self = Self::new(60, 10);
-    /// `basic.qos-ok`
-    pub const BASIC_QOS_OK: Self = Self::new(60, 11);
     /// `basic.consume`
     pub const BASIC_CONSUME: Self = Self::new(60, 20);
-    /// `basic.consume-ok`
-    pub const BASIC_CONSUME_OK: Self = Self::new(60, 21);
     /// `basic.cancel`
     pub const BASIC_CANCEL: Self = Self::new(60, 30);
-    /// `basic.cancel-ok`
-    pub const BASIC_CANCEL_OK: Self = Self::new(60, 31);
     /// `basic.publish`
     pub const BASIC_PUBLISH: Self = Self::new(60, 40);
     /// `basic.return`
@@ -222,8 +184,6 @@ impl MethodId {
     pub const BASIC_GET: Self = Self::new(60, 70);
     /// `basic.get-ok`
     pub const BASIC_GET_OK: Self = Self::new(60, 71);
-    /// `basic.get-empty`
-    pub const BASIC_GET_EMPTY: Self = Self::new(60, 72);
     /// `basic.ack`
     pub const BASIC_ACK: Self = Self::new(60, 80);
     /// `basic.reject`
@@ -232,26 +192,16 @@ impl MethodId {
     pub const BASIC_RECOVER_ASYNC: Self = Self::new(60, 100);
     /// `basic.recover`
     pub const BASIC_RECOVER: Self = Self::new(60, 110);
-    /// `basic.recover-ok`
-    pub const BASIC_RECOVER_OK: Self = Self::new(60, 111);
     /// `basic.nack`
     pub const BASIC_NACK: Self = Self::new(60, 120);
     /// `confirm.select`
     pub const CONFIRM_SELECT: Self = Self::new(85, 10);
-    /// `confirm.select-ok`
-    pub const CONFIRM_SELECT_OK: Self = Self::new(85, 11);
     /// `tx.select`
     pub const TX_SELECT: Self = Self::new(90, 10);
-    /// `tx.select-ok`
-    pub const TX_SELECT_OK: Self = Self::new(90, 11);
     /// `tx.commit`
     pub const TX_COMMIT: Self = Self::new(90, 20);
-    /// `tx.commit-ok`
-    pub const TX_COMMIT_OK: Self = Self::new(90, 21);
     /// `tx.rollback`
     pub const TX_ROLLBACK: Self = Self::new(90, 30);
-    /// `tx.rollback-ok`
-    pub const TX_ROLLBACK_OK: Self = Self::new(90, 31);
 }
 
 /// Longest reply text that fits a short string.

@@ -19,11 +19,6 @@ impl TableWriter {
         Self::default()
     }
 
-    /// Appends all entries of a table.
-    pub fn copy(&mut self, table: RawTable<'_>) {
-        self.out.extend_from_slice(table.entries());
-    }
-
     /// Appends the entries of a table whose names are not in `without`.
     pub fn copy_without(&mut self, table: RawTable<'_>, without: &[&str]) {
         self.copy_except(table, |name| without.iter().any(|left_out| left_out.as_bytes() == name));
@@ -116,12 +111,6 @@ impl ArrayWriter {
     #[must_use]
     pub fn array(&self) -> RawArray<'_> {
         RawArray::new(&self.out)
-    }
-
-    /// The items, without the length in front.
-    #[must_use]
-    pub fn finish(self) -> Vec<u8> {
-        self.out
     }
 }
 

@@ -30,8 +30,6 @@ pub mod code {
     pub const CLOSE: u64 = 0x18;
 }
 
-/// A sender that says with each message whether it is settled already.
-pub const SENDER_MIXED: u8 = 2;
 /// A sender whose messages are settled when they are sent.
 pub const SENDER_SETTLED: u8 = 1;
 /// A sender whose messages are all to be settled.
@@ -101,7 +99,7 @@ pub struct Attach<'a> {
     pub handle: u32,
     /// The client receives; else it sends.
     pub is_receiver: bool,
-    /// One of [`SENDER_UNSETTLED`], [`SENDER_SETTLED`] and [`SENDER_MIXED`].
+    /// [`SENDER_UNSETTLED`], [`SENDER_SETTLED`], or 2 if the sender decides for each message.
     pub sender_settles: Option<u8>,
     /// [`RECEIVER_FIRST`] or [`RECEIVER_SECOND`].
     pub receiver_settles: Option<u8>,

@@ -32,7 +32,7 @@
 //! | `sends` | Queue in the peer's [`link::Outbox`], in order; drop what does not fit |
 //! | `events` | Pass to the groups' applications, in order |
 //! | `fetches` | Call [`storage::Log::entries`] on another thread, then [`Node::fetched`] |
-//! | `user` | Handle what a peer sent with [`Node::send_user`] |
+//! | `user` | Handle what a peer encoded with [`wire::encode_user`] |
 //!
 //! The node submits log writes itself. Time is a `Duration` on one monotonic clock, which is also used for leases.
 //!

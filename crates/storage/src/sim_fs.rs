@@ -10,7 +10,6 @@ use std::{
     io::{self, IoSlice},
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -56,8 +55,6 @@ struct Disk {
     /// Calls that change something until the power goes.
     power_for: Option<u64>,
     faults: Vec<(SimFault, u64)>,
-    sync_delay: Duration,
-    elapsed: Duration,
     syncs: u64,
 }
 
@@ -90,8 +87,6 @@ impl SimFs {
             capacity: 1 << 40,
             power_for: None,
             faults: Vec::new(),
-            sync_delay: Duration::ZERO,
-            elapsed: Duration::ZERO,
             syncs: 0,
         };
         SimFs { disk: Arc::new(Mutex::new(disk)) }
@@ -127,16 +122,6 @@ impl SimFs {
         let mut disk = self.disk.lock();
         disk.faults.clear();
         disk.power_for = None;
-    }
-
-    /// Every sync of a file takes so long, on the disk's own clock.
-    pub fn set_sync_delay(&self, delay: Duration) {
-        self.disk.lock().sync_delay = delay;
-    }
-
-    /// The disk's own clock: the sum of all delays.
-    pub fn elapsed(&self) -> Duration {
-        self.disk.lock().elapsed
     }
 
     /// Syncs of files so far.
@@ -521,7 +506,6 @@ impl File for SimFile {
             disk.spend_power()?;
             disk.has_power()?;
             disk.syncs += 1;
-            disk.elapsed += disk.sync_delay;
             if disk.fails(SimFault::Sync) {
                 let mut rng = disk.rng.clone();
                 let content = disk.files.get_mut(&self.inode).expect("checked");

@@ -7,9 +7,6 @@ use crate::frame::{Frame, Key};
 use crate::read::{Malformed, Reader};
 use crate::write::Writer;
 
-/// Bytes in front of a chunk that is delivered, at most.
-pub const DELIVERY_HEAD_BYTES: usize = 17;
-
 /// The correlation number of what a server asks when it closes a connection, and of answers without one.
 const NO_CORRELATION: u32 = 1;
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::task::{Context, Poll, Waker};
+use std::task::Waker;
 
 use parking_lot::Mutex;
 use storage::File;
@@ -120,8 +120,6 @@ pub(crate) struct View {
     /// A segment was begun behind another, and nobody has asked since.
     pub(crate) has_new_segment: bool,
     pub(crate) waiting: Vec<Waker>,
-    /// Those who only want to know when it is deleted.
-    awaiting_deletion: Vec<Waker>,
     /// How often those who waited were woken.
     pub(crate) wakes: u64,
 }
@@ -221,24 +219,6 @@ impl Stream {
         self.tracking.lock().offset(reference.as_bytes())
     }
 
-    /// Whether it was deleted.
-    #[must_use]
-    pub fn is_deleted(&self) -> bool {
-        self.view.lock().is_deleted
-    }
-
-    /// Ready when it is deleted: for who does not read it.
-    pub fn poll_deleted(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut view = self.view.lock();
-        if view.is_deleted {
-            return Poll::Ready(());
-        }
-        if !view.awaiting_deletion.iter().any(|waker| waker.will_wake(context.waker())) {
-            view.awaiting_deletion.push(context.waker().clone());
-        }
-        Poll::Pending
-    }
-
     /// Readers hear that there is nothing more to come.
     pub(crate) fn delete(&self) {
         let mut staged = self.staged.lock();
@@ -250,8 +230,7 @@ impl Stream {
             *writer = Writer::default();
             let mut view = self.view.lock();
             view.is_deleted = true;
-            let awaiting_deletion = std::mem::take(&mut view.awaiting_deletion);
-            (std::mem::take(&mut view.segments), [view.take_waiting(), awaiting_deletion].concat())
+            (std::mem::take(&mut view.segments), view.take_waiting())
         };
         waiting.into_iter().for_each(Waker::wake);
         segments.iter().for_each(|segment| self.files.remove(segment.name));

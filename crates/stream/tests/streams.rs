@@ -107,10 +107,9 @@ fn a_reader_at_the_end_is_woken_by_what_comes_and_by_the_end_of_the_stream() {
     assert_eq!(woken.0.load(Ordering::Relaxed), 1, "once, however often it asked");
     assert!(reader.poll_readable(&mut context).is_ready());
     assert_eq!(read_all(&mut reader), [0]);
-    assert!(reader.poll_readable(&mut context).is_pending() && stream.poll_deleted(&mut context).is_pending());
+    assert!(reader.poll_readable(&mut context).is_pending());
     streams.delete(7);
-    assert_eq!(woken.0.load(Ordering::Relaxed), 3);
-    assert!(stream.poll_deleted(&mut context).is_ready());
+    assert_eq!(woken.0.load(Ordering::Relaxed), 2);
     assert!(matches!(reader.next_chunk(), Err(ReadError::Deleted)));
 }
 

@@ -290,7 +290,7 @@ impl Topology {
     /// Makes an exchange whose declare was checked and found [`Presence::Missing`].
     pub fn create_exchange(&mut self, kind: ExchangeKind, d: &ExchangeDeclare<'_>) {
         debug_assert!(self.find_exchange(d.name).is_none(), "the exchange does not exist");
-        let policies = self.policies_for_exchange(kind, d.name);
+        let policies = self.policies_for_exchange(d.name);
         self.exchanges.insert(Exchange::new(d.name, kind, d, policies, self.clock));
         self.note_exchange(d.name);
         self.changed();

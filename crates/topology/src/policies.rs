@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Exchange, ExchangeKind, QueueKind, QueueRecord, QueueSettings, Topology};
+use super::{Exchange, QueueKind, QueueRecord, QueueSettings, Topology};
 use crate::policy::{Applied, Author, Policy, Target};
 
 impl Topology {
@@ -33,8 +33,8 @@ impl Topology {
     }
 
     /// Operators set bounds, and exchanges have nothing that could be bounded.
-    pub(super) fn policies_for_exchange(&self, kind: ExchangeKind, name: &str) -> Applied {
-        Applied { policy: self.policies.find(Target::Exchange(kind), name).cloned(), operator: None }
+    pub(super) fn policies_for_exchange(&self, name: &str) -> Applied {
+        Applied { policy: self.policies.find(Target::Exchange, name).cloned(), operator: None }
     }
 
     fn apply_policies(&mut self) -> Vec<Arc<QueueRecord>> {
@@ -47,7 +47,7 @@ impl Topology {
             }
         }
         changed.iter().for_each(|record| self.queues.replace(record));
-        let of_exchange = |exchange: &Exchange| self.policies_for_exchange(exchange.kind, &exchange.name);
+        let of_exchange = |exchange: &Exchange| self.policies_for_exchange(&exchange.name);
         let found: Vec<Applied> = self.exchanges().map(of_exchange).collect();
         let mut rerouted = false;
         for (exchange, policies) in self.exchanges.iter_mut().zip(found) {

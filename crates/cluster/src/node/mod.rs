@@ -24,7 +24,7 @@ use crate::{
     group::{Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload},
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
-    wire::{self, Class, Outgoing, PeerMessage},
+    wire::{self, Outgoing, PeerMessage},
 };
 
 use locked_group::Deferred;
@@ -325,15 +325,6 @@ impl Node {
             PeerMessage::Status(status) => self.peers.set_status(peer, status, now),
             PeerMessage::User(bytes) => self.outputs.user.push((peer, bytes)),
         }
-    }
-
-    /// Sends something of the user's to a peer. False if there is no link; it may be lost all the same.
-    pub fn send_user(&mut self, peer: MemberId, parts: impl IntoIterator<Item = Bytes>, class: Class) -> bool {
-        let connected = self.peers.is_up(peer);
-        if connected {
-            self.outputs.sends.push((peer, wire::encode_user(parts, class)));
-        }
-        connected
     }
 
     // ---- the log ------------------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ use super::*;
 use crate::{
     event::SnapshotId,
     group::raft_entry,
-    wire::{RaftBatch, SnapshotMessage},
+    wire::{Class, RaftBatch, SnapshotMessage},
 };
 
 const GROUP: GroupId = GroupId(0);

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use crate::QueueKind;
 use crate::auth::Pattern;
-use crate::{ExchangeKind, QueueKind};
 
 pub use self::keys::term;
 pub(crate) use self::keys::{PolicyKey, Rule, operators, users};
@@ -67,7 +67,7 @@ impl ApplyTo {
 
     fn covers(self, target: Target) -> bool {
         match (self, target) {
-            (Self::All, _) | (Self::Queues, Target::Queue(_)) | (Self::Exchanges, Target::Exchange(_)) => true,
+            (Self::All, _) | (Self::Queues, Target::Queue(_)) | (Self::Exchanges, Target::Exchange) => true,
             (Self::QueuesOf(wanted), Target::Queue(kind)) => wanted == kind,
             _ => false,
         }
@@ -78,7 +78,7 @@ impl ApplyTo {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     Queue(QueueKind),
-    Exchange(#[expect(dead_code, reason = "policies of one exchange type may come")] ExchangeKind),
+    Exchange,
 }
 
 /// A policy.

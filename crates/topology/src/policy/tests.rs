@@ -41,7 +41,7 @@ fn a_policy_covers_what_it_applies_to() {
         policies.put(policy("p", json!({"pattern": "", "apply-to": word, "definition": {"ha-mode": "all"}})));
         policies.find(target, "").is_some()
     };
-    let (exchange, quorum) = (Target::Exchange(ExchangeKind::Topic), Target::Queue(QueueKind::Quorum));
+    let (exchange, quorum) = (Target::Exchange, Target::Queue(QueueKind::Quorum));
     assert!(covers("all", exchange) && covers("all", quorum));
     assert!(covers("queues", QUEUE) && covers("queues", quorum) && !covers("queues", exchange));
     assert!(covers("exchanges", exchange) && !covers("exchanges", QUEUE));

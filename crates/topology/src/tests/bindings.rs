@@ -92,17 +92,17 @@ fn match_argument_of_a_headers_binding_is_checked() {
 }
 
 #[test]
-fn bindings_are_listed_from_every_side() {
+fn bindings_are_listed_with_their_ends_and_arguments() {
     let mut v = Vhost::new();
-    let id = v.queue("q");
+    v.queue("q");
     v.exchange("x", "topic");
     v.bind("q", "x", "a.#", &table([("n", int(1))]));
     v.bind_exchange("x", "amq.fanout", "k");
     let all: Vec<_> = v.topology.bindings().map(|b| (b.source, b.destination, b.routing_key)).collect();
     assert_eq!(all, [("x", "q", "a.#"), ("amq.fanout", "x", "k")]);
-    let to_queue: Vec<_> = v.topology.bindings_to_queue(id).collect();
+    let to_queue: Vec<_> = v.topology.bindings().filter(|b| b.destination == "q").collect();
     assert_eq!((to_queue.len(), to_queue[0].source, to_queue[0].arguments.inner().len()), (1, "x", 1));
-    let to_exchange: Vec<_> = v.topology.bindings_to_exchange("x").collect();
+    let to_exchange: Vec<_> = v.topology.bindings().filter(|b| b.destination == "x").collect();
     assert_eq!((to_exchange.len(), to_exchange[0].destination_kind), (1, DestinationKind::Exchange));
     assert_eq!(v.topology.bindings_from("x").count(), 1);
     assert_eq!(v.topology.bindings_from("missing").count(), 0);
