@@ -6,19 +6,19 @@ use std::io::Read as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use http_body_util::Full;
-use hyper::{Request, StatusCode, Uri};
+use http_client::{Client, Redirects, Request, StatusCode, Uri};
 use parking_lot::RwLock;
 use serde_json::Value;
+use tls::client::TlsOptions;
 use tokio::sync::Mutex;
 
 use super::keys::Key;
+use crate::SettingsError;
 use crate::chain::No;
-use crate::client::{Client, Redirects};
-use crate::{SettingsError, TlsSettings};
+use crate::client::new_client;
 
-/// How long an issuer may take to answer.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// The timeout of a request to an issuer.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
 /// An issuer is asked for new keys so often at most: a token names its key, and anybody can make one up.
 const ASKED_AGAIN: Duration = Duration::from_secs(10);
 /// After an answer that was none it is asked again so soon.
@@ -46,7 +46,7 @@ pub struct IssuerSettings {
     /// The algorithms that signatures may have. None: all that there are.
     pub algorithms: Vec<String>,
     /// TLS, to ask it.
-    pub tls: TlsSettings,
+    pub tls: TlsOptions,
     /// Where it lets people in, gives out tokens and logs people out, if it does not say so itself.
     pub authorization_endpoint: Option<String>,
     #[allow(missing_docs, reason = "said above")]
@@ -65,7 +65,7 @@ impl Default for IssuerSettings {
             signing_keys: BTreeMap::new(),
             default_key: None,
             algorithms: Vec::new(),
-            tls: TlsSettings::default(),
+            tls: TlsOptions::default(),
             authorization_endpoint: None,
             token_endpoint: None,
             end_session_endpoint: None,
@@ -123,7 +123,7 @@ impl Issuer {
             });
             Ok((name.clone(), key?))
         });
-        let client = Client::new(&settings.tls, PATIENCE, PATIENCE);
+        let client = new_client(&settings.tls, TIMEOUT);
         let client = client.map_err(|error| SettingsError(format!("auth_oauth2.https: {error}")))?;
         let in_files = in_files.collect::<Result<_, _>>()?;
         Ok(Self { in_files, client, settings, fetched: RwLock::default(), last_fetch: Mutex::default() })
@@ -193,10 +193,10 @@ impl Issuer {
 }
 
 pub(super) async fn get(client: &Client, address: &str) -> Result<Value, String> {
-    let request = Request::get(address).header("accept", "application/json").body(Full::default());
+    let request = Request::get(address).header("accept", "application/json").body("");
     let request = request.map_err(|error| format!("{address}: {error}"))?;
     let (status, body) =
-        client.send(request, Redirects::AnyHttpsHost).await.map_err(|error| format!("{address}: {error}"))?;
+        client.send(request, Redirects::AnyHttpsHost, TIMEOUT).await.map_err(|error| format!("{address}: {error}"))?;
     if status != StatusCode::OK {
         return Err(format!("{address}: status {status}"));
     }
@@ -226,7 +226,7 @@ pub(super) fn check_address(address: &str) -> Result<(), String> {
 fn read(file: &Path) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
     let opened = File::open(file).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut content));
-    opened.map(|_| tls_client::files::text(&content).into_bytes()).map_err(|error| error.to_string())
+    opened.map(|_| tls::files::text(&content).into_bytes()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
