@@ -57,10 +57,12 @@ use serde_json::{Map, Value};
 use self::link::Link;
 
 pub use cluster::GroupCounts;
-pub use connection::{AckMode, Client, Got, MAX_GOT_BYTES, NewExchange, NewQueue, Refusal};
 pub use dead_letter::DeadLetters;
 pub use metadata::{CHURN, Counted, MESSAGE_SIZES, Tally};
 pub use parameters::DEFINITIONS_HASH;
+pub use queue::Outcome as Settlement;
+pub use session::{BindingSpec, Client, ErrorKind, ExchangeSpec, Got, MAX_GOT_BYTES, QueueSpec, Refusal};
+pub use shards::split_envelope;
 pub use storage::{LATENCY_BOUNDS_US, LatencyCounts, LogActivity, LogUsage};
 pub use stream::OffsetSpec;
 pub use topology::values;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use connection::Refusal;
 use serde_json::Value;
+use session::Refusal;
 use topology::QueueKind;
 use topology::auth::{Access, Permission, Resource};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use connection::{Client, Refusal};
+use session::{Client, Refusal};
 use topology::auth::{Access, User};
 
 use crate::{Admin, AdminError};
@@ -23,7 +23,7 @@ impl Admin {
     /// # Errors
     /// Access is refused.
     pub async fn authorize(&self, user: &User, vhost: &str, access: Access<'_>) -> Result<(), Refusal> {
-        Ok(session::authorize(&self.node, user, vhost, access).await?)
+        session::authorize(&self.node, user, vhost, access).await
     }
 
     /// Those of `vhosts` that a user at `peer` may access.

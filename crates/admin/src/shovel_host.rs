@@ -176,7 +176,7 @@ impl Network for ShovelHost {
                 }
             };
             let allowed = session::authorize(&node, &user, vhost.name(), Access::Vhost(loopback)).await;
-            allowed.map_err(|refusal| refused(refusal.text.to_string()))?;
+            allowed.map_err(|refusal| refused(refusal.text().to_owned()))?;
             let stream = LocalConnection::open(&node, user, vhost, name, client_properties(name));
             Ok(LocalStream { stream: Box::new(stream), frame_max: node.settings().frame_max })
         })

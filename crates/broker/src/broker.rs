@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin::{Admin, AdminError, Administration, answer_others};
-use connection::publish_events;
 use node::{Node, Settings};
 use replication::{JoinError, MAX_QUESTIONS, StartError};
 use runtime::abort_on_panic;
+use session::publish_events;
 use stream_connection::Streaming;
 use tokio::sync::mpsc;
 

@@ -2,9 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use amqp::FieldTable;
+use amqp::Name;
 use bytes::Bytes;
-use warrenmq_broker::admin::{AckMode, Client, NewQueue};
+use warrenmq_broker::admin::{Client, QueueSpec, Settlement};
 use warrenmq_broker::{Broker, Settings};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -16,19 +16,19 @@ async fn a_capture_has_messages_that_were_enqueued_and_removed_after_its_snapsho
     let (node, body) = (broker.node(), Bytes::from_static(b"body"));
     let user = node.access().user("guest").cloned().expect("the default user");
     let mut client = Client::open(node, &user, "/", Ipv4Addr::LOCALHOST.into()).expect("the default vhost");
-    let queue = NewQueue { name: "q".into(), durable: true, auto_delete: false, arguments: FieldTable::default() };
-    client.declare_queue(queue).await.expect("declared");
+    let queue = QueueSpec { name: Name::new("q").expect("a short name"), durable: true, ..QueueSpec::default() };
+    client.declare_queue(&queue).await.expect("declared");
     let barrier = async || assert!(node.shards().read_barrier(|| node.connections().new_id()).await);
 
     // Message 0 is consumed before the snapshot, 1 is in it, and 2 arrives after it.
     for _ in 0..2 {
         client.publish("", "q", &[0, 0], &body).await.expect("confirmed");
     }
-    assert_eq!(client.get("q", 1, AckMode::Ack).await.expect("a message").len(), 1);
+    assert_eq!(client.get("q", 1, Settlement::Ack).await.expect("a message").len(), 1);
     barrier().await;
     let captures = node.shards().start_captures().await;
     client.publish("", "q", &[0, 0], &body).await.expect("confirmed");
-    assert_eq!(client.get("q", 2, AckMode::Ack).await.expect("messages").len(), 2);
+    assert_eq!(client.get("q", 2, Settlement::Ack).await.expect("messages").len(), 2);
     barrier().await;
 
     let queues = captures.iter().flat_map(|capture| capture.finish().expect("complete").into_values());

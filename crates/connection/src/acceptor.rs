@@ -1,71 +1,101 @@
-//! Where connections begin: on one thread, whatever the number of the broker's worker threads.
+//! Starts the task of a new connection.
 //!
-//! Many clients connect, say little and go. What they cost is system calls, and wake-ups of threads on top: a worker that finds two of them
-//! with something to say wakes another one, which takes longer than to answer both. On a thread of their own nobody is woken. A connection that turns out to
-//! have more to say goes on with the workers, which share the load.
+//! Plain TCP connections begin on the acceptor's own thread. Many clients connect, send little and leave, and serving them there wakes
+//! no worker thread. A connection that stays moves to the workers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
+use inboxes::unmapped;
 use node::Node;
+use session::Session;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_rustls::rustls::ServerConfig;
 
+use crate::amqp::Amqp;
+use crate::connection::Connection;
+use crate::protocol::{Protocol, Wire};
 use crate::socket::{Pipe, Socket, TlsSocket};
-use crate::task::{self, Visit};
+use crate::task::SharedTask;
 
-/// So many clients are let in at the door at a time. When thousands come back after a restart, the others go to the workers at once, so that all cores have part in it.
-const PLACES: usize = 64;
+/// The number of concurrent handshakes on the acceptor's thread. When thousands of clients reconnect, the rest go straight to the
+/// workers, so that all cores take part.
+const MAX_LOCAL_HANDSHAKES: usize = 64;
 
-/// The thread on which connections begin: that of the runtime on which [`Acceptor::accept`] is called.
+/// The protocol that a listener serves.
+#[derive(Clone, Debug)]
+pub enum ListenerProtocol {
+    /// AMQP 0-9-1 and 1.0.
+    Amqp,
+}
+
+/// How a client's bytes arrive. A socket inherits `TCP_NODELAY` from its listener.
+#[derive(Debug)]
+pub enum Transport {
+    /// Plain TCP.
+    Tcp(TcpStream),
+    /// TCP with a TLS handshake still to be done. It counts against the protocol's handshake timeout.
+    Tls(TcpStream, Arc<ServerConfig>),
+    /// A relay, such as a WebSocket.
+    Pipe(Box<Pipe>),
+}
+
+/// Starts connections on the runtime on which [`Acceptor::accept`] is called.
 #[derive(Debug)]
 pub struct Acceptor {
     node: Arc<Node>,
     workers: Handle,
-    /// For clients that have not opened their connection yet.
-    places: Semaphore,
+    handshakes: Arc<Semaphore>,
 }
 
 impl Acceptor {
-    /// Connections that stay go on with `workers`.
+    /// Connections that stay move to `workers`.
     #[must_use]
     pub fn new(node: Arc<Node>, workers: Handle) -> Self {
-        Self { node, workers, places: Semaphore::new(PLACES) }
+        Self { node, workers, handshakes: Arc::new(Semaphore::new(MAX_LOCAL_HANDSHAKES)) }
     }
 
-    /// Serves a client from now on. The socket does not delay small writes (`TCP_NODELAY`): its listener had that set.
-    pub fn accept(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
-        let acceptor = Arc::clone(self);
-        tokio::spawn(async move { acceptor.serve(stream, peer).await });
-    }
-
-    /// Serves a client with TLS. Its handshake takes a worker a millisecond, which is too long for this thread. It has the time of a handshake for it
-    /// ([`handshake_timeout`](node::Settings::handshake_timeout)), and counts as a connection from now on.
-    pub fn accept_with_tls(&self, stream: TcpStream, peer: SocketAddr, config: Arc<ServerConfig>) {
-        match TlsSocket::new(stream, peer, config) {
-            Ok(tls) => {
-                let task = task::begin(&self.node, Socket::Tls(Box::new(tls)), peer);
-                self.workers.spawn(task::stay(task));
-            }
-            Err(error) => tracing::error!(%peer, "cannot set up TLS for a client connection: {error}"),
+    /// Serves a client until it disconnects.
+    pub fn accept(&self, protocol: &ListenerProtocol, transport: Transport, peer: SocketAddr) {
+        let socket = match transport {
+            Transport::Tcp(stream) => Socket::Plain(stream),
+            Transport::Pipe(pipe) => Socket::Pipe(pipe),
+            Transport::Tls(stream, config) => match TlsSocket::new(stream, peer, config) {
+                Ok(tls) => Socket::Tls(Box::new(tls)),
+                Err(error) => return tracing::error!(%peer, "cannot set up TLS for a client connection: {error}"),
+            },
+        };
+        let wire = Wire::new(self.node.settings().handshake_timeout);
+        match protocol {
+            ListenerProtocol::Amqp => self.start(Amqp::AwaitingHeader, wire, socket, peer),
         }
     }
 
-    /// Serves a client whose bytes come through a pipe.
-    pub fn accept_piped(&self, pipe: Pipe, peer: SocketAddr) {
-        let task = task::begin(&self.node, Socket::Pipe(Box::new(pipe)), peer);
-        self.workers.spawn(task::stay(task));
-    }
-
-    async fn serve(&self, stream: TcpStream, peer: SocketAddr) {
-        let task = task::begin(&self.node, Socket::Plain(stream), peer);
-        if let Ok(place) = self.places.try_acquire()
-            && task::visit(&task, place).await == Visit::Over
+    fn start<P: Protocol>(&self, protocol: P, wire: Wire, mut socket: Socket, peer: SocketAddr) {
+        let mut session = Session::new(&self.node, unmapped(peer), socket.local_addr().map(unmapped), Instant::now());
+        if let Socket::Pipe(pipe) = &mut socket
+            && let Some(tls) = pipe.tls.take()
         {
+            session.set_tls(tls);
+        }
+        // A TLS handshake takes a millisecond, which is too long for this thread.
+        let is_plain = matches!(socket, Socket::Plain(_));
+        let task = SharedTask::new(Connection::new(session, wire, protocol), socket);
+        if !is_plain {
+            self.workers.spawn(task.run());
             return;
         }
-        self.workers.spawn(task::stay(task));
+        let (handshakes, workers) = (Arc::clone(&self.handshakes), self.workers.clone());
+        tokio::spawn(async move {
+            if let Ok(permit) = handshakes.try_acquire()
+                && task.run_briefly(permit).await
+            {
+                return;
+            }
+            workers.spawn(task.run());
+        });
     }
 }

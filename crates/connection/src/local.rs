@@ -1,100 +1,82 @@
-//! A connection of the node to itself: a client's frames go through memory, and are worked off on the task of the client.
+//! An in-process AMQP 0-9-1 connection for shovels. Its frames pass through memory and are handled on the client's task.
 //!
-//! It has all that other connections have, listings and alarms included, but the handshake: it is open from the beginning.
+//! It has no handshake. Otherwise it behaves like any other connection, including listings and alarms.
 
 use std::io::{self, IoSlice};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use amqp::FieldTable;
 use bytes::{Buf as _, BytesMut};
-use inboxes::{ConnectionHandle, ConnectionInfo, Event, ProtocolKind};
+use inboxes::Event;
 use metadata::Vhost;
 use node::Node;
+use session::{OpenSpec, Session};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use topology::auth::User;
 
-use crate::session::{Client, Phase, Session};
+use crate::amqp091::Amqp091;
+use crate::connection::Connection;
+use crate::protocol::Wire;
 
-/// Pieces of the outbox that are copied at a time.
+/// The pieces of the outbox that are copied at a time.
 const MAX_IO_SLICES: usize = 16;
-/// What listings show as the mechanism by which the client logged in.
-const MECHANISM: &str = "DIRECT";
 
-/// The client's end.
+/// The client's end of an in-process connection.
 pub struct LocalConnection {
-    session: Session,
-    handle: Arc<ConnectionHandle>,
+    connection: Connection<Amqp091>,
     events: Vec<Event>,
-    /// Bytes that the session has not taken yet: of one write at most.
+    /// The unhandled rest of one write.
     input: BytesMut,
     timer: Pin<Box<Sleep>>,
 }
 
 impl LocalConnection {
-    /// Opens one. Whether the user may use the virtual host is the caller's to check. `name` and `properties` are what the client says of itself.
+    /// Opens a connection. The caller has authorized the user's access to the virtual host. `name` and `properties` describe the client.
     pub fn open(node: &Arc<Node>, user: Arc<User>, vhost: Arc<Vhost>, name: &str, properties: FieldTable) -> Self {
-        let handle = node.connections().register();
-        // The port makes the name that tools use one of its own.
-        let port = u16::try_from(handle.id.0 % u64::from(u16::MAX)).expect("the port number fits 16 bits");
-        let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port);
-        let mut session = Session::new(Arc::clone(node), Arc::clone(&handle), peer, Instant::now());
-        session.decoder.set_frame_max(session.frame_max);
-        session.phase = Phase::Running;
-        session.mechanism = MECHANISM.into();
-        session.client = Client {
-            name: Some(name.to_owned()),
-            consumer_cancel_notify: true,
-            connection_blocked: true,
-            ..Client::default()
-        };
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let info = ConnectionInfo {
-            user: user.name().trim_start_matches('\0').into(),
+        let spec = OpenSpec {
             vhost: vhost.name().into(),
-            peer,
-            local: None,
-            tls: None,
-            mechanism: MECHANISM.into(),
-            container: None,
-            protocol: ProtocolKind::Amqp091,
-            frame_max: session.frame_max,
-            channel_max: session.channel_max,
-            heartbeat_secs: 0,
+            frame_max: node.settings().frame_max,
+            channel_max: node.settings().channel_max,
             client_properties: properties,
-            connected_at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            ..OpenSpec::default()
         };
-        let is_first = handle.info.set(info).is_ok();
-        debug_assert!(is_first, "a connection opens once");
-        ::session::admission::opened(node, &handle);
-        session.set_user(user);
-        session.vhost = Some(vhost);
+        let (mut session, mut wire) =
+            (Session::in_process(node, user, vhost, &spec, Instant::now()), Wire::new(Duration::ZERO));
+        session.set_name(name);
+        let adapter = Amqp091::without_handshake(&mut session, &mut wire);
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
-        Self { session, handle, events: Vec::new(), input: BytesMut::new(), timer }
+        Self { connection: Connection::new(session, wire, adapter), events: Vec::new(), input: BytesMut::new(), timer }
     }
 
-    /// Does what can be done now with what is there.
+    fn take_events(&mut self) {
+        self.connection.session.set_now(Instant::now());
+        self.connection.session.handle().mailbox.take(&mut self.events);
+        self.connection.take_events(&mut self.events);
+    }
+
     fn turn(&mut self, context: &mut Context<'_>) {
-        self.session.set_now(Instant::now());
-        self.handle.mailbox.take(&mut self.events);
-        self.session.take_events(&mut self.events);
-        if !self.input.is_empty() && self.session.wants_input() {
-            let used = self.session.input(&self.input);
+        self.take_events();
+        if self.connection.wants_input() {
+            let used = self.connection.input(&self.input);
             self.input.advance(used);
         }
-        if let Some(next) = self.session.next_tick() {
+        if let Some(next) = self.connection.next_tick() {
             if self.timer.deadline() != next.into() {
                 self.timer.as_mut().reset(next.into());
             }
             if self.timer.as_mut().poll(context).is_ready() {
-                self.session.tick();
+                self.connection.tick();
             }
         }
-        self.session.flush();
+        self.connection.flush();
+    }
+
+    fn poll_mailbox(&self, context: &mut Context<'_>) -> Poll<()> {
+        self.connection.session.handle().mailbox.poll_ready(context)
     }
 }
 
@@ -104,25 +86,25 @@ impl AsyncRead for LocalConnection {
         loop {
             this.turn(context);
             let mut taken = 0;
-            while !this.session.outbox.is_empty() && buffer.remaining() > 0 {
+            while !this.connection.wire.outbox.is_empty() && buffer.remaining() > 0 {
                 let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
-                let count = this.session.outbox.io_slices(&mut slices);
+                let count = this.connection.wire.outbox.io_slices(&mut slices);
                 let mut bytes = 0;
                 for slice in &slices[..count] {
                     let part = slice.len().min(buffer.remaining());
                     buffer.put_slice(&slice[..part]);
                     bytes += part;
                 }
-                this.session.written(bytes);
+                this.connection.written(bytes);
                 taken += bytes;
             }
-            // None taken is the end.
-            if taken > 0 || this.session.is_gone() {
-                // Consumers that waited for room go on.
-                this.session.flush();
+            // A read of no bytes means the end of the connection.
+            if taken > 0 || this.connection.is_gone() {
+                // This resumes the consumers that waited for room.
+                this.connection.flush();
                 return Poll::Ready(Ok(()));
             }
-            ready!(this.handle.mailbox.poll_ready(context));
+            ready!(this.poll_mailbox(context));
         }
     }
 }
@@ -132,20 +114,20 @@ impl AsyncWrite for LocalConnection {
         let this = self.get_mut();
         loop {
             this.turn(context);
-            if this.session.is_gone() {
+            if this.connection.is_gone() {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
-            if this.session.wants_input() {
+            if this.connection.wants_input() {
                 break;
             }
-            ready!(this.handle.mailbox.poll_ready(context));
+            ready!(this.poll_mailbox(context));
         }
-        let used = if this.input.is_empty() { this.session.input(bytes) } else { 0 };
+        let used = if this.input.is_empty() { this.connection.input(bytes) } else { 0 };
         this.input.extend_from_slice(&bytes[used..]);
-        ConnectionHandle::count_bytes(&this.handle.received, bytes.len());
+        this.connection.received(bytes.len());
         this.turn(context);
-        // A task that waits to read does not know what came of this, and a turn takes the waker together with the events.
-        if !this.session.outbox.is_empty() || this.handle.mailbox.poll_ready(context).is_ready() {
+        // A turn takes the reader's waker together with the events, so the task is woken here if there is anything to read.
+        if !this.connection.wire.outbox.is_empty() || this.poll_mailbox(context).is_ready() {
             context.waker().wake_by_ref();
         }
         Poll::Ready(Ok(bytes.len()))
@@ -160,12 +142,9 @@ impl AsyncWrite for LocalConnection {
     }
 }
 
-/// However the client ends: what it held goes back.
 impl Drop for LocalConnection {
     fn drop(&mut self) {
-        self.session.set_now(Instant::now());
-        self.handle.mailbox.take(&mut self.events);
-        self.session.take_events(&mut self.events);
-        self.session.end();
+        self.take_events();
+        self.connection.session.end();
     }
 }

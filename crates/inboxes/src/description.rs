@@ -34,6 +34,14 @@ impl ProtocolKind {
             Self::Stream => "stream",
         }
     }
+
+    /// The name in log messages, without the version.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Amqp091 | Self::Amqp10 => "AMQP",
+            Self::Stream => "stream",
+        }
+    }
 }
 
 /// What is known of an open connection.

@@ -126,7 +126,10 @@ impl Scope {
         }
         if self == Self::Read {
             let read = Access::Resource(Resource::Queue(call.part("queue")), Permission::Read);
-            admin.authorize(user, vhost, read).await.map_err(|refusal| Failure::not_authorised(refusal.text))?;
+            admin
+                .authorize(user, vhost, read)
+                .await
+                .map_err(|refusal| Failure::not_authorised(refusal.exception().reply_text()))?;
         }
         Ok(accessible)
     }

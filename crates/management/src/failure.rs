@@ -1,6 +1,6 @@
 //! Answers that say no.
 
-use admin::{AdminError, Refusal};
+use admin::{AdminError, ErrorKind, Refusal};
 use axum::http::StatusCode;
 
 /// Why there is no other answer: the body is `{"error": .., "reason": ..}`.
@@ -67,13 +67,27 @@ impl From<AdminError> for Failure {
 }
 
 impl From<Refusal> for Failure {
-    /// As the API tells what is wrong with queues, exchanges and bindings.
+    /// The response to a refused operation on a queue, exchange or binding.
     fn from(refusal: Refusal) -> Self {
-        match refusal.code {
-            404 => Self::missing(refusal.explanation()),
-            403 | 530 => Self::not_authorised("Access refused."),
-            506 => Self::unavailable(refusal.explanation()),
-            _ => Self::bad_request(refusal.explanation()),
+        match refusal.kind() {
+            ErrorKind::NotFound => Self::missing(explanation(&refusal)),
+            ErrorKind::PermissionDenied | ErrorKind::AccessRefused | ErrorKind::NotAllowed => {
+                Self::not_authorised("Access refused.")
+            }
+            ErrorKind::Unavailable => Self::unavailable(explanation(&refusal)),
+            _ => Self::bad_request(explanation(&refusal)),
         }
     }
+}
+
+impl From<amqp::LimitError> for Failure {
+    fn from(error: amqp::LimitError) -> Self {
+        Self::bad_request(error.to_string())
+    }
+}
+
+/// The AMQP reply text of a refusal without the name of its code. Like RabbitMQ's, it is cut to the length of a short string.
+pub(crate) fn explanation(refusal: &Refusal) -> String {
+    let text = refusal.exception().reply_text();
+    text.split_once(" - ").map_or(&*text, |(_, explanation)| explanation).to_owned()
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broker::tls::{self, ServerConfig};
-use broker::{Acceptor, Broker, Pipe};
+use broker::{Acceptor, Broker, Pipe, Transport};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -121,8 +121,10 @@ impl Shared {
     fn serve(&self, protocol: &Protocol, Incoming { socket, peer, tls }: Incoming) {
         match (protocol, tls) {
             (Protocol::Stream, tls) => self.broker.streaming().accept(&self.workers, socket, peer, tls),
-            (Protocol::Amqp, None) => self.acceptor.accept(socket, peer),
-            (Protocol::Amqp, Some(config)) => self.acceptor.accept_with_tls(socket, peer, config),
+            (Protocol::Session(protocol), None) => self.acceptor.accept(protocol, Transport::Tcp(socket), peer),
+            (Protocol::Session(protocol), Some(config)) => {
+                self.acceptor.accept(protocol, Transport::Tls(socket, config), peer)
+            }
         }
     }
 
@@ -132,11 +134,13 @@ impl Shared {
             let Some(client) = read_proxy_header(&mut incoming, limit).await else { return };
             incoming.peer = client;
         }
-        let Some(settings) = row.websocket.clone() else { return self.serve(&row.protocol, incoming) };
+        let (Some(settings), Protocol::Session(protocol)) = (row.websocket.clone(), row.protocol.clone()) else {
+            return self.serve(&row.protocol, incoming);
+        };
         let (workers, peer) = (self.workers.clone(), incoming.peer);
         let upgraded = async move {
             match upgrade(incoming, &settings).await {
-                Ok(pipe) => self.acceptor.accept_piped(pipe, peer),
+                Ok(pipe) => self.acceptor.accept(&protocol, Transport::Pipe(Box::new(pipe)), peer),
                 Err(error) => tracing::info!(%peer, "WebSocket handshake failed: {error:#}"),
             }
         };

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker::ListenerProtocol;
 use broker::tls::TlsAcceptor;
 use tokio::net::TcpListener;
 use websocket::{Framing, Negotiation};
@@ -19,8 +20,8 @@ const AMQP_WEBSOCKET_MESSAGE_BYTES: usize = 1 << 20;
 /// The protocol that a listener's clients speak.
 #[derive(Clone, Debug)]
 pub(crate) enum Protocol {
-    /// AMQP 0-9-1 or 1.0.
-    Amqp,
+    /// A protocol that the common connection task serves.
+    Session(ListenerProtocol),
     /// The stream protocol.
     Stream,
 }
@@ -90,7 +91,10 @@ pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
         options: SocketOptions::default(),
         is_optional: false,
     };
-    let amqp = Row { options: config.socket_options, ..template(AMQP, Protocol::Amqp, config.proxy_protocol) };
+    let amqp = Row {
+        options: config.socket_options,
+        ..template(AMQP, Protocol::Session(ListenerProtocol::Amqp), config.proxy_protocol)
+    };
     let mut rows = amqp.at(&config.listeners, &config.tls.listeners, shared_tls.as_ref());
     if config.web_amqp.is_on {
         let web = &config.web_amqp;
@@ -105,7 +109,8 @@ pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
         }));
         let https = config.tls.web_amqp.as_ref();
         let tls = https.map(|https| tls::for_http(https, WEB_AMQP.label)).transpose()?;
-        let row = Row { websocket, ..template(WEB_AMQP, Protocol::Amqp, config.proxy_protocol) };
+        let row =
+            Row { websocket, ..template(WEB_AMQP, Protocol::Session(ListenerProtocol::Amqp), config.proxy_protocol) };
         rows.extend(row.at(web.at.listen.as_slice(), https.map(|https| https.listen).as_slice(), tls.as_ref()));
     }
     let stream = &config.stream;

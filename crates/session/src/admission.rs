@@ -1,16 +1,25 @@
 //! Admission of an authenticated connection to a virtual host, and the record of its opening and closing.
-//!
-//! A protocol calls [`find_vhost`], authorizes [`Access::Vhost`], and calls [`reserve`]. If that returns a question for the other nodes, the
-//! protocol waits for their answer. It then calls [`enter`] and [`opened`], and [`closed`] at the end.
 
 use std::sync::Arc;
 
 use amqp::{AMQPValue, Exception, MethodId, ReplyCode};
-use inboxes::{ConnectionHandle, ConnectionInfo, ProtocolKind, of_closed_connection, of_connection};
+use inboxes::{ConnectionHandle, ConnectionInfo, of_closed_connection, of_connection};
 use metadata::{Happened, Vhost};
-use node::Node;
 use node::quota::Question;
+use node::{Node, Settings};
 use topology::auth::{Access, User};
+
+/// What the server tells a connecting client about itself.
+pub fn server_properties<'a>(settings: &'a Settings, cluster_name: &'a str) -> [(&'static str, &'a str); 6] {
+    [
+        ("cluster_name", cluster_name),
+        ("copyright", "Copyright (c) the WarrenMQ authors"),
+        ("information", concat!("WarrenMQ ", env!("CARGO_PKG_VERSION"), ". Licensed under the Apache License 2.0")),
+        ("platform", "Rust"),
+        ("product", &settings.product),
+        ("version", &settings.product_version),
+    ]
+}
 
 fn not_allowed(text: String) -> Exception {
     Exception::new(ReplyCode::NotAllowed, text, MethodId::CONNECTION_OPEN)
@@ -20,7 +29,7 @@ fn not_allowed(text: String) -> Exception {
 ///
 /// # Errors
 /// 530: it does not exist.
-pub fn find_vhost(node: &Node, name: &str) -> Result<Arc<Vhost>, Exception> {
+pub(crate) fn find_vhost(node: &Node, name: &str) -> Result<Arc<Vhost>, Exception> {
     node.vhost(name).ok_or_else(|| not_allowed(format!("vhost {name} not found")))
 }
 
@@ -28,11 +37,16 @@ pub fn find_vhost(node: &Node, name: &str) -> Result<Arc<Vhost>, Exception> {
 ///
 /// # Errors
 /// 530: a limit is reached.
-pub fn reserve(node: &Node, handle: &ConnectionHandle, info: ConnectionInfo) -> Result<Option<Question>, Exception> {
-    if let (ProtocolKind::Stream, Some(max)) = (info.protocol, node.settings().stream.max_connections) {
-        let is_stream = |other: &ConnectionInfo| other.protocol == ProtocolKind::Stream;
-        if node.connections().all().iter().filter(|other| other.info.get().is_some_and(is_stream)).count() >= max {
-            return Err(not_allowed(format!("stream.max_connections = {max} is reached")));
+pub(crate) fn reserve(
+    node: &Node,
+    handle: &ConnectionHandle,
+    info: ConnectionInfo,
+    max_connections: Option<(&str, usize)>,
+) -> Result<Option<Question>, Exception> {
+    if let Some((key, max)) = max_connections {
+        let is_alike = |other: &ConnectionInfo| other.protocol.label() == info.protocol.label();
+        if node.connections().lock().values().filter(|other| other.info.get().is_some_and(is_alike)).count() >= max {
+            return Err(not_allowed(format!("{key} = {max} is reached")));
         }
     }
     node.quotas().admit_connection(handle, info)
@@ -43,7 +57,7 @@ pub fn reserve(node: &Node, handle: &ConnectionHandle, info: ConnectionInfo) -> 
 ///
 /// # Errors
 /// 530: the user or the virtual host has been deleted.
-pub fn enter(node: &Node, user: &User, info: &ConnectionInfo) -> Result<Arc<Vhost>, Exception> {
+pub(crate) fn enter(node: &Node, user: &User, info: &ConnectionInfo) -> Result<Arc<Vhost>, Exception> {
     let vhost = find_vhost(node, &info.vhost)?;
     let is_deleted = user.authority().is_none() && node.access().user(user.name()).is_none();
     if vhost.is_ended() || is_deleted {
@@ -53,7 +67,7 @@ pub fn enter(node: &Node, user: &User, info: &ConnectionInfo) -> Result<Arc<Vhos
 }
 
 /// Logs, counts and announces an opened connection. The log line has RabbitMQ's key phrases, which alert rules match.
-pub fn opened(node: &Node, handle: &ConnectionHandle) {
+pub(crate) fn opened(node: &Node, handle: &ConnectionHandle) {
     let Some(info) = handle.info.get() else { return };
     tracing::info!(
         client = property(info, "product").unwrap_or("?"),
@@ -67,7 +81,7 @@ pub fn opened(node: &Node, handle: &ConnectionHandle) {
 }
 
 /// Logs, counts and announces the end of a connection that was [`opened`].
-pub fn closed(node: &Node, handle: &ConnectionHandle) {
+pub(crate) fn closed(node: &Node, handle: &ConnectionHandle) {
     let Some(info) = handle.info.get() else { return };
     tracing::info!("closing {} (vhost: '{}', user: '{}')", label(info), info.vhost, info.user);
     node.counters().churn.count(Happened::ConnectionClosed);
@@ -76,7 +90,7 @@ pub fn closed(node: &Node, handle: &ConnectionHandle) {
 
 /// The protocol, both ends of the socket, and the name that the client gave the connection.
 fn label(info: &ConnectionInfo) -> String {
-    let protocol = if info.protocol == ProtocolKind::Stream { "stream" } else { "AMQP" };
+    let protocol = info.protocol.label();
     match info.container.as_deref().or_else(|| property(info, "connection_name")) {
         Some(given) => format!("{protocol} connection {} - {given}", info.name()),
         None => format!("{protocol} connection {}", info.name()),

@@ -3,7 +3,6 @@
 use std::any::Any;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use auth_backends::{Attempt, Backend, Backends, Internal, Login};
 use metadata::Directory;
@@ -53,15 +52,8 @@ pub async fn renew(node: &Node, user: &User, vhost: &str, peer: IpAddr, token: &
     let login = backends.renew(user.name(), token, &InternalUsers(node.directory())).await;
     let renewed = user_of(login.map_err(|refusal| LoginError::Elsewhere(refusal.to_string()))?, backends);
     let allowed = authorize(node, &renewed, vhost, Access::Vhost(peer)).await;
-    allowed.map_err(|refusal| LoginError::Elsewhere(refusal.text.to_string()))?;
+    allowed.map_err(|refusal| LoginError::Elsewhere(refusal.text().to_owned()))?;
     Ok(renewed)
-}
-
-/// The time until the user's credential expires: zero if it has expired, `None` if it never does.
-#[must_use]
-#[inline]
-pub fn time_to_expiry(user: &User) -> Option<Duration> {
-    Some(user.expires_at()?.duration_since(SystemTime::now()).unwrap_or_default())
 }
 
 fn user_of(login: Login, backends: &Arc<Backends>) -> Arc<User> {

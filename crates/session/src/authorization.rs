@@ -3,17 +3,25 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use amqp::{Exception, MethodId};
-use auth_backends::{Backends, Identity, Question, Refusal, ResourceKind};
+use amqp::MethodId;
+use auth_backends::{Backends, Identity, Question, ResourceKind};
 use node::Node;
 use tokio::task::JoinSet;
 use topology::auth::{Access, Permission, Resource, User};
 
-use crate::authentication::time_to_expiry;
+use crate::error::{ErrorKind, Refusal};
 
 /// Concurrent backend requests of [`accessible_vhosts`]: enough to hide latency without flooding the backend.
 const CONCURRENT_REQUESTS: usize = 16;
+
+/// The time until the user's credential expires: zero if it has expired, `None` if it never does.
+#[must_use]
+#[inline]
+pub fn time_to_expiry(user: &User) -> Option<Duration> {
+    Some(user.expires_at()?.duration_since(SystemTime::now()).unwrap_or_default())
+}
 
 /// The external backend that authorizes a user.
 #[derive(Debug)]
@@ -58,7 +66,7 @@ pub fn decide(node: &Node, user: &User, vhost: &str, access: Access<'_>) -> Deci
 ///
 /// # Errors
 /// The backend is unavailable.
-pub async fn ask(user: &User, question: &Question) -> Result<bool, Refusal> {
+pub async fn ask(user: &User, question: &Question) -> Result<bool, auth_backends::Refusal> {
     let Some(authority) = Authority::of(user) else { return Ok(false) };
     authority.backends.ask(&authority.identity, question).await
 }
@@ -67,7 +75,7 @@ pub async fn ask(user: &User, question: &Question) -> Result<bool, Refusal> {
 ///
 /// # Errors
 /// Access is refused.
-pub async fn authorize(node: &Node, user: &User, vhost: &str, access: Access<'_>) -> Result<(), Exception> {
+pub async fn authorize(node: &Node, user: &User, vhost: &str, access: Access<'_>) -> Result<(), Refusal> {
     let is_allowed = match decide(node, user, vhost, access) {
         Decision::Allowed => true,
         Decision::Refused => false,
@@ -76,7 +84,11 @@ pub async fn authorize(node: &Node, user: &User, vhost: &str, access: Access<'_>
             false
         }),
     };
-    if is_allowed { Ok(()) } else { Err(access.refusal(user.name(), vhost, MethodId::NONE)) }
+    if is_allowed { Ok(()) } else { Err(denied(user, vhost, access, MethodId::NONE)) }
+}
+
+pub(crate) fn denied(user: &User, vhost: &str, access: Access<'_>, operation: MethodId) -> Refusal {
+    Refusal::with_kind(ErrorKind::PermissionDenied, access.refusal(user.name(), vhost, operation))
 }
 
 /// Those of `vhosts` that the user may access from `peer`.

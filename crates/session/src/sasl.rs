@@ -12,35 +12,25 @@ use tls::{TlsSession, login_name};
 use topology::auth::sasl::Credentials;
 use topology::auth::{LoginError, Mechanism, User};
 
+use crate::output::AuthenticationFailure;
+
 /// The transport of a client that has not authenticated yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Origin<'a> {
+pub(crate) struct Origin<'a> {
     /// The protocol that the client speaks.
-    pub protocol: ProtocolKind,
+    pub(crate) protocol: ProtocolKind,
     /// The client's end of the socket.
-    pub peer: SocketAddr,
+    pub(crate) peer: SocketAddr,
     /// The node's end of the socket.
-    pub local: Option<SocketAddr>,
+    pub(crate) local: Option<SocketAddr>,
     /// The TLS session, if the connection is encrypted.
-    pub tls: Option<&'a TlsSession>,
-}
-
-/// Why a SASL response yields no login attempt.
-#[derive(Debug)]
-pub enum SaslError {
-    /// The mechanism is not offered to this client.
-    UnsupportedMechanism,
-    /// The response is not valid for the mechanism.
-    MalformedResponse,
-    /// EXTERNAL without a certificate that names a user. This counts as a failed login.
-    Certificate(LoginError),
+    pub(crate) tls: Option<&'a TlsSession>,
 }
 
 impl Origin<'_> {
     /// The mechanisms that the client may use, in the configured order. As on RabbitMQ, EXTERNAL is offered to every TLS client, also to one
     /// without a certificate.
-    #[must_use]
-    pub fn mechanisms(&self, settings: &Settings) -> Vec<Mechanism> {
+    pub(crate) fn mechanisms(&self, settings: &Settings) -> Vec<Mechanism> {
         let configured = &settings.logins.mechanisms;
         let others = Mechanism::ALL.iter().filter(|mechanism| !configured.contains(mechanism));
         let is_loopback = self.peer.ip().to_canonical().is_loopback();
@@ -51,27 +41,34 @@ impl Origin<'_> {
     }
 
     /// Extracts the credentials from a SASL response or from the client's certificate.
-    ///
-    /// # Errors
-    /// See [`SaslError`].
-    pub fn attempt(&self, settings: &Settings, mechanism: &str, response: &[u8]) -> Result<Attempt, SaslError> {
+    pub(crate) fn attempt(
+        &self,
+        settings: &Settings,
+        mechanism: &str,
+        response: &[u8],
+    ) -> Result<Attempt, AuthenticationFailure> {
         let offered = self.mechanisms(settings).into_iter().find(|offered| offered.name() == mechanism);
-        let mechanism = offered.ok_or(SaslError::UnsupportedMechanism)?;
+        let mechanism = offered.ok_or(AuthenticationFailure::UnsupportedMechanism)?;
         if mechanism == Mechanism::External {
-            let certificate = self.tls.and_then(|tls| tls.certificate.as_ref());
-            let certificate = certificate.ok_or(SaslError::Certificate(LoginError::NoCertificate))?;
-            let user = login_name(certificate, settings.login_name);
-            let user = user.ok_or(SaslError::Certificate(LoginError::NamelessCertificate))?;
-            return Ok(Attempt { user, password: None, is_over_http: false });
+            return self.certificate_attempt(settings);
         }
         let credentials = settings.logins.credentials(mechanism, response);
-        let Credentials { user, password } = credentials.ok_or(SaslError::MalformedResponse)?;
+        let Credentials { user, password } = credentials.ok_or(AuthenticationFailure::MalformedResponse)?;
         Ok(Attempt { user: user.to_owned(), password: Some(password.to_vec()), is_over_http: false })
+    }
+
+    /// The user that the client's certificate names. A missing certificate or name counts as a failed login.
+    pub(crate) fn certificate_attempt(&self, settings: &Settings) -> Result<Attempt, AuthenticationFailure> {
+        let certificate = self.tls.and_then(|tls| tls.certificate.as_ref());
+        let certificate = certificate.ok_or(AuthenticationFailure::Refused(LoginError::NoCertificate))?;
+        let user = login_name(certificate, settings.login_name);
+        let user = user.ok_or(AuthenticationFailure::Refused(LoginError::NamelessCertificate))?;
+        Ok(Attempt { user, password: None, is_over_http: false })
     }
 
     /// Counts a login, publishes its event and logs a failure. `connection` is the connection's name in the log, and `claimed` is the user
     /// name that the client sent.
-    pub fn record_login(
+    pub(crate) fn record_login(
         &self,
         node: &Node,
         connection: &str,

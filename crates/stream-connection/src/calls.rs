@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use amqp::{AMQPValue, FieldTable};
-use connection::{Client, NewQueue, Refusal};
+use amqp::{AMQPValue, FieldTable, Name};
 use metadata::Vhost;
 use queue::QueueId;
+use session::{Client, ErrorKind, QueueSpec, Refusal};
 use stream::MAX_REFERENCE_BYTES;
 use stream_protocol::read::{Pairs, Strings};
 use stream_protocol::request::{Call, OffsetSpec, Versions};
@@ -18,10 +18,6 @@ use crate::task::{Connection, Phase};
 
 /// Publishers and subscriptions have numbers of one byte.
 const MAX_NUMBERS: usize = 256;
-/// The code of AMQP for what is not permitted.
-const ACCESS_REFUSED: u16 = 403;
-/// And for a fault of the server, or something that it cannot do now.
-const SERVER_FAULTS: [u16; 2] = [506, 541];
 
 /// Arguments of streams by the names that clients use, and whether they are numbers.
 const ARGUMENTS: [(&str, &str, bool); 6] = [
@@ -55,11 +51,11 @@ pub(crate) fn usable_name(name: &str) -> Option<String> {
     (!name.is_empty() && !name.starts_with("amq.")).then_some(name)
 }
 
-/// What a refusal over AMQP is in this protocol.
+/// The response code for a refusal of the session core.
 pub(crate) fn code_of(refusal: &Refusal) -> Code {
-    match refusal.code {
-        ACCESS_REFUSED => Code::AccessRefused,
-        code if SERVER_FAULTS.contains(&code) => Code::InternalError,
+    match refusal.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::AccessRefused => Code::AccessRefused,
+        ErrorKind::Unavailable | ErrorKind::Internal => Code::InternalError,
         _ => Code::PreconditionFailed,
     }
 }
@@ -67,12 +63,12 @@ pub(crate) fn code_of(refusal: &Refusal) -> Code {
 impl Connection {
     /// The user. There is one from the login on.
     pub(crate) fn user(&self) -> &Arc<User> {
-        self.user.as_ref().expect("an open connection has a user")
+        self.session.user()
     }
 
     /// The virtual host. There is one from when the connection is open.
     pub(crate) fn vhost(&self) -> &Arc<Vhost> {
-        self.vhost.as_ref().expect("an open connection has a virtual host")
+        self.session.vhost()
     }
 
     pub(crate) async fn call(&mut self, correlation: u32, call: Call<'_>) -> Result<(), Malformed> {
@@ -324,9 +320,9 @@ impl Connection {
 
     // ---- streams ----------------------------------------------------------------------------------------------------
 
-    /// A connection in the user's name that speaks AMQP: what makes and deletes queues is there.
-    pub(crate) fn amqp(&self) -> Result<Client, Code> {
-        Client::open(&self.node, self.user(), self.vhost().name(), self.peer.ip()).ok_or(Code::InternalError)
+    /// A client with the user's permissions, for creating and deleting queues and exchanges.
+    pub(crate) fn declarer(&self) -> Result<Client, Code> {
+        Client::open(&self.node, self.user(), self.vhost().name(), self.session.peer().ip()).ok_or(Code::InternalError)
     }
 
     async fn create(&mut self, name: &str, said: Pairs<'_>) -> Code {
@@ -342,9 +338,10 @@ impl Connection {
     }
 
     pub(crate) async fn declare(&self, name: &str, arguments: FieldTable) -> Result<(), Code> {
-        let mut amqp = self.amqp()?;
-        let new = NewQueue { name: name.to_owned(), durable: true, auto_delete: false, arguments };
-        amqp.declare_queue(new).await.map_err(|refusal| {
+        let mut client = self.declarer()?;
+        let checked = Name::new(name).map_err(|_| Code::PreconditionFailed)?;
+        let spec = QueueSpec { name: checked, durable: true, arguments, ..QueueSpec::default() };
+        client.declare_queue(&spec).await.map_err(|refusal| {
             tracing::warn!(connection = %self.log_name(), stream = name, "cannot create a stream: {refusal}");
             code_of(&refusal)
         })
@@ -358,8 +355,8 @@ impl Connection {
         if self.find(&name).is_none() {
             return Code::StreamDoesNotExist;
         }
-        let Ok(mut amqp) = self.amqp() else { return Code::InternalError };
-        match amqp.delete_queue(&name, false, false).await {
+        let Ok(mut client) = self.declarer() else { return Code::InternalError };
+        match client.delete_queue(&name, false, false).await {
             Ok(()) => Code::Ok,
             Err(refusal) => {
                 tracing::warn!(connection = %self.log_name(), stream = name, "cannot delete a stream: {refusal}");

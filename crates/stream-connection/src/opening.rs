@@ -1,28 +1,22 @@
-//! From the first frame to the answer to `open`.
+//! The handshake of a stream connection, and its reauthentication. The session core authenticates and admits the client.
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
-use connection::server_properties;
-use inboxes::{ConnectionInfo, Event, MetadataInput, ProtocolKind, ReplyTo};
-use queue::Token;
-use session::{Origin, SaslError, admission};
+use amqp::{AMQPValue, FieldTable, Name};
+use inboxes::Event;
+use session::{AuthenticationFailure, Credentials, Error, OpenSpec, Output, Refusal, Session, server_properties};
 use stream_protocol::request::Call;
 use stream_protocol::{Code, Key, Malformed, answer};
-use topology::auth::{Access, LoginError, Mechanism, User};
+use topology::auth::{Access, LoginError};
 
 use crate::task::{Connection, Phase};
 
-/// The token by which other nodes say whether there is room for this connection.
-const ROOM: Token = Token(u64::MAX);
-/// The token by which the metadata says that this node knows what was changed until now.
-const CAUGHT_UP: Token = Token(u64::MAX - 1);
-/// How long a refused login waits for its answer: a client that tries passwords, or names of virtual hosts, has to wait, too.
+/// How long a refusal is delayed. This slows down guessing passwords and virtual host names.
 const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
-/// What has been said before the connection is open.
+/// The last completed step of the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Opening {
     #[default]
@@ -32,20 +26,8 @@ pub(crate) enum Opening {
     LoggedIn,
 }
 
-/// Why a login is refused, as the client is told.
-struct Refused {
-    code: Code,
-    is_delayed: bool,
-}
-
-impl Refused {
-    fn at_once(code: Code) -> Self {
-        Self { code, is_delayed: false }
-    }
-}
-
 impl Connection {
-    /// A command of a client whose connection is not open yet. One that is not due is answered, if it can be, and ends the connection.
+    /// Handles a command during the handshake. One that is out of order is answered if possible, and closes the connection.
     pub(crate) async fn opening_call(
         &mut self,
         opening: Opening,
@@ -55,6 +37,9 @@ impl Connection {
         let (is_due, next) = match call {
             Call::PeerProperties(properties) => {
                 self.properties = properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+                if let Some((_, name)) = self.properties.iter().find(|(key, _)| key == "connection_name") {
+                    self.session.set_name(name);
+                }
                 let cluster_name = self.node.cluster_name();
                 let own = server_properties(self.node.settings(), &cluster_name);
                 answer::response_with(self.output.buffer(), Key::PeerProperties, correlation, Code::Ok, |writer| {
@@ -63,22 +48,17 @@ impl Connection {
                 (opening == Opening::Connected, Opening::PeerIsKnown)
             }
             Call::SaslHandshake => {
-                let mechanisms = self.origin().mechanisms(self.node.settings());
-                let mechanisms: Vec<&str> = mechanisms.into_iter().map(Mechanism::name).collect();
+                let mechanisms = self.session.mechanisms();
                 answer::response_with(self.output.buffer(), Key::SaslHandshake, correlation, Code::Ok, |writer| {
                     writer.strings(mechanisms)
                 });
                 (opening == Opening::PeerIsKnown, Opening::MechanismsAreKnown)
             }
             Call::SaslAuthenticate { mechanism, response } => {
-                match self.authenticate(mechanism, response).await {
-                    Ok(user) => self.user = Some(user),
-                    Err(refused) => {
-                        self.refuse_login(correlation, refused).await;
-                        return Ok(());
-                    }
+                if let Err(code) = self.authenticate(mechanism, response).await {
+                    self.refuse_handshake(Key::SaslAuthenticate, correlation, code).await;
+                    return Ok(());
                 }
-                self.mechanism = mechanism.into();
                 self.respond(Key::SaslAuthenticate, correlation, Code::Ok);
                 let is_due = opening == Opening::MechanismsAreKnown;
                 if is_due {
@@ -100,101 +80,89 @@ impl Connection {
         Ok(())
     }
 
-    /// The client has said what it takes. Zero is no limit of its own.
+    /// Applies the client's limits. Zero means that it has none.
     pub(crate) fn tuned(&mut self, frame_max: u32, heartbeat_secs: u32) {
         let own = self.node.settings().stream.frame_max;
         self.frame_max = if frame_max == 0 { own } else { frame_max.min(own) };
         self.heartbeat = Duration::from_secs(heartbeat_secs.into());
     }
 
-    // ---- logins -----------------------------------------------------------------------------------------------------
-
-    fn origin(&self) -> Origin<'_> {
-        Origin { protocol: ProtocolKind::Stream, peer: self.peer, local: self.local, tls: self.tls.as_deref() }
+    /// Returns the response code of a failure.
+    async fn authenticate(&mut self, mechanism: &str, response: &[u8]) -> Result<(), Code> {
+        match self.request(|session| session.authenticate(Credentials::Sasl { mechanism, response })).await {
+            Ok(Some(Output::Authenticated(Ok(())))) => Ok(()),
+            Ok(Some(Output::Authenticated(Err(failure)))) => Err(match failure {
+                AuthenticationFailure::UnsupportedMechanism => Code::SaslMechanismNotSupported,
+                AuthenticationFailure::MalformedResponse => Code::SaslError,
+                AuthenticationFailure::Refused(LoginError::LoopbackOnly(_)) => Code::LoopbackOnly,
+                AuthenticationFailure::Refused(_) => Code::AuthenticationFailure,
+            }),
+            _ => Err(Code::InternalError),
+        }
     }
 
-    /// Authenticates the client, and maps a failure to its response code.
-    async fn authenticate(&self, mechanism: &str, response: &[u8]) -> Result<Arc<User>, Refused> {
-        let (claimed, login) = match self.origin().attempt(self.node.settings(), mechanism, response) {
-            Ok(attempt) => {
-                self.be_up_to_date().await;
-                let login = session::log_in(&self.node, &attempt, self.peer.ip()).await;
-                (attempt.user, login)
-            }
-            Err(SaslError::Certificate(refused)) => (String::new(), Err(refused)),
-            Err(SaslError::UnsupportedMechanism) => return Err(Refused::at_once(Code::SaslMechanismNotSupported)),
-            Err(SaslError::MalformedResponse) => return Err(Refused::at_once(Code::SaslError)),
-        };
-        self.origin().record_login(&self.node, &self.log_name(), mechanism, &claimed, &login);
-        login.map_err(|refused| match refused {
-            LoginError::LoopbackOnly(_) => Refused::at_once(Code::LoopbackOnly),
-            _ => Refused { code: Code::AuthenticationFailure, is_delayed: true },
-        })
-    }
-
-    async fn refuse_login(&mut self, correlation: u32, refused: Refused) {
-        if refused.is_delayed {
+    /// Responds with an error and closes the connection.
+    async fn refuse_handshake(&mut self, key: Key, correlation: u32, code: Code) {
+        if !matches!(code, Code::SaslMechanismNotSupported | Code::SaslError | Code::LoopbackOnly) {
             tokio::time::sleep(REFUSAL_DELAY).await;
         }
-        self.respond(Key::SaslAuthenticate, correlation, refused.code);
+        self.respond(key, correlation, code);
         self.now = Instant::now();
         self.end();
     }
 
-    /// The client of an open connection logs in again: its token had to be renewed.
+    /// Handles a new authentication on an open connection, which replaces a token.
     pub(crate) async fn log_in_again(&mut self, correlation: u32, mechanism: &str, response: &[u8]) {
-        let refused = if *self.mechanism != *mechanism {
-            Refused { code: Code::CannotChangeMechanism, is_delayed: true }
-        } else {
-            match self.authenticate(mechanism, response).await {
-                Ok(user) if user.name() != self.user().name() => {
-                    Refused { code: Code::CannotChangeUser, is_delayed: true }
-                }
-                Ok(user) => {
-                    let vhost = self.vhost().name().to_owned();
-                    if self.authorize_vhost(&user, &vhost).await.is_ok() {
-                        self.user = Some(user);
-                        self.respond(Key::SaslAuthenticate, correlation, Code::Ok);
-                        return self.look_at_permissions().await;
-                    }
-                    Refused { code: Code::VhostAccessFailure, is_delayed: true }
-                }
-                Err(refused) => refused,
-            }
-        };
-        self.refuse_login(correlation, refused).await;
+        if let Err(code) = self.reauthenticate(mechanism, response).await {
+            return self.refuse_handshake(Key::SaslAuthenticate, correlation, code).await;
+        }
+        self.respond(Key::SaslAuthenticate, correlation, Code::Ok);
+        self.look_at_permissions().await;
+    }
+
+    async fn reauthenticate(&mut self, mechanism: &str, response: &[u8]) -> Result<(), Code> {
+        let previous = Arc::clone(self.user());
+        if self.session.mechanism() != mechanism {
+            return Err(Code::CannotChangeMechanism);
+        }
+        self.authenticate(mechanism, response).await?;
+        if self.user().name() != previous.name() {
+            return Err(Code::CannotChangeUser);
+        }
+        let access = Access::Vhost(self.session.peer().ip());
+        session::authorize(&self.node, self.user(), self.vhost().name(), access)
+            .await
+            .map_err(|_| Code::VhostAccessFailure)
     }
 
     /// The time until the user's credential expires, if it does.
     pub(crate) fn time_to_expiry(&self) -> Option<Duration> {
-        session::time_to_expiry(self.user.as_ref()?)
+        session::time_to_expiry(self.user())
     }
 
-    /// Waits until this node knows what was changed elsewhere.
-    pub(crate) async fn be_up_to_date(&self) {
-        if !self.node.cluster().is_up_to_date() {
-            let reply_to = ReplyTo { handle: Arc::clone(&self.handle), token: CAUGHT_UP };
-            self.node.cluster().metadata().send(MetadataInput::CatchUp(reply_to));
-            // It is never refused.
-            let _ = self.answer_from_metadata(CAUGHT_UP).await;
+    /// Waits until this node has applied all metadata changes that any client knows about.
+    pub(crate) async fn be_up_to_date(&mut self) {
+        // This request is never refused.
+        let _ = self.request(Session::check_lease).await;
+    }
+
+    async fn open(&mut self, correlation: u32, vhost: &str) {
+        let mut client_properties = FieldTable::default();
+        for (name, value) in &self.properties {
+            client_properties.insert(Name::truncated(name).to_short(), AMQPValue::LongString(value.as_str().into()));
         }
-    }
-
-    async fn authorize_vhost(&self, user: &User, vhost: &str) -> Result<(), Exception> {
-        session::authorize(&self.node, user, vhost, Access::Vhost(self.peer.ip())).await
-    }
-
-    // ---- the virtual host -------------------------------------------------------------------------------------------
-
-    async fn open(&mut self, correlation: u32, name: &str) {
-        self.be_up_to_date().await;
-        let user = Arc::clone(self.user());
-        if let Err(refusal) = self.enter(&user, name).await {
-            tracing::warn!(connection = %self.log_name(), user = user.name(), vhost = name, "stream connection refused: {}", refusal.text);
-            tokio::time::sleep(REFUSAL_DELAY).await;
-            self.respond(Key::Open, correlation, Code::VhostAccessFailure);
-            self.now = Instant::now();
-            return self.end();
+        let spec = OpenSpec {
+            vhost: vhost.to_owned(),
+            frame_max: self.frame_max,
+            heartbeat_secs: self.heartbeat.as_secs(),
+            client_properties,
+            max_connections: self.node.settings().stream.max_connections.map(|max| ("stream.max_connections", max)),
+            ..OpenSpec::default()
+        };
+        if let Err(refusal) | Ok(Some(Output::Opened(Err(refusal)))) = self.request(|session| session.open(&spec)).await
+        {
+            tracing::warn!(connection = %self.log_name(), user = self.user().name(), vhost, "stream connection refused: {}", refusal.text());
+            return self.refuse_handshake(Key::Open, correlation, Code::VhostAccessFailure).await;
         }
         let at = self.own_endpoint();
         let port = at.port.to_string();
@@ -204,70 +172,43 @@ impl Connection {
         });
         self.phase = Phase::Open;
         self.decoder.frame_max = self.frame_max;
-        admission::opened(&self.node, &self.handle);
     }
 
-    /// Admits the client to a virtual host if its permissions and the connection limits allow it.
-    async fn enter(&mut self, user: &User, name: &str) -> Result<(), Exception> {
-        admission::find_vhost(&self.node, name)?;
-        self.authorize_vhost(user, name).await?;
-        if let Some(question) = admission::reserve(&self.node, &self.handle, self.info(user.name(), name))? {
-            self.node.quotas().ask_for_room(question, &self.handle, ROOM);
-            self.answer_from_metadata(ROOM).await?;
-        }
-        let vhost = admission::enter(&self.node, user, self.handle.info.get().expect("set by the reservation"))?;
-        if self.node.is_closed_to_clients() {
-            return Err(Exception::new(
-                ReplyCode::NotAllowed,
-                "the node is not accepting client connections",
-                MethodId::NONE,
-            ));
-        }
-        self.vhost = Some(vhost);
-        Ok(())
-    }
-
-    /// Waits for the answer with this token. What else comes is kept.
-    async fn answer_from_metadata(&self, awaited: Token) -> Result<(), Exception> {
-        let (mut events, mut others) = (Vec::new(), Vec::new());
+    /// Carries out a connection-level request and returns its output. Unrelated events stay in the mailbox.
+    async fn request(
+        &mut self,
+        mut request: impl FnMut(&mut Session) -> session::Result,
+    ) -> Result<Option<Output>, Refusal> {
         loop {
-            poll_fn(|context| self.handle.mailbox.poll_take(context, &mut events)).await;
-            let mut answer = None;
-            for event in events.drain(..) {
-                match event {
-                    Event::Metadata { token, result } if token == awaited => answer = Some(result.map(drop)),
-                    other => others.push(other),
+            self.session.begin_input();
+            let is_done = match request(&mut self.session) {
+                Ok(()) => true,
+                Err(Error::Refused(refusal)) => return Err(refusal),
+                Err(Error::Retry(retry)) => {
+                    self.session.wait(retry);
+                    false
+                }
+            };
+            let (mut events, mut unrelated) = (Vec::new(), Vec::new());
+            while !self.session.wants_input() {
+                poll_fn(|context| self.handle.mailbox.poll_take(context, &mut events)).await;
+                for event in events.drain(..) {
+                    match event {
+                        Event::Metadata { .. } | Event::LoggedIn(_) | Event::Answer(_) => {
+                            _ = self.session.event(event, false)
+                        }
+                        other => unrelated.push(other),
+                    }
                 }
             }
-            if let Some(answer) = answer {
-                self.handle.mailbox.put_back(&mut others);
-                return answer;
+            if !unrelated.is_empty() {
+                self.handle.mailbox.put_back(&mut unrelated);
             }
-        }
-    }
-
-    /// What others see of the connection while it is open.
-    fn info(&self, user: &str, vhost: &str) -> ConnectionInfo {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let mut client_properties = FieldTable::default();
-        for (name, value) in &self.properties {
-            client_properties
-                .insert(amqp::Name::truncated(name).to_short(), AMQPValue::LongString(value.as_str().into()));
-        }
-        ConnectionInfo {
-            user: user.into(),
-            vhost: vhost.into(),
-            peer: self.peer,
-            local: self.local,
-            tls: self.tls.clone(),
-            mechanism: self.mechanism.clone(),
-            container: None,
-            protocol: ProtocolKind::Stream,
-            frame_max: self.frame_max,
-            channel_max: 0,
-            heartbeat_secs: self.heartbeat.as_secs(),
-            client_properties,
-            connected_at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            let outputs = std::iter::from_fn(|| self.session.next_output());
+            let result = outputs.filter(|output| !matches!(output, Output::Resumed)).last();
+            if is_done {
+                return Ok(result);
+            }
         }
     }
 }

@@ -118,7 +118,7 @@ impl Connection {
                     }
                     Err(problem) => {
                         let stream = &*publisher.stream.name;
-                        tracing::warn!(peer = %self.peer, stream, id = entry.id, "rejected messages from a stream publisher: {problem}");
+                        tracing::warn!(peer = %self.session.peer(), stream, id = entry.id, "rejected messages from a stream publisher: {problem}");
                         refused.push(entry.id);
                     }
                 },
@@ -143,7 +143,7 @@ impl Connection {
             let ticket = self.client.append(&publisher.stream, record);
             self.publishers.awaited.insert(ticket, Awaited { publisher: number, epoch: publisher.epoch, ids });
         }
-        self.tally.add(Counted::Publish, messages);
+        self.session.counters().add(Counted::Publish, messages);
         if self.node.alarms().is_disk_short() && !self.is_blocked {
             // As with other protocols, the first publish during an alarm is the last.
             self.is_blocked = true;
@@ -185,7 +185,7 @@ impl Connection {
             };
             if is_stored {
                 publisher.confirmed += ids.len() as u64;
-                self.tally.add(Counted::Confirm, ids.len() as u64);
+                self.session.counters().add(Counted::Confirm, ids.len() as u64);
                 let of_publisher = safe.entry(number).or_default();
                 if of_publisher.is_empty() { *of_publisher = ids } else { of_publisher.extend(ids) }
             } else {

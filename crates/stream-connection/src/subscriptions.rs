@@ -266,7 +266,7 @@ impl Connection {
         self.output.data(data);
         subscription.credit -= 1;
         subscription.consumed += u64::from(header.records);
-        self.tally.add(Counted::DeliverNoAck, header.records.into());
+        self.session.counters().add(Counted::DeliverNoAck, header.records.into());
         true
     }
 

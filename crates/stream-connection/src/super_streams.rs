@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use amqp::{AMQPValue, FieldTable};
-use connection::{Client, NewExchange, Refusal};
+use amqp::{AMQPValue, FieldTable, Name};
+use session::{BindingSpec, Client, ExchangeSpec, Refusal};
 use stream_protocol::Code;
 use stream_protocol::read::{Pairs, Strings};
 use topology::auth::{Permission, Resource};
@@ -33,12 +33,25 @@ pub fn partitions_of(topology: &Topology, exchange: &str) -> Vec<(Option<i64>, S
     partitions
 }
 
-/// Makes exchange and bindings of a super stream whose streams are there.
-async fn bind(amqp: &mut Client, name: &str, partitions: &[(String, &str)]) -> Result<(), Refusal> {
+/// Creates the exchange and the bindings of a super stream whose streams exist.
+async fn bind(client: &mut Client, name: &str, partitions: &[(String, &str)]) -> Result<(), Refusal> {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-super-stream".into(), AMQPValue::Boolean(true));
+    let (name, kind) = (Name::new(name)?, Name::new("direct")?);
+    client
+        .declare_exchange(&ExchangeSpec {
+            name: name.clone(),
+            kind,
+            durable: true,
+            arguments,
+            ..ExchangeSpec::default()
+        })
+        .await?;
     for (order, (partition, key)) in (0..).zip(partitions) {
         let mut arguments = FieldTable::default();
         arguments.insert(ORDER.into(), AMQPValue::LongLongInt(order));
-        amqp.bind(name, partition, true, key, arguments).await?;
+        let (source, destination, key) = (name.clone(), Name::new(partition)?, Name::new(key)?);
+        client.bind(&BindingSpec { source, kind: DestinationKind::Queue, destination, key, arguments }).await?;
     }
     Ok(())
 }
@@ -86,22 +99,8 @@ impl Connection {
                 return code;
             }
         }
-        let Ok(mut amqp) = self.amqp() else { return Code::InternalError };
-        let mut of_exchange = FieldTable::default();
-        of_exchange.insert("x-super-stream".into(), AMQPValue::Boolean(true));
-        let exchange = NewExchange {
-            name: name.to_owned(),
-            kind: "direct".to_owned(),
-            durable: true,
-            auto_delete: false,
-            internal: false,
-            arguments: of_exchange,
-        };
-        let made = match amqp.declare_exchange(exchange).await {
-            Ok(()) => bind(&mut amqp, name, partitions).await,
-            refused => refused,
-        };
-        made.map_or_else(
+        let Ok(mut client) = self.declarer() else { return Code::InternalError };
+        bind(&mut client, name, partitions).await.map_or_else(
             |refusal| {
                 tracing::warn!(connection = %self.log_name(), super_stream = name, "cannot create a super stream: {refusal}");
                 code_of(&refusal)
@@ -129,8 +128,8 @@ impl Connection {
     }
 
     async fn delete_parts(&self, name: &str, partitions: impl Iterator<Item = &str>) {
-        if let Ok(mut amqp) = self.amqp()
-            && let Err(refusal) = amqp.delete_exchange(name, false).await
+        if let Ok(mut client) = self.declarer()
+            && let Err(refusal) = client.delete_exchange(name, false).await
         {
             tracing::warn!(connection = %self.log_name(), exchange = name, "cannot delete the exchange of a super stream: {refusal}");
         }

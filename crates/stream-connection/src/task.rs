@@ -8,15 +8,13 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use inboxes::{ConnectionHandle, Event, Notice, unmapped};
-use metadata::{Tally, Vhost};
+use inboxes::{ConnectionHandle, Event, Notice, ProtocolKind, unmapped};
 use node::Node;
 use runtime::Mailbox;
+use session::Session;
 use stream_protocol::request::Request;
 use stream_protocol::{Code, Frame, FrameDecoder, Key, Malformed, TooLarge, answer};
-use tls::TlsSession;
 use tokio::time::Sleep;
-use topology::auth::User;
 
 use crate::input::Input;
 use crate::opening::Opening;
@@ -67,9 +65,7 @@ pub(crate) struct Connection {
     pub(crate) handle: Arc<ConnectionHandle>,
     pub(crate) streaming: Arc<Streaming>,
     pub(crate) socket: Socket,
-    pub(crate) peer: SocketAddr,
-    pub(crate) local: Option<SocketAddr>,
-    pub(crate) tls: Option<Arc<TlsSession>>,
+    pub(crate) session: Session,
     pub(crate) phase: Phase,
     /// The time of this turn.
     pub(crate) now: Instant,
@@ -85,10 +81,6 @@ pub(crate) struct Connection {
     pub(crate) frame_max: u32,
     /// Zero: no heartbeats.
     pub(crate) heartbeat: Duration,
-    pub(crate) user: Option<Arc<User>>,
-    pub(crate) vhost: Option<Arc<Vhost>>,
-    /// The name of the mechanism by which the client logged in.
-    pub(crate) mechanism: Box<str>,
     /// What the client says of itself.
     pub(crate) properties: Vec<(String, String)>,
     pub(crate) client: StreamClient,
@@ -100,7 +92,6 @@ pub(crate) struct Connection {
     pub(crate) wants_committed: bool,
     /// An alarm is on and the client published: it is not read.
     pub(crate) is_blocked: bool,
-    pub(crate) tally: Tally,
     events: Vec<Event>,
 }
 
@@ -109,13 +100,16 @@ impl Connection {
         let node = Arc::clone(&streaming.node);
         let now = Instant::now();
         let settings = &node.settings().stream;
+        let mut session = Session::new(&node, unmapped(peer), socket.local_addr().map(unmapped), now);
+        session.set_protocol(ProtocolKind::Stream);
+        if let Some(tls) = socket.tls() {
+            session.set_tls(tls);
+        }
         Self {
-            handle: node.connections().register(),
+            handle: Arc::clone(session.handle()),
             streaming,
-            local: socket.local_addr().map(unmapped),
-            tls: socket.tls().map(Arc::new),
+            session,
             socket,
-            peer: unmapped(peer),
             phase: Phase::Opening(Opening::default()),
             now,
             opened_at: now,
@@ -127,9 +121,6 @@ impl Connection {
             decoder: FrameDecoder { frame_max: settings.initial_frame_max },
             frame_max: settings.frame_max,
             heartbeat: Duration::ZERO,
-            user: None,
-            vhost: None,
-            mechanism: Box::default(),
             properties: Vec::new(),
             client: StreamClient::new(node.shards(), node.connections().new_id()),
             publishers: Publishers::default(),
@@ -137,7 +128,6 @@ impl Connection {
             notices: Arc::default(),
             wants_committed: false,
             is_blocked: false,
-            tally: Tally::default(),
             events: Vec::new(),
             node,
         }
@@ -171,8 +161,7 @@ impl Connection {
 
     /// The name of the connection as RabbitMQ's tools show it, for logs.
     pub(crate) fn log_name(&self) -> String {
-        let given = self.properties.iter().find(|(name, _)| name == "connection_name");
-        given.map_or_else(|| self.peer.to_string(), |(_, name)| format!("{} ({name})", self.peer))
+        self.session.log_name()
     }
 
     fn turns(&mut self, context: &mut Context<'_>) -> Poll<Next> {
@@ -195,7 +184,7 @@ impl Connection {
                     return Poll::Ready(Next::Over);
                 }
             }
-            self.handle.tally.show(&self.tally);
+            self.handle.tally.show(self.session.counters());
             if let Some(frame) = call {
                 return Poll::Ready(Next::Call(frame));
             }
@@ -466,12 +455,6 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.leave_streams();
-        if let Some(vhost) = &self.vhost {
-            session::admission::closed(&self.node, &self.handle);
-            let bytes = [&self.handle.received, &self.handle.sent].map(|[bytes, _]| bytes.swap(0, Ordering::Relaxed));
-            vhost.keep_traffic(bytes, &std::mem::take(&mut self.tally));
-            self.handle.tally.show(&self.tally);
-        }
-        self.node.connections().unregister(self.handle.id);
+        self.session.end();
     }
 }

@@ -89,7 +89,7 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         // The permission may have been revoked, or the token may have expired, since the previous page.
         if let Some(user) = &action.wanted.user {
             let read = Access::Resource(Resource::Queue(queue), Permission::Read);
-            session::authorize(&node, user, vhost, read).await.map_err(|refusal| refusal.text.to_string())?;
+            session::authorize(&node, user, vhost, read).await.map_err(|refusal| refusal.text().to_owned())?;
         }
         let payload_bytes = match deed {
             _ if *is_trial => SHOWN_BYTES,
@@ -219,7 +219,7 @@ async fn authorize(
             Some(routing_key) => Access::Topic { exchange, routing_key, permission: Permission::Write },
         };
         let decision = session::authorize(node, user, vhost.name(), access).await;
-        decisions.entry(entry).or_insert(decision.map_err(|refusal| refusal.text.to_string())).clone()?;
+        decisions.entry(entry).or_insert(decision.map_err(|refusal| refusal.text().to_owned())).clone()?;
     }
     Ok(())
 }

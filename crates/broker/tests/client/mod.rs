@@ -57,7 +57,11 @@ impl Node {
         let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
         tokio::spawn(async move {
             while let Ok((stream, peer)) = listener.accept().await {
-                acceptor.accept(stream, peer);
+                acceptor.accept(
+                    &warrenmq_broker::ListenerProtocol::Amqp,
+                    warrenmq_broker::Transport::Tcp(stream),
+                    peer,
+                );
             }
         });
         Self { address, _directory: directory }

@@ -43,7 +43,7 @@ pub(crate) fn node<F: Future<Output = ()>>(settings: Settings, story: impl FnOnc
 async fn accept(listener: TcpListener, broker: Arc<Broker>) {
     let acceptor = Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current()));
     while let Ok((stream, peer)) = listener.accept().await {
-        acceptor.accept(stream, peer);
+        acceptor.accept(&warrenmq_broker::ListenerProtocol::Amqp, warrenmq_broker::Transport::Tcp(stream), peer);
     }
 }
 

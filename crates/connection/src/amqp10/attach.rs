@@ -1,9 +1,8 @@
-//! Links begin: what their addresses mean, and what has to be there first.
+//! Attaching links: what their addresses mean, and the queues, bindings and consumers that they need.
 
 use std::sync::Arc;
 
-use amqp::methods::{AMQPClass, basic, queue as queue_class};
-use amqp::{AMQPValue, Exception, FieldTable, LimitError, MethodId, Name, ShortString, short_string};
+use amqp::{AMQPValue, FieldTable, LimitError, MethodId, Name};
 use amqp10::address::{self, Source, Target};
 use amqp10::filter::Filters;
 use amqp10::performative::Attach;
@@ -11,96 +10,60 @@ use amqp10::semantics::{self, SourceNode};
 use amqp10::session::{End, LinkRequest};
 use amqp10::terminus::{self, Filter, Kind, Terminus};
 use amqp10::value::Value;
-use amqp10::{Condition, Error, Fault as Said};
+use amqp10::{Condition, Error};
 use bytes::BytesMut;
-use inboxes::{LinkCredit, names};
-use topology::QueueKind;
+use session::{BindingSpec, ErrorKind, QueueSpec, REPLY_TO_QUEUE, Refusal, Reply, SubscribeSpec};
 use topology::auth::{Permission, Resource};
+use topology::{DestinationKind, QueueKind};
 
-use super::held::What;
-use super::publish::{Key, Sender};
-use super::{Activity, Asked, Fault10, Link, error_of, is_missing_permission, rights, stream_filters};
-use crate::channel::Fault;
-use crate::direct_reply;
-use crate::session::Session;
+use super::state::{Activity, Adapter, Attaching, Awaited, Failure, Link, Role, Sender, Step, error_of};
+use super::stream_filters;
 
-/// The address of the node that takes requests.
-pub(super) const MANAGEMENT: &str = "/management";
-/// Names that a queue may have at most, in bytes: a client's own parts are left out where they would not fit.
-const LONGEST_OWN_PARTS: usize = 150;
+/// The address of the management node.
+const MANAGEMENT: &str = "/management";
+/// The most bytes of container ID and link name in the name of a dynamic queue. Longer ones are left out, so that the name fits.
+const MAX_NAME_PARTS_BYTES: usize = 150;
+/// The step that creates the queue of a dynamic link.
+const DECLARE_TEMPORARY: Step = Step::Declare { durable: false, exclusive: true };
 
-/// A link on its way.
+/// Why a link is not attached.
 #[derive(Debug)]
-pub(super) struct Attaching {
-    link: LinkRequest,
-    /// What is to be done before, the next one last. It stays until it is answered.
-    steps: Vec<AMQPClass>,
-    purpose: Purpose,
-    /// The queue that is made for it.
-    temporary: Option<Box<str>>,
-}
-
-#[derive(Debug)]
-enum Purpose {
-    Send(Sender),
-    Receive(Arc<LinkCredit>),
-    /// Answers that no queue keeps.
-    ReceiveReplies,
-}
-
-/// Refuses a link.
-pub(super) fn refused(condition: Condition, text: impl Into<String>) -> Refusal {
-    Refusal::Link(Error::new(condition, text))
-}
-
-/// Why there is no link.
-#[derive(Debug)]
-pub(super) enum Refusal {
-    /// It is refused, and the session goes on.
+pub(super) enum AttachError {
+    /// The link is refused, and the session continues.
     Link(Error),
-    /// Something worse.
-    Fault(Fault10),
+    Other(Failure),
 }
 
-impl From<Error> for Refusal {
+pub(super) fn refused(condition: Condition, text: impl Into<String>) -> AttachError {
+    AttachError::Link(Error::new(condition, text))
+}
+
+impl From<Error> for AttachError {
     fn from(error: Error) -> Self {
         Self::Link(error)
     }
 }
 
-impl From<LimitError> for Refusal {
+impl From<LimitError> for AttachError {
     fn from(error: LimitError) -> Self {
         refused(Condition::InvalidField, format!("Attach refused: {error}"))
     }
 }
 
-impl From<Fault10> for Refusal {
-    fn from(fault: Fault10) -> Self {
-        Self::Fault(fault)
+/// As on RabbitMQ, a missing permission ends the session.
+impl From<session::Error> for AttachError {
+    fn from(error: session::Error) -> Self {
+        match error {
+            session::Error::Refused(refusal) if refusal.kind() != ErrorKind::PermissionDenied => {
+                Self::Link(error_of(&refusal))
+            }
+            error => Self::Other(error.into()),
+        }
     }
 }
 
-/// A declare of a queue, as an address of version 1 or a dynamic link means it. Without a name the server makes one up.
-fn declare(name: &Name, durable: bool, exclusive: bool) -> AMQPClass {
-    AMQPClass::Queue(queue_class::AMQPMethod::Declare(queue_class::Declare {
-        queue: name.to_short(),
-        durable,
-        exclusive,
-        ..queue_class::Declare::default()
-    }))
-}
-
-/// The queue that a step is for has its name now.
-fn name_queue(step: &mut AMQPClass, name: &ShortString) {
-    let queue = match step {
-        AMQPClass::Queue(queue_class::AMQPMethod::Bind(bind)) => &mut bind.queue,
-        AMQPClass::Basic(basic::AMQPMethod::Consume(consume)) => &mut consume.queue,
-        _ => return,
-    };
-    *queue = name.clone();
-}
-
-fn consume(link: &LinkRequest, queue: &Name) -> AMQPClass {
+/// The consumer arguments that a link's properties and filters stand for.
+fn consumer_arguments(link: &LinkRequest) -> FieldTable {
     let mut arguments = FieldTable::default();
     for (property, argument) in
         [("rabbitmq:priority", "x-priority"), ("rabbitmq:consumer-timeout", "x-consumer-timeout")]
@@ -113,43 +76,41 @@ fn consume(link: &LinkRequest, queue: &Name) -> AMQPClass {
         arguments.insert(argument.into(), value);
     }
     stream_filters::add_arguments(&link.source(), &mut arguments);
-    AMQPClass::Basic(basic::AMQPMethod::Consume(basic::Consume {
-        queue: queue.to_short(),
-        consumer_tag: link.handle.to_string().as_str().into(),
-        no_ack: link.is_settled(),
-        arguments,
-        ..basic::Consume::default()
-    }))
+    arguments
 }
 
-impl Session {
-    pub(super) fn attach(&mut self, number: u16, attach: &Attach<'_>) -> Result<(), Fault10> {
-        self.conversation(number).talk.check_handle(attach.handle)?;
+/// The terminus whose address the client asked for.
+fn terminus_of(link: &LinkRequest) -> Terminus<'_> {
+    if link.is_receiver { link.source() } else { link.target() }
+}
+
+impl Adapter<'_> {
+    pub(super) fn attach(&mut self, number: u16, attach: &Attach<'_>) -> Result<(), Failure> {
+        self.endpoint(number).machine.check_handle(attach.handle)?;
+        self.session.check_lease()?;
         let link = LinkRequest::new(attach);
         let attached = match link.check(attach.resumes) {
-            Err(error) => Err(Refusal::Link(error)),
+            Err(error) => Err(error.into()),
             Ok(()) if attach.is_receiver => self.attach_receiver(number, &link),
             Ok(()) => self.attach_sender(number, &link),
         };
-        match attached {
-            Ok(()) => Ok(()),
-            Err(Refusal::Fault(fault)) => Err(fault),
-            Err(Refusal::Link(error)) => {
-                self.refuse_link(number, &link, &error);
-                Ok(())
-            }
-        }
+        attached.or_else(|error| self.refuse_link(number, &link, error))
     }
 
-    fn refuse_link(&mut self, number: u16, link: &LinkRequest, error: &Error) {
-        tracing::warn!(connection = %self.log_name(), channel = number, link = %link.name, %error, "refused to attach an AMQP 1.0 link");
-        let (talk, out) = self.talk(number);
-        talk.refuse(link, error, out);
+    fn refuse_link(&mut self, number: u16, link: &LinkRequest, error: AttachError) -> Result<(), Failure> {
+        let error = match error {
+            AttachError::Link(error) => error,
+            AttachError::Other(failure) => return Err(failure),
+        };
+        tracing::warn!(connection = %self.session.log_name(), channel = number, link = %link.name, %error, "refused to attach an AMQP 1.0 link");
+        let (machine, out) = self.machine(number);
+        machine.refuse(link, &error, out);
+        Ok(())
     }
 
     // ---- the client sends -------------------------------------------------------------------------------------------
 
-    fn attach_sender(&mut self, number: u16, link: &LinkRequest) -> Result<(), Refusal> {
+    fn attach_sender(&mut self, number: u16, link: &LinkRequest) -> Result<(), AttachError> {
         let target = link.target();
         if target.address == Value::String(MANAGEMENT) && link.is_settled() {
             return self.attach_requests(number, link);
@@ -166,32 +127,31 @@ impl Session {
                 return Err(refused(Condition::NotImplemented, "Dynamic target not supported"));
             }
             self.check_write("")?;
-            let sender = Sender { exchange: Some(String::new()), key: Key::Queue, temporary: None };
-            let steps = vec![declare(&Name::default(), false, true)];
-            return self.begin_attaching(number, link, steps, Purpose::Send(sender));
+            let sender = Sender { exchange: Some(String::new()), key: None, temporary: None };
+            return self.begin_steps(number, link, "", vec![DECLARE_TEMPORARY], Role::Sender(sender));
         }
         let (found, durable) = (self.find_target(&target)?, target.durable > 0);
         let Some(Target { exchange, routing_key, queue }) = found else {
-            let sender = Sender { exchange: None, key: Key::Subject, temporary: None };
-            return self.begin_attaching(number, link, Vec::new(), Purpose::Send(sender));
+            let sender = Sender { exchange: None, key: None, temporary: None };
+            return self.begin_steps(number, link, "", Vec::new(), Role::Sender(sender));
         };
-        let mut steps = Vec::new();
+        let (mut steps, mut declared) = (Vec::new(), String::new());
         if let Some(queue) = queue {
             if queue.is_declared {
                 semantics::check_queue_target(&target)?;
-                steps.extend(self.declare_missing(&Name::new(&queue.name)?, durable));
+                steps.extend(self.declare_missing(&queue.name, durable));
+                declared = queue.name;
             } else {
                 self.check_queue(&queue.name)?;
             }
         }
         self.check_write(&exchange)?;
-        let key = routing_key.map_or(Key::Subject, Key::Fixed);
-        let sender = Sender { exchange: Some(exchange), key, temporary: None };
-        self.begin_attaching(number, link, steps, Purpose::Send(sender))
+        let sender = Sender { exchange: Some(exchange), key: routing_key, temporary: None };
+        self.begin_steps(number, link, &declared, steps, Role::Sender(sender))
     }
 
-    /// What an address stands for. `None`: there is none, and each message says where it goes.
-    fn find_target(&self, target: &Terminus<'_>) -> Result<Option<Target>, Refusal> {
+    /// Resolves a target address. Returns `None` for the anonymous terminus.
+    fn find_target(&self, target: &Terminus<'_>) -> Result<Option<Target>, AttachError> {
         let found = match target.address {
             Value::Null => return Ok(None),
             Value::String(address) if address::is_version_2(address) => address::target(address),
@@ -204,32 +164,32 @@ impl Session {
         found.map(Some).ok_or_else(|| bad_address(target.address))
     }
 
-    /// What an address of version 1 does for a queue that is not there. One that is there is taken as it is.
-    fn declare_missing(&self, name: &Name, durable: bool) -> Option<AMQPClass> {
-        let is_missing = self.vhost().read().find_queue(name).is_none();
-        is_missing.then(|| declare(name, durable, false))
+    /// A version 1 address declares its queue if it does not exist. An existing queue is used regardless of its properties.
+    fn declare_missing(&self, name: &str, durable: bool) -> Option<Step> {
+        let is_missing = self.session.vhost().read().find_queue(name).is_none();
+        is_missing.then_some(Step::Declare { durable, exclusive: false })
     }
 
-    fn check_version_1(&self, address: &str) -> Result<(), Refusal> {
-        if self.node.settings().permits_amqp_address_v1 {
+    fn check_version_1(&self, address: &str) -> Result<(), AttachError> {
+        if self.session.node().settings().permits_amqp_address_v1 {
             return Ok(());
         }
         let text = format!("Attach refused: {{amqp_address_v1_not_permitted,{address:?}}}");
         Err(refused(Condition::InvalidField, text))
     }
 
-    fn check_queue(&self, name: &str) -> Result<(), Refusal> {
-        let topology = self.vhost().read();
-        // A client that waits for direct replies has no queue that could be found.
+    fn check_queue(&self, name: &str) -> Result<(), AttachError> {
+        let topology = self.session.vhost().read();
+        // A direct reply address has no queue record.
         if topology.find_queue(name).is_some() || name.starts_with("amq.rabbitmq.reply-to.") {
             return Ok(());
         }
         Err(refused(Condition::NotFound, topology.no_queue(name, MethodId::NONE).text))
     }
 
-    fn check_write(&self, exchange: &str) -> Result<(), Refusal> {
-        rights(self.authorize(Resource::Exchange(exchange), Permission::Write, MethodId::BASIC_PUBLISH))?;
-        let topology = self.vhost().read();
+    fn check_write(&self, exchange: &str) -> Result<(), AttachError> {
+        self.session.authorize(Resource::Exchange(exchange), Permission::Write)?;
+        let topology = self.session.vhost().read();
         match topology.find_exchange(exchange) {
             None => Err(refused(Condition::NotFound, topology.no_exchange(exchange, MethodId::NONE).text)),
             Some(found) if found.internal => {
@@ -242,10 +202,10 @@ impl Session {
 
     // ---- the client receives ----------------------------------------------------------------------------------------
 
-    fn attach_receiver(&mut self, number: u16, link: &LinkRequest) -> Result<(), Refusal> {
+    fn attach_receiver(&mut self, number: u16, link: &LinkRequest) -> Result<(), AttachError> {
         let source = link.source();
         if source.address == Value::String(MANAGEMENT) {
-            return self.attach_answers(number, link);
+            return self.attach_responses(number, link);
         }
         if source.kind == Kind::None {
             return Err(refused(Condition::InvalidField, "Attach refused: source_required"));
@@ -254,60 +214,62 @@ impl Session {
         if !unknown.is_empty() {
             return Err(refused(Condition::NotImplemented, format!("Outcomes not supported: {unknown:?}")));
         }
-        let credit = Purpose::Receive(Arc::default());
+        let role = Role::Receiver(Arc::default(), None);
         if source.wants_answers() && link.is_settled() {
-            let steps = vec![consume(link, &Name::new(direct_reply::PSEUDO_QUEUE)?)];
-            return self.begin_attaching(number, link, steps, Purpose::ReceiveReplies);
+            return self.begin_steps(number, link, REPLY_TO_QUEUE, vec![Step::Subscribe], Role::Replies);
         }
         if source.dynamic {
             if !source.wants_temporary_queue() {
                 return Err(refused(Condition::NotImplemented, "Dynamic source not supported"));
             }
             semantics::check_source(&source, SourceNode::Subscription)?;
-            let steps = vec![consume(link, &Name::default()), declare(&Name::default(), false, true)];
-            return self.begin_attaching(number, link, steps, credit);
+            return self.begin_steps(number, link, "", vec![Step::Subscribe, DECLARE_TEMPORARY], role);
         }
         let Value::String(address) = source.address else { return Err(bad_address(source.address)) };
         if address.starts_with("/queues/") {
             let queue = address::source_queue(address).ok_or_else(|| bad_address(source.address))?;
-            self.check_queue(&queue)?;
-            self.check_read(&queue)?;
-            self.check_owner(&queue)?;
-            self.check_semantics(&source, &queue)?;
+            self.check_source_queue(&source, &queue)?;
             if self.is_stream(&queue) && stream_filters::has_invalid_offset(&source) {
-                let stream = self.vhost().read().queue_text(&queue);
+                let stream = self.session.vhost().read().queue_text(&queue);
                 let text = format!("failed consuming from stream {stream}: invalid_max_age");
                 return Err(refused(Condition::PreconditionFailed, text));
             }
-            return self.begin_attaching(number, link, vec![consume(link, &Name::new(&queue)?)], credit);
+            return self.begin_steps(number, link, &queue, vec![Step::Subscribe], role);
         }
         self.check_version_1(address)?;
-        let durable = source.durable > 0;
-        let steps = match address::old_source(address).ok_or_else(|| bad_address(source.address))? {
+        let (durable, mut steps) = (source.durable > 0, vec![Step::Subscribe]);
+        let queue = match address::old_source(address).ok_or_else(|| bad_address(source.address))? {
             Source::Queue(queue) if queue.is_declared => {
                 self.check_semantics(&source, &queue.name)?;
-                let declare = self.declare_missing(&Name::new(&queue.name)?, durable);
-                std::iter::once(consume(link, &Name::new(&queue.name)?)).chain(declare).collect()
+                steps.extend(self.declare_missing(&queue.name, durable));
+                queue.name
             }
             Source::Queue(queue) => {
-                self.check_queue(&queue.name)?;
-                self.check_read(&queue.name)?;
-                self.check_owner(&queue.name)?;
-                self.check_semantics(&source, &queue.name)?;
-                vec![consume(link, &Name::new(&queue.name)?)]
+                self.check_source_queue(&source, &queue.name)?;
+                queue.name
             }
             Source::Binding { exchange, key } => {
                 semantics::check_source(&source, SourceNode::Subscription)?;
-                let bind = queue_class::Bind {
-                    exchange: short_string(&exchange)?,
-                    routing_key: short_string(&key)?,
-                    ..queue_class::Bind::default()
-                };
-                let bind = AMQPClass::Queue(queue_class::AMQPMethod::Bind(bind));
-                vec![consume(link, &Name::default()), bind, declare(&Name::default(), durable, false)]
+                steps.push(Step::Bind { exchange: Name::new(&exchange)?, key: Name::new(&key)? });
+                steps.push(Step::Declare { durable, exclusive: false });
+                String::new()
             }
         };
-        self.begin_attaching(number, link, steps, credit)
+        self.begin_steps(number, link, &queue, steps, role)
+    }
+
+    /// Checks an existing source queue, in RabbitMQ's order.
+    fn check_source_queue(&self, source: &Terminus<'_>, queue: &str) -> Result<(), AttachError> {
+        self.check_queue(queue)?;
+        self.session.authorize(Resource::Queue(queue), Permission::Read)?;
+        let topology = self.session.vhost().read();
+        let owner = topology.find_queue(queue).and_then(|found| found.exclusive_owner);
+        if owner.is_some_and(|owner| owner != self.session.handle().id) {
+            let text = format!("cannot obtain exclusive access to locked {}", topology.queue_text(queue));
+            return Err(refused(Condition::ResourceLocked, text));
+        }
+        drop(topology);
+        Ok(self.check_semantics(source, queue)?)
     }
 
     /// Checks that a queue delivers messages in the way that the source asks for.
@@ -316,190 +278,172 @@ impl Session {
     }
 
     fn is_stream(&self, queue: &str) -> bool {
-        self.vhost().read().find_queue(queue).is_some_and(|found| found.kind == QueueKind::Stream)
+        self.session.vhost().read().find_queue(queue).is_some_and(|found| found.kind == QueueKind::Stream)
     }
 
-    fn check_read(&self, queue: &str) -> Result<(), Refusal> {
-        Ok(rights(self.authorize(Resource::Queue(queue), Permission::Read, MethodId::BASIC_CONSUME))?)
-    }
+    // ---- steps ------------------------------------------------------------------------------------------------------
 
-    /// Only the connection that declared an exclusive queue receives from it.
-    fn check_owner(&self, queue: &str) -> Result<(), Refusal> {
-        let topology = self.vhost().read();
-        let owner = topology.find_queue(queue).and_then(|found| found.exclusive_owner);
-        if owner.is_none_or(|owner| owner == self.handle.id) {
-            return Ok(());
-        }
-        let text = format!("cannot obtain exclusive access to locked {}", topology.queue_text(queue));
-        Err(refused(Condition::ResourceLocked, text))
-    }
-
-    // ---- step by step -----------------------------------------------------------------------------------------------
-
-    fn begin_attaching(
+    fn begin_steps(
         &mut self,
         number: u16,
         link: &LinkRequest,
-        steps: Vec<AMQPClass>,
-        purpose: Purpose,
-    ) -> Result<(), Refusal> {
-        let attaching = Box::new(Attaching { link: link.clone(), steps, purpose, temporary: None });
-        self.next_step(number, attaching);
+        queue: &str,
+        steps: Vec<Step>,
+        role: Role,
+    ) -> Result<(), AttachError> {
+        let attaching = Attaching { link: link.clone(), queue: Name::new(queue)?, steps, role };
+        self.next_step(number, Box::new(attaching)).map_err(AttachError::Other)
+    }
+
+    /// Requests the next step, or attaches the link after the last one.
+    pub(super) fn next_step(&mut self, number: u16, attaching: Box<Attaching>) -> Result<(), Failure> {
+        let Some(step) = attaching.steps.last() else {
+            self.attached(number, *attaching);
+            return Ok(());
+        };
+        self.endpoint(number).awaited = Some(match self.request_step(number, &attaching, step) {
+            Ok(()) => Awaited::Attach(attaching),
+            Err(AttachError::Other(Failure::Retry(retry))) => {
+                self.session.wait(retry);
+                Awaited::AttachRetry(attaching)
+            }
+            Err(error) => return self.refuse_link(number, &attaching.link, error),
+        });
         Ok(())
     }
 
-    /// Does the next thing that the link needs, or attaches it.
-    pub(super) fn next_step(&mut self, number: u16, attaching: Box<Attaching>) {
-        let Some(step) = attaching.steps.last().cloned() else { return self.attached(number, *attaching) };
-        self.conversation(number).asked = Some(Asked::Link(attaching));
-        match self.cold_method(number, MethodId::NONE, step, &[]) {
-            Ok(()) => {}
-            Err(Fault::Ask(question)) => {
-                if let Some(Asked::Link(attaching)) = self.conversation(number).asked.take() {
-                    self.hold(number, question, What::Link(attaching));
-                }
+    fn request_step(&mut self, number: u16, attaching: &Attaching, step: &Step) -> Result<(), AttachError> {
+        let (link, queue) = (&attaching.link, attaching.queue.clone());
+        match *step {
+            Step::Declare { durable, exclusive } => {
+                let name_prefix = self.name_prefix(link);
+                let spec = QueueSpec { name: queue, name_prefix, durable, exclusive, ..QueueSpec::default() };
+                self.session.declare_queue(number, spec)?;
             }
-            Err(fault) => self.fault(number, fault),
+            Step::Bind { ref exchange, ref key } => {
+                let (source, key, arguments) = (exchange.clone(), key.clone(), FieldTable::default());
+                let spec = BindingSpec { source, kind: DestinationKind::Queue, destination: queue, key, arguments };
+                self.session.bind(number, spec)?;
+            }
+            Step::Subscribe => {
+                let spec = SubscribeSpec {
+                    filters: self.filters(link, &queue)?,
+                    queue,
+                    tag: Name::new(&link.handle.to_string())?,
+                    no_ack: link.is_settled(),
+                    exclusive: false,
+                    arguments: consumer_arguments(link),
+                    credit: if let Role::Receiver(credit, _) = &attaching.role {
+                        Some(Arc::clone(credit))
+                    } else {
+                        None
+                    },
+                };
+                self.session.subscribe(number, spec)?;
+            }
         }
+        Ok(())
     }
 
-    /// A step is done, or was refused.
-    pub(super) fn go_on_attaching(
+    /// The name of a dynamic link's queue shows who owns it.
+    fn name_prefix(&self, link: &LinkRequest) -> Option<String> {
+        let (container, name) = (&self.state.container, &link.name);
+        let fits = container.len() + name.len() < MAX_NAME_PARTS_BYTES;
+        let is_dynamic = link.source().dynamic || link.target().dynamic;
+        is_dynamic.then(|| if fits { format!("amq.dyn-{container}-{name}-") } else { "amq.dyn.gen-".to_owned() })
+    }
+
+    /// The filter expressions of a link from a stream.
+    fn filters(&self, link: &LinkRequest, queue: &str) -> Result<Filters, AttachError> {
+        if !self.is_stream(queue) {
+            return Ok(Filters::default());
+        }
+        self.session.authorize(Resource::Queue(queue), Permission::Read)?;
+        Filters::decode(link.source().filter).map_err(|error| {
+            let stream = self.session.vhost().read().queue_text(queue);
+            refused(Condition::PreconditionFailed, format!("invalid filter for {stream}: {}", error.description))
+        })
+    }
+
+    pub(super) fn step_done(
         &mut self,
         number: u16,
         mut attaching: Box<Attaching>,
-        answer: Result<AMQPClass, Exception>,
-    ) -> Result<(), Fault10> {
+        reply: Result<Reply, Refusal>,
+    ) -> Result<(), Failure> {
         attaching.steps.pop();
-        match answer {
-            Ok(AMQPClass::Queue(queue_class::AMQPMethod::DeclareOk(ok))) => {
-                let is_dynamic = match &attaching.purpose {
-                    Purpose::Send(_) => attaching.link.target().dynamic,
-                    Purpose::Receive(_) | Purpose::ReceiveReplies => attaching.link.source().dynamic,
-                };
-                attaching.temporary = is_dynamic.then(|| ok.queue.as_str().into());
-                attaching.steps.iter_mut().for_each(|step| name_queue(step, &ok.queue));
-            }
-            Ok(_) => {}
-            // A missing permission ends the session, whichever step needed it.
-            Err(exception) if is_missing_permission(&exception) => {
-                return Err(Said::Session(error_of(&exception)).into());
-            }
-            Err(exception) => {
-                self.refuse_link(number, &attaching.link, &error_of(&exception));
-                return Ok(());
+        match (reply, &mut attaching.role) {
+            (Ok(Reply::QueueDeclared { name, .. }), _) => attaching.queue = Name::truncated(&name),
+            (Ok(Reply::Subscribed { consumer, .. }), Role::Receiver(_, slot)) => *slot = consumer,
+            (Ok(_), _) => {}
+            (Err(refusal), _) => {
+                return self.refuse_link(number, &attaching.link, session::Error::from(refusal).into());
             }
         }
-        self.next_step(number, attaching);
-        Ok(())
+        self.next_step(number, attaching)
     }
 
-    fn attached(&mut self, number: u16, attaching: Attaching) {
-        let Attaching { link, purpose, mut temporary, .. } = attaching;
-        if let Purpose::ReceiveReplies = purpose {
-            temporary = self.reply_address(number);
-        }
-        let max_message_size = self.node.settings().max_message_bytes;
-        let mut end = BytesMut::new();
+    fn attached(&mut self, number: u16, Attaching { link, queue, role, .. }: Attaching) {
+        let asked = terminus_of(&link);
+        let temporary: Option<Box<str>> = match role {
+            Role::Replies => self.session.reply_address(number).map(Box::from),
+            _ => asked.dynamic.then(|| (*queue).into()),
+        };
         let address = temporary.as_deref().map(address::of_queue);
-        let purpose = match purpose {
-            Purpose::Send(mut sender) => {
+        let mut end = BytesMut::new();
+        let attached = match role {
+            Role::Sender(mut sender) => {
                 if let Some(address) = &address {
                     terminus::encode_temporary(&mut end, terminus::TARGET, address, None);
-                }
-                if let (Key::Queue, Some(queue)) = (&sender.key, &temporary) {
-                    sender.key = Key::Fixed(queue.to_string());
+                    sender.key = Some(queue.to_string());
                 }
                 sender.temporary = temporary;
                 let target = if end.is_empty() { End::AsAsked } else { End::Encoded(&end) };
-                let is_stream = match (sender.exchange.as_deref(), &sender.key) {
-                    (Some(""), Key::Fixed(queue)) => self.is_stream(queue),
-                    _ => false,
-                };
+                let is_stream =
+                    sender.exchange.as_deref() == Some("") && sender.key.as_ref().is_some_and(|it| self.is_stream(it));
                 let offered = if is_stream { &stream_filters::CAPABILITIES[..] } else { &[] };
-                let (talk, out) = self.talk(number);
-                talk.attach_sender(&link, target, offered, max_message_size, out);
+                let max_message_size = self.session.node().settings().max_message_bytes;
+                let (machine, out) = self.machine(number);
+                machine.attach_sender(&link, target, offered, max_message_size, out);
                 Link::Sender(sender)
             }
-            Purpose::Receive(credit) => {
-                let source = link.source();
-                let tag = link.handle.to_string();
-                let Some(&local) = self.open(number).consumers.get(&*tag) else { return };
-                let stream = self.consumers.get(&local).and_then(|consumer| consumer.stream.as_ref());
-                match (&address, stream) {
+            Role::Receiver(credit, consumer) => {
+                let Some(consumer) = consumer else { return };
+                let filters = self.session.stream_filters(consumer);
+                match (&address, filters) {
                     (Some(address), _) => {
-                        terminus::encode_temporary(&mut end, terminus::SOURCE, address, Some(source.outcomes));
+                        terminus::encode_temporary(&mut end, terminus::SOURCE, address, Some(asked.outcomes))
                     }
-                    (None, Some(stream)) => {
-                        let counts =
-                            |filter: &Filter<'_>| stream_filters::counts(filter) || stream.filters().counts(filter.key);
-                        source.encode_stream(&counts, &mut end);
+                    (None, Some(filters)) => {
+                        let applies =
+                            |filter: &Filter<'_>| stream_filters::counts(filter) || filters.counts(filter.key);
+                        asked.encode_stream(&applies, &mut end);
                     }
-                    (None, None) => source.encode_source(&mut end),
+                    (None, None) => asked.encode_source(&mut end),
                 }
-                let offered = if stream.is_some() { &stream_filters::CAPABILITIES[..] } else { &[] };
-                let (talk, out) = self.talk(number);
-                talk.attach_receiver(&link, End::Encoded(&end), offered, out);
-                let queue = self.consumers.get(&local).map(|consumer| consumer.queue);
-                let record = queue.and_then(|queue| self.vhost().read().find_queue_by_id(queue).cloned());
-                let is_told = record.is_some_and(|record| record.kind == QueueKind::Quorum);
-                let activity = if is_told { Activity::Unknown } else { Activity::Untold };
-                Link::Receiver { local, credit, temporary, activity }
+                let offered = if filters.is_some() { &stream_filters::CAPABILITIES[..] } else { &[] };
+                let (machine, out) = self.machine(number);
+                machine.attach_receiver(&link, End::Encoded(&end), offered, out);
+                let is_quorum =
+                    self.session.consumer_queue(consumer).is_some_and(|queue| queue.kind == QueueKind::Quorum);
+                let activity = if is_quorum { Activity::Unknown } else { Activity::Unreported };
+                Link::Receiver { consumer, credit, temporary, activity }
             }
-            Purpose::ReceiveReplies => {
+            Role::Replies => {
                 let Some(address) = &address else { return };
                 terminus::encode_temporary(&mut end, terminus::SOURCE, address, None);
-                let (talk, out) = self.talk(number);
-                talk.attach_receiver(&link, End::Encoded(&end), &[], out);
+                let (machine, out) = self.machine(number);
+                machine.attach_receiver(&link, End::Encoded(&end), &[], out);
                 Link::Replies
             }
         };
-        let asked = if link.is_receiver { link.source() } else { link.target() };
         let address = address.or_else(|| asked.address.text().map(str::to_owned)).unwrap_or_default();
-        let conversation = self.conversation(number);
-        conversation.named.insert(link.handle, (link.name.clone(), address.into()));
-        conversation.links.insert(link.handle, purpose);
-    }
-
-    /// The credit of the link whose consumer is being started. `None`: the client speaks AMQP 0-9-1.
-    pub(crate) fn credit_of_new_link(&self, number: u16) -> Option<Arc<LinkCredit>> {
-        match &self.amqp10.as_ref()?.conversations.get(&number)?.asked {
-            Some(Asked::Link(attaching)) => match &attaching.purpose {
-                Purpose::Receive(credit) => Some(Arc::clone(credit)),
-                Purpose::Send(_) | Purpose::ReceiveReplies => None,
-            },
-            _ => None,
-        }
-    }
-
-    /// Which messages of a stream the link wants whose consumer is being started.
-    ///
-    /// # Errors
-    /// A filter makes no sense.
-    pub(crate) fn filters_of_new_link(&self, number: u16) -> Result<Filters, Error> {
-        let conversation = self.amqp10.as_ref().and_then(|amqp10| amqp10.conversations.get(&number));
-        match conversation.and_then(|conversation| conversation.asked.as_ref()) {
-            Some(Asked::Link(attaching)) => Filters::decode(attaching.link.source().filter),
-            _ => Ok(Filters::default()),
-        }
-    }
-
-    /// A name for a queue whose client gave none. That of a link says whose it is.
-    pub(crate) fn made_up_name(&self, number: u16) -> String {
-        let amqp10 = self.amqp10.as_ref();
-        let asked = amqp10.and_then(|amqp10| amqp10.conversations.get(&number)?.asked.as_ref());
-        let (Some(amqp10), Some(Asked::Link(attaching))) = (amqp10, asked) else {
-            return names::server_named("amq.gen-");
-        };
-        let (container, link) = (&amqp10.container, &attaching.link);
-        let is_dynamic = link.source().dynamic || link.target().dynamic;
-        if is_dynamic && container.len() + link.name.len() < LONGEST_OWN_PARTS {
-            return names::server_named(&format!("amq.dyn-{container}-{}-", link.name));
-        }
-        names::server_named(if is_dynamic { "amq.dyn.gen-" } else { "amq.gen-" })
+        let endpoint = self.endpoint(number);
+        endpoint.names.insert(link.handle, (link.name.clone(), address.into()));
+        endpoint.links.insert(link.handle, attached);
     }
 }
 
-fn bad_address(address: Value<'_>) -> Refusal {
+fn bad_address(address: Value<'_>) -> AttachError {
     refused(Condition::InvalidField, format!("Attach refused: {{bad_address,{}}}", amqp10::message::term(address)))
 }

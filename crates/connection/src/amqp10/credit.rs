@@ -1,30 +1,19 @@
-//! What a client takes, and what it is told when it wants to know how a link is.
+//! Link credit, draining, and notifications about the single active consumer.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use amqp10::performative::Flow;
-use amqp10::session::Credit;
-use queue::{ConsumerId, Counts, Op};
+use queue::{ConsumerId, Counts};
 
-use super::{Activity, Asked, Fault10, Link};
-use crate::channel::Pending;
-use crate::session::Session;
+use super::state::{Activity, Adapter, Awaited, Drain, Failure, Link};
 
-/// How long messages are waited for that a queue has, when a client wants all that is there: the log may have to say first that they go out.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(1);
-
-/// A client wants to know how a link is, or all that there is for it now.
-#[derive(Debug)]
-pub(super) struct Drain {
-    credit: Credit,
-    /// Until when messages are waited for.
-    until: Instant,
-}
+/// How long a drain waits for ready messages. A durable queue may have to log their delivery first.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Activity {
-    /// Answers what the client is to hear, if that is news.
-    fn learn(&mut self, is_active: bool) -> Option<bool> {
-        if matches!(*self, Self::Untold) || *self == Self::Known(is_active) {
+    /// Returns the value to report if it has changed.
+    fn update(&mut self, is_active: bool) -> Option<bool> {
+        if *self == Self::Unreported || *self == Self::Known(is_active) {
             return None;
         }
         *self = Self::Known(is_active);
@@ -32,28 +21,26 @@ impl Activity {
     }
 }
 
-impl Session {
-    pub(super) fn flow(&mut self, number: u16, flow: &Flow) -> Result<(), Fault10> {
-        let conversation = self.conversation(number);
-        if let Some(credit) = conversation.talk.flow(flow)? {
-            conversation.talk.set_limit(credit.handle, credit.limit);
-            match conversation.links.get(&credit.handle) {
-                Some(Link::Receiver { local, credit: of_link, activity, .. }) => {
-                    of_link.set_limit(credit.limit);
-                    let (local, is_first) = (*local, *activity == Activity::Unknown);
-                    self.resume_link(local);
-                    if credit.drain || credit.echo || is_first {
-                        let until = self.now + DRAIN_PATIENCE;
-                        self.ask_queue(number, local, Drain { credit, until });
+impl Adapter<'_> {
+    pub(super) fn flow(&mut self, number: u16, flow: &Flow) -> Result<(), Failure> {
+        let endpoint = self.endpoint(number);
+        if let Some(credit) = endpoint.machine.flow(flow)? {
+            endpoint.machine.set_limit(credit.handle, credit.limit);
+            match endpoint.links.get(&credit.handle) {
+                Some(&Link::Receiver { consumer, credit: ref shared, activity, .. }) => {
+                    shared.set_limit(credit.limit);
+                    self.session.resume(consumer);
+                    if credit.drain || credit.echo || activity == Activity::Unknown {
+                        self.count(number, Drain { credit, consumer, until: self.session.now() + DRAIN_TIMEOUT })?;
                     }
                 }
-                Some(Link::Answers { .. } | Link::Replies) if credit.drain || credit.echo => {
-                    // There is nothing that would wait.
-                    let talk = &mut conversation.talk;
+                // No messages wait for these links.
+                Some(Link::Responses { .. } | Link::Replies) if credit.drain || credit.echo => {
+                    let machine = &mut endpoint.machine;
                     if credit.drain {
-                        talk.give_up(credit.handle, talk.credit(credit.handle));
+                        machine.give_up(credit.handle, machine.credit(credit.handle));
                     }
-                    talk.tell_link(credit.handle, 0, credit.drain, None);
+                    machine.tell_link(credit.handle, 0, credit.drain, None);
                 }
                 _ => {}
             }
@@ -62,79 +49,44 @@ impl Session {
         Ok(())
     }
 
-    /// A message that counted against the credit of a link went back to its queue.
-    pub(crate) fn return_credit(&mut self, local: u32) {
-        let Some(amqp10) = &self.amqp10 else { return };
-        let links = amqp10.conversations.values().flat_map(|conversation| conversation.links.values());
-        let mut credits = links.filter_map(|link| match link {
-            Link::Receiver { local: other, credit, .. } if *other == local => Some(credit),
-            _ => None,
-        });
-        if let Some(credit) = credits.next() {
-            credit.give_back();
-            self.resume_link(local);
-        }
+    fn count(&mut self, number: u16, drain: Drain) -> Result<(), Failure> {
+        self.session.count(number, drain.consumer)?;
+        self.endpoint(number).awaited = Some(Awaited::Drain(drain));
+        Ok(())
     }
 
-    fn resume_link(&mut self, local: u32) {
-        self.read_stream(local);
-        if let Some((queue, shard)) = self.queue_of(local) {
-            let consumer = ConsumerId { connection: self.handle.id.0, local };
-            self.staging.op(shard, Op::Resume { queue, consumer });
-        }
-    }
-
-    /// Asks a queue how many messages it has. What it can deliver comes before the answer.
-    fn ask_queue(&mut self, number: u16, local: u32, drain: Drain) {
-        let Some((queue, shard)) = self.queue_of(local) else { return };
-        self.conversation(number).asked = Some(Asked::Drain(drain));
-        let token = self.pend(number, Pending::Count { local });
-        self.staging.op(shard, Op::Count { queue, token });
-    }
-
-    /// A queue said how many messages it has; `None`: it is gone.
-    pub(crate) fn queue_counted(&mut self, number: u16, local: u32, counts: Option<Counts>) {
-        if !self.amqp10().conversations.contains_key(&number) {
-            return;
-        }
-        let Some(Asked::Drain(drain)) = self.conversation(number).asked.take() else { return };
-        let (handle, is_draining) = (drain.credit.handle, drain.credit.drain);
-        let (now, id) = (Instant::now(), ConsumerId { connection: self.handle.id.0, local });
-        let Some(Link::Receiver { credit, .. }) = self.conversation(number).links.get(&handle) else { return };
+    /// Continues a drain or echo with the queue's counts, which are `None` if it was deleted.
+    pub(super) fn counted(&mut self, number: u16, drain: Drain, counts: Option<Counts>) -> Result<(), Failure> {
+        let (handle, is_draining, has_time) =
+            (drain.credit.handle, drain.credit.drain, self.session.now() < drain.until);
+        let id = ConsumerId { connection: self.session.handle().id.0, local: drain.consumer };
+        let Some(endpoint) = self.state.endpoints.get_mut(&number) else { return Ok(()) };
+        let Some(Link::Receiver { credit, activity, .. }) = endpoint.links.get_mut(&handle) else { return Ok(()) };
         let ready = counts.map_or(0, |counts| counts.ready);
-        let is_served = counts.is_some_and(|counts| counts.active.is_none_or(|active| active == id));
-        let is_coming = ready > 0 && credit.left() > 0 && is_served && now < drain.until;
-        if is_draining && !is_coming {
-            let given_up = credit.give_up();
-            self.conversation(number).talk.give_up(handle, given_up);
+        let is_active = counts.is_some_and(|counts| counts.active.is_none_or(|active| active == id));
+        let expects_more = ready > 0 && credit.left() > 0 && is_active && has_time;
+        if is_draining && !expects_more {
+            endpoint.machine.give_up(handle, credit.give_up());
             // A leader on another node learns the credit from this op.
-            self.resume_link(local);
+            self.session.resume(drain.consumer);
         }
-        // Of what was handed out before that some may be on its way.
-        let is_behind = is_draining && self.conversation(number).talk.credit(handle) > 0 && now < drain.until;
-        if (is_draining && is_coming) || is_behind {
-            return self.ask_queue(number, local, drain);
+        // Credit that is left now belongs to deliveries in flight.
+        if is_draining && (expects_more || (endpoint.machine.credit(handle) > 0 && has_time)) {
+            return self.count(number, drain);
         }
-        let available = if is_served { u32::try_from(ready).unwrap_or(u32::MAX) } else { 0 };
-        let conversation = self.conversation(number);
-        let news = match conversation.links.get_mut(&handle) {
-            Some(Link::Receiver { activity, .. }) => activity.learn(is_served),
-            _ => None,
-        };
-        conversation.talk.tell_link(handle, available, is_draining, news);
+        let available = if is_active { u32::try_from(ready).unwrap_or(u32::MAX) } else { 0 };
+        endpoint.machine.tell_link(handle, available, is_draining, activity.update(is_active));
         self.pump(number);
+        Ok(())
     }
 
-    /// A consumer is the single active one of its queue now, or is it no more. A client of AMQP 0-9-1 is not told.
-    pub(crate) fn consumer_activity(&mut self, local: u32, is_active: bool, ready: u64) {
-        let Some(amqp10) = &mut self.amqp10 else { return };
-        let Some(consumer) = self.consumers.get(&local) else { return };
-        let (number, Ok(handle)) = (consumer.channel, consumer.tag.parse::<u32>()) else { return };
-        let Some(conversation) = amqp10.conversations.get_mut(&number) else { return };
-        let Some(Link::Receiver { activity, .. }) = conversation.links.get_mut(&handle) else { return };
-        if let Some(is_active) = activity.learn(is_active) {
-            let available = u32::try_from(ready).unwrap_or(u32::MAX);
-            conversation.talk.tell_link(handle, available, false, Some(is_active));
+    pub(super) fn activity(&mut self, number: u16, consumer: u32, is_active: bool, ready: u64) {
+        let Some(handle) = self.session.consumer_tag(consumer).and_then(|tag| tag.parse().ok()) else { return };
+        let Some(endpoint) = self.state.endpoints.get_mut(&number) else { return };
+        if let Some(Link::Receiver { activity, .. }) = endpoint.links.get_mut(&handle)
+            && let changed @ Some(_) = activity.update(is_active)
+        {
+            endpoint.machine.tell_link(handle, u32::try_from(ready).unwrap_or(u32::MAX), false, changed);
             self.pump(number);
         }
     }

@@ -1,97 +1,59 @@
-//! The node `/management`: queues, exchanges and bindings are declared, read and removed by requests over a pair of links, as HTTP would say it.
+//! The `/management` node: a pair of links that carries HTTP-like requests for queues, exchanges and bindings.
 //!
-//! A request is a message whose subject is the method, whose `to` is the path and whose body is a map; its answer has the status as its subject. Each becomes a method
-//! of AMQP 0-9-1, so that rights, limits and texts are those of all other clients. What RabbitMQ checks before that, and its words for it, are in `requests.rs`.
+//! A request is a message whose subject is the method, whose `to` is the path and whose body is a map. The subject of the response is
+//! the status. `resources.rs` interprets the paths.
 
-use amqp::methods::AMQPClass;
-use amqp::methods::connection::{AMQPMethod, UpdateSecret};
-use amqp::{Exception, LongString, MethodId, ReplyCode, ShortString};
 use amqp10::convert::Payload;
 use amqp10::message::{Message, section};
 use amqp10::performative::SENDER_SETTLED;
 use amqp10::session::{Arrived, End, LinkRequest, Parcel};
 use amqp10::value::{Items, Reader, Value};
-use amqp10::{Condition, Error, Fault as Said, encode};
-use bytes::{Bytes, BytesMut};
+use amqp10::{Condition, encode};
+use bytes::BytesMut;
+use session::{DeleteQueueSpec, ErrorKind, Refusal, Reply};
 
-use super::attach::{Refusal, refused};
-use super::requests::{Answered, Then};
-use super::{Asked, Fault10, Link, error_of};
-use crate::channel::Fault;
-use crate::session::Session;
+use super::attach::{AttachError, refused};
+use super::deliver::id_of;
+use super::resources::{Immediate, Operation, Response};
+use super::state::{Adapter, Awaited, Failure, Link, Request, Subject};
 
-/// Where a request brings a new token to.
+/// The path for replacing the user's token.
 const TOKENS: &str = "/auth/tokens";
-/// Largest request, in bytes.
+/// The largest request, in bytes. It is far above the largest argument table.
 const MAX_REQUEST_BYTES: u64 = 16 * 1024 * 1024;
 
-/// A request that waits for the answer to its method.
-#[derive(Debug)]
-pub(super) struct Request {
-    /// The link that the answer goes over.
-    answers: u32,
-    /// The encoded id of the request.
-    id: Bytes,
-    /// What the answer becomes.
-    then: Then,
-}
-
-/// A status and a body, encoded.
-pub(super) struct Response {
-    pub(super) status: &'static str,
-    pub(super) body: BytesMut,
-}
-
-impl Response {
-    /// Without a body.
-    pub(super) fn empty(status: &'static str) -> Self {
-        Self::of(status, Value::Null)
-    }
-
-    pub(super) fn of(status: &'static str, value: Value<'_>) -> Self {
-        let mut body = BytesMut::new();
-        encode::value(&mut body, value);
-        Self { status, body }
-    }
-
-    /// A refusal.
-    pub(super) fn text(status: &'static str, text: &str) -> Self {
-        Self::of(status, Value::String(text))
-    }
-}
-
-impl Session {
-    /// The half of a pair on which requests come.
-    pub(super) fn attach_requests(&mut self, number: u16, link: &LinkRequest) -> Result<(), Refusal> {
+impl Adapter<'_> {
+    /// Attaches the link of a pair that carries requests.
+    pub(super) fn attach_requests(&mut self, number: u16, link: &LinkRequest) -> Result<(), AttachError> {
         self.check_pair(number, link, |link| matches!(link, Link::Requests { .. }))?;
-        let (talk, out) = self.talk(number);
-        talk.attach_requests(link, MAX_REQUEST_BYTES, out);
-        self.conversation(number).links.insert(link.handle, Link::Requests { name: link.name.clone() });
+        let (machine, out) = self.machine(number);
+        machine.attach_requests(link, MAX_REQUEST_BYTES, out);
+        self.endpoint(number).links.insert(link.handle, Link::Requests { name: link.name.clone() });
         Ok(())
     }
 
-    /// The half on which answers go.
-    pub(super) fn attach_answers(&mut self, number: u16, link: &LinkRequest) -> Result<(), Refusal> {
-        self.check_pair(number, link, |link| matches!(link, Link::Answers { .. }))?;
-        // All answers are settled when they are sent.
+    /// Attaches the link of a pair that carries responses.
+    pub(super) fn attach_responses(&mut self, number: u16, link: &LinkRequest) -> Result<(), AttachError> {
+        self.check_pair(number, link, |link| matches!(link, Link::Responses { .. }))?;
+        // All responses are settled when they are sent.
         let mut link = link.clone();
         link.sender_settles = Some(SENDER_SETTLED);
-        let (talk, out) = self.talk(number);
-        talk.attach_receiver(&link, End::AsAsked, &[], out);
-        self.conversation(number).links.insert(link.handle, Link::Answers { name: link.name });
+        let (machine, out) = self.machine(number);
+        machine.attach_receiver(&link, End::AsAsked, &[], out);
+        self.endpoint(number).links.insert(link.handle, Link::Responses { name: link.name });
         Ok(())
     }
 
-    fn check_pair(&mut self, number: u16, link: &LinkRequest, is_same: fn(&Link) -> bool) -> Result<(), Refusal> {
+    fn check_pair(&mut self, number: u16, link: &LinkRequest, is_same: fn(&Link) -> bool) -> Result<(), AttachError> {
         if link.properties().get("paired") != Some(Value::Bool(true)) {
             let text = "Link property 'paired' is not set to boolean value 'true'";
             return Err(refused(Condition::InvalidField, text));
         }
         let named = |other: &&Link| match other {
-            Link::Requests { name } | Link::Answers { name } => *name == link.name,
+            Link::Requests { name } | Link::Responses { name } => *name == link.name,
             _ => false,
         };
-        let mut others = self.conversation(number).links.values().filter(named);
+        let mut others = self.endpoint(number).links.values().filter(named);
         if others.any(is_same) {
             return Err(refused(
                 Condition::PreconditionFailed,
@@ -101,90 +63,95 @@ impl Session {
         Ok(())
     }
 
-    /// A request came.
-    pub(super) fn request(&mut self, number: u16, arrived: &Arrived<'_>) -> Result<(), Fault10> {
-        let end = |condition, text: &str| Fault10::from(Said::Session(Error::new(condition, text)));
-        let conversation = self.conversation(number);
-        let Some(Link::Requests { name }) = conversation.links.get(&arrived.handle) else { return Ok(()) };
-        let is_pair = |link: &Link| matches!(link, Link::Answers { name: other } if other == name);
-        let answers = conversation.links.iter().find(|(_, link)| is_pair(link)).map(|(&handle, _)| handle);
-        let answers = answers
+    /// Handles a request.
+    pub(super) fn request(&mut self, number: u16, arrived: &Arrived<'_>) -> Result<(), Failure> {
+        let end = |condition, text: &str| Failure::of_session(condition, text);
+        let endpoint = self.endpoint(number);
+        let Some(Link::Requests { name }) = endpoint.links.get(&arrived.handle) else { return Ok(()) };
+        let is_pair = |link: &Link| matches!(link, Link::Responses { name: other } if other == name);
+        let responses = endpoint.links.iter().find(|(_, link)| is_pair(link)).map(|(&handle, _)| handle);
+        let responses = responses
             .ok_or_else(|| end(Condition::PreconditionFailed, "received transfer on half open management link pair"))?;
-        if conversation.talk.credit(answers) == 0 {
+        if endpoint.machine.credit(responses) == 0 {
             let text = "insufficient credit (0) for management link from RabbitMQ to client";
             return Err(end(Condition::PreconditionFailed, text));
         }
         let message = Message::decode_request(&arrived.message)
-            .map_err(|error| Fault10::from(Said::Session(Error::new(Condition::DecodeError, error.to_string()))))?;
+            .map_err(|error| end(Condition::DecodeError, &error.to_string()))?;
         let mut id = BytesMut::new();
         encode::value(&mut id, message.properties.message_id);
         let (method, path) =
             (message.properties.subject.unwrap_or_default(), message.properties.to.unwrap_or_default());
-        tracing::debug!(connection = %self.log_name(), method, path, "management request");
-        let understood = match (method, path) {
-            ("PUT", TOKENS) => update_secret(&message),
-            _ => self.understand(method, path, map_of(&message)),
+        tracing::debug!(connection = %self.session.log_name(), method, path, "management request");
+        let parsed = match (method, path, body_of(&message)) {
+            ("PUT", TOKENS, Value::Binary(token)) => Ok((Operation::UpdateSecret(token.to_vec()), Subject::Token)),
+            ("PUT", TOKENS, _) => Err(Immediate::Response(Response::text("400", "the token must be a binary value"))),
+            (_, _, Value::Map(body)) => self.parse(method, path, body),
+            _ => self.parse(method, path, Items::default()),
         };
-        let response = match understood {
-            Err(Answered::Now(response)) => Some(response),
-            Err(Answered::Fault(fault)) => return Err(fault),
-            Ok((method, then)) => {
-                let request = Request { answers, id: id.clone().freeze(), then };
-                self.conversation(number).asked = Some(Asked::Request(Box::new(request)));
-                self.begin_request(number, method)?;
-                None
-            }
+        let id = id.freeze();
+        let response = match parsed {
+            Err(Immediate::Response(response)) => Some(response),
+            Err(Immediate::Failure(failure)) => return Err(failure),
+            Ok((operation, subject)) => match self.perform(number, operation) {
+                Ok(()) => {
+                    let request = Request { responses, id: id.clone(), subject };
+                    self.endpoint(number).awaited = Some(Awaited::Request(Box::new(request)));
+                    None
+                }
+                Err(session::Error::Refused(refusal)) => Some(response_to(&subject, refusal)?),
+                Err(retry) => return Err(retry.into()),
+            },
         };
-        let (talk, out) = self.talk(number);
-        talk.handled(arrived.handle, false, out);
+        let (machine, out) = self.machine(number);
+        machine.handled(arrived.handle, false, out);
         if let Some(response) = response {
-            self.respond(number, answers, &id, response);
+            self.respond(number, responses, &id, response);
         }
         Ok(())
     }
 
-    /// Has the method of a request handled, unless another server has to say first whether the user may.
-    fn begin_request(&mut self, number: u16, method: AMQPClass) -> Result<(), Fault10> {
-        if let AMQPClass::Connection(AMQPMethod::UpdateSecret(update)) = method {
-            self.update_secret(update.new_secret.as_bytes());
-            return Ok(());
-        }
-        match self.cold_method(number, MethodId::NONE, method, &[]) {
-            Err(Fault::Ask(question)) => {
-                self.conversation(number).asked = None;
-                return Err(Fault10::Ask(question));
+    fn perform(&mut self, number: u16, operation: Operation) -> session::Result {
+        let session = &mut *self.session;
+        match operation {
+            Operation::DeclareQueue(spec) => session.declare_queue(number, spec),
+            Operation::PurgeQueue(name) => session.purge_queue(number, &name),
+            Operation::DeleteQueue(name) => {
+                session.delete_queue(number, DeleteQueueSpec { name, ..Default::default() })
             }
-            Err(fault) => self.fault(number, fault),
-            Ok(()) => {}
-        }
-        Ok(())
-    }
-
-    /// A new token was taken: answers the request that it came with.
-    pub(super) fn token_taken(&mut self) {
-        let is_renewal = |asked: &mut Asked| matches!(asked, Asked::Request(request) if request.then == Then::Renewed);
-        let mut conversations = self.amqp10().conversations.iter_mut();
-        let found = conversations.find_map(|(&number, found)| Some((number, found.asked.take_if(is_renewal)?)));
-        if let Some((number, Asked::Request(request))) = found {
-            self.respond(number, request.answers, &request.id, Response::empty("204"));
+            Operation::DeclareExchange(spec) => session.declare_exchange(number, spec),
+            Operation::DeleteExchange(name) => session.delete_exchange(number, &name, false),
+            Operation::Bind(spec) => session.bind(number, spec),
+            Operation::Unbind(spec) => session.unbind(number, spec),
+            Operation::UpdateSecret(token) => {
+                session.update_secret(&token);
+                Ok(())
+            }
         }
     }
 
-    /// The method of a request was answered.
-    pub(super) fn answer_request(
+    /// Responds to the request that carried a new token.
+    pub(super) fn token_accepted(&mut self) {
+        let is_renewal =
+            |awaited: &mut Awaited| matches!(awaited, Awaited::Request(it) if it.subject == Subject::Token);
+        let mut endpoints = self.state.endpoints.iter_mut();
+        let found = endpoints.find_map(|(&number, endpoint)| Some((number, endpoint.awaited.take_if(is_renewal)?)));
+        if let Some((number, Awaited::Request(request))) = found {
+            self.respond(number, request.responses, &request.id, Response::empty("204"));
+        }
+    }
+
+    pub(super) fn request_done(
         &mut self,
         number: u16,
-        request: Request,
-        answer: Result<AMQPClass, Exception>,
-    ) -> Result<(), Fault10> {
-        let response = match answer {
-            Ok(ok) => self.describe_answer(&request.then, ok),
-            Err(exception) if exception.code == ReplyCode::AccessRefused => {
-                return Err(Said::Session(error_of(&exception)).into());
-            }
-            Err(exception) => request.then.refusal(&exception),
+        request: &Request,
+        reply: Result<Reply, Refusal>,
+    ) -> Result<(), Failure> {
+        let response = match reply {
+            Ok(reply) => self.describe_reply(&request.subject, reply),
+            Err(refusal) => response_to(&request.subject, refusal)?,
         };
-        self.respond(number, request.answers, &request.id, response);
+        self.respond(number, request.responses, &request.id, response);
         Ok(())
     }
 
@@ -199,11 +166,11 @@ impl Session {
         encode::descriptor_of(&mut message, section::VALUE);
         message.extend_from_slice(&response.body);
         let payload = Payload { head: message.freeze(), ..Payload::default() };
-        let delivery_id = self.next_delivery_id(number);
-        let sent = self.conversation(number).talk.send(Parcel { handle, delivery_id, payload, cost: 0 });
+        let delivery_id = id_of(self.session.take_delivery_tag(number));
+        let sent = self.endpoint(number).machine.send(Parcel { handle, delivery_id, payload, cost: 0 });
         match sent {
             Ok(()) => self.pump(number),
-            Err(fault) => self.amqp10_fault(number, fault.into()),
+            Err(fault) => self.raise(number, fault),
         }
     }
 }
@@ -218,16 +185,14 @@ fn body_of<'a>(message: &Message<'a>) -> Value<'a> {
     }
 }
 
-fn map_of<'a>(message: &Message<'a>) -> Items<'a> {
-    if let Value::Map(body) = body_of(message) { body } else { Items::default() }
-}
-
-/// A new token for the living connection.
-fn update_secret(message: &Message<'_>) -> Result<(AMQPClass, Then), Answered> {
-    let Value::Binary(token) = body_of(message) else {
-        return Err(Answered::Now(Response::text("400", "the token must be a binary value")));
+/// The response to a refused request. Refused access ends the session instead.
+fn response_to(subject: &Subject, refusal: Refusal) -> Result<Response, Failure> {
+    let status = match (refusal.kind(), subject) {
+        (ErrorKind::PermissionDenied | ErrorKind::AccessRefused, _) => return Err(refusal.into()),
+        (ErrorKind::LimitExceeded, _) => "403",
+        (ErrorKind::PreconditionFailed, Subject::Queue { .. } | Subject::Exchange) => "409",
+        (ErrorKind::NotFound, Subject::Queue { .. } | Subject::Requester | Subject::Count) => "404",
+        _ => "400",
     };
-    let new_secret = LongString::from(token.to_vec());
-    let update = UpdateSecret { new_secret, reason: ShortString::default() };
-    Ok((AMQPClass::Connection(AMQPMethod::UpdateSecret(update)), Then::Renewed))
+    Ok(Response::text(status, refusal.text()))
 }

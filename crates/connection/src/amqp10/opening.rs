@@ -1,149 +1,135 @@
-//! From the first eight bytes to `open`.
+//! The handshake from the SASL header to `open`.
 
 use std::time::Duration;
 
-use amqp::FieldTable;
-use amqp::methods::connection::Open as OpenMethod;
-use amqp10::convert::LastHead;
-use amqp10::convert::to_table;
+use amqp10::convert::{LastHead, to_table};
 use amqp10::frame::{AMQP_HEADER, FrameDecoder, FrameKind, SASL_HEADER};
 use amqp10::opening::{Limits, LoginOutcome, agree, login, login_outcome, offer_mechanisms, opened};
 use amqp10::performative::Open;
 use bytes::BytesMut;
+use inboxes::ProtocolKind;
 use rustc_hash::FxHashMap;
+use session::{
+    AlarmPolicy, AuthenticationFailure, Credentials, ErrorKind, OpenSpec, Options, Refusal, Session, TimeoutPolicy,
+    server_properties,
+};
 
-use super::{Amqp10, Fault10};
-use crate::handshake::server_properties;
-use crate::session::{Phase, Session};
+use super::state::{Adapter, Amqp10, Failure, Handshake};
+use crate::protocol::{FALLBACK_FRAME_MAX, Phase, Wire};
 
-/// Names the virtual host in the field `hostname`.
+/// The prefix with which the `hostname` field names a virtual host.
 const VHOST_PREFIX: &str = "vhost:";
-/// How long a client that was refused waits for the socket's end: long enough to slow down a guesser.
-const REFUSAL_DELAY: Duration = Duration::from_millis(2500);
-/// Largest frame where the configuration has no limit: it must fit in memory.
-pub(crate) const NO_FRAME_MAX: u32 = 16 * 1024 * 1024;
 
-impl Session {
-    /// A client begins to speak AMQP 1.0: offers it the ways to log in.
-    pub(crate) fn begin_amqp10(&mut self) {
-        let settings = self.node.settings();
-        let max_frame_size = if settings.frame_max == 0 { NO_FRAME_MAX } else { settings.frame_max };
-        let amqp10 = Amqp10 {
+impl Amqp10 {
+    /// Answers the SASL header with the offered mechanisms.
+    pub(crate) fn start(session: &mut Session, wire: &mut Wire) -> Self {
+        session.set_protocol(ProtocolKind::Amqp10);
+        session.set_options(Options { alarms: AlarmPolicy::FlowControl, consumer_timeout: TimeoutPolicy::Release });
+        wire.outbox.buffer().extend_from_slice(&SASL_HEADER);
+        offer_mechanisms(wire.outbox.buffer(), &session.mechanisms());
+        let frame_max = session.node().settings().frame_max;
+        let max_frame_size = if frame_max == 0 { FALLBACK_FRAME_MAX } else { frame_max };
+        Self {
             decoder: FrameDecoder { kind: FrameKind::Sasl, max_frame_size },
+            handshake: Handshake::SaslInit,
             container: Box::default(),
             max_frame_size: u32::MAX,
-            idle_time: Duration::ZERO,
-            is_refused: false,
-            conversations: FxHashMap::default(),
-            answers: std::collections::VecDeque::new(),
+            channel_max: 0,
+            endpoints: FxHashMap::default(),
             scratch: BytesMut::new(),
             last_head: LastHead::default(),
-        };
-        self.amqp10 = Some(Box::new(amqp10));
-        self.outbox.buffer().extend_from_slice(&SASL_HEADER);
-        let mechanisms = self.offered_mechanisms();
-        offer_mechanisms(self.outbox.buffer(), &mechanisms);
-        self.phase = Phase::Start;
+            is_out_of_sync: false,
+        }
+    }
+}
+
+impl Adapter<'_> {
+    pub(super) fn sasl_init(&mut self, body: &[u8]) -> Result<(), Failure> {
+        match login(body) {
+            Some((mechanism, response)) => self.session.authenticate(Credentials::Sasl { mechanism, response })?,
+            None => self.fail_handshake("expected a sasl-init frame"),
+        }
+        Ok(())
     }
 
-    /// A client that does not begin with a login, or speaks a later version, is told how to begin.
-    pub(crate) fn refuse_amqp10(&mut self) {
-        self.outbox.buffer().extend_from_slice(&SASL_HEADER);
-        self.phase = Phase::Gone;
+    pub(super) fn authenticated(&mut self, result: Result<(), AuthenticationFailure>) {
+        match result {
+            Ok(()) => {
+                login_outcome(self.wire.outbox.buffer(), LoginOutcome::Ok);
+                self.state.handshake = Handshake::Header;
+            }
+            Err(AuthenticationFailure::Refused(_)) => {
+                self.fail_handshake("login refused");
+                self.state.handshake = Handshake::Refused;
+            }
+            Err(_) => {
+                let mechanism = self.session.mechanism();
+                self.fail_handshake(&format!(
+                    "SASL mechanism {mechanism:?} is not enabled, or its response is malformed"
+                ));
+            }
+        }
     }
 
-    /// The frame of a login.
-    pub(super) fn sasl_frame(&mut self, body: &[u8]) {
-        let Some((mechanism, response)) = login(body) else {
-            return self.refuse_silently("expected a sasl-init frame");
-        };
-        self.log_in(mechanism, response);
-    }
-
-    /// The client's user is known.
-    pub(crate) fn let_in_amqp10(&mut self) {
-        login_outcome(self.outbox.buffer(), LoginOutcome::Ok);
-        self.phase = Phase::Tune;
-    }
-
-    /// It is not, or may not come in from there.
-    pub(crate) fn refuse_amqp10_login(&mut self) {
-        self.refuse_silently("login refused");
-        self.amqp10().is_refused = true;
-    }
-
-    /// The header behind the login. Returns how many bytes were used; 0: it is not all there.
+    /// Handles the protocol header that follows SASL. Returns the number of bytes used.
     pub(super) fn second_header(&mut self, data: &[u8]) -> usize {
         let Some(header) = data.first_chunk::<8>() else { return 0 };
         if *header == AMQP_HEADER {
-            self.outbox.buffer().extend_from_slice(&AMQP_HEADER);
-            self.amqp10().decoder.kind = FrameKind::Amqp;
-            self.phase = Phase::Open;
+            self.wire.outbox.buffer().extend_from_slice(&AMQP_HEADER);
+            self.state.decoder.kind = FrameKind::Amqp;
+            self.state.handshake = Handshake::Open;
         } else {
-            self.refuse_silently("expected the AMQP 1.0 protocol header after SASL");
+            self.fail_handshake("expected the AMQP 1.0 protocol header after SASL");
         }
         header.len()
     }
 
-    /// Ends a connection that was not open without a word, after a while.
-    pub(crate) fn refuse_silently(&mut self, reason: &str) {
-        self.drop_later(reason);
-        self.phase = Phase::Lingering { until: self.now + REFUSAL_DELAY };
+    pub(super) fn open(&mut self, open: &Open<'_>) -> Result<(), Failure> {
+        let agreed = agree(open, &self.limits()).map_err(amqp10::Fault::Connection)?;
+        self.state.container = open.container_id.into();
+        (self.state.max_frame_size, self.state.channel_max) = (agreed.max_frame_size, agreed.channel_max);
+        self.session.set_name(open.container_id);
+        let settings = self.session.node().settings();
+        let heartbeat_secs = u64::from(settings.heartbeat_secs);
+        // Heartbeats are sent at half of the client's timeout, so that a late one is still in time.
+        (self.wire.idle_timeout, self.wire.heartbeat_interval) =
+            (Duration::from_secs(2 * heartbeat_secs), agreed.idle_time / 2);
+        let vhost =
+            open.hostname.and_then(|hostname| hostname.strip_prefix(VHOST_PREFIX)).unwrap_or(&settings.default_vhost);
+        let spec = OpenSpec {
+            vhost: amqp::Name::check(vhost).map(|()| vhost.to_owned()).unwrap_or_default(),
+            container: Some(open.container_id.into()),
+            frame_max: agreed.max_frame_size,
+            channel_max: agreed.channel_max,
+            heartbeat_secs,
+            // The properties are informational, so a client whose properties exceed a limit is listed without them.
+            client_properties: to_table(open.properties).unwrap_or_default().into(),
+            max_connections: None,
+        };
+        Ok(self.session.open(&spec)?)
     }
 
-    /// The time of a client that was refused is over: it may be owed an answer.
-    pub(crate) fn say_last_words(&mut self) {
-        if self.amqp10.as_mut().is_some_and(|amqp10| std::mem::take(&mut amqp10.is_refused)) {
-            login_outcome(self.outbox.buffer(), LoginOutcome::Refused);
+    fn limits(&self) -> Limits {
+        let settings = self.session.node().settings();
+        Limits {
+            max_frame_size: self.state.decoder.max_frame_size,
+            channel_max: settings.amqp10_limits.sessions - 1,
+            idle_time: Duration::from_secs(settings.heartbeat_secs.into()) / 2,
         }
     }
 
-    pub(super) fn open_connection(&mut self, open: &Open<'_>) -> Result<(), Fault10> {
-        let limits = self.limits();
-        let agreed = match agree(open, &limits) {
-            Ok(agreed) => agreed,
-            Err(error) => {
-                self.refuse_silently(&error.to_string());
-                return Ok(());
+    pub(super) fn opened(&mut self, result: Result<(), Refusal>) {
+        match result {
+            Ok(()) => {
+                let (settings, cluster_name) = (self.session.node().settings(), self.session.node().cluster_name());
+                let mut properties = vec![("node", settings.node_name.as_str())];
+                properties.extend(server_properties(settings, &cluster_name));
+                let limits = self.limits();
+                opened(self.wire.outbox.buffer(), &cluster_name, &limits, self.state.channel_max, &properties);
+                self.wire.phase = Phase::Running;
             }
-        };
-        let amqp10 = self.amqp10();
-        amqp10.container = open.container_id.into();
-        amqp10.max_frame_size = agreed.max_frame_size;
-        amqp10.idle_time = agreed.idle_time;
-        self.client.name = Some(open.container_id.to_owned());
-        self.client.properties = table_of(open);
-        self.frame_max = agreed.max_frame_size;
-        self.channel_max = agreed.channel_max;
-        self.heartbeat = Duration::from_secs(self.node.settings().heartbeat_secs.into());
-        let vhost = open.hostname.and_then(|hostname| hostname.strip_prefix(VHOST_PREFIX));
-        let vhost = vhost.unwrap_or(&self.node.settings().default_vhost).to_owned();
-        // Names that no virtual host can have are not there either.
-        let virtual_host = amqp::ShortString::try_new(vhost).unwrap_or_default();
-        let opened = self.open_vhost(&OpenMethod { virtual_host });
-        // From here on it is the number of sessions that there may be.
-        self.channel_max = agreed.channel_max + 1;
-        Ok(opened?)
+            Err(refusal) if refusal.kind() == ErrorKind::NotAccepting => self.wire.phase = Phase::Gone,
+            Err(refusal) => self.fail_handshake(&refusal.to_string()),
+        }
     }
-
-    fn limits(&mut self) -> Limits {
-        let idle_time = Duration::from_secs(self.node.settings().heartbeat_secs.into()) / 2;
-        let max_frame_size = self.amqp10().decoder.max_frame_size;
-        Limits { max_frame_size, channel_max: self.node.settings().amqp10_limits.sessions - 1, idle_time }
-    }
-
-    /// The connection is open: says what the server takes, and who it is.
-    pub(super) fn connection_opened(&mut self) {
-        let (limits, channel_max) = (self.limits(), self.channel_max - 1);
-        let (settings, cluster_name) = (self.node.settings(), self.node.cluster_name());
-        let mut properties = vec![("node", settings.node_name.as_str())];
-        properties.extend(server_properties(settings, &cluster_name));
-        opened(self.outbox.buffer(), &cluster_name, &limits, channel_max, &properties);
-    }
-}
-
-/// What a client says of itself, as listings have it.
-fn table_of(open: &Open<'_>) -> FieldTable {
-    // The properties are informational, so a client whose properties exceed a limit is listed without them.
-    to_table(open.properties).unwrap_or_default().into()
 }

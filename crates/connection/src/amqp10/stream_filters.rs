@@ -1,4 +1,4 @@
-//! What a client of AMQP 1.0 wants of a stream: the filters of its source, as the arguments that a consumer of 0-9-1 has for the same.
+//! Translates the filters of a stream source into consumer arguments.
 //!
 //! | filter | value | argument |
 //! |---|---|---|
@@ -11,7 +11,7 @@ use amqp10::terminus::{Filter, Terminus};
 use amqp10::value::Value;
 use topology::age_ms;
 
-/// What a link from a stream offers: filters by what messages say, with properties and in SQL.
+/// The capabilities of a stream link: property and SQL filter expressions.
 pub(super) const CAPABILITIES: [&str; 2] = ["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"];
 
 const OFFSET_SPEC: &str = "rabbitmq:stream-offset-spec";
@@ -27,7 +27,7 @@ fn is_offset(text: &str) -> bool {
     matches!(text, "first" | "last" | "next") || age_ms(text.as_bytes()).is_some()
 }
 
-/// Adds what the filters say. What makes no sense is not in force, as with RabbitMQ.
+/// Adds the arguments for the filters. As on RabbitMQ, an invalid filter is ignored.
 pub(super) fn add_arguments(source: &Terminus<'_>, arguments: &mut FieldTable) {
     for filter in source.filters() {
         if let Some((argument, value)) = argument_of(filter.kind, filter.value) {

@@ -1,8 +1,9 @@
 //! Bindings. Each has a name within its pair of source and destination: its key, and a hash of its arguments if it has any.
 
-use admin::{Row, values};
-use amqp::FieldTable;
+use admin::{BindingSpec, Row, values};
+use amqp::{FieldTable, Name};
 use serde_json::{Value, json};
+use topology::DestinationKind;
 
 use crate::call::{Answer, Call, Outcome, text};
 use crate::failure::Failure;
@@ -148,24 +149,31 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     })))
 }
 
+/// The binding between the source and the destination in the request's path.
+fn spec(call: &Call, to_queue: bool, key: &str, arguments: FieldTable) -> Result<BindingSpec, Failure> {
+    let (source, destination) = (Name::new(call.exchange("source"))?, Name::new(call.exchange("destination"))?);
+    let kind = if to_queue { DestinationKind::Queue } else { DestinationKind::Exchange };
+    Ok(BindingSpec { source, kind, destination, key: Name::new(key)?, arguments })
+}
+
 /// Binds in the user's name, and says what the binding is called.
 pub(crate) async fn post(call: &mut Call) -> Outcome {
     let (vhost, to_queue) = (call.vhost()?, leads_to_queue(call)?);
     let fields = call.fields()?;
     let (key, table) = (text(&fields, "routing_key")?.to_owned(), arguments(&fields)?);
-    let (source, destination) = (call.exchange("source").to_owned(), call.exchange("destination").to_owned());
     let name = properties_key(&key, &values::triples(&table));
-    call.client(&vhost)?.bind(&source, &destination, to_queue, &key, table).await?;
+    let spec = spec(call, to_queue, &key, table)?;
+    call.client(&vhost)?.bind(&spec).await?;
     // From where the request went. Letters of the name that mean something in it stay what they are.
-    let place = format!("{}/{}", encoded(&destination), encoded(&name).replace("%7E", "~"));
+    let place = format!("{}/{}", encoded(&spec.destination), encoded(&name).replace("%7E", "~"));
     Ok(Answer::Made(Some(place)))
 }
 
 /// Takes a binding away in the user's name.
 pub(crate) async fn delete(call: &mut Call) -> Outcome {
     let (vhost, to_queue, (key, table)) = (call.vhost()?, leads_to_queue(call)?, find(call)?);
-    let (source, destination) = (call.exchange("source").to_owned(), call.exchange("destination").to_owned());
-    call.client(&vhost)?.unbind(&source, &destination, to_queue, &key, table).await?;
+    let spec = spec(call, to_queue, &key, table)?;
+    call.client(&vhost)?.unbind(&spec).await?;
     Ok(Answer::Done)
 }
 

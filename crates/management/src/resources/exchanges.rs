@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin::{NewExchange, Row, values};
+use admin::{ExchangeSpec, Row, values};
 use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome, boolean, text};
@@ -88,17 +88,18 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         return Err(Failure::bad_request(format!("{problem} exchange type '{kind}'")));
     }
     call.check_node_field(&fields)?;
-    let new = NewExchange {
-        name: call.exchange("exchange").to_owned(),
-        kind: if kind.is_empty() { "direct" } else { kind }.to_owned(),
+    let new = ExchangeSpec {
+        name: amqp::Name::new(call.exchange("exchange"))?,
+        kind: amqp::Name::new(if kind.is_empty() { "direct" } else { kind })?,
         durable: boolean(&fields, "durable", false)?,
         auto_delete: boolean(&fields, "auto_delete", false)?,
         internal: boolean(&fields, "internal", false)?,
         arguments: arguments(&fields)?,
+        ..ExchangeSpec::default()
     };
     let was_there = call.admin.has_exchange(&vhost, &new.name);
     if !boolean(&fields, "passive", false)? {
-        call.client(&vhost)?.declare_exchange(new).await?;
+        call.client(&vhost)?.declare_exchange(&new).await?;
     } else if !was_there {
         return Err(Failure::missing(format!("no exchange '{}' in vhost '{vhost}'", new.name)));
     }

@@ -28,7 +28,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
         user: Some(call.user()?.clone()),
     };
     call.admin.begin_message_action(wanted).await.map(Answer::Value).map_err(|error| match error {
-        ActionError::Refused(refusal) => Failure::not_authorised(refusal.text),
+        ActionError::Refused(refusal) => Failure::not_authorised(refusal.exception().reply_text()),
         ActionError::Impossible(error) => error.into(),
     })
 }

@@ -1,27 +1,25 @@
 //! Messages: publish, get, purge.
 
-use admin::{AckMode, Got, Refusal, values};
+use admin::{ErrorKind, Got, Refusal, Settlement, values};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome, integer};
-use crate::failure::Failure;
+use crate::failure::{Failure, explanation};
 
 /// Longest routing key in bytes: it travels as a short string.
 const MAX_KEY_BYTES: usize = 255;
 
-/// Codes from here on end connections. RabbitMQ leaves out their names.
-const FIRST_OF_CONNECTIONS: u16 = 500;
-
-/// What is wrong with a message is told with AMQP's code.
+/// The response to a refused message. It quotes the AMQP reply code, and RabbitMQ omits the names of connection errors.
 fn with_code(refusal: &Refusal) -> Failure {
-    let Refusal { code, text } = refusal;
-    if *code >= FIRST_OF_CONNECTIONS {
-        return Failure::bad_request(format!("{code} {}", refusal.explanation()));
-    }
-    Failure::bad_request(if *code == 0 { text.clone() } else { format!("{code} {text}") })
+    let exception = refusal.exception();
+    Failure::bad_request(match refusal.kind() {
+        ErrorKind::Rejected => format!("rejected {}", refusal.text()),
+        _ if exception.code.closes_connection() => format!("{} {}", exception.code as u16, explanation(refusal)),
+        _ => exception.to_string(),
+    })
 }
 
 /// Publishes a message in the user's name, and says whether a queue got it.
@@ -72,10 +70,10 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     }
     let fields = call.fields_with(&["ackmode", "count", "encoding"])?;
     let mode = match fields["ackmode"].as_str() {
-        Some("ack_requeue_true") => AckMode::Nack,
-        Some("ack_requeue_false") => AckMode::Ack,
-        Some("reject_requeue_true") => AckMode::RejectAndRequeue,
-        Some("reject_requeue_false") => AckMode::Reject,
+        Some("ack_requeue_true") => Settlement::Requeue,
+        Some("ack_requeue_false") => Settlement::Ack,
+        Some("reject_requeue_true") => Settlement::Fail,
+        Some("reject_requeue_false") => Settlement::Discard,
         _ => {
             return Err(Failure::bad_request(format!(
                 "Invalid ackmode value: {}. Valid values are: ack_requeue_true, ack_requeue_false, reject_requeue_true, reject_requeue_false",
@@ -95,9 +93,11 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         Some(bytes) => usize::try_from(bytes).map_err(|_| Failure::bad_request("truncate: expected 0 or more"))?,
     };
     let got = call.client(&vhost)?.get(&queue, count, mode).await;
-    let got = got.map_err(|refusal| match refusal.code {
-        404 => Failure::missing(&*refusal.text),
-        403 => Failure::not_authorised(&*refusal.text),
+    let got = got.map_err(|refusal| match refusal.kind() {
+        ErrorKind::NotFound => Failure::missing(refusal.exception().reply_text()),
+        ErrorKind::PermissionDenied | ErrorKind::AccessRefused => {
+            Failure::not_authorised(refusal.exception().reply_text())
+        }
         _ => with_code(&refusal),
     })?;
     Ok(Answer::Value(got.into_iter().map(|message| shown(message, is_text_kept, most)).collect()))
@@ -105,7 +105,10 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
 
 /// A message as the API shows it. A payload that is no text is shown as base64, and so is one that a cut makes none.
 fn shown(message: Got, is_text_kept: bool, most: usize) -> Value {
-    let Got { exchange, routing_key, redelivered, remaining, properties, body } = message;
+    let Got { delivery, remaining } = message;
+    let ((exchange, routing_key), body) =
+        (admin::split_envelope(delivery.message.envelope()), delivery.message.body_bytes());
+    let properties = values::properties(amqp::Properties::from_raw_checked(&delivery.properties()).unwrap_or_default());
     let part = &body[..body.len().min(most)];
     let (payload, encoding) = match std::str::from_utf8(part) {
         Ok(text) if is_text_kept => (text.to_owned(), "string"),
@@ -113,7 +116,7 @@ fn shown(message: Got, is_text_kept: bool, most: usize) -> Value {
     };
     json!({
         "payload_bytes": body.len(),
-        "redelivered": redelivered,
+        "redelivered": delivery.redelivered,
         "exchange": exchange,
         "routing_key": routing_key,
         "message_count": remaining,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use admin::{Connection, NewQueue, QUEUE_FIELDS, QUEUE_STATS, QueueList, QueueNumbers, QueueOrder, Row, values};
+use admin::{Connection, QUEUE_FIELDS, QUEUE_STATS, QueueList, QueueNumbers, QueueOrder, QueueSpec, Row, values};
 use amqp::MAX_NAME_BYTES;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
@@ -270,15 +270,16 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         return Err(Failure::bad_request(text));
     }
     call.check_node_field(&fields)?;
-    let new = NewQueue {
+    let new = QueueSpec {
         durable: boolean(&fields, "durable", false)?,
         auto_delete: boolean(&fields, "auto_delete", false)?,
         arguments: arguments(&fields)?,
-        name,
+        name: amqp::Name::new(&name)?,
+        ..QueueSpec::default()
     };
     let was_there = call.admin.has_queue(&vhost, &new.name);
     if !boolean(&fields, "passive", false)? {
-        call.client(&vhost)?.declare_queue(new).await?;
+        call.client(&vhost)?.declare_queue(&new).await?;
     } else if !was_there {
         return Err(Failure::missing(format!("no queue '{}' in vhost '{vhost}'", new.name)));
     }

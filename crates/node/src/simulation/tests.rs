@@ -24,9 +24,11 @@ impl FormatTime for StoryTime {
 
 pub(super) fn log_if_wanted() {
     if let Ok(level) = std::env::var("WARRENMQ_SIM_LOG") {
-        let log = tracing_subscriber::fmt().with_timer(StoryTime).with_ansi(false).with_test_writer();
-        // Another test may have done so.
-        let _ = log.with_env_filter(level).try_init();
+        use tracing_subscriber::prelude::*;
+        let filter: tracing_subscriber::filter::Targets = level.parse().expect("a level, or targets with levels");
+        let log = tracing_subscriber::fmt::layer().with_timer(StoryTime).with_ansi(false).with_test_writer();
+        // Another test may have installed it already.
+        let _ = tracing_subscriber::registry().with(log).with(filter).try_init();
     }
 }
 

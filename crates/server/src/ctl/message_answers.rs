@@ -108,7 +108,7 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
     };
     let mut action = admin.begin_message_action(wanted).await.map_err(|error| match error {
         ActionError::Impossible(error) => error.into(),
-        ActionError::Refused(refusal) => Refusal { kind: "refused", text: refusal.text },
+        ActionError::Refused(refusal) => Refusal { kind: "refused", text: refusal.exception().reply_text() },
     })?;
     let began = Instant::now();
     while action["state"] == "running" && began.elapsed() < COMMAND_TIMEOUT {

@@ -1,0 +1,46 @@
+//! The AMQP 0-9-1 adapter. A channel of the protocol is a channel of the session.
+
+mod content;
+mod frames;
+mod handshake;
+mod methods;
+mod outputs;
+mod state;
+
+use amqp::encode;
+use session::{Delivered, Output, Retry, Session};
+
+use self::state::Adapter;
+pub(crate) use self::state::Amqp091;
+use crate::protocol::{Protocol, Timeout, Wire};
+
+impl Protocol for Amqp091 {
+    #[inline]
+    fn input(&mut self, session: &mut Session, wire: &mut Wire, data: &[u8]) -> Result<usize, Retry> {
+        Adapter { state: self, session, wire }.input(data)
+    }
+
+    fn frame_bytes(&self, data: &[u8]) -> Option<usize> {
+        self.decoder.needed(data)
+    }
+
+    #[inline]
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
+        let Delivered { channel, consumer, tag, redelivered, ref message, .. } = delivery;
+        let consumer_tag = session.consumer_tag(consumer).unwrap_or_default();
+        encode::deliver_method(wire.outbox.buffer(), channel, consumer_tag, tag, redelivered, message.envelope());
+        wire.outbox
+            .content_with(channel, self.frame_max, &delivery.properties(), message.body_bytes(), || message.body());
+    }
+
+    fn output(&mut self, session: &mut Session, wire: &mut Wire, output: Output) {
+        Adapter { state: self, session, wire }.output(output);
+    }
+
+    fn heartbeat(&mut self, wire: &mut Wire) {
+        encode::heartbeat(wire.outbox.buffer());
+    }
+
+    /// The specification closes the socket without a close handshake.
+    fn timed_out(&mut self, _: &mut Session, _: &mut Wire, _: Timeout) {}
+}

@@ -1,0 +1,198 @@
+//! A connection without its socket: drives a session through its protocol adapter, and enforces the timeouts.
+
+use std::time::{Duration, Instant};
+
+use inboxes::Event;
+use session::{Output, Session};
+
+use crate::protocol::{CLOSE_TIMEOUT, Phase, Protocol, Timeout, Wire};
+
+/// A client is not read while this many bytes of output wait for it. Deliveries have a lower limit of their own, so only replies,
+/// confirms and returns can reach this one.
+const MAX_OUTBOX_BYTES: usize = 8 * 1024 * 1024;
+
+pub(crate) struct Connection<P> {
+    pub(crate) session: Session,
+    pub(crate) wire: Wire,
+    protocol: P,
+    last_read: Instant,
+    last_write: Instant,
+    /// The client has been silent for a while. It is read despite a full outbox, to find out whether it is alive.
+    is_probing: bool,
+    /// The client has timed out, so its remaining output is dropped.
+    is_timed_out: bool,
+}
+
+impl<P: Protocol> Connection<P> {
+    pub(crate) fn new(session: Session, wire: Wire, protocol: P) -> Self {
+        let now = session.now();
+        Self { session, wire, protocol, last_read: now, last_write: now, is_probing: false, is_timed_out: false }
+    }
+
+    #[inline]
+    pub(crate) fn wants_input(&self) -> bool {
+        self.session.wants_input() && (self.wire.outbox.len() < MAX_OUTBOX_BYTES || self.is_probing)
+    }
+
+    /// Whether the socket is to be closed once the outbox is empty.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.wire.phase == Phase::Gone
+    }
+
+    /// Whether the socket is to be closed although output is left.
+    pub(crate) fn drops_output(&self) -> bool {
+        self.is_gone() && (self.is_timed_out || self.session.now() >= self.last_write + CLOSE_TIMEOUT)
+    }
+
+    pub(crate) fn frame_bytes(&self, data: &[u8]) -> Option<usize> {
+        self.protocol.frame_bytes(data)
+    }
+
+    /// Records a read from the socket.
+    pub(crate) fn received(&mut self, bytes: usize) {
+        (self.last_read, self.is_probing) = (self.session.now(), false);
+        inboxes::ConnectionHandle::count_bytes(&self.session.handle().received, bytes);
+    }
+
+    /// Handles frames and returns the number of bytes used. The caller offers the rest again later.
+    pub(crate) fn input(&mut self, data: &[u8]) -> usize {
+        self.session.begin_input();
+        let mut used = 0;
+        while used < data.len() && self.wants_input() {
+            if matches!(self.wire.phase, Phase::Lingering { .. } | Phase::Gone) {
+                return data.len();
+            }
+            let bytes = self.protocol.input(&mut self.session, &mut self.wire, &data[used..]).unwrap_or_else(|retry| {
+                self.session.wait(retry);
+                0
+            });
+            self.take_outputs();
+            if bytes == 0 {
+                break;
+            }
+            self.session.end_request();
+            used += bytes;
+        }
+        used
+    }
+
+    /// The client has hung up.
+    pub(crate) fn end_of_input(&mut self) {
+        self.flush();
+        if self.wire.phase == Phase::Running {
+            tracing::info!(connection = %self.session.log_name(), "client unexpectedly closed TCP connection");
+        }
+        self.session.release();
+        self.wire.phase = Phase::Gone;
+    }
+
+    /// Handles events from the session's mailbox.
+    pub(crate) fn take_events(&mut self, events: &mut Vec<Event>) {
+        let was_paused = self.session.was_paused();
+        for event in events.drain(..) {
+            if let Event::Describe(receiver) = event {
+                let mut description = self.session.describe();
+                self.protocol.describe(&self.session, &mut description);
+                // The receiver may have timed out.
+                let _ = receiver.send(description);
+            } else if let Some(delivery) = self.session.event(event, was_paused) {
+                self.protocol.deliver(&mut self.session, &mut self.wire, delivery);
+            }
+            self.take_outputs();
+        }
+    }
+
+    #[inline]
+    fn take_outputs(&mut self) {
+        while let Some(output) = self.session.next_output() {
+            self.output(output);
+        }
+    }
+
+    fn output(&mut self, output: Output) {
+        match (output, self.wire.phase) {
+            (Output::Deliver(delivery), _) => self.protocol.deliver(&mut self.session, &mut self.wire, delivery),
+            (Output::Terminate(_), Phase::Closing { .. }) => {}
+            (Output::Terminate(_), Phase::Handshake | Phase::Lingering { .. } | Phase::Gone) => self.hang_up(),
+            (output, _) => {
+                if matches!(output, Output::Unblocked) {
+                    self.last_read = self.session.now();
+                }
+                self.protocol.output(&mut self.session, &mut self.wire, output);
+            }
+        }
+    }
+
+    fn hang_up(&mut self) {
+        self.session.release();
+        self.wire.phase = Phase::Gone;
+    }
+
+    /// Ends a turn.
+    pub(crate) fn flush(&mut self) {
+        self.session.flush();
+        self.take_outputs();
+    }
+
+    /// The socket has taken this many bytes of the outbox.
+    pub(crate) fn written(&mut self, bytes: usize) {
+        self.wire.outbox.advance(bytes);
+        self.last_write = self.session.now();
+        self.session.written(bytes, self.wire.outbox.is_empty());
+        self.take_outputs();
+        self.wire.outbox.shrink();
+    }
+
+    /// When [`Self::tick`] is due.
+    pub(crate) fn next_tick(&self) -> Option<Instant> {
+        match self.wire.phase {
+            Phase::Handshake => Some(self.session.created_at() + self.wire.handshake_timeout),
+            Phase::Running => {
+                let intervals = [self.wire.idle_timeout / 8, self.wire.heartbeat_interval / 2];
+                let check = intervals.into_iter().filter(|interval| !interval.is_zero()).min();
+                [check.map(|interval| self.session.now() + interval), self.session.next_tick()]
+                    .into_iter()
+                    .flatten()
+                    .min()
+            }
+            Phase::Closing { until } | Phase::Lingering { until } => Some(until),
+            Phase::Gone => Some(self.last_write + CLOSE_TIMEOUT),
+        }
+    }
+
+    pub(crate) fn tick(&mut self) {
+        let now = self.session.now();
+        self.session.tick();
+        self.take_outputs();
+        match self.wire.phase {
+            Phase::Handshake if now >= self.session.created_at() + self.wire.handshake_timeout => {
+                self.time_out(Timeout::Handshake);
+            }
+            Phase::Running => self.check_heartbeats(now),
+            Phase::Closing { until } | Phase::Lingering { until } if now >= until => self.time_out(Timeout::Close),
+            _ => {}
+        }
+    }
+
+    fn check_heartbeats(&mut self, now: Instant) {
+        let Wire { idle_timeout, heartbeat_interval, .. } = self.wire;
+        let exceeds = |since: Instant, limit: Duration| !limit.is_zero() && now.duration_since(since) >= limit;
+        self.is_probing = exceeds(self.last_read, idle_timeout / 2);
+        // A client that is not being read is not responsible for its silence.
+        if exceeds(self.last_read, idle_timeout) && self.wants_input() {
+            self.time_out(Timeout::Idle);
+        } else if exceeds(self.last_write, heartbeat_interval) && self.wire.outbox.is_empty() {
+            self.protocol.heartbeat(&mut self.wire);
+        }
+    }
+
+    fn time_out(&mut self, timeout: Timeout) {
+        let phase = self.wire.phase;
+        self.protocol.timed_out(&mut self.session, &mut self.wire, timeout);
+        if self.wire.phase == phase {
+            self.hang_up();
+            self.is_timed_out = true;
+        }
+        self.take_outputs();
+    }
+}

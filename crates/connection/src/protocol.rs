@@ -1,0 +1,96 @@
+//! What a protocol adapter implements, and the connection state that it shares with its task.
+
+use std::time::{Duration, Instant};
+
+use amqp::Outbox;
+use inboxes::Description;
+use session::{Delivered, Output, Retry, Session};
+
+/// How long a client may take to answer a close, to hang up after it, or to read the last output.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The frame size limit that applies when the configuration sets none, because a frame must fit in memory.
+pub(crate) const FALLBACK_FRAME_MAX: u32 = 16 * 1024 * 1024;
+
+/// Translates between one wire protocol and a [`Session`]. It does no I/O.
+pub(crate) trait Protocol: Send + 'static {
+    /// Handles the first frame of `data`, which is not empty, and returns the number of bytes that it used. Zero means that the frame
+    /// is incomplete, or that the session is blocked. After a [`Retry`], the same frame is offered again.
+    fn input(&mut self, session: &mut Session, wire: &mut Wire, data: &[u8]) -> Result<usize, Retry>;
+
+    /// The size of the frame at the start of `data`, if it is known and permitted. The read buffer grows to hold it.
+    fn frame_bytes(&self, data: &[u8]) -> Option<usize>;
+
+    /// Encodes a delivery.
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered);
+
+    /// Handles any other output of the session. [`Output::Terminate`] arrives only in [`Phase::Running`].
+    fn output(&mut self, session: &mut Session, wire: &mut Wire, output: Output);
+
+    /// Encodes a heartbeat.
+    fn heartbeat(&mut self, wire: &mut Wire);
+
+    /// Logs a timeout and encodes what the client is told. Unless this starts a close, the socket is closed afterwards.
+    fn timed_out(&mut self, session: &mut Session, wire: &mut Wire, timeout: Timeout);
+
+    /// Adds protocol-specific details to a listing.
+    fn describe(&self, _session: &Session, _description: &mut Description) {}
+}
+
+/// A deadline that the client has missed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Timeout {
+    /// [`Wire::handshake_timeout`].
+    Handshake,
+    /// [`Wire::idle_timeout`].
+    Idle,
+    /// The end of [`Phase::Closing`] or [`Phase::Lingering`].
+    Close,
+}
+
+/// The life cycle of a connection.
+///
+/// ```text
+/// Handshake ─▶ Running ──server closes──▶ Closing ───▶ Gone
+///                 └──────client closes──▶ Lingering ─▶ Gone
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Handshake,
+    Running,
+    /// The server has sent a close and waits for the client's answer.
+    Closing {
+        until: Instant,
+    },
+    /// Input is discarded until the client hangs up.
+    Lingering {
+        until: Instant,
+    },
+    /// The socket is closed as soon as the outbox is empty.
+    Gone,
+}
+
+/// The output, phase and timeouts of a connection. The adapter sets them and the task acts on them.
+#[derive(Debug)]
+pub(crate) struct Wire {
+    pub(crate) outbox: Outbox,
+    pub(crate) phase: Phase,
+    /// How long after connecting the client must reach [`Phase::Running`].
+    pub(crate) handshake_timeout: Duration,
+    /// How long the client may be silent. Zero is unlimited.
+    pub(crate) idle_timeout: Duration,
+    /// How long the server may be silent before it sends a heartbeat. Zero disables heartbeats.
+    pub(crate) heartbeat_interval: Duration,
+}
+
+impl Wire {
+    pub(crate) fn new(handshake_timeout: Duration) -> Self {
+        let (idle_timeout, heartbeat_interval) = (Duration::ZERO, Duration::ZERO);
+        Self { outbox: Outbox::new(), phase: Phase::Handshake, handshake_timeout, idle_timeout, heartbeat_interval }
+    }
+
+    /// Ends a failed handshake without a response. The delay slows down password guessing.
+    pub(crate) fn fail_handshake(&mut self, session: &Session, reason: &str, delay: Duration) {
+        tracing::warn!(connection = %session.log_name(), reason, "AMQP handshake failed; closing the connection");
+        self.phase = Phase::Lingering { until: session.now() + delay };
+    }
+}

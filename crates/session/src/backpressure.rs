@@ -1,0 +1,105 @@
+//! The reasons for which a session takes no input.
+
+use crate::context::Context;
+use crate::output::Output;
+use crate::publishing::Publishing;
+use crate::request::AlarmPolicy;
+
+/// The bytes of a connection that its shards have not applied yet, at which the socket is no longer read. This slows publishers to
+/// the pace of their queues. Two full reads keep a shard busy while the next one is prepared.
+const MAX_IN_FLIGHT_BYTES: usize = 1024 * 1024;
+
+#[derive(Debug, Default)]
+pub(crate) struct Backpressure {
+    /// The channel whose reply the input waits for.
+    awaited_channel: Option<u16>,
+    /// The running requests to backends and other nodes that the input waits for.
+    background_requests: u32,
+    in_flight_bytes: usize,
+    /// The client tried to publish during a resource alarm.
+    is_blocked: bool,
+}
+
+impl Backpressure {
+    #[inline]
+    pub(crate) fn wants_input(&self, cx: &Context, publishing: &Publishing) -> bool {
+        !self.is_waiting() && !self.is_blocked && !self.is_backlogged(cx, publishing)
+    }
+
+    #[inline]
+    fn is_waiting(&self) -> bool {
+        self.awaited_channel.is_some() || self.background_requests > 0
+    }
+
+    #[inline]
+    fn is_backlogged(&self, cx: &Context, publishing: &Publishing) -> bool {
+        self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES || !publishing.has_room(cx)
+    }
+
+    pub(crate) fn await_channel(&mut self, channel: u16) {
+        self.awaited_channel = Some(channel);
+    }
+
+    /// Resumes the input if the awaited channel has no pending request any more.
+    #[inline]
+    pub(crate) fn check_channel(&mut self, cx: &mut Context) {
+        if self.awaited_channel.take_if(|channel| cx.channels.pending(*channel).is_none()).is_some() {
+            cx.emit(Output::Resumed);
+        }
+    }
+
+    pub(crate) fn begin_background_request(&mut self) {
+        self.background_requests += 1;
+    }
+
+    pub(crate) fn end_background_request(&mut self, cx: &mut Context) {
+        self.background_requests = self.background_requests.saturating_sub(1);
+        if self.background_requests == 0 {
+            cx.emit(Output::Resumed);
+        }
+    }
+
+    pub(crate) fn sent(&mut self, bytes: usize) {
+        self.in_flight_bytes += bytes;
+    }
+
+    pub(crate) fn applied(&mut self, bytes: usize, publishing: &mut Publishing) {
+        self.in_flight_bytes -= bytes;
+        if self.in_flight_bytes == 0 {
+            publishing.set_idle();
+        }
+    }
+
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// Blocks the connection if an alarm is in effect. Returns whether it is blocked.
+    #[cold]
+    pub(crate) fn block(&mut self, cx: &mut Context) -> bool {
+        let may_block = cx.options.alarms != AlarmPolicy::Exempt && cx.is_open() && !self.is_blocked;
+        if let Some(reason) = cx.node.alarms().reason().filter(|_| may_block) {
+            self.is_blocked = true;
+            cx.emit(Output::Blocked(reason));
+            tracing::info!(connection = %cx.log_name(), reason, "publisher blocked by a resource alarm");
+        }
+        self.is_blocked
+    }
+
+    /// Blocks a publisher that backpressure has stopped during an alarm. Its next publish is not read, so that cannot block it.
+    #[inline]
+    pub(crate) fn block_if_backlogged(&mut self, cx: &mut Context, publishing: &Publishing) {
+        if !cx.node.alarms().block_publishers() {
+            return;
+        }
+        let is_publishing = cx.options.alarms == AlarmPolicy::Block && publishing.is_active();
+        if is_publishing && self.is_backlogged(cx, publishing) || publishing.exceeds_alarm_allowance() {
+            self.block(cx);
+        }
+    }
+
+    /// Returns whether the connection was blocked.
+    pub(crate) fn unblock(&mut self) -> bool {
+        std::mem::take(&mut self.is_blocked)
+    }
+}

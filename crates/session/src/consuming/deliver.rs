@@ -1,0 +1,287 @@
+//! Deliveries from queues, streams and direct replies, and resuming consumers that a limit has stopped.
+
+use std::sync::Arc;
+
+use amqp::{MethodId, ReplyCode};
+use inboxes::{Event, ReadAhead, ReplyKey};
+use metadata::Counted;
+use queue::{Attempts, Delivery, GetReply, Message, Op, Outcome, Sequence};
+use stream::ReadError;
+use topology::auth::{Permission, Resource};
+use topology::{QueueKind, strip_crlf};
+
+use super::channel::Consumer;
+use super::state::Consuming;
+use super::timeouts::timeout_for;
+use super::unacked::Unacked;
+use crate::channels::{Pending, PendingGet};
+use crate::context::{Context, Queued};
+use crate::error::{Refusal, Result};
+use crate::output::{Delivered, Got, Output, Reply, delivery_cost};
+use crate::permissions::Permissions;
+use crate::trace;
+
+/// The most messages that a stream consumer receives before other tasks get to run.
+const STREAM_BUDGET: usize = 512;
+
+impl Consuming {
+    /// Assigns a tag to a delivery. Returns `None` if its consumer has ended.
+    #[inline]
+    pub(crate) fn deliver(&mut self, cx: &mut Context, delivery: Delivery) -> Option<Delivered> {
+        let Some(consumer) = self.consumers.get(&delivery.consumer.local) else {
+            self.requeue_orphan(cx, &delivery);
+            return None;
+        };
+        let Delivery { consumer: id, queue, sequence, redelivered, attempts, message } = delivery;
+        self.unwritten_bytes += delivery_cost(&message);
+        let &Consumer { channel: number, no_ack, shard, timeout, .. } = consumer;
+        let channel = self.channels.get_mut(&number)?;
+        let tag = channel.take_tag();
+        for counters in [&mut cx.counters, channel.counters.of(queue)] {
+            counters.count(if no_ack { Counted::DeliverNoAck } else { Counted::Deliver });
+            counters.add(Counted::Redeliver, redelivered.into());
+        }
+        if !no_ack {
+            channel.unacked.push(Unacked { tag, queue, shard, consumer: id.local, sequence, at_ms: cx.now_ms });
+            self.start_timeout(cx, timeout);
+        }
+        let delivered = Delivered { channel: number, consumer: id.local, tag, redelivered, attempts, message };
+        if cx.vhost().is_traced() {
+            trace::delivered(cx, queue, &delivered);
+        }
+        Some(delivered)
+    }
+
+    /// Requeues a message that was in flight when the broker cancelled its consumer. If the consumer ended with its channel, the
+    /// queue has requeued the message already and ignores this.
+    #[cold]
+    fn requeue_orphan(&mut self, cx: &mut Context, delivery: &Delivery) {
+        if let Some(record) = cx.queue_by_id(delivery.queue).filter(|_| !self.channels.is_empty()) {
+            cx.staging.settle(record.shard, delivery.queue, delivery.consumer, Outcome::Requeue, delivery.sequence);
+        }
+        self.release_bytes(cx, delivery_cost(&delivery.message));
+    }
+
+    /// Handles a delivery that was in the mailbox while the process was paused. Another leader may have given the message to another
+    /// consumer since, so it is requeued and the current leader decides.
+    #[cold]
+    pub(crate) fn deliver_after_pause(&mut self, cx: &mut Context, delivery: Delivery) -> Option<Delivered> {
+        // A delivery without acknowledgement has left its queue, and no other node has the queues in this node's memory.
+        let is_at_risk =
+            |consumer: &&Consumer| !consumer.no_ack && consumer.shard >= cx.node.shards().local_shard_count();
+        let Some(consumer) = self.consumers.get(&delivery.consumer.local).filter(is_at_risk) else {
+            return self.deliver(cx, delivery);
+        };
+        cx.staging.settle(consumer.shard, delivery.queue, delivery.consumer, Outcome::Requeue, delivery.sequence);
+        let number = consumer.channel;
+        if let Some(credit) = &consumer.credit {
+            credit.give_back();
+            self.resume(cx, delivery.consumer.local);
+        }
+        self.return_shared_prefetch(cx, number, 1);
+        self.release_bytes(cx, delivery_cost(&delivery.message));
+        None
+    }
+
+    pub(crate) fn direct_reply(&mut self, cx: &mut Context, channel: u16, key: ReplyKey, message: Message) {
+        let consumer = self.channels.get(&channel).and_then(|channel| channel.reply_consumer.as_ref());
+        let Some(consumer) = consumer.filter(|consumer| consumer.key == key) else {
+            return self.release_bytes(cx, delivery_cost(&message));
+        };
+        self.unwritten_bytes += delivery_cost(&message);
+        cx.emit(Output::DirectReply { channel, consumer_tag: Arc::clone(&consumer.tag), message });
+    }
+
+    // ---- fetching without a consumer --------------------------------------------------------------------------------
+
+    pub(crate) fn get(
+        &mut self,
+        cx: &mut Context,
+        permissions: &Permissions,
+        number: u16,
+        queue: &str,
+        no_ack: bool,
+    ) -> Result {
+        let (name, operation) = (strip_crlf(queue), MethodId::BASIC_GET);
+        permissions.check(cx, Resource::Queue(&name), Permission::Read, operation)?;
+        let record = cx.vhost().read().access_queue(&name, cx.handle.id, operation)?;
+        if record.kind == QueueKind::Stream {
+            let text = format!("basic.get not supported by stream queues {}", cx.queue_text(&name));
+            return Err(Refusal::new(ReplyCode::NotImplemented, text, operation).into());
+        }
+        if record.kind == QueueKind::Quorum && record.settings.single_active_consumer {
+            let text = format!(
+                "cannot obtain access to locked {}. basic.get operations are not supported by quorum queues with single \
+                 active consumer",
+                cx.queue_text(&name)
+            );
+            return Err(Refusal::new(ReplyCode::ResourceLocked, text, operation).into());
+        }
+        let holder = self.channel(number)?.holder.unwrap_or_else(|| self.new_consumer_number());
+        self.channel(number)?.holder = Some(holder);
+        let get = PendingGet { name: name.into(), queue: record.id, shard: record.shard, holder, no_ack };
+        request(cx, number, Box::new(get));
+        Ok(())
+    }
+
+    /// Handles the shard's reply to a fetch. After a pause, a message that needs an acknowledgement is requeued and fetched again.
+    pub(crate) fn got(
+        &mut self,
+        cx: &mut Context,
+        number: u16,
+        get: Box<PendingGet>,
+        got: Option<GetReply>,
+        is_after_pause: bool,
+    ) -> Result<(), Refusal> {
+        let (channel, PendingGet { queue, shard, holder, no_ack, .. }) = (self.channel(number)?, &*get);
+        let (queue, shard, holder, no_ack) = (*queue, *shard, *holder, *no_ack);
+        let Some(GetReply { sequence, redelivered, attempts, message, remaining, .. }) = got else {
+            channel.counters.of(queue).count(Counted::GetEmpty);
+            cx.counters.count(Counted::GetEmpty);
+            cx.reply(number, Reply::Got(None));
+            return Ok(());
+        };
+        if is_after_pause && !no_ack {
+            cx.staging.settle(shard, queue, cx.consumer_id(holder), Outcome::Requeue, sequence);
+            request(cx, number, get);
+            return Ok(());
+        }
+        for counters in [&mut cx.counters, channel.counters.of(queue)] {
+            counters.count(if no_ack { Counted::GetNoAck } else { Counted::Get });
+            counters.add(Counted::Redeliver, redelivered.into());
+        }
+        let tag = channel.take_tag();
+        if !no_ack {
+            channel.unacked.push(Unacked { tag, queue, shard, consumer: holder, sequence, at_ms: cx.now_ms });
+            self.start_timeout(cx, cx.queue_by_id(queue).and_then(|record| timeout_for(cx, &record, None)));
+        }
+        let delivery = Delivered { channel: number, consumer: holder, tag, redelivered, attempts, message };
+        if cx.vhost().is_traced() {
+            trace::delivered(cx, queue, &delivery);
+        }
+        cx.reply(number, Reply::Got(Some(Box::new(Got { delivery, remaining }))));
+        Ok(())
+    }
+
+    // ---- streams ----------------------------------------------------------------------------------------------------
+
+    /// Schedules deliveries to a stream consumer.
+    pub(crate) fn read_stream(&self, cx: &mut Context, consumer: u32) {
+        cx.outputs.push_back(Queued::ReadStream { consumer, budget: STREAM_BUDGET });
+    }
+
+    /// Reads the next delivery of a stream consumer, and schedules the one after it.
+    pub(crate) fn next_from_stream(&mut self, cx: &mut Context, number: u32, budget: usize) -> Option<Delivered> {
+        let consumer = self.consumers.get_mut(&number)?;
+        let (offset, message) = match consumer.stream.as_mut()?.take(&cx.handle) {
+            Ok(next) => next?,
+            Err(error) => {
+                self.cancel_reader(cx, number, &error);
+                return None;
+            }
+        };
+        match budget {
+            1 => cx.handle.mailbox.send(Event::StreamReadable { consumer: number }),
+            _ => cx.outputs.push_front(Queued::ReadStream { consumer: number, budget: budget - 1 }),
+        }
+        let (queue, sequence, attempts) = (consumer.queue, Sequence(offset), Attempts::default());
+        let consumer = cx.consumer_id(number);
+        self.deliver(cx, Delivery { consumer, queue, sequence, redelivered: false, attempts, message })
+    }
+
+    /// A background thread has read chunks for a consumer.
+    pub(crate) fn stream_was_read(&mut self, cx: &mut Context, read: ReadAhead) {
+        let ReadAhead { consumer, reader, chunks, end } = read;
+        let Some(stream) = self.consumers.get_mut(&consumer).and_then(|it| it.stream.as_mut()) else { return };
+        stream.add_chunks(reader, chunks);
+        match end {
+            Ok(()) => self.read_stream(cx, consumer),
+            Err(error) => self.cancel_reader(cx, consumer, &error),
+        }
+    }
+
+    /// Cancels a consumer whose stream is unreadable. The client may try again on this or another node.
+    pub(super) fn cancel_reader(&mut self, cx: &mut Context, number: u32, error: &ReadError) {
+        // The shard cancels the consumers of a deleted stream.
+        let Some(tag) = self.tag_of(number).filter(|_| !matches!(error, ReadError::Deleted)) else { return };
+        tracing::error!(connection = cx.log_name(), tag = &**tag, %error, "cannot read a stream; cancelled its consumer");
+        self.detach(cx, number, true);
+        self.cancel(number, None);
+    }
+
+    // ---- resuming ---------------------------------------------------------------------------------------------------
+
+    /// The cost of encoded deliveries that are not in the socket yet.
+    pub(crate) fn unwritten_bytes(&mut self) -> &mut usize {
+        &mut self.unwritten_bytes
+    }
+
+    /// Deliveries of this cost no longer count against the connection's limit.
+    #[inline]
+    pub(crate) fn release_bytes(&mut self, cx: &mut Context, bytes: usize) {
+        if bytes > 0 && cx.handle.written(bytes) {
+            self.resume_all(cx, None);
+        }
+    }
+
+    /// Resumes a consumer that has received credit.
+    pub(crate) fn resume(&self, cx: &mut Context, number: u32) {
+        let Some(consumer) = self.consumers.get(&number) else { return };
+        if consumer.stream.is_some() {
+            self.read_stream(cx, number);
+        }
+        cx.staging.op(consumer.shard, Op::Resume { queue: consumer.queue, consumer: cx.consumer_id(number) });
+    }
+
+    /// Resumes the consumers of one channel, or of all channels.
+    pub(super) fn resume_all(&self, cx: &mut Context, channel: Option<u16>) {
+        for (&number, consumer) in &self.consumers {
+            match consumer.stream {
+                _ if channel.is_some_and(|channel| channel != consumer.channel) => {}
+                Some(_) => self.read_stream(cx, number),
+                None => self.resume(cx, number),
+            }
+        }
+    }
+
+    /// Frees places in a channel's shared prefetch. Waiting consumers are resumed in round-robin order.
+    pub(super) fn return_shared_prefetch(&mut self, cx: &mut Context, number: u16, places: u32) {
+        let Ok(channel) = self.channel(number) else { return };
+        if channel.limiter.as_ref().is_some_and(|limiter| limiter.give_back(places) || !channel.to_resume.is_empty()) {
+            let mut consumers: Vec<u32> = channel.consumers.values().copied().collect();
+            consumers.sort_unstable();
+            let next = consumers.partition_point(|&consumer| consumer <= channel.resumed_last);
+            consumers.rotate_left(next);
+            channel.to_resume = consumers.into();
+            self.resume_next(cx, number);
+        }
+    }
+
+    /// Resumes one consumer per free place. Resuming all of them would always give the places to the fastest shard.
+    fn resume_next(&mut self, cx: &mut Context, number: u16) {
+        let Some(channel) = self.channels.get_mut(&number) else { return };
+        for _ in 0..channel.limiter.as_ref().map_or(u32::MAX, |limiter| limiter.room()) {
+            let Some(next) = channel.to_resume.pop_front() else { break };
+            channel.resumed_last = next;
+            if let Some(&Consumer { shard, queue, .. }) = self.consumers.get(&next) {
+                cx.staging.op(shard, Op::Resume { queue, consumer: cx.consumer_id(next) });
+            }
+        }
+        if !channel.to_resume.is_empty() && !self.resuming.contains(&number) {
+            self.resuming.push(number);
+        }
+    }
+
+    /// A shard has applied a batch. If the resumed consumers' queues were empty, the next consumers get the free places.
+    #[inline]
+    pub(crate) fn batch_done(&mut self, cx: &mut Context) {
+        if !self.resuming.is_empty() {
+            std::mem::take(&mut self.resuming).into_iter().for_each(|channel| self.resume_next(cx, channel));
+        }
+    }
+}
+
+fn request(cx: &mut Context, channel: u16, get: Box<PendingGet>) {
+    let (queue, shard, holder, no_ack) = (get.queue, get.shard, cx.consumer_id(get.holder), get.no_ack);
+    cx.ask_shard(channel, Pending::Get(get), shard, |token| Op::Get { queue, holder, no_ack, token });
+}

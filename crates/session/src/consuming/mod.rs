@@ -1,0 +1,12 @@
+//! Consuming: consumers, deliveries, settlements and consumer timeouts.
+
+mod channel;
+mod deliver;
+mod settle;
+mod state;
+mod stream_reader;
+mod subscribe;
+mod timeouts;
+mod unacked;
+
+pub(crate) use state::Consuming;

@@ -1,0 +1,143 @@
+//! Settling deliveries, immediately or at the commit of a transaction.
+
+use amqp::{MethodId, ReplyCode};
+use metadata::Counted;
+use queue::{Op, Outcome};
+
+use super::state::Consuming;
+use super::unacked::Unacked;
+use crate::context::Context;
+use crate::error::Refusal;
+use crate::request::{AddedAnnotations, Tags};
+
+impl Consuming {
+    #[inline]
+    pub(crate) fn settle(
+        &mut self,
+        cx: &mut Context,
+        number: u16,
+        tags: Tags,
+        outcome: Outcome,
+        added: Option<&AddedAnnotations>,
+    ) -> Result<(), Refusal> {
+        let channel = self.channel(number)?;
+        let mut taken = Vec::new();
+        match tags {
+            Tags::Range(first, last) => taken = channel.unacked.take_range(first, last),
+            Tags::One(tag) | Tags::UpTo(tag) => {
+                if !channel.unacked.take(tag, tags == Tags::UpTo(tag), &mut taken) {
+                    let text = format!("unknown delivery tag {tag}");
+                    return Err(Refusal::new(ReplyCode::PreconditionFailed, text, MethodId::NONE));
+                }
+            }
+        }
+        if let Some(added) = added {
+            annotate(cx, &taken, added);
+        }
+        if outcome == Outcome::Ack {
+            taken.iter().for_each(|entry| channel.counters.of(entry.queue).count(Counted::Ack));
+            cx.counters.add(Counted::Ack, taken.len() as u64);
+        }
+        match &mut channel.uncommitted {
+            Some(uncommitted) => uncommitted.push((outcome, taken)),
+            None => self.stage(cx, number, outcome, &taken),
+        }
+        Ok(())
+    }
+
+    /// Requeues all unsettled deliveries of a channel, also inside a transaction.
+    pub(crate) fn recover(&mut self, cx: &mut Context, number: u16) -> Result<(), Refusal> {
+        let taken = self.channel(number)?.unacked.take_range(0, u64::MAX);
+        self.stage(cx, number, Outcome::Requeue, &taken);
+        Ok(())
+    }
+
+    /// Returns the unsettled deliveries of one consumer to their queue, and forgets their tags.
+    pub(crate) fn return_deliveries(&mut self, cx: &mut Context, number: u16, consumer: u32, outcome: Outcome) {
+        let Ok(channel) = self.channel(number) else { return };
+        let unsettled = channel.unacked.return_all(consumer);
+        channel.unacked.forget(consumer);
+        stage_ops(cx, outcome, &unsettled);
+    }
+
+    fn stage(&mut self, cx: &mut Context, number: u16, outcome: Outcome, settled: &[Unacked]) {
+        let Ok(channel) = self.channel(number) else { return };
+        for entry in settled {
+            let is_logged = cx.node.shards().is_durable(entry.shard) && !entry.queue.is_stream();
+            if is_logged && !channel.settled_in.contains(&entry.shard) {
+                channel.settled_in.push(entry.shard);
+            }
+        }
+        if channel.limiter.is_some() {
+            // A delivery that timed out keeps its place until now, because the client may still have been working on it.
+            // The resumes precede the settlements, which also make the shards visit these queues.
+            let places = channel.prefetched(settled.iter());
+            self.return_shared_prefetch(cx, number, places);
+        }
+        self.credit_streams(cx, settled);
+        stage_ops(cx, outcome, settled);
+    }
+
+    /// Any settlement lets a stream consumer with a prefetch receive one more message.
+    #[inline]
+    fn credit_streams(&mut self, cx: &mut Context, settled: &[Unacked]) {
+        let mut entries = settled.iter().filter(|entry| entry.queue.is_stream()).peekable();
+        while let Some(entry) = entries.next() {
+            if let Some(stream) = self.consumers.get_mut(&entry.consumer).and_then(|it| it.stream.as_mut()) {
+                stream.settled();
+            }
+            if entries.peek().is_none_or(|next| next.consumer != entry.consumer) {
+                self.read_stream(cx, entry.consumer);
+            }
+        }
+    }
+
+    pub(crate) fn begin_transactions(&mut self, number: u16) -> Result<(), Refusal> {
+        self.channel(number)?.uncommitted.get_or_insert_default();
+        Ok(())
+    }
+
+    fn take_uncommitted(&mut self, number: u16) -> Vec<(Outcome, Vec<Unacked>)> {
+        self.channel(number)
+            .ok()
+            .and_then(|channel| channel.uncommitted.as_mut())
+            .map(std::mem::take)
+            .unwrap_or_default()
+    }
+
+    /// Stages the settlements of the channel's transaction. Returns whether there were any.
+    pub(crate) fn commit(&mut self, cx: &mut Context, number: u16) -> bool {
+        let uncommitted = self.take_uncommitted(number);
+        uncommitted.iter().for_each(|(outcome, entries)| self.stage(cx, number, *outcome, entries));
+        !uncommitted.is_empty()
+    }
+
+    /// Makes the deliveries that the channel's transaction has settled unsettled again.
+    pub(crate) fn rollback(&mut self, number: u16) -> Result<(), Refusal> {
+        let unsettled = self.take_uncommitted(number).into_iter().flat_map(|(_, entries)| entries).collect();
+        self.channel(number)?.unacked.restore(unsettled);
+        Ok(())
+    }
+}
+
+/// The deliveries whose queues wait for an outcome. A stream keeps its messages regardless.
+#[inline]
+fn held_by_queues(entries: &[Unacked]) -> impl Iterator<Item = &Unacked> {
+    entries.iter().filter(|entry| !entry.is_returned() && !entry.queue.is_stream())
+}
+
+#[inline]
+pub(super) fn stage_ops(cx: &mut Context, outcome: Outcome, entries: &[Unacked]) {
+    for entry in held_by_queues(entries) {
+        cx.staging.settle(entry.shard, entry.queue, cx.consumer_id(entry.consumer), outcome, entry.sequence);
+    }
+}
+
+fn annotate(cx: &mut Context, entries: &[Unacked], added: &AddedAnnotations) {
+    let entries: Vec<_> = held_by_queues(entries).collect();
+    for of_queue in entries.chunk_by(|one, next| one.queue == next.queue) {
+        let sequences = of_queue.iter().map(|entry| entry.sequence).collect();
+        let (queue, annotations, until_ms) = (of_queue[0].queue, added.annotations.clone(), added.until_ms);
+        cx.staging.op(of_queue[0].shard, Op::Annotate { queue, sequences, annotations, until_ms });
+    }
+}

@@ -1,0 +1,206 @@
+//! The consuming state of a session: its channels and consumers, and how they end.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
+
+use amqp10::filter::Filters;
+use inboxes::{ChannelDescription, ConsumerDescription, Limiter};
+use queue::{Op, QueueId};
+use rustc_hash::FxHashMap;
+
+use super::channel::{Channel, Consumer};
+use super::unacked::Unacked;
+use crate::channels::{Pending, not_open};
+use crate::context::Context;
+use crate::error::Refusal;
+
+/// The consuming state of a session. Its fields are private to this module's directory.
+#[derive(Debug, Default)]
+pub(crate) struct Consuming {
+    pub(super) channels: FxHashMap<u16, Box<Channel>>,
+    pub(super) consumers: FxHashMap<u32, Consumer>,
+    last_consumer: u32,
+    /// The channels that have consumers to resume within their shared prefetch.
+    pub(super) resuming: Vec<u16>,
+    /// The consumers that the broker has cancelled and that the adapter does not know about yet.
+    pub(super) cancelled: VecDeque<(u32, Option<Refusal>)>,
+    /// The earliest time at which a delivery can time out.
+    pub(super) next_timeout: Option<Instant>,
+    /// The cost of the deliveries that the adapter has taken and not yet written to the socket.
+    pub(super) unwritten_bytes: usize,
+}
+
+/// A consumer, or the holder of fetched messages, that is detached from its queue.
+///
+/// Holders are detached in this order. Consumers without acknowledgements come first, because they would otherwise receive and lose
+/// the messages that the others return.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Holder {
+    shard: u32,
+    queue: QueueId,
+    acknowledges: bool,
+    consumer: u32,
+}
+
+impl Consuming {
+    pub(crate) fn add_channel(&mut self, cx: &Context, number: u16) {
+        self.channels.insert(number, Box::new(Channel::new(cx)));
+    }
+
+    /// Removes a released channel. Returns the number of consumers that ended with it.
+    pub(crate) fn remove_channel(&mut self, number: u16) -> usize {
+        self.channels.remove(&number).map_or(0, |channel| channel.ended_consumers)
+    }
+
+    #[inline]
+    pub(super) fn channel(&mut self, number: u16) -> Result<&mut Channel, Refusal> {
+        self.channels.get_mut(&number).map(Box::as_mut).ok_or_else(not_open)
+    }
+
+    /// A consumer number that the connection has never used.
+    pub(super) fn new_consumer_number(&mut self) -> u32 {
+        self.last_consumer = self.last_consumer.checked_add(1).expect("consumer numbers fit 32 bits");
+        self.last_consumer
+    }
+
+    pub(super) fn remove_consumer(&mut self, number: u32) -> Option<Consumer> {
+        let consumer = self.consumers.remove(&number)?;
+        if let Some(channel) = self.channels.get_mut(&consumer.channel) {
+            channel.consumers.remove(&consumer.tag);
+        }
+        Some(consumer)
+    }
+
+    /// Ends the consumers of these channels and requeues their unsettled deliveries, in order. Returns whether any op was staged.
+    pub(crate) fn release(&mut self, cx: &mut Context, numbers: &[u16]) -> bool {
+        let mut holders = BTreeSet::new();
+        for &number in numbers {
+            let Some(channel) = self.channels.get_mut(&number) else { continue };
+            let (unacked, uncommitted) = (std::mem::take(&mut channel.unacked), channel.uncommitted.take());
+            let held = unacked.iter().chain(uncommitted.iter().flatten().flat_map(|(_, settled)| settled));
+            holders.extend(held.map(|&Unacked { shard, queue, consumer, .. }| Holder {
+                shard,
+                queue,
+                acknowledges: true,
+                consumer,
+            }));
+            // A fetch whose reply is in flight holds its message too.
+            if let Some(Pending::Get(get)) = cx.channels.pending(number)
+                && !get.no_ack
+            {
+                holders.insert(Holder { shard: get.shard, queue: get.queue, acknowledges: true, consumer: get.holder });
+            }
+            channel.reply_consumer = None;
+            channel.ended_consumers += channel.consumers.len();
+            for (_, consumer) in channel.consumers.drain() {
+                let Some(ended) = self.consumers.remove(&consumer) else { continue };
+                ended.announce(cx, false);
+                holders.insert(Holder {
+                    shard: ended.shard,
+                    queue: ended.queue,
+                    acknowledges: !ended.no_ack,
+                    consumer,
+                });
+            }
+        }
+        for &Holder { shard, queue, consumer, .. } in &holders {
+            cx.staging.op(shard, Op::Detach { queue, consumer: cx.consumer_id(consumer), requeue: true, token: None });
+        }
+        !holders.is_empty()
+    }
+
+    /// The durable shards in which these channels have settled messages.
+    pub(crate) fn settled_in(&self, numbers: &[u16]) -> BTreeSet<u32> {
+        let channels = numbers.iter().filter_map(|number| self.channels.get(number));
+        channels.flat_map(|channel| channel.settled_in.iter().copied()).collect()
+    }
+
+    // ---- inspection -------------------------------------------------------------------------------------------------
+
+    #[inline]
+    pub(crate) fn tag_of(&self, consumer: u32) -> Option<&Arc<str>> {
+        self.consumers.get(&consumer).map(|consumer| &consumer.tag)
+    }
+
+    pub(crate) fn channel_of(&self, consumer: u32) -> Option<u16> {
+        self.consumers.get(&consumer).map(|consumer| consumer.channel)
+    }
+
+    pub(crate) fn queue_of(&self, consumer: u32) -> Option<QueueId> {
+        self.consumers.get(&consumer).map(|consumer| consumer.queue)
+    }
+
+    pub(crate) fn filters_of(&self, consumer: u32) -> Option<&Filters> {
+        Some(self.consumers.get(&consumer)?.stream.as_ref()?.filters())
+    }
+
+    /// All consumers with their queues.
+    pub(crate) fn queues(&self) -> impl Iterator<Item = (u32, QueueId)> {
+        self.consumers.iter().map(|(&number, consumer)| (number, consumer.queue))
+    }
+
+    pub(crate) fn reply_address(&self, channel: u16) -> Option<&str> {
+        Some(&self.channels.get(&channel)?.reply_consumer.as_ref()?.address)
+    }
+
+    pub(crate) fn next_tag(&self, channel: u16) -> u64 {
+        self.channels.get(&channel).map_or(1, |channel| channel.next_tag)
+    }
+
+    pub(crate) fn take_tag(&mut self, channel: u16) -> u64 {
+        self.channel(channel).map_or(0, Channel::take_tag)
+    }
+
+    pub(crate) fn unsettled(&self, channel: u16) -> usize {
+        self.channels.get(&channel).map_or(0, |channel| channel.unacked.len())
+    }
+
+    pub(crate) fn describe_channel(&self, number: u16) -> Option<ChannelDescription> {
+        let channel = self.channels.get(&number)?;
+        Some(ChannelDescription {
+            number,
+            prefetch: channel.prefetch,
+            global_prefetch: channel.limiter.as_deref().map_or(0, Limiter::limit),
+            unacked: channel.unacked.len(),
+            uncommitted_acks: channel.uncommitted.iter().flatten().map(|(_, settled)| settled.len()).sum(),
+            consumers: channel.consumers.len(),
+            tally: channel.counters.total(),
+            queues: channel.counters.entries().to_vec(),
+            // The publishing state fills in the rest.
+            confirm: false,
+            transactional: false,
+            uncommitted_publishes: 0,
+            unconfirmed: 0,
+            exchanges: Vec::new(),
+            routed: metadata::ByExchangeAndQueue::default(),
+        })
+    }
+
+    pub(crate) fn describe_consumers(&self, cx: &Context) -> Vec<ConsumerDescription> {
+        // By consumer: its unsettled deliveries, and the time of the last one.
+        let mut held: FxHashMap<u32, (u64, u64)> = FxHashMap::default();
+        let deliveries = self.channels.values().flat_map(|channel| channel.unacked.iter());
+        for delivery in deliveries.filter(|delivery| !delivery.is_returned()) {
+            let (count, last_ms) = held.entry(delivery.consumer).or_default();
+            (*count, *last_ms) = (*count + 1, delivery.at_ms.max(*last_ms));
+        }
+        let describe = |(&local, consumer): (&u32, &Consumer)| ConsumerDescription {
+            local,
+            channel: consumer.channel,
+            queue: consumer.queue,
+            tag: consumer.tag.clone(),
+            no_ack: consumer.no_ack,
+            exclusive: consumer.exclusive,
+            prefetch: consumer.prefetch,
+            timeout_ms: consumer.timeout.map_or(0, |timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
+            arguments: consumer.arguments.clone(),
+            unacked: held.get(&local).map_or(0, |(count, _)| *count),
+            idle_ms: held.get(&local).map_or(0, |(_, last_ms)| cx.now_ms.saturating_sub(*last_ms)),
+            next_offset: consumer.stream.as_ref().map(|stream| stream.next_offset()),
+        };
+        let mut consumers: Vec<_> = self.consumers.iter().map(describe).collect();
+        consumers.sort_unstable_by_key(|consumer| consumer.local);
+        consumers
+    }
+}

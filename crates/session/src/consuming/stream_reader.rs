@@ -1,0 +1,369 @@
+//! The reader of a stream consumer, which reads this node's replica directly.
+//!
+//! The shard knows the consumer but never has a message for it. The reader supplies messages while the consumer has credit and its
+//! connection has room. At the end of the stream, it waits for an event.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{self, Poll, Wake, Waker};
+use std::{fmt, io, vec};
+
+use amqp::{AMQPValue, FieldTable, MethodId, ReplyCode};
+use amqp10::filter::Filters;
+use bytes::Bytes;
+use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead};
+use queue::{Message, QueueId, Reply, Token};
+use runtime::{background, clock};
+use shards::convert;
+use stream::{Entries, Entry, FilterSpec, OffsetSpec, ReadError, Reader};
+use topology::{QueueRecord, age_ms, integer, type_name};
+
+use crate::context::Context;
+use crate::error::Refusal;
+use crate::request::SubscribeSpec;
+
+/// The argument that sets the start position.
+const OFFSET: &str = "x-stream-offset";
+/// A background read ends at this many bytes or chunks, which bounds the memory of a consumer.
+const READ_AHEAD_BYTES: usize = 256 * 1024;
+const READ_AHEAD_CHUNKS: usize = 256;
+
+/// How many more messages the client accepts.
+#[derive(Debug)]
+enum Credit {
+    /// The prefetch minus the unsettled deliveries.
+    Prefetch(u32),
+    /// Credit that the client grants.
+    Granted(Arc<LinkCredit>),
+}
+
+impl Credit {
+    fn is_exhausted(&self) -> bool {
+        match self {
+            Self::Prefetch(left) => *left == 0,
+            Self::Granted(credit) => credit.left() == 0,
+        }
+    }
+
+    /// Uses credit for one message. Returns `false` if the client has just revoked it.
+    fn take(&mut self) -> bool {
+        match self {
+            Self::Prefetch(left) => {
+                *left -= 1;
+                true
+            }
+            Self::Granted(credit) => credit.take(),
+        }
+    }
+
+    fn give_back(&mut self) {
+        match self {
+            Self::Prefetch(left) => *left += 1,
+            Self::Granted(credit) => credit.give_back(),
+        }
+    }
+}
+
+/// How far a consumer is from its first delivery.
+enum Start {
+    /// This node's replica may be behind the leader, so the start position is resolved after a read barrier.
+    NeedsBarrier(OffsetSpec),
+    /// The flag is set when the barrier has passed.
+    AfterBarrier(OffsetSpec, Arc<AtomicBool>),
+    /// The reader is at its start position, and the subscription is not confirmed yet.
+    Positioned,
+    Started,
+}
+
+pub(super) struct StreamReader {
+    name: Arc<str>,
+    /// `None` while a background thread reads, because it may have to wait for the disk.
+    reader: Option<Reader>,
+    /// The chunks from background reads, with their first offsets.
+    ahead: VecDeque<(u64, Bytes)>,
+    /// Earlier messages are skipped, because a reader starts with a whole chunk.
+    first_offset: u64,
+    filters: Filters,
+    credit: Credit,
+    start: Start,
+    /// The rest of the current chunk, and the offset of its next message.
+    chunk: Bytes,
+    next_offset: u64,
+    /// The rest of the current sub-entry batch.
+    batch: vec::IntoIter<Bytes>,
+    /// A message that waits for credit or for room in the connection.
+    next: Option<(u64, Message)>,
+    signal: Arc<Signal>,
+}
+
+impl fmt::Debug for StreamReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StreamReader")
+            .field("reader", &self.reader)
+            .field("credit", &self.credit)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Tells a connection that a consumer's stream has more data.
+struct Signal {
+    handle: Weak<ConnectionHandle>,
+    consumer: u32,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        if let Some(handle) = self.handle.upgrade() {
+            handle.mailbox.send(Event::StreamReadable { consumer: self.consumer });
+        }
+    }
+}
+
+impl StreamReader {
+    /// Opens the stream for a new consumer, and takes the filters out of `spec`.
+    pub(super) fn open(
+        cx: &Context,
+        consumer: u32,
+        spec: &mut SubscribeSpec,
+        prefetch: u32,
+        record: &QueueRecord,
+    ) -> Result<Self, Refusal> {
+        let label = cx.queue_text(&record.name);
+        let refused = |code, text| Refusal::new(code, text, MethodId::BASIC_CONSUME);
+        let credit = match &spec.credit {
+            Some(credit) => Credit::Granted(Arc::clone(credit)),
+            None if prefetch == 0 => {
+                let text = format!("consumer prefetch count is not set for stream {label}");
+                return Err(refused(ReplyCode::PreconditionFailed, text));
+            }
+            None if spec.no_ack => {
+                let text = format!("automatic acknowledgement not supported by stream {label}");
+                return Err(refused(ReplyCode::NotImplemented, text));
+            }
+            None => Credit::Prefetch(prefetch),
+        };
+        let from = offset_of(&spec.arguments).map_err(|reason| {
+            refused(ReplyCode::PreconditionFailed, format!("invalid arg '{OFFSET}' for {label}: {reason}"))
+        })?;
+        let shards = cx.node.shards();
+        // A barrier is a log entry, and none is written during a disk alarm.
+        let needs_barrier = shards.needs_stream_barrier(record, from) && !cx.node.alarms().is_disk_short();
+        let reader = shards.stream(record).reader(from, filter_of(&spec.arguments));
+        let reader = reader.map_err(|error| {
+            refused(ReplyCode::InternalError, format!("{label} is temporarily unreadable: {error}"))
+        })?;
+        Ok(Self {
+            name: Arc::clone(&record.name),
+            first_offset: if let OffsetSpec::Offset(offset) = from { offset } else { 0 },
+            filters: std::mem::take(&mut spec.filters),
+            next_offset: reader.next_offset(),
+            reader: Some(reader),
+            ahead: VecDeque::new(),
+            credit,
+            start: if needs_barrier { Start::NeedsBarrier(from) } else { Start::Positioned },
+            chunk: Bytes::new(),
+            batch: Vec::new().into_iter(),
+            next: None,
+            signal: Arc::new(Signal { handle: Arc::downgrade(&cx.handle), consumer }),
+        })
+    }
+
+    pub(super) fn needs_barrier(&self) -> bool {
+        matches!(self.start, Start::NeedsBarrier(_))
+    }
+
+    /// Delivers the shard's reply again when this node's replica has caught up, or the barrier has timed out.
+    pub(super) fn repeat_reply_after_barrier(
+        &mut self,
+        cx: &Context,
+        (shard, queue): (u32, QueueId),
+        token: Token,
+        reply: Reply,
+    ) {
+        let Start::NeedsBarrier(from) = self.start else { return };
+        let has_passed = Arc::new(AtomicBool::new(false));
+        self.start = Start::AfterBarrier(from, Arc::clone(&has_passed));
+        let (shards, id) = (Arc::clone(cx.node.shards()), cx.node.connections().new_id());
+        let handle = Arc::downgrade(&cx.handle);
+        tokio::spawn(async move {
+            has_passed.store(shards.stream_barrier(id, shard, queue).await, Ordering::Release);
+            if let Some(handle) = handle.upgrade() {
+                handle.mailbox.send(Event::Reply { token, reply });
+            }
+        });
+    }
+
+    /// Allows deliveries, because the subscription is confirmed.
+    pub(super) fn start(&mut self) -> Result<(), ReadError> {
+        if let (Start::AfterBarrier(from, has_passed), Some(reader)) = (&self.start, &mut self.reader) {
+            if !has_passed.load(Ordering::Acquire) {
+                return Err(io::Error::other("this node's replica is too far behind its leader").into());
+            }
+            reader.seek(*from)?;
+            self.next_offset = reader.next_offset();
+        }
+        self.start = Start::Started;
+        Ok(())
+    }
+
+    /// The offset of the next message, or the offset from which it is searched.
+    pub(super) fn next_offset(&self) -> u64 {
+        self.next.as_ref().map_or(self.next_offset, |(offset, _)| *offset)
+    }
+
+    pub(super) fn filters(&self) -> &Filters {
+        &self.filters
+    }
+
+    /// The client has settled a delivery.
+    pub(super) fn settled(&mut self) {
+        if let Credit::Prefetch(left) = &mut self.credit {
+            *left += 1;
+        }
+    }
+
+    pub(super) fn add_chunks(&mut self, reader: Reader, chunks: Vec<(u64, Bytes)>) {
+        self.reader = Some(reader);
+        self.ahead.extend(chunks);
+    }
+
+    /// Takes the next message with its offset, if the consumer has credit and the connection has room for it.
+    pub(super) fn take(&mut self, handle: &ConnectionHandle) -> Result<Option<(u64, Message)>, ReadError> {
+        if !matches!(self.start, Start::Started) || self.credit.is_exhausted() {
+            return Ok(None);
+        }
+        self.find_next()?;
+        let Some((_, message)) = self.next.as_ref().filter(|_| self.credit.take()) else { return Ok(None) };
+        if !handle.reserve(message.len()) {
+            self.credit.give_back();
+            return Ok(None);
+        }
+        Ok(self.next.take())
+    }
+
+    /// Fills `self.next`. If no message is available, an event follows when there is one.
+    fn find_next(&mut self) -> Result<(), ReadError> {
+        while self.next.is_none() {
+            let Some(message) = self.batch.next().or_else(|| self.next_in_chunk()) else {
+                if self.chunk.is_empty() && self.batch.len() == 0 && !self.read_chunk()? {
+                    break;
+                }
+                continue;
+            };
+            let offset = self.next_offset;
+            self.next_offset += 1;
+            if offset >= self.first_offset && self.matches(&message) {
+                self.next = Some((offset, convert::take(&message, &self.name, offset)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Consumes one entry of the current chunk. Returns `None` at its end, and after opening a batch.
+    fn next_in_chunk(&mut self) -> Option<Bytes> {
+        let chunk = std::mem::take(&mut self.chunk);
+        let mut entries = Entries::new(&chunk);
+        let entry = entries.next()?;
+        self.chunk = chunk.slice_ref(entries.rest());
+        match entry {
+            Entry::Message(message) => Some(chunk.slice_ref(message)),
+            Entry::Batch(batch) => {
+                let records = batch.records;
+                let messages: Vec<Bytes> = batch.messages().map(|message| chunk.slice_ref(message)).collect();
+                // As on RabbitMQ, only stream protocol clients can read compressed batches.
+                if messages.is_empty() {
+                    self.next_offset += u64::from(records);
+                }
+                self.batch = messages.into_iter();
+                None
+            }
+        }
+    }
+
+    fn matches(&self, message: &[u8]) -> bool {
+        let decoded = || amqp10::message::Message::decode(message);
+        self.filters.are_none()
+            || decoded().is_ok_and(|message| self.filters.want(&message, clock::now_ms().cast_signed()))
+    }
+
+    /// Makes the next chunk the current one. Returns `false` if there is none yet.
+    fn read_chunk(&mut self) -> Result<bool, ReadError> {
+        if let Some((first_offset, data)) = self.ahead.pop_front() {
+            (self.next_offset, self.chunk) = (first_offset, data);
+            return Ok(true);
+        }
+        if let Some(mut reader) = self.reader.take_if(|reader| !reader.is_near_end()) {
+            let signal = Arc::clone(&self.signal);
+            background::run(move || {
+                let mut chunks = Vec::new();
+                let end = read_ahead(&mut reader, &mut chunks);
+                if let Some(handle) = signal.handle.upgrade() {
+                    let read = Box::new(ReadAhead { consumer: signal.consumer, reader, chunks, end });
+                    handle.mailbox.send(Event::StreamRead(read));
+                }
+            });
+        }
+        let Some(reader) = &mut self.reader else { return Ok(false) };
+        if let Some(chunk) = reader.next_chunk()? {
+            (self.chunk, self.next_offset) = (chunk.read()?, chunk.header().first_offset);
+            return Ok(true);
+        }
+        let waker = Waker::from(Arc::clone(&self.signal));
+        if reader.poll_readable(&mut task::Context::from_waker(&waker)) == Poll::Ready(()) {
+            // The reader has skipped many chunks and yields to other tasks.
+            waker.wake();
+        }
+        Ok(false)
+    }
+}
+
+fn read_ahead(reader: &mut Reader, chunks: &mut Vec<(u64, Bytes)>) -> Result<(), ReadError> {
+    let mut bytes = 0;
+    while bytes < READ_AHEAD_BYTES && chunks.len() < READ_AHEAD_CHUNKS {
+        let Some(chunk) = reader.next_chunk()? else { break };
+        let data = chunk.read()?;
+        bytes += data.len();
+        chunks.push((chunk.header().first_offset, data));
+    }
+    Ok(())
+}
+
+/// The start position. The default is the next message.
+fn offset_of(arguments: &FieldTable) -> Result<OffsetSpec, String> {
+    let Some(value) = arguments.inner().get(OFFSET) else { return Ok(OffsetSpec::Next) };
+    let seconds_to_ms = |seconds: u64| i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX);
+    match value {
+        AMQPValue::LongString(text) => match text.as_bytes() {
+            b"first" => Ok(OffsetSpec::First),
+            b"last" => Ok(OffsetSpec::Last),
+            b"next" => Ok(OffsetSpec::Next),
+            other => match age_ms(other) {
+                Some(ms) => Ok(OffsetSpec::Timestamp(clock::now_ms().saturating_sub(ms).cast_signed())),
+                None => {
+                    let text = String::from_utf8_lossy(other);
+                    Err(format!("{{invalid_stream_offset_arg,{{longstr,<<{text:?}>>}}}}"))
+                }
+            },
+        },
+        AMQPValue::Timestamp(seconds) => Ok(OffsetSpec::Timestamp(seconds_to_ms(*seconds))),
+        other => match integer(other) {
+            Some(offset) => Ok(OffsetSpec::Offset(u64::try_from(offset).unwrap_or(0))),
+            None => Err(format!("{{invalid_stream_offset_arg,{}}}", type_name(other))),
+        },
+    }
+}
+
+/// The filter values that select chunks.
+fn filter_of(arguments: &FieldTable) -> Option<FilterSpec> {
+    let text = |value: &AMQPValue| match value {
+        AMQPValue::LongString(text) => Some(text.as_bytes().to_vec()),
+        _ => None,
+    };
+    let values: Vec<Vec<u8>> = match arguments.inner().get("x-stream-filter")? {
+        AMQPValue::FieldArray(values) => values.as_slice().iter().filter_map(text).collect(),
+        value => text(value).into_iter().collect(),
+    };
+    let match_unfiltered = arguments.inner().get("x-stream-match-unfiltered") == Some(&AMQPValue::Boolean(true));
+    (!values.is_empty()).then_some(FilterSpec { values, match_unfiltered })
+}

@@ -1,0 +1,224 @@
+//! What all parts of a session share: the node, the time, the ops of the current turn and the outputs.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use amqp::{MethodId, ReplyCode};
+use inboxes::{ConnectionHandle, Freshness, MetadataInput, ReplyTo};
+use metadata::{Change, Tally, Vhost};
+use node::Node;
+use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Token};
+use shards::{Staging, Turns};
+use topology::QueueRecord;
+
+use crate::channels::{AfterTurn, Channels, Pending};
+use crate::error::{Refusal, Result, Wait};
+use crate::output::{Output, Reply};
+use crate::request::Options;
+
+/// An entry of the output queue.
+#[derive(Debug)]
+pub(crate) enum Queued {
+    Output(Output),
+    /// Up to `budget` deliveries to a stream consumer. They are read when the adapter takes them.
+    ReadStream {
+        consumer: u32,
+        budget: usize,
+    },
+}
+
+/// The environment in which the parts of a session work.
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) node: Arc<Node>,
+    pub(crate) handle: Arc<ConnectionHandle>,
+    pub(crate) options: Options,
+    pub(crate) peer: SocketAddr,
+    /// The name that the client gave the connection.
+    pub(crate) name: Option<Box<str>>,
+    pub(crate) created_at: Instant,
+    /// The time of this turn.
+    pub(crate) now: Instant,
+    /// The same, in milliseconds since `created_at`.
+    pub(crate) now_ms: u64,
+    /// Set when the client has been admitted.
+    pub(crate) vhost: Option<Arc<Vhost>>,
+    pub(crate) channels: Channels,
+    pub(crate) staging: Staging,
+    pub(crate) turns: Turns,
+    /// A client waits for the ops of this turn, so the shards log them without delay.
+    pub(crate) is_urgent: bool,
+    /// The message counters of all channels.
+    pub(crate) counters: Tally,
+    pub(crate) outputs: VecDeque<Queued>,
+    /// Whether the metadata lease has been checked for the current input.
+    is_lease_checked: bool,
+    freshness: Freshness,
+}
+
+impl Context {
+    pub(crate) fn new(node: Arc<Node>, handle: Arc<ConnectionHandle>, peer: SocketAddr, now: Instant) -> Self {
+        Self {
+            staging: Staging::new(handle.id.0, node.shards().shard_count()),
+            node,
+            handle,
+            options: Options::default(),
+            peer,
+            name: None,
+            created_at: now,
+            now,
+            now_ms: 0,
+            vhost: None,
+            channels: Channels::default(),
+            turns: Turns::default(),
+            is_urgent: false,
+            counters: Tally::default(),
+            outputs: VecDeque::new(),
+            is_lease_checked: false,
+            freshness: Freshness::Open,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn vhost(&self) -> &Arc<Vhost> {
+        self.vhost.as_ref().expect("an open connection has a virtual host")
+    }
+
+    /// Whether the session has released its channels and exclusive queues.
+    pub(crate) fn is_released(&self) -> bool {
+        self.handle.is_released.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.vhost.is_some() && !self.is_released()
+    }
+
+    pub(crate) fn log_name(&self) -> String {
+        match &self.name {
+            Some(name) => format!("{} ({name})", self.peer),
+            None => self.peer.to_string(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn consumer_id(&self, local: u32) -> ConsumerId {
+        ConsumerId { connection: self.handle.id.0, local }
+    }
+
+    pub(crate) fn queue_by_id(&self, queue: QueueId) -> Option<Arc<QueueRecord>> {
+        self.vhost().read().find_queue_by_id(queue).cloned()
+    }
+
+    /// `queue 'name' in vhost 'vhost'`.
+    pub(crate) fn queue_text(&self, name: &str) -> String {
+        self.vhost().read().queue_text(name)
+    }
+
+    pub(crate) fn no_queue(&self, name: &str, operation: MethodId) -> Refusal {
+        Refusal::new(ReplyCode::NotFound, format!("no {}", self.queue_text(name)), operation)
+    }
+
+    #[inline]
+    pub(crate) fn emit(&mut self, output: Output) {
+        self.outputs.push_back(Queued::Output(output));
+    }
+
+    pub(crate) fn reply(&mut self, channel: u16, reply: Reply) {
+        self.emit(Output::Reply { channel, reply: Ok(reply) });
+    }
+
+    // ---- the metadata lease -----------------------------------------------------------------------------------------
+
+    /// New input needs a new check of the lease, unless it has just waited for the node to catch up.
+    #[inline]
+    pub(crate) fn begin_input(&mut self) {
+        self.is_lease_checked = std::mem::replace(&mut self.freshness, Freshness::Open) == Freshness::Enough;
+    }
+
+    /// Checks that this node has applied every metadata change that any client has been told about.
+    #[inline]
+    pub(crate) fn check_lease(&mut self) -> Result {
+        self.is_lease_checked = self.is_lease_checked || self.node.cluster().is_up_to_date();
+        if self.is_lease_checked { Ok(()) } else { Err(Wait::Metadata.into()) }
+    }
+
+    pub(crate) fn caught_up(&mut self) {
+        (self.freshness, self.is_lease_checked) = (Freshness::Enough, true);
+    }
+
+    /// The checks before every request that depends on metadata.
+    #[inline]
+    pub(crate) fn begin_request(&mut self, channel: u16) -> Result {
+        self.channels.check_idle(channel)?;
+        self.check_lease()
+    }
+
+    // ---- requests that wait -----------------------------------------------------------------------------------------
+
+    /// Stages an op whose reply the channel waits for.
+    pub(crate) fn ask_shard(&mut self, channel: u16, pending: Pending, shard: u32, op: impl FnOnce(Token) -> Op) {
+        let token = self.channels.begin(channel, pending);
+        self.staging.op(shard, op(token));
+    }
+
+    /// Sends a request to the metadata store. Its result arrives as an event with this token.
+    pub(crate) fn ask_metadata(&self, token: Token, input: impl FnOnce(ReplyTo) -> MetadataInput) {
+        self.node.cluster().metadata().send(input(ReplyTo { handle: Arc::clone(&self.handle), token }));
+    }
+
+    /// Proposes a metadata change. The channel waits until it has been applied.
+    pub(crate) fn change(&mut self, channel: u16, op: metadata::Op, pending: Pending) {
+        let change = Change { vhost: self.vhost().name().into(), op };
+        let token = self.channels.begin(channel, pending);
+        self.ask_metadata(token, |reply_to| MetadataInput::Change { change, reply_to: Some(reply_to) });
+    }
+
+    /// The channel waits until all earlier metadata changes have been applied.
+    pub(crate) fn await_metadata(&mut self, channel: u16, pending: Pending) {
+        let token = self.channels.begin(channel, pending);
+        self.ask_metadata(token, MetadataInput::Barrier);
+    }
+
+    /// Replies to a request that had nothing to change. Another client may have made the change a moment ago, so the reply waits
+    /// until every node has applied it.
+    pub(crate) fn reply_unchanged(&mut self, channel: u16, reply: Reply) {
+        if !self.node.cluster().is_propagating() {
+            return self.reply(channel, reply);
+        }
+        let token = self.channels.begin(channel, Pending::Change(Box::new(reply)));
+        self.ask_metadata(token, MetadataInput::AwaitPropagation);
+    }
+
+    /// The channel waits until the shards have applied the ops of this turn.
+    pub(crate) fn await_turn(&mut self, channel: u16, then: AfterTurn) {
+        self.channels.begin(channel, Pending::Turn(self.turns.current(), then));
+        self.is_urgent = true;
+    }
+
+    /// Makes this turn end only when these shards have committed everything that the node sent them earlier.
+    pub(crate) fn await_commits(&mut self, shards: impl IntoIterator<Item = u32>) {
+        let consumer = self.consumer_id(0);
+        for shard in shards {
+            // This op settles nothing. Only its position in the log matters.
+            let sequences = Intervals::default();
+            self.staging.op(shard, Op::Settle { queue: QueueId(0), consumer, outcome: Outcome::Ack, sequences });
+        }
+        self.is_urgent = true;
+    }
+
+    /// Deletes an exclusive queue of this connection without waiting.
+    pub(crate) fn delete_own_queue(&self, queue: &QueueRecord) {
+        let change = Change { vhost: self.vhost().name().into(), op: metadata::Op::DeleteQueue { id: queue.id } };
+        self.node.cluster().metadata().send(MetadataInput::Change { change, reply_to: None });
+    }
+}
+
+/// Runs a request to an external backend in a task of its own. Does nothing outside a runtime.
+pub(crate) fn in_background(request: impl Future<Output = ()> + Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(request);
+    }
+}

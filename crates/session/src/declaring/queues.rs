@@ -1,0 +1,201 @@
+//! Declaring, purging and deleting queues.
+
+use std::sync::Arc;
+
+use amqp::{AMQPValue, MethodId, Name, ReplyCode};
+use inboxes::names;
+use metadata::{ClusterOp, DeclareQueue, Happened};
+use queue::{Counts, Op, QueueId};
+use topology::auth::{Permission, Resource, Tag};
+use topology::{Declared, QueueDeclare, QueueKind, QueueRecord, strip_crlf};
+
+use super::authorize_creation;
+use crate::channels::{Pending, QueueDeclaration};
+use crate::context::Context;
+use crate::error::{Error, Refusal, Result};
+use crate::output::Reply;
+use crate::permissions::Permissions;
+use crate::request::{DeclareMode, DeleteQueueSpec, QueueSpec};
+
+/// The argument of a passive declaration that sends all later publishes of the channel to that queue, without routing. `warrenmq
+/// migrate` uses it to keep the original exchange and routing key of the messages that it moves.
+const MOVES_HERE: &str = "x-moves-here";
+
+/// Determines the name and type of a declared queue, and checks the user's permissions.
+pub(crate) fn authorize(cx: &Context, permissions: &mut Permissions, mut spec: QueueSpec) -> Result<QueueDeclaration> {
+    add_default_type(cx, &mut spec);
+    spec.name = Name::new(&strip_crlf(&spec.name))?;
+    if spec.mode != DeclareMode::Create {
+        permissions.check_any(cx, Resource::Queue(&spec.name), MethodId::QUEUE_DECLARE)?;
+        return Ok(QueueDeclaration { spec, is_server_named: false });
+    }
+    let is_server_named = spec.name.is_empty();
+    if is_server_named {
+        let generate = || names::server_named(spec.name_prefix.as_deref().unwrap_or("amq.gen-"));
+        spec.name = Name::new(&permissions.take_generated_name().unwrap_or_else(generate))?;
+    }
+    let argument = (&spec.arguments, "x-dead-letter-exchange");
+    let authorized =
+        authorize_creation(cx, permissions, Resource::Queue(&spec.name), argument, MethodId::QUEUE_DECLARE);
+    if is_server_named && matches!(authorized, Err(Error::Retry(_))) {
+        permissions.keep_generated_name(&spec.name);
+    }
+    authorized.map(|()| QueueDeclaration { spec, is_server_named })
+}
+
+/// Whether the declaration has the [`MOVES_HERE`] argument, which requires the `impersonator` tag.
+pub(crate) fn moves_here(permissions: &Permissions, spec: &QueueSpec) -> Result<bool> {
+    if spec.mode == DeclareMode::Create || spec.arguments.inner().get(MOVES_HERE) != Some(&AMQPValue::Boolean(true)) {
+        return Ok(false);
+    }
+    let user = permissions.user();
+    if user.has_tag(&Tag::Impersonator) {
+        return Ok(true);
+    }
+    let text = format!("{MOVES_HERE} requires the 'impersonator' tag, which user '{}' does not have", user.name());
+    Err(Refusal::new(ReplyCode::AccessRefused, text, MethodId::QUEUE_DECLARE).into())
+}
+
+/// A declaration without a type means the type of the existing queue, or else the default type. Exclusive, auto-delete, transient and
+/// server-named queues are always classic queues.
+fn add_default_type(cx: &Context, spec: &mut QueueSpec) {
+    const QUEUE_TYPE: &str = "x-queue-type";
+    let allows_any_type = spec.durable && !spec.exclusive && !spec.auto_delete && spec.mode == DeclareMode::Create;
+    if !allows_any_type || spec.name.is_empty() || spec.arguments.contains_key(QUEUE_TYPE) {
+        return;
+    }
+    let info = cx.vhost().info();
+    let of_vhost = info.as_deref().and_then(|info| info.default_queue_type.as_deref());
+    let Some(default) = of_vhost.or(cx.node.settings().default_queue_type.map(QueueKind::name)) else { return };
+    let existing = cx.vhost().read().find_queue(&strip_crlf(&spec.name)).map(|record| record.kind.name());
+    spec.arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(existing.unwrap_or(default).into()));
+}
+
+pub(crate) fn declare(cx: &mut Context, channel: u16, declaration: Box<QueueDeclaration>) -> Result<(), Refusal> {
+    let spec = &declaration.spec;
+    let owner = || cx.vhost().read().find_queue(&spec.name)?.exclusive_owner;
+    let request = QueueDeclare {
+        name: &spec.name,
+        server_named: declaration.is_server_named,
+        passive: spec.mode != DeclareMode::Create,
+        durable: spec.durable,
+        exclusive: spec.exclusive,
+        auto_delete: spec.auto_delete,
+        arguments: &spec.arguments,
+        connection: (spec.mode == DeclareMode::Inspect).then(owner).flatten().unwrap_or(cx.handle.id),
+    };
+    if let Some(record) = find_existing(cx, &request)? {
+        let declared = |token| Op::Declared { queue: record.id, token };
+        cx.ask_shard(channel, Pending::CountDeclared(declaration), record.shard, declared);
+    } else {
+        let op = creation(cx, &request)?;
+        cx.node.counters().churn.count(Happened::QueueCreated);
+        cx.change(channel, op, Pending::CreateQueue(declaration));
+    }
+    cx.node.counters().churn.count(Happened::QueueDeclared);
+    Ok(())
+}
+
+fn find_existing(cx: &Context, request: &QueueDeclare<'_>) -> Result<Option<Arc<QueueRecord>>, Refusal> {
+    let topology = cx.vhost().read();
+    if cx.node.settings().relaxed_redeclaration
+        && let Some(record) = topology.check_relaxed_redeclaration(request)?
+    {
+        return Ok(Some(record));
+    }
+    Ok(if let Declared::Existing(record) = topology.check_declare_queue(request)? { Some(record) } else { None })
+}
+
+/// Checks the limits, and returns the change that creates the queue. The metadata leader assigns its ID, and also counts the queues
+/// that are being created against the limit of the virtual host.
+fn creation(cx: &Context, request: &QueueDeclare<'_>) -> Result<metadata::Op, Refusal> {
+    let (node, vhost, name) = (&cx.node, cx.vhost(), request.name);
+    if node.settings().limits.queues.is_some() {
+        node.check_new_queue(name)?;
+    }
+    node.shards().check_new_stream(name, request.arguments)?;
+    let topology = vhost.read();
+    let limit = if vhost.is_ended() { Some(0) } else { vhost.limits().max_queues };
+    if let Some(limit) = limit.filter(|&limit| topology.queue_count() as u64 >= limit) {
+        let text =
+            format!("cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached", vhost.name());
+        return Err(Refusal::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE));
+    }
+    let declare = DeclareQueue {
+        id: QueueId(0),
+        shard: node.shard_for_new_queue(&topology, request),
+        name: name.into(),
+        auto_delete: request.auto_delete,
+        arguments: request.arguments.clone(),
+    };
+    if request.is_durable() {
+        return Ok(metadata::Op::DeclareQueue(declare));
+    }
+    let owner = request.exclusive.then_some(request.connection);
+    Ok(ClusterOp::DeclareQueue { declare, home: node.cluster().home(), owner }.into())
+}
+
+/// Completes the declaration of an existing queue.
+pub(crate) fn counted(cx: &mut Context, channel: u16, name: &str, counts: Counts) {
+    let id = cx.vhost().read().find_queue(name).map(|record| record.id);
+    // The shard does not count the messages of a stream.
+    let stream = id.filter(|id| id.is_stream()).and_then(|id| cx.node.shards().stream_status(id));
+    let messages = stream.map_or(counts.ready, |stream| stream.messages);
+    cx.reply_unchanged(channel, Reply::QueueDeclared { name: name.into(), messages, consumers: counts.consumers });
+}
+
+pub(crate) fn purge(cx: &mut Context, permissions: &Permissions, channel: u16, name: &str) -> Result {
+    let (name, operation) = (strip_crlf(name), MethodId::QUEUE_PURGE);
+    permissions.check(cx, Resource::Queue(&name), Permission::Read, operation)?;
+    let record = cx.vhost().read().access_queue(&name, cx.handle.id, operation)?;
+    if record.kind == QueueKind::Stream {
+        let text = format!("queue.purge not supported by stream queues {}", cx.queue_text(&name));
+        return Err(Refusal::new(ReplyCode::NotImplemented, text, operation).into());
+    }
+    let purge = |token| Op::Purge { queue: record.id, token: Some(token) };
+    cx.ask_shard(channel, Pending::Purge(name.into()), record.shard, purge);
+    Ok(())
+}
+
+/// Deletes a queue. Deleting a queue that does not exist succeeds.
+pub(crate) fn delete(cx: &mut Context, channel: u16, spec: Box<DeleteQueueSpec>) -> Result<(), Refusal> {
+    let topology = cx.vhost().read();
+    let access = |_| topology.access_queue(&spec.name, cx.handle.id, MethodId::QUEUE_DELETE);
+    let found = topology.find_queue(&spec.name).map(access).transpose()?;
+    drop(topology);
+    let Some(record) = found else {
+        cx.reply(channel, Reply::QueueDeleted { messages: 0 });
+        return Ok(());
+    };
+    let (queue, if_unused, if_empty) = (record.id, spec.if_unused, spec.if_empty);
+    cx.node.events().note_delete(queue, cx.handle.user());
+    let delete = |token| Op::Delete { queue, if_unused, if_empty, token: Some(token) };
+    cx.ask_shard(channel, Pending::DeleteQueue(queue, spec), record.shard, delete);
+    Ok(())
+}
+
+/// Handles the shard's reply to a deletion.
+pub(crate) fn deleted(
+    cx: &mut Context,
+    channel: u16,
+    (id, spec): (QueueId, Box<DeleteQueueSpec>),
+    reply: &queue::Reply,
+) -> Result<(), Refusal> {
+    let obstacle = match *reply {
+        // The shard proposes the same change. The reply waits for it, and for the auto-delete exchanges that it removes.
+        queue::Reply::Deleted(messages) => {
+            cx.node.counters().churn.count(Happened::QueueDeleted);
+            let pending = Pending::Change(Box::new(Reply::QueueDeleted { messages }));
+            cx.change(channel, metadata::Op::DeleteQueue { id }, pending);
+            return Ok(());
+        }
+        queue::Reply::InUse => "in use",
+        queue::Reply::NotEmpty => "not empty",
+        _ => {
+            cx.await_metadata(channel, Pending::RedeleteQueue(spec));
+            return Ok(());
+        }
+    };
+    let text = format!("{} {obstacle}", cx.queue_text(&spec.name));
+    Err(Refusal::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DELETE))
+}

@@ -1,0 +1,184 @@
+//! Validates a published message and finds its destinations.
+
+use std::sync::Arc;
+
+use amqp::{MethodId, Properties, RawValue, ReplyCode};
+use dead_letter::delayed_message::{self, HeldBack};
+use inboxes::ReplyKey;
+use shards::{Record, Route, RouteCache, Versions, sender_selected, split_envelope, without_bcc};
+use topology::auth::{Tag, User};
+use topology::{Claim, Duplicate, ExchangeKind, MessageHeaders, QueueRecord, RouteSet};
+
+use crate::context::Context;
+use crate::direct_reply;
+use crate::error::{Refusal, Result};
+use crate::permissions::Permissions;
+use crate::record::{Parts, set_properties};
+use crate::request::PublishOptions;
+
+/// The largest `expiration` in milliseconds. RabbitMQ has the same limit.
+const MAX_EXPIRATION_MS: i128 = u32::MAX as i128;
+
+/// Where a message goes.
+#[derive(Debug)]
+pub(super) struct Destinations {
+    pub(super) route: Arc<Route>,
+    /// Copies that wait in delayed exchanges.
+    pub(super) delayed: Vec<HeldBack>,
+    /// Requesters that receive the message as a direct reply.
+    pub(super) replies: Vec<ReplyKey>,
+    /// The queues of the route. Filled only for transactions and tracing, which need their names.
+    pub(super) queues: Vec<Arc<QueueRecord>>,
+    /// Keys that deduplicating exchanges have recorded for the message.
+    pub(super) claims: Vec<Claim>,
+    /// A deduplicating exchange dropped the message.
+    pub(super) duplicate: Option<Duplicate>,
+}
+
+impl Destinations {
+    pub(super) fn of_route(route: Arc<Route>) -> Self {
+        let (delayed, replies, queues, claims) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        Self { route, delayed, replies, queues, claims, duplicate: None }
+    }
+
+    /// One queue, or none if it was deleted.
+    pub(super) fn of_queue(cx: &Context, queue: &str) -> Self {
+        let queues: Vec<_> = cx.vhost().read().find_queue(queue).cloned().into_iter().collect();
+        let route = Arc::new(Route::to(&queues));
+        Self { queues, ..Self::of_route(route) }
+    }
+}
+
+/// Routes the messages of a session, and caches their routes.
+#[derive(Debug)]
+pub(super) struct Router {
+    cache: RouteCache,
+    /// Reused for each lookup.
+    found: RouteSet,
+}
+
+impl Router {
+    pub(super) fn new(cx: &Context) -> Self {
+        Self { cache: RouteCache::default(), found: RouteSet::near(cx.node.shards().first_remote_shard()) }
+    }
+
+    #[inline]
+    pub(super) fn cached(&self, envelope: &[u8], versions: Versions) -> Option<&Arc<Route>> {
+        self.cache.get(envelope, versions)
+    }
+
+    /// Routes a message by its routing key and the keys in its `CC` and `BCC` headers, and removes the `BCC` header.
+    pub(super) fn route(
+        &mut self,
+        cx: &Context,
+        permissions: &Permissions,
+        record: &mut Record,
+        options: PublishOptions,
+        needs_queues: bool,
+    ) -> Result<Destinations> {
+        let (envelope, properties, body) = record.parts();
+        let properties = Properties::from_raw_trusted(properties);
+        check_user_id(permissions.user(), &properties)?;
+        check_expiration(&properties)?;
+        let (exchange, routing_key) = split_envelope(envelope);
+        let (mut more_keys, mut has_bcc) = (Vec::new(), false);
+        if let Some(headers) = properties.headers() {
+            let selects = |name| !options.allows_scalar_cc || matches!(headers.get(name), Some(RawValue::Array(_)));
+            if selects("CC") {
+                sender_selected(headers, "CC", &mut more_keys)?;
+            }
+            has_bcc = selects("BCC") && sender_selected(headers, "BCC", &mut more_keys)?;
+        }
+        let keys = if more_keys.is_empty() {
+            std::slice::from_ref(&routing_key)
+        } else {
+            more_keys.insert(0, routing_key);
+            &more_keys
+        };
+        let replies = direct_reply::reply_keys(exchange, keys);
+        let versions = versions(cx);
+        let is_cacheable = keys.len() == 1 && !has_bcc && replies.is_empty() && !needs_queues;
+        if is_cacheable && let Some(route) = self.cache.get(envelope, versions) {
+            return Ok(Destinations::of_route(Arc::clone(route)));
+        }
+
+        let topology = cx.vhost().read();
+        // An external backend has decided already, because its decisions expire independently of the cache.
+        if !permissions.is_external() {
+            let is_topic = topology.find_exchange(exchange).is_some_and(|found| found.routes_as == ExchangeKind::Topic);
+            permissions.check_publish(cx, exchange, if is_topic { keys } else { &[] })?;
+        }
+        self.found.clear();
+        topology.route_keys(exchange, keys, &MessageHeaders(properties), &mut self.found)?;
+        let route = Arc::new(Route::found(&self.found, topology.version()));
+        drop(topology);
+        if is_cacheable && !self.found.varies() {
+            self.cache.put(envelope, versions, Arc::clone(&route));
+        }
+        // Delayed copies keep their `BCC` header, because they are routed when they are due.
+        let delayed = delayed_message::held_back(&self.found, envelope, properties, body);
+        if has_bcc {
+            let rewritten = without_bcc(properties);
+            set_properties(record, rewritten);
+        }
+        Ok(Destinations {
+            route,
+            delayed,
+            replies,
+            queues: if needs_queues { self.found.as_slice().to_vec() } else { Vec::new() },
+            claims: self.found.take_claims(),
+            duplicate: self.found.duplicate(),
+        })
+    }
+}
+
+/// The versions of the metadata on which a cached route depends.
+#[inline]
+pub(super) fn versions(cx: &Context) -> Versions {
+    Versions { topology: cx.vhost().version(), access: cx.node.directory().access_version() }
+}
+
+/// The routing key of a message, and those in its `CC` and `BCC` headers. Routing reports malformed headers.
+pub(super) fn all_keys<'a>((envelope, properties, _): Parts<'a>) -> Vec<&'a str> {
+    let mut keys = vec![split_envelope(envelope).1];
+    if let Some(headers) = Properties::from_raw_trusted(properties).headers() {
+        for name in ["CC", "BCC"] {
+            let _ = sender_selected(headers, name, &mut keys);
+        }
+    }
+    keys
+}
+
+/// The `user-id` property must be the user's name, unless the user has the `impersonator` tag.
+pub(crate) fn check_user_id(user: &User, properties: &Properties<'_>) -> Result<(), Refusal> {
+    let Some(claimed) = properties.user_id() else { return Ok(()) };
+    if claimed == user.name().as_bytes() || user.has_tag(&Tag::Impersonator) {
+        return Ok(());
+    }
+    let claimed = String::from_utf8_lossy(claimed);
+    let text = format!("user_id property set to '{claimed}' but authenticated user was '{}'", user.name());
+    Err(Refusal::new(ReplyCode::PreconditionFailed, text, MethodId::BASIC_PUBLISH))
+}
+
+/// `expiration` must be a whole number of milliseconds in text. The texts are RabbitMQ's.
+fn check_expiration(properties: &Properties<'_>) -> Result<(), Refusal> {
+    let Some(expiration) = properties.expiration() else { return Ok(()) };
+    let text = String::from_utf8_lossy(expiration);
+    let digits_start = usize::from(text.starts_with(['-', '+']));
+    let digits_end =
+        text[digits_start..].find(|c: char| !c.is_ascii_digit()).map_or(text.len(), |offset| digits_start + offset);
+    let reason = if digits_end == digits_start {
+        "no_integer".to_owned()
+    } else if digits_end < text.len() {
+        format!("{{leftover_string,\"{}\"}}", &text[digits_end..])
+    } else {
+        match text.trim_start_matches('+').parse::<i128>() {
+            Ok(value) if value < 0 => format!("{{value_negative,{value}}}"),
+            Ok(value) if value <= MAX_EXPIRATION_MS => return Ok(()),
+            Ok(value) => format!("{{value_too_large,{value}}}"),
+            Err(_) => format!("{{value_too_large,{text}}}"),
+        }
+    };
+    let text = format!("invalid expiration '{text}': {reason}");
+    Err(Refusal::new(ReplyCode::PreconditionFailed, text, MethodId::BASIC_PUBLISH))
+}

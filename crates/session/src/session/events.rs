@@ -1,0 +1,332 @@
+//! What drives a session apart from requests: events from other tasks, the clock, and the end of each turn.
+
+use std::time::Instant;
+
+use amqp::{Exception, MethodId, ReplyCode};
+use inboxes::Event;
+use metadata::Applied;
+use queue::Token;
+use shards::Turn;
+use topology::auth::{Access, Permission, Resource};
+
+use super::{ADMITTED, CAUGHT_UP, QUEUE_NAMES_RELEASED, Session};
+use crate::authorization::denied;
+use crate::channels::{AfterTurn, Pending};
+use crate::context::Queued;
+use crate::declaring::{bindings, exchanges, queues};
+use crate::error::{ErrorKind, Refusal};
+use crate::output::{Delivered, Output, Reply};
+use crate::{direct_reply, login};
+
+impl Session {
+    /// Sets the time. This must precede each turn.
+    #[inline]
+    pub fn set_now(&mut self, now: Instant) {
+        self.cx.now = now;
+        self.cx.now_ms = u64::try_from(now.duration_since(self.cx.created_at).as_millis()).unwrap_or(u64::MAX);
+    }
+
+    /// Whether the process was paused since the last call, long enough for other nodes to elect new leaders. Call this after taking
+    /// events from the mailbox, and pass the result to [`event`](Self::event).
+    #[inline]
+    pub fn was_paused(&mut self) -> bool {
+        self.cx.node.cluster().resumed_from_pause(&mut self.resumed_at)
+    }
+
+    /// Handles an event from the mailbox. A delivery is returned directly, because it is the hot path. Take all outputs before the
+    /// next event.
+    #[inline]
+    pub fn event(&mut self, event: Event, was_paused: bool) -> Option<Delivered> {
+        match event {
+            Event::Deliver(delivery) if was_paused => self.consuming.deliver_after_pause(&mut self.cx, delivery),
+            Event::Deliver(delivery) => self.consuming.deliver(&mut self.cx, delivery),
+            event => {
+                self.other_event(event, was_paused);
+                None
+            }
+        }
+    }
+
+    /// The next result or notification.
+    #[inline]
+    pub fn next_output(&mut self) -> Option<Output> {
+        if self.cx.outputs.is_empty() && !self.consuming.has_cancellations() { None } else { self.take_output() }
+    }
+
+    fn take_output(&mut self) -> Option<Output> {
+        while let Some(queued) = self.cx.outputs.pop_front() {
+            let output = match queued {
+                Queued::Output(output) => Some(output),
+                Queued::ReadStream { consumer, budget } => {
+                    self.consuming.next_from_stream(&mut self.cx, consumer, budget).map(Output::Deliver)
+                }
+            };
+            if output.is_some() {
+                return output;
+            }
+        }
+        self.consuming.next_cancellation(&self.cx)
+    }
+
+    fn other_event(&mut self, event: Event, was_paused: bool) {
+        let cx = &mut self.cx;
+        match event {
+            Event::Deliver(_) => unreachable!("`event` handles deliveries"),
+            Event::BatchDone { shard, number } => self.batch_done(shard, number),
+            Event::Rejected { shard, number, publish } => cx.turns.refused(shard, number, publish),
+            Event::Reply { token, reply } => {
+                self.continue_request(token, |this, channel, pending| {
+                    this.shard_replied(channel, pending, reply, was_paused)
+                });
+            }
+            Event::Metadata { token, result } => self.metadata_replied(token, result),
+            Event::Cancelled { consumer } => self.consuming.cancel(consumer, None),
+            Event::Activity { consumer, is_active, ready } => {
+                if let Some(channel) = self.consuming.channel_of(consumer) {
+                    cx.emit(Output::Activity { channel, consumer, is_active, ready });
+                }
+            }
+            Event::StreamReadable { consumer } => self.consuming.read_stream(cx, consumer),
+            Event::StreamRead(read) => self.consuming.stream_was_read(cx, *read),
+            Event::DirectReply { channel, key, message } => self.consuming.direct_reply(cx, channel, key, message),
+            Event::Alarm => self.alarm_changed(),
+            Event::PoliciesChanged => self.consuming.update_timeouts(cx),
+            Event::Shutdown => {
+                self.terminate(ErrorKind::Forced, "broker forced connection closure with reason 'shutdown'")
+            }
+            Event::Close(text) => self.terminate(ErrorKind::Forced, &text),
+            Event::LoggedIn(login) => {
+                if !cx.is_released() {
+                    self.login.authenticated(cx, &mut self.permissions, &login.0, login.1);
+                }
+                self.backpressure.end_background_request(cx);
+            }
+            Event::Renewed(renewed) => {
+                if cx.is_open() {
+                    if let Ok(Some(user)) = &renewed {
+                        self.permissions.set_user(user.clone(), cx.now);
+                        login::reauthorize(cx, user, self.consuming.queues());
+                    }
+                    let updated = renewed.map(drop).map_err(|reason| login::secret_refused(cx, &reason));
+                    cx.emit(Output::SecretUpdated(updated));
+                }
+                self.backpressure.end_background_request(cx);
+            }
+            Event::Forbidden { consumer } => self.forbid(consumer),
+            Event::Answer(answer) => {
+                self.permissions.decided(cx, answer.0, answer.1);
+                self.backpressure.end_background_request(cx);
+            }
+            // The receiver may have timed out.
+            Event::Describe(receiver) => _ = receiver.send(self.describe()),
+        }
+        self.backpressure.check_channel(&mut self.cx);
+    }
+
+    fn terminate(&mut self, kind: ErrorKind, text: &str) {
+        let exception = Exception::new(ReplyCode::ConnectionForced, text, MethodId::NONE);
+        self.cx.emit(Output::Terminate(Refusal::with_kind(kind, exception)));
+    }
+
+    /// Cancels a consumer whose queue the user may no longer read. It keeps its unsettled deliveries.
+    fn forbid(&mut self, consumer: u32) {
+        let Some(queue) = self.consumer_queue(consumer) else { return };
+        let read = Access::Resource(Resource::Queue(&queue.name), Permission::Read);
+        let refusal = denied(self.user(), self.vhost().name(), read, MethodId::BASIC_CONSUME);
+        self.consuming.detach(&mut self.cx, consumer, false);
+        self.consuming.cancel(consumer, Some(refusal));
+    }
+
+    fn alarm_changed(&mut self) {
+        self.cx.emit(Output::AlarmChanged);
+        if self.cx.node.alarms().block_publishers() {
+            return self.backpressure.block_if_backlogged(&mut self.cx, &self.publishing);
+        }
+        self.publishing.reset_alarm_allowance();
+        if self.backpressure.unblock() {
+            self.consuming.restart_timeouts(&self.cx);
+            self.cx.emit(Output::Unblocked);
+        }
+    }
+
+    // ---- replies ----------------------------------------------------------------------------------------------------
+
+    /// Continues the request with this token. The reply is ignored if its channel was closed in the meantime.
+    fn continue_request(&mut self, token: Token, step: impl FnOnce(&mut Self, u16, Pending) -> Result<(), Refusal>) {
+        let Some(channel) = self.cx.channels.issuer(token) else { return };
+        let Some(pending) = self.cx.channels.finish(channel) else { return };
+        if let Err(refusal) = step(self, channel, pending) {
+            self.cx.emit(Output::Reply { channel, reply: Err(refusal) });
+        }
+    }
+
+    fn shard_replied(
+        &mut self,
+        channel: u16,
+        pending: Pending,
+        reply: queue::Reply,
+        was_paused: bool,
+    ) -> Result<(), Refusal> {
+        use queue::Reply::{Counts, Get, Gone, Purged};
+        let cx = &mut self.cx;
+        match (pending, reply) {
+            (Pending::CountDeclared(queue), Counts(counts)) => queues::counted(cx, channel, &queue.spec.name, counts),
+            // Either the queue was just deleted and its record is about to follow, or its owner node has not created it yet.
+            (Pending::CountDeclared(queue), Gone) => cx.await_metadata(channel, Pending::RedeclareQueue(queue)),
+            (Pending::FindRequester(name), reply) => {
+                direct_reply::declared(cx, channel, &name, matches!(reply, Counts(_)))?
+            }
+            (Pending::Count, Counts(counts)) => cx.reply(channel, Reply::Counted(Some(counts))),
+            (Pending::Count, _) => cx.reply(channel, Reply::Counted(None)),
+            (Pending::Purge(_), Purged(messages)) => cx.reply(channel, Reply::QueuePurged { messages }),
+            (Pending::Purge(name), _) => return Err(cx.no_queue(&name, MethodId::QUEUE_PURGE)),
+            (Pending::DeleteQueue(id, spec), reply) => queues::deleted(cx, channel, (id, spec), &reply)?,
+            (Pending::Get(get), Get(got)) => self.consuming.got(cx, channel, get, got, was_paused)?,
+            (Pending::Get(get), _) => return Err(cx.no_queue(&get.name, MethodId::BASIC_GET)),
+            (Pending::Subscribe { queue, consumer }, reply) => {
+                self.consuming.subscribed(cx, channel, (queue, consumer), reply)?;
+            }
+            (Pending::Unsubscribe { tag, consumer }, _) => self.consuming.unsubscribed(cx, channel, tag, consumer),
+            (pending, reply) => {
+                tracing::error!(?pending, ?reply, "internal error: unexpected reply from a queue");
+                return Err(Refusal::internal());
+            }
+        }
+        Ok(())
+    }
+
+    fn metadata_replied(&mut self, token: Token, result: Result<Applied, Exception>) {
+        match token {
+            QUEUE_NAMES_RELEASED => {
+                self.closing.queue_names = false;
+                return self.continue_close();
+            }
+            CAUGHT_UP => self.cx.caught_up(),
+            ADMITTED => match result {
+                _ if self.cx.is_released() => {}
+                Ok(_) => self.enter(),
+                Err(exception) => self.cx.emit(Output::Opened(Err(exception.into()))),
+            },
+            _ => return self.continue_request(token, |this, channel, pending| this.changed(channel, pending, result?)),
+        }
+        self.backpressure.end_background_request(&mut self.cx);
+    }
+
+    fn changed(&mut self, channel: u16, pending: Pending, applied: Applied) -> Result<(), Refusal> {
+        let cx = &mut self.cx;
+        match pending {
+            Pending::Change(reply) => cx.reply(channel, *reply),
+            Pending::Bind(spec) => {
+                if applied == Applied::Changed {
+                    bindings::send_recent_history(cx, &spec);
+                }
+                cx.reply(channel, Reply::Bound(spec.kind));
+            }
+            Pending::CreateQueue(queue) if applied == Applied::Changed => {
+                cx.reply(channel, Reply::QueueDeclared { name: (*queue.spec.name).into(), messages: 0, consumers: 0 });
+            }
+            // Another connection created the queue first, so it may have messages by now.
+            Pending::CreateQueue(queue) | Pending::RedeclareQueue(queue) => queues::declare(cx, channel, queue)?,
+            Pending::RedeleteQueue(spec) => queues::delete(cx, channel, spec)?,
+            Pending::RedeclareExchange(spec) => exchanges::declare(cx, channel, *spec)?,
+            pending => {
+                tracing::error!(?pending, "internal error: unexpected reply from the metadata store");
+                return Err(Refusal::internal());
+            }
+        }
+        Ok(())
+    }
+
+    // ---- time -------------------------------------------------------------------------------------------------------
+
+    /// When [`tick`](Self::tick) is due.
+    #[inline]
+    pub fn next_tick(&self) -> Option<Instant> {
+        [self.consuming.next_timeout(), self.permissions.expires_at()].into_iter().flatten().min()
+    }
+
+    /// Handles an expired credential and consumer timeouts.
+    pub fn tick(&mut self) {
+        let is_due = |at: Option<Instant>| self.cx.is_open() && at.is_some_and(|at| self.cx.now >= at);
+        if is_due(self.permissions.expires_at()) {
+            self.terminate(ErrorKind::InvalidCredential, "credential expired");
+        } else if is_due(self.consuming.next_timeout()) {
+            self.consuming.expire(&mut self.cx, self.backpressure.is_blocked());
+        }
+    }
+
+    // ---- turns ------------------------------------------------------------------------------------------------------
+
+    /// Whether any op waits for [`flush`](Self::flush).
+    #[inline]
+    pub fn has_staged_ops(&self) -> bool {
+        self.cx.staging.has_ops()
+    }
+
+    /// Ends the turn: sends the staged ops to the shards. Outputs may follow.
+    pub fn flush(&mut self) {
+        let cx = &mut self.cx;
+        cx.handle.tally.show(&cx.counters);
+        if cx.outputs.is_empty() {
+            // An idle connection holds no buffer.
+            cx.outputs = std::collections::VecDeque::new();
+        }
+        let mut waiting = self.publishing.end_turn(cx);
+        let mut batches = Vec::new();
+        cx.staging.flush(cx.node.shards(), &cx.handle, cx.is_urgent, |sent| {
+            self.backpressure.sent(sent.bytes);
+            batches.push((sent.shard, sent.number, sent.bytes));
+        });
+        self.backpressure.block_if_backlogged(cx, &self.publishing);
+        if std::mem::take(&mut cx.is_urgent) {
+            waiting.extend(cx.channels.awaiting_turn(cx.turns.current()));
+        }
+        if (!batches.is_empty() || !waiting.is_empty())
+            && let Some(turn) = cx.turns.end(batches, waiting)
+        {
+            self.turn_done(&turn);
+            self.backpressure.check_channel(&mut self.cx);
+        }
+    }
+
+    fn batch_done(&mut self, shard: u32, number: u64) {
+        let (bytes, done) = self.cx.turns.batch_done(shard, number);
+        self.backpressure.applied(bytes, &mut self.publishing);
+        if let Some(turn) = done {
+            self.turn_done(&turn);
+        }
+        self.consuming.batch_done(&mut self.cx);
+    }
+
+    /// All batches of a turn are done.
+    fn turn_done(&mut self, turn: &Turn) {
+        self.publishing.turn_done(&mut self.cx, turn);
+        for &(channel, _) in &turn.waiting {
+            let Some(&Pending::Turn(id, then)) = self.cx.channels.pending(channel) else { continue };
+            if id != turn.id {
+                continue;
+            }
+            self.cx.channels.finish(channel);
+            let reply = match then {
+                AfterTurn::Release => Ok(Reply::ChannelReleased),
+                AfterTurn::Close => {
+                    self.remove_channel(channel);
+                    Ok(Reply::ChannelClosed)
+                }
+                // The text is RabbitMQ's. The transaction's settlements are not applied.
+                AfterTurn::Commit if turn.refused_of(channel).next().is_some() => {
+                    Err(Refusal::new(ReplyCode::PreconditionFailed, "partial tx completion", MethodId::TX_COMMIT))
+                }
+                AfterTurn::Commit if self.consuming.commit(&mut self.cx, channel) => {
+                    self.cx.await_turn(channel, AfterTurn::Commit);
+                    continue;
+                }
+                AfterTurn::Commit => Ok(Reply::Committed),
+            };
+            self.cx.emit(Output::Reply { channel, reply });
+        }
+        if self.closing.turn.take_if(|id| *id == turn.id).is_some() {
+            self.continue_close();
+        }
+    }
+}
