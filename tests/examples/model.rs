@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! model [--nodes 1|3|5] [--address HOST:PORT]... [--seed FIRST] [--seeds COUNT] [--seconds LIMIT] [--repeat]
-//!       [--timeout SECONDS] [--faults] [--strict] [--rabbitmq] [--whole-messages] [--keep-going] [--histories DIRECTORY]
+//!       [--timeout SECONDS] [--faults] [--strict] [--rabbitmq] [--whole-messages] [--deliver-before-sync]
+//!       [--keep-going] [--histories DIRECTORY]
 //! ```
 //!
 //! | Option | Meaning |
@@ -16,6 +17,7 @@
 //! | `--faults` | Injects process, network, clock and disk faults, and runs the scenarios. Each seed gets new nodes. |
 //! | `--strict` | Allows redeliveries in a cluster only after a logged election. Needs an idle machine. |
 //! | `--rabbitmq` | Avoids the few sequences that RabbitMQ 4.3 mishandles; `model::Options` lists them. |
+//! | `--deliver-before-sync` | Starts the nodes with `classic_queue.deliver_before_sync`, and permits what that gives up. |
 //! | `--whole-messages` | Does not interleave the frames of different messages, which crashes release `41fb3ac`. |
 //! | `--keep-going` | Continues after a failing seed, with new nodes. |
 //! | `--histories` | Where the histories of failing seeds are written. The default is the temporary directory. |
@@ -67,6 +69,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--histories" => arguments.histories = Some(value()?.into()),
             "--repeat" => arguments.repeat = true,
             "--rabbitmq" => arguments.options.rabbitmq = true,
+            "--deliver-before-sync" => arguments.options.deliver_before_sync = true,
             "--whole-messages" => arguments.options.whole_messages = true,
             "--faults" => arguments.options.faults = true,
             "--strict" => arguments.options.strict = true,

@@ -1,6 +1,7 @@
 //! The model-based random test with faults. It is a program of its own, so that no other test loads the machine.
 //!
 //! `WARRENMQ_MODEL_SEED` sets the first seed, and `WARRENMQ_MODEL_FAULT_SECONDS` how long the test starts new seeds.
+//! Every third seed lets classic queues deliver before the sync.
 
 use warrenmq_tests::model::{self, Brokers, Options};
 
@@ -10,8 +11,8 @@ const NODES: [usize; 4] = [3, 1, 5, 3];
 
 #[test]
 fn random_faults_lose_no_confirmed_message() {
-    let options = Options { faults: true, ..Options::default() };
     for (seed, &nodes) in model::seeds("WARRENMQ_MODEL_FAULT_SECONDS", DEFAULT_SECONDS).zip(NODES.iter().cycle()) {
+        let options = Options { faults: true, deliver_before_sync: seed % 3 == 2, ..Options::default() };
         model::assert_passes(&mut Brokers::start(nodes, options), seed, options, env!("CARGO_TARGET_TMPDIR").as_ref());
     }
 }

@@ -126,6 +126,8 @@ pub struct Settings {
     pub integrity: shards::IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
+    /// `classic_queue.deliver_before_sync`: the default for queues without the policy key or argument.
+    pub deliver_before_sync: bool,
     /// Below this many free bytes on the data directory's disk publishers are blocked.
     pub disk_free_limit_bytes: Threshold,
     /// Definitions will be imported: a new node begins without the user and virtual hosts below.
@@ -197,6 +199,7 @@ impl Default for Settings {
             log_budget_bytes: 16 << 30,
             integrity: shards::IntegritySettings::default(),
             sync_delay: Duration::ZERO,
+            deliver_before_sync: false,
             disk_free_limit_bytes: 50_000_000.into(),
             begins_empty: false,
             vhosts: Vec::new(),

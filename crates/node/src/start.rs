@@ -125,8 +125,15 @@ impl Node {
         let completion = Arc::clone(&cluster) as Arc<dyn storage::Completion>;
         store.listen(&completion);
         let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));
-        let Settings { body_budget_bytes, log_file_bytes, integrity, .. } = settings;
-        let of_shards = ShardSettings { local_shards, durable_shards, body_budget_bytes, log_file_bytes, integrity };
+        let Settings { body_budget_bytes, log_file_bytes, deliver_before_sync, integrity, .. } = settings;
+        let of_shards = ShardSettings {
+            local_shards,
+            durable_shards,
+            body_budget_bytes,
+            log_file_bytes,
+            deliver_before_sync,
+            integrity,
+        };
         let shards =
             Arc::new(Shards::new(of_shards, Arc::clone(&store), Arc::clone(&directory), Arc::clone(&cluster), shards));
         let (settings, connections) = (Arc::new(settings), Arc::new(Connections::new(run)));

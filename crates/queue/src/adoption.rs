@@ -38,8 +38,10 @@ impl Machine {
             consumers.map(|consumer| holding(consumer.id, Some(consumer.spec), consumer.arrival())).collect();
         let mut places: FxHashMap<ConsumerId, usize> =
             holdings.iter().enumerate().map(|(place, holding)| (holding.consumer, place)).collect();
+        // The next leader cannot resolve an alias, so it has to deliver that message again.
+        let aliased: BTreeSet<Sequence> = self.aliased().collect();
         let in_memory = self.live.below(Sequence(u64::MAX)).filter_map(|(sequence, slot)| match slot.state {
-            State::Out(consumer) => Some((sequence, consumer)),
+            State::Out(consumer) if !aliased.contains(&sequence) => Some((sequence, consumer)),
             _ => None,
         });
         for (sequence, consumer) in in_memory.chain(self.cold.picks.out()) {
@@ -65,6 +67,8 @@ impl Machine {
             self.consumers.take_over(id, spec, holding.arrival);
         }
         let claimed: BTreeSet<Sequence> = holding.held.iter().collect();
+        self.return_early(id, |alias| !is_new && claimed.contains(&alias));
+        let claimed: BTreeSet<Sequence> = claimed.into_iter().map(|sequence| self.resolve(sequence)).collect();
         let out = self.live.below(Sequence(u64::MAX)).filter(|(_, slot)| slot.state == State::Out(id));
         // Of one that had ended here, and whose node does not know that, all is counted anew.
         let lost: Vec<Sequence> =

@@ -22,6 +22,7 @@ mod annotations;
 mod cold;
 mod consumers;
 mod duplicates;
+mod early;
 mod interval_set;
 mod intervals;
 mod line;
@@ -46,6 +47,7 @@ pub use annotations::{AnnotationRules, Annotations, MAX_ANNOTATION_BYTES, MAX_AN
 pub use cold::{Chunk, ChunkKind, Marks, Release};
 pub use consumers::ConsumerSpec;
 pub use duplicates::KeyOf;
+pub use early::Origin;
 pub use intervals::Intervals;
 pub use live::Place;
 pub use look::{Lifetimes, Look, Seen, Sight, Standing};

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::cold::{Chunk, Cold, Release};
 use crate::consumers::Consumers;
+use crate::early::Early;
 use crate::line::{Key, Line};
 use crate::live::{Live, Place, Slot, State};
 use crate::reservation::{Reservation, Reserved};
@@ -110,6 +111,8 @@ pub struct Machine {
     pub(crate) begun: (Sequence, u64),
     /// The log entry that brought the last message, and how many it brought so far.
     pub(crate) last_entry: (u64, u32, u32),
+    /// Set once the queue has been allowed to deliver before the sync.
+    pub(crate) early: Option<Box<Early>>,
 }
 
 impl Machine {
@@ -139,6 +142,7 @@ impl Machine {
             journal: Journal::default(),
             begun: (Sequence(0), 0),
             last_entry: (0, 0, 0),
+            early: None,
         }
     }
 
@@ -294,6 +298,22 @@ impl Machine {
     /// Settles deliveries that are out with `consumer`, and answers which of them are now to be removed. Those that go back to the queue
     /// are not; nor are dead letters, which go when they have arrived. Stale numbers are passed over.
     pub fn settle(&mut self, consumer: ConsumerId, sequences: &Intervals, outcome: Outcome) -> Intervals {
+        let (settled, count) = self.settle_held(consumer, sequences, outcome);
+        if outcome == Outcome::Ack && !consumer.is_mover() {
+            self.tally.acknowledged += u64::from(count);
+        }
+        self.consumers.credit(consumer, count);
+        settled
+    }
+
+    /// [`Machine::settle`] without the consumer's credit. Also returns the number of deliveries that the consumer held.
+    #[inline]
+    pub(crate) fn settle_held(
+        &mut self,
+        consumer: ConsumerId,
+        sequences: &Intervals,
+        outcome: Outcome,
+    ) -> (Intervals, u32) {
         let mut settled = Intervals::default();
         let (mut count, mut bytes) = (0, 0);
         for sequence in sequences.iter() {
@@ -323,11 +343,7 @@ impl Machine {
         }
         self.unacked -= u64::from(count);
         self.unacked_bytes -= bytes;
-        if outcome == Outcome::Ack && !consumer.is_mover() {
-            self.tally.acknowledged += u64::from(count);
-        }
-        self.consumers.credit(consumer, count);
-        settled
+        (settled, count)
     }
 
     /// A message was out and is ready again.
@@ -420,6 +436,7 @@ impl Machine {
             self.unacked -= out.len() as u64;
             out.into_iter().for_each(|(_, sequence)| self.come_back(consumer, sequence, true));
             self.put_back_picks(consumer);
+            self.return_early(consumer, |_| false);
         }
         held.is_some()
     }
@@ -428,7 +445,7 @@ impl Machine {
     #[must_use]
     pub fn holders(&mut self, is_of_one: impl Fn(u64) -> bool) -> Vec<ConsumerId> {
         let mut holders: BTreeSet<ConsumerId> = self.consumers.ids().collect();
-        holders.extend(self.cold.picks.out().map(|(_, mover)| mover));
+        holders.extend(self.cold.picks.out().map(|(_, mover)| mover).chain(self.early_holders()));
         for (_, slot) in self.live.below(self.out_up_to()) {
             if let State::Out(holder) = slot.state {
                 holders.insert(holder);

@@ -12,6 +12,8 @@ pub struct Settings {
     /// Messages leave only by [`Machine::remove`](crate::Machine::remove), after the removal is in the log; what is to be removed
     /// is in the journal.
     pub durable: bool,
+    /// Whether a durable queue may deliver a message before it is committed. `None` means the default of the leader's node.
+    pub deliver_before_sync: Option<bool>,
     /// Whatever bounds time, length or attempts, or orders by priority. Most queues have none of it.
     pub limits: Option<Box<QueueLimits>>,
 }

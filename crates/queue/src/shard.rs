@@ -6,6 +6,7 @@ use std::iter;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
+use crate::early::Aliases;
 use crate::{
     Admission, Batch, Chunk, Effect, Enqueue, FailoverTimeouts, Machine, Op, Paged, QueueId, Release, Reply, Stamp,
     Token,
@@ -39,6 +40,7 @@ pub struct Shard {
     /// See [`Shard::set_restoring`].
     is_restoring: bool,
     failover_timeouts: FailoverTimeouts,
+    aliases: Aliases,
 }
 
 /// How much memory the messages of a shard's durable queues took and gave back, in bytes.
@@ -157,6 +159,17 @@ impl Entry {
                 return false;
             }
         }
+    }
+
+    #[inline]
+    fn pump_early<A: Admission>(
+        &mut self,
+        now: u64,
+        aliases: &mut Aliases,
+        admission: &mut A,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        self.machine.can_deliver_early() && self.machine.pump_early(now, aliases, admission, effects)
     }
 
     /// Whether the queue refuses a message with such a body, after it delivered what it could.
@@ -308,20 +321,21 @@ impl Shard {
 
     /// Does what one queue has to do: delivers, and if there is more, that.
     fn service<A: Admission>(&mut self, queue: QueueId, admission: &mut A, effects: &mut Vec<Effect>) -> Served {
-        let Self { queues, accounts, .. } = self;
+        let Self { queues, accounts, aliases, now, .. } = self;
         let Some(entry) = queues.get_mut(&queue) else { return Served::Gone };
         if entry.machine.consumers.has_news() {
             // Before the messages that it gets.
             entry.machine.tell_activity(effects);
         }
         if !entry.machine.has_upkeep() {
-            let is_others_turn = entry.pump(queue, admission, accounts, effects);
+            let is_others_turn =
+                entry.pump(queue, admission, accounts, effects) || entry.pump_early(*now, aliases, admission, effects);
             if entry.is_unreadable {
                 self.set_timer(queue, None);
             }
             return if is_others_turn { Served::InTurn } else { Served::Done };
         }
-        entry.machine.set_now(self.now);
+        entry.machine.set_now(*now);
         if entry.machine.is_abandoned() {
             self.drop_queue(queue, effects);
             return Served::Gone;
@@ -337,7 +351,7 @@ impl Shard {
         entry.machine.wake();
         entry.machine.expire(false);
         // What consumers are to have is neither too old nor too much.
-        if entry.pump(queue, admission, accounts, effects) {
+        if entry.pump(queue, admission, accounts, effects) || entry.pump_early(*now, aliases, admission, effects) {
             return Served::InTurn;
         }
         if entry.machine.awaits_log() {
@@ -423,7 +437,10 @@ impl Shard {
 
     fn mark(&mut self, queue: QueueId) {
         if let Some(entry) = self.queues.get_mut(&queue)
-            && (entry.machine.can_deliver() || entry.machine.has_upkeep() || entry.machine.consumers.has_news())
+            && (entry.machine.can_deliver()
+                || entry.machine.has_upkeep()
+                || entry.machine.consumers.has_news()
+                || entry.machine.can_deliver_early())
         {
             entry.mark_dirty(queue, &mut self.dirty);
         }

@@ -387,8 +387,16 @@ impl Story {
             let stamp = Stamp { enqueued_at_ms: at_ms, ..Stamp::default() };
             let place = Place { file: 1, offset };
             let targets = &[QUEUE];
-            let logged =
-                CommittedMessage { targets, message: message.clone(), stamp, place, chunk, hot, may_deliver: true };
+            let logged = CommittedMessage {
+                targets,
+                message: message.clone(),
+                stamp,
+                place,
+                chunk,
+                hot,
+                may_deliver: true,
+                origin: (0, 0, 0),
+            };
             self.gate.disk.entry(offset).or_default().push((message, stamp));
             refused.push(self.shard.enqueue_logged(logged, &mut self.gate, &mut effects).refused);
         }
@@ -679,7 +687,16 @@ fn a_queue_that_has_ended_goes_on_as_the_log_says_until_its_end_is_there() {
         let message = Message::from_parts(b"\0\0", b"\0\0", b"");
         let chunk = Chunk { count: 1, bytes: 4, file: 1, offset, length: 9, ..Chunk::default() };
         let (stamp, place) = (Stamp::default(), Place { file: 1, offset });
-        let logged = CommittedMessage { targets: &[QUEUE], message, stamp, place, chunk, hot: true, may_deliver: true };
+        let logged = CommittedMessage {
+            targets: &[QUEUE],
+            message,
+            stamp,
+            place,
+            chunk,
+            hot: true,
+            may_deliver: true,
+            origin: (0, 0, 0),
+        };
         let taken = story.shard.enqueue_logged(logged, &mut story.gate, &mut Vec::new());
         assert_eq!(taken.queues, 1);
     };

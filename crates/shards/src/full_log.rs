@@ -26,12 +26,12 @@ impl Replica {
         let held = self.leading.as_mut().map(|leading| std::mem::take(&mut leading.held)).unwrap_or_default();
         let mut awaited: FxHashMap<Key, u64> = FxHashMap::default();
         for key in held {
-            let (run, number) = key;
             let batch = Arc::clone(&self.open(key).batch);
             let batch = self.without_moved(batch);
             self.open(key).batch = Arc::clone(&batch);
-            let Some(leading) = self.leading.as_mut().filter(|_| has_enqueue(&batch)) else { continue };
-            awaited.insert(key, leading.add_messages(run, number, &batch, |bytes| self.shards.memory().hold(bytes)));
+            if has_enqueue(&batch) {
+                awaited.extend(self.log_messages(key, &batch).map(|entry| (key, entry)));
+            }
         }
         let Some(leading) = &mut self.leading else { return };
         let mut behind = 0;

@@ -86,6 +86,9 @@ pub(crate) struct Leading {
     in_line: FxHashMap<u64, u32>,
     /// Batches that settled something which is not in an entry yet.
     settling: Vec<Key>,
+    /// The same, if they settled a message that was delivered before its commit, each with the entry after whose commit the settlement
+    /// can be logged. Later settling batches queue behind them, because a close relies on its batch for all earlier settlements.
+    settling_later: VecDeque<(u64, Key)>,
     settle_at: Option<u64>,
     pub(crate) is_urgent: bool,
     /// Those whose settlements are in an entry.
@@ -115,6 +118,7 @@ impl Leading {
             held: Vec::new(),
             in_line: FxHashMap::default(),
             settling: Vec::new(),
+            settling_later: VecDeque::new(),
             settle_at: None,
             is_urgent: false,
             settled: VecDeque::new(),
@@ -145,13 +149,7 @@ impl Leading {
     }
 
     /// Adds the messages of a batch to an entry. Returns to which.
-    pub(crate) fn add_messages(
-        &mut self,
-        run: u64,
-        number: u64,
-        batch: &Batch,
-        hold: impl Fn(Vec<u8>) -> Bytes,
-    ) -> u64 {
+    fn add_messages(&mut self, run: u64, number: u64, batch: &Batch, hold: impl Fn(Vec<u8>) -> Bytes) -> u64 {
         // All messages of an entry have the same enqueue time, so restored messages do not share one.
         let restored_time = batch.restored_time();
         let is_by_itself = is_entry_by_itself(batch) || restored_time.is_some();
@@ -195,7 +193,7 @@ impl Replica {
 
     // ---- beginning and end ----------------------------------------------------------------------------------------------
 
-    pub(crate) fn begin_to_lead(&mut self) {
+    pub(crate) fn begin_to_lead(&mut self, term: u64) {
         self.step_down();
         let settings_version = self.shards.settings_version();
         let (known_up_to, records) = self.shards.queues_of_shard(self.index);
@@ -204,6 +202,7 @@ impl Replica {
         let timeouts = self.cluster.timeouts();
         self.shard.set_failover_timeouts(timeouts.of_queues());
         self.shard.keep_ended();
+        self.shard.set_term(term);
         let mut leading = Leading::new(self.cluster.connected().into_iter().collect(), timeouts.forwarder_hello());
         let gone: Vec<QueueId> = self
             .shard
@@ -359,12 +358,12 @@ impl Replica {
             }
             return;
         }
-        let (mut has_messages, mut settles) = (false, batch.urgent);
+        let (mut has_messages, mut settles, mut settles_uncommitted) = (false, batch.urgent, false);
         for op in &batch.ops {
             match op {
                 Op::Enqueue(_) => has_messages = true,
                 Op::Settle { queue, consumer, outcome, sequences } => {
-                    self.shard.settle(*queue, *consumer, sequences, *outcome);
+                    settles_uncommitted |= self.shard.settle(*queue, *consumer, sequences, *outcome);
                     settles = true;
                 }
                 Op::Annotate { queue, sequences, annotations, until_ms } => {
@@ -407,15 +406,17 @@ impl Replica {
         if !in_line && let Some(waiting) = self.carry_out(from, number, &batch, 0) {
             (in_line, next_op) = (true, waiting);
         }
+        let mut awaited = if has_messages && !is_held { self.log_messages(key, &batch) } else { None };
         let Some(leading) = &mut self.leading else { return };
-        let mut awaited = None;
         if is_held {
             leading.held.push(key);
             awaited = Some(HELD);
-        } else if has_messages {
-            awaited = Some(leading.add_messages(run, number, &batch, |bytes| self.shards.memory().hold(bytes)));
         }
-        if settles {
+        if settles_uncommitted {
+            leading.settling_later.push_back((leading.made + u64::from(leading.entry.is_pressing), key));
+        } else if let Some(&(entry, _)) = leading.settling_later.back().filter(|_| settles) {
+            leading.settling_later.push_back((entry, key));
+        } else if settles {
             leading.settling.push(key);
             leading.is_urgent |= batch.urgent;
         }
@@ -430,6 +431,15 @@ impl Replica {
         if parts == 0 {
             self.done(from, run, number, connection);
         }
+    }
+
+    /// Adds the messages of a batch to an entry, and offers them to queues that deliver before the sync. Returns the entry's number.
+    pub(crate) fn log_messages(&mut self, key: Key, batch: &Batch) -> Option<u64> {
+        let (leading, is_default) = (self.leading.as_mut()?, self.shards.settings().deliver_before_sync);
+        if is_default || leading.settings.delivers_early {
+            self.shard.propose(key, batch, is_default);
+        }
+        Some(leading.add_messages(key.0, key.1, batch, |bytes| self.shards.memory().hold(bytes)))
     }
 
     /// A letter that goes on to another queue of this shard comes with the end of its stay in the one before: both are in one entry. If it has gone on

@@ -83,8 +83,8 @@ pub(crate) struct Replica {
     pub(crate) leading: Option<Leading>,
     /// A node has led since this node started.
     pub(crate) knows_a_leader: bool,
-    /// The group is led here, and this task has to know the metadata first.
-    was_elected: bool,
+    /// The term in which this node was elected, while it waits for the metadata before it leads.
+    elected_in: Option<u64>,
     /// Until when the group's lead is sure.
     pub(crate) lease: LeaseTerm,
     /// What forwarders said while this node did not lead, or not yet.
@@ -136,7 +136,7 @@ impl Replica {
             up_since_ms: clock::now_ms(),
             leading: None,
             knows_a_leader: false,
-            was_elected: false,
+            elected_in: None,
             lease: LeaseTerm::default(),
             deferred: Vec::new(),
             saving: Saving { has_file, newest: applied, older: applied, ..Saving::default() },
@@ -332,12 +332,12 @@ impl Replica {
             }
             GroupEvent::Leading { term, lease } => {
                 tracing::debug!(shard = self.durable_shard, %term, "this node is now the leader of a shard");
-                (self.was_elected, self.lease) = (true, lease);
+                (self.elected_in, self.lease) = (Some(term.0), lease);
                 self.reader.set_replicated(self.has_others());
                 self.lead_if_ready();
             }
             GroupEvent::Following { leader, .. } => {
-                (self.was_elected, self.lease) = (false, LeaseTerm::default());
+                (self.elected_in, self.lease) = (None, LeaseTerm::default());
                 self.step_down();
                 let leader = leader.filter(|&leader| leader != self.cluster.me());
                 if leader.is_some() {
@@ -352,7 +352,7 @@ impl Replica {
             GroupEvent::Lease => {}
             GroupEvent::Failed(fault) => {
                 tracing::debug!(shard = self.durable_shard, %fault, "shard stopped on this node");
-                self.was_elected = false;
+                self.elected_in = None;
                 self.step_down();
                 self.connect(None);
                 self.shards.failure().give_up(&fault);
@@ -363,9 +363,8 @@ impl Replica {
 
     /// Begins to lead, if this node was elected and knows how the queues behave.
     fn lead_if_ready(&mut self) {
-        if self.was_elected && self.shards.directory().knows_metadata() {
-            self.was_elected = false;
-            self.begin_to_lead();
+        if let Some(term) = self.elected_in.take_if(|_| self.shards.directory().knows_metadata()) {
+            self.begin_to_lead(term);
         }
     }
 
@@ -411,7 +410,8 @@ impl Replica {
                     if let Some(capture) = &capture {
                         capture.record(&self.shard, targets, &message, place, stamp);
                     }
-                    let logged = CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver };
+                    let origin = (batch.0, batch.1, place_in_batch);
+                    let logged = CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver, origin };
                     let taken = self.shard.enqueue_logged(logged, &mut self.peers, &mut self.effects);
                     retained += taken.queues * bytes;
                     if taken.refused {

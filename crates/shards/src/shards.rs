@@ -30,6 +30,8 @@ pub struct ShardSettings {
     pub body_budget_bytes: u64,
     /// The size of a file of the log.
     pub log_file_bytes: u32,
+    /// Whether classic queues deliver before the sync unless a policy or argument decides.
+    pub deliver_before_sync: bool,
     /// The limits of catch-up and scrubbing.
     pub integrity: IntegritySettings,
 }

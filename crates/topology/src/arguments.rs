@@ -262,6 +262,14 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
         set: |to, value| to.retry_max_ms = value.count(),
     },
     QueueArgument {
+        name: "x-deliver-before-sync",
+        places: [LAST, NO, NO],
+        check: check::flag,
+        // The operator decides about guarantees, so a policy overrides the argument.
+        policy: Some(operators(Rule::Flag("deliver-before-sync value. Must be true or false"), Merge::PolicyFirst)),
+        set: |to, value| to.deliver_before_sync = Some(value.is_true()),
+    },
+    QueueArgument {
         name: "x-message-deduplication",
         // Queues of all types take it, and none compares it.
         places: [NO, NO, NO],

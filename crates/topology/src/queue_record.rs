@@ -133,6 +133,7 @@ impl QueueRecord {
             auto_delete: self.auto_delete,
             consumer_strategy: self.consumer_strategy(),
             durable: self.durable,
+            deliver_before_sync: self.settings.deliver_before_sync,
             limits: (*limits != QueueLimits::default()).then(|| Box::new(limits.clone())),
         }
     }

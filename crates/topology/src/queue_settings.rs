@@ -63,6 +63,8 @@ pub struct QueueSettings {
     pub dead_letter_strategy: Option<DeadLetterStrategy>,
     /// A delivery must be settled in this many milliseconds.
     pub consumer_timeout_ms: Option<u64>,
+    /// Whether a durable classic queue delivers messages before they are synced.
+    pub deliver_before_sync: Option<bool>,
     /// What only streams have.
     pub stream: StreamSettings,
     /// A message of a quorum queue goes after this many failed deliveries; -1: never.

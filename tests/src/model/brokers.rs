@@ -48,7 +48,7 @@ impl Brokers {
             let starting = targets.into_iter().zip(NAMES).map(|(listen, name)| {
                 let membership = (nodes > 1).then_some(Membership { listen, proxies: &proxies, secret });
                 let directory = directory.path();
-                scope.spawn(move || Member::start(directory, name, membership, options.faults))
+                scope.spawn(move || Member::start(directory, name, membership, options))
             });
             starting.collect::<Vec<_>>().into_iter().map(|thread| thread.join().expect("the node starts")).collect()
         });

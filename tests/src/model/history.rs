@@ -327,6 +327,8 @@ pub struct History {
     pub rest: Time,
     /// Whether queues can have changed their leader without a recorded fault, as they do on an overloaded cluster.
     pub failover_possible: bool,
+    /// Whether classic queues deliver before the sync.
+    pub delivers_before_sync: bool,
     /// The queues.
     pub queues: Vec<QueueSpec>,
     /// The connections.
@@ -358,6 +360,7 @@ impl History {
             prefix,
             rest: NEVER,
             failover_possible: false,
+            delivers_before_sync: false,
             queues: Vec::new(),
             connections: Vec::new(),
             channels: Vec::new(),
@@ -505,6 +508,11 @@ impl History {
     /// The queue that a delivery came from. A direct reply has none.
     pub fn queue_of(&self, delivery: DeliveryId) -> Option<QueueId> {
         self.requests[self.deliveries[delivery].request].operation.queue()
+    }
+
+    /// Whether the queue can deliver a message that is not committed.
+    pub fn may_deliver_early(&self, queue: QueueId) -> bool {
+        self.delivers_before_sync && self.queues[queue].kind == super::topology::QueueType::Classic
     }
 
     /// Whether the run has recorded elections that it does not test.

@@ -65,14 +65,20 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Starts a node below `directory`, and waits until it is ready. Only a node `with_shim` obeys its knobs.
-    pub(super) fn start(directory: &Path, name: &str, membership: Option<Membership<'_>>, with_shim: bool) -> Member {
+    /// Starts a node below `directory`, and waits until it is ready. It obeys its knobs only in a run with faults.
+    pub(super) fn start(
+        directory: &Path,
+        name: &str,
+        membership: Option<Membership<'_>>,
+        options: super::Options,
+    ) -> Member {
         let [amqp, stream, address] = [(); 3].map(|()| free_address());
         let (data_dir, knobs_path) = (directory.join(name), directory.join(format!("{name}.faults")));
         let knobs = File::create(&knobs_path).expect("the control file is created");
         knobs.set_len(3 * size_of::<i64>() as u64).expect("the control file is written");
+        let early = if options.deliver_before_sync { "classic_queue.deliver_before_sync = true\n" } else { "" };
         let config = format!(
-            "{CONFIG}stream.listeners.tcp.default = {stream}\nmanagement.tcp.ip = {}\nmanagement.tcp.port = {}\n",
+            "{CONFIG}{early}stream.listeners.tcp.default = {stream}\nmanagement.tcp.ip = {}\nmanagement.tcp.port = {}\n",
             Ipv4Addr::LOCALHOST,
             address.port()
         );
@@ -82,7 +88,7 @@ impl Member {
             setup.arguments.extend(words.map(Into::into));
             setup.arguments.extend(["--cluster-secret-file".into(), secret.into()]);
         }
-        if with_shim {
+        if options.faults {
             setup.environment.push(("LD_PRELOAD".into(), SHIM.clone().into()));
             setup.environment.push(("WARRENMQ_FAULT_FILE".into(), knobs_path.into()));
         }

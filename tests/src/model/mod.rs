@@ -70,6 +70,8 @@ pub struct Options {
     /// Whether to send the frames of each message together. Interleaved frames crash release `41fb3ac`, which hides its
     /// other faults.
     pub whole_messages: bool,
+    /// Whether classic queues deliver before the sync. A failover can then duplicate a message without marking it.
+    pub deliver_before_sync: bool,
 }
 
 impl Default for Options {
@@ -81,6 +83,7 @@ impl Default for Options {
             faults: false,
             rabbitmq: false,
             whole_messages: false,
+            deliver_before_sync: false,
         }
     }
 }
@@ -133,6 +136,7 @@ pub fn run(brokers: &mut Brokers, seed: u64, options: Options) -> Report {
     // The names are unique, so that a run does not see what an earlier run of the same seed left on a broker.
     let mut history = History::new(format!("model-{seed}-{:x}", fresh_seed()));
     history.failover_possible = addresses.len() > 1 && !options.strict;
+    history.delivers_before_sync = options.deliver_before_sync;
     let mut clients = Clients::new(history, random.fork(), addresses, options.timeout);
 
     let mut scenario_random = Random::new(!seed);
@@ -177,7 +181,8 @@ pub fn seeds(seconds_variable: &str, default_seconds: u64) -> impl Iterator<Item
 /// Runs one seed. If it finds a violation, saves the history in `directory` and panics.
 pub fn assert_passes(brokers: &mut Brokers, seed: u64, options: Options, directory: &Path) {
     let faults = if options.faults { " --faults" } else { "" };
-    let arguments = format!("--nodes {} --seed {seed}{faults}", brokers.addresses().len());
+    let early = if options.deliver_before_sync { " --deliver-before-sync" } else { "" };
+    let arguments = format!("--nodes {} --seed {seed}{faults}{early}", brokers.addresses().len());
     println!("{arguments}");
     let report = run(brokers, seed, options);
     if !report.violations.is_empty() {

@@ -25,6 +25,7 @@ mod dead_lettering;
 mod deduplication;
 mod definitions;
 mod delayed_messages;
+mod early_delivery;
 mod errors;
 mod events;
 mod exchange_types;

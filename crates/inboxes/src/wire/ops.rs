@@ -171,7 +171,8 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
 
 /// The settings that the first release has, whose nodes need them. Later ones are not added: a leader has them from its own metadata.
 pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
-    let Settings { auto_delete, consumer_strategy, durable, limits } = settings;
+    // The leader takes `deliver_before_sync` from its own metadata.
+    let Settings { auto_delete, consumer_strategy, durable, limits, deliver_before_sync: _ } = settings;
     out.byte(match consumer_strategy {
         ConsumerStrategy::All => 0,
         ConsumerStrategy::OneByArrival => 1,
@@ -234,7 +235,7 @@ pub(super) fn read_settings(input: &mut Reader<'_>) -> Read<Settings> {
     };
     let (auto_delete, durable) = (input.flag()?, input.flag()?);
     let limits = if input.flag()? { Some(Box::new(read_limits(input)?)) } else { None };
-    Some(Settings { auto_delete, consumer_strategy, durable, limits })
+    Some(Settings { auto_delete, consumer_strategy, durable, limits, deliver_before_sync: None })
 }
 
 #[allow(clippy::needless_update, reason = "a new limit is not sent, and leaves this file alone")]

@@ -80,6 +80,7 @@ fn settings() -> impl Strategy<Value = Settings> {
             consumer_strategy,
             durable,
             limits,
+            deliver_before_sync: None,
         },
     )
 }

@@ -27,6 +27,7 @@ fn requests() -> Vec<Request> {
         ..QueueLimits::default()
     };
     let settings = Settings {
+        deliver_before_sync: None,
         auto_delete: true,
         consumer_strategy: ConsumerStrategy::OneByPriority,
         durable: true,

@@ -3,9 +3,10 @@
 use std::iter;
 
 use super::{Entry, MemoryChange, Shard};
+use crate::early::Aliases;
 use crate::{
-    Admission, Annotations, Chunk, ConsumerId, Effect, FailoverTimeouts, Intervals, Journal, Locate, Machine, Message,
-    Op, Outcome, Place, QueueId, Release, Reserved, Sequence, Settings, Stamp,
+    Admission, Annotations, Batch, Chunk, ConsumerId, Effect, FailoverTimeouts, Intervals, Journal, Locate, Machine,
+    Message, Op, Origin, Outcome, Place, QueueId, Release, Reserved, Sequence, Settings, Stamp,
 };
 
 /// A message that is in the log, on its way into queues.
@@ -25,6 +26,8 @@ pub struct CommittedMessage<'a> {
     pub hot: bool,
     /// Whether a full queue may deliver, to make room for it.
     pub may_deliver: bool,
+    /// Identifies it among the messages that [`Shard::propose`] has recorded.
+    pub origin: Origin,
 }
 
 /// What became of a [`CommittedMessage`].
@@ -58,13 +61,37 @@ impl Shard {
         self.queues.get_mut(&queue).map(|entry| &mut entry.machine)
     }
 
-    /// Settles deliveries at once; their removal waits in the journal.
-    pub fn settle(&mut self, queue: QueueId, consumer: ConsumerId, sequences: &Intervals, outcome: Outcome) {
-        if let Some(entry) = self.queues.get_mut(&queue) {
-            entry.machine.set_now(self.now);
-            entry.machine.settle(consumer, sequences, outcome);
-            self.journaled.push(queue);
-            self.mark(queue);
+    /// Settles deliveries at once; their removal waits in the journal. Returns whether any of the messages is uncommitted, so that its
+    /// removal reaches the journal only with its commit.
+    pub fn settle(&mut self, queue: QueueId, consumer: ConsumerId, sequences: &Intervals, outcome: Outcome) -> bool {
+        let Some(Entry { machine, .. }) = self.queues.get_mut(&queue) else { return false };
+        machine.set_now(self.now);
+        let early = machine.early.is_some().then(|| machine.settle_early(consumer, sequences, outcome));
+        machine.settle(consumer, early.as_ref().map_or(sequences, |(resolved, _)| resolved), outcome);
+        self.look_at(queue);
+        early.is_some_and(|(_, is_uncommitted)| is_uncommitted)
+    }
+
+    /// Sets the leader's term, which distinguishes its early deliveries from those of other leaders.
+    pub fn set_term(&mut self, term: u64) {
+        self.aliases = Aliases::of_term(term);
+    }
+
+    /// Offers the messages of a batch that is being proposed to the queues that deliver before the sync. From the first call on, it
+    /// must see every batch with messages, in log order. `default` applies to queues whose settings do not decide.
+    pub fn propose(&mut self, (run, number): (u64, u64), batch: &Batch, default: bool) {
+        let enqueues =
+            batch.ops.iter().filter_map(|op| if let Op::Enqueue(enqueue) = op { Some(enqueue) } else { None });
+        for (position, enqueue) in enqueues.enumerate() {
+            let message = enqueue.message.resolve(&batch.buffers).expect("a message lies in its batch's buffers");
+            let ttl_ms = Some(enqueue.ttl_ms).filter(|&ttl_ms| ttl_ms != Stamp::NO_TTL);
+            for &queue in enqueue.targets.as_slice().iter().filter(|queue| !queue.is_stream()) {
+                let Some(entry) = self.queues.get_mut(&queue) else { continue };
+                entry.machine.propose((run, number, position), &message, self.now, ttl_ms, default);
+                if entry.machine.can_deliver_early() {
+                    entry.mark_dirty(queue, &mut self.dirty);
+                }
+            }
         }
     }
 
@@ -91,8 +118,8 @@ impl Shard {
         admission: &mut A,
         effects: &mut Vec<Effect>,
     ) -> Taken {
-        let CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver } = logged;
-        let Self { queues, accounts, dirty, ended, is_restoring, .. } = self;
+        let CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver, origin } = logged;
+        let Self { queues, accounts, dirty, ended, is_restoring, journaled, .. } = self;
         let mut taken = Taken::default();
         for (&queue, message) in targets.iter().zip(iter::repeat_n(message, targets.len())) {
             let Some(entry) = queues.get_mut(&queue) else {
@@ -106,13 +133,14 @@ impl Shard {
             taken.queues += 1;
             let skip = entry.machine.count_in_entry(chunk.file, chunk.offset);
             let body_bytes = message.body_len() as u64;
+            let is_delivered = entry.machine.is_delivered_early(origin);
             let refused = match may_deliver {
-                _ if *is_restoring => false,
+                _ if *is_restoring || is_delivered => false,
                 true => entry.refuses(queue, body_bytes, admission, accounts, effects),
                 false => entry.machine.is_full_for(body_bytes),
             };
             let machine = &mut entry.machine;
-            let may_stay = !machine.is_cold() && (hot || machine.has_waiting_consumer());
+            let may_stay = !machine.is_cold() && (hot || is_delivered || machine.has_waiting_consumer());
             if refused || may_stay || machine.stands_out(&stamp) {
                 accounts.memory.added += message.len() as u64;
                 if refused {
@@ -122,6 +150,10 @@ impl Shard {
                 }
             } else {
                 machine.enqueue_cold(chunk, skip);
+            }
+            if machine.early.is_some() {
+                machine.commit_early(origin, Sequence(machine.next_sequence().0 - 1));
+                journaled.push(queue);
             }
             taken.refused |= refused;
             entry.mark_dirty(queue, dirty);

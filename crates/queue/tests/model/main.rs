@@ -168,6 +168,7 @@ fn settings() -> impl Strategy<Value = Settings> {
             auto_delete,
             consumer_strategy,
             durable: false,
+            deliver_before_sync: None,
             limits: limits.map(Box::new),
         },
     )

@@ -217,6 +217,7 @@ impl Side {
                 let (place, chunk) = (Place { file: LOG, offset }, chunk_of(offset, message, *stamp));
                 let message = message.clone();
                 let logged = CommittedMessage {
+                    origin: (0, 0, 0),
                     targets: &[QUEUE],
                     message,
                     stamp: *stamp,

@@ -15,7 +15,8 @@ const KEYS: &str = "
     accept_damage anonymous_login_pass anonymous_login_user auth_backends.* auth_backends.*.authn auth_backends.*.authz auth_cache.**
     auth_http.** auth_ldap.** auth_mechanisms.* auth_oauth2.** amqp10_client.** amqp_client.** aws.** background_gc_enabled
     background_gc_target_interval body_budget.absolute body_budget.relative channel_interceptor.** channel_max channel_max_per_node
-    channel_operation_timeout classic_queue.** cluster.election_timeout cluster.listen cluster.lost_after cluster.secret_file cluster.ssl_options.**
+    channel_operation_timeout classic_queue.** classic_queue.deliver_before_sync
+    cluster.election_timeout cluster.listen cluster.lost_after cluster.secret_file cluster.ssl_options.**
     cluster_exchange_limit cluster_formation.** cluster_formation.classic_config.nodes.* cluster_formation.peer_discovery_backend
     cluster_keepalive_interval cluster_name cluster_partition_handling cluster_partition_handling.** cluster_queue_limit cluster_tags.*
     collect_statistics collect_statistics_interval connection_max connection_rate consumer_disconnected_timeout consumer_max_per_channel consumer_timeout

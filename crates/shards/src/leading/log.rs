@@ -72,6 +72,10 @@ impl Replica {
         let is_own = |next: &mut Proposed| (next.index, next.term) == (entry.index, entry.term);
         if leading.proposed.pop_front_if(is_own).is_some() {
             leading.committed += 1;
+            while let Some((_, key)) = leading.settling_later.pop_front_if(|(entry, _)| *entry <= leading.committed) {
+                leading.is_urgent |= leading.open.get(&key).is_some_and(|open| open.batch.urgent);
+                leading.settling.push(key);
+            }
             self.complete();
         }
     }

@@ -16,6 +16,8 @@ use crate::replica::Replica;
 pub(super) struct SettingsState {
     /// At least one queue has had settings that remove messages.
     removes_messages: bool,
+    /// At least one queue has been set to deliver before the sync.
+    pub(super) delivers_early: bool,
     /// The shard must not serve clients in this turn.
     pub(super) is_stale: bool,
     /// [`crate::Shards::settings_version`] when the settings were last read.
@@ -27,6 +29,7 @@ pub(super) struct SettingsState {
 impl SettingsState {
     /// A queue has these settings from now on.
     pub(super) fn note(&mut self, settings: &Settings) {
+        self.delivers_early |= settings.deliver_before_sync == Some(true);
         self.removes_messages |= settings.limits.as_deref().is_some_and(|limits| {
             limits.message_ttl_ms.is_some()
                 || limits.expires_ms.or(limits.max_length).or(limits.max_length_bytes).is_some()

@@ -13,6 +13,8 @@ pub(crate) enum Rule {
     AtLeast(i64, &'static str),
     /// The same in milliseconds, up to what a timer of RabbitMQ's takes.
     Time(i64, &'static str),
+    /// A boolean.
+    Flag(&'static str),
     /// A text.
     Text(&'static str),
     /// One of these words.
@@ -127,6 +129,7 @@ fn refusal(rule: Rule, value: &Value) -> Option<&'static str> {
         Rule::Any => return None,
         Rule::AtLeast(least, what) => (value.as_i64().is_some_and(|number| number >= least), what),
         Rule::Time(least, what) => (value.as_i64().is_some_and(|ms| (least..=MAX_EXPIRY_MS).contains(&ms)), what),
+        Rule::Flag(what) => (value.is_boolean(), what),
         Rule::Text(what) => (value.as_str().is_some_and(|text| text.len() <= u8::MAX.into()), what),
         Rule::OneOf(words, what) => (value.as_str().is_some_and(|word| words.contains(&word)), what),
         Rule::Age(what) => (value.as_str().is_some_and(is_age), what),

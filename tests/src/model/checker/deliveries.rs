@@ -70,8 +70,9 @@ pub(super) fn duplicates(model: &Model<'_>) -> Vec<Violation> {
         let sent = history.publishes[copy.message].sent;
         for (index, &second) in deliveries.iter().enumerate() {
             let may_fail_over = model.may_fail_over(sent, history.deliveries[second].at);
-            // Dead-lettering is at-least-once: a new leader publishes a dead letter again as a new message.
-            if may_fail_over && copy.origin.is_some() {
+            // Dead-lettering is at-least-once: a new leader publishes a dead letter again as a new message. So does a node whose
+            // publish was delivered early and then lost.
+            if may_fail_over && (copy.origin.is_some() || history.may_deliver_early(copy.queue)) {
                 continue;
             }
             // Two connections can read their deliveries in the opposite order of the broker's.

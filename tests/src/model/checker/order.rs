@@ -10,8 +10,12 @@ use std::collections::BTreeSet;
 pub(super) fn reordered(model: &Model<'_>) -> Vec<Violation> {
     let history = model.history;
     let mut by_queue = vec![Vec::new(); history.queues.len()];
+    let mut seen = BTreeSet::new();
     for (id, delivery) in history.deliveries.iter().enumerate() {
-        if let Some(queue) = history.queue_of(id).filter(|_| !delivery.redelivered && delivery.death.is_none()) {
+        let Some(queue) = history.queue_of(id) else { continue };
+        // The rule for duplicates judges an unmarked second delivery.
+        let is_repeated = !seen.insert((queue, delivery.message)) && history.may_deliver_early(queue);
+        if !delivery.redelivered && delivery.death.is_none() && !is_repeated {
             by_queue[queue].push(id);
         }
     }
