@@ -44,6 +44,14 @@ pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
         "1 KiB persistent, 1,000 a second, each acknowledged, against a bare fdatasync at that pace",
         Run::Steady(|c, b| latency(c, b, "-r 1000 -c 1000 -A 1", Duration::from_millis(1))),
     ),
+    ("everyday-single-acks", "100 confirms in flight, individual acknowledgements", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 100 -q 250"))),
+    ("everyday-one-confirm", "one confirm in flight", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10"))),
+    ("everyday-50-publishers", "50 publishers with one confirm in flight each", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -x 50 -y 10 -q 10"))),
+    ("everyday-prefetch-1", "eight consumers with prefetch 1", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 10 -y 8 -q 1 -r 20000"))),
+    ("everyday-200-queues", "200 queues with 20 messages per second each", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10 --queues 200 -r 20"))),
+    ("everyday-no-confirm", "1,000 messages per second without confirms", Run::Steady(|c, b| everyday(c, b, "-s 1024 -r 1000 -q 10"))),
+    ("everyday-64-KiB", "64 KiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 65536 -c 50 -q 50"))),
+    ("everyday-4-MiB", "4 MiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 4194304 -c 4 -q 4"))),
     (
         "queues-100",
         "100 durable queues, 1 KiB persistent, 100 confirms open, ack of every 10",
@@ -94,6 +102,17 @@ fn latency(context: &Context, broker: &Running, load: &str, pace: Duration) -> i
         figure("confirm p50 / bare p50", p50 / bare_p50),
         figure("confirm p99 / bare p99", p99 / bare_p99),
         figure("messages per CPU second", number(&json, "/server/messages_per_cpu_s")?),
+    ])
+}
+
+/// A load on durable queues that does not batch, as most applications produce it.
+fn everyday(context: &Context, broker: &Running, load: &str) -> io::Result<Figures> {
+    let json = context.perf(broker, &format!("-z {} {load} {}", context.sizes.seconds, context.durable(broker)))?;
+    Ok(vec![
+        figure("messages per CPU second", number(&json, "/server/messages_per_cpu_s")?),
+        figure("messages per second", number(&json, "/receive_rate")?),
+        figure("delivery p50, µs", number(&json, "/latency_us/p50")?),
+        figure("delivery p99, µs", number(&json, "/latency_us/p99")?),
     ])
 }
 
