@@ -13,9 +13,10 @@ pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::{AlarmResource, IntegritySettings};
 pub use node::{
     Amqp10Limits, Interceptors, Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold, placement, recovery,
+    startup_repair,
 };
 pub use replication::{
-    Caller, ClusterSettings, FormerCluster, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError,
+    Caller, ClusterSettings, DataLoss, FormerCluster, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError,
     asked_to_join, running_nodes,
 };
 pub use runtime::abort_on_panic::before_abort;

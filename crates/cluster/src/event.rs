@@ -138,10 +138,7 @@ pub enum Fault {
     #[error(transparent)]
     Disk(StorageError),
     /// Entries that this replica acknowledged are gone. The node must come back as a new member.
-    #[error(
-        "the Raft log ends at entry {last}, but entries up to {needed} were acknowledged; restart this node with an \
-         empty data directory"
-    )]
+    #[error("the Raft log ends at entry {last}, but entries up to {needed} were acknowledged")]
     LostLog {
         /// Where its log ends.
         last: Index,

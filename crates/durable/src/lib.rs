@@ -5,7 +5,7 @@
 //!
 //! [`Store`] is the open data directory. [`entry`] and [`snapshot`] define the formats. `recovery` runs at startup,
 //! [`moving`] copies live messages out of old log files, and `salvage` handles corruption on a single node.
-//! In a cluster, [`stored`] and [`catch_up`] let replicas exchange messages.
+//! In a cluster, [`stored`] and [`catch_up`] let replicas exchange messages, and [`rejoin`] replaces corrupt Raft state.
 
 mod annotations;
 mod aside;
@@ -18,6 +18,7 @@ mod looking;
 pub mod moving;
 mod reader;
 mod recovery;
+pub mod rejoin;
 mod repair;
 mod salvage;
 pub mod snapshot;

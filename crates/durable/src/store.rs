@@ -13,6 +13,8 @@ use storage::{
 };
 use stream::Streams;
 
+use crate::rejoin::{self, COMMITTED, PENDING_REPAIR, PendingRepair, QUARANTINE_PREFIX};
+
 /// How much of the log is read at once.
 const READ_BYTES: u64 = 8 * 1024 * 1024;
 
@@ -117,7 +119,10 @@ impl Store {
         let completion = Arc::clone(&listener) as Arc<dyn Completion>;
         let (log, writer, recovered) = Log::open(Arc::clone(&fs), &dir.join("log"), identity, options, completion)?;
         let members = cluster::stored_members(&log, METADATA).ok().flatten();
-        let is_replicated = members.is_some_and(|members| members.members().len() > 1);
+        // A node that rejoins has segments before it knows the members.
+        let is_rejoining = || PendingRepair::load(&*fs, dir).is_some();
+        let members = members.filter(|members| !members.is_empty());
+        let is_replicated = members.map_or_else(is_rejoining, |members| members.members().len() > 1);
         let options_of_segments = SegmentOptions { accept_damage, is_replicated, ..SegmentOptions::default() };
         let (segments, _) = Segments::open(Arc::clone(&fs), &dir.join("segments"), identity.node, options_of_segments)?;
         // The directories that were just made: what is promised of their contents holds for them, too.
@@ -234,6 +239,7 @@ fn claim(fs: &dyn FileSystem, dir: &Path) -> Result<(Box<dyn Lock>, Identity), S
     if dir.join(RETIRING).exists() {
         retire(dir).map_err(io("empty", dir))?;
     }
+    rejoin::complete(dir)?;
     let identity = match Identity::load(fs, dir)? {
         Some(identity) => identity,
         // With a new identity what is there would be another node's.
@@ -258,11 +264,22 @@ pub fn open_snapshots(dir: &Path) -> Result<(Snapshots, Box<dyn Lock>), StorageE
 
 /// Where in a data directory rates for charts are, which say nothing of whether a node has used it.
 pub const HISTORY: &str = "history";
-/// What a node keeps in its data directory: directories, and the beginnings of the names of files.
+/// What a node keeps in its data directory: its main directories, and the name prefixes of its other entries.
 const DIRECTORIES: [&str; 4] = ["log", "snapshots", "segments", STREAMS];
 /// Where the segments of streams are.
 const STREAMS: &str = "streams";
-const FILES: [&str; 7] = ["shard-", "replica-", "incoming-", "identity", LEAVING, GROWN, LAST_BACKUP];
+const FILES: [&str; 10] = [
+    "shard-",
+    "replica-",
+    "incoming-",
+    "identity",
+    LEAVING,
+    GROWN,
+    LAST_BACKUP,
+    COMMITTED,
+    PENDING_REPAIR,
+    QUARANTINE_PREFIX,
+];
 /// The file with the time and size of the last backup that this node made.
 pub const LAST_BACKUP: &str = "last-backup";
 /// Is there while the node leaves its cluster, until its data directory is empty.
@@ -329,7 +346,8 @@ fn finish_erasing(dir: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if FILES.iter().any(|begin| entry.file_name().to_string_lossy().starts_with(begin)) {
-            std::fs::remove_file(entry.path())?;
+            let remove = if entry.file_type()?.is_dir() { std::fs::remove_dir_all } else { std::fs::remove_file };
+            remove(entry.path())?;
         }
     }
     std::fs::File::open(dir)?.sync_all()?;
@@ -367,7 +385,7 @@ pub fn retire(dir: &Path) -> std::io::Result<PathBuf> {
 /// Whether no node has used the data directory yet, or what it had there was erased.
 #[must_use]
 pub fn is_unused(dir: &Path) -> bool {
-    holds_data(&DiskFs, dir).is_ok_and(|holds_data| !holds_data)
+    !dir.join(COMMITTED).exists() && holds_data(&DiskFs, dir).is_ok_and(|holds_data| !holds_data)
 }
 
 /// Whether a node has used the data directory.

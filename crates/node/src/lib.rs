@@ -16,6 +16,7 @@ mod settings;
 #[cfg(test)]
 mod simulation;
 mod start;
+pub mod startup_repair;
 mod stream_settings;
 mod threshold;
 

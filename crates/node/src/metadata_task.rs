@@ -386,7 +386,7 @@ impl ReplicatedMetadata {
             GroupEvent::Failed(fault) => {
                 tracing::debug!(%fault, "metadata store stopped on this node");
                 self.leads = false;
-                self.shards.failure().give_up(&fault);
+                self.shards.group_failed(&fault);
             }
             other => self.transfer_event(other),
         }

@@ -52,7 +52,10 @@ impl Node {
             Duration::ZERO => Arc::new(DiskFs),
             delay => Arc::new(SlowSync::new(DiskFs, delay)),
         };
-        let opened = Store::open_telling(disk, &settings.data_dir, log_options(&settings), claimed);
+        let opened = crate::startup_repair::is_log_replicated(&settings).and_then(|is_replicated| {
+            let options = LogOptions { is_replicated, ..log_options(&settings) };
+            Store::open_telling(disk, &settings.data_dir, options, claimed)
+        });
         let (store, writer, _recovered) = match opened.map_err(StartError::from) {
             Err(error) if settings.cluster.is_some() => return Err(error.of_replica()),
             opened => opened?,
@@ -161,7 +164,7 @@ impl Node {
             let members = cluster::stored_members(self.store.log(), durable::METADATA)?;
             if members.map_or(cluster.founders().len(), |members| members.members().len()) > 1 {
                 let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the \
-                     lost data; start this node with an empty data directory. If the other nodes are permanently lost, \
+                     lost data; start this node without it, and it repairs itself. If the other nodes are permanently lost, \
                      keep the data directory, run `warrenmq recover`, and then start with --accept-damage";
                 return Err(StartError::Links(text.to_owned()));
             }

@@ -39,7 +39,7 @@ pub struct FormerCluster {
     /// The member that connected.
     pub node: String,
     id: Id,
-    contacts: Contacts,
+    pub(crate) contacts: Contacts,
 }
 
 impl FormerCluster {

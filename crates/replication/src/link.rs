@@ -87,7 +87,7 @@ impl Drop for HangUp {
 }
 
 impl Link {
-    fn new(maker: [u8; 16], writer: Writer) -> Arc<Self> {
+    pub(crate) fn new(maker: [u8; 16], writer: Writer) -> Arc<Self> {
         // What users send is bounded by what connections may have on its way, not here: none of it may be dropped.
         let limits = OutboxLimits([4 << 20, 32 << 20, usize::MAX / 2, 8 << 20]);
         Arc::new(Self {
@@ -137,7 +137,7 @@ impl Link {
     }
 
     /// Writes what waits whenever there is something, until the link is over.
-    async fn write(self: Arc<Self>) -> std::io::Result<()> {
+    pub(crate) async fn write(self: Arc<Self>) -> std::io::Result<()> {
         while !self.closed.load(Ordering::Acquire) {
             poll_fn(|context| {
                 if self.closed.load(Ordering::Acquire) {
@@ -445,7 +445,7 @@ pub(crate) enum NoLink {
 
 /// The two directions of a connection, with or without TLS.
 pub(crate) type Reader = Box<dyn AsyncRead + Send + Unpin>;
-type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+pub(crate) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// What a node proves itself with, and expects of others.
 #[derive(Clone)]

@@ -13,6 +13,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::Cluster;
+use crate::quorum_check::QUORUM_QUESTION;
 
 /// The largest response that is accepted: a message of the maximum size, and the messages before it in the same response.
 pub(crate) const MAX_ANSWER_BYTES: usize = 160 << 20;
@@ -132,6 +133,10 @@ impl Cluster {
 
     /// Another node asks.
     pub(crate) fn hear_question(&self, question: Question) {
+        if let Some((&QUORUM_QUESTION, request)) = question.question.split_first() {
+            let (number, piece) = (question.number, self.quorum_response(request));
+            return self.tell(question.from, NodeMessage::Answer { number, is_last: true, piece }.encode());
+        }
         let is_for_data = matches!(question.question.first(), Some(&(STREAM_QUESTION | FETCH_QUESTION)));
         let inbox = if is_for_data { &self.stream_questions.sender } else { &self.inboxes.questions };
         if let Err(error) = inbox.try_send(question) {

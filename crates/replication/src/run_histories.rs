@@ -93,6 +93,11 @@ impl RunHistories {
         (!std::mem::replace(has_restored_peer, true)).then_some(*restored)
     }
 
+    /// Whether an earlier run was connected to another node.
+    pub(crate) fn knows_peers(&self) -> bool {
+        self.state.lock().previous.keys().any(|member| *member != self.me)
+    }
+
     pub(crate) fn has_restored_peer(&self) -> bool {
         self.state.lock().has_restored_peer
     }

@@ -1,6 +1,36 @@
 //! Why a node does not start, or cannot take part in its cluster.
 
-use storage::StorageError;
+use std::path::PathBuf;
+
+use cluster::Fault;
+use storage::{Damage, StorageError};
+
+/// Corrupt or missing data without which a replica cannot take part in Raft.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{detail}")]
+pub struct DataLoss {
+    /// The file, if it is known.
+    pub file: Option<PathBuf>,
+    /// What is lost.
+    pub detail: String,
+}
+
+impl DataLoss {
+    /// The loss that has stopped a Raft group, if that is the fault.
+    pub fn of_fault(fault: &Fault) -> Option<Self> {
+        match fault {
+            Fault::Disk(StorageError::Damaged(damage)) => Some(Self::from(&**damage)),
+            Fault::LostLog { .. } => Some(Self { file: None, detail: fault.to_string() }),
+            _ => None,
+        }
+    }
+}
+
+impl From<&Damage> for DataLoss {
+    fn from(damage: &Damage) -> Self {
+        Self { file: Some(damage.file.clone()), detail: damage.to_string() }
+    }
+}
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -15,13 +45,14 @@ pub enum StartError {
     /// The first user cannot be made as configured.
     #[error("cannot create the default user from default_user, default_pass and default_permissions")]
     FirstUser(#[from] topology::auth::AuthError),
-    /// A node of a cluster has lost something, and must not answer for it any more.
+    /// A cluster member has lost data that it may have acknowledged.
     #[error(
-        "{0}. If a majority of the cluster is running, start this node with an empty data directory to resynchronize \
-         it. If the other nodes are permanently lost, keep this data directory and run `warrenmq recover`. If this is \
-         the only node, start it once with --accept-damage to discard the lost data"
+        "{0}. If other nodes are down, start them and then this node. If a majority of the cluster is running, start this \
+         node with an empty data directory to resynchronize it. If the other nodes are permanently lost, keep this data \
+         directory and run `warrenmq recover`. If this is the only node, start it once with --accept-damage to discard \
+         the lost data"
     )]
-    Replica(String),
+    Replica(DataLoss),
     /// This node cannot take part in its cluster.
     #[error("cluster error: {0}")]
     Cluster(#[from] cluster::ClusterError),
@@ -42,13 +73,22 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// The same, said of a node in a cluster.
+    /// The corrupt or missing data, if that is the cause.
+    pub fn data_loss(&self) -> Option<DataLoss> {
+        match self {
+            Self::Replica(loss) => Some(loss.clone()),
+            Self::Storage(StorageError::Damaged(damage)) => Some(DataLoss::from(&**damage)),
+            _ => None,
+        }
+    }
+
+    /// Adds the remedies for a cluster member to an error about lost data.
     pub fn of_replica(self) -> Self {
         match self {
-            Self::Storage(StorageError::Damaged(damage)) => Self::Replica(damage.to_string()),
+            Self::Storage(StorageError::Damaged(damage)) => Self::Replica(DataLoss::from(&*damage)),
             Self::Cluster(
                 error @ (cluster::ClusterError::LogShortened { .. } | cluster::ClusterError::StateMissing { .. }),
-            ) => Self::Replica(error.to_string()),
+            ) => Self::Replica(DataLoss { file: None, detail: error.to_string() }),
             other => other,
         }
     }

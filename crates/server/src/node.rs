@@ -25,7 +25,7 @@ use crate::listeners::Bound;
 use crate::node_settings::{log_settings, settings, total_memory_bytes};
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
-use crate::start_errors::{cannot_listen, cannot_listen_for, of_broker};
+use crate::start_errors::{cannot_listen, cannot_listen_for, failure, of_broker};
 use crate::{
     definitions, listeners, management_api, node_list, open_files, ordered_start, peer_discovery, proxy_protocol, tls,
     web_amqp,
@@ -173,15 +173,20 @@ pub(crate) async fn run(
         definitions::warn_if_no_users(&broker, config);
         anyhow::Ok(())
     };
-    tokio::select! {
-        ready = get_ready => ready?,
+    let started = tokio::select! {
+        ready = get_ready => ready,
         reason = broker.node().dismissed() => anyhow::bail!(reason),
-        reason = broker.node().has_failed() => anyhow::bail!(reason),
+        error = failure(&broker) => Err(error),
         () = shutdown.requested() => {
             broker.node().close().await;
             return Ok(());
         }
+    };
+    if started.as_ref().is_err_and(|error| crate::start_errors::data_loss(error).is_some()) {
+        // The repair moves the log's files, so its threads must have ended.
+        broker.node().close().await;
     }
+    started?;
     let rate = config.connections_per_second.map(|per_second| Arc::new(ConnectionRate::new(per_second)));
     crate::logging::publish_by(&broker);
     let mut entrances = Vec::with_capacity(bound.len());

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
-use broker::StartError;
+use broker::{Broker, DataLoss, StartError};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
@@ -69,6 +69,20 @@ pub(crate) fn of_broker(error: StartError) -> anyhow::Error {
         ),
         other => other.into(),
     }
+}
+
+/// Waits until the broker cannot continue, and returns the reason.
+pub(crate) async fn failure(broker: &Broker) -> anyhow::Error {
+    let reason = broker.node().has_failed().await;
+    match broker.node().shards().integrity().data_loss() {
+        Some(loss) => anyhow::Error::new(loss.clone()).context(reason),
+        None => anyhow!(reason),
+    }
+}
+
+/// The corrupt or missing data that has caused an error.
+pub(crate) fn data_loss(error: &anyhow::Error) -> Option<DataLoss> {
+    error.downcast_ref::<DataLoss>().cloned().or_else(|| error.downcast_ref::<StartError>()?.data_loss())
 }
 
 /// Why an address for AMQP cannot be listened on. `key` chooses it.

@@ -6,6 +6,7 @@
 
 mod former_cluster;
 mod reload;
+mod repair;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -24,6 +25,7 @@ use crate::node;
 use crate::node_settings;
 use crate::phase::Phase;
 use crate::shutdown::Shutdown;
+use crate::start_errors::failure;
 
 pub(crate) use former_cluster::remove_marker;
 
@@ -31,6 +33,8 @@ pub(crate) use former_cluster::remove_marker;
 const NO_PHASE: &str = "the broker's state is unavailable";
 /// How long blocking work, such as writing a snapshot, may continue after its broker has stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most repairs in one start: the identity, the Raft state, and one more in case the disk corrupts new data.
+const MAX_REPAIRS: usize = 3;
 
 /// Why a command is refused.
 #[derive(Debug)]
@@ -133,13 +137,13 @@ pub(crate) async fn run(
         let addresses = supervisor.serving().await;
         announce(&listeners::describe(&addresses));
         tokio::select! {
-            reason = supervisor.dismissed() => Ok(reason),
-            grown = supervisor.grow_when_asked() => grown.map(|never| match never {}),
+            failed = supervisor.supervise() => failed,
+            failed = supervisor.grow_when_asked() => failed,
         }
     };
     let ended = tokio::select! {
         () = shutdown.requested() => Ok(()),
-        reason = life => reason.and_then(|reason| Err(anyhow::anyhow!(reason))),
+        failed = life => failed.map(|never| match never {}),
     };
     // A broker that is still reading its data has confirmed nothing, so it needs no graceful shutdown.
     if !supervisor.phase().is_early() {
@@ -209,16 +213,16 @@ impl Supervisor {
     }
 
     /// Returns the reason when a serving broker is removed from its cluster or fails. Before that phase, the start reports it.
-    async fn dismissed(&self) -> String {
+    async fn dismissed(&self) -> anyhow::Error {
         let mut phases = self.phase.subscribe();
         loop {
             let app = phases.borrow_and_update().app().cloned();
             let reason = async {
                 match &app {
                     Some(app) => tokio::select! {
-                        reason = app.broker.node().dismissed() => reason,
-                        reason = app.broker.node().has_failed() => reason,
-                        reason = self.claimed(&app.broker) => reason,
+                        reason = app.broker.node().dismissed() => anyhow::anyhow!(reason),
+                        error = failure(&app.broker) => error,
+                        reason = self.claimed(&app.broker) => anyhow::anyhow!(reason),
                     },
                     None => std::future::pending().await,
                 }
@@ -300,11 +304,22 @@ impl Supervisor {
         config
     }
 
-    /// Starts the broker, and waits until clients are served, or the broker or the process is told to stop.
+    /// Starts the broker, and waits until clients are served, or the broker or the process is told to stop. A cluster member
+    /// first repairs corruption that prevents the start.
     ///
     /// # Errors
     /// Why it cannot start.
     pub(crate) async fn start(&self) -> anyhow::Result<Done> {
+        for _ in 0..MAX_REPAIRS {
+            match self.start_once().await {
+                Err(error) => self.repair(error).await?,
+                started => return started,
+            }
+        }
+        self.start_once().await
+    }
+
+    async fn start_once(&self) -> anyhow::Result<Done> {
         let done = self.launch().await;
         let mut phase = self.phase.subscribe();
         let is_decided = |phase: &Phase| matches!(phase, Phase::Serving(_) | Phase::Stopped);

@@ -38,7 +38,7 @@ const ERROR_DELAY: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The file that records how far the staged chunks of a shard's streams are durable.
-fn checkpoint_path(dir: &Path, durable_shard: u32) -> PathBuf {
+pub(crate) fn checkpoint_path(dir: &Path, durable_shard: u32) -> PathBuf {
     dir.join(format!("incoming-{durable_shard}.streams"))
 }
 

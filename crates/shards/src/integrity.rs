@@ -2,16 +2,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cluster::Fault;
+use durable::rejoin::PendingRepair;
 use parking_lot::Mutex;
+use replication::DataLoss;
 use runtime::{abort_on_panic, clock};
 use storage::{FileId, StorageError};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::rate_limit::RateLimit;
-use crate::shards::Shards;
+use crate::shards::{Shards, blocking};
 
 /// The most unrepaired findings that are tracked. The next scrub finds the others again.
 const MAX_OPEN_FINDINGS: usize = 1024;
@@ -19,6 +22,8 @@ const MAX_OPEN_FINDINGS: usize = 1024;
 const MAX_REPAIRED_FINDINGS: usize = 100;
 /// Catch-up requests that a node has in flight, over all shards. Two keep the connection busy without delaying Raft traffic much.
 const MAX_CATCH_UP_REQUESTS: usize = 2;
+/// How often a node checks whether the repair that preceded its start is complete.
+const STARTUP_REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The limits of catch-up and scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +54,21 @@ pub(crate) enum Subject {
     ShardSnapshot(u32),
     /// A named snapshot, such as the metadata's.
     Snapshot(String),
+    /// Corruption that kept the node from starting.
+    Startup,
     /// A file that is rewritten as soon as its corruption is found.
     Other(PathBuf),
 }
 
 impl Shards {
+    /// Stops the node because one of its Raft groups has stopped.
+    pub fn group_failed(&self, fault: &Fault) {
+        if let Some(loss) = DataLoss::of_fault(fault) {
+            let _ = self.integrity().data_loss.set(loss);
+        }
+        self.failure().give_up(fault);
+    }
+
     /// Whether this node can repair a subject. Messages and stream chunks need another replica.
     pub(crate) fn can_repair(&self, subject: &Subject) -> bool {
         !matches!(subject, Subject::Messages(_) | Subject::Stream { .. }) || self.cluster().members().len() > 1
@@ -103,6 +118,7 @@ struct State {
 #[derive(Debug)]
 pub struct Integrity {
     state: Mutex<State>,
+    data_loss: OnceLock<DataLoss>,
     /// Wakes the repair task.
     pub(crate) new_finding: Notify,
     pub(crate) catch_up_rate: RateLimit,
@@ -115,11 +131,17 @@ impl Integrity {
     pub(crate) fn new(settings: IntegritySettings) -> Self {
         Self {
             state: Mutex::default(),
+            data_loss: OnceLock::new(),
             new_finding: Notify::new(),
             catch_up_rate: RateLimit::new(settings.catch_up_bytes_per_second),
             catch_up_requests: Semaphore::new(MAX_CATCH_UP_REQUESTS),
             requested_scrub: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// The first loss that has stopped a Raft group. Its repair needs a restart of the broker.
+    pub fn data_loss(&self) -> Option<&DataLoss> {
+        self.data_loss.get()
     }
 
     /// The counters.
@@ -214,4 +236,22 @@ pub fn start_integrity_tasks(shards: &Arc<Shards>) {
         abort_on_panic::spawn(crate::stream_repair::repair_streams(Arc::clone(shards)));
         abort_on_panic::spawn(crate::fetch::serve(Arc::clone(shards)));
     }
+    if let Some(pending) = PendingRepair::load(&**shards.store().fs(), shards.store().dir()) {
+        shards.integrity().found(Subject::Startup, pending.file.clone(), &pending.detail);
+        abort_on_panic::spawn(finish_startup_repair(Arc::clone(shards), pending));
+    }
+}
+
+/// Reports the repair when this node has its role in every Raft group. It gets a role only with the group's data.
+async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
+    let cluster = shards.cluster();
+    let is_complete = || cluster.nodes().iter().any(|node| node.member == cluster.me() && node.has_assigned_roles);
+    while cluster.view(durable::METADATA).is_none() || !is_complete() {
+        tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
+    }
+    let dir = shards.store().dir().to_owned();
+    if let Err(error) = blocking(move || pending.finish(&dir)).await {
+        tracing::warn!(%error, "cannot delete quarantined write-ahead log files; the next start tries again");
+    }
+    shards.integrity().resolved(&Subject::Startup);
 }

@@ -92,7 +92,7 @@ async fn is_resolved(shards: &Arc<Shards>, subject: &Subject) -> bool {
             }
             Subject::ShardSnapshot(durable_shard) => verify_shard_snapshot(&shards, durable_shard).is_ok(),
             Subject::Snapshot(name) => store.snapshots().verify(&name).is_ok(),
-            Subject::Other(_) => false,
+            Subject::Startup | Subject::Other(_) => false,
         }
     })
     .await
@@ -118,7 +118,7 @@ async fn repair(shards: &Arc<Shards>, subject: &Subject) {
                 Err(error) => tracing::warn!(%error, "cannot repair corruption yet; retrying"),
             }
         }
-        Subject::Other(_) => {}
+        Subject::Startup | Subject::Other(_) => {}
     }
 }
 

@@ -355,7 +355,7 @@ impl Replica {
                 self.was_elected = false;
                 self.step_down();
                 self.connect(None);
-                self.shards.failure().give_up(&fault);
+                self.shards.group_failed(&fault);
             }
             other => self.transfer_event(other),
         }

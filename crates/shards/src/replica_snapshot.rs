@@ -24,7 +24,7 @@ use rustc_hash::FxHashMap;
 use storage::{FileSystem, StorageError};
 use stream::State;
 
-use crate::incremental::{read_checkpoint, remove_checkpoint};
+use crate::incremental::{checkpoint_path, read_checkpoint, remove_checkpoint};
 use crate::stream_appends;
 use crate::stream_states::{StreamStates, put_in_front, states_of, streams_of, take_off};
 
@@ -107,6 +107,23 @@ pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec
     let runs = head[HEADER_BYTES..].chunks_exact(RUN_BYTES).map(|run| (number(&run[..8]), number(&run[8..]))).collect();
     let (applied, saved) = snapshot::decode(queues)?;
     Some((streams, runs, applied, saved))
+}
+
+/// Writes a catch-up checkpoint to the directory `to` with the stream positions of a shard in the directory `from`. A replica that
+/// starts without a snapshot then keeps the chunks before these positions. It fetches the streams that have no readable position.
+///
+/// # Errors
+/// The checkpoint cannot be written.
+pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, durable_shard: u32) -> Result<(), StorageError> {
+    // The positions have their own checksum, so they survive corruption in the rest of a snapshot.
+    let read = |path: PathBuf| Some(take_off(&fs.read(&path).ok()?)?.0);
+    let files = [path(from, durable_shard), checkpoint_path(from, durable_shard)];
+    let positions: BTreeMap<QueueId, State> = files.into_iter().filter_map(read).flatten().collect();
+    if positions.is_empty() {
+        return Ok(());
+    }
+    let bytes = put_in_front(&positions.into_iter().collect(), Vec::new());
+    snapshot::store_at(fs, to, &checkpoint_path(to, durable_shard), &bytes)
 }
 
 /// Reads all replicas of a node. Each on a thread of its own: while one waits for the disk, others compute.

@@ -21,6 +21,7 @@ use crate::{
     codec::{Input, set},
     error::StorageError,
     fs::{FileSystem, read_up_to},
+    log::header::{HEADER_BYTES, UnverifiedHeader},
 };
 
 /// Version of the layout of the data directory.
@@ -97,6 +98,19 @@ impl Identity {
             }
             Err(IdentityFault::Damaged) => Err(StorageError::damaged(path, 0, "the node identity is unreadable")),
         }
+    }
+
+    /// Reads the identity from the headers of the log files in `log_dir`. Returns `None` if no header is readable, or if
+    /// they name different nodes.
+    pub fn of_log(fs: &dyn FileSystem, log_dir: &Path) -> Option<Identity> {
+        let files = fs.list(log_dir).ok()?.into_iter().filter(|file| file.name.ends_with(".log"));
+        let mut identities = files.filter_map(|listed| {
+            let file = fs.open(&log_dir.join(&listed.name)).ok()?;
+            let bytes = read_up_to(&*file, 0, HEADER_BYTES as usize).ok()?;
+            Some(UnverifiedHeader::decode(&bytes).ok()?.into_header().identity)
+        });
+        let first = identities.next()?;
+        identities.all(|other| other == first).then_some(first)
     }
 
     /// Makes a node id for a new data directory, without a cluster, and stores it.

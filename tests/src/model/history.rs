@@ -228,7 +228,7 @@ pub enum FaultKind {
     Drain,
     /// The node is killed and started with an empty disk.
     Wipe,
-    /// The node is killed and started with flipped bits in its files. It is wiped afterwards.
+    /// The node is killed and started with flipped bits in its files. It repairs itself or refuses to start, and is wiped afterwards.
     Corruption,
     /// Bits flip in the files of the running node, and files are truncated. The node must repair them.
     BitRot,

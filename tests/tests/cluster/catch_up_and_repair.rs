@@ -149,6 +149,90 @@ fn every_kind_of_file_is_repaired_while_the_node_runs() {
     assert_is_complete_source(&mut cluster, 0, 150);
 }
 
+/// Kills node `c`, applies `corrupt` to its data directory, and starts it. Returns when it has repaired itself.
+fn restart_with_corruption(cluster: &mut Cluster, corrupt: impl FnOnce(&Path)) {
+    let dir = cluster.node(2).data_dir();
+    cluster.kill(2);
+    corrupt(&dir);
+    cluster.start_missing();
+    eventually("the repair is complete", || cluster.node(2).log().contains("repaired corruption in stored data"));
+    cluster.is_whole();
+    assert_eq!(metric(cluster.node(2), "warrenmq_corruptions_repaired_total"), 1);
+    assert!(cluster.node(0).ctl_ok(&["problems"]).contains("Node c has repaired corrupt data"));
+}
+
+fn newest_log_file(dir: &Path) -> PathBuf {
+    files(&dir.join("log"), ".log").pop().expect("the log has a file")
+}
+
+/// A cluster in which node `c` has most of `count` messages in segments and in its snapshots.
+fn compacted_cluster(count: usize) -> Cluster {
+    let cluster = Cluster::start_with(CONFIG);
+    declare(cluster.node(0));
+    fill(cluster.node(0), 0..count);
+    cluster.is_whole();
+    await_compaction(cluster.node(2));
+    cluster
+}
+
+#[test]
+fn a_corrupt_log_is_repaired_at_startup_without_fetching_intact_data() {
+    const COUNT: usize = 300;
+    let mut cluster = compacted_cluster(COUNT);
+    let mut quarantined = PathBuf::new();
+    restart_with_corruption(&mut cluster, |dir| {
+        let file = newest_log_file(dir);
+        flip(&file, 20);
+        quarantined = dir.join("quarantine-1/log").join(file.file_name().expect("a file name"));
+    });
+    assert!(quarantined.exists(), "{}", quarantined.display());
+    // The queue and the stream each hold this much.
+    let received = metric(cluster.node(2), "warrenmq_catch_up_received_bytes_total");
+    assert!(received < COUNT * BODY_BYTES, "{received} bytes");
+    assert!(scrub(cluster.node(2)).contains("Corruption repaired: 0. Not repaired: 0"));
+
+    cluster.kill(2);
+    cluster.start_missing();
+    assert!(!cluster.node(2).log().contains("found corruption"), "{}", cluster.node(2).log());
+    assert_is_complete_source(&mut cluster, 2, COUNT);
+}
+
+#[test]
+fn a_truncated_or_missing_log_is_repaired_at_startup() {
+    let mut cluster = compacted_cluster(100);
+    restart_with_corruption(&mut cluster, |dir| {
+        let file = File::options().write(true).open(newest_log_file(dir)).expect("the file exists");
+        file.set_len(4100).expect("the file is writable");
+    });
+    assert!(cluster.node(2).log().contains("the file is truncated"), "{}", cluster.node(2).log());
+    restart_with_corruption(&mut cluster, |dir| fs::remove_dir_all(dir.join("log")).expect("the directory exists"));
+    assert!(cluster.node(2).log().contains("log files are missing"), "{}", cluster.node(2).log());
+    assert_is_complete_source(&mut cluster, 2, 100);
+}
+
+#[test]
+fn a_corrupt_or_missing_shard_snapshot_is_repaired_at_startup() {
+    let mut cluster = compacted_cluster(100);
+    restart_with_corruption(&mut cluster, |dir| files(dir, ".snapshot").iter().for_each(|file| flip(file, 20)));
+    restart_with_corruption(&mut cluster, |dir| {
+        files(dir, ".snapshot").iter().for_each(|file| fs::remove_file(file).expect("the file exists"));
+    });
+    assert_is_complete_source(&mut cluster, 2, 100);
+}
+
+#[test]
+fn a_corrupt_or_missing_identity_is_restored_at_startup() {
+    let mut cluster = compacted_cluster(5);
+    let dir = cluster.node(2).data_dir();
+    let identity = fs::read(dir.join("identity")).expect("the file exists");
+    restart_with_corruption(&mut cluster, |dir| flip(&dir.join("identity"), 20));
+    assert!(dir.join("identity.damaged").exists());
+    restart_with_corruption(&mut cluster, |dir| fs::remove_file(dir.join("identity")).expect("the file exists"));
+    assert_eq!(fs::read(dir.join("identity")).expect("the file is restored"), identity);
+    cluster.kill(0);
+    NAMES.into_iter().for_each(|name| assert_has_all(cluster.node(2), name, 5));
+}
+
 #[test]
 fn a_single_node_reports_corruption_that_it_cannot_repair() {
     let node = Node::start_with(CONFIG);

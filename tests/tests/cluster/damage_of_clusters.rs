@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use amq_protocol::protocol::{BasicProperties, confirm};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare};
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
 /// Small files, so that a few megabytes fill several, and most messages are on disk only.
 const CONFIG: &str = "message_log.file_size = 1MiB\nbody_budget.absolute = 100kB\n";
@@ -63,33 +63,66 @@ fn has_everything(node: &Node) {
     }
 }
 
+/// Waits until the node has logged the end of a repair. The repair can restart its broker.
+fn await_repair(node: &Node) {
+    eventually("the node has repaired its data", || node.log().contains("repaired corruption in stored data"));
+    eventually("the broker runs", || node.ctl(&["check_running"]).status.success());
+}
+
+/// The start verifies only the newest file. The node finds this corruption later, when it replays the entries.
 #[test]
-fn a_node_with_damage_refuses_to_start_and_gets_everything_from_the_others() {
+fn a_node_that_cannot_replay_its_log_repairs_itself() {
     let mut cluster = Cluster::start_with(CONFIG);
     fill(cluster.node(0));
     cluster.is_whole();
     cluster.kill(2);
-    let newest = log_files(&cluster, 2).pop().expect("there are several");
-    flip(&newest, [5000].into_iter());
-    // Damage that was accepted once cuts the log short. The others know what was in it.
-    for (attempt, arguments) in [vec![], vec!["--accept-damage".into()], vec![]].into_iter().enumerate() {
-        let mut setup = cluster.setup(2).clone();
-        setup.arguments.extend(arguments);
-        let said = match Node::try_start(setup) {
-            Ok(mut node) => {
-                assert_eq!(node.wait().code(), Some(1));
-                node.log()
-            }
-            Err(refusal) => refusal.reason().to_owned(),
-        };
-        assert!(said.contains("with an empty data directory"), "{said}");
-        assert!(attempt != 1 || said.contains("`warrenmq recover`"), "{said}");
-        // Damage in what was written last looks like a write that was cut off: then the node knows that something is missing, not where.
-        let names_it = said.contains(newest.to_str().expect("ASCII")) || said.contains("log ends at");
-        assert!(attempt > 0 || names_it, "{said}");
-    }
-    cluster.lose_disk(2);
+    let oldest = log_files(&cluster, 2).remove(0);
+    let (bytes, message) = (fs::read(&oldest).expect("the file exists"), text(100));
+    let offset = bytes.windows(message.len()).position(|window| window == message.as_bytes());
+    flip(&oldest, [offset.expect("the message is in the oldest file") as u64 + 500].into_iter());
+
+    let mut accepting = cluster.setup(2).clone();
+    accepting.arguments.push("--accept-damage".into());
+    let refusal = Node::try_start(accepting).err().expect("a member must not discard acknowledged entries");
+    assert!(refusal.reason().contains("not allowed on a cluster member"), "{}", refusal.reason());
+
     cluster.start_missing();
+    await_repair(cluster.node(2));
+    cluster.is_whole();
+    cluster.kill(0);
+    has_everything(cluster.node(2));
+}
+
+#[test]
+fn a_corrupt_majority_refuses_to_start_and_keeps_its_data() {
+    const HEADER_OFFSET: u64 = 20;
+    let mut cluster = Cluster::start_with(CONFIG);
+    fill(cluster.node(0));
+    cluster.is_whole();
+    let corrupt = [1, 2].map(|number| {
+        cluster.kill(number);
+        let file = log_files(&cluster, number).pop().expect("the log has a file");
+        flip(&file, [HEADER_OFFSET].into_iter());
+        file
+    });
+    let contents = |number| log_files(&cluster, number).iter().map(|file| fs::read(file).ok()).collect::<Vec<_>>();
+    let before = [1, 2].map(contents);
+    let starts = [1, 2].map(|number| {
+        let config = Some(format!("{CONFIG}cluster_formation.discovery_retry_limit = 3\n"));
+        Starting::begin(Setup { config, ..cluster.setup(number).clone() })
+    });
+    for (start, file) in starts.into_iter().zip(&corrupt) {
+        let refusal = start.end().err().expect("the only intact node is no majority");
+        for expected in ["cannot repair this node", file.to_str().expect("ASCII"), "`warrenmq recover`"] {
+            assert!(refusal.reason().contains(expected), "{}", refusal.reason());
+        }
+    }
+    assert!([1, 2].map(contents) == before, "the logs have changed");
+
+    // With one file restored, two nodes are a majority. The third waits for them.
+    flip(&corrupt[0], [HEADER_OFFSET].into_iter());
+    cluster.start_missing();
+    await_repair(cluster.node(2));
     cluster.is_whole();
     cluster.kill(0);
     has_everything(cluster.node(2));

@@ -94,6 +94,20 @@ fn a_wiped_node_without_a_list_of_peers_never_serves_beside_its_cluster() {
     }
 }
 
+/// The first node has no stored addresses outside its metadata, so it depends on its peers to connect.
+#[test]
+fn a_node_without_a_list_of_peers_repairs_a_missing_log() {
+    let (_directory, [mut a, b, _c]) = joined_nodes(false);
+    fill(&a, 20);
+    await_complete(&b, 3);
+    a.kill();
+    fs::remove_dir_all(a.data_dir().join("log")).expect("the directory exists");
+    a.restart();
+    eventually("the repair is complete", || a.log().contains("repaired corruption in stored data"));
+    await_complete(&b, 3);
+    Wire::open(&a).has_ready("q", 20);
+}
+
 fn data_dir(cluster: &Cluster, number: usize) -> PathBuf {
     cluster.setup(number).data_dir.clone().expect("each node has its own")
 }

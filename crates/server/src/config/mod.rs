@@ -193,6 +193,7 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     let mut warn = |warning| warnings.push(ConfigError::new(place.clone(), warning));
     config.management.sign_ins = sign_in.finish(&config.auth_backends.oauth2, &mut warn);
     warnings.extend(discovery.unused_settings(&config, environment));
+    config.cluster.peer_timeout = discovery.retry_time();
     if has_node_list {
         config.cluster.form_alone_after = discovery.retry_time();
     }

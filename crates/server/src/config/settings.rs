@@ -191,6 +191,8 @@ pub(crate) struct ClusterConfig {
     pub founder: Option<String>,
     /// How long the first node in `peers` waits for the others before it may create the cluster alone. `None`: forever.
     pub form_alone_after: Option<Duration>,
+    /// How long a node with corrupt data waits for the peers that can repair it. `None`: forever.
+    pub peer_timeout: Option<Duration>,
     /// Why the Erlang cookie is not the cluster secret, if there is one.
     pub cookie_rejection: Option<String>,
     /// `own_secret_file` holds an Erlang cookie that other nodes may have, not a generated secret.
@@ -560,6 +562,7 @@ impl Default for Config {
                 peers: Vec::new(),
                 founder: None,
                 form_alone_after: None,
+                peer_timeout: Some(Duration::from_secs(30)),
                 cookie_rejection: None,
                 is_own_secret_shared: false,
                 discovery: None,

@@ -98,6 +98,8 @@ pub struct LogOptions {
     pub verify: Verify,
     /// Open a damaged log with all that is good; what is lost is reported, once, and known at later starts.
     pub accept_damage: bool,
+    /// Other nodes rely on this log. A newest file that was truncated within its frames is then corrupt, and not a torn write.
+    pub is_replicated: bool,
 }
 
 impl Default for LogOptions {
@@ -115,6 +117,7 @@ impl Default for LogOptions {
             cache_bytes: 16 << 20,
             verify: Verify::Newest,
             accept_damage: false,
+            is_replicated: false,
         }
     }
 }

@@ -373,6 +373,15 @@ impl<'a> Recovery<'a> {
         }
         let traces = scan.traces(offset, self.next_frame, self.session)?;
         self.session = traces.session;
+        if self.options.is_replicated && !self.ends_in_damage {
+            // Files are preallocated, so no crash shortens one. Truncation of the unused part loses nothing.
+            let size = file.size().map_err(StorageError::io("read", path))?;
+            let is_within_frames = traces.end > u64::from(offset) || size < u64::from(offset + FRAME_HEADER_BYTES);
+            if size < u64::from(header.capacity) && is_within_frames {
+                self.damage(number, offset, format!("the file is truncated to {size} bytes"))?;
+                self.ends_in_damage = true;
+            }
+        }
         if traces.end > u64::from(offset) && !self.ends_in_damage {
             let dropped_bytes = traces.end - u64::from(offset);
             wipe(&**file, u64::from(offset), dropped_bytes).map_err(StorageError::io("clear the tail of", path))?;

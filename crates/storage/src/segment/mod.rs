@@ -12,6 +12,7 @@
 pub mod format;
 
 pub(crate) mod mending;
+mod owner;
 mod reading;
 mod rewriting;
 mod scrub;
@@ -33,6 +34,7 @@ use crate::{
 };
 
 pub use format::IndexRun;
+pub use owner::change_owner;
 pub use reading::Message;
 pub use rewriting::{NewMessage, RUN_BYTES};
 

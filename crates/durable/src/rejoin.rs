@@ -1,0 +1,233 @@
+//! Gives a data directory a new node ID, so that a node that has lost Raft state can rejoin its cluster as a new member.
+//!
+//! The log, the snapshots and the identity move to `quarantine-N`. Segments and streams stay, because they hold only
+//! committed messages, and the catch-up reuses them.
+//!
+//! The new files are written to `rejoin.new`. Renaming that directory to `rejoin` is the commit point. Before it, the data
+//! directory is unchanged. After it, the next start completes the switch before it reads any other file.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use storage::{DiskFs, FileSystem, Identity, Snapshots, StorageError};
+
+use crate::snapshot::store_at;
+
+const STAGING: &str = "rejoin.new";
+pub(crate) const COMMITTED: &str = "rejoin";
+pub(crate) const QUARANTINE_PREFIX: &str = "quarantine-";
+pub(crate) const PENDING_REPAIR: &str = "repairing";
+/// The directories that belong to the old node ID.
+const RAFT_DIRECTORIES: [&str; 2] = ["log", "snapshots"];
+/// The name prefixes of the files that belong to it.
+const RAFT_FILES: [&str; 4] = ["shard-", "replica-", "incoming-", "identity"];
+
+/// The files of the new member, before they replace the old ones. The caller holds the lock of the data directory.
+#[derive(Debug)]
+pub struct Rejoin {
+    dir: PathBuf,
+    node: [u8; 16],
+    quarantine: u64,
+}
+
+impl Rejoin {
+    /// Creates the new identity.
+    ///
+    /// # Errors
+    /// The data directory cannot be written.
+    pub fn begin(dir: &Path) -> Result<Self, StorageError> {
+        let staging = dir.join(STAGING);
+        ignore_missing(fs::remove_dir_all(&staging)).map_err(StorageError::io("remove", &staging))?;
+        let is_unused = |number: &u64| !quarantine_path(dir, *number).exists();
+        let quarantine = (1..).find(is_unused).expect("a directory has fewer than 2^64 entries");
+        fs::create_dir_all(quarantine_path(&staging, quarantine)).map_err(StorageError::io("create", &staging))?;
+        Ok(Self { dir: dir.to_owned(), node: Identity::create(&DiskFs, &staging)?.node, quarantine })
+    }
+
+    /// The directory whose contents will move to the data directory.
+    #[must_use]
+    pub fn staging_dir(&self) -> PathBuf {
+        self.dir.join(STAGING)
+    }
+
+    /// The snapshots of the new member.
+    ///
+    /// # Errors
+    /// Their directory cannot be created.
+    pub fn snapshots(&self) -> Result<Snapshots, StorageError> {
+        Snapshots::open(Arc::new(DiskFs), &self.staging_dir().join("snapshots"), self.node)
+    }
+
+    /// Switches to the new identity because of corruption in `file`. Returns the quarantine directory.
+    ///
+    /// # Errors
+    /// A file system error. The next start finds the old state, or completes the switch.
+    pub fn commit(self, file: PathBuf, detail: String) -> Result<PathBuf, StorageError> {
+        let (dir, staging) = (&self.dir, self.staging_dir());
+        PendingRepair { quarantine: self.quarantine, file, detail }.store(&staging)?;
+        let renamed = fs::rename(&staging, dir.join(COMMITTED)).and_then(|()| DiskFs.sync_dir(dir));
+        renamed.map_err(StorageError::io("rename", &staging))?;
+        complete(dir)?;
+        Ok(quarantine_path(dir, self.quarantine))
+    }
+}
+
+/// Completes a committed switch, if there is one. Every step can be repeated.
+pub(crate) fn complete(dir: &Path) -> Result<(), StorageError> {
+    let staged = dir.join(COMMITTED);
+    if !staged.exists() {
+        return Ok(());
+    }
+    let failed = || StorageError::io("move files in", dir);
+    // The quarantine directory leaves `staged` first. From then on, the files in `dir` are the new ones.
+    if let Some(name) = names(&staged).map_err(failed())?.into_iter().find(|it| it.starts_with(QUARANTINE_PREFIX)) {
+        if let (Some(old), Some(new)) = (Identity::load(&DiskFs, dir)?, Identity::load(&DiskFs, &staged)?) {
+            storage::segment::change_owner(&DiskFs, &dir.join("segments"), old.node, new.node)?;
+        }
+        let is_old = |it: &str| RAFT_DIRECTORIES.contains(&it) || RAFT_FILES.iter().any(|start| it.starts_with(start));
+        move_entries(dir, &staged.join(&name), is_old).map_err(failed())?;
+        move_entries(&staged, dir, |it| it == name).map_err(failed())?;
+    }
+    move_entries(&staged, dir, |_| true).map_err(failed())?;
+    fs::remove_dir(&staged).and_then(|()| DiskFs.sync_dir(dir)).map_err(failed())
+}
+
+fn move_entries(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> io::Result<()> {
+    for name in names(from)?.into_iter().filter(|name| is_moved(name)) {
+        fs::rename(from.join(&name), to.join(&name))?;
+    }
+    DiskFs.sync_dir(to)?;
+    DiskFs.sync_dir(from)
+}
+
+fn names(dir: &Path) -> io::Result<Vec<String>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+}
+
+fn quarantine_path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{QUARANTINE_PREFIX}{number}"))
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Corruption that kept the node from starting. The record exists until the node is a full replica again.
+#[derive(Debug, PartialEq, Eq)]
+pub struct PendingRepair {
+    /// The number of the quarantine directory; 0 if there is none.
+    pub quarantine: u64,
+    /// The corrupt file, at its original path.
+    pub file: PathBuf,
+    /// What was wrong with it.
+    pub detail: String,
+}
+
+impl PendingRepair {
+    /// Writes the record to a data directory.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn store(&self, dir: &Path) -> Result<(), StorageError> {
+        let text = format!("{}\n{}\n{}", self.quarantine, self.file.display(), self.detail);
+        store_at(&DiskFs, dir, &dir.join(PENDING_REPAIR), text.as_bytes())
+    }
+
+    /// Reads the record. An unreadable one counts as absent, because no data depends on it.
+    #[must_use]
+    pub fn load(fs: &dyn FileSystem, dir: &Path) -> Option<Self> {
+        let text = String::from_utf8(fs.read(&dir.join(PENDING_REPAIR)).ok()?).ok()?;
+        let mut lines = text.splitn(3, '\n');
+        let quarantine = lines.next()?.parse().ok()?;
+        Some(Self { quarantine, file: lines.next()?.into(), detail: lines.next()?.to_owned() })
+    }
+
+    /// Deletes the record and most of the quarantined log, which can be very large. The corrupt file and the newest one stay.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    pub fn finish(&self, dir: &Path) -> io::Result<()> {
+        let log = quarantine_path(dir, self.quarantine).join("log");
+        let files = if log.exists() { names(&log)? } else { Vec::new() };
+        let newest = files.iter().filter(|name| name.ends_with(".log")).max();
+        let is_kept = |name: &String| Some(name) == newest || self.file.ends_with(name) || name.ends_with(".lost");
+        files.iter().filter(|name| !is_kept(name)).try_for_each(|name| fs::remove_file(log.join(name)))?;
+        ignore_missing(fs::remove_file(dir.join(PENDING_REPAIR)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOG_FILES: [&str; 4] = ["log/1.log", "log/2.log", "log/3.log", "log/free-1"];
+
+    /// A data directory with a staged switch.
+    fn staged() -> (tempfile::TempDir, Identity, Rejoin) {
+        let dir = tempfile::tempdir().unwrap();
+        let old = Identity::create(&DiskFs, dir.path()).unwrap();
+        for file in LOG_FILES.into_iter().chain(["snapshots/old", "streams/kept", "incoming-0.streams", "cookie"]) {
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "old").unwrap();
+        }
+        let rejoin = Rejoin::begin(dir.path()).unwrap();
+        rejoin.snapshots().unwrap().store("cluster", &["new".into()]).unwrap();
+        fs::write(rejoin.staging_dir().join("incoming-0.streams"), "new").unwrap();
+        (dir, old, rejoin)
+    }
+
+    #[test]
+    fn the_next_start_completes_a_switch_that_was_interrupted_after_any_rename() {
+        let renames = [
+            ("identity", "rejoin/quarantine-1/identity"),
+            ("snapshots", "rejoin/quarantine-1/snapshots"),
+            ("log", "rejoin/quarantine-1/log"),
+            ("incoming-0.streams", "rejoin/quarantine-1/incoming-0.streams"),
+            ("rejoin/quarantine-1", "quarantine-1"),
+            ("rejoin/incoming-0.streams", "incoming-0.streams"),
+            ("rejoin/identity", "identity"),
+            ("rejoin/snapshots", "snapshots"),
+        ];
+        for done in 0..=renames.len() {
+            let (dir, old, rejoin) = staged();
+            let path = |name: &str| dir.path().join(name);
+            fs::rename(rejoin.staging_dir(), path(COMMITTED)).unwrap();
+            renames[..done].iter().for_each(|(from, to)| fs::rename(path(from), path(to)).unwrap());
+
+            let (snapshots, _lock) = crate::open_snapshots(dir.path()).unwrap();
+            assert_eq!(snapshots.load("cluster").unwrap().unwrap().contents, "new", "after {done} renames");
+            assert_eq!(Identity::load(&DiskFs, &path("quarantine-1")).unwrap(), Some(old));
+            let read = |name| fs::read_to_string(path(name)).unwrap();
+            assert_eq!(read("incoming-0.streams"), "new");
+            for name in ["quarantine-1/log/1.log", "quarantine-1/incoming-0.streams", "streams/kept", "cookie"] {
+                assert_eq!(read(name), "old");
+            }
+            assert!(!path("log").exists() && !path(COMMITTED).exists());
+        }
+    }
+
+    #[test]
+    fn a_switch_that_was_not_committed_changes_nothing() {
+        let (dir, old, _rejoin) = staged();
+        drop(crate::open_snapshots(dir.path()).unwrap());
+        assert_eq!(Identity::load(&DiskFs, dir.path()).unwrap(), Some(old));
+        assert!(LOG_FILES.iter().all(|file| dir.path().join(file).exists()));
+    }
+
+    #[test]
+    fn a_finished_repair_keeps_the_corrupt_and_the_newest_log_file() {
+        let (dir, _, rejoin) = staged();
+        let (file, detail) = (dir.path().join("log/1.log"), "two\nlines".to_owned());
+        let quarantine = rejoin.commit(file.clone(), detail.clone()).unwrap();
+        let pending = PendingRepair::load(&DiskFs, dir.path()).unwrap();
+        assert_eq!(pending, PendingRepair { quarantine: 1, file, detail });
+        pending.finish(dir.path()).unwrap();
+        assert_eq!(LOG_FILES.map(|file| quarantine.join(file).exists()), [true, false, true, false]);
+        assert_eq!(PendingRepair::load(&DiskFs, dir.path()), None);
+        crate::erase(dir.path()).unwrap();
+        assert!(!quarantine.exists());
+    }
+}

@@ -1,0 +1,109 @@
+//! Repairs the data directory of a stopped cluster member that cannot start or continue with it.
+//!
+//! The identity file is restored from the log's headers. Any other loss can include votes and acknowledged entries, so the
+//! node must not use its member ID again. It rejoins as a new member, which has no vote until it has caught up.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use durable::rejoin::{PendingRepair, Rejoin};
+use replication::{DataLoss, QuorumCheck, QuorumError, StartError};
+use storage::fs::Lock;
+use storage::{DiskFs, FileSystem, Identity, Snapshots, StorageError};
+use tokio::time::{Instant, sleep};
+
+use crate::Settings;
+
+/// A request that is in progress can keep the stopped broker, and so its lock, for a short time.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Prepares the data directory for another start. Waits up to `timeout` for the other nodes, and blocks on the disk.
+/// Returns `false`, and changes nothing, if the node has no peers or its operator has chosen another remedy.
+///
+/// # Errors
+/// The other nodes cannot replace the lost data, and the directory is unchanged; or a file system error.
+pub async fn repair(settings: &Settings, loss: &DataLoss, timeout: Option<Duration>) -> Result<bool, QuorumError> {
+    let Some(own) = settings.cluster.as_ref().filter(|_| !settings.accept_damage) else { return Ok(false) };
+    let dir = &settings.data_dir;
+    let _lock = lock(dir).await.map_err(StartError::from)?;
+    let stored = Identity::load(&DiskFs, dir).ok().flatten();
+    let Some(identity) = stored.or_else(|| Identity::of_log(&DiskFs, &dir.join("log"))) else { return Ok(false) };
+    let snapshots = Snapshots::open(Arc::new(DiskFs), &dir.join("snapshots"), identity.node);
+    let Some(check) = QuorumCheck::new(own, identity.node, &snapshots.map_err(StartError::from)?) else {
+        return Ok(false);
+    };
+    let (file, detail) = (loss.file.clone().unwrap_or_else(|| dir.clone()), loss.detail.clone());
+    if stored.is_none() {
+        restore_identity(dir, identity, PendingRepair { quarantine: 0, file, detail }).map_err(StartError::from)?;
+        tracing::warn!(error = %loss, "restored the node identity from the write-ahead log");
+        return Ok(true);
+    }
+    tracing::error!(error = %loss, "this node has lost Raft state; waiting for a majority of the other nodes to repair it");
+    let cluster = check.wait(settings.durable_shards, timeout).await?;
+    let switch = || {
+        let rejoin = Rejoin::begin(dir)?;
+        cluster.store_joined(&rejoin.snapshots()?)?;
+        for shard in 0..settings.durable_shards {
+            shards::replica_snapshot::checkpoint_streams(&DiskFs, dir, &rejoin.staging_dir(), shard)?;
+        }
+        rejoin.commit(file, detail)
+    };
+    let quarantine = switch().map_err(StartError::from)?;
+    tracing::warn!(
+        directory = %quarantine.display(),
+        "quarantined the write-ahead log and the snapshots; rejoining the cluster as a new member"
+    );
+    Ok(true)
+}
+
+/// Whether other nodes may rely on entries that this node has acknowledged. The caller reports an unusable directory.
+///
+/// # Errors
+/// They may, and the whole log is missing. The node would otherwise start a new log under its old member ID.
+pub(crate) fn is_log_replicated(settings: &Settings) -> Result<bool, StorageError> {
+    let dir = &settings.data_dir;
+    let read_peers = || {
+        let own = settings.cluster.as_ref()?;
+        Identity::load(&DiskFs, dir).ok()??;
+        // Opening completes an interrupted rejoin, which changes the identity.
+        let (snapshots, _lock) = durable::open_snapshots(dir).ok()?;
+        QuorumCheck::new(own, Identity::load(&DiskFs, dir).ok()??.node, &snapshots)
+    };
+    let Some(peers) = read_peers() else { return Ok(false) };
+    let log = dir.join("log");
+    let is_missing = match DiskFs.list(&log) {
+        Ok(files) => !files.iter().any(|file| file.name.ends_with(".log")),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    };
+    if is_missing && peers.has_met_peers() && !settings.accept_damage {
+        return Err(StorageError::damaged(log, 0, "all write-ahead log files are missing"));
+    }
+    Ok(true)
+}
+
+async fn lock(dir: &Path) -> Result<Box<dyn Lock>, StorageError> {
+    let started = Instant::now();
+    loop {
+        match DiskFs.lock(&dir.join("lock")) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock && started.elapsed() < LOCK_TIMEOUT => {}
+            result => return result.map_err(StorageError::io("lock", dir)),
+        }
+        sleep(LOCK_RETRY_INTERVAL).await;
+    }
+}
+
+fn restore_identity(dir: &Path, identity: Identity, finding: PendingRepair) -> Result<(), StorageError> {
+    let path = dir.join("identity");
+    if path.exists() {
+        let quarantined = storage::fs::free_name(&DiskFs, &path, "damaged")?;
+        DiskFs.rename(&path, &quarantined).map_err(StorageError::io("rename", &path))?;
+    }
+    // The record of an unfinished rejoin is still needed.
+    if PendingRepair::load(&DiskFs, dir).is_none() {
+        finding.store(dir)?;
+    }
+    identity.store(&DiskFs, dir)
+}

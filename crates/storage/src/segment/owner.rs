@@ -1,0 +1,37 @@
+//! Transfers segments to a new node ID.
+
+use std::{io::IoSlice, path::Path};
+
+use super::{
+    format::{SEGMENT_HEADER_BYTES, SegmentHeader},
+    parse_name,
+};
+use crate::{
+    error::StorageError,
+    fs::{FileSystem, read_up_to},
+};
+
+/// Changes the node ID in the header of every segment in `dir` that belongs to `from`. Other files are left for
+/// [`Segments::open`](super::Segments::open) to report. The call can be repeated after a crash. A torn header makes its
+/// segment corrupt, so other nodes must have the messages.
+///
+/// # Errors
+/// A file cannot be read or written.
+pub fn change_owner(fs: &dyn FileSystem, dir: &Path, from: [u8; 16], to: [u8; 16]) -> Result<(), StorageError> {
+    fs.create_dir(dir).map_err(StorageError::io("create", dir))?;
+    for listed in fs.list(dir).map_err(StorageError::io("list", dir))? {
+        if parse_name(&listed.name).is_none() {
+            continue;
+        }
+        let path = dir.join(&listed.name);
+        let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
+        let bytes = read_up_to(&*file, 0, SEGMENT_HEADER_BYTES).map_err(StorageError::io("read", &path))?;
+        // A header that already names `to` may not be synced yet.
+        if let Some(header) = SegmentHeader::decode(&bytes).ok().filter(|header| [from, to].contains(&header.node)) {
+            let bytes = SegmentHeader { node: to, ..header }.encode();
+            let written = file.write_at(&[IoSlice::new(&bytes)], 0).and_then(|()| file.sync());
+            written.map_err(StorageError::io("write", &path))?;
+        }
+    }
+    Ok(())
+}
