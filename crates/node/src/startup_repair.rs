@@ -35,7 +35,10 @@ pub async fn repair(settings: &Settings, loss: &DataLoss, timeout: Option<Durati
     let Some(check) = QuorumCheck::new(own, identity.node, &snapshots.map_err(StartError::from)?) else {
         return Ok(false);
     };
-    let (file, detail) = (loss.file.clone().unwrap_or_else(|| dir.clone()), loss.detail.clone());
+    let (file, detail) = match loss {
+        DataLoss::File(damage) => (damage.file.clone(), format!("{} (at byte {})", damage.lost, damage.offset)),
+        DataLoss::Group(detail) => (dir.clone(), detail.clone()),
+    };
     if stored.is_none() {
         restore_identity(dir, identity, PendingRepair { quarantine: 0, file, detail }).map_err(StartError::from)?;
         tracing::warn!(error = %loss, "restored the node identity from the write-ahead log");

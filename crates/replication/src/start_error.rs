@@ -1,34 +1,29 @@
 //! Why a node does not start, or cannot take part in its cluster.
 
-use std::path::PathBuf;
+use std::sync::Arc;
 
 use cluster::Fault;
 use storage::{Damage, StorageError};
 
 /// Corrupt or missing data without which a replica cannot take part in Raft.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{detail}")]
-pub struct DataLoss {
-    /// The file, if it is known.
-    pub file: Option<PathBuf>,
-    /// What is lost.
-    pub detail: String,
+pub enum DataLoss {
+    /// A file is corrupt or missing.
+    #[error("{0}")]
+    File(Arc<Damage>),
+    /// A Raft group lacks entries or its snapshot, and the file is unknown.
+    #[error("{0}")]
+    Group(String),
 }
 
 impl DataLoss {
     /// The loss that has stopped a Raft group, if that is the fault.
     pub fn of_fault(fault: &Fault) -> Option<Self> {
         match fault {
-            Fault::Disk(StorageError::Damaged(damage)) => Some(Self::from(&**damage)),
-            Fault::LostLog { .. } => Some(Self { file: None, detail: fault.to_string() }),
+            Fault::Disk(StorageError::Damaged(damage)) => Some(Self::File(Arc::clone(damage))),
+            Fault::LostLog { .. } => Some(Self::Group(fault.to_string())),
             _ => None,
         }
-    }
-}
-
-impl From<&Damage> for DataLoss {
-    fn from(damage: &Damage) -> Self {
-        Self { file: Some(damage.file.clone()), detail: damage.to_string() }
     }
 }
 
@@ -77,7 +72,7 @@ impl StartError {
     pub fn data_loss(&self) -> Option<DataLoss> {
         match self {
             Self::Replica(loss) => Some(loss.clone()),
-            Self::Storage(StorageError::Damaged(damage)) => Some(DataLoss::from(&**damage)),
+            Self::Storage(StorageError::Damaged(damage)) => Some(DataLoss::File(Arc::clone(damage))),
             _ => None,
         }
     }
@@ -85,10 +80,10 @@ impl StartError {
     /// Adds the remedies for a cluster member to an error about lost data.
     pub fn of_replica(self) -> Self {
         match self {
-            Self::Storage(StorageError::Damaged(damage)) => Self::Replica(DataLoss::from(&*damage)),
+            Self::Storage(StorageError::Damaged(damage)) => Self::Replica(DataLoss::File(damage)),
             Self::Cluster(
                 error @ (cluster::ClusterError::LogShortened { .. } | cluster::ClusterError::StateMissing { .. }),
-            ) => Self::Replica(DataLoss { file: None, detail: error.to_string() }),
+            ) => Self::Replica(DataLoss::Group(error.to_string())),
             other => other,
         }
     }
