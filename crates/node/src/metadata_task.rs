@@ -103,7 +103,7 @@ pub(crate) struct ReplicatedMetadata {
     /// How far all are, as they were told.
     known_to_all: Index,
     lease: Lease,
-    /// The last node for which there was no place in the cluster.
+    /// The last node whose refusal was logged.
     refused: Option<u64>,
     declared_queues: DeclaredQueues,
     placement: PlacementState,

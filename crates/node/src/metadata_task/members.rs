@@ -49,8 +49,19 @@ impl ReplicatedMetadata {
                 continue;
             }
             if known.is_none() {
-                // One that comes back without its data is another, and takes the place of who it was.
-                let before = self.state.nodes.iter().find(|(old, before)| before.name == node.name && !is_up(**old));
+                // A node that returns without its data is a new member, and replaces the old member of the same name.
+                let namesakes = || self.state.nodes.iter().filter(|(_, before)| before.name == node.name);
+                let before = namesakes().find(|(old, _)| !is_up(**old) && **old != self.cluster.me().raw());
+                // After a power failure, the old member's connection stays open until it times out.
+                if before.is_none() && namesakes().next().is_some() {
+                    if self.refused.replace(member) != Some(member) {
+                        tracing::warn!(
+                            node = &*node.name,
+                            "cannot add a node while a member with the same name is connected"
+                        );
+                    }
+                    continue;
+                }
                 if before.is_none() && self.state.nodes.len() + changes.len() >= MAX_MEMBERS {
                     if self.refused.replace(member) != Some(member) {
                         tracing::error!(

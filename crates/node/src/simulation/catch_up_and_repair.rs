@@ -1,13 +1,18 @@
 //! Incremental catch-up and repair, interrupted by power failures and leader changes.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use durable::{Files, Guard};
+use inboxes::ShardInput;
+use runtime::simulated;
 use shards::IntegrityCounts;
-use storage::FileSystem as _;
+use storage::{FileSystem as _, GroupId};
 
 use super::client::Place;
 use super::story::Story;
 use super::trials::group_of;
+use super::world::SHARDS;
 
 /// Longer than a catch-up or a repair takes.
 const TIMEOUT_MS: u64 = 30_000;
@@ -139,4 +144,54 @@ fn catch_up_takes_from_another_replica_what_is_corrupt_on_the_leader() {
     assert!(fs.damage(&Path::new("data/log").join(oldest), 200_000, 1));
     story.until(TIMEOUT_MS, "the leader is not repaired", |story| story.counts(leader).repaired > 0);
     story.verify_through(absent, place);
+}
+
+#[test]
+fn a_segment_rewrite_keeps_its_output_when_the_node_loses_leadership() {
+    const REWRITE_MS: u64 = 1000;
+    let (mut story, place, [next_leader, other, host]) = Story::with_absent_follower(4, 0, 100);
+    story.until(TIMEOUT_MS, "the follower does not catch up", |story| story.is_well());
+    story.pass(1000);
+    story.move_leader(group_of(place), host);
+    story.pass(500);
+    let input = story.segments(host);
+
+    simulated::fix_work_duration(Some(Duration::from_millis(REWRITE_MS)));
+    story.world.process(host).expect("the node runs").within(|process| {
+        let files = Files::Segments(process.broker.store().segments().of_group(group_of(place)));
+        process.broker.shards().shard(place.shard).send(ShardInput::Leave { files, guard: Guard::default() });
+    });
+    story.step();
+    simulated::fix_work_duration(None);
+    story.move_leader(group_of(place), next_leader);
+    story.pass(50);
+    assert_eq!(story.segments(host), input, "the rewrite ended before the leader change");
+    // Without peers, no repair can hide a loss.
+    for peer in [next_leader, other] {
+        story.world.crash(peer, false);
+        story.world.hosts[peer].start_at = story.world.now + 3 * REWRITE_MS;
+    }
+    story.pass(2 * REWRITE_MS);
+    let output = story.segments(host);
+    assert!(!output.is_empty(), "the node has deleted its only copy of the messages");
+    assert!(output.iter().all(|segment| !input.contains(segment)), "the segments were not rewritten");
+    story.heal(place);
+    story.verify_through(host, place);
+}
+
+#[test]
+fn a_replacement_reports_its_roles_as_assigned_only_when_it_votes() {
+    for seed in 0..8 {
+        let (mut story, _) = Story::with_one_queue(seed);
+        story.world.wipe(2, 0);
+        story.until(TIMEOUT_MS, "the node never gets its roles", |story| {
+            let Some(cluster) = story.world.process(2).map(|process| &process.cluster) else { return false };
+            let has_roles = cluster.nodes().iter().any(|node| node.member == cluster.me() && node.has_assigned_roles);
+            let votes =
+                |group| cluster.view(GroupId(group)).is_some_and(|it| it.configuration.voters.contains(&cluster.me()));
+            assert!(!has_roles || (0..=SHARDS).all(votes), "seed {seed}: another failure would stop a group");
+            has_roles
+        });
+        assert_eq!(story.world.process(2).expect("the node runs").cluster.nodes().len(), 3, "seed {seed}");
+    }
 }
