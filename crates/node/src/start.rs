@@ -125,6 +125,7 @@ impl Node {
                 questions,
             },
         );
+        cluster.limit_log_catch_up(settings.integrity.catch_up_bytes_per_second);
         let completion = Arc::clone(&cluster) as Arc<dyn storage::Completion>;
         store.listen(&completion);
         let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));

@@ -1,6 +1,7 @@
 //! The one who drives the consensus core: takes what happens to it, has it work, and carries out what it wants.
 
 mod features;
+mod log_catch_up;
 mod members;
 mod others;
 mod recovery;
@@ -23,7 +24,7 @@ use metadata::{NodeRecord, OwnerNode};
 use parking_lot::{Mutex, RwLock};
 use runtime::Mailbox;
 use rustc_hash::FxHashMap;
-use storage::{GroupId, Index, Latencies, LatencyCounts, Log};
+use storage::{Admission, GroupId, Index, Latencies, LatencyCounts, Log};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -38,6 +39,7 @@ use crate::settings::ClusterSettings;
 use crate::stored_formation::StoredFormation;
 use crate::timeouts::Timeouts;
 
+use self::log_catch_up::CatchUpLimit;
 pub use self::shard_choice::ShardLoad;
 
 /// Other nodes that a cluster can have: each has a place among the shards, for the queues in its memory.
@@ -188,6 +190,7 @@ pub struct Cluster {
     /// The placement of each group, by its number. Locked before `node`.
     assignments: Mutex<Vec<Assignment>>,
     shard_loads: Box<[ShardLoad]>,
+    catch_up_limit: CatchUpLimit,
     /// When this node last chose a shard for a queue.
     queue_assigned_at: Mutex<Duration>,
     /// There may be other nodes to connect to.
@@ -267,6 +270,7 @@ impl Cluster {
             runtime: Handle::current(),
             log,
             shard_loads: (0..inboxes.durable_shards).map(|_| ShardLoad::default()).collect(),
+            catch_up_limit: CatchUpLimit::new(inboxes.durable_shards as usize + 1),
             inboxes,
             rules: RwLock::default(),
             assignments: Mutex::default(),
@@ -454,13 +458,16 @@ impl Cluster {
         entries: &mut VecDeque<Payload>,
         mut each: impl FnMut(Proposed),
     ) -> Result<(), ProposeError> {
+        let (id, limit) = (group, &self.catch_up_limit);
         let proposed = self.with_group(group, Mailbox::send, |group, _| {
             while let Some(entry) = entries.front() {
                 let Payload { messages, ops } = entry.clone();
+                let bytes = messages.len() + ops.len();
                 each(match messages.is_empty() {
                     true => group.propose(ops, Bytes::new())?,
                     false => group.propose(messages, ops)?,
                 });
+                limit.count_proposed(id, bytes);
                 entries.pop_front();
             }
             Ok(())
@@ -480,6 +487,10 @@ impl Cluster {
 
     /// The state up to this entry is on disk: the log may forget them.
     pub fn compact(&self, group: GroupId, up_to: Index) {
+        // The log requests compaction again for as long as it is too large.
+        if self.catch_up_limit.is_delaying(group, self.now()) && self.log.admission() != Admission::CriticalOnly {
+            return;
+        }
         self.with(|node, now| node.compact(group, up_to, now));
     }
 

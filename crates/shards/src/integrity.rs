@@ -28,7 +28,7 @@ const STARTUP_REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The limits of catch-up and scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IntegritySettings {
-    /// The most bytes per second that a node fetches during catch-up. 0 means unlimited.
+    /// The most bytes per second that a node fetches during catch-up, or sends as old log entries. 0 means unlimited.
     pub catch_up_bytes_per_second: u64,
     /// The most bytes per second that the background scrub reads. 0 means unlimited.
     pub scrub_bytes_per_second: u64,

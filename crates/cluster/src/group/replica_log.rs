@@ -18,6 +18,7 @@ use super::{
     hard_state::HardState,
     snapshots,
 };
+use crate::member::MAX_MEMBERS;
 
 /// Read at once where nobody limits it.
 const READ_BYTES: u64 = 1 << 20;
@@ -209,8 +210,10 @@ impl Storage for ReplicaLog {
                 if reads.fetched.get(skip).is_some_and(|entry| entry.index == low) {
                     return Ok(reads.fetched[skip..].iter().take_while(|entry| entry.index < high).cloned().collect());
                 }
-                if reads.waiting.len() < MAX_WAITING {
-                    if !reads.waiting.iter().any(|waiting| waiting.0 == low) {
+                // Counted for each position, so that a slow read does not keep other followers from theirs.
+                let waiting = reads.waiting.iter().filter(|waiting| waiting.0 == low).count();
+                if waiting < MAX_WAITING && reads.waiting.len() < MAX_WAITING * MAX_MEMBERS {
+                    if waiting == 0 {
                         let max_bytes = max_size.unwrap_or(READ_BYTES);
                         reads.wanted.push(Fetch { from: Index(low), max_bytes });
                     }

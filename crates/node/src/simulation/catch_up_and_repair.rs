@@ -7,7 +7,7 @@ use durable::{Files, Guard};
 use inboxes::ShardInput;
 use runtime::simulated;
 use shards::IntegrityCounts;
-use storage::{FileSystem as _, GroupId};
+use storage::{FileSystem as _, GroupId, Index};
 
 use super::client::Place;
 use super::story::Story;
@@ -193,5 +193,37 @@ fn a_replacement_reports_its_roles_as_assigned_only_when_it_votes() {
             has_roles
         });
         assert_eq!(story.world.process(2).expect("the node runs").cluster.nodes().len(), 3, "seed {seed}");
+    }
+}
+
+#[test]
+fn missed_log_entries_are_rate_limited_unless_the_majority_depends_on_them() {
+    for is_needed in [false, true] {
+        let (mut story, place) = Story::with_one_queue(5);
+        let [leader, other, absent] = story.roles(place);
+        let last = |story: &Story, host| Some(story.world.process(host)?.cluster.view(group_of(place))?.last);
+        story.world.crash(absent, false);
+        story.world.hosts[absent].start_at = u64::MAX;
+        story.fill(leader, place, 1500);
+        // The restarted leader has to read the entries from its disk.
+        story.world.crash(leader, false);
+        story.world.crash(other, false);
+        story.until(TIMEOUT_MS, "no leader is elected", |story| {
+            story.world.processes().any(|it| it.cluster.view(group_of(place)).is_some_and(|view| view.leading))
+        });
+        let [leader, ..] = story.roles(place);
+        let (other, end) = (3 - leader - absent, last(&story, leader));
+        story.world.hosts[absent].start_at = story.world.now;
+        story.until(TIMEOUT_MS, "nothing is sent", |story| last(story, absent) > Some(Index(5)));
+        if is_needed {
+            story.world.crash(other, false);
+            story.world.hosts[other].start_at = u64::MAX;
+        }
+        // In this much simulated time, the limit allows about half of the entries.
+        story.pass(1000);
+        assert_eq!(last(&story, absent) >= end, is_needed);
+        story.world.shorten_log(leader);
+        story.until(TIMEOUT_MS, "the follower does not catch up", |story| last(story, absent) >= end);
+        assert_eq!(story.counts(absent).catch_up_received_bytes, 0, "the follower received a snapshot");
     }
 }

@@ -1,19 +1,15 @@
 //! Turns of the consensus core: under which lock they are made, and where their outputs go.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{LockedGroup, Node, Outputs};
 use durable::METADATA;
 use inboxes::MetadataInput;
 use inboxes::ShardInput;
-use runtime::{AbortOnPanic, Mailbox, background};
+use runtime::{AbortOnPanic, Mailbox};
 use storage::{Completion, GroupId, StorageError, Ticket, Written};
 
 use super::{Cluster, INCOMING_GROUP_OFFSET, MAX_INLINE_STEPS};
-
-/// Entries that could not be read for another node are read again after this.
-const FETCH_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// Puts something into the inbox of a shard, with a wake-up or without.
 type Tell = fn(&Mailbox<ShardInput>, ShardInput);
@@ -77,13 +73,7 @@ impl Cluster {
         }
         for (group, fetch) in fetches {
             let Some(cluster) = self.this.upgrade() else { continue };
-            background::run_in(&self.runtime, move || match cluster.log.entries(group, fetch.from, fetch.max_bytes) {
-                // The log retires a corrupt file, and the follower then receives a snapshot instead.
-                Err(error) if error.is_refusal() || matches!(error, StorageError::Damaged(_)) => {
-                    cluster.fetch_later(group, fetch.from, &error);
-                }
-                entries => _ = cluster.with(|node, _| node.fetched(group, fetch.from, entries)),
-            });
+            self.runtime.spawn(cluster.read_for_follower(group, fetch.from, fetch.max_bytes));
         }
     }
 
@@ -101,16 +91,6 @@ impl Cluster {
             }
             _ => {}
         }
-    }
-
-    /// The disk cannot be read at present. After a while the group hears that nothing came, and asks again if it still wants it.
-    fn fetch_later(self: Arc<Self>, group: GroupId, from: storage::Index, error: &storage::StorageError) {
-        tracing::debug!(%group, %error, "Raft entries for another node are temporarily unreadable");
-        let runtime = self.runtime.clone();
-        runtime.spawn(async move {
-            tokio::time::sleep(FETCH_AGAIN_AFTER).await;
-            self.with(|node, _| node.fetched(group, from, Ok(Vec::new())));
-        });
     }
 
     /// Who hears of what is written beside a group: its shard.
