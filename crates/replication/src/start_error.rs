@@ -1,6 +1,31 @@
 //! Why a node does not start, or cannot take part in its cluster.
 
-use storage::StorageError;
+use std::sync::Arc;
+
+use cluster::Fault;
+use storage::{Damage, StorageError};
+
+/// Corrupt or missing data without which a replica cannot take part in Raft.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum DataLoss {
+    /// A file is corrupt or missing.
+    #[error("{0}")]
+    File(Arc<Damage>),
+    /// A Raft group lacks entries or its snapshot, and the file is unknown.
+    #[error("{0}")]
+    Group(String),
+}
+
+impl DataLoss {
+    /// The loss that has stopped a Raft group, if that is the fault.
+    pub fn of_fault(fault: &Fault) -> Option<Self> {
+        match fault {
+            Fault::Disk(StorageError::Damaged(damage)) => Some(Self::File(Arc::clone(damage))),
+            Fault::LostLog { .. } => Some(Self::Group(fault.to_string())),
+            _ => None,
+        }
+    }
+}
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -15,13 +40,14 @@ pub enum StartError {
     /// The first user cannot be made as configured.
     #[error("cannot create the default user from default_user, default_pass and default_permissions")]
     FirstUser(#[from] topology::auth::AuthError),
-    /// A node of a cluster has lost something, and must not answer for it any more.
+    /// A cluster member has lost data that it may have acknowledged.
     #[error(
-        "{0}. If a majority of the cluster is running, start this node with an empty data directory to resynchronize \
-         it. If the other nodes are permanently lost, keep this data directory and run `warrenmq recover`. If this is \
-         the only node, start it once with --accept-damage to discard the lost data"
+        "{0}. If other nodes are down, start them and then this node. If a majority of the cluster is running, start this \
+         node with an empty data directory to resynchronize it. If the other nodes are permanently lost, keep this data \
+         directory and run `warrenmq recover`. If this is the only node, start it once with --accept-damage to discard \
+         the lost data"
     )]
-    Replica(String),
+    Replica(DataLoss),
     /// This node cannot take part in its cluster.
     #[error("cluster error: {0}")]
     Cluster(#[from] cluster::ClusterError),
@@ -42,13 +68,22 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// The same, said of a node in a cluster.
+    /// The corrupt or missing data, if that is the cause.
+    pub fn data_loss(&self) -> Option<DataLoss> {
+        match self {
+            Self::Replica(loss) => Some(loss.clone()),
+            Self::Storage(StorageError::Damaged(damage)) => Some(DataLoss::File(Arc::clone(damage))),
+            _ => None,
+        }
+    }
+
+    /// Adds the remedies for a cluster member to an error about lost data.
     pub fn of_replica(self) -> Self {
         match self {
-            Self::Storage(StorageError::Damaged(damage)) => Self::Replica(damage.to_string()),
+            Self::Storage(StorageError::Damaged(damage)) => Self::Replica(DataLoss::File(damage)),
             Self::Cluster(
                 error @ (cluster::ClusterError::LogShortened { .. } | cluster::ClusterError::StateMissing { .. }),
-            ) => Self::Replica(error.to_string()),
+            ) => Self::Replica(DataLoss::Group(error.to_string())),
             other => other,
         }
     }

@@ -22,7 +22,7 @@ use crate::listener_table::{self, Row};
 use crate::node_settings::{log_settings, settings, total_memory_bytes};
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
-use crate::start_errors::of_broker;
+use crate::start_errors::{failure, of_broker};
 use crate::{accept, definitions, management_api, node_list, ordered_start, peer_discovery};
 
 /// How long clients get to answer the `connection.close` of a node that stops.
@@ -108,15 +108,20 @@ pub(crate) async fn run(
         definitions::warn_if_no_users(&broker, config);
         anyhow::Ok(())
     };
-    tokio::select! {
-        ready = get_ready => ready?,
+    let started = tokio::select! {
+        ready = get_ready => ready,
         reason = broker.node().dismissed() => anyhow::bail!(reason),
-        reason = broker.node().has_failed() => anyhow::bail!(reason),
+        error = failure(&broker) => Err(error),
         () = shutdown.requested() => {
             broker.node().close().await;
             return Ok(());
         }
+    };
+    if started.as_ref().is_err_and(|error| crate::start_errors::data_loss(error).is_some()) {
+        // The repair moves the log's files, so its threads must have ended.
+        broker.node().close().await;
     }
+    started?;
     crate::logging::publish_by(&broker);
     let open = {
         let _runtime = entrance.enter();

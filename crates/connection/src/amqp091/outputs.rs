@@ -26,10 +26,10 @@ impl Adapter<'_> {
                 outbox.content(channel, self.state.frame_max, message.properties(), &message.body());
             }
             Output::Reply { channel, reply: Ok(reply) } => self.reply(channel, reply),
-            Output::Reply { channel, reply: Err(refusal) } | Output::ChannelFailed { channel, refusal } => {
-                if self.state.channels.contains_key(&channel) {
-                    self.raise(channel, refusal.exception());
-                }
+            Output::Reply { channel, reply: Err(refusal) } | Output::ChannelFailed { channel, refusal }
+                if self.state.channels.contains_key(&channel) =>
+            {
+                self.raise(channel, refusal.exception());
             }
             Output::Cancelled { channel, consumer_tag, .. } if capabilities.consumer_cancel_notify => {
                 let cancel = basic::Cancel { consumer_tag: (&*consumer_tag).into(), nowait: true };
