@@ -210,12 +210,12 @@ fn data_directory_that_cannot_be_made_exits_1() {
 #[test]
 fn unknown_key_is_logged_and_the_node_starts() {
     let directory = tempfile::tempdir().unwrap();
-    let configuration = "mqtt.listeners.tcp.1 = 1883\nlisteners.tcp.1 = 127.0.0.1:1\n";
+    let configuration = "tracing.username = guest\nlisteners.tcp.1 = 127.0.0.1:1\n";
     let node = Node::start(warrenmq(directory.path(), configuration, &["--listen", "127.0.0.1:0"]));
     assert!(node.ready.contains("ready"), "{}", node.ready);
     node.signal(Signal::TERM);
     let (_, _, stderr) = node.wait();
-    assert!(stderr.contains("WARN") && stderr.contains("node.conf:1: mqtt.listeners.tcp.1 has no effect"), "{stderr}");
+    assert!(stderr.contains("WARN") && stderr.contains("node.conf:1: tracing.username has no effect"), "{stderr}");
 }
 
 #[test]

@@ -23,6 +23,20 @@ pub enum ProtocolKind {
     Amqp10,
     /// The stream protocol.
     Stream,
+    /// STOMP.
+    Stomp {
+        /// The `x` of version 1.x.
+        minor: u8,
+        /// Whether the client uses WebSocket.
+        websocket: bool,
+    },
+    /// MQTT.
+    Mqtt {
+        /// The protocol level: 3 for 3.1, 4 for 3.1.1 and 5 for 5.0.
+        level: u8,
+        /// Whether the client uses WebSocket.
+        websocket: bool,
+    },
 }
 
 impl ProtocolKind {
@@ -32,6 +46,28 @@ impl ProtocolKind {
             Self::Amqp091 => "{0,9,1}",
             Self::Amqp10 => "{1,0}",
             Self::Stream => "stream",
+            Self::Stomp { minor, websocket } => {
+                let names =
+                    [["STOMP 1.0", "Web STOMP 1.0"], ["STOMP 1.1", "Web STOMP 1.1"], ["STOMP 1.2", "Web STOMP 1.2"]];
+                names[usize::from(minor.min(2))][usize::from(websocket)]
+            }
+            Self::Mqtt { level, websocket } => {
+                let names =
+                    [["MQTT 3-1", "Web MQTT 3-1"], ["MQTT 3-1-1", "Web MQTT 3-1-1"], ["MQTT 5-0", "Web MQTT 5-0"]];
+                names[usize::from(level.clamp(3, 5) - 3)][usize::from(websocket)]
+            }
+        }
+    }
+
+    /// The name in log messages, without the version.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Amqp091 | Self::Amqp10 => "AMQP",
+            Self::Stream => "stream",
+            Self::Stomp { websocket: false, .. } => "STOMP",
+            Self::Stomp { websocket: true, .. } => "Web STOMP",
+            Self::Mqtt { websocket: false, .. } => "MQTT",
+            Self::Mqtt { websocket: true, .. } => "Web MQTT",
         }
     }
 }

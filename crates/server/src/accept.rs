@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::tls::{self, ServerConfig};
+use broker::tls::{self, ServerConfig, TlsSession};
 use broker::{Acceptor, Broker, Pipe};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -47,6 +47,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, row: Row, mu
     let (limit, mut is_limit_logged) = (open_files::for_clients(), false);
     // Connections that wait for a PROXY protocol header or a WebSocket upgrade.
     let mut handshakes = JoinSet::new();
+    let websockets = Arc::new(Semaphore::new(row.max_websockets.unwrap_or(Semaphore::MAX_PERMITS)));
     loop {
         let Some(open) = &listener else {
             if is_open.wait_for(|open| *open).await.is_err() {
@@ -106,7 +107,11 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, row: Row, mu
                 if row.proxy_timeout.is_none() && row.websocket.is_none() {
                     shared.serve(&row.protocol, incoming);
                 } else {
-                    handshakes.spawn(Arc::clone(&shared).handshake(Arc::clone(&row), incoming));
+                    handshakes.spawn(Arc::clone(&shared).handshake(
+                        Arc::clone(&row),
+                        Arc::clone(&websockets),
+                        incoming,
+                    ));
                 }
             }
             Err(error) => {
@@ -127,16 +132,22 @@ impl Shared {
     }
 
     /// Reads the PROXY protocol header and upgrades to WebSocket, as far as the listener requires, and serves the client.
-    async fn handshake(self: Arc<Self>, row: Arc<Row>, mut incoming: Incoming) {
+    async fn handshake(self: Arc<Self>, row: Arc<Row>, websockets: Arc<Semaphore>, mut incoming: Incoming) {
         if let Some(limit) = row.proxy_timeout {
             let Some(client) = read_proxy_header(&mut incoming, limit).await else { return };
             incoming.peer = client;
         }
         let Some(settings) = row.websocket.clone() else { return self.serve(&row.protocol, incoming) };
         let (workers, peer) = (self.workers.clone(), incoming.peer);
+        let Ok(permit) = websockets.try_acquire_owned() else {
+            return tracing::warn!(%peer, "refused a WebSocket connection: the listener's max_connections is reached");
+        };
         let upgraded = async move {
+            let local = incoming.socket.local_addr().ok();
             match upgrade(incoming, &settings).await {
-                Ok(pipe) => self.acceptor.accept_piped(pipe, peer),
+                Ok((client, tls)) => {
+                    self.acceptor.accept_piped(Pipe { bytes: client.into_bytes(permit), local, tls }, peer)
+                }
                 Err(error) => tracing::info!(%peer, "WebSocket handshake failed: {error:#}"),
             }
         };
@@ -161,17 +172,18 @@ async fn read_proxy_header(incoming: &mut Incoming, limit: Duration) -> Option<S
 }
 
 /// Performs the TLS and WebSocket handshakes. Must run on the runtime that will serve the connection.
-async fn upgrade(Incoming { socket, tls, .. }: Incoming, settings: &websocket::Settings) -> anyhow::Result<Pipe> {
-    let local = socket.local_addr().ok();
+async fn upgrade(
+    Incoming { socket, tls, .. }: Incoming,
+    settings: &websocket::Settings,
+) -> anyhow::Result<(websocket::Client, Option<TlsSession>)> {
     // The socket was accepted on another runtime.
     let socket = TcpStream::from_std(socket.into_std()?)?;
-    let (client, tls) = match tls {
+    Ok(match tls {
         None => (websocket::accept(socket, settings).await?, None),
         Some(config) => {
             let handshake = timeout(settings.handshake_timeout, tls::accept(socket, config)).await;
             let (socket, session) = handshake.context("TLS handshake timed out")??;
             (websocket::accept(socket, settings).await?, Some(session))
         }
-    };
-    Ok(Pipe { bytes: client.into_bytes(), local, tls })
+    })
 }

@@ -214,7 +214,24 @@ fn apply_plugins(config: &mut Config, environment: &Environment) -> anyhow::Resu
         "the rabbitmq_trust_store plugin is not supported, so TLS clients would not be checked against its certificates. Disable the plugin, \
          and set ssl_options.verify, .fail_if_no_peer_cert and .cacertfile"
     );
-    config.web_amqp.is_on |= plugins.contains(ctl::WEB_AMQP);
+    for (plugin, tcp) in
+        [("rabbitmq_stomp", &mut config.stomp_listeners), ("rabbitmq_mqtt", &mut config.mqtt_listeners)]
+    {
+        tcp.is_on = plugins.contains(plugin);
+        if !tcp.is_on && (!tcp.is_default || !tcp.tls_listeners.is_empty()) {
+            warn_of_disabled_plugin(plugin);
+        }
+    }
+    for (plugin, web, https) in [
+        ("rabbitmq_web_amqp", &mut config.web_amqp, &config.tls.web_amqp),
+        ("rabbitmq_web_stomp", &mut config.web_stomp, &config.tls.web_stomp),
+        ("rabbitmq_web_mqtt", &mut config.web_mqtt, &config.tls.web_mqtt),
+    ] {
+        web.is_on |= plugins.contains(plugin);
+        if !web.is_on && (https.is_some() || (web.at.listen.is_some() && !web.at.is_optional)) {
+            warn_of_disabled_plugin(plugin);
+        }
+    }
     for message in config::restrict_default_listeners(config, &plugins, environment.erlang_cookie().is_some()) {
         tracing::info!("{message}");
     }
@@ -222,6 +239,13 @@ fn apply_plugins(config: &mut Config, environment: &Environment) -> anyhow::Resu
         tracing::warn!("{warning}");
     }
     Ok(())
+}
+
+fn warn_of_disabled_plugin(plugin: &str) {
+    tracing::warn!(
+        "the configured listeners of {plugin} stay closed because the plugin is disabled; run `rabbitmq-plugins enable \
+         {plugin}` and restart the node"
+    );
 }
 
 fn run_node(config: Config, files: Vec<PathBuf>, reloader: Reloader, environment: &Environment) -> anyhow::Result<()> {

@@ -8,7 +8,7 @@ use broker::tls::TlsAcceptor;
 use tokio::net::TcpListener;
 use websocket::{Framing, Negotiation};
 
-use crate::config::{Config, ListenAddress, SocketOptions};
+use crate::config::{Config, HttpsConfig, ListenAddress, SocketOptions, TcpPlugin, WebPlugin};
 use crate::listeners::{self, Bound};
 use crate::start_errors::{cannot_listen, cannot_listen_for};
 use crate::tls;
@@ -58,6 +58,30 @@ pub(crate) const STREAM: &Kind = &Kind {
     purposes: ["stream", "stream over TLS"],
     keys: ["stream.listeners.tcp.default", "stream.listeners.ssl.default"],
 };
+const STOMP: &Kind = &Kind {
+    label: "STOMP",
+    names: ["stomp", "stomp/ssl"],
+    purposes: ["STOMP", "STOMP over TLS"],
+    keys: ["stomp.listeners.tcp.default", "stomp.listeners.ssl.default"],
+};
+const WEB_STOMP: &Kind = &Kind {
+    label: "STOMP over WebSocket",
+    names: ["http/web-stomp", "https/web-stomp"],
+    purposes: ["STOMP over WebSocket", "STOMP over WebSocket and TLS (HTTPS)"],
+    keys: ["web_stomp.tcp.port", "web_stomp.ssl.port"],
+};
+const MQTT: &Kind = &Kind {
+    label: "MQTT",
+    names: ["mqtt", "mqtt/ssl"],
+    purposes: ["MQTT", "MQTT over TLS"],
+    keys: ["mqtt.listeners.tcp.default", "mqtt.listeners.ssl.default"],
+};
+const WEB_MQTT: &Kind = &Kind {
+    label: "MQTT over WebSocket",
+    names: ["http/web-mqtt", "https/web-mqtt"],
+    purposes: ["MQTT over WebSocket", "MQTT over WebSocket and TLS (HTTPS)"],
+    keys: ["web_mqtt.tcp.port", "web_mqtt.ssl.port"],
+};
 
 /// A row of the table.
 #[derive(Clone, Debug)]
@@ -70,8 +94,34 @@ pub(crate) struct Row {
     /// If set, clients must send a PROXY protocol header within this time.
     pub(crate) proxy_timeout: Option<Duration>,
     pub(crate) options: SocketOptions,
+    /// The connection limit of a WebSocket listener.
+    pub(crate) max_websockets: Option<usize>,
     /// No setting asked for the address, so the node starts without it if it is in use.
     is_optional: bool,
+}
+
+/// A protocol's adapter, and how the protocol is carried over WebSocket.
+struct Adapter {
+    protocol: Protocol,
+    subprotocols: &'static [&'static str],
+    negotiation: Negotiation,
+    framing: Framing,
+    max_message_bytes: usize,
+}
+
+fn amqp(config: &Config) -> Adapter {
+    Adapter {
+        protocol: Protocol::Amqp,
+        subprotocols: &["amqp"],
+        negotiation: Negotiation::RequiredIfOffered,
+        framing: Framing::Binary,
+        max_message_bytes: AMQP_WEBSOCKET_MESSAGE_BYTES.max(config.frame_max_bytes as usize),
+    }
+}
+
+/// `None`: STOMP is not supported.
+fn stomp(_: &Config) -> Option<Adapter> {
+    None
 }
 
 /// Builds the table.
@@ -79,39 +129,96 @@ pub(crate) struct Row {
 /// # Errors
 /// A required certificate cannot be used.
 pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
-    let shared_tls = tls::for_clients(config)?;
-    let template = |kind, protocol, is_proxied: bool| Row {
-        kind,
-        protocol,
-        address: ListenAddress::Any(0),
-        tls: None,
-        websocket: None,
-        proxy_timeout: is_proxied.then_some(config.handshake_timeout),
-        options: SocketOptions::default(),
-        is_optional: false,
-    };
-    let amqp = Row { options: config.socket_options, ..template(AMQP, Protocol::Amqp, config.proxy_protocol) };
-    let mut rows = amqp.at(&config.listeners, &config.tls.listeners, shared_tls.as_ref());
-    if config.web_amqp.is_on {
-        let web = &config.web_amqp;
-        let websocket = Some(Arc::new(websocket::Settings {
-            path: if web.path.is_empty() { "/".to_owned() } else { web.path.clone() },
-            allow_origins: web.allow_origins.clone(),
-            subprotocols: &["amqp"],
-            negotiation: Negotiation::RequiredIfOffered,
-            framing: Framing::Binary,
-            max_message_bytes: AMQP_WEBSOCKET_MESSAGE_BYTES.max(config.frame_max_bytes as usize),
-            handshake_timeout: config.handshake_timeout,
-        }));
-        let https = config.tls.web_amqp.as_ref();
-        let tls = https.map(|https| tls::for_http(https, WEB_AMQP.label)).transpose()?;
-        let row = Row { websocket, ..template(WEB_AMQP, Protocol::Amqp, config.proxy_protocol) };
-        rows.extend(row.at(web.at.listen.as_slice(), https.map(|https| https.listen).as_slice(), tls.as_ref()));
-    }
+    let mut table = Table { config, shared_tls: tls::for_clients(config)?, rows: Vec::new() };
+    let row = Row { options: config.socket_options, ..table.template(AMQP, Protocol::Amqp, config.proxy_protocol) };
+    table.add(&row, &config.listeners, &config.tls.listeners);
+    table.add_websocket(WEB_AMQP, &amqp(config), &config.web_amqp, config.tls.web_amqp.as_ref())?;
     let stream = &config.stream;
-    let row = Row { is_optional: stream.is_optional, ..template(STREAM, Protocol::Stream, stream.proxy_protocol) };
-    rows.extend(row.at(&stream.listeners, &stream.tls_listeners, shared_tls.as_ref()));
-    Ok(rows)
+    let row =
+        Row { is_optional: stream.is_optional, ..table.template(STREAM, Protocol::Stream, stream.proxy_protocol) };
+    table.add(&row, &stream.listeners, &stream.tls_listeners);
+    for (adapter, (kind, tcp), (web_kind, web, https)) in [
+        (stomp(config), (STOMP, &config.stomp_listeners), (WEB_STOMP, &config.web_stomp, &config.tls.web_stomp)),
+        (mqtt(config), (MQTT, &config.mqtt_listeners), (WEB_MQTT, &config.web_mqtt, &config.tls.web_mqtt)),
+    ] {
+        match adapter {
+            Some(adapter) => {
+                table.add_tcp(kind, &adapter, tcp);
+                table.add_websocket(web_kind, &adapter, web, https.as_ref())?;
+            }
+            None if tcp.is_on => tracing::error!("{} is not supported, so its listeners stay closed", kind.label),
+            None => {}
+        }
+    }
+    Ok(table.rows)
+}
+
+/// `None`: MQTT is not supported.
+fn mqtt(_: &Config) -> Option<Adapter> {
+    None
+}
+
+/// The table while it is built.
+struct Table<'a> {
+    config: &'a Config,
+    /// `ssl_options`, which all listeners without WebSocket use.
+    shared_tls: Option<Arc<TlsAcceptor>>,
+    rows: Vec<Row>,
+}
+
+impl Table<'_> {
+    /// A row without an address.
+    fn template(&self, kind: &'static Kind, protocol: Protocol, is_proxied: bool) -> Row {
+        Row {
+            kind,
+            protocol,
+            address: ListenAddress::Any(0),
+            tls: None,
+            websocket: None,
+            proxy_timeout: is_proxied.then_some(self.config.handshake_timeout),
+            options: SocketOptions::default(),
+            max_websockets: None,
+            is_optional: false,
+        }
+    }
+
+    fn add(&mut self, template: &Row, plain: &[ListenAddress], encrypted: &[ListenAddress]) {
+        self.rows.extend(template.at(plain, encrypted, self.shared_tls.as_ref()));
+    }
+
+    fn add_tcp(&mut self, kind: &'static Kind, adapter: &Adapter, plugin: &TcpPlugin) {
+        if plugin.is_on {
+            let row =
+                Row { options: plugin.options, ..self.template(kind, adapter.protocol.clone(), plugin.proxy_protocol) };
+            self.add(&row, &plugin.listeners, &plugin.tls_listeners);
+        }
+    }
+
+    fn add_websocket(
+        &mut self,
+        kind: &'static Kind,
+        adapter: &Adapter,
+        plugin: &WebPlugin,
+        https: Option<&HttpsConfig>,
+    ) -> anyhow::Result<()> {
+        if !plugin.is_on {
+            return Ok(());
+        }
+        let websocket = Some(Arc::new(websocket::Settings {
+            path: plugin.path.clone(),
+            allow_origins: plugin.allow_origins.clone(),
+            subprotocols: adapter.subprotocols,
+            negotiation: adapter.negotiation,
+            framing: adapter.framing,
+            max_message_bytes: plugin.max_message_bytes.unwrap_or(adapter.max_message_bytes),
+            handshake_timeout: self.config.handshake_timeout,
+        }));
+        let template = self.template(kind, adapter.protocol.clone(), plugin.proxy_protocol);
+        let row = Row { websocket, max_websockets: plugin.max_connections, ..template };
+        let tls = https.map(|https| tls::for_http(https, kind.label)).transpose()?;
+        self.rows.extend(row.at(plugin.at.listen.as_slice(), https.map(|https| https.listen).as_slice(), tls.as_ref()));
+        Ok(())
+    }
 }
 
 /// Binds the addresses, so that a conflict is reported before the node reads its data.

@@ -12,7 +12,9 @@ use crate::config::{Config, HttpsConfig};
 /// # Errors
 /// All listeners have TLS, and nobody could use them.
 pub(crate) fn for_clients(config: &Config) -> anyhow::Result<Option<Arc<TlsAcceptor>>> {
-    if config.tls.listeners.is_empty() && config.stream.tls_listeners.is_empty() {
+    let mut keys = config.tls.listener_keys.clone();
+    keys.extend(config.other_tls_listeners().filter(|(_, is_on)| *is_on).map(|(key, _)| key.to_owned()));
+    if config.tls.listeners.is_empty() && keys.is_empty() {
         return Ok(None);
     }
     let acceptor = config.tls.options.clone().map(TlsAcceptor::new);
@@ -26,10 +28,6 @@ pub(crate) fn for_clients(config: &Config) -> anyhow::Result<Option<Arc<TlsAccep
             "all client listeners use TLS, but TLS is misconfigured, so no client could connect: {problem}"
         );
         let then = if acceptor.is_some() { ". TLS clients will be accepted once the files are fixed" } else { "" };
-        let mut keys = config.tls.listener_keys.clone();
-        if !config.stream.tls_listeners.is_empty() {
-            keys.push("stream.listeners.ssl".to_owned());
-        }
         tracing::error!(
             "TLS is misconfigured, so {} has no effect and only plaintext clients are served: {problem}{then}",
             keys.join(", ")

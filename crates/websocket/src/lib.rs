@@ -119,10 +119,14 @@ where
 
 impl Client {
     /// Spawns the relay on the current runtime, and returns the byte stream. Closing either side closes the other.
+    /// `guard` is dropped when the relay ends.
     #[must_use]
-    pub fn into_bytes(self) -> DuplexStream {
+    pub fn into_bytes(self, guard: impl Send + 'static) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(relay::BUFFER_BYTES);
-        tokio::spawn(relay::run(self.stream, theirs, self.framing));
+        tokio::spawn(async move {
+            relay::run(self.stream, theirs, self.framing).await;
+            drop(guard);
+        });
         ours
     }
 }

@@ -112,7 +112,7 @@ fn is_unknown(key: &str) -> bool {
 
 #[test]
 fn documented_configuration_keys_are_known_to_the_binary() {
-    for key in ["no_such_setting", "heartbeet", "default_usr", "mqtt.listeners.tcp.default", "log.file.no_such"] {
+    for key in ["no_such_setting", "heartbeet", "default_usr", "tracing.username", "log.file.no_such"] {
         assert!(is_unknown(key), "this test does not recognize the message for the unknown key {key}");
     }
     let mut keys = documented_keys();

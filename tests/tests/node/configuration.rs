@@ -85,9 +85,9 @@ fn what_is_not_taken_over_has_a_line_in_the_log() {
         std::fs::write(&path, content).expect("written");
         path.to_str().expect("text").to_owned()
     };
-    let plugins = file("enabled_plugins", "[rabbitmq_management,rabbitmq_mqtt].\n");
+    let plugins = file("enabled_plugins", "[rabbitmq_management,rabbitmq_top].\n");
     let advanced =
-        file("advanced.config", "[{rabbit, [{heartbeat, 33}]},\n {rabbitmq_mqtt, [{allow_anonymous, true}]}].\n");
+        file("advanced.config", "[{rabbit, [{heartbeat, 33}]},\n {rabbitmq_top, [{interval, 5}]}].\n");
     let variables = [
         ("RABBITMQ_ENABLED_PLUGINS_FILE", plugins.as_str()),
         ("RABBITMQ_ADVANCED_CONFIG_FILE", advanced.as_str()),
@@ -95,7 +95,7 @@ fn what_is_not_taken_over_has_a_line_in_the_log() {
         ("RABBITMQ_MOTD_FILE", "/etc/motd"),
     ];
     let log = directory.path().join("not/there/yet/node.log");
-    let config = format!("log.file = {}\nmqtt.vhost = /\nhartbeat = 9\n", log.display());
+    let config = format!("log.file = {}\ntracing.username = guest\nhartbeat = 9\n", log.display());
     let node = Node::start_as(with_environment(Setup::config(&config), &variables));
     let mut c = Wire::greeted(&node);
     c.send_on(0, start_ok(&Options::default()));
@@ -103,10 +103,10 @@ fn what_is_not_taken_over_has_a_line_in_the_log() {
     assert_eq!((tune.heartbeat, tune.channel_max), (33, 7));
     let log = std::fs::read_to_string(log).expect("the folder was made");
     for line in [
-        "warrenmq.conf:2: mqtt.vhost has no effect",
+        "warrenmq.conf:2: tracing.username has no effect",
         "warrenmq.conf:3: unknown key hartbeat. Did you mean heartbeat?",
-        "advanced.config:2: rabbitmq_mqtt has no effect",
-        "enabled_plugins: unsupported plugins are ignored: rabbitmq_mqtt",
+        "advanced.config:2: rabbitmq_top has no effect",
+        "enabled_plugins: unsupported plugins are ignored: rabbitmq_top",
         "RABBITMQ_MOTD_FILE: has no effect",
         "+P has no effect",
     ] {

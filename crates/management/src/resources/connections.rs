@@ -76,10 +76,11 @@ fn connection(call: &Call, mut row: Row, no_tls: &Value) -> Result<Value, Failur
     row.insert("client_properties".to_owned(), properties);
     let protocol = match row["protocol"].as_str() {
         Some("{1,0}") => "AMQP 1-0",
-        Some("stream") => "stream",
-        _ => "AMQP 0-9-1",
+        Some("{0,9,1}") | None => "AMQP 0-9-1",
+        Some(other) => other,
     };
-    row.insert("protocol".to_owned(), protocol.into());
+    let protocol = Value::from(protocol);
+    row.insert("protocol".to_owned(), protocol);
     row.insert("type".to_owned(), "network".into());
     let user = row["user"].clone();
     row.insert("user_who_performed_action".to_owned(), user);

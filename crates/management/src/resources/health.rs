@@ -66,6 +66,12 @@ pub(crate) async fn protocols(call: &mut Call) -> Outcome {
         "cli" | "distribution" => "clustering".to_owned(),
         "mqtts" | "mqtt+ssl" | "mqtt+tls" => "mqtt/ssl".to_owned(),
         "stomps" | "stomp+ssl" | "stomp+tls" => "stomp/ssl".to_owned(),
+        "mqtt3.1" | "mqtt3.1.1" | "mqtt31" | "mqtt311" | "mqtt3_1" | "mqtt3_1_1" => "mqtt".to_owned(),
+        "stomp1.0" | "stomp1.1" | "stomp1.2" | "stomp10" | "stomp11" | "stomp12" => "stomp".to_owned(),
+        "webmqtt" | "web-mqtt" | "web_mqtt" => "http/web-mqtt".to_owned(),
+        "webstomp" | "web-stomp" | "web_stomp" => "http/web-stomp".to_owned(),
+        "web-mqtt/ssl" | "web-mqtt/tls" | "web-mqtt+ssl" | "web-mqtt+tls" => "https/web-mqtt".to_owned(),
+        "web-stomp/ssl" | "web-stomp/tls" | "web-stomp+ssl" | "web-stomp+tls" => "https/web-stomp".to_owned(),
         other => other.to_owned(),
     };
     let missing: Vec<String> = wanted.split(',').map(usual).filter(|name| !active.contains(&name.as_str())).collect();

@@ -105,6 +105,10 @@ fn prefix(application: &str) -> Option<&'static [&'static str]> {
         "rabbitmq_management" => Some(&["management"]),
         "rabbitmq_prometheus" => Some(&["prometheus"]),
         "rabbitmq_stream" => Some(&["stream"]),
+        "rabbitmq_stomp" => Some(&["stomp"]),
+        "rabbitmq_web_stomp" => Some(&["web_stomp"]),
+        "rabbitmq_mqtt" => Some(&["mqtt"]),
+        "rabbitmq_web_mqtt" => Some(&["web_mqtt"]),
         "rabbitmq_trust_store" => Some(&["trust_store"]),
         "rabbitmq_auth_backend_cache" => Some(&["auth_cache"]),
         "rabbitmq_auth_backend_http" => Some(&["auth_http"]),
@@ -151,7 +155,9 @@ pub(super) fn apply(
         {
             flatten(&renamed(application, key), &parts[0], &mut lines);
         }
-        ("rabbitmq_stream", "tcp_listeners", Term::List(items)) if items.is_empty() => {
+        ("rabbitmq_stream" | "rabbitmq_stomp" | "rabbitmq_mqtt", "tcp_listeners", Term::List(items))
+            if items.is_empty() =>
+        {
             lines.push(([words, renamed(application, key)].concat(), "none".to_owned()));
         }
         ("rabbit", "auth_backends", Term::List(items)) => {
@@ -235,8 +241,8 @@ fn backend(key: &[String], named: &Term, lines: &mut Vec<(Vec<String>, String)>)
 /// The words of a key in `rabbitmq.conf`, without those of its application.
 fn renamed(application: &str, key: &str) -> Vec<String> {
     let name = match (application, key) {
-        ("rabbit" | "rabbitmq_stream", "ssl_listeners") => "listeners.ssl",
-        ("rabbitmq_stream", "tcp_listeners") => "listeners.tcp",
+        ("rabbit" | "rabbitmq_stream" | "rabbitmq_stomp" | "rabbitmq_mqtt", "ssl_listeners") => "listeners.ssl",
+        ("rabbitmq_stream" | "rabbitmq_stomp" | "rabbitmq_mqtt", "tcp_listeners") => "listeners.tcp",
         ("rabbit", "cluster_nodes") => "cluster_formation.classic_config.nodes",
         ("rabbit", "log_levels") => "log",
         ("rabbit", "incoming_message_interceptors") => "message_interceptors.incoming",
@@ -248,8 +254,12 @@ fn renamed(application: &str, key: &str) -> Vec<String> {
             "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration"
         }
         ("rabbitmq_management", "disable_management_stats") => "disable_stats",
-        ("rabbitmq_management" | "rabbitmq_prometheus", "tcp_config") => "tcp",
-        ("rabbitmq_management" | "rabbitmq_prometheus", "ssl_config") => "ssl",
+        ("rabbitmq_management" | "rabbitmq_prometheus" | "rabbitmq_web_stomp" | "rabbitmq_web_mqtt", "tcp_config") => {
+            "tcp"
+        }
+        ("rabbitmq_management" | "rabbitmq_prometheus" | "rabbitmq_web_stomp" | "rabbitmq_web_mqtt", "ssl_config") => {
+            "ssl"
+        }
         ("rabbitmq_management", "cors_allow_origins") => "cors.allow_origins",
         ("rabbitmq_management", "cors_max_age") => "cors.max_age",
         _ => return vec![key.to_owned()],

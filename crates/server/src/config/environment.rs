@@ -21,6 +21,7 @@ const DEFAULT_PASS: &str = "RABBITMQ_DEFAULT_PASS";
 const DEFAULT_USER: &str = "RABBITMQ_DEFAULT_USER";
 const DEFAULT_VHOST: &str = "RABBITMQ_DEFAULT_VHOST";
 const DIST_PORT: &str = "RABBITMQ_DIST_PORT";
+const ENABLED_PLUGINS: &str = "RABBITMQ_ENABLED_PLUGINS";
 const ENABLED_PLUGINS_FILE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 const ERLANG_COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
 const HOME: &str = "WARRENMQ_HOME";
@@ -47,7 +48,7 @@ const ERL_FLAGS: [&str; 3] = ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"];
 const SECURITY_WORDS: [&str; 3] = ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS"];
 
 /// The variables that count.
-const VARIABLES: [&str; 27] = [
+const VARIABLES: [&str; 28] = [
     ADVANCED_CONFIG_FILE,
     CONFIG_FILE,
     CONFIG_FILES,
@@ -57,6 +58,7 @@ const VARIABLES: [&str; 27] = [
     DEFAULT_USER,
     DEFAULT_VHOST,
     DIST_PORT,
+    ENABLED_PLUGINS,
     ENABLED_PLUGINS_FILE,
     ERLANG_COOKIE,
     HOME,
@@ -78,16 +80,15 @@ const VARIABLES: [&str; 27] = [
 ];
 
 /// Variables of RabbitMQ that this version does not know, and what does the same.
-const WITHOUT_EFFECT: [(&str, &str); 15] = [
+const WITHOUT_EFFECT: [(&str, &str); 14] = [
     ("RABBITMQ_DEFAULT_PASSWORD", "Did you mean RABBITMQ_DEFAULT_PASS?"),
     ("RABBITMQ_DEFAULT_USERNAME", "Did you mean RABBITMQ_DEFAULT_USER?"),
-    ("RABBITMQ_ENABLED_PLUGINS", "Supported plugins are built in and always enabled"),
     ("RABBITMQ_FEATURE_FLAGS", "All feature flags are always enabled"),
     // Names of other images, for which compose files may have been written.
     ("RABBITMQ_ERL_COOKIE", "Did you mean RABBITMQ_ERLANG_COOKIE?"),
     ("RABBITMQ_NODE_NAME", "Did you mean RABBITMQ_NODENAME?"),
     ("RABBITMQ_PASSWORD", "Did you mean RABBITMQ_DEFAULT_PASS?"),
-    ("RABBITMQ_PLUGINS", "Supported plugins are built in and always enabled"),
+    ("RABBITMQ_PLUGINS", "Did you mean RABBITMQ_ENABLED_PLUGINS?"),
     ("RABBITMQ_USERNAME", "Did you mean RABBITMQ_DEFAULT_USER?"),
     ("RABBITMQ_VHOST", "Did you mean RABBITMQ_DEFAULT_VHOST?"),
     ("RABBITMQ_MOTD_FILE", "A message of the day is not supported"),
@@ -231,6 +232,11 @@ impl Environment {
     /// The file of enabled plugins.
     pub(crate) fn enabled_plugins_file(&self) -> Option<PathBuf> {
         self.get(ENABLED_PLUGINS_FILE).map(PathBuf::from)
+    }
+
+    /// The comma-separated plugins that replace the enabled plugins file, or `ALL`.
+    pub(crate) fn enabled_plugins(&self) -> Option<&str> {
+        self.get(ENABLED_PLUGINS)
     }
 
     /// Where the node is to write its process id, for scripts that wait for it.

@@ -22,7 +22,8 @@ enum Exposure {
 impl Exposure {
     fn of(config: &Config) -> Self {
         let tls = &config.tls;
-        let has_tls = !tls.listeners.is_empty() || !config.stream.tls_listeners.is_empty() || tls.web_amqp.is_some();
+        let has_tls =
+            !tls.listeners.is_empty() || config.other_tls_listeners().any(|(_, is_on)| is_on) || tls.web_amqp.is_some();
         if config.listeners.is_empty() && has_tls {
             return Self::TlsOnly;
         }
@@ -67,18 +68,31 @@ pub(crate) fn restrict_default_listeners(
         }
         addresses
     };
-    let web_amqp = config.web_amqp.is_on.then_some((&mut config.web_amqp.at, "rabbitmq_web_amqp", "web_amqp.tcp.port"));
+    let web = [
+        (&mut config.web_amqp, "rabbitmq_web_amqp", "web_amqp.tcp.port"),
+        (&mut config.web_stomp, "rabbitmq_web_stomp", "web_stomp.tcp.port"),
+        (&mut config.web_mqtt, "rabbitmq_web_mqtt", "web_mqtt.tcp.port"),
+    ];
+    let web = web.into_iter().filter(|(web, ..)| web.is_on).map(|(web, plugin, key)| (&mut web.at, plugin, key));
     let http = [
         (&mut config.management.at, "rabbitmq_management", "management.tcp.port"),
         (&mut config.prometheus.at, "rabbitmq_prometheus", "prometheus.tcp.port"),
     ];
-    for (at, plugin, key) in http.into_iter().chain(web_amqp) {
+    for (at, plugin, key) in http.into_iter().chain(web) {
         if let Some(default) = at.listen.filter(|_| at.is_optional) {
             at.listen = restrict(default, plugin, key).first().copied();
         }
     }
     if let (true, &[default]) = (config.stream.is_optional, config.stream.listeners.as_slice()) {
         config.stream.listeners = restrict(default, "rabbitmq_stream", "stream.listeners.tcp.default");
+    }
+    for (tcp, plugin, key) in [
+        (&mut config.stomp_listeners, "rabbitmq_stomp", "stomp.listeners.tcp.default"),
+        (&mut config.mqtt_listeners, "rabbitmq_mqtt", "mqtt.listeners.tcp.default"),
+    ] {
+        if let (true, &[default]) = (tcp.is_on && tcp.is_default, tcp.listeners.as_slice()) {
+            tcp.listeners = restrict(default, plugin, key);
+        }
     }
     let cluster = &mut config.cluster;
     let has_tls = cluster.tls.certificate.is_some() || cluster.tls.from_erlang.is_some();

@@ -19,16 +19,17 @@ use super::file::Entry;
 use super::identity::Identity;
 use super::log_keys::LogDraft;
 use super::names::{self, Unknown};
+use super::plugin_listeners::{
+    MQTT_PORT, STOMP_PORT, TcpDraft, WEB_AMQP_PORT, WEB_MQTT_PORT, WEB_STOMP_PORT, WebDraft,
+};
 use super::settings::{
-    Config, DATA_DIR, DiskLimit, HttpAddress, MANAGEMENT_PORT, MIN_REPLICAS, PROMETHEUS_PORT, SocketOptions,
-    short_host_name,
+    Config, DATA_DIR, DiskLimit, HttpAddress, MANAGEMENT_PORT, MIN_REPLICAS, PROMETHEUS_PORT, short_host_name,
 };
 use super::sign_in::SignInDraft;
 use super::stream::StreamDraft;
 use super::tls::TlsDraft;
 use super::value::{ListenAddress, at_most, boolean, frame_size, integer, parse_peer, ratio, size};
 use super::vhost_defaults::Defaults;
-use super::web_amqp::WebAmqpDraft;
 use super::{ConfigError, Place, Warning, unsupported};
 
 /// Largest frame that may be configured, in bytes; what 0, "no limit", stands for. A frame is read into memory whole.
@@ -86,9 +87,6 @@ const MAX_HTTP_BODY_BYTES: u64 = broker::admin::MAX_DEFINITIONS_BYTES as u64;
 const MAX_CORS_AGE_S: u64 = 86_400;
 /// Longest login to the management page, in minutes: a year.
 const MAX_LOGIN_MINUTES: u64 = 525_600;
-
-/// The largest value of an integer socket option.
-const MAX_SOCKET_OPTION: u64 = i32::MAX as u64;
 
 /// The most AMQP 1.0 sessions of a connection. Each needs a channel number, and one more marks an invalid session.
 const MAX_SESSIONS: u64 = u16::MAX as u64 - 1;
@@ -177,7 +175,11 @@ pub(super) struct Draft {
     /// Logins to the management page with accounts of others.
     pub sign_in: SignInDraft,
     prometheus: HttpPlace,
-    web_amqp: WebAmqpDraft,
+    web_amqp: WebDraft,
+    web_stomp: WebDraft,
+    web_mqtt: WebDraft,
+    stomp_listeners: TcpDraft,
+    mqtt_listeners: TcpDraft,
     stream: StreamDraft,
     /// `management.cors.allow_origins.N`.
     allow_origins: BTreeMap<String, String>,
@@ -387,10 +389,14 @@ impl Draft {
             ["definitions", "skip_if_unchanged"] => config.skip_unchanged_definitions = boolean(value)?,
             ["management", rest @ ..] => return self.set_management(rest, value),
             ["web_amqp", rest @ ..] => return self.web_amqp.set(rest, value),
+            ["web_stomp", rest @ ..] => return self.web_stomp.set(rest, value),
+            ["stomp", rest @ ..] => return self.stomp_listeners.set(rest, value),
             ["prometheus", "tcp", rest @ ..] => return self.prometheus.set(rest, value),
             ["prometheus", "authentication", "enabled"] => config.prometheus.needs_login = boolean(value)?,
             ["prometheus", "path"] => config.prometheus.path = path(value)?,
             ["stream", rest @ ..] => return self.stream.set(rest, value),
+            ["web_mqtt", rest @ ..] => return self.web_mqtt.set(rest, value),
+            ["mqtt", rest @ ..] => return self.mqtt_listeners.set(rest, value),
             ["proxy_protocol"] => config.proxy_protocol = boolean(value)?,
             ["prometheus", "return_per_object_metrics"] => config.prometheus.per_object = boolean(value)?,
             ["quorum_queue", "initial_cluster_size"]
@@ -418,15 +424,8 @@ impl Draft {
     /// The keys about client sockets, declarations and published messages.
     fn set_client_behaviour(&mut self, key: &[&str], value: &str) -> Result<bool, String> {
         let config = &mut self.config;
-        let socket = &mut config.socket_options;
         match key {
-            ["tcp_listen_options"] if value == "none" => *socket = SocketOptions::default(),
-            ["tcp_listen_options", "backlog"] => {
-                socket.backlog = Some(integer(value, "a number of connections", 0..=MAX_SOCKET_OPTION)?);
-            }
-            ["tcp_listen_options", "keepalive"] => socket.keepalive = boolean(value)?,
-            ["tcp_listen_options", "sndbuf"] => socket.send_buffer_bytes = Some(size(value, 0..=MAX_SOCKET_OPTION)?),
-            ["tcp_listen_options", "recbuf"] => socket.receive_buffer_bytes = Some(size(value, 0..=MAX_SOCKET_OPTION)?),
+            ["tcp_listen_options", rest @ ..] => return config.socket_options.set(rest, value),
             ["session_max_per_connection"] => {
                 let sessions = at_most(value, "a number of sessions", MAX_SESSIONS, &mut self.remark)?;
                 config.amqp10_limits.sessions = sessions.max(1) as u16;
@@ -558,7 +557,14 @@ impl Draft {
         let mut config = self.config;
         config.management.at = self.management.address(MANAGEMENT_PORT, self.named_listener);
         config.prometheus.at = self.prometheus.address(PROMETHEUS_PORT, self.named_listener);
-        config.web_amqp = self.web_amqp.finish(self.named_listener);
+        let is_on = self.web_amqp.has_keys;
+        config.web_amqp = self.web_amqp.finish(WEB_AMQP_PORT, self.named_listener);
+        config.web_amqp.is_on = is_on;
+        config.web_amqp.proxy_protocol |= config.proxy_protocol;
+        config.web_stomp = self.web_stomp.finish(WEB_STOMP_PORT, self.named_listener);
+        config.web_mqtt = self.web_mqtt.finish(WEB_MQTT_PORT, self.named_listener);
+        config.stomp_listeners = self.stomp_listeners.finish(STOMP_PORT, self.named_listener);
+        config.mqtt_listeners = self.mqtt_listeners.finish(MQTT_PORT, self.named_listener);
         config.stream = self.stream.finish(self.named_listener);
         config.management.allow_origins = self.allow_origins.into_values().collect();
         if self.no_listeners {

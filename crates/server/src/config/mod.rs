@@ -23,6 +23,7 @@ mod ldap;
 mod log_keys;
 mod names;
 mod oauth2;
+mod plugin_listeners;
 mod references;
 mod registries;
 mod schedule;
@@ -37,7 +38,6 @@ mod token_terms;
 mod unsupported;
 mod value;
 mod vhost_defaults;
-mod web_amqp;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,6 +51,7 @@ pub(crate) use changes::{Reloadable, requiring_restart};
 pub(crate) use discovery::is_named_by_ip;
 pub(crate) use environment::Environment;
 pub(crate) use exposure::restrict_default_listeners;
+pub(crate) use plugin_listeners::{TcpPlugin, WebPlugin};
 pub(crate) use settings::{
     Cleanup, ClusterTls, Config, DiskLimit, HttpAddress, HttpsConfig, LogConfig, LogFormat, LogLevel, LogOutput,
     ManagementConfig, PeerDiscovery, PrometheusConfig, Rotation, SocketOptions,

@@ -49,7 +49,9 @@ const ACCESS_KEYS: &str = "
 
 /// First words of the keys that configure TLS, authentication or a listener of this broker.
 const SECURED_SECTIONS: &str =
-    "auth_cache auth_http auth_ldap auth_oauth2 cluster distribution management prometheus ssl_options stream web_amqp";
+    "
+    auth_cache auth_http auth_ldap auth_oauth2 cluster distribution management mqtt prometheus ssl_options stomp stream web_amqp web_mqtt web_stomp
+";
 
 /// Words that restrict access within those sections.
 const RESTRICTIONS: &str = "
@@ -68,7 +70,8 @@ pub(super) fn is_security_setting(key: &[&str]) -> bool {
     let resembles = |word: &str, names: &str| {
         // `listener` is a word of its own in `management.listener.*` and `distribution.listener.*`.
         let is_near = |name: &str| strsim::osa_distance(word, name) <= (name.len() / 6).min(2);
-        (word != "listener" || key.first() == Some(&"stream")) && names.split_whitespace().any(is_near)
+        (word != "listener" || matches!(key.first(), Some(&("stream" | "stomp" | "mqtt"))))
+            && names.split_whitespace().any(is_near)
     };
     match key {
         ["trust_store", ..] => true,

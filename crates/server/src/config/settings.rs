@@ -13,6 +13,9 @@ use broker::tls::{LoginName, TlsSettings};
 use broker::topology::QueueKind;
 use broker::{Amqp10Limits, IntegritySettings, Interceptors, Limits, LinkTls, VhostDefaults};
 
+use super::plugin_listeners::{
+    MQTT_PORT, STOMP_PORT, TcpDraft, TcpPlugin, WEB_AMQP_PORT, WEB_MQTT_PORT, WEB_STOMP_PORT, WebDraft, WebPlugin,
+};
 use super::sign_in::SignIns;
 use super::stream::StreamConfig;
 use super::value::ListenAddress;
@@ -130,7 +133,15 @@ pub(crate) struct Config {
     /// Metrics for Prometheus.
     pub prometheus: PrometheusConfig,
     /// AMQP over WebSocket.
-    pub web_amqp: WebAmqpConfig,
+    pub web_amqp: WebPlugin,
+    /// STOMP over WebSocket.
+    pub web_stomp: WebPlugin,
+    /// STOMP over TCP and TLS.
+    pub stomp_listeners: TcpPlugin,
+    /// MQTT over WebSocket.
+    pub web_mqtt: WebPlugin,
+    /// MQTT over TCP and TLS.
+    pub mqtt_listeners: TcpPlugin,
     /// The stream protocol.
     pub stream: StreamConfig,
     /// Where log lines go.
@@ -165,6 +176,22 @@ pub(crate) struct TlsConfig {
     pub prometheus: Option<HttpsConfig>,
     /// AMQP over WebSocket.
     pub web_amqp: Option<HttpsConfig>,
+    /// STOMP over WebSocket.
+    pub web_stomp: Option<HttpsConfig>,
+    /// MQTT over WebSocket.
+    pub web_mqtt: Option<HttpsConfig>,
+}
+
+impl Config {
+    /// The keys of the non-AMQP listeners that use `ssl_options`, and whether their plugin is enabled.
+    pub(crate) fn other_tls_listeners(&self) -> impl Iterator<Item = (&'static str, bool)> {
+        let all = [
+            ("stream.listeners.ssl", &self.stream.tls_listeners, true),
+            ("stomp.listeners.ssl", &self.stomp_listeners.tls_listeners, self.stomp_listeners.is_on),
+            ("mqtt.listeners.ssl", &self.mqtt_listeners.tls_listeners, self.mqtt_listeners.is_on),
+        ];
+        all.into_iter().filter(|(_, addresses, _)| !addresses.is_empty()).map(|(key, _, is_on)| (key, is_on))
+    }
 }
 
 /// Something that is served over HTTP with TLS.
@@ -264,19 +291,6 @@ pub(crate) struct PrometheusConfig {
     pub path: String,
     /// They are for users who may see the node.
     pub needs_login: bool,
-}
-
-/// AMQP over WebSocket.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct WebAmqpConfig {
-    /// A key asks for it, or the plugin is enabled.
-    pub is_on: bool,
-    /// Where it is without TLS.
-    pub at: HttpAddress,
-    /// The path of the address.
-    pub path: String,
-    /// Sites whose pages may connect; none: all.
-    pub allow_origins: Vec<String>,
 }
 
 /// The management HTTP API.
@@ -591,7 +605,11 @@ impl Default for Config {
                 serves_reference: true,
                 response_headers: BTreeMap::new(),
             },
-            web_amqp: WebAmqpConfig::default(),
+            web_amqp: WebDraft::default().finish(WEB_AMQP_PORT, None),
+            web_stomp: WebDraft::default().finish(WEB_STOMP_PORT, None),
+            stomp_listeners: TcpDraft::default().finish(STOMP_PORT, None),
+            web_mqtt: WebDraft::default().finish(WEB_MQTT_PORT, None),
+            mqtt_listeners: TcpDraft::default().finish(MQTT_PORT, None),
             log: LogConfig {
                 console: Some(LogOutput { level: LogLevel::Info, format: LogFormat::Text }),
                 file: None,

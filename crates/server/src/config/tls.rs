@@ -21,6 +21,10 @@ const MANAGEMENT_PORT: u16 = 15671;
 const PROMETHEUS_PORT: u16 = 15691;
 /// That of AMQP over WebSocket, likewise.
 const WEB_AMQP_PORT: u16 = 15677;
+/// The default TLS port of Web STOMP.
+const WEB_STOMP_PORT: u16 = 15673;
+/// The default TLS port of Web MQTT.
+const WEB_MQTT_PORT: u16 = 15676;
 
 /// Most alternative names of which one may be chosen.
 const MAX_NAMES: u64 = 1000;
@@ -39,6 +43,8 @@ pub(super) struct TlsDraft {
     management: Https,
     prometheus: Https,
     web_amqp: Https,
+    web_stomp: Https,
+    web_mqtt: Https,
     login_from: LoginFrom,
     name_type: NameType,
     name_index: usize,
@@ -154,13 +160,9 @@ impl TlsDraft {
             ["ssl_cert_login_san_index"] => self.name_index = integer(value, "an index", 0..=MAX_NAMES)?,
             ["management", "ssl", rest @ ..] => return self.management.set(rest, value, place),
             ["prometheus", "ssl", rest @ ..] => return self.prometheus.set(rest, value, place),
-            ["web_amqp", "ssl", "listener"] if value == "none" => self.web_amqp = Https::default(),
-            ["web_amqp", "ssl", "listener"] => {
-                let listener = ListenAddress::parse(value)?;
-                self.web_amqp.port = Some(listener.port());
-                self.web_amqp.ip = if let ListenAddress::Ip(address) = listener { Some(address.ip()) } else { None };
-            }
-            ["web_amqp", "ssl", rest @ ..] => return self.web_amqp.set(rest, value, place),
+            ["web_amqp", "ssl", rest @ ..] => return self.web_amqp.set_for_websocket(rest, value, place),
+            ["web_stomp", "ssl", rest @ ..] => return self.web_stomp.set_for_websocket(rest, value, place),
+            ["web_mqtt", "ssl", rest @ ..] => return self.web_mqtt.set_for_websocket(rest, value, place),
             ["management", "listener", "ssl"] => self.is_listener_encrypted = boolean(value)?,
             ["management", "listener", "ssl_opts"] if value == "none" => self.management.options = Options::default(),
             ["management", "listener", "ssl_opts", rest @ ..] => {
@@ -181,16 +183,19 @@ impl TlsDraft {
             LoginFrom::Common => LoginName::CommonName,
             LoginFrom::Alternative => LoginName::AlternativeName { of: self.name_type, index: self.name_index },
         };
+        let has_other_listeners = config.other_tls_listeners().next().is_some();
         let tls = &mut config.tls;
         if !self.no_listeners {
             tls.listener_keys = self.listeners.keys().map(|name| format!("listeners.ssl.{name}")).collect();
             tls.listeners = self.listeners.into_values().collect();
         }
-        if !tls.listeners.is_empty() || !config.stream.tls_listeners.is_empty() {
+        if !tls.listeners.is_empty() || has_other_listeners {
             tls.options = self.clients.finish("ssl_options")?;
         }
         tls.prometheus = self.prometheus.finish("prometheus.ssl", PROMETHEUS_PORT)?;
         tls.web_amqp = self.web_amqp.finish("web_amqp.ssl", WEB_AMQP_PORT)?;
+        tls.web_stomp = self.web_stomp.finish("web_stomp.ssl", WEB_STOMP_PORT)?;
+        tls.web_mqtt = self.web_mqtt.finish("web_mqtt.ssl", WEB_MQTT_PORT)?;
         config.web_amqp.is_on |= tls.web_amqp.is_some();
         tls.management = match config.management.at.listen {
             Some(listen) if self.is_listener_encrypted => {
@@ -212,6 +217,20 @@ impl TlsDraft {
 }
 
 impl Https {
+    /// The WebSocket plugins also have the key `listener`.
+    fn set_for_websocket(&mut self, key: &[&str], value: &str, place: &Place) -> Result<Option<Said>, String> {
+        match key {
+            ["listener"] if value == "none" => *self = Self::default(),
+            ["listener"] => {
+                let listener = ListenAddress::parse(value)?;
+                self.port = Some(listener.port());
+                self.ip = if let ListenAddress::Ip(address) = listener { Some(address.ip()) } else { None };
+            }
+            _ => return self.set(key, value, place),
+        }
+        Ok(Some(None))
+    }
+
     fn set(&mut self, key: &[&str], value: &str, place: &Place) -> Result<Option<Said>, String> {
         match key {
             ["port"] => self.port = Some(integer(value, "a port", 0..=u64::from(u16::MAX))?),

@@ -9,8 +9,11 @@ use super::names::fits;
 #[rustfmt::skip]
 const REASONS: &[(&str, &str)] = &[
     // Protocols and plugins
-    ("mqtt.** web_mqtt.**", "MQTT is not supported"),
-    ("stomp.** web_stomp.**", "STOMP is not supported"),
+    ("web_stomp.cowboy_opts.* web_mqtt.cowboy_opts.*", "the limits of the WebSocket upgrade request are fixed"),
+    ("*.ws_opts.compress", "WebSocket compression is not supported"),
+    ("*.ws_opts.idle_timeout", "idle WebSocket connections are not closed; use the protocol's heartbeats"),
+    ("web_stomp.hsts.policy web_mqtt.hsts.policy", "WebSocket listeners serve no pages"),
+    ("*.use_file_handle_cache", "WarrenMQ has no file handle cache"),
     ("tracing.**", "traces are not written to files; bind a queue to amq.rabbitmq.trace"),
     ("aws.** cluster_formation.aws.**", "peer discovery through the AWS API is not supported"),
     ("channel_interceptor.**", "Erlang plugins are not supported"),
@@ -29,15 +32,17 @@ const REASONS: &[(&str, &str)] = &[
       sysmon_handler.** vhost_restart_strategy",
      "WarrenMQ does not use Erlang"),
     // Listeners and connections
-    ("num_acceptors.* stream.num_acceptors.*", "one thread accepts the connections of all listeners"),
+    ("num_acceptors.* *.num_acceptors.*", "one thread accepts the connections of all listeners"),
     ("ranch_connection_max", "use connection_max"),
     ("listeners.startup_delay", "the listeners open as soon as the node is ready"),
     ("reverse_dns_lookups", "clients are always shown by IP address"),
-    ("tcp_listen_options.nodelay stream.tcp_listen_options.nodelay", "TCP_NODELAY is always set"),
-    ("tcp_listen_options.**", "only the socket options backlog, keepalive, sndbuf and recbuf are supported"),
-    ("stream.tcp_listen_options stream.tcp_listen_options.** web_amqp.tcp.backlog management.ssl.backlog \
-      prometheus.ssl.backlog",
-     "socket options can be set only for AMQP listeners"),
+    ("tcp_listen_options.nodelay *.tcp_listen_options.nodelay", "TCP_NODELAY is always set"),
+    ("tcp_listen_options.** stomp.tcp_listen_options.** mqtt.tcp_listen_options.**",
+     "only the socket options backlog, keepalive, sndbuf and recbuf are supported"),
+    ("stream.tcp_listen_options stream.tcp_listen_options.** *.tcp.backlog *.ssl.backlog",
+     "socket options can be set only for AMQP, MQTT and STOMP listeners without WebSocket"),
+    ("mqtt.**", "MQTT is not supported"),
+    ("stomp.** web_stomp.**", "STOMP is not supported"),
     ("stream.ssl_cert_login", "add EXTERNAL to auth_mechanisms for authentication by certificate"),
     ("stream.credits_required_for_unblocking stream.initial_credits quorum_queue.commands_soft_limit",
      "flow control is not configurable"),

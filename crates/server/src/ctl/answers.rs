@@ -5,7 +5,7 @@ use broker::auth::{HashAlgorithm, Password, Tag};
 use broker::metadata::VhostInfo;
 use serde_json::{Map, Value, json};
 
-use super::{columns, message_answers, node_answers, policy_answers, shovel_answers, stream_answers};
+use super::{columns, message_answers, node_answers, policy_answers, protocol_answers, shovel_answers, stream_answers};
 use crate::node::App;
 
 /// A request, as it came.
@@ -178,6 +178,9 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
                 Answer::Listing(fields, rows, _) => Answer::Listing(fields, rows, silent),
                 other => other,
             })
+        }
+        "list_stomp_connections" | "list_mqtt_connections" | "list_web_mqtt_connections" => {
+            protocol_answers::list(&mut admin, request).await
         }
         name if matches!(name, "stream_status" | "export_stream" | "restart_stream" | "reset_offset")
             || name.contains("_stream_")

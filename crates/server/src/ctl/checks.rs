@@ -250,6 +250,14 @@ fn normal(name: &str) -> String {
         "http1" | "http1.1" | "http_api" | "management" | "management_ui" | "ui" => "http",
         "prometheus" => "http/prometheus",
         "cli" | "distribution" => "clustering",
+        "mqtts" | "mqtt+ssl" | "mqtt+tls" => "mqtt/ssl",
+        "stomps" | "stomp+ssl" | "stomp+tls" => "stomp/ssl",
+        "mqtt3.1" | "mqtt3.1.1" | "mqtt31" | "mqtt311" | "mqtt3_1" | "mqtt3_1_1" => "mqtt",
+        "stomp1.0" | "stomp1.1" | "stomp1.2" | "stomp10" | "stomp11" | "stomp12" => "stomp",
+        "webmqtt" | "web-mqtt" | "web_mqtt" => "http/web-mqtt",
+        "webstomp" | "web-stomp" | "web_stomp" => "http/web-stomp",
+        "web-mqtt/ssl" | "web-mqtt/tls" | "web-mqtt+ssl" | "web-mqtt+tls" => "https/web-mqtt",
+        "web-stomp/ssl" | "web-stomp/tls" | "web-stomp+ssl" | "web-stomp+tls" => "https/web-stomp",
         other => other,
     }
     .to_owned()

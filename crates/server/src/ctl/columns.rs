@@ -5,6 +5,8 @@ use broker::admin::{
     FEATURE_FLAG_FIELDS, QUEUE_FIELDS, STREAM_CONSUMER_FIELDS, STREAM_PUBLISHER_FIELDS, VHOST_FIELDS,
 };
 
+use super::protocol_answers::{MQTT_FIELDS, STOMP_FIELDS};
+
 /// Columns of connections that RabbitMQ's tools know and that are empty here.
 const MORE_OF_CONNECTIONS: &[&str] =
     &["peer_cert_serial_number", "container_id", "recv_oct", "recv_cnt", "send_oct", "send_cnt", "send_pend"];
@@ -21,6 +23,8 @@ pub(super) fn of(command: &str) -> Vec<&'static str> {
         "list_exchanges" => (EXCHANGE_FIELDS, &[]),
         "list_bindings" => (BINDING_FIELDS, &[]),
         "list_connections" => (CONNECTION_FIELDS, MORE_OF_CONNECTIONS),
+        "list_stomp_connections" => (STOMP_FIELDS, CONNECTION_FIELDS),
+        "list_mqtt_connections" | "list_web_mqtt_connections" => (MQTT_FIELDS, CONNECTION_FIELDS),
         "list_channels" => (CHANNEL_FIELDS, &[]),
         "list_consumers" => (CONSUMER_FIELDS, &["activity_status"]),
         "list_stream_connections" => (&["conn_name", "heartbeat", "connection_state"], CONNECTION_FIELDS),
@@ -48,6 +52,8 @@ pub(super) fn default_of(command: &str) -> &'static [&'static str] {
             &["queue_name", "channel_pid", "consumer_tag", "ack_required", "prefetch_count", "active", "arguments"]
         }
         "list_bindings" => BINDING_FIELDS,
+        "list_stomp_connections" => &["session_id", "conn_name"],
+        "list_mqtt_connections" | "list_web_mqtt_connections" => &["client_id", "conn_name"],
         "list_stream_connections" => &["node", "conn_name"],
         // All but the connection, which is named by its number.
         "list_stream_publishers" => &STREAM_PUBLISHER_FIELDS[1..],

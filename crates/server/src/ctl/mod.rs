@@ -43,6 +43,7 @@ mod outcome;
 mod output;
 mod plugins;
 mod policy_answers;
+mod protocol_answers;
 mod reload;
 mod report;
 mod run_time;
@@ -60,9 +61,7 @@ mod waits;
 use std::process::ExitCode;
 
 pub(crate) use names::Names;
-pub(crate) use plugins::{
-    WEB_AMQP, enabled as enabled_plugins, file as enabled_plugins_file, missing as missing_plugins,
-};
+pub(crate) use plugins::{enabled as enabled_plugins, file as enabled_plugins_file, missing as missing_plugins};
 pub(crate) use run_time::RunTime;
 pub(crate) use server::{Control, Listener, NodeFacts};
 pub(crate) use tools::{Called, Tool, called_as, known as known_tools};

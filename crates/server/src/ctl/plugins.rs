@@ -1,5 +1,5 @@
-//! RabbitMQ's plugins. What this version has of them is built in, and all but one are always on; the file of enabled plugins is kept for the scripts and images that
-//! write and read it. [`WEB_AMQP`] is on if the file has it when the node starts, or if the configuration asks for it.
+//! RabbitMQ's plugins. The supported ones are built in. Most are always enabled; those in [`OPTIONAL`] open listeners, and
+//! are enabled only if the enabled plugins file lists them when the node starts.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -19,8 +19,16 @@ use crate::config::Environment;
 const USUAL_FILE: &str = "/etc/rabbitmq/enabled_plugins";
 /// Its name in the data directory, if it is nowhere else.
 const FILE_NAME: &str = "enabled_plugins";
-/// AMQP over WebSocket.
-pub(crate) const WEB_AMQP: &str = "rabbitmq_web_amqp";
+/// The plugins that are disabled by default.
+const OPTIONAL: [&str; 5] =
+    ["rabbitmq_mqtt", "rabbitmq_stomp", "rabbitmq_web_amqp", "rabbitmq_web_mqtt", "rabbitmq_web_stomp"];
+/// Each plugin with one that it enables implicitly. A plugin precedes its dependency's own row.
+const DEPENDENCIES: [(&str, &str); 4] = [
+    ("rabbitmq_web_mqtt_examples", "rabbitmq_web_mqtt"),
+    ("rabbitmq_web_mqtt", "rabbitmq_mqtt"),
+    ("rabbitmq_web_stomp_examples", "rabbitmq_web_stomp"),
+    ("rabbitmq_web_stomp", "rabbitmq_stomp"),
+];
 /// Longest file that is read, in bytes: RabbitMQ has 40 plugins.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
@@ -72,7 +80,7 @@ const PLUGINS: [(&str, Has); 42] = [
     ("rabbitmq_top", Has::No),
     ("rabbitmq_tracing", Has::No),
     ("rabbitmq_trust_store", Has::No),
-    (WEB_AMQP, Has::Listening("http/web-amqp")),
+    ("rabbitmq_web_amqp", Has::Listening("http/web-amqp")),
     ("rabbitmq_web_dispatch", Has::Listening("http")),
     ("rabbitmq_web_mqtt", Has::No),
     ("rabbitmq_web_stomp", Has::No),
@@ -83,8 +91,10 @@ const PLUGINS: [(&str, Has); 42] = [
 pub(super) fn active(protocols: &[&str]) -> Vec<&'static str> {
     let is_there = |has: Has| match has {
         Has::Always => true,
-        // Of `https`, too.
-        Has::Listening(protocol) => protocols.iter().any(|one| one.replacen("https", "http", 1) == protocol),
+        // A TLS listener counts too.
+        Has::Listening(protocol) => {
+            protocols.iter().any(|one| one.trim_end_matches("/ssl").replacen("https", "http", 1) == protocol)
+        }
         Has::No => false,
     };
     PLUGINS.into_iter().filter(|(_, has)| is_there(*has)).map(|(name, _)| name).collect()
@@ -117,9 +127,22 @@ pub(crate) fn missing(environment: &Environment, data_dir: &Path) -> Option<Stri
     (!missing.is_empty()).then(text)
 }
 
-/// The plugins that the file enables. [`missing`] reports a file that cannot be read.
+/// The enabled plugins and their dependencies. [`missing`] reports a file that cannot be read.
 pub(crate) fn enabled(environment: &Environment, data_dir: &Path) -> BTreeSet<String> {
-    read(&file(environment, data_dir)).unwrap_or_default()
+    with_dependencies(match environment.enabled_plugins() {
+        Some("ALL") => PLUGINS.iter().filter(|(_, has)| *has != Has::No).map(|(name, _)| (*name).to_owned()).collect(),
+        Some(names) => names.split(',').map(|name| name.trim().to_owned()).collect(),
+        None => read(&file(environment, data_dir)).unwrap_or_default(),
+    })
+}
+
+fn with_dependencies(mut plugins: BTreeSet<String>) -> BTreeSet<String> {
+    for (plugin, dependency) in DEPENDENCIES {
+        if plugins.contains(plugin) {
+            plugins.insert(dependency.to_owned());
+        }
+    }
+    plugins
 }
 
 /// Whether a command is one of `rabbitmq-plugins` alone.
@@ -316,14 +339,16 @@ impl Plugins<'_> {
             [] => "All plugins have been disabled.\n".to_owned(),
             _ => format!("The following plugins have been configured:\n  {}\n", atoms.join("\n  ")),
         };
+        let wanted = with_dependencies(enabled.clone());
         if enabled == self.enabled {
             out.push_str("Plugin configuration unchanged.\n");
-        } else if enabled.contains(WEB_AMQP) != active.contains(WEB_AMQP) {
+        } else if OPTIONAL.iter().any(|name| wanted.contains(*name) != active.contains(*name)) {
             out.push_str("Offline change; changes will take effect at broker restart.\n");
         }
         let err = match command {
             "disable" => {
-                let kept: Vec<&str> = named.intersection(&active).map(String::as_str).collect();
+                let kept: Vec<&str> =
+                    named.intersection(&active).map(String::as_str).filter(|name| !OPTIONAL.contains(name)).collect();
                 let text =
                     format!("WARNING - these plugins are built in and cannot be disabled: {}\n", kept.join(", "));
                 if kept.is_empty() { String::new() } else { text }

@@ -90,15 +90,13 @@ fn a_security_setting_that_would_have_no_effect_prevents_the_start() {
         "prometheus.authentication.enable = true",
         "stream.listener.tcp = none",
         "listener.tcp = none",
+        "stomp.listener.tcp = none",
+        "web_mqtt.ssl.verfy = verify_peer",
         "trust_store.directory = /etc/trusted",
     ] {
         assert!(refused(line).contains("main.conf:1: "), "{line}");
     }
-    for line in [
-        "management.ssl.idle_timeout = 1",
-        "management.listener.server.compress = true",
-        "web_mqtt.ssl.verify = verify_peer",
-    ] {
+    for line in ["management.ssl.idle_timeout = 1", "management.listener.server.compress = true"] {
         assert_eq!(loaded(line).warnings.len(), 1, "{line}");
     }
     assert!(with_files("", "[{rabbit, [{ssl_options, [{verify_fun, {my, check}}]}]}].", "").is_err());

@@ -39,6 +39,23 @@ const QUEUES: &[Command] = &[
         "Listing bindings for vhost {vhost}...",
     ),
     query("list_connections", "[<column>...]", 0, MANY, "Lists client connections", "Listing connections ..."),
+    query(
+        "list_stomp_connections",
+        "[<column>...]",
+        0,
+        MANY,
+        "Lists STOMP connections",
+        "Listing STOMP connections ...",
+    ),
+    query("list_mqtt_connections", "[<column>...]", 0, MANY, "Lists MQTT connections", "Listing MQTT connections ..."),
+    query(
+        "list_web_mqtt_connections",
+        "[<column>...]",
+        0,
+        MANY,
+        "Lists Web MQTT connections",
+        "Listing Web MQTT connections ...",
+    ),
     query("list_channels", "[<column>...]", 0, MANY, "Lists channels", "Listing channels ..."),
     query(
         "list_consumers",
