@@ -5,19 +5,23 @@
 //!
 //! This crate does not know the protocol on top. [`Settings`] has its path, subprotocols and framing.
 
+mod read_limit;
 mod relay;
 mod request;
 
 use std::time::Duration;
 
+use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+
+use crate::read_limit::ReadLimit;
 
 /// Largest head of a request, in bytes: browsers send their cookies, too.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
@@ -84,8 +88,10 @@ pub enum Error {
 /// An upgraded connection.
 #[derive(Debug)]
 pub struct Client {
-    stream: WebSocketStream<TokioIo<Upgraded>>,
+    stream: WebSocketStream<ReadLimit<TokioIo<Upgraded>>>,
+    read_limit: oneshot::Sender<()>,
     framing: Framing,
+    authorization: Option<HeaderValue>,
 }
 
 /// Performs the HTTP upgrade.
@@ -101,7 +107,9 @@ where
     let service = hyper::service::service_fn(|mut request| {
         let answer = request::answer(&request, settings);
         if answer.status() == hyper::StatusCode::SWITCHING_PROTOCOLS {
-            let _ = upgrading.try_send(hyper::upgrade::on(&mut request));
+            let mut authorization = request.headers_mut().remove(AUTHORIZATION);
+            authorization.iter_mut().for_each(|value| value.set_sensitive(true));
+            let _ = upgrading.try_send((hyper::upgrade::on(&mut request), authorization));
         }
         std::future::ready(Ok::<_, std::convert::Infallible>(answer))
     });
@@ -109,22 +117,28 @@ where
     builder.timer(TokioTimer::new()).header_read_timeout(settings.handshake_timeout).max_buf_size(MAX_HEAD_BYTES);
     let connection = builder.serve_connection(TokioIo::new(socket), service).with_upgrades();
     timeout(settings.handshake_timeout, connection).await.map_err(|_| Error::Late)??;
-    let upgrade = upgrade.try_recv().map_err(|_| Error::NotAsked)?;
+    let (upgrade, authorization) = upgrade.try_recv().map_err(|_| Error::NotAsked)?;
     let limit = Some(settings.max_message_bytes);
     let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
-    let socket = TokioIo::new(upgrade.await?);
+    let (socket, read_limit) = ReadLimit::new(TokioIo::new(upgrade.await?));
     let stream = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-    Ok(Client { stream, framing: settings.framing })
+    Ok(Client { stream, read_limit, framing: settings.framing, authorization })
 }
 
 impl Client {
+    /// The `Authorization` header of the upgrade request.
+    #[must_use]
+    pub fn authorization(&self) -> Option<&[u8]> {
+        self.authorization.as_ref().map(HeaderValue::as_bytes)
+    }
+
     /// Spawns the relay on the current runtime, and returns the byte stream. Closing either side closes the other.
     /// `guard` is dropped when the relay ends.
     #[must_use]
     pub fn into_bytes(self, guard: impl Send + 'static) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(relay::BUFFER_BYTES);
         tokio::spawn(async move {
-            relay::run(self.stream, theirs, self.framing).await;
+            relay::run(self.stream, theirs, self.framing, self.read_limit).await;
             drop(guard);
         });
         ours

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
@@ -19,8 +19,8 @@ pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
 /// How long a client may take to read the remaining output and to complete the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Relays until one side has closed.
-pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream, framing: Framing)
+/// Relays until one side has closed. The server's first output drops `read_limit`.
+pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream, framing: Framing, read_limit: oneshot::Sender<()>)
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
@@ -58,7 +58,7 @@ where
             None
         };
         let outward = async {
-            let mut buffer = BytesMut::new();
+            let (mut buffer, mut read_limit) = (BytesMut::new(), Some(read_limit));
             loop {
                 buffer.reserve(BUFFER_BYTES);
                 let read = from_server.read_buf(&mut buffer).await;
@@ -66,6 +66,7 @@ where
                 if !matches!(read, Ok(1..)) {
                     return sink.send(close(CloseCode::Normal, "")).await;
                 }
+                drop(read_limit.take());
                 while let Some(message) = next_message(&mut buffer, framing) {
                     sink.feed(message).await?;
                 }
@@ -126,7 +127,7 @@ mod tests {
         let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
         let config = WebSocketConfig::default().max_message_size(Some(max_message)).max_frame_size(Some(max_message));
         let server = WebSocketStream::from_raw_socket(server, Role::Server, Some(config)).await;
-        tokio::spawn(run(server, theirs, Framing::Binary));
+        tokio::spawn(run(server, theirs, Framing::Binary, oneshot::channel().0));
         (WebSocketStream::from_raw_socket(client, Role::Client, None).await, ours)
     }
 
