@@ -37,6 +37,7 @@
 #![forbid(unsafe_code)]
 
 mod assembly;
+pub mod client;
 mod content;
 mod delivery;
 pub mod encode;
@@ -53,11 +54,12 @@ mod raw_table;
 mod reply;
 pub mod table;
 mod table_writer;
+mod uri;
 mod whole_publish;
 
 pub use amq_protocol::protocol as methods;
 pub use amq_protocol::types::{AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString};
-pub use assembly::{Assembler, AssemblyState, Step};
+pub use assembly::{Assembler, Step};
 pub use content::ContentHeader;
 pub use delivery::Delivery;
 pub use frame::{FRAME_END, FRAME_HEADER_BYTES, FRAME_MIN_SIZE, FRAME_OVERHEAD_BYTES, Frame, FrameDecoder, FrameKind};
@@ -70,4 +72,5 @@ pub use properties_builder::PropertiesBuilder;
 pub use raw_table::{RawArray, RawEntries, RawItems, RawTable, RawValue};
 pub use reply::{Exception, MethodId, ReplyCode};
 pub use table_writer::{ArrayWriter, TableWriter};
+pub use uri::UriParts;
 pub use whole_publish::WholePublish;

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker::ListenerProtocol;
 use broker::tls::TlsAcceptor;
 use tokio::net::TcpListener;
 use websocket::{Framing, Negotiation};
@@ -19,8 +20,8 @@ const AMQP_WEBSOCKET_MESSAGE_BYTES: usize = 1 << 20;
 /// The protocol that a listener's clients speak.
 #[derive(Clone, Debug)]
 pub(crate) enum Protocol {
-    /// AMQP 0-9-1 or 1.0.
-    Amqp,
+    /// A protocol that the common connection task serves.
+    Session(ListenerProtocol),
     /// The stream protocol.
     Stream,
 }
@@ -111,7 +112,7 @@ struct Adapter {
 
 fn amqp(config: &Config) -> Adapter {
     Adapter {
-        protocol: Protocol::Amqp,
+        protocol: Protocol::Session(ListenerProtocol::Amqp),
         subprotocols: &["amqp"],
         negotiation: Negotiation::RequiredIfOffered,
         framing: Framing::Binary,
@@ -130,7 +131,8 @@ fn stomp(_: &Config) -> Option<Adapter> {
 /// A required certificate cannot be used.
 pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
     let mut table = Table { config, shared_tls: tls::for_clients(config)?, rows: Vec::new() };
-    let row = Row { options: config.socket_options, ..table.template(AMQP, Protocol::Amqp, config.proxy_protocol) };
+    let row =
+        Row { options: config.socket_options, ..table.template(AMQP, amqp(config).protocol, config.proxy_protocol) };
     table.add(&row, &config.listeners, &config.tls.listeners);
     table.add_websocket(WEB_AMQP, &amqp(config), &config.web_amqp, config.tls.web_amqp.as_ref())?;
     let stream = &config.stream;

@@ -1,6 +1,6 @@
 //! The connection listings of RabbitMQ's STOMP and MQTT plugins.
 
-use broker::admin::Admin;
+use broker::admin::{Admin, to_row};
 use serde_json::Value;
 
 use super::answers::{Answer, Refusal, Request};
@@ -24,7 +24,7 @@ pub(super) async fn list(admin: &mut Admin, request: &Request) -> Result<Answer,
     };
     let columns: Vec<String> = request.columns()?.into_iter().map(str::to_owned).collect();
     let mut rows = Vec::new();
-    for mut row in admin.connections().await {
+    for mut row in admin.connections().await.iter().map(to_row) {
         let protocol = row["protocol"].as_str().and_then(|name| name.rsplit_once(' '));
         let Some((_, version)) = protocol.filter(|(name, _)| protocols.contains(name)) else { continue };
         let version = Value::from(version);

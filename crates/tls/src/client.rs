@@ -1,0 +1,70 @@
+//! The TLS configuration of an outgoing connection.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio_rustls::rustls::version::{TLS12, TLS13};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use crate::verify::{NameCheck, ServerVerifier};
+use crate::{Cipher, files, identity, provider};
+
+/// The TLS options of an outgoing connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsOptions {
+    /// The trusted CA certificates. `None`: those of the system.
+    pub authorities: Option<PathBuf>,
+    /// The client certificate.
+    pub certificate: Option<PathBuf>,
+    /// Its private key. `None`: the key is in the certificate's file.
+    pub key: Option<PathBuf>,
+    /// The password of an encrypted key.
+    pub key_password: Option<String>,
+    /// The server's certificate is not verified, which permits man-in-the-middle attacks.
+    pub verify_none: bool,
+    /// A certificate from one of the `authorities` is accepted for any host name.
+    pub any_host: bool,
+    /// The name that the server's certificate must have, if it differs from the host name.
+    pub server_name: Option<String>,
+    /// The permitted protocol versions, `tlsv1.2` and `tlsv1.3`. Empty: both. TLS 1.3 is always offered.
+    pub versions: Vec<String>,
+    /// The permitted cipher suites in order of preference. Empty: all.
+    pub ciphers: Vec<Cipher>,
+}
+
+impl TlsOptions {
+    /// Options that accept any server certificate and read no files.
+    #[must_use]
+    pub fn unverified() -> Self {
+        Self { verify_none: true, ..Self::default() }
+    }
+}
+
+/// Reads the files that `options` names.
+///
+/// # Errors
+/// A file is unusable, or no cipher suite fits the enabled TLS versions.
+pub fn config(options: &TlsOptions) -> Result<Arc<ClientConfig>, String> {
+    let provider = Arc::new(provider(&options.ciphers));
+    let verifier = match &options.authorities {
+        _ if options.verify_none => ServerVerifier::new(None, NameCheck::Disabled),
+        Some(path) if options.any_host => ServerVerifier::new(Some(files::roots(path)?), NameCheck::Disabled),
+        Some(path) => ServerVerifier::new(Some(files::roots(path)?), NameCheck::AlternativeOrCommonName),
+        None => {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            // Public CAs issue no version 1 certificates, so the common name never applies.
+            ServerVerifier::new(Some(roots), NameCheck::AlternativeName)
+        }
+    };
+    let has_tls12 = options.versions.is_empty() || options.versions.iter().any(|version| version == "tlsv1.2");
+    let versions = if has_tls12 { &[&TLS13, &TLS12][..] } else { &[&TLS13] };
+    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
+    let builder =
+        builder.map_err(|error| format!("no configured cipher works with the enabled TLS versions: {error}"))?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let Some(certificate) = &options.certificate else { return Ok(Arc::new(builder.with_no_client_auth())) };
+    let key = options.key.as_ref().unwrap_or(certificate);
+    let identity = identity(certificate, key, options.key_password.as_deref(), options.authorities.as_deref())?;
+    Ok(Arc::new(builder.with_client_cert_resolver(identity)))
+}
