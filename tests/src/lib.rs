@@ -23,6 +23,7 @@ pub mod network;
 pub mod node;
 pub mod power;
 pub mod random;
+pub mod stomp;
 pub mod stream;
 pub mod stream_client;
 pub mod web_server;

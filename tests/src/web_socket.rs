@@ -15,7 +15,7 @@ impl WebSocket {
     /// Asks for one.
     ///
     /// # Errors
-    /// The first line of another answer.
+    /// The first line of another answer, or why there is none.
     pub fn open(address: SocketAddr, path: &str, more: &str) -> Result<WebSocket, String> {
         let socket = TcpStream::connect(address).expect("somebody listens");
         socket.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
@@ -24,10 +24,12 @@ impl WebSocket {
             "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{more}\r\n"
         );
-        socket.get_mut().write_all(request.as_bytes()).expect("sent");
+        socket.get_mut().write_all(request.as_bytes()).map_err(|error| error.to_string())?;
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            assert!(socket.read_line(&mut head).expect("an answer") > 0, "{head}");
+            if socket.read_line(&mut head).map_err(|error| error.to_string())? == 0 {
+                return Err("the server closed the connection".to_owned());
+            }
         }
         // The accept key of section 1.3 of the RFC.
         let is_open = head.starts_with("HTTP/1.1 101") && head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");

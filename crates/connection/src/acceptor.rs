@@ -19,6 +19,7 @@ use crate::amqp::Amqp;
 use crate::connection::Connection;
 use crate::protocol::{Protocol, Wire};
 use crate::socket::{Pipe, Socket, TlsSocket};
+use crate::stomp::{Stomp, StompSettings};
 use crate::task::SharedTask;
 
 /// The number of concurrent handshakes on the acceptor's thread. When thousands of clients reconnect, the rest go straight to the
@@ -30,6 +31,21 @@ const MAX_LOCAL_HANDSHAKES: usize = 64;
 pub enum ListenerProtocol {
     /// AMQP 0-9-1 and 1.0.
     Amqp,
+    /// STOMP 1.0 to 1.2.
+    Stomp(Arc<StompSettings>),
+}
+
+impl ListenerProtocol {
+    /// The protocol of one WebSocket connection, whose upgrade request may have an `Authorization` header.
+    #[must_use]
+    pub fn with_authorization(&self, header: Option<&[u8]>) -> Self {
+        match (self, header) {
+            (Self::Stomp(settings), Some(header)) if settings.http_login => {
+                Self::Stomp(Arc::new(settings.with_authorization(header)))
+            }
+            _ => self.clone(),
+        }
+    }
 }
 
 /// How a client's bytes arrive. A socket inherits `TCP_NODELAY` from its listener.
@@ -71,6 +87,10 @@ impl Acceptor {
         let wire = Wire::new(self.node.settings().handshake_timeout);
         match protocol {
             ListenerProtocol::Amqp => self.start(Amqp::AwaitingHeader, wire, socket, peer),
+            ListenerProtocol::Stomp(settings) => {
+                let stomp = Stomp::new(Arc::clone(settings), matches!(socket, Socket::Pipe(_)));
+                self.start(stomp, Wire::new(settings.login_timeout), socket, peer);
+            }
         }
     }
 

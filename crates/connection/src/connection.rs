@@ -31,7 +31,9 @@ impl<P: Protocol> Connection<P> {
 
     #[inline]
     pub(crate) fn wants_input(&self) -> bool {
-        self.session.wants_input() && (self.wire.outbox.len() < MAX_OUTBOX_BYTES || self.is_probing)
+        self.session.wants_input()
+            && self.protocol.wants_input()
+            && (self.wire.outbox.len() < MAX_OUTBOX_BYTES || self.is_probing)
     }
 
     /// Whether the socket is to be closed once the outbox is empty.
@@ -66,12 +68,13 @@ impl<P: Protocol> Connection<P> {
                 self.session.wait(retry);
                 0
             });
-            self.take_outputs();
-            if bytes == 0 {
+            let has_advanced = self.take_outputs();
+            if bytes > 0 {
+                self.session.end_request();
+                used += bytes;
+            } else if !has_advanced {
                 break;
             }
-            self.session.end_request();
-            used += bytes;
         }
         used
     }
@@ -102,10 +105,18 @@ impl<P: Protocol> Connection<P> {
         }
     }
 
+    /// Returns whether the adapter has [advanced](Protocol::advance).
     #[inline]
-    fn take_outputs(&mut self) {
-        while let Some(output) = self.session.next_output() {
-            self.output(output);
+    fn take_outputs(&mut self) -> bool {
+        let mut has_advanced = false;
+        loop {
+            while let Some(output) = self.session.next_output() {
+                self.output(output);
+            }
+            if !self.protocol.advance(&mut self.session, &mut self.wire) {
+                return has_advanced;
+            }
+            has_advanced = true;
         }
     }
 

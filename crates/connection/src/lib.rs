@@ -15,8 +15,10 @@ mod connection;
 mod local;
 mod protocol;
 mod socket;
+mod stomp;
 mod task;
 
+pub use self::stomp::{StompLogin, StompSettings};
 pub use acceptor::{Acceptor, ListenerProtocol, Transport};
 pub use local::LocalConnection;
 pub use socket::Pipe;

@@ -20,6 +20,16 @@ pub(crate) trait Protocol: Send + 'static {
     /// The size of the frame at the start of `data`, if it is known and permitted. The read buffer grows to hold it.
     fn frame_bytes(&self, data: &[u8]) -> Option<usize>;
 
+    /// Whether the adapter can take another frame. While it cannot, the socket is not read.
+    fn wants_input(&self) -> bool {
+        true
+    }
+
+    /// Continues a frame that needs several requests, and returns whether it made one. It is called after all outputs are taken.
+    fn advance(&mut self, _session: &mut Session, _wire: &mut Wire) -> bool {
+        false
+    }
+
     /// Encodes a delivery.
     fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered);
 

@@ -150,7 +150,9 @@ impl Plan<'_> {
             ));
         }
         for (protocol, name) in PLUGINS {
-            let listens = |facts: &Facts| facts.protocols.iter().any(|it| it.trim_end_matches("/ssl") == protocol);
+            let is_match =
+                |listener: &String| listener.trim_end_matches("/ssl").replacen("https", "http", 1) == protocol;
+            let listens = |facts: &Facts| facts.protocols.iter().any(is_match);
             if listens(old) && !listens(new) {
                 notes.push(format!("Clients that use {name} cannot switch: the target has no listener for it"));
             }

@@ -150,6 +150,7 @@ impl Shared {
             let local = incoming.socket.local_addr().ok();
             match upgrade(incoming, &settings).await {
                 Ok((client, tls)) => {
+                    let protocol = protocol.with_authorization(client.authorization());
                     let pipe = Pipe { bytes: client.into_bytes(permit), local, tls };
                     self.acceptor.accept(&protocol, Transport::Pipe(Box::new(pipe)), peer);
                 }

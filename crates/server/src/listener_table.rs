@@ -120,9 +120,14 @@ fn amqp(config: &Config) -> Adapter {
     }
 }
 
-/// `None`: STOMP is not supported.
-fn stomp(_: &Config) -> Option<Adapter> {
-    None
+fn stomp(config: &Config) -> Adapter {
+    Adapter {
+        protocol: Protocol::Session(ListenerProtocol::Stomp(Arc::new(config.stomp.settings.clone()))),
+        subprotocols: &["v12.stomp", "v11.stomp", "v10.stomp"],
+        negotiation: Negotiation::Optional,
+        framing: Framing::Frames { length: stomp::server_frame_length, prefer_text: !config.stomp.binary_messages },
+        max_message_bytes: config.stomp.settings.max_frame_bytes,
+    }
 }
 
 /// Builds the table.
@@ -140,7 +145,7 @@ pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
         Row { is_optional: stream.is_optional, ..table.template(STREAM, Protocol::Stream, stream.proxy_protocol) };
     table.add(&row, &stream.listeners, &stream.tls_listeners);
     for (adapter, (kind, tcp), (web_kind, web, https)) in [
-        (stomp(config), (STOMP, &config.stomp_listeners), (WEB_STOMP, &config.web_stomp, &config.tls.web_stomp)),
+        (Some(stomp(config)), (STOMP, &config.stomp_listeners), (WEB_STOMP, &config.web_stomp, &config.tls.web_stomp)),
         (mqtt(config), (MQTT, &config.mqtt_listeners), (WEB_MQTT, &config.web_mqtt, &config.tls.web_mqtt)),
     ] {
         match adapter {

@@ -11,6 +11,7 @@ use warrenmq_tests::bytes::Options;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{ack, consume, exchange_declare, publish, qos, queue_bind, queue_declare, table, text};
 use warrenmq_tests::node::binary;
+use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 /// The command for these two, with further arguments.
@@ -308,4 +309,21 @@ fn a_command_that_cannot_begin_says_what_to_do() {
     }));
     let refused = "ACCESS_REFUSED - x-moves-here requires the 'impersonator' tag, which user 'guest' does not have";
     c.fails_with(403, refused, (50, 10));
+}
+
+#[test]
+fn a_durable_stomp_subscription_resumes_on_the_target() {
+    const DURABLE: &str = "id:d\ndestination:/topic/t.*\ndurable:true\nauto-delete:false";
+    let [old, new] = [(); 2].map(|()| stomp::start(WITH_API));
+    Stomp::open(&old).call("SUBSCRIBE", DURABLE).disconnect();
+    Stomp::open(&old).publish("/topic/t.a", "before").disconnect();
+    let without_stomp = Node::start_with(WITH_API);
+    let plan = said(&migrate(&old, &without_stomp, &["--dry-run"]).output().expect("the command runs"));
+    assert!(plan.contains("Clients that use STOMP cannot switch"), "{plan}");
+
+    run(&old, &new, &[], 0);
+    let mut client = Stomp::open(&new);
+    client.publish("/topic/t.b", "after").call("SUBSCRIBE", DURABLE);
+    let [first, second] = [(); 2].map(|()| client.message());
+    assert_eq!([first.text(), second.text()], ["before", "after"]);
 }

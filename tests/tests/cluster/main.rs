@@ -25,6 +25,7 @@ mod races;
 mod recovery;
 mod shovels_of_clusters;
 mod stale_decisions;
+mod stomp;
 mod streams_of_clusters;
 mod three_nodes;
 mod tls_between_nodes;

@@ -1,4 +1,4 @@
-//! Structure-aware fuzzing of running nodes through every entry point: AMQP 0-9-1, AMQP 1.0, the stream protocol, the HTTP API, definitions and `ctl`.
+//! Structure-aware fuzzing of running nodes through every entry point: AMQP 0-9-1, AMQP 1.0, the stream protocol, STOMP, the HTTP API, definitions and `ctl`.
 //!
 //! A round starts new nodes and sends them requests that are mostly valid and have extreme or wrongly typed fields. All entry points use the same few queues
 //! and exchanges, so what one protocol stores another one reads. The nodes are then killed and restarted from their logs. A round fails if a node panics,
@@ -15,6 +15,7 @@ mod amqp10;
 mod ctl;
 mod exchange;
 mod http;
+mod stomp;
 mod stream;
 mod values;
 
@@ -26,7 +27,7 @@ use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::random::{Random, number_from};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
-use warrenmq_tests::{Http, Node};
+use warrenmq_tests::{Http, Node, Setup};
 
 use crate::values::Generator;
 
@@ -37,10 +38,11 @@ const STEPS: usize = 250;
 type EntryPoint = fn(&mut Generator, &Target<'_>) -> bool;
 
 /// The entry points, each with its share of the steps.
-const ENTRY_POINTS: [(&str, EntryPoint, usize); 6] = [
+const ENTRY_POINTS: [(&str, EntryPoint, usize); 7] = [
     ("amqp091", amqp091::run, 5),
     ("amqp10", amqp10::run, 5),
     ("stream", stream::run, 3),
+    ("stomp", stomp::run, 3),
     ("http", http::run, 10),
     ("definitions", http::import, 2),
     ("ctl", ctl::run, 1),
@@ -70,11 +72,17 @@ struct Target<'a> {
     node: &'a Node,
     http: Http,
     stream: SocketAddr,
+    stomp: SocketAddr,
 }
 
 impl<'a> Target<'a> {
     fn of(node: &'a Node) -> Self {
-        Self { node, http: Http::of(node), stream: StreamClient::address(node) }
+        Self {
+            node,
+            http: Http::of(node),
+            stream: StreamClient::address(node),
+            stomp: warrenmq_tests::stomp::address(node),
+        }
     }
 
     /// Whatever the node has accepted can be listed and exported, as JSON that a parser with the usual nesting limit reads.
@@ -118,6 +126,10 @@ fn send_requests(nodes: &[&Node], seed: u64, counts: &mut Counts) {
     targets.iter().for_each(Target::assert_lists_everything);
 }
 
+fn enable_plugins(setup: &mut Setup) {
+    warrenmq_tests::stomp::enable(setup);
+}
+
 fn run_rounds(round: impl Fn(&str, u64, &mut Counts)) {
     let end = Instant::now() + Duration::from_secs(number_from("WARRENMQ_FUZZ_SECONDS").unwrap_or(10));
     let mut counts = Counts::new();
@@ -135,7 +147,9 @@ fn run_rounds(round: impl Fn(&str, u64, &mut Counts)) {
 #[test]
 fn no_request_makes_a_node_panic_or_keeps_it_from_restarting() {
     run_rounds(|config, seed, counts| {
-        let mut node = Node::start_with(config);
+        let mut setup = Setup::config(config);
+        enable_plugins(&mut setup);
+        let mut node = Node::start_as(setup);
         send_requests(&[&node], seed, counts);
         node.restart();
         Target::of(&node).assert_lists_everything();
@@ -145,7 +159,7 @@ fn no_request_makes_a_node_panic_or_keeps_it_from_restarting() {
 #[test]
 fn no_request_makes_a_cluster_panic_or_keeps_it_from_restarting() {
     run_rounds(|config, seed, counts| {
-        let mut cluster = Cluster::start_with(config);
+        let mut cluster = Cluster::start_as(config, |_, setup| enable_plugins(setup));
         send_requests(&cluster.nodes(), seed, counts);
         (0..3).for_each(|number| cluster.kill(number));
         cluster.start_missing();

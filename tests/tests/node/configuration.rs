@@ -86,8 +86,7 @@ fn what_is_not_taken_over_has_a_line_in_the_log() {
         path.to_str().expect("text").to_owned()
     };
     let plugins = file("enabled_plugins", "[rabbitmq_management,rabbitmq_top].\n");
-    let advanced =
-        file("advanced.config", "[{rabbit, [{heartbeat, 33}]},\n {rabbitmq_top, [{interval, 5}]}].\n");
+    let advanced = file("advanced.config", "[{rabbit, [{heartbeat, 33}]},\n {rabbitmq_top, [{interval, 5}]}].\n");
     let variables = [
         ("RABBITMQ_ENABLED_PLUGINS_FILE", plugins.as_str()),
         ("RABBITMQ_ADVANCED_CONFIG_FILE", advanced.as_str()),

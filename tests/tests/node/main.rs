@@ -52,6 +52,8 @@ mod rabbitmq_tools;
 mod returns;
 mod shovels;
 mod single_active_consumer;
+mod stomp;
+mod stomp_listeners;
 mod stream_protocol;
 mod stream_tools;
 mod streams;

@@ -22,6 +22,8 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use warrenmq_tests::bytes::start_ok;
 use warrenmq_tests::methods::{consume, queue_declare};
 use warrenmq_tests::node::binary;
+use warrenmq_tests::stomp::{self, Stomp};
+use warrenmq_tests::web_socket::WebSocket;
 use warrenmq_tests::wire::PROTOCOL_HEADER;
 use warrenmq_tests::{Http, Node, Options, Setup, Wire, With, eventually};
 
@@ -413,4 +415,31 @@ fn a_certificate_is_a_login() {
     let mut plain = Wire::connect(node.addr());
     plain.send_bytes(PROTOCOL_HEADER);
     assert_eq!(plain.expect_on::<Start>(0).mechanisms.as_bytes(), b"PLAIN");
+}
+
+#[test]
+fn a_stomp_client_without_a_login_header_is_authenticated_by_its_certificate() {
+    let authority = Authority::new();
+    authority.certify("anna");
+    let node = stomp::start(&format!(
+        "{}{}stomp.listeners.ssl.1 = 127.0.0.1:0\nweb_stomp.ssl.ip = 127.0.0.1\nweb_stomp.ssl.port = 0\n\
+         ssl_options.verify = verify_peer\nweb_stomp.ssl.verify = verify_peer\nstomp.ssl_cert_login = true\n\
+         ssl_cert_login_from = common_name\n",
+        authority.options("ssl_options"),
+        authority.options("web_stomp.ssl"),
+    ));
+    let [tcp, web] = ["STOMP with TLS", "STOMP over WebSocket with TLS"]
+        .map(|name| Tunnel::to(Http::told(&node, name).address, authority.client(Some("anna"))));
+    assert_eq!(Stomp::connect(tcp.address).log_in("").text(), "Access refused for user 'anna'");
+    node.ctl_ok(&["add_user", "anna", "unused"]);
+    node.ctl_ok(&["set_permissions", "anna", ".*", ".*", ".*"]);
+    let _clients = [
+        Stomp::connect(tcp.address).logged_in(""),
+        Stomp::over(WebSocket::open(web.address, "/ws", "").expect("an upgrade")).logged_in(""),
+        Stomp::connect(tcp.address).logged_in("login:guest\npasscode:guest"),
+    ];
+    let listed = node.ctl_ok(&["list_stomp_connections", "--silent", "user", "ssl"]);
+    let mut listed: Vec<_> = listed.lines().collect();
+    listed.sort_unstable();
+    assert_eq!(listed, ["anna\ttrue", "anna\ttrue", "guest\ttrue"]);
 }

@@ -31,6 +31,7 @@ mod settings;
 mod sign_in;
 mod sources;
 mod static_shovels;
+mod stomp;
 mod stream;
 mod terms;
 mod tls;

@@ -17,6 +17,7 @@ use super::plugin_listeners::{
     MQTT_PORT, STOMP_PORT, TcpDraft, TcpPlugin, WEB_AMQP_PORT, WEB_MQTT_PORT, WEB_STOMP_PORT, WebDraft, WebPlugin,
 };
 use super::sign_in::SignIns;
+use super::stomp::StompConfig;
 use super::stream::StreamConfig;
 use super::value::ListenAddress;
 
@@ -134,6 +135,8 @@ pub(crate) struct Config {
     pub prometheus: PrometheusConfig,
     /// AMQP over WebSocket.
     pub web_amqp: WebPlugin,
+    /// STOMP, apart from its listeners.
+    pub stomp: StompConfig,
     /// STOMP over WebSocket.
     pub web_stomp: WebPlugin,
     /// STOMP over TCP and TLS.
@@ -606,6 +609,7 @@ impl Default for Config {
                 response_headers: BTreeMap::new(),
             },
             web_amqp: WebDraft::default().finish(WEB_AMQP_PORT, None),
+            stomp: StompConfig::default(),
             web_stomp: WebDraft::default().finish(WEB_STOMP_PORT, None),
             stomp_listeners: TcpDraft::default().finish(STOMP_PORT, None),
             web_mqtt: WebDraft::default().finish(WEB_MQTT_PORT, None),

@@ -42,7 +42,6 @@ const REASONS: &[(&str, &str)] = &[
     ("stream.tcp_listen_options stream.tcp_listen_options.** *.tcp.backlog *.ssl.backlog",
      "socket options can be set only for AMQP, MQTT and STOMP listeners without WebSocket"),
     ("mqtt.**", "MQTT is not supported"),
-    ("stomp.** web_stomp.**", "STOMP is not supported"),
     ("stream.ssl_cert_login", "add EXTERNAL to auth_mechanisms for authentication by certificate"),
     ("stream.credits_required_for_unblocking stream.initial_credits quorum_queue.commands_soft_limit",
      "flow control is not configurable"),

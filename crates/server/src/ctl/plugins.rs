@@ -74,7 +74,7 @@ const PLUGINS: [(&str, Has); 42] = [
     ("rabbitmq_shovel", Has::Always),
     ("rabbitmq_shovel_management", Has::Listening("http")),
     ("rabbitmq_shovel_prometheus", Has::No),
-    ("rabbitmq_stomp", Has::No),
+    ("rabbitmq_stomp", Has::Listening("stomp")),
     ("rabbitmq_stream", Has::Listening("stream")),
     ("rabbitmq_stream_management", Has::Listening("http")),
     ("rabbitmq_top", Has::No),
@@ -83,7 +83,7 @@ const PLUGINS: [(&str, Has); 42] = [
     ("rabbitmq_web_amqp", Has::Listening("http/web-amqp")),
     ("rabbitmq_web_dispatch", Has::Listening("http")),
     ("rabbitmq_web_mqtt", Has::No),
-    ("rabbitmq_web_stomp", Has::No),
+    ("rabbitmq_web_stomp", Has::Listening("http/web-stomp")),
     ("rabbitmq_web_stomp_examples", Has::No),
 ];
 

@@ -10,6 +10,7 @@
 mod claims;
 mod queues;
 mod round;
+mod stomp;
 mod streams;
 
 use super::history::{Rule, Violation};
@@ -31,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A name and the script of one round.
 type Scenario = (&'static str, fn(&mut Round<'_>));
 
-const SCENARIOS: [Scenario; 13] = [
+const SCENARIOS: [Scenario; 14] = [
     ("conditional-delete", queues::conditional_delete),
     ("timed-out-command", queues::timed_out_command),
     ("purge", queues::purge),
@@ -44,6 +45,7 @@ const SCENARIOS: [Scenario; 13] = [
     ("exclusive-queue", queues::exclusive_queue),
     ("settled-link", queues::settled_link),
     ("http", queues::http),
+    ("stomp", stomp::durable_subscription),
     ("stream", streams::deduplication_and_offsets),
 ];
 

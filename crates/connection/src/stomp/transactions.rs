@@ -1,0 +1,71 @@
+//! The open transactions of a connection. They can interleave with each other and with other frames, so the session's transactional
+//! channel mode does not fit.
+
+use std::collections::HashMap;
+
+use stomp::Rejection;
+
+use super::step::Step;
+
+/// The most open transactions of a connection.
+const MAX_TRANSACTIONS: usize = 1000;
+/// The most memory that they hold together. It equals the default message size limit.
+const MAX_BYTES: usize = 128 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    pub(super) publishes: Vec<Step>,
+    pub(super) settlements: Vec<Step>,
+    bytes: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Transactions {
+    open: HashMap<Box<str>, Transaction>,
+    bytes: usize,
+}
+
+fn unknown(id: &str) -> Rejection {
+    Rejection::new("Bad transaction", format!("Invalid transaction identifier: \"{id}\"\n"))
+}
+
+impl Transactions {
+    /// As in RabbitMQ, an open transaction with the same ID is discarded.
+    pub(super) fn begin(&mut self, id: &str) {
+        let _ = self.take(id);
+        self.bytes += id.len();
+        self.open.insert(id.into(), Transaction { bytes: id.len(), ..Transaction::default() });
+    }
+
+    pub(super) fn add(&mut self, id: &str, step: Step) -> Result<(), Rejection> {
+        let transaction = self.open.get_mut(id).ok_or_else(|| unknown(id))?;
+        let (list, content_bytes) = match &step {
+            Step::Publish { record, receipt } => {
+                (&mut transaction.publishes, record.bytes.capacity() + receipt.as_deref().map_or(0, str::len))
+            }
+            _ => (&mut transaction.settlements, 0),
+        };
+        list.push(step);
+        let bytes = size_of::<Step>() + content_bytes;
+        transaction.bytes += bytes;
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// Ends a transaction.
+    pub(super) fn take(&mut self, id: &str) -> Result<Transaction, Rejection> {
+        let transaction = self.open.remove(id).ok_or_else(|| unknown(id))?;
+        self.bytes -= transaction.bytes;
+        Ok(transaction)
+    }
+
+    /// The connection must close after an error, so that no incomplete transaction is committed.
+    pub(super) fn check_limits(&self) -> Result<(), Rejection> {
+        if self.open.len() <= MAX_TRANSACTIONS && self.bytes <= MAX_BYTES {
+            return Ok(());
+        }
+        let detail =
+            format!("A connection can have {MAX_TRANSACTIONS} open transactions with {MAX_BYTES} bytes in total.\n");
+        Err(Rejection::new("Transaction limit exceeded", detail))
+    }
+}

@@ -1,0 +1,160 @@
+//! How STOMP clients connect: plugins, authentication, permissions, WebSocket, the PROXY protocol and listings.
+
+use warrenmq_tests::http::{WITH_API, base64};
+use warrenmq_tests::stomp::{self, Stomp};
+use warrenmq_tests::web_socket::WebSocket;
+use warrenmq_tests::{Http, Node, eventually};
+
+fn websocket(node: &Node, headers: &str) -> Result<Stomp, String> {
+    WebSocket::open(Http::told(node, "STOMP over WebSocket").address, "/ws", headers).map(Stomp::over)
+}
+
+fn add_user(node: &Node, permissions: [&str; 3]) {
+    node.ctl_ok(&["add_user", "anna", "secret"]);
+    node.ctl_ok(&[&["set_permissions", "anna"][..], &permissions].concat());
+}
+
+fn users(node: &Node) -> String {
+    node.ctl_ok(&["list_stomp_connections", "--silent", "user"])
+}
+
+#[test]
+fn listeners_open_only_with_their_plugin_and_close_in_maintenance_mode() {
+    let mut node = Node::start_with("stomp.listeners.tcp.1 = 127.0.0.1:0\n");
+    assert!(!node.ctl_ok(&["listeners"]).contains("stomp"));
+    eventually("the log names the plugin", || node.log().contains("rabbitmq-plugins enable rabbitmq_stomp"));
+    std::fs::write(node.data_dir().join("enabled_plugins"), "[rabbitmq_stomp].").expect("the file is written");
+    node.restart();
+    node.ctl_ok(&["check_protocol_listener", "stomp"]);
+    assert!(!node.ctl_ok(&["listeners"]).contains("web-stomp"));
+
+    let (address, mut client) = (stomp::address(&node), Stomp::open(&node));
+    node.ctl_ok(&["drain"]);
+    client.error("connection_forced");
+    eventually("the listener is closed", || std::net::TcpStream::connect(address).is_err());
+    node.ctl_ok(&["revive"]);
+    Stomp::open(&node).disconnect();
+}
+
+#[test]
+fn a_failed_login_closes_the_connection() {
+    let node = stomp::start("");
+    add_user(&node, [".*"; 3]);
+    node.ctl_ok(&["add_vhost", "other"]);
+    let _only = Stomp::connect(stomp::address(&node)).logged_in("login:anna\npasscode:secret");
+    node.ctl_ok(&["set_user_limits", "anna", r#"{"max-connections": 1}"#]);
+    for (command, headers, message, detail) in [
+        ("CONNECT", "login:anna\npasscode:wrong", "Bad CONNECT", "Access refused for user 'anna'"),
+        ("CONNECT", "login:anna\npasscode:secret\nhost:other", "Bad CONNECT", "Virtual host 'other' access denied"),
+        ("CONNECT", "login:anna\npasscode:secret", "Bad CONNECT", "Virtual host '/' access denied"),
+        ("CONNECT", "host:none", "Bad CONNECT", "Virtual host 'none' access denied"),
+        ("STOMP", "accept-version:2.0", "Version mismatch", "1.0,1.1,1.2"),
+        ("SEND", "destination:/queue/q", "Illegal command", "CONNECT"),
+    ] {
+        let mut client = Stomp::connect(stomp::address(&node));
+        let error = client.send(command, headers, "").error(message).text();
+        assert!(error.contains(detail), "{error}");
+        client.is_closed();
+    }
+}
+
+#[test]
+fn a_client_that_does_not_log_in_times_out() {
+    let node = stomp::start("stomp.login_timeout = 100\nhandshake_timeout = 600000\n");
+    let mut client = Stomp::connect(stomp::address(&node));
+    while client.frame().is_some() {}
+}
+
+#[test]
+fn configured_defaults_apply_to_an_implicit_connect() {
+    let node = stomp::start(
+        "stomp.implicit_connect = true\nstomp.default_user = anna\nstomp.default_pass = secret\nstomp.default_vhost = v\n\
+         stomp.default_topic_exchange = amq.fanout\nstomp.hide_server_info = true\n",
+    );
+    add_user(&node, [""; 3]);
+    node.ctl_ok(&["add_vhost", "v"]);
+    node.ctl_ok(&["set_permissions", "-p", "v", "anna", ".*", ".*", ".*"]);
+    let mut client = Stomp::connect(stomp::address(&node));
+    client.call("SUBSCRIBE", "destination:/topic/a").publish("/topic/b", "m");
+    assert_eq!(client.message().get("destination"), Some("/exchange/amq.fanout/b"));
+    assert_eq!(node.ctl_ok(&["list_stomp_connections", "--silent", "user", "vhost"]), "anna\tv\n");
+    let connected = Stomp::connect(stomp::address(&node)).log_in("");
+    assert_eq!((&*connected.command, connected.get("server")), ("CONNECTED", None));
+}
+
+#[test]
+fn resource_and_topic_permissions_apply() {
+    let node = stomp::start("");
+    add_user(&node, ["^stomp-subscription-", "^(stomp-subscription-|amq.topic)", "^(stomp-subscription-|amq.topic)"]);
+    node.ctl_ok(&["set_topic_permissions", "anna", "amq.topic", "^{username}$", "^{username}$"]);
+    let connect = || Stomp::connect(stomp::address(&node)).logged_in("login:anna\npasscode:secret");
+    connect().call("SUBSCRIBE", "id:s\ndestination:/topic/anna").publish("/topic/anna", "m").message();
+    for command in ["SEND", "SUBSCRIBE"] {
+        for destination in ["/topic/bob", "/queue/q", "/exchange/amq.direct/k"] {
+            let mut client = connect();
+            client.send(command, &format!("id:s\ndestination:{destination}\nreceipt:r"), "").error("access_refused");
+            client.is_closed();
+        }
+    }
+}
+
+#[test]
+fn websocket_clients_share_destinations_and_listings_with_tcp_clients() {
+    let node = stomp::start(&format!("{WITH_API}web_stomp.allow_origins.1 = https://shop.example\n"));
+    assert_eq!(websocket(&node, "Origin: https://other.example\r\n").err().as_deref(), Some("HTTP/1.1 403 Forbidden"));
+    let mut web = websocket(&node, "Sec-WebSocket-Protocol: v12.stomp\r\n").expect("an upgrade").logged_in("");
+    let mut tcp = Stomp::connect(stomp::address(&node)).logged_in("accept-version:1.1");
+    let large = "x".repeat(2 << 20);
+    tcp.call("SUBSCRIBE", "id:s\ndestination:/topic/t");
+    web.call("SUBSCRIBE", "id:s\ndestination:/topic/t").publish("/topic/t", &large);
+    assert!(web.message().text() == large && tcp.message().text() == large);
+
+    let listed = Http::of(&node).get("/api/connections?sort=protocol");
+    assert_eq!([&listed[0]["protocol"], &listed[1]["protocol"]], ["STOMP 1.1", "Web STOMP 1.2"]);
+    assert_eq!(node.ctl_ok(&["list_stomp_connections", "--silent", "session_id"]).matches("session-").count(), 2);
+    assert_eq!(node.ctl_ok(&["list_mqtt_connections", "--silent"]), "");
+    node.ctl_ok(&["close_all_connections", "maintenance"]);
+    for client in [&mut web, &mut tcp] {
+        assert!(client.error("connection_forced").text().contains("maintenance"));
+        client.is_closed();
+    }
+}
+
+#[test]
+fn a_websocket_listener_has_a_connection_limit() {
+    let node = stomp::start("web_stomp.max_connections = 1\nhandshake_timeout = 600000\n");
+    let address = Http::told(&node, "STOMP over WebSocket").address;
+    let open = || WebSocket::open(address, "/ws", "").ok().map(|socket| Stomp::over(socket).logged_in(""));
+    let mut first = None;
+    eventually("a client is accepted", || {
+        first = open();
+        first.is_some()
+    });
+    assert!(open().is_none());
+    drop(first);
+    eventually("the next client is accepted", || open().is_some());
+}
+
+#[test]
+fn http_authentication_overrides_the_connect_frame() {
+    let node = stomp::start("web_stomp.use_http_auth = true\n");
+    add_user(&node, [".*"; 3]);
+    let with = |login| websocket(&node, &format!("Authorization: Basic {}\r\n", base64(login))).expect("an upgrade");
+    assert_eq!(with("anna:wrong").log_in("login:guest\npasscode:guest").command, "ERROR");
+    let _client = with("anna:secret").logged_in("login:guest\npasscode:guest");
+    assert_eq!(users(&node), "anna\n");
+}
+
+#[test]
+fn the_proxy_header_decides_whether_the_default_user_is_local() {
+    let node = stomp::start("stomp.proxy_protocol = true\n");
+    add_user(&node, [".*"; 3]);
+    let proxied = || {
+        let mut client = Stomp::connect(stomp::address(&node));
+        client.send_bytes(b"PROXY TCP4 192.0.2.7 192.0.2.1 4097 61613\r\n");
+        client
+    };
+    assert_eq!(proxied().log_in("").get("message"), Some("Bad CONNECT"));
+    let _client = proxied().logged_in("login:anna\npasscode:secret");
+    assert_eq!(node.ctl_ok(&["list_stomp_connections", "--silent", "peer_host"]), "192.0.2.7\n");
+}
