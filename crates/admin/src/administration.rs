@@ -24,11 +24,11 @@ pub struct Administration {
     /// Queues that had messages and no consumer at the last look for problems.
     pub(crate) backlogs: Mutex<Backlogs>,
     /// What clients and others are shown, by what it is for.
-    pub(crate) certificates: OnceLock<Vec<(String, Arc<TlsAcceptor>)>>,
+    pub(crate) certificates: parking_lot::Mutex<Vec<(String, Arc<TlsAcceptor>)>>,
     /// Those that this node runs, as soon as it is ready.
     pub(crate) shovels: OnceLock<Arc<shovel::Shovels>>,
     /// What is to be told of the process around the node.
-    pub(crate) facts: OnceLock<Row>,
+    pub(crate) facts: parking_lot::Mutex<Row>,
     /// Held by the backup or restore that is running.
     pub(crate) transfer: tokio::sync::Mutex<()>,
 }
@@ -42,9 +42,9 @@ impl Administration {
             orders: OnceLock::new(),
             message_actions: MessageActions::default(),
             backlogs: Mutex::default(),
-            certificates: OnceLock::new(),
+            certificates: parking_lot::Mutex::default(),
             shovels: OnceLock::new(),
-            facts: OnceLock::new(),
+            facts: parking_lot::Mutex::default(),
             transfer: tokio::sync::Mutex::new(()),
         }
     }

@@ -25,14 +25,14 @@ const SURVEY_PATIENCE: Duration = Duration::from_millis(500);
 const FEW: usize = 1000;
 
 impl Admin {
-    /// Says what the node itself does not know of its process, such as where it listens. Other nodes are told, too. The first one stays.
+    /// Says what the node itself does not know of its process, such as where it listens. Other nodes are told, too.
     pub fn tell_facts(&self, facts: Row) {
-        let _ = self.shared.facts.set(facts);
+        *self.shared.facts.lock() = facts;
     }
 
-    /// Says which certificates this node has, each with what it is for. The first ones stay.
+    /// Says which certificates this node has, each with what it is for.
     pub fn tell_certificates(&self, certificates: Vec<(String, Arc<TlsAcceptor>)>) {
-        let _ = self.shared.certificates.set(certificates);
+        *self.shared.certificates.lock() = certificates;
     }
 
     /// The nodes of the cluster in numbers, this one first. Of those that do not answer there is the name.
@@ -103,7 +103,7 @@ impl Admin {
             ("context_switches", process.context_switches.into()),
         ]);
         row.extend(node.counters().churn.to_json());
-        row.extend(self.shared.facts.get().cloned().unwrap_or_default());
+        row.extend(self.shared.facts.lock().clone());
         row
     }
 }

@@ -106,10 +106,10 @@ pub struct HttpListener {
 }
 
 /// What the API says of the process around the broker.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Facts {
-    /// Where the node listens.
-    pub listeners: Vec<Served>,
+    /// The node's listeners. They change when a plugin is enabled or disabled.
+    pub listeners: tokio::sync::watch::Receiver<Vec<Served>>,
     /// Files that the configuration came from.
     pub config_files: Vec<String>,
     /// Files that log lines go to.

@@ -24,7 +24,7 @@ use crate::resources::nodes;
 use crate::rest::Peer;
 use crate::samples::Keeper;
 use crate::slots::Slots;
-use crate::{Facts, HttpListener, Settings, routes, sampler};
+use crate::{Facts, HttpListener, Served, Settings, routes, sampler};
 
 /// How long a client may take to send the head of a request, or to begin the next one.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,6 +40,14 @@ const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// Makes the node's listeners and certificates known to its listings and to the other nodes.
+fn publish_facts(site: &Site) {
+    let admin = Admin::new(&site.administration);
+    admin.tell_facts(nodes::facts(site));
+    let named = |one: &Served| Some((format!("{} on {}", one.protocol, one.address), Arc::clone(one.tls.as_ref()?)));
+    admin.tell_certificates(site.facts.listeners.borrow().iter().filter_map(named).collect());
+}
 
 /// Serves the API on these sockets until the future is dropped.
 pub async fn serve(
@@ -58,15 +66,8 @@ pub async fn serve(
         bodies: Budgets::new(),
         connections: Kept::default(),
     });
-    let admin = Admin::new(&site.administration);
-    admin.tell_facts(nodes::facts(&site));
-    let certificates = site
-        .facts
-        .listeners
-        .iter()
-        .filter_map(|one| Some((format!("{} on {}", one.protocol, one.address), Arc::clone(one.tls.as_ref()?))));
-    admin.tell_certificates(certificates.collect());
-    drop(admin);
+    let mut changes = site.facts.listeners.clone();
+    publish_facts(&site);
     let (mut sampling, mut keeping) = (JoinSet::new(), None);
     if !site.settings.disable_stats {
         let (samples, data_dir) = (Arc::clone(&site.samples), site.administration.node().settings().data_dir.clone());
@@ -83,7 +84,12 @@ pub async fn serve(
         });
     }
     let router = routes::router(&site);
-    tokio::join!(let_in_all(listeners, &router, max_connections), async {
+    let follow_listeners = async {
+        while changes.changed().await.is_ok() {
+            publish_facts(&site);
+        }
+    };
+    tokio::join!(let_in_all(listeners, &router, max_connections), follow_listeners, async {
         if let Some(keeping) = keeping {
             keeping.await;
         }

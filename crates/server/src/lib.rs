@@ -27,6 +27,7 @@ mod node;
 mod node_list;
 mod node_settings;
 mod open_files;
+mod open_listeners;
 mod ordered_start;
 mod peer_discovery;
 mod phase;
@@ -214,20 +215,17 @@ fn apply_plugins(config: &mut Config, environment: &Environment) -> anyhow::Resu
         "the rabbitmq_trust_store plugin is not supported, so TLS clients would not be checked against its certificates. Disable the plugin, \
          and set ssl_options.verify, .fail_if_no_peer_cert and .cacertfile"
     );
-    for (plugin, tcp) in
-        [("rabbitmq_stomp", &mut config.stomp_listeners), ("rabbitmq_mqtt", &mut config.mqtt_listeners)]
-    {
-        tcp.is_on = plugins.contains(plugin);
+    config.enable_plugins(&plugins);
+    for (plugin, tcp) in [("rabbitmq_stomp", &config.stomp_listeners), ("rabbitmq_mqtt", &config.mqtt_listeners)] {
         if !tcp.is_on && (!tcp.is_default || !tcp.tls_listeners.is_empty()) {
             warn_of_disabled_plugin(plugin);
         }
     }
     for (plugin, web, https) in [
-        ("rabbitmq_web_amqp", &mut config.web_amqp, &config.tls.web_amqp),
-        ("rabbitmq_web_stomp", &mut config.web_stomp, &config.tls.web_stomp),
-        ("rabbitmq_web_mqtt", &mut config.web_mqtt, &config.tls.web_mqtt),
+        ("rabbitmq_web_amqp", &config.web_amqp, &config.tls.web_amqp),
+        ("rabbitmq_web_stomp", &config.web_stomp, &config.tls.web_stomp),
+        ("rabbitmq_web_mqtt", &config.web_mqtt, &config.tls.web_mqtt),
     ] {
-        web.is_on |= plugins.contains(plugin);
         if !web.is_on && (https.is_some() || (web.at.listen.is_some() && !web.at.is_optional)) {
             warn_of_disabled_plugin(plugin);
         }
@@ -241,10 +239,15 @@ fn apply_plugins(config: &mut Config, environment: &Environment) -> anyhow::Resu
     Ok(())
 }
 
+/// Applies changes of the enabled plugins file since the process started.
+fn refresh_plugins(config: &mut Config) {
+    config.enable_plugins(&ctl::enabled_plugins(&Environment::of_process().unwrap_or_default(), &config.data_dir));
+}
+
 fn warn_of_disabled_plugin(plugin: &str) {
     tracing::warn!(
         "the configured listeners of {plugin} stay closed because the plugin is disabled; run `rabbitmq-plugins enable \
-         {plugin}` and restart the node"
+         {plugin}`"
     );
 }
 

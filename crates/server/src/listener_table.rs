@@ -39,6 +39,13 @@ pub(crate) struct Kind {
     keys: [&'static str; 2],
 }
 
+impl Kind {
+    /// Whether a plugin enables this kind of listener.
+    pub(crate) fn is_plugin(&self) -> bool {
+        self != AMQP && self != STREAM
+    }
+}
+
 /// AMQP over TCP.
 pub(crate) const AMQP: &Kind = &Kind {
     label: "AMQP",

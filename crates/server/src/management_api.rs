@@ -167,15 +167,20 @@ pub(crate) fn serve(
         login_minutes,
         cors: Cors { allow_origins: management.allow_origins, max_age: management.max_age },
     };
-    let served = app.facts.listeners().into_iter().filter_map(|listener| {
-        let Listener { protocol, address, tls, .. } = listener;
-        Some(Served { protocol, address: address.parse().ok()?, tls })
-    });
+    report_listeners(app);
     let facts = Facts {
-        listeners: served.collect(),
+        listeners: app.served.subscribe(),
         config_files: files.iter().map(|file| file.display().to_string()).collect(),
         log_files: config.log.file.iter().map(|(file, _)| file.display().to_string()).collect(),
         effective_config: serde_json::to_string_pretty(&app.facts.environment).unwrap_or_default(),
     };
     Ok(Some(management::serve(Arc::clone(app.broker.administration()), settings, facts, listeners)))
+}
+
+/// Passes the node's current listeners to the HTTP API.
+pub(crate) fn report_listeners(app: &App) {
+    let served = app.facts.listeners().into_iter().filter_map(|Listener { protocol, address, tls, .. }| {
+        Some(Served { protocol, address: address.parse().ok()?, tls })
+    });
+    app.served.send_replace(served.collect());
 }

@@ -9,21 +9,20 @@ use broker::topology::QueueKind;
 use broker::{Acceptor, Broker, Settings};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::config::{Config, Environment, ListenAddress};
 use crate::connection_rate::ConnectionRate;
 use crate::ctl::{self, Listener, NodeFacts, RunTime};
-use crate::listener_table::{self, Row};
 use crate::node_settings::{log_settings, settings, total_memory_bytes};
+use crate::open_listeners::OpenListeners;
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
 use crate::start_errors::of_broker;
-use crate::{accept, definitions, management_api, node_list, ordered_start, peer_discovery};
+use crate::{accept, definitions, listener_table, management_api, node_list, ordered_start, peer_discovery};
 
 /// How long clients get to answer the `connection.close` of a node that stops.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
@@ -45,9 +44,22 @@ pub(crate) struct App {
     pub(crate) runtime: Handle,
     /// Whether new clients are let in.
     pub(crate) is_open: watch::Sender<bool>,
+    /// The listeners that the HTTP API reports.
+    pub(crate) served: watch::Sender<Vec<management::Served>>,
+    plugin_changes: mpsc::Sender<oneshot::Sender<anyhow::Result<()>>>,
 }
 
 impl App {
+    /// Opens and closes listeners as the enabled plugins file says.
+    ///
+    /// # Errors
+    /// A listener cannot be opened, or the node is stopping.
+    pub(crate) async fn apply_plugins(&self) -> anyhow::Result<()> {
+        let (reply, result) = oneshot::channel();
+        let _ = self.plugin_changes.send(reply).await;
+        result.await.context("the node is stopping")?
+    }
+
     /// Opens or closes the client listeners.
     pub(crate) fn set_listening(&self, is_listening: bool) {
         self.broker.node().set_listeners_suspended(!is_listening);
@@ -128,26 +140,28 @@ pub(crate) async fn run(
     };
     let stream_port = |with_tls| addresses(listener_table::STREAM, with_tls).first().map(|address| address.port());
     broker.streaming().listens_for_streams([stream_port(false), stream_port(true)]);
+    let (plugin_changes, mut plugin_requests) = mpsc::channel(1);
     let app = App {
         broker: Arc::clone(&broker),
-        facts: facts(config, files, &open, broker.settings()),
+        facts: facts(config, files),
         listeners: addresses(listener_table::AMQP, false),
         tls_listeners: addresses(listener_table::AMQP, true),
         runtime: Handle::current(),
         is_open: watch::channel(true).0,
+        served: watch::Sender::default(),
+        plugin_changes,
     };
-    let shared = Arc::new(accept::Shared {
+    let shared = accept::Shared {
         broker: Arc::clone(&broker),
         acceptor: Arc::new(Acceptor::new(Arc::clone(broker.node()), Handle::current())),
         workers: Handle::current(),
         rate: config.connections_per_second.map(ConnectionRate::new),
-    });
-    let mut acceptors = JoinSet::new();
-    for (listener, row) in open {
-        acceptors.spawn_on(accept::run(Arc::clone(&shared), listener, row, app.is_open.subscribe()), entrance);
-    }
+    };
+    let mut listeners = OpenListeners::new(shared, entrance.clone(), app.is_open.subscribe());
+    listeners.start(open, &app.facts);
+    app.facts.listeners.lock().extend(clustering_listener(broker.settings()));
     let mut http_api = JoinSet::new();
-    // The HTTP API starts last, because it reports the listeners that exist at its start.
+    // The HTTP API starts last, because it reports the other listeners.
     if let Some(serving) = management_api::serve_metrics(metrics, config, &app)? {
         http_api.spawn(serving);
     }
@@ -157,13 +171,22 @@ pub(crate) async fn run(
     let app = Arc::new(app);
     let orders = Arc::downgrade(&app);
     broker.administration().take_orders(orders);
-    phase.send_replace(Phase::Serving(app));
-    shutdown.requested().await;
+    phase.send_replace(Phase::Serving(Arc::clone(&app)));
+    while let Some(reply) =
+        tokio::select! { reply = plugin_requests.recv() => reply, () = shutdown.requested() => None }
+    {
+        let mut config = config.clone();
+        crate::refresh_plugins(&mut config);
+        let result = listeners.follow_plugins(&config, &app.facts).await;
+        management_api::report_listeners(&app);
+        let _ = reply.send(result);
+    }
+    drop((app, plugin_requests));
     tracing::info!(
         connections = broker.node().connections().count(),
         "stopping: closing listeners and client connections"
     );
-    acceptors.shutdown().await;
+    listeners.close().await;
     if let Some(place) = place {
         place.leave().await;
     }
@@ -195,22 +218,11 @@ pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<()> {
 }
 
 /// What `warrenmq ctl` can ask of the node beside the broker. No secrets are in it.
-fn facts(config: &Config, files: &[PathBuf], open: &[(TcpListener, Row)], settings: &Settings) -> NodeFacts {
-    let clients = open.iter().filter_map(|(listener, row)| {
-        let (address, (protocol, purpose)) = (listener.local_addr().ok()?.to_string(), row.name_and_purpose());
-        Some(Listener { protocol, purpose, address, is_for_clients: true, tls: row.tls.clone() })
-    });
-    let clustering = settings.cluster.as_ref().and_then(|cluster| cluster.listen).map(|address| Listener {
-        protocol: "clustering",
-        purpose: "inter-node communication",
-        address: address.to_string(),
-        is_for_clients: false,
-        tls: None,
-    });
+fn facts(config: &Config, files: &[PathBuf]) -> NodeFacts {
     let environment = Environment::of_process().unwrap_or_default();
     let first = &config.first_start;
-    let facts = NodeFacts {
-        listeners: Mutex::new(clients.collect()),
+    NodeFacts {
+        listeners: Mutex::default(),
         log_files: config.log.file.iter().map(|(path, _)| path.display().to_string()).collect(),
         enabled_plugins_file: ctl::enabled_plugins_file(&environment, &config.data_dir).display().to_string(),
         run_time: RunTime::new(total_memory_bytes(config), config.memory_watermark),
@@ -233,7 +245,15 @@ fn facts(config: &Config, files: &[PathBuf], open: &[(TcpListener, Row)], settin
             "product_name": config.product_name,
             "product_version": config.product_version,
         }),
-    };
-    clustering.into_iter().for_each(|listener| facts.also_listens(listener));
-    facts
+    }
+}
+
+fn clustering_listener(settings: &Settings) -> Option<Listener> {
+    settings.cluster.as_ref().and_then(|cluster| cluster.listen).map(|address| Listener {
+        protocol: "clustering",
+        purpose: "inter-node communication",
+        address: address.to_string(),
+        is_for_clients: false,
+        tls: None,
+    })
 }

@@ -328,6 +328,7 @@ impl Supervisor {
         let before = std::mem::take(before);
         let (stop, shutdown) = self.shutdown.with_order();
         let (mut config, files) = (self.effective_config(), self.files.clone());
+        crate::refresh_plugins(&mut config);
         if let Some([plain, with_tls]) = self.listeners.get() {
             config.listeners.clone_from(plain);
             config.tls.listeners.clone_from(with_tls);

@@ -1,9 +1,13 @@
 //! How STOMP clients connect: plugins, authentication, permissions, WebSocket, the PROXY protocol and listings.
 
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
 use warrenmq_tests::http::{WITH_API, base64};
+use warrenmq_tests::node::binary;
 use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::web_socket::WebSocket;
-use warrenmq_tests::{Http, Node, eventually};
+use warrenmq_tests::{Http, Node, Setup, eventually};
 
 fn websocket(node: &Node, headers: &str) -> Result<Stomp, String> {
     WebSocket::open(Http::told(node, "STOMP over WebSocket").address, "/ws", headers).map(Stomp::over)
@@ -20,10 +24,29 @@ fn users(node: &Node) -> String {
 
 #[test]
 fn listeners_open_only_with_their_plugin_and_close_in_maintenance_mode() {
-    let mut node = Node::start_with("stomp.listeners.tcp.1 = 127.0.0.1:0\n");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("enabled_plugins");
+    let mut node = {
+        let mut setup = Setup::config(&format!("{WITH_API}stomp.listeners.tcp.1 = 127.0.0.1:0\n"));
+        setup.environment.push(("RABBITMQ_ENABLED_PLUGINS_FILE".into(), file.clone().into()));
+        Node::start_as(setup)
+    };
+    let plugins = |node: &Node, action: &str| {
+        let mut command = Command::new(binary());
+        command.arg0("rabbitmq-plugins").args([action, "rabbitmq_stomp"]);
+        command.env("RABBITMQ_ENABLED_PLUGINS_FILE", &file).env("WARRENMQ_DATA_DIR", node.data_dir());
+        let output = command.output().expect("the command runs");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("Applied"), "{output:?}");
+    };
+    let is_reported = |node: &Node| Http::of(node).get("/api/overview")["listeners"].to_string().contains("stomp");
     assert!(!node.ctl_ok(&["listeners"]).contains("stomp"));
     eventually("the log names the plugin", || node.log().contains("rabbitmq-plugins enable rabbitmq_stomp"));
-    std::fs::write(node.data_dir().join("enabled_plugins"), "[rabbitmq_stomp].").expect("the file is written");
+    plugins(&node, "enable");
+    Stomp::open(&node).disconnect();
+    eventually("the HTTP API reports the listener", || is_reported(&node));
+    node.ctl_ok(&["stop_app"]);
+    node.ctl_ok(&["start_app"]);
+    node.ctl_ok(&["check_protocol_listener", "stomp"]);
     node.restart();
     node.ctl_ok(&["check_protocol_listener", "stomp"]);
     assert!(!node.ctl_ok(&["listeners"]).contains("web-stomp"));
@@ -34,6 +57,10 @@ fn listeners_open_only_with_their_plugin_and_close_in_maintenance_mode() {
     eventually("the listener is closed", || std::net::TcpStream::connect(address).is_err());
     node.ctl_ok(&["revive"]);
     Stomp::open(&node).disconnect();
+
+    plugins(&node, "disable");
+    assert!(std::net::TcpStream::connect(address).is_err());
+    eventually("the HTTP API omits the listener", || !is_reported(&node));
 }
 
 #[test]

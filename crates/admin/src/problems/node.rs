@@ -99,7 +99,8 @@ impl Admin {
                 "Raise the limit (LimitNOFILE in systemd, or ulimit -n) and restart the node. List the connections with: rabbitmqctl list_connections".to_owned(),
             ));
         }
-        for (listener, acceptor) in self.shared.certificates.get().into_iter().flatten() {
+        let certificates = self.shared.certificates.lock().clone();
+        for (listener, acceptor) in &certificates {
             let Some(ending) = acceptor.ending(CERTIFICATE_WARNING_S) else { continue };
             let ends = |name: &str| ending[name].as_array().and_then(|ends| ends.first()?.as_str().map(str::to_owned));
             let (file, end) = match ends("certfile_expires_on") {

@@ -45,7 +45,7 @@ pub(crate) async fn virtual_hosts(_: &mut Call) -> Outcome {
 /// The node listens on a port.
 pub(crate) async fn port(call: &mut Call) -> Outcome {
     let wanted: i64 = call.part("port").parse().map_err(|_| Failure::bad_request("Invalid port"))?;
-    let ports: Vec<i64> = call.site.facts.listeners.iter().map(|one| one.address.port().into()).collect();
+    let ports: Vec<i64> = call.site.facts.listeners.borrow().iter().map(|one| one.address.port().into()).collect();
     if ports.contains(&wanted) {
         return Ok(Answer::Object(json!({"status": "ok", "port": wanted})));
     }
@@ -54,7 +54,7 @@ pub(crate) async fn port(call: &mut Call) -> Outcome {
 
 /// The node listens for each of these protocols.
 pub(crate) async fn protocols(call: &mut Call) -> Outcome {
-    let mut active: Vec<&str> = call.site.facts.listeners.iter().map(|one| one.protocol).collect();
+    let mut active: Vec<&str> = call.site.facts.listeners.borrow().iter().map(|one| one.protocol).collect();
     active.dedup();
     let wanted = call.part("protocols").to_lowercase();
     let usual = |protocol: &str| match protocol {
@@ -148,7 +148,8 @@ pub(crate) async fn certificates(call: &mut Call) -> Outcome {
         Failure::bad_request("Time unit not recognised. Supported units: days, weeks, months, years.")
     })?;
     let node = &call.site.administration.node().settings().node_name;
-    let ending = call.site.facts.listeners.iter().filter_map(|one| {
+    let listeners = call.site.facts.listeners.borrow().clone();
+    let ending = listeners.iter().filter_map(|one| {
         let mut ending = one.tls.as_ref()?.ending(seconds)?;
         ending["node"] = node.as_str().into();
         ending["protocol"] = one.protocol.into();

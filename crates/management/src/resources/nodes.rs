@@ -95,9 +95,10 @@ pub(crate) fn facts(site: &Site) -> Row {
         json!({"name": one.name(), "description": description, "enabled": is_enabled})
     };
     let version = settings.version.as_str();
+    let listeners = facts.listeners.borrow().clone();
     let facts = json!({
-        "listeners": facts.listeners.iter().map(listener).collect::<Vec<_>>(),
-        "contexts": facts.listeners.iter().filter(is_api).map(context).collect::<Vec<_>>(),
+        "listeners": listeners.iter().map(listener).collect::<Vec<_>>(),
+        "contexts": listeners.iter().filter(is_api).map(context).collect::<Vec<_>>(),
         "config_files": facts.config_files,
         "log_files": facts.log_files,
         "rabbitmq_version": version,

@@ -58,9 +58,10 @@ pub(crate) fn restrict_default_listeners(
 ) -> Vec<String> {
     let exposure = Exposure::of(config);
     let mut messages = Vec::new();
-    let mut restrict = |default: ListenAddress, plugin: &str, key: &str| {
-        let addresses = exposure.restrict(default, plugins.contains(plugin));
-        if addresses.is_empty() {
+    // A disabled protocol plugin is restricted too, because it can be enabled while the node runs.
+    let mut restrict = |default: ListenAddress, is_on: bool, plugin: &str, key: &str| {
+        let addresses = exposure.restrict(default, plugins.contains(plugin) || !is_on);
+        if addresses.is_empty() && is_on {
             let port = default.port();
             messages.push(format!(
                 "plaintext port {port} stays closed because all client listeners use TLS; {key} opens it"
@@ -73,32 +74,33 @@ pub(crate) fn restrict_default_listeners(
         (&mut config.web_stomp, "rabbitmq_web_stomp", "web_stomp.tcp.port"),
         (&mut config.web_mqtt, "rabbitmq_web_mqtt", "web_mqtt.tcp.port"),
     ];
-    let web = web.into_iter().filter(|(web, ..)| web.is_on).map(|(web, plugin, key)| (&mut web.at, plugin, key));
+    let web = web.map(|(web, plugin, key)| (&mut web.at, web.is_on, plugin, key));
     let http = [
-        (&mut config.management.at, "rabbitmq_management", "management.tcp.port"),
-        (&mut config.prometheus.at, "rabbitmq_prometheus", "prometheus.tcp.port"),
+        (&mut config.management.at, true, "rabbitmq_management", "management.tcp.port"),
+        (&mut config.prometheus.at, true, "rabbitmq_prometheus", "prometheus.tcp.port"),
     ];
-    for (at, plugin, key) in http.into_iter().chain(web) {
+    for (at, is_on, plugin, key) in http.into_iter().chain(web) {
         if let Some(default) = at.listen.filter(|_| at.is_optional) {
-            at.listen = restrict(default, plugin, key).first().copied();
+            at.listen = restrict(default, is_on, plugin, key).first().copied();
         }
     }
     if let (true, &[default]) = (config.stream.is_optional, config.stream.listeners.as_slice()) {
-        config.stream.listeners = restrict(default, "rabbitmq_stream", "stream.listeners.tcp.default");
+        config.stream.listeners = restrict(default, true, "rabbitmq_stream", "stream.listeners.tcp.default");
     }
     for (tcp, plugin, key) in [
         (&mut config.stomp_listeners, "rabbitmq_stomp", "stomp.listeners.tcp.default"),
         (&mut config.mqtt_listeners, "rabbitmq_mqtt", "mqtt.listeners.tcp.default"),
     ] {
-        if let (true, &[default]) = (tcp.is_on && tcp.is_default, tcp.listeners.as_slice()) {
-            tcp.listeners = restrict(default, plugin, key);
+        if let (true, &[default]) = (tcp.is_default, tcp.listeners.as_slice()) {
+            tcp.listeners = restrict(default, tcp.is_on, plugin, key);
         }
     }
     let cluster = &mut config.cluster;
     let has_tls = cluster.tls.certificate.is_some() || cluster.tls.from_erlang.is_some();
     cluster.standby = Some(cluster.listen);
     if cluster.secret_file.is_none() && !(cluster.has_explicit_address || has_cookie || has_tls) {
-        cluster.standby = match restrict(ListenAddress::Any(cluster.listen.port()), "", "cluster.listen").first() {
+        cluster.standby = match restrict(ListenAddress::Any(cluster.listen.port()), true, "", "cluster.listen").first()
+        {
             None => None,
             Some(ListenAddress::Ip(address)) => Some(*address),
             Some(ListenAddress::Any(_)) => Some(cluster.listen),

@@ -1,6 +1,6 @@
 //! The settings of a node, checked and complete, with their defaults.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -186,6 +186,16 @@ pub(crate) struct TlsConfig {
 }
 
 impl Config {
+    /// Enables the listeners of these plugins, and disables those of the others.
+    pub(crate) fn enable_plugins(&mut self, plugins: &BTreeSet<String>) {
+        self.stomp_listeners.is_on = plugins.contains("rabbitmq_stomp");
+        self.web_stomp.is_on = plugins.contains("rabbitmq_web_stomp");
+        self.mqtt_listeners.is_on = plugins.contains("rabbitmq_mqtt");
+        self.web_mqtt.is_on = plugins.contains("rabbitmq_web_mqtt");
+        // Its keys enable it too.
+        self.web_amqp.is_on |= plugins.contains("rabbitmq_web_amqp");
+    }
+
     /// The keys of the non-AMQP listeners that use `ssl_options`, and whether their plugin is enabled.
     pub(crate) fn other_tls_listeners(&self) -> impl Iterator<Item = (&'static str, bool)> {
         let all = [

@@ -200,6 +200,10 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         | "search" => message_answers::answer(&mut admin, request).await,
         "eval" | "eval_file" => super::eval_answers::answer(&mut admin, app, request.argument(0)?).await,
         "import_definitions" => import(&mut admin, request).await,
+        "apply_plugins" => {
+            let applied = app.apply_plugins().await;
+            applied.map(|()| Answer::Done).map_err(|error| Refusal { kind: "listeners", text: format!("{error:#}") })
+        }
         "export_definitions" => Ok(Answer::Value(admin.export_definitions())),
         _ => node_answers::answer(&admin, app, request).await,
     }

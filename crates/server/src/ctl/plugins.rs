@@ -1,5 +1,5 @@
 //! RabbitMQ's plugins. The supported ones are built in. Most are always enabled; those in [`OPTIONAL`] open listeners, and
-//! are enabled only if the enabled plugins file lists them when the node starts.
+//! are enabled only if the enabled plugins file lists them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::arguments::CommandLine;
-use super::client::Node;
+use super::client::{AskError, Node};
 use super::exit;
 use super::format::{Format, atom};
 use super::outcome::Outcome;
@@ -189,7 +189,7 @@ pub(super) fn run(command: &str, node: &Node, line: &CommandLine, format: Format
     match command {
         "list" => plugins.list(line, format),
         "is_enabled" => plugins.check(&line.arguments, format),
-        _ => plugins.change(command, line),
+        _ => plugins.change(command, line, node),
     }
 }
 
@@ -310,8 +310,8 @@ impl Plugins<'_> {
         }
     }
 
-    /// Writes the file anew.
-    fn change(self, command: &str, line: &CommandLine) -> Outcome {
+    /// Rewrites the file, and has a running node apply it.
+    fn change(self, command: &str, line: &CommandLine, node: &Node) -> Outcome {
         let known = || PLUGINS.into_iter().map(|(name, _)| name.to_owned());
         let named: BTreeSet<String> =
             if line.has("all") { known().collect() } else { line.arguments.iter().cloned().collect() };
@@ -339,11 +339,24 @@ impl Plugins<'_> {
             [] => "All plugins have been disabled.\n".to_owned(),
             _ => format!("The following plugins have been configured:\n  {}\n", atoms.join("\n  ")),
         };
-        let wanted = with_dependencies(enabled.clone());
         if enabled == self.enabled {
             out.push_str("Plugin configuration unchanged.\n");
-        } else if OPTIONAL.iter().any(|name| wanted.contains(*name) != active.contains(*name)) {
-            out.push_str("Offline change; changes will take effect at broker restart.\n");
+        }
+        let wanted = with_dependencies(enabled.clone());
+        let differs =
+            |active: &BTreeSet<String>| OPTIONAL.iter().any(|it| wanted.contains(*it) != active.contains(*it));
+        if differs(&active) {
+            let ask = |command| node.ask(command, &[], &json!({}), Some(TIMEOUT));
+            let status = self.running.as_ref().map(|_| ask("apply_plugins").and_then(|_| ask("status")));
+            match status {
+                Some(Err(AskError::Refused { kind, text })) if kind == "listeners" => {
+                    return Outcome::error(exit::UNAVAILABLE, &text);
+                }
+                Some(Ok(status)) if !differs(&names(&status.value.clone().unwrap_or_default()["active_plugins"])) => {
+                    out.push_str(&format!("Applied the plugin configuration to {}.\n", self.node));
+                }
+                _ => out.push_str("Offline change; changes will take effect at broker restart.\n"),
+            }
         }
         let err = match command {
             "disable" => {
