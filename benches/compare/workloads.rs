@@ -44,12 +44,36 @@ pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
         "1 KiB persistent, 1,000 a second, each acknowledged, against a bare fdatasync at that pace",
         Run::Steady(|c, b| latency(c, b, "-r 1000 -c 1000 -A 1", Duration::from_millis(1))),
     ),
-    ("everyday-single-acks", "100 confirms in flight, individual acknowledgements", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 100 -q 250"))),
-    ("everyday-one-confirm", "one confirm in flight", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10"))),
-    ("everyday-50-publishers", "50 publishers with one confirm in flight each", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -x 50 -y 10 -q 10"))),
-    ("everyday-prefetch-1", "eight consumers with prefetch 1", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 10 -y 8 -q 1 -r 20000"))),
-    ("everyday-200-queues", "200 queues with 20 messages per second each", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10 --queues 200 -r 20"))),
-    ("everyday-no-confirm", "1,000 messages per second without confirms", Run::Steady(|c, b| everyday(c, b, "-s 1024 -r 1000 -q 10"))),
+    (
+        "everyday-single-acks",
+        "100 confirms in flight, individual acknowledgements",
+        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 100 -q 250")),
+    ),
+    (
+        "everyday-one-confirm",
+        "one confirm in flight",
+        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10")),
+    ),
+    (
+        "everyday-50-publishers",
+        "50 publishers with one confirm in flight each",
+        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -x 50 -y 10 -q 10")),
+    ),
+    (
+        "everyday-prefetch-1",
+        "eight consumers with prefetch 1",
+        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 10 -y 8 -q 1 -r 20000")),
+    ),
+    (
+        "everyday-200-queues",
+        "200 queues with 20 messages per second each",
+        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10 --queues 200 -r 20")),
+    ),
+    (
+        "everyday-no-confirm",
+        "1,000 messages per second without confirms",
+        Run::Steady(|c, b| everyday(c, b, "-s 1024 -r 1000 -q 10")),
+    ),
     ("everyday-64-KiB", "64 KiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 65536 -c 50 -q 50"))),
     ("everyday-4-MiB", "4 MiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 4194304 -c 4 -q 4"))),
     (

@@ -70,8 +70,8 @@ fn connection(call: &Call, connection: &Connection, no_tls: &Value) -> Result<Va
     row.insert("client_properties".to_owned(), values::untyped(&connection.client_properties));
     let protocol = match connection.protocol.as_str() {
         "{1,0}" => "AMQP 1-0",
-        "stream" => "stream",
-        _ => "AMQP 0-9-1",
+        "{0,9,1}" => "AMQP 0-9-1",
+        other => other,
     };
     row.insert("protocol".to_owned(), protocol.into());
     row.insert("type".to_owned(), "network".into());

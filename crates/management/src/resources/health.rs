@@ -45,7 +45,7 @@ pub(crate) async fn virtual_hosts(_: &mut Call) -> Outcome {
 /// The node listens on a port.
 pub(crate) async fn port(call: &mut Call) -> Outcome {
     let wanted: i64 = call.part("port").parse().map_err(|_| Failure::bad_request("Invalid port"))?;
-    let ports: Vec<i64> = call.site.facts.listeners.iter().map(|one| one.address.port().into()).collect();
+    let ports: Vec<i64> = call.site.facts.listeners.borrow().iter().map(|one| one.address.port().into()).collect();
     if ports.contains(&wanted) {
         return Ok(Answer::Object(json!({"status": "ok", "port": wanted})));
     }
@@ -54,7 +54,7 @@ pub(crate) async fn port(call: &mut Call) -> Outcome {
 
 /// The node listens for each of these protocols.
 pub(crate) async fn protocols(call: &mut Call) -> Outcome {
-    let mut active: Vec<&str> = call.site.facts.listeners.iter().map(|one| one.protocol).collect();
+    let mut active: Vec<&str> = call.site.facts.listeners.borrow().iter().map(|one| one.protocol).collect();
     active.dedup();
     let wanted = call.part("protocols").to_lowercase();
     let usual = |protocol: &str| match protocol {
@@ -66,6 +66,12 @@ pub(crate) async fn protocols(call: &mut Call) -> Outcome {
         "cli" | "distribution" => "clustering".to_owned(),
         "mqtts" | "mqtt+ssl" | "mqtt+tls" => "mqtt/ssl".to_owned(),
         "stomps" | "stomp+ssl" | "stomp+tls" => "stomp/ssl".to_owned(),
+        "mqtt3.1" | "mqtt3.1.1" | "mqtt31" | "mqtt311" | "mqtt3_1" | "mqtt3_1_1" => "mqtt".to_owned(),
+        "stomp1.0" | "stomp1.1" | "stomp1.2" | "stomp10" | "stomp11" | "stomp12" => "stomp".to_owned(),
+        "webmqtt" | "web-mqtt" | "web_mqtt" => "http/web-mqtt".to_owned(),
+        "webstomp" | "web-stomp" | "web_stomp" => "http/web-stomp".to_owned(),
+        "web-mqtt/ssl" | "web-mqtt/tls" | "web-mqtt+ssl" | "web-mqtt+tls" => "https/web-mqtt".to_owned(),
+        "web-stomp/ssl" | "web-stomp/tls" | "web-stomp+ssl" | "web-stomp+tls" => "https/web-stomp".to_owned(),
         other => other.to_owned(),
     };
     let missing: Vec<String> = wanted.split(',').map(usual).filter(|name| !active.contains(&name.as_str())).collect();
@@ -142,7 +148,8 @@ pub(crate) async fn certificates(call: &mut Call) -> Outcome {
         Failure::bad_request("Time unit not recognised. Supported units: days, weeks, months, years.")
     })?;
     let node = &call.site.administration.node().settings().node_name;
-    let ending = call.site.facts.listeners.iter().filter_map(|one| {
+    let listeners = call.site.facts.listeners.borrow().clone();
+    let ending = listeners.iter().filter_map(|one| {
         let mut ending = one.tls.as_ref()?.ending(seconds)?;
         ending["node"] = node.as_str().into();
         ending["protocol"] = one.protocol.into();

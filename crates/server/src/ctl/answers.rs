@@ -5,7 +5,7 @@ use broker::auth::{HashAlgorithm, Password, Tag};
 use broker::metadata::VhostInfo;
 use serde_json::{Map, Value, json};
 
-use super::{columns, message_answers, node_answers, policy_answers, shovel_answers, stream_answers};
+use super::{columns, message_answers, node_answers, policy_answers, protocol_answers, shovel_answers, stream_answers};
 use crate::node::App;
 
 /// A request, as it came.
@@ -179,6 +179,9 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
                 other => other,
             })
         }
+        "list_stomp_connections" | "list_mqtt_connections" | "list_web_mqtt_connections" => {
+            protocol_answers::list(&mut admin, request).await
+        }
         name if matches!(name, "stream_status" | "export_stream" | "restart_stream" | "reset_offset")
             || name.contains("_stream_")
             || name.ends_with("super_stream") =>
@@ -197,6 +200,10 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         | "search" => message_answers::answer(&mut admin, request).await,
         "eval" | "eval_file" => super::eval_answers::answer(&mut admin, app, request.argument(0)?).await,
         "import_definitions" => import(&mut admin, request).await,
+        "apply_plugins" => {
+            let applied = app.apply_plugins().await;
+            applied.map(|()| Answer::Done).map_err(|error| Refusal { kind: "listeners", text: format!("{error:#}") })
+        }
         "export_definitions" => Ok(Answer::Value(admin.export_definitions())),
         _ => node_answers::answer(&admin, app, request).await,
     }

@@ -1,5 +1,5 @@
-//! RabbitMQ's plugins. What this version has of them is built in, and all but one are always on; the file of enabled plugins is kept for the scripts and images that
-//! write and read it. [`WEB_AMQP`] is on if the file has it when the node starts, or if the configuration asks for it.
+//! RabbitMQ's plugins. The supported ones are built in. Most are always enabled; those in [`OPTIONAL`] open listeners, and
+//! are enabled only if the enabled plugins file lists them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::arguments::CommandLine;
-use super::client::Node;
+use super::client::{AskError, Node};
 use super::exit;
 use super::format::{Format, atom};
 use super::outcome::Outcome;
@@ -19,8 +19,16 @@ use crate::config::Environment;
 const USUAL_FILE: &str = "/etc/rabbitmq/enabled_plugins";
 /// Its name in the data directory, if it is nowhere else.
 const FILE_NAME: &str = "enabled_plugins";
-/// AMQP over WebSocket.
-pub(crate) const WEB_AMQP: &str = "rabbitmq_web_amqp";
+/// The plugins that are disabled by default.
+const OPTIONAL: [&str; 5] =
+    ["rabbitmq_mqtt", "rabbitmq_stomp", "rabbitmq_web_amqp", "rabbitmq_web_mqtt", "rabbitmq_web_stomp"];
+/// Each plugin with one that it enables implicitly. A plugin precedes its dependency's own row.
+const DEPENDENCIES: [(&str, &str); 4] = [
+    ("rabbitmq_web_mqtt_examples", "rabbitmq_web_mqtt"),
+    ("rabbitmq_web_mqtt", "rabbitmq_mqtt"),
+    ("rabbitmq_web_stomp_examples", "rabbitmq_web_stomp"),
+    ("rabbitmq_web_stomp", "rabbitmq_stomp"),
+];
 /// Longest file that is read, in bytes: RabbitMQ has 40 plugins.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
@@ -66,16 +74,16 @@ const PLUGINS: [(&str, Has); 42] = [
     ("rabbitmq_shovel", Has::Always),
     ("rabbitmq_shovel_management", Has::Listening("http")),
     ("rabbitmq_shovel_prometheus", Has::No),
-    ("rabbitmq_stomp", Has::No),
+    ("rabbitmq_stomp", Has::Listening("stomp")),
     ("rabbitmq_stream", Has::Listening("stream")),
     ("rabbitmq_stream_management", Has::Listening("http")),
     ("rabbitmq_top", Has::No),
     ("rabbitmq_tracing", Has::No),
     ("rabbitmq_trust_store", Has::No),
-    (WEB_AMQP, Has::Listening("http/web-amqp")),
+    ("rabbitmq_web_amqp", Has::Listening("http/web-amqp")),
     ("rabbitmq_web_dispatch", Has::Listening("http")),
     ("rabbitmq_web_mqtt", Has::No),
-    ("rabbitmq_web_stomp", Has::No),
+    ("rabbitmq_web_stomp", Has::Listening("http/web-stomp")),
     ("rabbitmq_web_stomp_examples", Has::No),
 ];
 
@@ -83,8 +91,10 @@ const PLUGINS: [(&str, Has); 42] = [
 pub(super) fn active(protocols: &[&str]) -> Vec<&'static str> {
     let is_there = |has: Has| match has {
         Has::Always => true,
-        // Of `https`, too.
-        Has::Listening(protocol) => protocols.iter().any(|one| one.replacen("https", "http", 1) == protocol),
+        // A TLS listener counts too.
+        Has::Listening(protocol) => {
+            protocols.iter().any(|one| one.trim_end_matches("/ssl").replacen("https", "http", 1) == protocol)
+        }
         Has::No => false,
     };
     PLUGINS.into_iter().filter(|(_, has)| is_there(*has)).map(|(name, _)| name).collect()
@@ -117,9 +127,22 @@ pub(crate) fn missing(environment: &Environment, data_dir: &Path) -> Option<Stri
     (!missing.is_empty()).then(text)
 }
 
-/// The plugins that the file enables. [`missing`] reports a file that cannot be read.
+/// The enabled plugins and their dependencies. [`missing`] reports a file that cannot be read.
 pub(crate) fn enabled(environment: &Environment, data_dir: &Path) -> BTreeSet<String> {
-    read(&file(environment, data_dir)).unwrap_or_default()
+    with_dependencies(match environment.enabled_plugins() {
+        Some("ALL") => PLUGINS.iter().filter(|(_, has)| *has != Has::No).map(|(name, _)| (*name).to_owned()).collect(),
+        Some(names) => names.split(',').map(|name| name.trim().to_owned()).collect(),
+        None => read(&file(environment, data_dir)).unwrap_or_default(),
+    })
+}
+
+fn with_dependencies(mut plugins: BTreeSet<String>) -> BTreeSet<String> {
+    for (plugin, dependency) in DEPENDENCIES {
+        if plugins.contains(plugin) {
+            plugins.insert(dependency.to_owned());
+        }
+    }
+    plugins
 }
 
 /// Whether a command is one of `rabbitmq-plugins` alone.
@@ -166,7 +189,7 @@ pub(super) fn run(command: &str, node: &Node, line: &CommandLine, format: Format
     match command {
         "list" => plugins.list(line, format),
         "is_enabled" => plugins.check(&line.arguments, format),
-        _ => plugins.change(command, line),
+        _ => plugins.change(command, line, node),
     }
 }
 
@@ -287,8 +310,8 @@ impl Plugins<'_> {
         }
     }
 
-    /// Writes the file anew.
-    fn change(self, command: &str, line: &CommandLine) -> Outcome {
+    /// Rewrites the file, and has a running node apply it.
+    fn change(self, command: &str, line: &CommandLine, node: &Node) -> Outcome {
         let known = || PLUGINS.into_iter().map(|(name, _)| name.to_owned());
         let named: BTreeSet<String> =
             if line.has("all") { known().collect() } else { line.arguments.iter().cloned().collect() };
@@ -318,12 +341,27 @@ impl Plugins<'_> {
         };
         if enabled == self.enabled {
             out.push_str("Plugin configuration unchanged.\n");
-        } else if enabled.contains(WEB_AMQP) != active.contains(WEB_AMQP) {
-            out.push_str("Offline change; changes will take effect at broker restart.\n");
+        }
+        let wanted = with_dependencies(enabled.clone());
+        let differs =
+            |active: &BTreeSet<String>| OPTIONAL.iter().any(|it| wanted.contains(*it) != active.contains(*it));
+        if differs(&active) {
+            let ask = |command| node.ask(command, &[], &json!({}), Some(TIMEOUT));
+            let status = self.running.as_ref().map(|_| ask("apply_plugins").and_then(|_| ask("status")));
+            match status {
+                Some(Err(AskError::Refused { kind, text })) if kind == "listeners" => {
+                    return Outcome::error(exit::UNAVAILABLE, &text);
+                }
+                Some(Ok(status)) if !differs(&names(&status.value.clone().unwrap_or_default()["active_plugins"])) => {
+                    out.push_str(&format!("Applied the plugin configuration to {}.\n", self.node));
+                }
+                _ => out.push_str("Offline change; changes will take effect at broker restart.\n"),
+            }
         }
         let err = match command {
             "disable" => {
-                let kept: Vec<&str> = named.intersection(&active).map(String::as_str).collect();
+                let kept: Vec<&str> =
+                    named.intersection(&active).map(String::as_str).filter(|name| !OPTIONAL.contains(name)).collect();
                 let text =
                     format!("WARNING - these plugins are built in and cannot be disabled: {}\n", kept.join(", "));
                 if kept.is_empty() { String::new() } else { text }
