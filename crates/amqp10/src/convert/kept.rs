@@ -9,6 +9,7 @@ use crate::value::{Items, Reader, Value};
 /// ```text
 /// u32 length │ message annotations, as they are encoded; length 0: there are none
 /// u32 length │ a part of the bare message, as it is encoded │ u32 so many bytes of the body follow it        once or more
+/// u32 0xFFFFFFFF │ an extension                                                                              optional
 /// ```
 ///
 /// Annotations that consumers have added ([`super::annotated`]) are in front of one whose key is `null`.
@@ -20,6 +21,9 @@ pub struct Kept<'a> {
     pub annotations: Items<'a>,
     parts: &'a [u8],
 }
+
+/// Precedes the extension. No part has this length, so releases without extensions stop reading there.
+const EXTENSION_MARKER: [u8; 4] = [0xFF; 4];
 
 impl<'a> Kept<'a> {
     /// What is to be kept of a message. `None`: it comes back from its form in 0-9-1 without that.
@@ -62,6 +66,20 @@ impl<'a> Kept<'a> {
         put(&mut kept, front);
         kept.extend_from_slice(&u32::try_from(body_bytes).expect("messages are smaller than 4 GiB").to_be_bytes());
         kept
+    }
+
+    /// The sections of a message that another protocol published, followed by data that only that protocol reads. `front` is the bare
+    /// message up to the body.
+    #[must_use]
+    pub fn with_extension(annotations: &[u8], front: &[u8], body_bytes: usize, extension: &[u8]) -> Vec<u8> {
+        [&Self::of_parts(annotations, front, body_bytes)[..], &EXTENSION_MARKER, extension].concat()
+    }
+
+    /// The extension of [`Self::with_extension`].
+    #[must_use]
+    pub fn extension(&self) -> Option<&'a [u8]> {
+        let parts_bytes: usize = self.parts().map(|(part, _)| part.len() + 8).sum();
+        self.parts.get(parts_bytes..)?.strip_prefix(&EXTENSION_MARKER)
     }
 
     /// The same with other annotations.
