@@ -118,7 +118,8 @@ impl Mapping<'_> {
         put_binary(&mut extension, if publisher.has_no_local { publisher.client_id.as_bytes() } else { &[] });
         message.properties.encode_forwarded(&mut extension);
 
-        let mut builder = PropertiesBuilder::new().set_delivery_mode(if message.qos == Qos::AtMostOnce { 1 } else { 2 });
+        let mut builder =
+            PropertiesBuilder::new().set_delivery_mode(if message.qos == Qos::AtMostOnce { 1 } else { 2 });
         if let Some(content_type) = fields.content_type.filter(|text| text.len() <= MAX_NAME_BYTES) {
             builder = builder.set_content_type(content_type.as_bytes());
         }
@@ -126,11 +127,17 @@ impl Mapping<'_> {
             builder = builder.set_expiration((u64::from(secs) * 1000).min(MAX_TTL_MS).to_string().as_bytes());
         }
         let is_header = |name: &str| name.len() <= MAX_NAME_BYTES && name != amqp::SECTIONS;
-        let mut headers: BTreeMap<&str, &[u8]> =
-            fields.user.iter().filter(|(name, _)| is_header(name)).map(|(name, value)| (*name, value.as_bytes())).collect();
+        let mut headers: BTreeMap<&str, &[u8]> = fields
+            .user
+            .iter()
+            .filter(|(name, _)| is_header(name))
+            .map(|(name, value)| (*name, value.as_bytes()))
+            .collect();
         headers.extend(fields.reply_key.as_ref().map(|key| (REPLY_TOPIC, key.as_bytes())));
         match fields.correlation {
-            Some(id) if id.len() <= MAX_NAME_BYTES && as_string(id).is_some() => builder = builder.set_correlation_id(id),
+            Some(id) if id.len() <= MAX_NAME_BYTES && as_string(id).is_some() => {
+                builder = builder.set_correlation_id(id)
+            }
             Some(id) => _ = headers.insert(CORRELATION_ID, id),
             None => {}
         }
@@ -156,7 +163,8 @@ impl Mapping<'_> {
 
     /// What AMQP 1.0 consumers receive around the payload.
     fn sections(&self, fields: &Fields<'_>, payload: &[u8], extension: &[u8]) -> Vec<u8> {
-        let (annotated, application): (Vec<_>, Vec<_>) = fields.user.iter().partition(|(name, _)| name.starts_with("x-"));
+        let (annotated, application): (Vec<_>, Vec<_>) =
+            fields.user.iter().partition(|(name, _)| name.starts_with("x-"));
         let mut annotations = BytesMut::new();
         if !annotated.is_empty() {
             encode::map(&mut annotations, |map| {
@@ -178,7 +186,9 @@ impl Mapping<'_> {
         if !application.is_empty() {
             encode::descriptor_of(&mut front, section::APPLICATION_PROPERTIES);
             encode::map(&mut front, |map| {
-                application.into_iter().for_each(|(name, value)| _ = map.entry(Value::String(name), Value::String(value)));
+                application
+                    .into_iter()
+                    .for_each(|(name, value)| _ = map.entry(Value::String(name), Value::String(value)));
             });
         }
         const STR32: u8 = 0xB1;
@@ -207,7 +217,8 @@ impl Mapping<'_> {
         forwarded: Option<&mut Vec<u8>>,
     ) -> Stored<'a> {
         let qos = if stored.delivery_mode() == Some(2) { Qos::AtLeastOnce } else { Qos::AtMostOnce };
-        let mut message = Stored { qos, retain: false, expiry: None, publisher: "", has_exact_topic: false, payload: body };
+        let mut message =
+            Stored { qos, retain: false, expiry: None, publisher: "", has_exact_topic: false, payload: body };
         name.clear();
         if stored.raw() != PERSISTENT && stored.raw() != TRANSIENT {
             self.read_details(&mut message, routing_key, stored, name, forwarded);

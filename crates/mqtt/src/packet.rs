@@ -327,7 +327,9 @@ impl<'a> Packet<'a> {
                 Self::Disconnect { reason, session_expiry_secs: properties.session_expiry() }
             }
             0x10 => return Err(Error::protocol("the client sent a second CONNECT")),
-            0x20 | 0x90 | 0xB0 | 0xD0 => return Err(Error::protocol("the client sent a packet that only servers send")),
+            0x20 | 0x90 | 0xB0 | 0xD0 => {
+                return Err(Error::protocol("the client sent a packet that only servers send"));
+            }
             0xF0 => return Err(Error::protocol("AUTH is not supported")),
             _ => return Err(Error::malformed("unknown packet type or invalid flags")),
         };

@@ -104,7 +104,8 @@ fn a_stored_message_is_complete_for_each_protocol() {
     let plain = stored.without_sections().unwrap();
     let plain = amqp::Properties::from_raw_checked(&plain).unwrap();
     assert_eq!((plain.delivery_mode(), plain.expiration()), (Some(2), Some(&b"60000"[..])));
-    let headers: Vec<_> = plain.headers().unwrap().iter().map(|(name, value)| (name, value.as_str().unwrap())).collect();
+    let headers: Vec<_> =
+        plain.headers().unwrap().iter().map(|(name, value)| (name, value.as_str().unwrap())).collect();
     assert_eq!(headers, [(&b"b"[..], "1"), (b"x-correlation-id", "\0\x01"), (b"x-reply-to-topic", "re.ply")]);
 
     let (exchange, routing_key) = ("amq.topic", "a.b.c");

@@ -86,12 +86,12 @@ impl KeyMapping {
         topic.len() + growth <= MAX_NAME_BYTES
     }
 
-    /// Whether the exact key of a topic name differs from its routing key.
+    /// Whether [`Self::name`] cannot recover a topic name from its routing key, or its exact key differs from that.
     #[inline]
     #[must_use]
     pub fn is_ambiguous(self, name: &str) -> bool {
         let rest = self.namespace(name, ".", '/').map_or(name, |(_, rest)| rest);
-        rest.bytes().any(|byte| byte == b'.' || byte == b'*')
+        rest.bytes().any(|byte| byte == b'.' || byte == b'*') || self.namespace(name, SPARKPLUG_DOT, '/').is_some()
     }
 
     /// RabbitMQ's key for a topic name or filter.
@@ -129,7 +129,14 @@ impl KeyMapping {
 
     /// Appends the part of a Sparkplug namespace up to its minor version, with `replacement` for `dot`. Returns the rest of `text`.
     #[inline]
-    fn put_namespace<'a>(self, text: &'a str, dot: &str, separator: char, replacement: &str, out: &mut String) -> &'a str {
+    fn put_namespace<'a>(
+        self,
+        text: &'a str,
+        dot: &str,
+        separator: char,
+        replacement: &str,
+        out: &mut String,
+    ) -> &'a str {
         let Some((major, rest)) = self.namespace(text, dot, separator) else { return text };
         out.push_str(major);
         out.push_str(replacement);
@@ -192,7 +199,8 @@ mod tests {
         for (filter, name) in [("a/#", "a"), ("a/#", "a/b/c"), ("+/+", "/a"), ("a/+", "a/"), ("$SYS/#", "$SYS/a")] {
             assert!(matches(filter, name), "{filter} {name}");
         }
-        for (filter, name) in [("a/+", "a"), ("+", "/a"), ("#", "$SYS"), ("+/a", "$x/a"), ("a/*", "a/b"), ("a", "a/b")] {
+        for (filter, name) in [("a/+", "a"), ("+", "/a"), ("#", "$SYS"), ("+/a", "$x/a"), ("a/*", "a/b"), ("a", "a/b")]
+        {
             assert!(!matches(filter, name), "{filter} {name}");
         }
     }
