@@ -329,7 +329,7 @@ impl AccessControl {
             }
             Access::Topic { exchange, routing_key, permission } => self
                 .topic_permissions_of(name, vhost, exchange)
-                .is_none_or(|stored| stored.allows(permission, routing_key)),
+                .is_none_or(|stored| stored.allows_client(permission, routing_key, vhost, name, user.client_id())),
         }
     }
 

@@ -141,7 +141,7 @@ pub struct TopicPermissions {
 impl TopicPermissions {
     pub(super) fn new(vhost: &str, user: &str, write: &str, read: &str) -> Result<Self, AuthError> {
         let compile = |permission, source: &str| {
-            Pattern::compile(source, &expand(source, vhost, user))
+            Pattern::compile(source, &expand(source, vhost, user, CLIENT_ID))
                 .map_err(|error| AuthError::InvalidPattern { permission, error })
         };
         Ok(Self { write: compile(Permission::Write, write)?, read: compile(Permission::Read, read)? })
@@ -168,11 +168,30 @@ impl TopicPermissions {
             Permission::Read => self.read.matches(routing_key),
         }
     }
+
+    /// [`Self::allows`] for a connection that may have a client ID. An expression with `{client_id}` is compiled for each check.
+    pub(super) fn allows_client(
+        &self,
+        permission: Permission,
+        routing_key: &str,
+        vhost: &str,
+        user: &str,
+        client_id: Option<&str>,
+    ) -> bool {
+        let source = if permission == Permission::Write { self.write.as_str() } else { self.read.as_str() };
+        match client_id.filter(|_| permission != Permission::Configure && source.contains(CLIENT_ID)) {
+            Some(client_id) => Pattern::compile(source, &expand(source, vhost, user, client_id))
+                .is_ok_and(|pattern| pattern.matches(routing_key)),
+            None => self.allows(permission, routing_key),
+        }
+    }
 }
 
-/// Puts the names into the expression, escaped: a user called `.*` gains nothing. `{client_id}` is a variable of MQTT, which an AMQP
-/// connection does not have: it stays as it is, as text.
-fn expand(source: &str, vhost: &str, user: &str) -> String {
+/// The variable for an MQTT client ID. For other connections it is literal text.
+const CLIENT_ID: &str = "{client_id}";
+
+/// Replaces the variables of an expression with escaped values, so that a user called `.*` gains nothing.
+fn expand(source: &str, vhost: &str, user: &str, client_id: &str) -> String {
     let mut expression = String::with_capacity(source.len());
     let mut rest = source;
     while let Some(open) = rest.find('{') {
@@ -181,7 +200,7 @@ fn expand(source: &str, vhost: &str, user: &str) -> String {
         let variables = [
             ("{username}", regex::escape(user)),
             ("{vhost}", regex::escape(vhost)),
-            ("{client_id}", regex::escape("{client_id}")),
+            (CLIENT_ID, regex::escape(client_id)),
         ];
         match variables.iter().find(|(variable, _)| rest.starts_with(variable)) {
             Some((variable, value)) => {
@@ -204,9 +223,10 @@ mod tests {
 
     #[test]
     fn names_in_topic_patterns_are_taken_literally_and_never_expanded_again() {
-        assert_eq!(expand("^{username}-{vhost}$", "a.b", ".*"), r"^\.\*-a\.b$");
-        assert_eq!(expand("{username}", "v", "{vhost}"), r"\{vhost\}");
-        assert_eq!(expand("a{2,3}{client_id}{", "v", "u"), r"a{2,3}\{client_id\}{");
+        assert_eq!(expand("^{username}-{vhost}$", "a.b", ".*", ""), r"^\.\*-a\.b$");
+        assert_eq!(expand("{username}", "v", "{vhost}", ""), r"\{vhost\}");
+        assert_eq!(expand("a{2,3}{client_id}{", "v", "u", CLIENT_ID), r"a{2,3}\{client_id\}{");
+        assert_eq!(expand("^{client_id}$", "v", "u", ".*"), r"^\.\*$");
     }
 
     #[test]

@@ -66,6 +66,7 @@ pub struct User {
     tags: Vec<Tag>,
     authority: Option<Arc<dyn Any + Send + Sync>>,
     expires_at: Option<SystemTime>,
+    client_id: Option<Box<str>>,
 }
 
 /// The name under which a node does something itself, such as to move messages for a shovel. It may do everything, and no user can have
@@ -80,7 +81,7 @@ impl User {
     }
 
     pub(super) fn new(name: &str, password: Option<PasswordHash>, tags: Vec<Tag>) -> Self {
-        Self { name: name.to_owned(), password, tags, authority: None, expires_at: None }
+        Self { name: name.to_owned(), password, tags, authority: None, expires_at: None, client_id: None }
     }
 
     /// A user whom a chain of backends has authenticated. `authority` is the opaque state of the external backend that authorizes the user.
@@ -93,6 +94,19 @@ impl User {
         expires_at: Option<SystemTime>,
     ) -> Self {
         Self { authority, expires_at, ..Self::new(name, None, tags) }
+    }
+
+    /// The same user on a connection that has a client ID. Topic permissions refer to it as `{client_id}`.
+    #[must_use]
+    pub fn with_client_id(&self, client_id: &str) -> Self {
+        let user = Self::authenticated(&self.name, self.tags.clone(), self.authority.clone(), self.expires_at);
+        Self { client_id: Some(client_id.into()), ..user }
+    }
+
+    /// The client ID of [`Self::with_client_id`].
+    #[must_use]
+    pub fn client_id(&self) -> Option<&str> {
+        self.client_id.as_deref()
     }
 
     /// When the credential expires with which the user authenticated.
