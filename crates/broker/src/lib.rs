@@ -12,7 +12,8 @@ pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::{AlarmResource, IntegritySettings};
 pub use node::{
-    Amqp10Limits, Interceptors, Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold, placement, recovery,
+    Amqp10Limits, Interceptors, Limits, MqttSettings, RABBITMQ_VERSION, Settings, StreamSettings, Threshold, placement,
+    recovery,
 };
 pub use replication::{
     Caller, ClusterSettings, FormerCluster, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError,

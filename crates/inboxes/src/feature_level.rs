@@ -21,6 +21,8 @@ impl FeatureLevel {
     /// Five voters by default, zones, chosen leaders, incremental catch-up, requests for queue messages, and hash exchanges that map
     /// keys as RabbitMQ does.
     pub const LARGE_CLUSTERS: Self = Self(5);
+    /// MQTT sessions, wills and retained messages in the metadata.
+    pub const MQTT: Self = Self(6);
     /// The level of this build.
-    pub const CURRENT: Self = Self::LARGE_CLUSTERS;
+    pub const CURRENT: Self = Self::MQTT;
 }

@@ -17,6 +17,7 @@ use amqp::FieldTable;
 use bytes::BytesMut;
 use topology::{ConnectionId, ExchangeKind};
 
+use crate::mqtt::MqttOp;
 use crate::op::{DeclareQueue, Input, Op, OpError, put_name};
 
 pub(crate) const DECLARE_EXCHANGE: u8 = 9;
@@ -86,6 +87,8 @@ pub enum ClusterOp {
         /// The node.
         member: u64,
     },
+    /// A change of MQTT sessions, wills or retained messages.
+    Mqtt(MqttOp),
     /// Nothing: who asked for it knows that all that was asked for before has taken effect.
     Nothing,
     /// What the decoder returns for a committed change that exceeds the nesting limit. Every replica skips it. It is encoded as [`ClusterOp::Nothing`].
@@ -98,6 +101,12 @@ pub enum ClusterOp {
 impl From<ClusterOp> for Op {
     fn from(change: ClusterOp) -> Self {
         Self::Cluster(Box::new(change))
+    }
+}
+
+impl From<MqttOp> for Op {
+    fn from(op: MqttOp) -> Self {
+        ClusterOp::Mqtt(op).into()
     }
 }
 
@@ -123,6 +132,7 @@ impl ClusterOp {
             Self::Nothing | Self::Rejected { .. } => NOTHING,
             Self::AddNode { .. } => ADD_NODE,
             Self::RemoveNode { .. } => REMOVE_NODE,
+            Self::Mqtt(op) => op.kind(),
         }
     }
 
@@ -140,6 +150,7 @@ impl ClusterOp {
                 }
             }
             Self::OwnerGone { run } => out.extend_from_slice(&run.to_le_bytes()),
+            Self::Mqtt(op) => op.encode(out),
             Self::Nothing | Self::Rejected { .. } => {}
             Self::AddNode { member, node } => {
                 out.extend_from_slice(&member.to_le_bytes());

@@ -86,6 +86,7 @@ pub struct Directory {
     access_version: AtomicU64,
     parameters: RwLock<Parameters>,
     parameters_changed: Notify,
+    mqtt_wills_changed: Notify,
     user_limits: RwLock<FxHashMap<String, UserLimits>>,
     events: Arc<Events>,
     /// The last entry of the metadata that was applied here.
@@ -105,6 +106,7 @@ impl Directory {
             access: RwLock::new(access),
             parameters: RwLock::default(),
             parameters_changed: Notify::new(),
+            mqtt_wills_changed: Notify::new(),
             user_limits: RwLock::default(),
             metadata_applied: AtomicU64::new(0),
             knows_metadata: AtomicBool::new(false),
@@ -225,6 +227,11 @@ impl Directory {
 
     pub(crate) fn remove_vhost(&self, name: &str) -> Option<Arc<Vhost>> {
         self.vhosts.write().remove(name)
+    }
+
+    /// Notified when an MQTT will becomes pending. One task waits for it.
+    pub fn mqtt_wills_changed(&self) -> &Notify {
+        &self.mqtt_wills_changed
     }
 
     // ---- users --------------------------------------------------------------------------------------------------------

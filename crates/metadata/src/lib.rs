@@ -18,6 +18,7 @@ mod encoded;
 mod event_facts;
 pub mod events;
 mod limits;
+pub mod mqtt;
 mod op;
 mod queue_ids;
 mod recovery;

@@ -28,7 +28,7 @@
 //! | 13 | declare the queues of a delayed exchange | id of the first (8), shard (4), name of the exchange |
 //!
 //! Kinds 9 to 12, 14 and 15 are in [`crate::transient`], and only clusters write them; those from 16 on are in [`crate::admin_op`]; version 1 had none of
-//! them.
+//! them. Kinds 32 to 41 are in [`crate::mqtt`].
 //!
 //! Names and keys have one byte of length in front. Arguments are a field table as on the wire: four bytes of length, big-endian,
 //! then the entries. A change has no bytes behind its last field; an unknown kind, type or flag is refused, not passed over.
@@ -44,6 +44,7 @@ use topology::ExchangeKind;
 
 use crate::admin_op::{self, AdminOp};
 use crate::cluster_op::{self, ClusterOp};
+use crate::mqtt::{self, MqttOp};
 
 /// Version of the entries that are written.
 pub const ENTRY_FORMAT: u8 = 2;
@@ -443,6 +444,7 @@ fn decode_change(input: &mut Input<'_>) -> Result<Change, OpError> {
         8 => Op::DeleteQueue { id: QueueId(input.u64()?) },
         DECLARE_DELAYS => Op::DeclareDelays { id: QueueId(input.u64()?), shard: input.u32()?, exchange: input.name()? },
         cluster_op::DECLARE_EXCHANGE..=cluster_op::REMOVE_NODE => ClusterOp::decode(kind, input)?.into(),
+        mqtt::FIRST_KIND..=mqtt::LAST_KIND => MqttOp::decode(kind, input)?.into(),
         admin_op::FIRST_KIND.. => AdminOp::decode(kind, input)?.into(),
         value => return Err(OpError::Unknown { what: "change type", value }),
     };
@@ -463,7 +465,7 @@ impl<'a> Input<'a> {
         Ok(head)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], OpError> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], OpError> {
         let (head, rest) = self.0.split_first_chunk::<N>().ok_or(OpError::Length)?;
         self.0 = rest;
         Ok(*head)

@@ -140,6 +140,15 @@ impl Builder {
         }
     }
 
+    /// Adds MQTT sessions, wills and retained messages. Comes after the directory.
+    pub fn add_mqtt(&mut self, directory: &Directory) {
+        for vhost in directory.vhosts() {
+            for op in vhost.mqtt().to_ops() {
+                Change { vhost: vhost.name().into(), op: op.into() }.encode(&mut self.out);
+            }
+        }
+    }
+
     /// The bytes to store.
     pub fn finish(self) -> Bytes {
         self.out.freeze()

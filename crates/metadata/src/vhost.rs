@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use queue::QueueId;
 use runtime::clock;
 use rustc_hash::FxHashMap;
@@ -12,6 +12,7 @@ use topology::Topology;
 use crate::admin_op::VhostInfo;
 use crate::events::{Cause, Events};
 use crate::limits::VhostLimits;
+use crate::mqtt::MqttState;
 use crate::tally::{ByExchangeAndQueue, Tally};
 
 /// From so many exchanges on it is looked which of them are still there.
@@ -37,6 +38,8 @@ pub struct Vhost {
     name: Box<str>,
     topology: RwLock<Topology>,
     version: AtomicU64,
+    /// Locked before the topology, if both are needed.
+    mqtt: RwLock<MqttState>,
     events: Arc<Events>,
     /// `None`: of data that knew no virtual hosts.
     info: RwLock<Option<Arc<VhostInfo>>>,
@@ -63,6 +66,7 @@ impl Vhost {
             name: name.into(),
             topology: RwLock::new(topology),
             version,
+            mqtt: RwLock::default(),
             events,
             info: RwLock::default(),
             limits: RwLock::default(),
@@ -186,6 +190,15 @@ impl Vhost {
     /// Its exchanges, queues and bindings.
     pub fn read(&self) -> RwLockReadGuard<'_, Topology> {
         self.topology.read()
+    }
+
+    /// Its MQTT sessions, wills and retained messages.
+    pub fn mqtt(&self) -> RwLockReadGuard<'_, MqttState> {
+        self.mqtt.read()
+    }
+
+    pub(crate) fn mqtt_mut(&self) -> RwLockWriteGuard<'_, MqttState> {
+        self.mqtt.write()
     }
 
     /// Applies a change that is in the log. A thread that sees the new version sees the change.

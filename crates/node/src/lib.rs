@@ -8,6 +8,7 @@ mod cluster_limits;
 mod first_changes;
 mod lone_data;
 mod metadata_task;
+mod mqtt_settings;
 mod node;
 pub mod placement;
 pub mod quota;
@@ -20,6 +21,7 @@ mod stream_settings;
 mod threshold;
 
 pub use alarms::{AlarmResource, Alarms, Reservation};
+pub use mqtt_settings::MqttSettings;
 pub use node::{ANSWER_PATIENCE, Counters, Node, no_answer};
 pub use settings::{Amqp10Limits, Interceptors, Limits, RABBITMQ_VERSION, Settings};
 pub use shards::IntegritySettings;

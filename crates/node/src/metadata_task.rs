@@ -15,6 +15,7 @@ mod early;
 mod items;
 mod leases;
 mod members;
+mod mqtt;
 mod pending;
 mod placement;
 mod queue_limits;
@@ -470,6 +471,11 @@ impl ReplicatedMetadata {
             let text = format!("vhost '{}' is down", change.vhost);
             return Err(Exception::new(amqp::ReplyCode::InternalError, text, amqp::MethodId::NONE));
         };
+        if let Op::Cluster(op) = &change.op
+            && let ClusterOp::Mqtt(op) = &**op
+        {
+            return Ok(self.apply_mqtt(&vhost, op, cause));
+        }
         let Self { shards, cluster, state, .. } = self;
         let place_of = |home: &OwnerNode| state::shard_of_owner(shards, home, id);
         let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {

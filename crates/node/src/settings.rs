@@ -11,6 +11,7 @@ use tls::LoginName;
 use topology::auth::{LoginRules, Tag};
 use topology::{LeaderLocator, QueueKind};
 
+use crate::mqtt_settings::MqttSettings;
 use crate::placement::PlacementSettings;
 use crate::stream_settings::StreamSettings;
 use crate::threshold::Threshold;
@@ -114,6 +115,8 @@ pub struct Settings {
     pub permits_amqp_address_v1: bool,
     /// Of clients of the stream protocol.
     pub stream: StreamSettings,
+    /// The settings of MQTT.
+    pub mqtt: MqttSettings,
     /// Above this many bytes of memory publishers are blocked.
     pub memory_high_watermark_bytes: Threshold,
     /// Bytes of durable messages that may stay in memory; beyond it they are on disk only until they are wanted.
@@ -191,6 +194,7 @@ impl Default for Settings {
             max_message_bytes: 134_217_728,
             permits_amqp_address_v1: true,
             stream: StreamSettings::default(),
+            mqtt: MqttSettings::default(),
             memory_high_watermark_bytes: u64::MAX.into(),
             body_budget_bytes: u64::MAX,
             log_file_bytes: 64 << 20,

@@ -45,6 +45,7 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
         initial_frame_max: config.initial_frame_max_bytes,
         max_message_bytes: config.max_message_bytes,
         stream: config.stream.settings.clone(),
+        mqtt: config.mqtt_settings.clone(),
         permits_amqp_address_v1: config.permits_amqp_address_v1,
         memory_high_watermark_bytes: config.memory_watermark.limit_bytes(total_memory_bytes).into(),
         log_file_bytes: config.log_file_bytes,

@@ -317,6 +317,28 @@ impl Topology {
         record
     }
 
+    /// The record that a durable queue would have with another `x-expires` argument. `None` if nothing would change.
+    #[must_use]
+    pub fn with_queue_expiry(&self, name: &str, expires_ms: Option<i64>) -> Option<Arc<QueueRecord>> {
+        const EXPIRES: &str = "x-expires";
+        let record = self.find_queue(name).filter(|record| record.durable && record.kind != QueueKind::Stream)?;
+        if record.arguments.inner().get(EXPIRES).and_then(crate::integer) == expires_ms {
+            return None;
+        }
+        let mut arguments = record.arguments.inner().clone();
+        arguments.remove(EXPIRES);
+        arguments.extend(expires_ms.map(|ms| (EXPIRES.into(), amqp::AMQPValue::LongLongInt(ms))));
+        let arguments = FieldTable::from(arguments);
+        let settings = QueueSettings::new(record.kind, &arguments, &record.policies.definition());
+        Some(Arc::new(QueueRecord { arguments, settings, ..QueueRecord::clone(record) }))
+    }
+
+    /// Stores a record from [`Self::with_queue_expiry`].
+    pub fn replace_queue(&mut self, record: &Arc<QueueRecord>) {
+        self.queues.replace(record);
+        self.changed();
+    }
+
     /// The queue of this name, for a method that uses it.
     ///
     /// # Errors

@@ -57,9 +57,9 @@ impl Compaction {
         self.unsaved_bytes += bytes;
     }
 
-    /// Whether a start would have too much to apply.
+    /// Whether a start would have too much to apply. A large snapshot is rewritten only after as many bytes of changes.
     pub(super) fn has_grown(&self) -> bool {
-        self.unsaved_bytes > SAVE_AFTER_BYTES
+        self.unsaved_bytes > SAVE_AFTER_BYTES.max(self.saved_bytes)
     }
 
     /// Another node has applied so much.

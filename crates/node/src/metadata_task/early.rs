@@ -8,8 +8,8 @@ use durable::METADATA;
 use metadata::{Change, ClusterOp, Op, is_durable};
 use replication::Payload;
 
-use super::ReplicatedMetadata;
 use super::items::Items;
+use super::{ReplicatedMetadata, mqtt};
 
 impl ReplicatedMetadata {
     /// Applies an entry that was just proposed, if it is of that kind and all before it are applied.
@@ -29,12 +29,13 @@ impl ReplicatedMetadata {
 
     fn is_void_after_restart(&self, change: &Change) -> bool {
         match &change.op {
-            Op::Cluster(change) => {
-                matches!(
-                    **change,
-                    ClusterOp::Nothing | ClusterOp::DeclareExchange { .. } | ClusterOp::DeclareQueue { .. }
-                )
-            }
+            Op::Cluster(op) => match &**op {
+                ClusterOp::Nothing | ClusterOp::DeclareExchange { .. } | ClusterOp::DeclareQueue { .. } => true,
+                ClusterOp::Mqtt(op) => {
+                    self.shards.directory().vhost(&change.vhost).is_some_and(|vhost| mqtt::is_transient(&vhost, op))
+                }
+                _ => false,
+            },
             Op::DeleteQueue { id } => !is_durable(*id),
             Op::BindQueue(binding) | Op::UnbindQueue(binding) => {
                 self.shards.directory().vhost(&change.vhost).is_some_and(|vhost| {

@@ -1,6 +1,7 @@
 //! Who belongs to the cluster: nodes that come, go, and are replaced.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::MAX_MEMBERS;
@@ -28,12 +29,17 @@ impl ReplicatedMetadata {
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
         let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
         let could_reconnect = self.leads_since.elapsed() >= self.cluster.timeouts().scale(RECONNECT_GRACE);
+        let cluster = Arc::clone(&self.cluster);
+        let is_down = |node: OwnerNode| {
+            let is_known = could_reconnect || is_up(node.member) || node.member == cluster.me().raw();
+            is_known && cluster.is_over(node)
+        };
         for (run, member) in homes {
-            let is_known = could_reconnect || is_up(member) || member == self.cluster.me().raw();
-            if is_known && self.cluster.is_over(OwnerNode { run, member }) {
+            if is_down(OwnerNode { run, member }) {
                 self.conclude(ClusterOp::OwnerGone { run });
             }
         }
+        self.reconcile_mqtt(is_down);
         let mut changes = Vec::new();
         let there = peers.iter().filter(|peer| peer.is_up && peer.has_joined);
         let there = there.map(|peer| {

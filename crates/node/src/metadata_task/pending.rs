@@ -39,7 +39,12 @@ impl ReplicatedMetadata {
 
     /// Asks for a change that is valid only while this node remains the leader.
     pub(super) fn conclude(&mut self, op: ClusterOp) {
-        self.keep_as(&of_nobody(op), None, Validity::Term);
+        self.conclude_change(&of_nobody(op));
+    }
+
+    /// [`Self::conclude`] for a change in a virtual host.
+    pub(super) fn conclude_change(&mut self, change: &Change) {
+        self.keep_as(change, None, Validity::Term);
     }
 
     fn keep_as(&mut self, change: &Change, reply_to: Option<ReplyTo>, validity: Validity) {

@@ -66,6 +66,7 @@ fn encode_all(directory: &Directory, first_durable: u32, state: &Replicated) -> 
     let mut builder = snapshot::Builder::new(state.applied, first_durable);
     builder.add_directory(directory);
     builder.add_transient(directory, &state.homes);
+    builder.add_mqtt(directory);
     out.extend_from_slice(&builder.finish());
     out.freeze()
 }
@@ -175,6 +176,12 @@ pub(super) fn decode(shards: &Shards, contents: &[u8]) -> Option<Replicated> {
             _ => QueueId(0),
         };
         let vhost = shards.directory().vhost(&change.vhost)?;
+        if let Op::Cluster(op) = &change.op
+            && let ClusterOp::Mqtt(op) = &**op
+        {
+            metadata::mqtt::apply(&vhost, op, metadata::events::Cause::Elsewhere);
+            continue;
+        }
         let place_of = |home: &OwnerNode| shard_of_owner(shards, home, id);
         let homes = &mut state.homes;
         let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {

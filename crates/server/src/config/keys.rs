@@ -18,6 +18,7 @@ use super::distribution::DistributionDraft;
 use super::file::Entry;
 use super::identity::Identity;
 use super::log_keys::LogDraft;
+use super::mqtt::MqttDraft;
 use super::names::{self, Unknown};
 use super::plugin_listeners::{
     MQTT_PORT, STOMP_PORT, TcpDraft, WEB_AMQP_PORT, WEB_MQTT_PORT, WEB_STOMP_PORT, WebDraft,
@@ -181,6 +182,7 @@ pub(super) struct Draft {
     stomp_listeners: TcpDraft,
     mqtt_listeners: TcpDraft,
     stream: StreamDraft,
+    mqtt: MqttDraft,
     /// `management.cors.allow_origins.N`.
     allow_origins: BTreeMap<String, String>,
     /// The environment names the first user.
@@ -396,7 +398,7 @@ impl Draft {
             ["prometheus", "path"] => config.prometheus.path = path(value)?,
             ["stream", rest @ ..] => return self.stream.set(rest, value),
             ["web_mqtt", rest @ ..] => return self.web_mqtt.set(rest, value),
-            ["mqtt", rest @ ..] => return self.mqtt_listeners.set(rest, value),
+            ["mqtt", rest @ ..] => return Ok(self.mqtt.set(rest, value)? || self.mqtt_listeners.set(rest, value)?),
             ["proxy_protocol"] => config.proxy_protocol = boolean(value)?,
             ["prometheus", "return_per_object_metrics"] => config.prometheus.per_object = boolean(value)?,
             ["quorum_queue", "initial_cluster_size"]
@@ -565,6 +567,7 @@ impl Draft {
         config.web_mqtt = self.web_mqtt.finish(WEB_MQTT_PORT, self.named_listener);
         config.stomp_listeners = self.stomp_listeners.finish(STOMP_PORT, self.named_listener);
         config.mqtt_listeners = self.mqtt_listeners.finish(MQTT_PORT, self.named_listener);
+        config.mqtt_settings = self.mqtt.finish();
         config.stream = self.stream.finish(self.named_listener);
         config.management.allow_origins = self.allow_origins.into_values().collect();
         if self.no_listeners {

@@ -21,6 +21,7 @@ mod identity;
 mod keys;
 mod ldap;
 mod log_keys;
+mod mqtt;
 mod names;
 mod oauth2;
 mod plugin_listeners;

@@ -144,6 +144,8 @@ pub(crate) struct Config {
     pub mqtt_listeners: TcpPlugin,
     /// The stream protocol.
     pub stream: StreamConfig,
+    /// The MQTT settings that do not concern listeners.
+    pub mqtt_settings: broker::MqttSettings,
     /// Where log lines go.
     pub log: LogConfig,
 }
@@ -590,6 +592,7 @@ impl Default for Config {
                 needs_login: false,
             },
             stream: StreamConfig::default(),
+            mqtt_settings: broker::MqttSettings::default(),
             management: ManagementConfig {
                 at: HttpAddress { listen: Some(ListenAddress::Any(MANAGEMENT_PORT)), is_optional: true },
                 path_prefix: String::new(),

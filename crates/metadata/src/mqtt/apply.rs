@@ -1,0 +1,250 @@
+//! Applies an [`MqttOp`] to a virtual host. A session's queues are deleted and reconfigured in the same step as the session.
+
+use std::sync::Arc;
+
+use topology::QueueRecord;
+
+use super::{
+    MqttOp, MqttState, Owner, PendingWill, Retained, RetainedLimits, Session, SharedOptions, Will, queue_expiry_ms,
+    session_queues, shared_queue,
+};
+use crate::events::Cause;
+use crate::{Applied, Vhost, delete_used_up};
+
+/// Why a connection has lost its session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Eviction {
+    /// Another connection uses the same client identifier.
+    TakenOver,
+    /// The cluster considered the connection's node to be down.
+    NodeDown,
+}
+
+impl Eviction {
+    /// The reason with which the connection is closed.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::TakenOver => "another connection with the same client ID took over the session",
+            Self::NodeDown => "the session was released while this node was unreachable",
+        }
+    }
+}
+
+/// What a running node must do after an op.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// Connections to close, on whichever node serves them.
+    pub evicted: Vec<(u64, Eviction)>,
+    /// Queues whose records were deleted.
+    pub deleted: Vec<Arc<QueueRecord>>,
+    /// Queues with a new `x-expires` argument.
+    pub reconfigured: Vec<Arc<QueueRecord>>,
+    /// A will became pending or due.
+    pub has_wills: bool,
+}
+
+/// Applies an op. The result is [`Applied::Unchanged`] if the op was refused or ignored.
+pub fn apply(vhost: &Vhost, op: &MqttOp, cause: Cause<'_>) -> (Applied, Effects) {
+    let mut step = Step { state: &mut vhost.mqtt_mut(), vhost, cause, effects: Effects::default() };
+    let applied = if step.apply(op).is_some() { Applied::Changed } else { Applied::Unchanged };
+    (applied, step.effects)
+}
+
+struct Step<'a> {
+    state: &'a mut MqttState,
+    vhost: &'a Vhost,
+    cause: Cause<'a>,
+    effects: Effects,
+}
+
+impl Step<'_> {
+    fn apply(&mut self, op: &MqttOp) -> Option<()> {
+        match *op {
+            MqttOp::Connect { ref client_id, owner, clean_start, force, expiry_secs, ref will, now_ms } => {
+                if let Some(other) = self.state.session(client_id).and_then(|session| session.owner) {
+                    self.effects.evicted.push((other.connection, Eviction::TakenOver));
+                    force.then(|| self.disconnect(client_id, now_ms))?;
+                }
+                self.connect(client_id, owner, clean_start, expiry_secs, will.clone(), now_ms);
+            }
+            MqttOp::Disconnect {
+                ref client_id,
+                connection,
+                publishes_will,
+                had_queues,
+                expiry_secs,
+                ref packet_ids,
+                now_ms,
+            } => {
+                let session = self.owned(client_id, connection)?;
+                session.will.take_if(|_| !publishes_will);
+                session.had_queues |= had_queues;
+                (session.expiry_secs, session.packet_ids) = (expiry_secs, packet_ids.clone());
+                self.disconnect(client_id, now_ms);
+            }
+            MqttOp::SavePacketIds { ref client_id, connection, ref packet_ids } => {
+                self.owned(client_id, connection)?.packet_ids = packet_ids.clone();
+            }
+            MqttOp::Share { ref client_id, connection, ref filter, options } => {
+                self.share(client_id, connection, filter, options)?;
+            }
+            MqttOp::NodeDown { run, now_ms } => {
+                for client_id in self.clients(|session| session.owner.is_some_and(|owner| owner.node.run == run)) {
+                    let owner = self.state.sessions[&client_id].owner;
+                    self.effects.evicted.extend(owner.map(|owner| (owner.connection, Eviction::NodeDown)));
+                    self.disconnect(&client_id, now_ms);
+                }
+            }
+            MqttOp::Expire { now_ms } => {
+                self.clients(|session| session.is_expired(now_ms)).iter().for_each(|client_id| self.end(client_id));
+                let expired = self.state.retained.extract_if(.., |_, retained| retained.expires_at_ms <= now_ms);
+                self.state.retained_bytes -= expired.map(|(topic, retained)| size(&topic, &retained)).sum::<u64>();
+            }
+            MqttOp::WillPublished { ref client_id, connection } => {
+                self.state.wills.remove(&(client_id.clone(), connection))?;
+            }
+            MqttOp::Retain { ref topic, ref retained, limits } => self.retain(topic, retained.as_ref(), limits)?,
+            MqttOp::RestoreSession { ref client_id, ref session } => {
+                session.shared.keys().for_each(|filter| self.join(filter));
+                self.state.sessions.insert(client_id.clone(), session.clone());
+            }
+            MqttOp::RestoreWill { ref client_id, connection, ref will } => {
+                self.state.wills.insert((client_id.clone(), connection), will.clone());
+            }
+        }
+        Some(())
+    }
+
+    fn owned(&mut self, client_id: &str, connection: u64) -> Option<&mut Session> {
+        let session = self.state.sessions.get_mut(client_id)?;
+        (session.owner?.connection == connection).then_some(session)
+    }
+
+    fn clients(&self, is_wanted: impl Fn(&Session) -> bool) -> Vec<Box<str>> {
+        self.state.sessions.iter().filter(|(_, session)| is_wanted(session)).map(|(id, _)| id.clone()).collect()
+    }
+
+    fn connect(
+        &mut self,
+        client_id: &str,
+        owner: Owner,
+        clean_start: bool,
+        expiry_secs: u32,
+        will: Option<Will>,
+        now_ms: u64,
+    ) {
+        let had_queues = self.has_queues(client_id);
+        // Queues without a session come from imported definitions.
+        let is_resumed = !clean_start
+            && self
+                .state
+                .session(client_id)
+                .map_or(had_queues, |session| !session.is_expired(now_ms) && (had_queues || !session.had_queues));
+        if !is_resumed {
+            self.end(client_id);
+        }
+        let range = (client_id.into(), 0)..=(client_id.into(), u64::MAX);
+        if is_resumed {
+            let is_delayed = |pending: &PendingWill| pending.will.delay_secs > 0 && pending.due_at_ms > now_ms;
+            self.state.wills.extract_if(range, |_, pending| is_delayed(pending)).for_each(drop);
+            self.set_queue_expiry(client_id, expiry_secs);
+        } else {
+            for (_, pending) in self.state.wills.range_mut(range) {
+                (pending.will.delay_secs, pending.due_at_ms) = (0, 0);
+                self.effects.has_wills = true;
+            }
+        }
+        let session = self.state.sessions.entry(client_id.into()).or_default();
+        (session.owner, session.is_resumed, session.had_queues) = (Some(owner), is_resumed, is_resumed && had_queues);
+        (session.expiry_secs, session.will) = (expiry_secs, will.map(Box::new));
+    }
+
+    /// Ends the connection of a session, and schedules its will.
+    fn disconnect(&mut self, client_id: &str, now_ms: u64) {
+        let has_queues = self.has_queues(client_id);
+        let Some(session) = self.state.sessions.get_mut(client_id) else { return };
+        let Some(owner) = session.owner.take() else { return };
+        session.disconnected_at_ms = now_ms;
+        session.had_queues |= has_queues;
+        let expiry_secs = session.expiry_secs;
+        if let Some(mut will) = session.will.take() {
+            will.delay_secs = will.delay_secs.min(expiry_secs);
+            // A will without a delay is due whatever the clock of the publishing node says.
+            let due_at_ms =
+                if will.delay_secs == 0 { 0 } else { now_ms.saturating_add(u64::from(will.delay_secs) * 1000) };
+            self.state.wills.insert((client_id.into(), owner.connection), PendingWill { will: *will, due_at_ms });
+            self.effects.has_wills = true;
+        }
+        if expiry_secs == 0 { self.end(client_id) } else { self.set_queue_expiry(client_id, expiry_secs) }
+    }
+
+    /// Deletes a session with its queues.
+    fn end(&mut self, client_id: &str) {
+        let session = self.state.sessions.remove(client_id);
+        session.iter().flat_map(|session| session.shared.keys()).for_each(|filter| self.leave(filter));
+        session_queues(client_id).iter().for_each(|name| self.delete_queue(name));
+    }
+
+    fn share(&mut self, client_id: &str, connection: u64, filter: &str, options: Option<SharedOptions>) -> Option<()> {
+        let shared = &mut self.owned(client_id, connection)?.shared;
+        match options {
+            Some(options) => shared.insert(filter.into(), options).is_none().then(|| self.join(filter)),
+            None => shared.remove(filter).map(|_| self.leave(filter)),
+        };
+        Some(())
+    }
+
+    fn join(&mut self, filter: &str) {
+        *self.state.shared_members.entry(filter.into()).or_default() += 1;
+    }
+
+    /// A shared subscription ends with its last session.
+    fn leave(&mut self, filter: &str) {
+        let Some(members) = self.state.shared_members.get_mut(filter) else { return };
+        *members -= 1;
+        if *members == 0 {
+            self.state.shared_members.remove(filter);
+            self.delete_queue(&shared_queue(filter));
+        }
+    }
+
+    fn retain(&mut self, topic: &str, retained: Option<&Retained>, limits: RetainedLimits) -> Option<()> {
+        let state = &mut *self.state;
+        state.retained_bytes -= state.retained.remove(topic).map_or(0, |old| size(topic, &old));
+        let Some(retained) = retained else { return Some(()) };
+        let bytes = state.retained_bytes + size(topic, retained);
+        ((state.retained.len() as u64) < limits.messages && bytes <= limits.bytes).then(|| {
+            state.retained_bytes = bytes;
+            state.retained.insert(topic.into(), retained.clone());
+        })
+    }
+
+    fn has_queues(&self, client_id: &str) -> bool {
+        let topology = self.vhost.read();
+        session_queues(client_id).iter().any(|name| topology.find_queue(name).is_some())
+    }
+
+    fn delete_queue(&mut self, name: &str) {
+        let Some(id) = self.vhost.read().find_queue(name).map(|record| record.id) else { return };
+        self.vhost.apply(self.cause, |topology| {
+            self.effects.deleted.extend(topology.delete_queue(id));
+            delete_used_up(topology);
+            self.effects.deleted.extend(topology.take_orphans());
+        });
+    }
+
+    fn set_queue_expiry(&mut self, client_id: &str, expiry_secs: u32) {
+        for name in session_queues(client_id) {
+            let changed = self.vhost.read().with_queue_expiry(&name, queue_expiry_ms(expiry_secs));
+            if let Some(record) = changed {
+                self.vhost.apply(self.cause, |topology| topology.replace_queue(&record));
+                self.effects.reconfigured.push(record);
+            }
+        }
+    }
+}
+
+fn size(topic: &str, Retained { message, .. }: &Retained) -> u64 {
+    (topic.len() + message.properties.len() + message.payload.len()) as u64
+}

@@ -1,0 +1,226 @@
+//! The replicated MQTT state of a virtual host: sessions, wills and retained messages.
+//!
+//! A session's subscriptions and undelivered messages are not here: they are the bindings and the contents of its queues. The state
+//! changes only through an [`MqttOp`]. Ops carry the time and the limits that they depend on, so every node reaches the same result.
+
+mod apply;
+mod op;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+pub use self::apply::{Effects, Eviction, apply};
+pub use self::op::MqttOp;
+pub(crate) use self::op::{FIRST_KIND, LAST_KIND};
+use crate::OwnerNode;
+
+/// The start of the name of every queue that MQTT declares.
+pub const QUEUE_PREFIX: &str = "mqtt-subscription-";
+/// The longest client identifier that fits into a queue name.
+pub const MAX_CLIENT_ID_BYTES: usize = amqp::MAX_NAME_BYTES - QUEUE_PREFIX.len() - "qos1".len();
+/// The session expiry interval that means "never".
+pub const NEVER_EXPIRES: u32 = u32::MAX;
+
+/// The names of a session's queues for QoS 0 subscriptions and for all others.
+#[must_use]
+pub fn session_queues(client_id: &str) -> [String; 2] {
+    [0, 1].map(|qos| format!("{QUEUE_PREFIX}{client_id}qos{qos}"))
+}
+
+/// The name of the queue of a shared subscription. `filter` includes `$share/GROUP/`.
+#[must_use]
+pub fn shared_queue(filter: &str) -> String {
+    format!("{QUEUE_PREFIX}{filter}-shared")
+}
+
+/// The `x-expires` argument of a session's queues. Beyond ten years, the limit of that argument, there is none.
+#[must_use]
+pub fn queue_expiry_ms(expiry_secs: u32) -> Option<i64> {
+    const TEN_YEARS_SECS: u32 = 315_360_000;
+    (1..=TEN_YEARS_SECS).contains(&expiry_secs).then(|| i64::from(expiry_secs) * 1000)
+}
+
+/// An application message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// The QoS: 0, 1 or 2.
+    pub qos: u8,
+    /// The encoded MQTT 5.0 properties.
+    pub properties: Bytes,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+/// A retained message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Retained {
+    /// The message.
+    pub message: Message,
+    /// When it expires, in milliseconds since the Unix epoch; `u64::MAX` means never.
+    pub expires_at_ms: u64,
+}
+
+/// The limits of the retained messages of a virtual host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetainedLimits {
+    /// The number of messages.
+    pub messages: u64,
+    /// The total size of their topics, properties and payloads.
+    pub bytes: u64,
+}
+
+/// The message that is published when a connection ends unexpectedly.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Will {
+    /// The exchange for which the client was authorized.
+    pub exchange: Box<str>,
+    /// The topic name.
+    pub topic: Box<str>,
+    /// The message.
+    pub message: Message,
+    /// The RETAIN flag.
+    pub retain: bool,
+    /// The delay between the end of the connection and the publication.
+    pub delay_secs: u32,
+}
+
+/// The will of a connection that has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingWill {
+    /// The will.
+    pub will: Will,
+    /// When it is published, in milliseconds since the Unix epoch.
+    pub due_at_ms: u64,
+}
+
+/// The connection that uses a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Owner {
+    /// The connection's ID, which is unique in the cluster.
+    pub connection: u64,
+    /// The node that serves it.
+    pub node: OwnerNode,
+}
+
+/// The packet identifiers of unfinished QoS 2 exchanges.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PacketIds {
+    /// Messages from the client that were published. The server expects PUBREL.
+    pub received: Box<[u16]>,
+    /// Messages that the client has received. The server expects PUBCOMP.
+    pub released: Box<[u16]>,
+}
+
+/// The options of a session's shared subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SharedOptions {
+    /// The options byte of SUBSCRIBE.
+    pub flags: u8,
+    /// The subscription identifier, or 0.
+    pub id: u32,
+}
+
+/// A session.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Session {
+    /// The current connection.
+    pub owner: Option<Owner>,
+    /// The current connection found an existing session.
+    pub is_resumed: bool,
+    /// The session had a queue. If none is left, an operator has deleted the session.
+    pub had_queues: bool,
+    /// How long the session outlives its connection.
+    pub expiry_secs: u32,
+    /// When the last connection ended, in milliseconds since the Unix epoch.
+    pub disconnected_at_ms: u64,
+    /// The will of the current connection.
+    pub will: Option<Box<Will>>,
+    /// The QoS 2 state.
+    pub packet_ids: PacketIds,
+    /// The shared subscriptions by filter.
+    pub shared: BTreeMap<Box<str>, SharedOptions>,
+}
+
+impl Session {
+    fn is_expired(&self, now_ms: u64) -> bool {
+        let expires_at_ms = self.disconnected_at_ms.saturating_add(u64::from(self.expiry_secs) * 1000);
+        self.owner.is_none() && self.expiry_secs != NEVER_EXPIRES && expires_at_ms <= now_ms
+    }
+}
+
+/// The MQTT state of a virtual host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MqttState {
+    sessions: BTreeMap<Box<str>, Session>,
+    /// The number of sessions that have each shared subscription.
+    shared_members: BTreeMap<Box<str>, usize>,
+    /// By client identifier and connection.
+    wills: BTreeMap<(Box<str>, u64), PendingWill>,
+    retained: BTreeMap<Box<str>, Retained>,
+    retained_bytes: u64,
+}
+
+impl MqttState {
+    /// The session of a client.
+    #[must_use]
+    pub fn session(&self, client_id: &str) -> Option<&Session> {
+        self.sessions.get(client_id)
+    }
+
+    /// The node incarnations that serve connections, as `(run, member)`.
+    #[must_use]
+    pub fn owner_nodes(&self) -> BTreeSet<(u64, u64)> {
+        let mut nodes = BTreeSet::new();
+        for Owner { node, .. } in self.sessions.values().filter_map(|session| session.owner) {
+            nodes.insert((node.run, node.member));
+        }
+        nodes
+    }
+
+    /// Whether [`MqttOp::Expire`] would remove anything.
+    #[must_use]
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.sessions.values().any(|session| session.is_expired(now_ms))
+            || self.retained.values().any(|retained| retained.expires_at_ms <= now_ms)
+    }
+
+    /// The wills that are not published yet, with their client identifiers and connections.
+    pub fn pending_wills(&self) -> impl Iterator<Item = (&str, u64, &PendingWill)> {
+        self.wills.iter().map(|((client_id, connection), will)| (&**client_id, *connection, will))
+    }
+
+    /// Whether a will of this client is not published yet.
+    #[must_use]
+    pub fn has_pending_will(&self, client_id: &str) -> bool {
+        self.wills.range((client_id.into(), 0)..=(client_id.into(), u64::MAX)).next().is_some()
+    }
+
+    /// The retained messages from `start` on, in the order of their topics.
+    pub fn retained_from<'a>(&'a self, start: Bound<&str>) -> impl Iterator<Item = (&'a str, &'a Retained)> + use<'a> {
+        self.retained.range::<str, _>((start, Bound::Unbounded)).map(|(topic, retained)| (&**topic, retained))
+    }
+
+    /// The ops that rebuild this state, for a snapshot.
+    pub(crate) fn to_ops(&self) -> impl Iterator<Item = MqttOp> {
+        let limits = RetainedLimits { messages: u64::MAX, bytes: u64::MAX };
+        let sessions = self.sessions.iter().map(|(client_id, session)| MqttOp::RestoreSession {
+            client_id: client_id.clone(),
+            session: session.clone(),
+        });
+        let wills = self.pending_wills().map(|(client_id, connection, will)| MqttOp::RestoreWill {
+            client_id: client_id.into(),
+            connection,
+            will: will.clone(),
+        });
+        let retained = self.retained.iter().map(move |(topic, retained)| MqttOp::Retain {
+            topic: topic.clone(),
+            retained: Some(retained.clone()),
+            limits,
+        });
+        sessions.chain(wills).chain(retained)
+    }
+}

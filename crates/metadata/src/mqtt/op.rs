@@ -1,0 +1,234 @@
+//! The changes of the MQTT state and their encoding. `docs/formats.md` lists the fields of each kind.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::{Message, Owner, PacketIds, PendingWill, Retained, RetainedLimits, Session, SharedOptions, Will};
+use crate::OwnerNode;
+use crate::op::{Input, OpError, text};
+
+pub(crate) const FIRST_KIND: u8 = 32;
+pub(crate) const LAST_KIND: u8 = 41;
+
+/// A change of the MQTT state. It requires `FeatureLevel::MQTT`.
+///
+/// An op that names a `connection` is ignored unless that connection owns the session. Times are milliseconds since the Unix epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the description of each variant covers its fields")]
+pub enum MqttOp {
+    /// Creates or resumes a session. If another connection owns the session, that connection is evicted. The op then takes effect only
+    /// with `force`, so that the other connection can store its final state first.
+    Connect {
+        client_id: Box<str>,
+        owner: Owner,
+        clean_start: bool,
+        force: bool,
+        expiry_secs: u32,
+        will: Option<Will>,
+        now_ms: u64,
+    },
+    /// Ends a connection and stores its final state.
+    Disconnect {
+        client_id: Box<str>,
+        connection: u64,
+        publishes_will: bool,
+        had_queues: bool,
+        expiry_secs: u32,
+        packet_ids: PacketIds,
+        now_ms: u64,
+    },
+    /// Replaces the QoS 2 state.
+    SavePacketIds { client_id: Box<str>, connection: u64, packet_ids: PacketIds },
+    /// Adds or replaces a shared subscription, or removes it if there are no options.
+    Share { client_id: Box<str>, connection: u64, filter: Box<str>, options: Option<SharedOptions> },
+    /// Ends all connections of a node incarnation.
+    NodeDown { run: u64, now_ms: u64 },
+    /// Removes expired sessions and retained messages.
+    Expire { now_ms: u64 },
+    /// Removes a pending will.
+    WillPublished { client_id: Box<str>, connection: u64 },
+    /// Replaces or removes the retained message of a topic. A message that exceeds the limits only removes its predecessor.
+    Retain { topic: Box<str>, retained: Option<Retained>, limits: RetainedLimits },
+    /// A session in a snapshot.
+    RestoreSession { client_id: Box<str>, session: Session },
+    /// A pending will in a snapshot.
+    RestoreWill { client_id: Box<str>, connection: u64, will: PendingWill },
+}
+
+/// A value with a binary encoding. Integers are little-endian.
+trait Field: Sized {
+    fn put(&self, out: &mut BytesMut);
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError>;
+}
+
+macro_rules! integer_fields {
+    ($($integer:ty),*) => {$(
+        impl Field for $integer {
+            fn put(&self, out: &mut BytesMut) {
+                out.put_slice(&self.to_le_bytes());
+            }
+
+            fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+                input.array().map(Self::from_le_bytes)
+            }
+        }
+    )*};
+}
+
+/// A struct is its fields in the listed order.
+macro_rules! struct_fields {
+    ($($name:ident { $($field:ident),* })*) => {$(
+        impl Field for $name {
+            fn put(&self, out: &mut BytesMut) {
+                $(self.$field.put(out);)*
+            }
+
+            fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+                Ok(Self { $($field: Field::read(input)?),* })
+            }
+        }
+    )*};
+}
+
+/// An op is its fields in the listed order. Its kind is in the header of the change.
+macro_rules! ops {
+    ($($kind:literal $name:ident { $($field:ident),* })*) => {
+        impl MqttOp {
+            pub(crate) fn kind(&self) -> u8 {
+                match self {
+                    $(Self::$name { .. } => $kind,)*
+                }
+            }
+
+            pub(crate) fn encode(&self, out: &mut BytesMut) {
+                match self {
+                    $(Self::$name { $($field),* } => { $($field.put(out);)* })*
+                }
+            }
+
+            pub(crate) fn decode(kind: u8, input: &mut Input<'_>) -> Result<Self, OpError> {
+                match kind {
+                    $($kind => Ok(Self::$name { $($field: Field::read(input)?),* }),)*
+                    value => Err(OpError::Unknown { what: "change type", value }),
+                }
+            }
+        }
+    };
+}
+
+integer_fields!(u8, u16, u32, u64);
+
+struct_fields! {
+    OwnerNode { run, member }
+    Owner { connection, node }
+    Message { qos, properties, payload }
+    Retained { message, expires_at_ms }
+    RetainedLimits { messages, bytes }
+    Will { exchange, topic, message, retain, delay_secs }
+    PendingWill { will, due_at_ms }
+    PacketIds { received, released }
+    SharedOptions { flags, id }
+    Session { owner, is_resumed, had_queues, expiry_secs, disconnected_at_ms, will, packet_ids, shared }
+}
+
+ops! {
+    32 Connect { client_id, owner, clean_start, force, expiry_secs, will, now_ms }
+    33 Disconnect { client_id, connection, publishes_will, had_queues, expiry_secs, packet_ids, now_ms }
+    34 SavePacketIds { client_id, connection, packet_ids }
+    35 Share { client_id, connection, filter, options }
+    36 NodeDown { run, now_ms }
+    37 Expire { now_ms }
+    38 WillPublished { client_id, connection }
+    39 Retain { topic, retained, limits }
+    40 RestoreSession { client_id, session }
+    41 RestoreWill { client_id, connection, will }
+}
+
+fn put_length(length: usize, out: &mut BytesMut) {
+    u32::try_from(length).expect("the fields come from MQTT packets, which are smaller than 4 GiB").put(out);
+}
+
+fn read_bytes<'a>(input: &mut Input<'a>) -> Result<&'a [u8], OpError> {
+    let length = input.u32()?;
+    input.take(length as usize)
+}
+
+impl Field for bool {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u8(u8::from(*self));
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        Ok(input.flags(1)? == 1)
+    }
+}
+
+impl Field for Bytes {
+    fn put(&self, out: &mut BytesMut) {
+        put_length(self.len(), out);
+        out.put_slice(self);
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        read_bytes(input).map(Self::copy_from_slice)
+    }
+}
+
+impl Field for Box<str> {
+    fn put(&self, out: &mut BytesMut) {
+        put_length(self.len(), out);
+        out.put_slice(self.as_bytes());
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        text(read_bytes(input)?)
+    }
+}
+
+impl Field for Box<Will> {
+    fn put(&self, out: &mut BytesMut) {
+        Will::put(self, out);
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        Will::read(input).map(Self::new)
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn put(&self, out: &mut BytesMut) {
+        self.is_some().put(out);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        bool::read(input)?.then(|| T::read(input)).transpose()
+    }
+}
+
+impl Field for Box<[u16]> {
+    fn put(&self, out: &mut BytesMut) {
+        put_length(self.len(), out);
+        self.iter().for_each(|id| id.put(out));
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        (0..input.u32()?).map(|_| u16::read(input)).collect()
+    }
+}
+
+impl Field for std::collections::BTreeMap<Box<str>, SharedOptions> {
+    fn put(&self, out: &mut BytesMut) {
+        put_length(self.len(), out);
+        for (filter, options) in self {
+            filter.put(out);
+            options.put(out);
+        }
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        let entries = (0..input.u32()?).map(|_| Ok((Field::read(input)?, Field::read(input)?)));
+        let entries: Vec<(Box<str>, SharedOptions)> = entries.collect::<Result<_, OpError>>()?;
+        // Each value has exactly one encoding.
+        if entries.is_sorted_by(|a, b| a.0 < b.0) { Ok(entries.into_iter().collect()) } else { Err(OpError::Length) }
+    }
+}

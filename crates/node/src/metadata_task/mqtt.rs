@@ -1,0 +1,55 @@
+//! MQTT sessions in the metadata: the effects of their changes, and the changes that the leader initiates.
+
+use inboxes::Event;
+use metadata::events::Cause;
+use metadata::mqtt::{self, MqttOp};
+use metadata::{Applied, Change, OwnerNode, Vhost};
+use runtime::clock;
+
+use super::ReplicatedMetadata;
+
+impl ReplicatedMetadata {
+    pub(super) fn apply_mqtt(&mut self, vhost: &Vhost, op: &MqttOp, cause: Cause<'_>) -> Applied {
+        let (applied, effects) = mqtt::apply(vhost, op, cause);
+        // Before the queues go, so that a connection reports the eviction and not the loss of a queue.
+        for (connection, eviction) in effects.evicted {
+            let handle = self.connections.lock().get(&connection).cloned();
+            handle.inspect(|handle| handle.mailbox.send(Event::Close(eviction.text().into())));
+        }
+        effects.deleted.iter().for_each(|record| self.forget(record));
+        effects.reconfigured.iter().for_each(|record| self.shards.queue_settings_changed(record));
+        if effects.has_wills {
+            self.shards.directory().mqtt_wills_changed().notify_one();
+        }
+        applied
+    }
+
+    /// On the leader: ends the connections of nodes that are down, and removes what has expired.
+    pub(super) fn reconcile_mqtt(&mut self, is_down: impl Fn(OwnerNode) -> bool) {
+        let now_ms = clock::now_ms();
+        for vhost in self.shards.directory().vhosts() {
+            let state = vhost.mqtt();
+            let down = state.owner_nodes().into_iter().filter(|&(run, member)| is_down(OwnerNode { run, member }));
+            let down = down.map(|(run, _)| MqttOp::NodeDown { run, now_ms });
+            for op in down.chain(state.has_expired(now_ms).then_some(MqttOp::Expire { now_ms })) {
+                self.conclude_change(&Change { vhost: vhost.name().into(), op: op.into() });
+            }
+        }
+    }
+}
+
+/// Whether a restart of a single node undoes the op anyway: it concerns a session without a will that ends with its connection.
+pub(super) fn is_transient(vhost: &Vhost, op: &MqttOp) -> bool {
+    let (MqttOp::Connect { client_id, expiry_secs: 0, will: None, .. }
+    | MqttOp::Disconnect { client_id, expiry_secs: 0, .. }) = op
+    else {
+        return false;
+    };
+    let state = vhost.mqtt();
+    let is_durable = |name: &String| vhost.read().find_queue(name).is_some_and(|record| record.durable);
+    let is_plain =
+        |session: &mqtt::Session| session.expiry_secs == 0 && session.will.is_none() && session.shared.is_empty();
+    state.session(client_id).is_none_or(is_plain)
+        && !state.has_pending_will(client_id)
+        && !mqtt::session_queues(client_id).iter().any(is_durable)
+}
