@@ -24,6 +24,12 @@ fn put_properties(out: &mut BytesMut, version: Version, properties: &[u8]) {
     }
 }
 
+/// Appends any packet, given everything after its fixed header.
+pub fn packet(out: &mut BytesMut, first_byte: u8, body: &[u8]) {
+    header(out, first_byte, body.len());
+    out.put_slice(body);
+}
+
 /// Appends a CONNACK. Before MQTT 5.0, a failure without a return code appends nothing: the server just closes the connection.
 pub fn connack(out: &mut BytesMut, version: Version, reason: Reason, session_present: bool, properties: &[u8]) {
     let code = match reason {

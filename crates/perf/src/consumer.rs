@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::link::IntoClass as _;
 use crate::message::Clock;
 use crate::meters::Sums;
+use crate::mqtt_load;
 use crate::publisher::PublisherShared;
 use crate::stream_protocol::{self, Subscription};
 use crate::tracker::{PerPublisher, Seen, Sequences};
@@ -71,6 +72,7 @@ pub(crate) struct Consumer {
     receiver: Option<Receiver>,
     /// What it gets over the stream protocol, if it speaks that.
     subscription: Option<Subscription>,
+    is_mqtt: bool,
 }
 
 #[derive(Default)]
@@ -107,6 +109,7 @@ impl Consumer {
             highest: PerPublisher::default(),
             receiver: None,
             subscription: None,
+            is_mqtt: false,
         }
     }
 
@@ -118,6 +121,11 @@ impl Consumer {
     /// The same over the stream protocol.
     pub(crate) fn of(self, subscription: Subscription) -> Self {
         Self { subscription: Some(subscription), ..self }
+    }
+
+    /// The same over MQTT, on a connection that has sent SUBSCRIBE.
+    pub(crate) fn over_mqtt(self) -> Self {
+        Self { is_mqtt: true, asked: true, ..self }
     }
 
     fn is_full(&self) -> bool {
@@ -252,6 +260,28 @@ impl Consumer {
         Ok(())
     }
 
+    /// Processes MQTT packets.
+    fn take_packets(
+        &mut self,
+        frames: &mut Frames<'_>,
+        check: &mut Check<'_>,
+        turn: &mut Turn,
+        out: &mut BytesMut,
+    ) -> Result<(), Error> {
+        let (input, consumed) = frames.raw();
+        while let Some(packet) = mqtt_load::next(input, consumed)? {
+            match packet {
+                mqtt_load::Incoming::Accepted => self.is_attached(),
+                mqtt_load::Incoming::Message { packet_id, message } => {
+                    self.complete(message, check, turn, out);
+                    mqtt_load::acknowledge(out, packet_id);
+                }
+                mqtt_load::Incoming::Acknowledged(_) => return Err(Error::Protocol("unexpected PUBACK".to_owned())),
+            }
+        }
+        Ok(())
+    }
+
     fn is_attached(&mut self) {
         if let Some(attached) = self.attached.take() {
             // There is room for all consumers; if nobody listens, the run is over.
@@ -306,6 +336,8 @@ impl Role for Consumer {
         let mut turn = Turn::default();
         let result = if frames.is_amqp10 {
             self.take_transfers(frames, &mut check, &mut turn, out)
+        } else if self.is_mqtt {
+            self.take_packets(frames, &mut check, &mut turn, out)
         } else if let Some(mut subscription) = self.subscription.take() {
             let taken = self.take_chunks(&mut subscription, frames, &mut check, &mut turn, out);
             self.subscription = Some(subscription);

@@ -1,4 +1,4 @@
-//! `warrenmq perf`: a load generator for any broker that supports AMQP 0-9-1, AMQP 1.0 or the stream protocol.
+//! `warrenmq perf`: a load generator for any broker that supports AMQP 0-9-1, AMQP 1.0, MQTT or the stream protocol.
 //!
 //! Every message carries a run ID, a publisher ID, a sequence number and a timestamp (`message`). The tool uses them to
 //! count lost, duplicated and reordered messages and to measure latency. It also measures RPC, connection churn, queue
@@ -26,6 +26,7 @@ mod link;
 mod load;
 mod message;
 mod meters;
+mod mqtt_load;
 mod options;
 mod process;
 mod progress;
@@ -65,6 +66,7 @@ pub fn run(args: PerfArgs) -> anyhow::Result<Verdict> {
         Mode::QueueChurn(args) => &args.common,
         Mode::Idle(args) => &args.common,
         Mode::Stream(args) => &args.common,
+        Mode::Mqtt(args) => &args.common,
     };
     let (json, html, runtime) = (common.json, common.html.clone(), runtime(common)?);
     let outcome: Outcome = runtime.block_on(async move {
@@ -78,6 +80,7 @@ pub fn run(args: PerfArgs) -> anyhow::Result<Verdict> {
             Mode::QueueChurn(args) => churn::queues(&args).await?,
             Mode::Idle(args) => churn::idle(&args).await?,
             Mode::Stream(args) => stream_protocol::run(&args).await?.outcome(),
+            Mode::Mqtt(args) => mqtt_load::run(&args).await?.outcome(),
         })
     })?;
     if let Some(path) = html {

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 
 use crate::link::LinkOptions;
 use crate::message::STAMP_BYTES;
+use crate::mqtt_load::MqttArgs;
 use crate::stream_protocol::StreamArgs;
 use crate::uri::Uri;
 
@@ -40,6 +41,8 @@ pub(crate) enum Mode {
     Idle(IdleArgs),
     /// Publish to and consume from a stream over the stream protocol
     Stream(Box<StreamArgs>),
+    /// Publish and subscribe over MQTT 3.1.1
+    Mqtt(Box<MqttArgs>),
 }
 
 /// Where the broker is, and how results are printed.

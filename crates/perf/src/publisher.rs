@@ -14,6 +14,7 @@ use crate::drive::{Frames, Next, OUTPUT_BYTES, Phase, Role};
 use crate::error::Error;
 use crate::message::{Clock, Stamp, Template};
 use crate::meters::{Sums, Times};
+use crate::mqtt_load::{self, MqttPublishes};
 use crate::stream_protocol::Entries;
 use crate::wire::Incoming;
 
@@ -63,6 +64,8 @@ pub(crate) enum Messages {
     Transfers(Box<Sender>),
     /// Over the stream protocol.
     Entries(Box<Entries>),
+    /// Over MQTT.
+    Mqtt(Box<MqttPublishes>),
 }
 
 /// A publish that is not confirmed.
@@ -268,6 +271,20 @@ impl Publisher {
         Entries::take_confirms(input, consumed, |id| self.confirm(id.saturating_add(1), false, false, now_us, turn))
     }
 
+    /// Processes PUBACKs, which MQTT requires to arrive in the order of their messages.
+    fn take_pubacks(&mut self, frames: &mut Frames<'_>, now_us: u64, turn: &mut Turn<'_>) -> Result<(), Error> {
+        let (input, consumed) = frames.raw();
+        while let Some(packet) = mqtt_load::next(input, consumed)? {
+            let oldest = self.sent - self.open.len() as u64;
+            let expected = MqttPublishes::packet_id(oldest);
+            if !matches!(packet, mqtt_load::Incoming::Acknowledged(id) if id == expected) {
+                return Err(Error::Protocol(format!("expected the PUBACK of packet {expected}")));
+            }
+            self.confirm(oldest + 1, false, false, now_us, turn)?;
+        }
+        Ok(())
+    }
+
     fn note_tenths(&mut self, now: Instant) {
         let (Some(limit), Some(started)) = (self.plan.limit, self.started) else { return };
         while self.tenths.len() < TENTHS && self.sent * TENTHS as u64 >= limit * (self.tenths.len() as u64 + 1) {
@@ -293,6 +310,8 @@ impl Role for Publisher {
             self.take_outcomes(frames, now_us, &mut turn, &mut returned)
         } else if matches!(self.messages, Messages::Entries(_)) {
             self.take_confirms(frames, now_us, &mut turn)
+        } else if matches!(self.messages, Messages::Mqtt(_)) {
+            self.take_pubacks(frames, now_us, &mut turn)
         } else {
             loop {
                 match frames.next() {
@@ -364,6 +383,7 @@ impl Role for Publisher {
                 Messages::Publishes(template) => template.write(out, stamp),
                 Messages::Transfers(sender) => sender.write(out, stamp),
                 Messages::Entries(entries) => entries.write(out, stamp),
+                Messages::Mqtt(publishes) => publishes.write(out, stamp),
             } as u64;
             self.sent += 1;
             sent += 1;

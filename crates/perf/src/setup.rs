@@ -58,6 +58,15 @@ impl Layout {
         }
     }
 
+    /// One publisher and one subscriber for each topic.
+    pub(crate) fn of_pairs(topics: &[String]) -> Self {
+        Self {
+            queues: topics.to_vec(),
+            tracks: topics.iter().map(|_| Arc::default()).collect(),
+            publishers: (0..).zip(topics).map(|(pair, topic)| (String::new(), topic.clone(), Some(pair))).collect(),
+        }
+    }
+
     /// What came out of the queue with this number.
     pub(crate) fn track(&self, queue: usize) -> Arc<QueueTrack> {
         Arc::clone(&self.tracks[queue])

@@ -6,11 +6,13 @@ use std::str::FromStr;
 /// Port of AMQP without TLS.
 const DEFAULT_PORT: u16 = 5672;
 /// Schemes, whether they have TLS, and their ports.
-const SCHEMES: [(&str, bool, u16); 4] = [
+const SCHEMES: [(&str, bool, u16); 6] = [
     ("amqp://", false, DEFAULT_PORT),
     ("amqps://", true, 5671),
     ("rabbitmq-stream://", false, 5552),
     ("rabbitmq-stream+tls://", true, 5551),
+    ("mqtt://", false, 1883),
+    ("mqtts://", true, 8883),
 ];
 
 /// Where a broker is and who connects.
