@@ -50,7 +50,7 @@ impl No {
 /// A login as it is kept: names and passwords themselves are not.
 type LoginKey = (Backend, [u8; 32]);
 /// A user with its tags, and what was asked.
-type QuestionKey = (Backend, String, Vec<String>, Question);
+type QuestionKey = (Backend, String, Vec<String>, Option<String>, Question);
 
 /// The backends of a node.
 #[derive(Debug)]
@@ -124,7 +124,9 @@ impl Backends {
         tags.dedup();
         let identity = (link.authz != Backend::Internal).then(|| {
             let (name, tags) = (name.clone(), tags.clone());
-            Arc::new(Identity { name, tags, backend: link.authz, is_cached: link.authz_cached, proof })
+            // Only the HTTP backend uses it, so the others share their cached decisions between client IDs.
+            let client_id = attempt.client_id.clone().filter(|_| link.authz == Backend::Http);
+            Arc::new(Identity { name, tags, client_id, backend: link.authz, is_cached: link.authz_cached, proof })
         });
         Ok(Login { name, tags, identity, expires_at })
     }
@@ -136,7 +138,7 @@ impl Backends {
         attempt: &Attempt,
         internal: &dyn Internal,
     ) -> Result<Found, String> {
-        let key = is_cached.then(|| (backend, self.key_of(attempt)));
+        let key = is_cached.then(|| (backend, self.key_of(backend, attempt)));
         let cached = key.as_ref().and_then(|key| self.logins.get(key, Instant::now()));
         let has_expired = |found: &Found| found.expires_at.is_some_and(|at| at <= SystemTime::now());
         if let Some(known) = cached.filter(|known| !known.as_ref().is_ok_and(has_expired)) {
@@ -180,7 +182,15 @@ impl Backends {
     pub async fn ask(&self, identity: &Identity, question: &Question) -> Result<bool, Refusal> {
         // Two tokens of one subject can have different scopes, and checking scopes needs no request: tokens bypass the cache.
         let is_cached = identity.is_cached && !matches!(identity.proof, Proof::Token(_));
-        let key = is_cached.then(|| (identity.backend, identity.name.clone(), identity.tags.clone(), question.clone()));
+        let key = is_cached.then(|| {
+            (
+                identity.backend,
+                identity.name.clone(),
+                identity.tags.clone(),
+                identity.client_id.clone(),
+                question.clone(),
+            )
+        });
         if let Some(known) = key.as_ref().and_then(|key| self.answers.get(key, Instant::now())) {
             return Ok(known);
         }
@@ -202,7 +212,8 @@ impl Backends {
     /// # Errors
     /// The token is invalid or belongs to another user.
     pub async fn renew(&self, user: &str, token: &[u8], internal: &dyn Internal) -> Result<Login, Refusal> {
-        let attempt = Attempt { user: user.to_owned(), password: Some(token.to_vec()), is_over_http: false };
+        let attempt =
+            Attempt { user: user.to_owned(), password: Some(token.to_vec()), is_over_http: false, client_id: None };
         let mut refusals = Vec::new();
         for link in self.chain.iter().filter(|link| [link.authn, link.authz].contains(&Backend::OAuth2)) {
             match self.log_in_by(link, &attempt, internal).await {
@@ -226,10 +237,13 @@ impl Backends {
         self.http.as_ref().expect("the backend exists if the chain uses it")
     }
 
-    fn key_of(&self, attempt: &Attempt) -> [u8; 32] {
+    fn key_of(&self, backend: Backend, attempt: &Attempt) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.secret);
-        context.update(&attempt.user.len().to_be_bytes());
-        context.update(attempt.user.as_bytes());
+        let client_id = attempt.client_id.as_deref().filter(|_| backend == Backend::Http);
+        for text in [&attempt.user, client_id.unwrap_or_default()] {
+            context.update(&text.len().to_be_bytes());
+            context.update(text.as_bytes());
+        }
         context.update(&[attempt.password.is_some().into()]);
         context.update(attempt.password.as_deref().unwrap_or_default());
         context.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")

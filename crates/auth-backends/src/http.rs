@@ -104,6 +104,9 @@ impl Http {
         if let Some(password) = &attempt.password {
             form.add("password", password);
         }
+        if let Some(client_id) = &attempt.client_id {
+            form.add("client_id", client_id.as_bytes());
+        }
         self.request(&self.settings.user_path, form).await
     }
 
@@ -141,6 +144,10 @@ impl Http {
                 &self.settings.topic_path
             }
         };
+        if let Some(client_id) = &identity.client_id {
+            let is_topic = matches!(question, Question::Topic { .. });
+            form.add(if is_topic { "variable_map.client_id" } else { "client_id" }, client_id.as_bytes());
+        }
         match self.request(path, form).await? {
             Answer::Allow(_) => Ok(true),
             Answer::Deny(reason) => {

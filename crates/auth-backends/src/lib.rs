@@ -141,6 +141,8 @@ pub struct Attempt {
     pub password: Option<Vec<u8>>,
     /// It wants to use the HTTP API.
     pub is_over_http: bool,
+    /// The client ID of the connection, if its protocol has one.
+    pub client_id: Option<String>,
 }
 
 impl fmt::Debug for Attempt {
@@ -168,6 +170,7 @@ pub struct Login {
 pub struct Identity {
     name: String,
     tags: Vec<String>,
+    client_id: Option<String>,
     backend: Backend,
     is_cached: bool,
     proof: chain::Proof,
