@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broker::tls::{self, ServerConfig, TlsSession};
-use broker::{Acceptor, Broker, Pipe};
+use broker::{Acceptor, Broker, Pipe, Transport};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -126,8 +126,10 @@ impl Shared {
     fn serve(&self, protocol: &Protocol, Incoming { socket, peer, tls }: Incoming) {
         match (protocol, tls) {
             (Protocol::Stream, tls) => self.broker.streaming().accept(&self.workers, socket, peer, tls),
-            (Protocol::Amqp, None) => self.acceptor.accept(socket, peer),
-            (Protocol::Amqp, Some(config)) => self.acceptor.accept_with_tls(socket, peer, config),
+            (Protocol::Session(protocol), None) => self.acceptor.accept(protocol, Transport::Tcp(socket), peer),
+            (Protocol::Session(protocol), Some(config)) => {
+                self.acceptor.accept(protocol, Transport::Tls(socket, config), peer);
+            }
         }
     }
 
@@ -137,7 +139,9 @@ impl Shared {
             let Some(client) = read_proxy_header(&mut incoming, limit).await else { return };
             incoming.peer = client;
         }
-        let Some(settings) = row.websocket.clone() else { return self.serve(&row.protocol, incoming) };
+        let (Some(settings), Protocol::Session(protocol)) = (row.websocket.clone(), row.protocol.clone()) else {
+            return self.serve(&row.protocol, incoming);
+        };
         let (workers, peer) = (self.workers.clone(), incoming.peer);
         let Ok(permit) = websockets.try_acquire_owned() else {
             return tracing::warn!(%peer, "refused a WebSocket connection: the listener's max_connections is reached");
@@ -146,7 +150,9 @@ impl Shared {
             let local = incoming.socket.local_addr().ok();
             match upgrade(incoming, &settings).await {
                 Ok((client, tls)) => {
-                    self.acceptor.accept_piped(Pipe { bytes: client.into_bytes(permit), local, tls }, peer)
+                    let protocol = protocol.with_authorization(client.authorization());
+                    let pipe = Pipe { bytes: client.into_bytes(permit), local, tls };
+                    self.acceptor.accept(&protocol, Transport::Pipe(Box::new(pipe)), peer);
                 }
                 Err(error) => tracing::info!(%peer, "WebSocket handshake failed: {error:#}"),
             }

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker::ListenerProtocol;
 use broker::tls::TlsAcceptor;
 use tokio::net::TcpListener;
 use websocket::{Framing, Negotiation};
@@ -19,8 +20,8 @@ const AMQP_WEBSOCKET_MESSAGE_BYTES: usize = 1 << 20;
 /// The protocol that a listener's clients speak.
 #[derive(Clone, Debug)]
 pub(crate) enum Protocol {
-    /// AMQP 0-9-1 or 1.0.
-    Amqp,
+    /// A protocol that the common connection task serves.
+    Session(ListenerProtocol),
     /// The stream protocol.
     Stream,
 }
@@ -111,7 +112,7 @@ struct Adapter {
 
 fn amqp(config: &Config) -> Adapter {
     Adapter {
-        protocol: Protocol::Amqp,
+        protocol: Protocol::Session(ListenerProtocol::Amqp),
         subprotocols: &["amqp"],
         negotiation: Negotiation::RequiredIfOffered,
         framing: Framing::Binary,
@@ -119,9 +120,14 @@ fn amqp(config: &Config) -> Adapter {
     }
 }
 
-/// `None`: STOMP is not supported.
-fn stomp(_: &Config) -> Option<Adapter> {
-    None
+fn stomp(config: &Config) -> Adapter {
+    Adapter {
+        protocol: Protocol::Session(ListenerProtocol::Stomp(Arc::new(config.stomp.settings.clone()))),
+        subprotocols: &["v12.stomp", "v11.stomp", "v10.stomp"],
+        negotiation: Negotiation::Optional,
+        framing: Framing::Frames { length: stomp::server_frame_length, prefer_text: !config.stomp.binary_messages },
+        max_message_bytes: config.stomp.settings.max_frame_bytes,
+    }
 }
 
 /// Builds the table.
@@ -130,7 +136,8 @@ fn stomp(_: &Config) -> Option<Adapter> {
 /// A required certificate cannot be used.
 pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
     let mut table = Table { config, shared_tls: tls::for_clients(config)?, rows: Vec::new() };
-    let row = Row { options: config.socket_options, ..table.template(AMQP, Protocol::Amqp, config.proxy_protocol) };
+    let row =
+        Row { options: config.socket_options, ..table.template(AMQP, amqp(config).protocol, config.proxy_protocol) };
     table.add(&row, &config.listeners, &config.tls.listeners);
     table.add_websocket(WEB_AMQP, &amqp(config), &config.web_amqp, config.tls.web_amqp.as_ref())?;
     let stream = &config.stream;
@@ -138,7 +145,7 @@ pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
         Row { is_optional: stream.is_optional, ..table.template(STREAM, Protocol::Stream, stream.proxy_protocol) };
     table.add(&row, &stream.listeners, &stream.tls_listeners);
     for (adapter, (kind, tcp), (web_kind, web, https)) in [
-        (stomp(config), (STOMP, &config.stomp_listeners), (WEB_STOMP, &config.web_stomp, &config.tls.web_stomp)),
+        (Some(stomp(config)), (STOMP, &config.stomp_listeners), (WEB_STOMP, &config.web_stomp, &config.tls.web_stomp)),
         (mqtt(config), (MQTT, &config.mqtt_listeners), (WEB_MQTT, &config.web_mqtt, &config.tls.web_mqtt)),
     ] {
         match adapter {
