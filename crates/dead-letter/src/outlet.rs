@@ -54,7 +54,7 @@ impl Outlet {
     /// In the name of this connection.
     pub fn new(shards: &Arc<Shards>, connection: u64) -> Self {
         Self {
-            staging: Staging::new(connection, shards.shard_count()),
+            staging: Staging::new(connection),
             routes: RouteSet::near(shards.first_remote_shard()),
             keys: Vec::new(),
             targets: None,

@@ -62,7 +62,7 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(node: Arc<Node>, handle: Arc<ConnectionHandle>, peer: SocketAddr, now: Instant) -> Self {
         Self {
-            staging: Staging::new(handle.id.0, node.shards().shard_count()),
+            staging: Staging::new(handle.id.0),
             node,
             handle,
             options: Options::default(),

@@ -77,6 +77,7 @@ pub struct Staging {
     data: Vec<u8>,
     /// See [`Staging::extra_copies`].
     extra_copies: u64,
+    /// By shard, up to the highest one that the connection has used.
     stages: Vec<Stage>,
     /// Whether any stage has an op. Most turns have none: they brought an event, or nothing.
     staged: bool,
@@ -96,10 +97,23 @@ pub struct Sent {
 }
 
 impl Staging {
-    /// For this connection, on a node with so many shards.
-    pub fn new(connection: u64, shards: u32) -> Self {
-        let stages = (0..shards).map(|_| Stage::default()).collect();
-        Self { data: Vec::new(), extra_copies: 0, stages, staged: false, next_number: 1, connection }
+    /// The staging of a connection.
+    pub fn new(connection: u64) -> Self {
+        Self { data: Vec::new(), extra_copies: 0, stages: Vec::new(), staged: false, next_number: 1, connection }
+    }
+
+    #[inline(always)]
+    fn stage(&mut self, shard: u32) -> &mut Stage {
+        if shard as usize >= self.stages.len() {
+            self.add_stages(shard as usize + 1);
+        }
+        &mut self.stages[shard as usize]
+    }
+
+    #[cold]
+    fn add_stages(&mut self, count: usize) {
+        self.stages.reserve_exact(count - self.stages.len());
+        self.stages.resize_with(count, Stage::default);
     }
 
     /// The turn may bring so many bytes: a buffer that has nothing yet gets room for them.
@@ -180,7 +194,7 @@ impl Staging {
     ) {
         let properties = usize::from(envelope_bytes);
         let (ttl_ms, priority) = stamps::ttl_and_priority(&buffer[properties..properties + properties_bytes as usize]);
-        let stage = &mut self.stages[shard as usize];
+        let stage = self.stage(shard);
         let message = MessageRef {
             buffer: u32::try_from(stage.own.len() + 1).expect("fewer buffers than messages in a turn"),
             start: 0,
@@ -196,7 +210,7 @@ impl Staging {
     /// Stages the settling of one delivery. A run of them for the same consumer is one op.
     #[inline]
     pub fn settle(&mut self, shard: u32, queue: QueueId, consumer: ConsumerId, outcome: Outcome, sequence: Sequence) {
-        let ops = &mut self.stages[shard as usize].ops;
+        let ops = &mut self.stage(shard).ops;
         if let Some(Op::Settle { queue: q, consumer: c, outcome: o, sequences }) = ops.last_mut()
             && (*q, *c, *o) == (queue, consumer, outcome)
         {
@@ -210,7 +224,7 @@ impl Staging {
     #[inline(always)]
     pub fn op(&mut self, shard: u32, op: Op) {
         self.staged = true;
-        let stage = &mut self.stages[shard as usize];
+        let stage = self.stage(shard);
         if stage.ops.capacity() == 0 {
             stage.ops.reserve(stage.expected_ops);
         }
@@ -224,7 +238,7 @@ impl Staging {
 
     /// Makes sure that the shard knows the connection; needed before its first batch.
     pub fn register(&mut self, shard: u32, shards: &Shards, handle: &Arc<inboxes::ConnectionHandle>) {
-        let stage = &mut self.stages[shard as usize];
+        let stage = self.stage(shard);
         if !stage.registered {
             stage.registered = true;
             shards.shard(shard).send(ShardInput::Register(Arc::clone(handle)));

@@ -115,7 +115,7 @@ impl Client {
         Self {
             host,
             broker: Arc::clone(broker),
-            staging: Staging::new(handle.id.0, broker.shards().shard_count()),
+            staging: Staging::new(handle.id.0),
             handle,
             turns: Turns::default(),
             promises: BTreeMap::new(),

@@ -98,7 +98,7 @@ struct Connection {
 impl Connection {
     fn open(host: usize, process: &Process) -> Self {
         let handle = ConnectionHandle::new(process.broker.connections().new_id());
-        let staging = Staging::new(handle.id.0, process.broker.shards().shard_count());
+        let staging = Staging::new(handle.id.0);
         Self { host, broker: Arc::clone(&process.broker), handle, staging }
     }
 
