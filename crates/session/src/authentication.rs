@@ -17,10 +17,15 @@ use crate::authorization::{Authority, authorize};
 /// The reason for the refusal. It is meant for the log, not for the client.
 pub fn log_in_internally(node: &Node, attempt: &Attempt, peer: IpAddr) -> Result<Arc<User>, LoginError> {
     let access = node.access();
-    match &attempt.password {
+    let user = match &attempt.password {
         Some(password) => access.authenticate(&attempt.user, password, peer),
         None => access.identified(&attempt.user, peer),
-    }
+    };
+    user.map(|user| with_client_id(user, attempt))
+}
+
+fn with_client_id(user: Arc<User>, attempt: &Attempt) -> Arc<User> {
+    attempt.client_id.as_deref().map(|client_id| Arc::new(user.with_client_id(client_id))).unwrap_or(user)
 }
 
 /// Authenticates a client at `peer` with the configured backends.
@@ -31,7 +36,7 @@ pub async fn log_in(node: &Node, attempt: &Attempt, peer: IpAddr) -> Result<Arc<
     let Some(backends) = &node.settings().auth_backends else { return log_in_internally(node, attempt, peer) };
     let login = backends.log_in(attempt, &InternalUsers(node.directory())).await;
     let login = login.map_err(|refusal| LoginError::Elsewhere(refusal.to_string()))?;
-    node.access().let_in(&user_of(login, backends), peer)
+    node.access().let_in(&user_of(login, backends), peer).map(|user| with_client_id(user, attempt))
 }
 
 /// Whether the user authenticated with a token, which [`renew`] can replace.

@@ -50,7 +50,7 @@ pub use output::{AuthenticationFailure, Confirm, Delivered, Got, Output, Publish
 pub use publishing::PublishRun;
 pub use record::{begin_record, new_record, set_properties};
 pub use request::{
-    AddedAnnotations, AlarmPolicy, BindingSpec, Credentials, DeclareMode, DeleteQueueSpec, ExchangeSpec, OpenSpec,
-    Options, PublishOptions, QueueSpec, SubscribeSpec, Tags, TimeoutPolicy,
+    AddedAnnotations, AlarmPolicy, BindingSpec, Credentials, DeclareMode, DeleteQueueSpec, ExchangeSpec, KeyAlias,
+    OpenSpec, Options, PublishOptions, QueueSpec, SubscribeSpec, Tags, TimeoutPolicy,
 };
 pub use session::Session;

@@ -30,11 +30,13 @@ pub(crate) struct Login {
     local: Option<SocketAddr>,
     tls: Option<Arc<TlsSession>>,
     mechanism: Box<str>,
+    /// The name of the connection is its client ID.
+    has_client_id: bool,
 }
 
 impl Login {
     pub(crate) fn new(local: Option<SocketAddr>) -> Self {
-        Self { protocol: ProtocolKind::Amqp091, local, tls: None, mechanism: Box::default() }
+        Self { protocol: ProtocolKind::Amqp091, local, tls: None, mechanism: Box::default(), has_client_id: false }
     }
 
     pub(crate) fn local(&self) -> Option<SocketAddr> {
@@ -52,6 +54,10 @@ impl Login {
 
     pub(crate) fn set_protocol(&mut self, protocol: ProtocolKind) {
         self.protocol = protocol;
+    }
+
+    pub(crate) fn name_is_client_id(&mut self) {
+        self.has_client_id = true;
     }
 
     pub(crate) fn mechanism(&self) -> &str {
@@ -78,12 +84,18 @@ impl Login {
             Credentials::Sasl { mechanism, response } => (mechanism, origin.attempt(settings, mechanism, response)),
             Credentials::Certificate => (Mechanism::External.name(), origin.certificate_attempt(settings)),
             Credentials::Password { user, password } => {
-                let attempt = Attempt { user: user.to_owned(), password: Some(password.to_vec()), is_over_http: false };
+                let attempt = Attempt {
+                    user: user.to_owned(),
+                    password: Some(password.to_vec()),
+                    is_over_http: false,
+                    client_id: None,
+                };
                 (Mechanism::Plain.name(), Ok(attempt))
             }
         };
         self.mechanism = mechanism.into();
-        match attempt {
+        let client_id = cx.name.as_deref().filter(|_| self.has_client_id).map(str::to_owned);
+        match attempt.map(|attempt| Attempt { client_id, ..attempt }) {
             Ok(attempt) if settings.auth_backends.is_some() => {
                 let (node, handle, peer) = (Arc::clone(&cx.node), Arc::clone(&cx.handle), cx.peer.ip());
                 in_background(async move {

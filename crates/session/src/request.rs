@@ -176,6 +176,15 @@ pub struct PublishOptions {
     pub allows_scalar_cc: bool,
 }
 
+/// A second routing key of a message. It reaches only some queues, and topic permissions do not apply to it.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyAlias<'a> {
+    /// The key.
+    pub key: &'a str,
+    /// The start of the names of the queues that the key can reach.
+    pub queue_prefix: &'a str,
+}
+
 /// The deliveries of a channel that a settlement applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tags {

@@ -29,8 +29,8 @@ use crate::output::{Output, Published, Reply};
 use crate::permissions::Permissions;
 use crate::publishing::{self, PublishRun, Publishing};
 use crate::request::{
-    AddedAnnotations, BindingSpec, Credentials, DeleteQueueSpec, ExchangeSpec, OpenSpec, Options, PublishOptions,
-    QueueSpec, SubscribeSpec, Tags,
+    AddedAnnotations, BindingSpec, Credentials, DeleteQueueSpec, ExchangeSpec, KeyAlias, OpenSpec, Options,
+    PublishOptions, QueueSpec, SubscribeSpec, Tags,
 };
 use crate::{admission, authorization, direct_reply, trace};
 
@@ -138,6 +138,12 @@ impl Session {
     /// Sets the name that the client gave the connection, for logs.
     pub fn set_name(&mut self, name: &str) {
         self.cx.name = Some(name.into());
+    }
+
+    /// Sets the client ID, which topic permissions and the HTTP backend can use. This must precede the authentication.
+    pub fn set_client_id(&mut self, client_id: &str) {
+        self.set_name(client_id);
+        self.login.name_is_client_id();
     }
 
     /// Records the result of the TLS handshake.
@@ -350,6 +356,11 @@ impl Session {
         self.permissions.check_binding(&self.cx, (source, key), destination, MethodId::NONE)
     }
 
+    /// Checks the permissions for a publish to a topic exchange.
+    pub fn authorize_publish(&self, exchange: &str, key: &str) -> Result {
+        self.permissions.check_publish(&self.cx, exchange, &[key])
+    }
+
     /// Checks the `user-id` property ahead of a publish.
     pub fn check_user_id(&self, properties: &Properties<'_>) -> Result<(), Refusal> {
         publishing::check_user_id(self.user(), properties)
@@ -560,14 +571,24 @@ impl Session {
 
     /// Creates a binding.
     pub fn bind(&mut self, channel: u16, spec: BindingSpec) -> Result {
+        self.bind_as(channel, spec, None)
+    }
+
+    /// [`bind`](Self::bind), where topic permissions see `permission_key` in place of the binding key.
+    pub fn bind_as(&mut self, channel: u16, spec: BindingSpec, permission_key: Option<&str>) -> Result {
         self.cx.begin_request(channel)?;
-        bindings::bind(&mut self.cx, &self.permissions, channel, spec)
+        bindings::bind(&mut self.cx, &self.permissions, channel, spec, permission_key)
     }
 
     /// Removes a binding.
     pub fn unbind(&mut self, channel: u16, spec: BindingSpec) -> Result {
+        self.unbind_as(channel, spec, None)
+    }
+
+    /// [`unbind`](Self::unbind), where topic permissions see `permission_key` in place of the binding key.
+    pub fn unbind_as(&mut self, channel: u16, spec: BindingSpec, permission_key: Option<&str>) -> Result {
         self.cx.begin_request(channel)?;
-        bindings::unbind(&mut self.cx, &self.permissions, channel, spec)
+        bindings::unbind(&mut self.cx, &self.permissions, channel, spec, permission_key)
     }
 }
 
@@ -590,11 +611,23 @@ impl Session {
     }
 
     /// Publishes a message. There is no reply. After a retry, `record` is unchanged; otherwise it has been taken.
+    #[inline]
     pub fn publish(&mut self, channel: u16, record: &mut Record, options: PublishOptions) -> Result<Published> {
+        self.publish_with_alias(channel, record, options, None)
+    }
+
+    /// [`publish`](Self::publish) with a second routing key.
+    pub fn publish_with_alias(
+        &mut self,
+        channel: u16,
+        record: &mut Record,
+        options: PublishOptions,
+        alias: Option<KeyAlias<'_>>,
+    ) -> Result<Published> {
         self.cx.begin_request(channel)?;
         self.check_body_size(record.parts().2.len() as u64)?;
         let reply_address = || self.consuming.reply_address(channel);
-        self.publishing.publish(&mut self.cx, &mut self.permissions, channel, record, options, reply_address)
+        self.publishing.publish(&mut self.cx, &mut self.permissions, channel, record, (options, alias), reply_address)
     }
 
     /// Begins the fast path for consecutive small messages. Returns `None` if they need [`publish`](Self::publish).

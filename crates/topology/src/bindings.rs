@@ -205,6 +205,12 @@ impl Topology {
         ids.into_iter().flatten().map(|id| self.view(&self.bindings.all[id]))
     }
 
+    /// The bindings to a queue, oldest first.
+    pub fn bindings_to_queue(&self, id: QueueId) -> impl Iterator<Item = BindingView<'_>> {
+        let ids = self.bindings.by_queue.get(&id);
+        ids.into_iter().flatten().map(|id| self.view(&self.bindings.all[id]))
+    }
+
     /// The bindings that survive a restart, oldest first.
     pub fn durable_bindings(&self) -> impl Iterator<Item = BindingView<'_>> {
         let durable = self.bindings.all.values().filter(|binding| self.is_durable_binding(binding));

@@ -205,6 +205,23 @@ impl Topology {
         }
     }
 
+    /// Adds the queues that a further key reaches, as far as their names start with `queue_prefix`.
+    pub fn route_alias(
+        &self,
+        exchange: &str,
+        routing_key: &str,
+        queue_prefix: &str,
+        headers: &dyn HeaderSource,
+        routes: &mut RouteSet,
+    ) {
+        let Some(exchange) = self.exchanges.find(exchange).map(|id| self.exchanges.get(id)) else { return };
+        let mut found = Found { elsewhere_from: routes.found.elsewhere_from, ..Found::default() };
+        exchange.table.collect(&[routing_key], headers, &mut routes.scratch, &mut found);
+        for queue in found.queues.as_slice().iter().filter(|queue| queue.name.starts_with(queue_prefix)) {
+            routes.found.queues.insert(queue);
+        }
+    }
+
     fn walk(&self, start: ExchangeId, keys: &[&str], headers: &dyn HeaderSource, routes: &mut RouteSet) {
         let RouteSet { found, scratch } = routes;
         if start == DEFAULT_EXCHANGE {

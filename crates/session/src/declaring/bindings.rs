@@ -18,9 +18,15 @@ use crate::permissions::Permissions;
 use crate::record::split;
 use crate::request::BindingSpec;
 
-pub(crate) fn bind(cx: &mut Context, permissions: &Permissions, channel: u16, mut spec: BindingSpec) -> Result {
+pub(crate) fn bind(
+    cx: &mut Context,
+    permissions: &Permissions,
+    channel: u16,
+    mut spec: BindingSpec,
+    permission_key: Option<&str>,
+) -> Result {
     let operation = if spec.kind == Queue { MethodId::QUEUE_BIND } else { MethodId::EXCHANGE_BIND };
-    authorize(cx, permissions, &mut spec, operation)?;
+    authorize(cx, permissions, &mut spec, permission_key, operation)?;
     let BindingSpec { source, kind, destination, key, arguments } = &spec;
     let place = match kind {
         Queue => cx.vhost().read().check_bind_queue(destination, source, key, arguments, cx.handle.id)?,
@@ -34,9 +40,15 @@ pub(crate) fn bind(cx: &mut Context, permissions: &Permissions, channel: u16, mu
     Ok(())
 }
 
-pub(crate) fn unbind(cx: &mut Context, permissions: &Permissions, channel: u16, mut spec: BindingSpec) -> Result {
+pub(crate) fn unbind(
+    cx: &mut Context,
+    permissions: &Permissions,
+    channel: u16,
+    mut spec: BindingSpec,
+    permission_key: Option<&str>,
+) -> Result {
     let operation = if spec.kind == Queue { MethodId::QUEUE_UNBIND } else { MethodId::EXCHANGE_UNBIND };
-    authorize(cx, permissions, &mut spec, operation)?;
+    authorize(cx, permissions, &mut spec, permission_key, operation)?;
     let BindingSpec { source, kind, destination, key, arguments } = &spec;
     let place = match kind {
         Queue => cx.vhost().read().check_unbind_queue(destination, source, key, arguments, cx.handle.id)?,
@@ -51,7 +63,13 @@ pub(crate) fn unbind(cx: &mut Context, permissions: &Permissions, channel: u16, 
     Ok(())
 }
 
-fn authorize(cx: &Context, permissions: &Permissions, spec: &mut BindingSpec, operation: MethodId) -> Result {
+fn authorize(
+    cx: &Context,
+    permissions: &Permissions,
+    spec: &mut BindingSpec,
+    key: Option<&str>,
+    operation: MethodId,
+) -> Result {
     spec.source = Name::new(&strip_crlf(&spec.source))?;
     spec.destination = Name::new(&strip_crlf(&spec.destination))?;
     if spec.kind == Queue && spec.destination.starts_with(ADDRESS_PREFIX) {
@@ -65,7 +83,7 @@ fn authorize(cx: &Context, permissions: &Permissions, spec: &mut BindingSpec, op
         Exchange => Resource::Exchange(&spec.destination),
         Queue => Resource::Queue(&spec.destination),
     };
-    permissions.check_binding(cx, (&spec.source, &spec.key), destination, operation)
+    permissions.check_binding(cx, (&spec.source, key.unwrap_or(&spec.key)), destination, operation)
 }
 
 fn binding(spec: &BindingSpec) -> Binding {

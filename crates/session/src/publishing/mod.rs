@@ -37,7 +37,7 @@ use crate::error::{Refusal, Result};
 use crate::output::{Output, Published};
 use crate::permissions::Permissions;
 use crate::record::{Parts, set_properties, split};
-use crate::request::PublishOptions;
+use crate::request::{KeyAlias, PublishOptions};
 use crate::{direct_reply, trace};
 
 #[derive(Debug)]
@@ -149,7 +149,7 @@ impl Publishing {
         permissions: &mut Permissions,
         number: u16,
         record: &mut Record,
-        options: PublishOptions,
+        (options, alias): (PublishOptions, Option<KeyAlias<'_>>),
         reply_address: impl FnOnce() -> Option<&'a str>,
     ) -> Result<Published> {
         if permissions.is_external() {
@@ -169,7 +169,7 @@ impl Publishing {
                 mark_client_history(&mut record);
                 interceptors::apply(cx.node.settings(), &mut record);
                 let needs_queues = cx.vhost().is_traced() || channel.transaction.is_some();
-                self.router.route(cx, permissions, &mut record, options, needs_queues)?
+                self.router.route(cx, permissions, &mut record, options, alias, needs_queues)?
             }
         };
         if let Some(transaction) = &mut channel.transaction {

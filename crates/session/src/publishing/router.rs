@@ -14,7 +14,7 @@ use crate::direct_reply;
 use crate::error::{Refusal, Result};
 use crate::permissions::Permissions;
 use crate::record::{Parts, set_properties};
-use crate::request::PublishOptions;
+use crate::request::{KeyAlias, PublishOptions};
 
 /// The largest `expiration` in milliseconds. RabbitMQ has the same limit.
 const MAX_EXPIRATION_MS: i128 = u32::MAX as i128;
@@ -74,6 +74,7 @@ impl Router {
         permissions: &Permissions,
         record: &mut Record,
         options: PublishOptions,
+        alias: Option<KeyAlias<'_>>,
         needs_queues: bool,
     ) -> Result<Destinations> {
         let (envelope, properties, body) = record.parts();
@@ -97,7 +98,7 @@ impl Router {
         };
         let replies = direct_reply::reply_keys(exchange, keys);
         let versions = versions(cx);
-        let is_cacheable = keys.len() == 1 && !has_bcc && replies.is_empty() && !needs_queues;
+        let is_cacheable = keys.len() == 1 && alias.is_none() && !has_bcc && replies.is_empty() && !needs_queues;
         if is_cacheable && let Some(route) = self.cache.get(envelope, versions) {
             return Ok(Destinations::of_route(Arc::clone(route)));
         }
@@ -110,6 +111,9 @@ impl Router {
         }
         self.found.clear();
         topology.route_keys(exchange, keys, &MessageHeaders(properties), &mut self.found)?;
+        if let Some(KeyAlias { key, queue_prefix }) = alias {
+            topology.route_alias(exchange, key, queue_prefix, &MessageHeaders(properties), &mut self.found);
+        }
         let route = Arc::new(Route::found(&self.found, topology.version()));
         drop(topology);
         if is_cacheable && !self.found.varies() {
