@@ -85,8 +85,7 @@ impl<P: Protocol> Connection<P> {
         if self.wire.phase == Phase::Running {
             tracing::info!(connection = %self.session.log_name(), "client unexpectedly closed TCP connection");
         }
-        self.session.release();
-        self.wire.phase = Phase::Gone;
+        self.hang_up();
     }
 
     /// Handles events from the session's mailbox.
@@ -98,7 +97,9 @@ impl<P: Protocol> Connection<P> {
                 self.protocol.describe(&self.session, &mut description);
                 // The receiver may have timed out.
                 let _ = receiver.send(description);
-            } else if let Some(delivery) = self.session.event(event, was_paused) {
+            } else if !self.protocol.intercept(&mut self.session, &mut self.wire, &event)
+                && let Some(delivery) = self.session.event(event, was_paused)
+            {
                 self.protocol.deliver(&mut self.session, &mut self.wire, delivery);
             }
             self.take_outputs();
@@ -134,13 +135,20 @@ impl<P: Protocol> Connection<P> {
         }
     }
 
+    /// Releases everything that the connection holds. This must be the last call.
+    pub(crate) fn end(&mut self, has_panicked: bool) {
+        self.protocol.end(&mut self.session, &mut self.wire, has_panicked);
+        if has_panicked { self.session.abandon() } else { self.session.end() }
+    }
+
     fn hang_up(&mut self) {
-        self.session.release();
+        self.protocol.hang_up(&mut self.session);
         self.wire.phase = Phase::Gone;
     }
 
     /// Ends a turn.
     pub(crate) fn flush(&mut self) {
+        self.protocol.end_turn(&mut self.session, &mut self.wire);
         self.session.flush();
         self.take_outputs();
     }
@@ -156,6 +164,10 @@ impl<P: Protocol> Connection<P> {
 
     /// When [`Self::tick`] is due.
     pub(crate) fn next_tick(&self) -> Option<Instant> {
+        [self.next_timeout(), self.protocol.next_turn(&self.session, &self.wire)].into_iter().flatten().min()
+    }
+
+    fn next_timeout(&self) -> Option<Instant> {
         match self.wire.phase {
             Phase::Handshake => Some(self.session.created_at() + self.wire.handshake_timeout),
             Phase::Running => {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use amqp::Outbox;
-use inboxes::Description;
+use inboxes::{Description, Event};
 use session::{Delivered, Output, Retry, Session};
 
 /// How long a client may take to answer a close, to hang up after it, or to read the last output.
@@ -44,6 +44,30 @@ pub(crate) trait Protocol: Send + 'static {
 
     /// Adds protocol-specific details to a listing.
     fn describe(&self, _session: &Session, _description: &mut Description) {}
+
+    /// Sees each event before the session does. Returns `true` if the event was meant for the adapter alone.
+    #[inline]
+    fn intercept(&mut self, _session: &mut Session, _wire: &mut Wire, _event: &Event) -> bool {
+        false
+    }
+
+    /// Completes the adapter's work of this turn, before the session's ops are sent to the shards.
+    #[inline]
+    fn end_turn(&mut self, _session: &mut Session, _wire: &mut Wire) {}
+
+    /// When the adapter needs a turn even without input or events.
+    #[inline]
+    fn next_turn(&self, _session: &Session, _wire: &Wire) -> Option<Instant> {
+        None
+    }
+
+    /// The connection ends without a close of the protocol.
+    fn hang_up(&mut self, session: &mut Session) {
+        session.release();
+    }
+
+    /// The last call, just before the session ends. After a panic, the state of both can be inconsistent.
+    fn end(&mut self, _session: &mut Session, _wire: &mut Wire, _has_panicked: bool) {}
 }
 
 /// A deadline that the client has missed.

@@ -127,11 +127,7 @@ impl<P: Protocol> Drop for ConnectionTask<P> {
     fn drop(&mut self) {
         // This spares the next connection from zeroing a new buffer.
         pool::put_read(std::mem::take(&mut self.input));
-        if self.is_in_turn {
-            self.connection.session.abandon();
-        } else {
-            self.connection.session.end();
-        }
+        self.connection.end(self.is_in_turn);
     }
 }
 
