@@ -28,6 +28,6 @@ COPY deploy/docker.conf /etc/rabbitmq/conf.d/10-defaults.conf
 ENV HOME=/var/lib/rabbitmq WARRENMQ_HOME=/var/lib/rabbitmq LANG=C.UTF-8
 VOLUME /var/lib/rabbitmq
 # Client protocols, management, metrics and inter-node traffic.
-EXPOSE 5551 5552 5671 5672 15671 15672 15674 15691 15692 25672 61613
+EXPOSE 1883 5551 5552 5671 5672 15671 15672 15674 15675 15691 15692 25672 61613
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]

@@ -272,9 +272,11 @@ impl Admin {
         let of_stream = |number: fn(Status) -> Option<u64>| {
             self.node.shards().stream_status(record.id).and_then(number).map_or(Value::Null, Into::into)
         };
+        // RabbitMQ lists the exclusive queues of MQTT sessions as durable, and has a type of its own for those of QoS 0.
+        let is_of_mqtt = record.exclusive_owner.is_some() && record.name.starts_with(metadata::mqtt::QUEUE_PREFIX);
         match field {
             "name" => record.name.as_ref().into(),
-            "durable" => record.durable.into(),
+            "durable" => (record.durable || is_of_mqtt).into(),
             "auto_delete" => record.auto_delete.into(),
             "exclusive" => record.exclusive_owner.is_some().into(),
             "arguments" => values::triples(&record.arguments),
@@ -300,6 +302,7 @@ impl Admin {
                 record.settings.limits.delivery_limit.map_or_else(|| "unlimited".into(), Into::into)
             }
             "delayed_retry" => describe_retry(record.settings.limits.retry).into(),
+            "type" if is_of_mqtt && record.name.ends_with("qos0") => "rabbit_mqtt_qos0_queue".into(),
             "type" => record.kind.name().into(),
             "leader" => node.into(),
             "members" => place.members.as_slice().into(),

@@ -41,6 +41,7 @@ impl Broker {
         let streaming = Arc::new(Streaming::new(Arc::clone(&node)));
         let administration = Arc::new(Administration::new(Arc::clone(&node), Arc::clone(&streaming)));
         abort_on_panic::spawn(publish_events(Arc::clone(&node)));
+        abort_on_panic::spawn(connection::publish_wills(Arc::clone(&node)));
         abort_on_panic::spawn(answer_others(Arc::clone(&administration), asked));
         Ok(Arc::new(Self { node, streaming, administration }))
     }

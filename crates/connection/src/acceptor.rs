@@ -17,6 +17,7 @@ use tokio_rustls::rustls::ServerConfig;
 
 use crate::amqp::Amqp;
 use crate::connection::Connection;
+use crate::mqtt::Mqtt;
 use crate::protocol::{Protocol, Wire};
 use crate::socket::{Pipe, Socket, TlsSocket};
 use crate::stomp::{Stomp, StompSettings};
@@ -31,6 +32,8 @@ const MAX_LOCAL_HANDSHAKES: usize = 64;
 pub enum ListenerProtocol {
     /// AMQP 0-9-1 and 1.0.
     Amqp,
+    /// MQTT 3.1, 3.1.1 and 5.0.
+    Mqtt,
     /// STOMP 1.0 to 1.2.
     Stomp(Arc<StompSettings>),
 }
@@ -87,6 +90,10 @@ impl Acceptor {
         let wire = Wire::new(self.node.settings().handshake_timeout);
         match protocol {
             ListenerProtocol::Amqp => self.start(Amqp::AwaitingHeader, wire, socket, peer),
+            ListenerProtocol::Mqtt => {
+                let mqtt = Mqtt::new(&self.node, matches!(socket, Socket::Pipe(_)));
+                self.start(mqtt, Wire::new(self.node.settings().mqtt.login_timeout), socket, peer);
+            }
             ListenerProtocol::Stomp(settings) => {
                 let stomp = Stomp::new(Arc::clone(settings), matches!(socket, Socket::Pipe(_)));
                 self.start(stomp, Wire::new(settings.login_timeout), socket, peer);

@@ -13,11 +13,13 @@ mod amqp091;
 mod amqp10;
 mod connection;
 mod local;
+mod mqtt;
 mod protocol;
 mod socket;
 mod stomp;
 mod task;
 
+pub use self::mqtt::publish_wills;
 pub use self::stomp::{StompLogin, StompSettings};
 pub use acceptor::{Acceptor, ListenerProtocol, Transport};
 pub use local::LocalConnection;

@@ -157,6 +157,13 @@ impl Plan<'_> {
                 notes.push(format!("Clients that use {name} cannot switch: the target has no listener for it"));
             }
         }
+        if old.protocols.iter().any(|protocol| protocol.contains("mqtt")) {
+            notes.push(
+                "MQTT retained messages and pending wills are not migrated: publish retained messages again. Persistent \
+                 sessions are migrated, but their clients must renew subscriptions whose filters contain a dot"
+                    .to_owned(),
+            );
+        }
         notes
     }
 

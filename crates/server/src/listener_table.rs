@@ -130,6 +130,16 @@ fn stomp(config: &Config) -> Adapter {
     }
 }
 
+fn mqtt(config: &Config) -> Adapter {
+    Adapter {
+        protocol: Protocol::Session(ListenerProtocol::Mqtt),
+        subprotocols: &["mqtt", "mqttv3.1"],
+        negotiation: Negotiation::Required,
+        framing: Framing::Binary,
+        max_message_bytes: config.mqtt_settings.max_packet_bytes.max(config.mqtt_settings.max_connect_bytes) as usize,
+    }
+}
+
 /// Builds the table.
 ///
 /// # Errors
@@ -145,24 +155,13 @@ pub(crate) fn of(config: &Config) -> anyhow::Result<Vec<Row>> {
         Row { is_optional: stream.is_optional, ..table.template(STREAM, Protocol::Stream, stream.proxy_protocol) };
     table.add(&row, &stream.listeners, &stream.tls_listeners);
     for (adapter, (kind, tcp), (web_kind, web, https)) in [
-        (Some(stomp(config)), (STOMP, &config.stomp_listeners), (WEB_STOMP, &config.web_stomp, &config.tls.web_stomp)),
+        (stomp(config), (STOMP, &config.stomp_listeners), (WEB_STOMP, &config.web_stomp, &config.tls.web_stomp)),
         (mqtt(config), (MQTT, &config.mqtt_listeners), (WEB_MQTT, &config.web_mqtt, &config.tls.web_mqtt)),
     ] {
-        match adapter {
-            Some(adapter) => {
-                table.add_tcp(kind, &adapter, tcp);
-                table.add_websocket(web_kind, &adapter, web, https.as_ref())?;
-            }
-            None if tcp.is_on => tracing::error!("{} is not supported, so its listeners stay closed", kind.label),
-            None => {}
-        }
+        table.add_tcp(kind, &adapter, tcp);
+        table.add_websocket(web_kind, &adapter, web, https.as_ref())?;
     }
     Ok(table.rows)
-}
-
-/// `None`: MQTT is not supported.
-fn mqtt(_: &Config) -> Option<Adapter> {
-    None
 }
 
 /// The table while it is built.

@@ -20,8 +20,12 @@ pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Relays until one side has closed. The server's first output drops `read_limit`.
-pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream, framing: Framing, read_limit: oneshot::Sender<()>)
-where
+pub(crate) async fn run<T>(
+    web: WebSocketStream<T>,
+    bytes: DuplexStream,
+    framing: Framing,
+    read_limit: oneshot::Sender<()>,
+) where
     T: AsyncRead + AsyncWrite + Unpin,
 {
     let (sink, mut source) = web.split();

@@ -80,7 +80,8 @@ impl Step<'_> {
                 let session = self.owned(client_id, connection)?;
                 session.will.take_if(|_| !publishes_will);
                 session.had_queues |= had_queues;
-                (session.expiry_secs, session.packet_ids) = (expiry_secs, packet_ids.clone());
+                session.expiry_secs = expiry_secs;
+                packet_ids.iter().for_each(|ids| session.packet_ids.clone_from(ids));
                 self.disconnect(client_id, now_ms);
             }
             MqttOp::SavePacketIds { ref client_id, connection, ref packet_ids } => {

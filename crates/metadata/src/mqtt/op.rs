@@ -26,14 +26,14 @@ pub enum MqttOp {
         will: Option<Will>,
         now_ms: u64,
     },
-    /// Ends a connection and stores its final state.
+    /// Ends a connection and stores its final state. Without `packet_ids`, the stored ones remain.
     Disconnect {
         client_id: Box<str>,
         connection: u64,
         publishes_will: bool,
         had_queues: bool,
         expiry_secs: u32,
-        packet_ids: PacketIds,
+        packet_ids: Option<PacketIds>,
         now_ms: u64,
     },
     /// Replaces the QoS 2 state.

@@ -41,7 +41,7 @@ fn connect(connection: u64, clean_start: bool, force: bool) -> MqttOp {
 }
 
 fn disconnect(connection: u64, expiry_secs: u32) -> MqttOp {
-    let packet_ids = PacketIds { received: [5].into(), released: [6].into() };
+    let packet_ids = Some(PacketIds { received: [5].into(), released: [6].into() });
     let (client_id, now_ms) = ("c".into(), connection * 1000);
     MqttOp::Disconnect {
         client_id,

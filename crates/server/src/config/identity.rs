@@ -30,6 +30,8 @@ pub(super) struct Identity {
     mechanisms: BTreeMap<String, Mechanism>,
     /// `anonymous_login_user` names a user.
     has_anonymous_user: bool,
+    /// `anonymous_login_user` is `none`.
+    is_anonymous_disabled: bool,
     /// `credential_validator`: the selected rule, followed by the parameters of the rules.
     validator: Validator,
     min_length: Option<usize>,
@@ -73,12 +75,12 @@ impl Identity {
             ["auth_mechanisms"] => return Err("expected a number after the key: auth_mechanisms.1".to_owned()),
             ["anonymous_login_user"] if value == "none" => {
                 logins.anonymous_over_loopback = false;
-                self.has_anonymous_user = false;
+                (self.has_anonymous_user, self.is_anonymous_disabled) = (false, true);
             }
             ["anonymous_login_user"] => {
                 logins.anonymous.0 = name(value)?;
                 logins.anonymous_over_loopback = true;
-                self.has_anonymous_user = true;
+                (self.has_anonymous_user, self.is_anonymous_disabled) = (true, false);
             }
             ["anonymous_login_pass"] => logins.anonymous.1 = password(value)?,
             ["password_hashing_module"] => {
@@ -115,6 +117,7 @@ impl Identity {
 
     /// Applies the settings that depend on several keys.
     pub(super) fn finish(self, config: &mut Config) {
+        config.mqtt_settings.allows_anonymous &= !self.is_anonymous_disabled;
         config.first_start.more_vhosts = self.vhosts.into_values().collect();
         if !self.tags.is_empty() {
             let set = self.tags.into_iter().filter(|(_, set)| *set);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use broker::MqttSettings;
 use broker::tls::{LoginName, NameType};
-use topology::QueueKind;
+use broker::topology::QueueKind;
 
 use super::value::{boolean, integer, name};
 

@@ -60,7 +60,7 @@ const PLUGINS: [(&str, Has); 42] = [
     ("rabbitmq_management", Has::Listening("http")),
     ("rabbitmq_management_agent", Has::Listening("http")),
     ("rabbitmq_message_deduplication", Has::Always),
-    ("rabbitmq_mqtt", Has::No),
+    ("rabbitmq_mqtt", Has::Listening("mqtt")),
     ("rabbitmq_peer_discovery_aws", Has::No),
     ("rabbitmq_peer_discovery_common", Has::Always),
     ("rabbitmq_peer_discovery_consul", Has::Always),
@@ -82,7 +82,7 @@ const PLUGINS: [(&str, Has); 42] = [
     ("rabbitmq_trust_store", Has::No),
     ("rabbitmq_web_amqp", Has::Listening("http/web-amqp")),
     ("rabbitmq_web_dispatch", Has::Listening("http")),
-    ("rabbitmq_web_mqtt", Has::No),
+    ("rabbitmq_web_mqtt", Has::Listening("http/web-mqtt")),
     ("rabbitmq_web_stomp", Has::Listening("http/web-stomp")),
     ("rabbitmq_web_stomp_examples", Has::No),
 ];

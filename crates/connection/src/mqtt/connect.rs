@@ -1,0 +1,470 @@
+//! From CONNECT to CONNACK, and the end of a connection.
+
+use std::time::{Duration, Instant};
+
+use amqp::{AMQPValue, FieldTable};
+use base64::Engine as _;
+use bytes::Bytes;
+use inboxes::{FeatureLevel, ProtocolKind};
+use metadata::mqtt::{MAX_CLIENT_ID_BYTES, MqttOp, Owner, Will, session_queues};
+use mqtt::{Ack, AckKind, Connect, Property, Reason, Version, encode};
+use runtime::clock;
+use session::{Confirm, Credentials, ErrorKind, OpenSpec, Output, Refusal, Session};
+use topology::auth::{Permission, Resource};
+
+use super::exactly_once::ExactlyOnce;
+use super::wills::next_output;
+use super::{Adapter, CHANNEL, CLAIM, Phase, RECEIVE_MAXIMUM, Stop, key_mapping, propose};
+use crate::protocol;
+
+/// How long the previous connection of a client may take to store its state, and how long its will may take to be published.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the cluster may take to hand over a session, or to confirm the last messages of a connection.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest interval at which a waiting connection reads the replicated state.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Authenticate,
+    Open,
+    Authorize,
+    Claim,
+    /// The response to the previous step is outstanding.
+    AwaitResponse,
+    /// This connection has been evicted and is storing its state.
+    AwaitRelease(u64),
+    AwaitWill,
+}
+
+/// A password or token, which must not appear in logs.
+struct Secret(Vec<u8>);
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// A CONNECT in progress.
+#[derive(Debug)]
+pub(super) struct Connecting {
+    step: Step,
+    /// When the connection began to wait for its predecessor or for a will.
+    waiting_since: Instant,
+    poll_at: Option<Instant>,
+    /// `None` means the client's certificate.
+    password: Option<(String, Secret)>,
+    spec: OpenSpec,
+    clean_start: bool,
+    is_assigned: bool,
+    force: bool,
+    will: Option<Will>,
+}
+
+impl Connecting {
+    pub(super) fn poll_at(&self) -> Option<Instant> {
+        self.poll_at
+    }
+
+    /// Schedules the next look at the replicated state. Returns `false` if the takeover has timed out.
+    fn keep_waiting(&mut self, now: Instant) -> bool {
+        let waited = now.duration_since(self.waiting_since);
+        self.poll_at = (waited < TAKEOVER_TIMEOUT).then(|| now + (waited / 4).min(MAX_POLL_INTERVAL));
+        self.poll_at.is_some()
+    }
+}
+
+fn refused(reason: Reason, text: impl Into<String>) -> Stop {
+    Stop::Failed(reason, text.into())
+}
+
+fn random_client_id() -> Result<Box<str>, Stop> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| refused(Reason::SERVER_UNAVAILABLE, error.to_string()))?;
+    Ok(base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes).into())
+}
+
+impl Adapter<'_> {
+    /// Validates a CONNECT and starts to process it.
+    pub(super) fn connect(&mut self, body: &[u8]) -> Result<(), Stop> {
+        self.mqtt.version = Connect::version(body)?;
+        let level = match self.mqtt.version {
+            Version::V31 => 3,
+            Version::V311 => 4,
+            Version::V5 => 5,
+        };
+        self.session.set_protocol(ProtocolKind::Mqtt { level, websocket: self.mqtt.is_websocket });
+        let connect = Connect::decode(body)?;
+        // Global parameters select the virtual host.
+        self.session.check_lease()?;
+        if !self.mqtt.node.cluster().all_support(FeatureLevel::MQTT) {
+            let text = "MQTT is unavailable until all nodes of the cluster have been upgraded";
+            return Err(refused(Reason::SERVER_UNAVAILABLE, text));
+        }
+        self.identify(&connect)?;
+        self.negotiate(&connect)?;
+        let (vhost, password) = self.credentials(&connect)?;
+        let now = self.session.now();
+        self.mqtt.phase = Phase::Connecting(Box::new(Connecting {
+            step: Step::Authenticate,
+            waiting_since: now,
+            poll_at: None,
+            password,
+            spec: self.open_spec(&connect, vhost),
+            clean_start: connect.clean_start,
+            is_assigned: connect.client_id.is_empty(),
+            force: false,
+            will: connect.will.map(|will| self.stored_will(&will)).transpose()?,
+        }));
+        Ok(())
+    }
+
+    fn identify(&mut self, connect: &Connect<'_>) -> Result<(), Stop> {
+        let invalid = |text| Err(refused(Reason::CLIENT_IDENTIFIER_NOT_VALID, text));
+        let id = connect.client_id;
+        if id.is_empty() && !connect.clean_start && self.mqtt.version != Version::V5 {
+            return invalid("a persistent session needs a client ID");
+        }
+        if id.len() > MAX_CLIENT_ID_BYTES || id.contains(['\r', '\n']) {
+            return invalid("the client ID is longer than 233 bytes or contains a line break");
+        }
+        let certificate = self.session.tls().and_then(|tls| tls.certificate.as_ref());
+        if let Some((certificate, source)) = certificate.zip(self.settings().client_id_from)
+            && tls::login_name(certificate, source).as_deref() != Some(id)
+        {
+            return invalid("the client ID does not match the certificate (mqtt.ssl_cert_client_id_from)");
+        }
+        self.mqtt.client_id = if id.is_empty() { random_client_id()? } else { id.into() };
+        self.session.set_client_id(&self.mqtt.client_id);
+        Ok(())
+    }
+
+    fn negotiate(&mut self, connect: &Connect<'_>) -> Result<(), Stop> {
+        let settings = &self.mqtt.node.settings().mqtt;
+        let mut expiry_secs = if connect.clean_start || self.mqtt.version == Version::V5 { 0 } else { u32::MAX };
+        self.mqtt.outbound.limit_window(settings.prefetch);
+        for property in connect.properties.iter() {
+            match property {
+                Property::SessionExpiry(secs) => expiry_secs = secs,
+                Property::ReceiveMaximum(max) => self.mqtt.outbound.limit_window(max),
+                Property::MaximumPacketSize(max) => self.mqtt.outbound.limit_packets(max),
+                Property::TopicAliasMaximum(max) => {
+                    self.mqtt.outbound.allow_aliases(max.min(settings.topic_alias_maximum))
+                }
+                Property::AuthenticationMethod(_) => {
+                    return Err(refused(Reason::BAD_AUTHENTICATION_METHOD, "enhanced authentication is not supported"));
+                }
+                _ => {}
+            }
+        }
+        self.mqtt.farewell.expiry_secs = expiry_secs.min(settings.max_session_expiry_secs);
+        self.wire.idle_timeout = Duration::from_millis(u64::from(connect.keep_alive_secs) * 1500);
+        Ok(())
+    }
+
+    /// The virtual host, and the user name and password unless the certificate authenticates the client.
+    fn credentials(&self, connect: &Connect<'_>) -> Result<(String, Option<(String, Secret)>), Stop> {
+        let (node, settings) = (self.mqtt.node.settings(), self.settings());
+        let mapped = |parameter: &str, key: &str| {
+            Some(self.mqtt.node.directory().parameters().get("", "", parameter)?.get(key)?.as_str()?.to_owned())
+        };
+        let certificate = self.session.tls().and_then(|tls| tls.certificate.as_ref());
+        let certified =
+            certificate.filter(|_| settings.certificate_login).and_then(|it| tls::login_name(it, node.login_name));
+        let (vhost, password) = match (connect.user, connect.password, certified) {
+            (Some(user), Some(password), _) => {
+                let (vhost, user) = user.rsplit_once(':').map_or((None, user), |(vhost, user)| (Some(vhost), user));
+                (vhost.map(str::to_owned), Some((user.to_owned(), Secret(password.to_vec()))))
+            }
+            (None, None, Some(name)) => (mapped("mqtt_default_vhosts", &name), None),
+            (None, None, None) if settings.allows_anonymous => {
+                let (user, password) = node.logins.anonymous.clone();
+                (None, Some((user, Secret(password.into_bytes()))))
+            }
+            (None, None, None) => {
+                let text = "the client sent no credentials, and mqtt.allow_anonymous is false";
+                return Err(refused(Reason::BAD_USER_NAME_OR_PASSWORD, text));
+            }
+            _ => return Err(refused(Reason::BAD_USER_NAME_OR_PASSWORD, "the user name or the password is missing")),
+        };
+        let by_port = || mapped("mqtt_port_to_vhost_mapping", &self.session.local()?.port().to_string());
+        Ok((vhost.or_else(by_port).unwrap_or_else(|| settings.vhost.clone()), password))
+    }
+
+    fn open_spec(&self, connect: &Connect<'_>, vhost: String) -> OpenSpec {
+        let mut client_properties = FieldTable::default();
+        client_properties.insert("client_id".into(), AMQPValue::LongString((*self.mqtt.client_id).into()));
+        OpenSpec {
+            vhost,
+            heartbeat_secs: connect.keep_alive_secs.into(),
+            client_properties,
+            max_connections: self.settings().max_connections.map(|max| ("mqtt.max_connections", max)),
+            ..OpenSpec::default()
+        }
+    }
+
+    fn stored_will(&self, will: &mqtt::Will<'_>) -> Result<Will, Stop> {
+        let mqtt::Message { topic, qos, retain, properties, payload } = will.message;
+        if !key_mapping(self.settings()).fits(topic) {
+            return Err(refused(Reason::TOPIC_NAME_INVALID, "the will topic is longer than 255 bytes"));
+        }
+        let [properties, payload] = [properties.raw(), payload].map(Bytes::copy_from_slice);
+        Ok(Will {
+            exchange: self.settings().exchange.as_str().into(),
+            topic: topic.into(),
+            message: metadata::mqtt::Message { qos: qos as u8, properties, payload },
+            retain,
+            delay_secs: will.delay_secs,
+        })
+    }
+
+    /// Runs the next step of the CONNECT.
+    pub(super) fn continue_connect(&mut self) -> Result<(), Stop> {
+        let Phase::Connecting(connecting) = &mut self.mqtt.phase else { return Err(Stop::Later) };
+        let (now, session) = (self.session.now(), &mut *self.session);
+        connecting.step = match connecting.step {
+            Step::AwaitResponse => return Err(Stop::Later),
+            Step::Authenticate => {
+                session.authenticate(match &connecting.password {
+                    Some((user, Secret(password))) => Credentials::Password { user, password },
+                    None => Credentials::Certificate,
+                })?;
+                Step::AwaitResponse
+            }
+            Step::Open => match session.open(&connecting.spec) {
+                Err(session::Error::Refused(refusal)) => return Err(open_refused(session, &connecting.spec, &refusal)),
+                result => result.map(|()| Step::AwaitResponse)?,
+            },
+            Step::Authorize => {
+                // A client that may not use the session must not evict its owner.
+                let needed = if connecting.clean_start { Permission::Configure } else { Permission::Read };
+                for name in session_queues(&self.mqtt.client_id) {
+                    if session.vhost().read().find_queue(&name).is_some() {
+                        session.authorize(Resource::Queue(&name), needed)?;
+                    }
+                }
+                if let Some(will) = &connecting.will {
+                    match session.authorize_publish(&will.exchange, &will_key(session, will)) {
+                        Err(session::Error::Refused(refusal)) => {
+                            tracing::warn!(
+                                connection = session.log_name(),
+                                reason = refusal.text(),
+                                "discarded an MQTT will"
+                            );
+                            connecting.will = None;
+                        }
+                        result => result?,
+                    }
+                }
+                connecting.waiting_since = now;
+                self.wire.handshake_timeout = now.duration_since(session.created_at()) + CLUSTER_TIMEOUT;
+                Step::Claim
+            }
+            Step::Claim => {
+                let op = MqttOp::Connect {
+                    client_id: self.mqtt.client_id.clone(),
+                    owner: Owner { connection: session.handle().id.0, node: self.mqtt.node.cluster().home() },
+                    clean_start: connecting.clean_start,
+                    force: connecting.force,
+                    expiry_secs: self.mqtt.farewell.expiry_secs,
+                    will: connecting.will.clone(),
+                    now_ms: clock::now_ms(),
+                };
+                propose(session, op, Some(CLAIM));
+                (self.mqtt.farewell.is_claimed, connecting.poll_at) = (true, None);
+                Step::AwaitResponse
+            }
+            Step::AwaitRelease(connection) => {
+                let owner = session.vhost().mqtt().session(&self.mqtt.client_id).and_then(|session| session.owner);
+                let owner = owner.filter(|owner| owner.connection == connection);
+                if owner.is_some_and(|owner| !self.mqtt.node.cluster().is_over(owner.node))
+                    && connecting.keep_waiting(now)
+                {
+                    return Err(Stop::Later);
+                }
+                connecting.force = owner.is_some();
+                Step::Claim
+            }
+            Step::AwaitWill => {
+                if session.vhost().mqtt().has_pending_will(&self.mqtt.client_id) && connecting.keep_waiting(now) {
+                    return Err(Stop::Later);
+                }
+                return self.accept();
+            }
+        };
+        Ok(())
+    }
+
+    pub(super) fn authenticated(&mut self, is_accepted: bool) {
+        match &mut self.mqtt.phase {
+            Phase::Connecting(connecting) if is_accepted => connecting.step = Step::Open,
+            _ => self.fail(Reason::BAD_USER_NAME_OR_PASSWORD, "authentication failed"),
+        }
+    }
+
+    pub(super) fn opened(&mut self, result: Result<(), Refusal>) {
+        let Phase::Connecting(connecting) = &mut self.mqtt.phase else { return };
+        match result.map_err(|refusal| open_refused(self.session, &connecting.spec, &refusal)) {
+            Ok(()) => connecting.step = Step::Authorize,
+            Err(stop) => self.stop(stop),
+        }
+    }
+
+    /// The claim has been applied. It has either taken the session or evicted its owner.
+    pub(super) fn claimed(&mut self) {
+        let Phase::Connecting(connecting) = &mut self.mqtt.phase else { return };
+        let owner = self.session.vhost().mqtt().session(&self.mqtt.client_id).and_then(|session| session.owner);
+        connecting.step = match owner.map(|owner| owner.connection) {
+            Some(connection) if connection == self.session.handle().id.0 => {
+                connecting.waiting_since = self.session.now();
+                Step::AwaitWill
+            }
+            Some(connection) => Step::AwaitRelease(connection),
+            None => Step::Claim,
+        };
+    }
+
+    /// Loads the session and sends CONNACK.
+    fn accept(&mut self) -> Result<(), Stop> {
+        let Phase::Connecting(connecting) = &self.mqtt.phase else { return Err(Stop::Later) };
+        let connection = self.session.handle().id.0;
+        let stored = self.session.vhost().mqtt().session(&self.mqtt.client_id).cloned();
+        let stored = stored.filter(|stored| stored.owner.is_some_and(|owner| owner.connection == connection));
+        let stored =
+            stored.ok_or_else(|| refused(Reason::SERVER_UNAVAILABLE, "another connection took over the session"))?;
+        let (settings, mut properties) = (self.settings(), Vec::new());
+        Property::SessionExpiry(self.mqtt.farewell.expiry_secs).encode(&mut properties);
+        Property::ReceiveMaximum(RECEIVE_MAXIMUM).encode(&mut properties);
+        Property::TopicAliasMaximum(settings.topic_alias_maximum).encode(&mut properties);
+        Property::MaximumPacketSize(settings.max_packet_bytes).encode(&mut properties);
+        if connecting.is_assigned {
+            Property::AssignedClientId(&self.mqtt.client_id).encode(&mut properties);
+        }
+        self.mqtt.farewell.will_key = connecting.will.as_ref().map(|will| will_key(self.session, will).into());
+        self.session.open_unlimited_channel(CHANNEL);
+        self.session.enable_confirms(CHANNEL)?;
+        self.session.set_prefetch(CHANNEL, self.mqtt.outbound.window().into())?;
+        encode::connack(self.wire.outbox.buffer(), self.mqtt.version, Reason::SUCCESS, stored.is_resumed, &properties);
+        (self.mqtt.phase, self.wire.phase, self.mqtt.farewell.is_loaded) =
+            (Phase::Connected, protocol::Phase::Running, true);
+        if stored.packet_ids != Default::default() {
+            self.mqtt.exactly_once = Some(Box::new(ExactlyOnce::resumed(&stored.packet_ids)));
+        }
+        for &packet_id in &stored.packet_ids.released {
+            self.mqtt.outbound.resume_released(packet_id);
+            self.send_ack(Ack { kind: AckKind::Release, packet_id, reason: Reason::SUCCESS });
+        }
+        if stored.is_resumed {
+            self.resume_subscriptions(&stored);
+        }
+        Ok(())
+    }
+
+    pub(super) fn disconnect(&mut self, reason: Reason, expiry_secs: Option<u32>) -> Result<(), Stop> {
+        if let Some(secs) = expiry_secs {
+            if secs > 0 && self.mqtt.farewell.expiry_secs == 0 {
+                return Err(mqtt::Error::protocol("DISCONNECT cannot make a session persistent").into());
+            }
+            self.mqtt.farewell.expiry_secs = secs.min(self.settings().max_session_expiry_secs);
+        }
+        if reason == Reason::SUCCESS {
+            self.mqtt.farewell.will_key = None;
+        }
+        self.close();
+        Ok(())
+    }
+
+    /// Releases the replicated session, if the connection has claimed it.
+    pub(super) fn release_claim(&mut self) {
+        if let Some(op) = self.disconnect_op() {
+            propose(self.session, op, None);
+        }
+    }
+
+    /// The consumers are detached first, so that the next connection finds their messages in the queue.
+    pub(super) fn release_claim_and_session(&mut self) {
+        self.session.release();
+        self.session.flush();
+        self.release_claim();
+    }
+
+    /// The connection is gone.
+    pub(super) fn finish(&mut self) {
+        self.close();
+        self.publish_all_held();
+        self.settle_acknowledged();
+        let unconfirmed = self.mqtt.inbound.unconfirmed_exactly_once();
+        if unconfirmed.is_empty() || self.mqtt.farewell.expiry_secs == 0 {
+            return self.release_claim_and_session();
+        }
+        let Some(mut op) = self.disconnect_op() else { return };
+        // The client will send these messages again. They must count as received if, and only if, their queues accept them.
+        self.mqtt.subscriptions.consumers().for_each(|consumer| self.session.abort_consumer(consumer));
+        // The task ends the substitute, which has no state.
+        let substitute = Session::new(&self.mqtt.node, self.session.peer(), None, self.session.now());
+        let mut session = std::mem::replace(self.session, substitute);
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return session.end() };
+        runtime.spawn(async move {
+            let accepted = tokio::time::timeout(CLUSTER_TIMEOUT, accepted(&mut session, unconfirmed)).await;
+            if let MqttOp::Disconnect { packet_ids: Some(ids), .. } = &mut op {
+                ids.received = ids.received.iter().copied().chain(accepted.unwrap_or_default()).collect();
+            }
+            session.end();
+            propose(&session, op, None);
+        });
+    }
+
+    fn disconnect_op(&mut self) -> Option<MqttOp> {
+        std::mem::take(&mut self.mqtt.farewell.is_claimed).then_some(())?;
+        // An internal permission can have been revoked since CONNECT. An expired token does not suppress the will.
+        let is_allowed = |key: &str| {
+            self.session.user().authority().is_some()
+                || self.session.authorize_publish(&self.settings().exchange, key).is_ok()
+        };
+        let publishes_will = self.mqtt.farewell.will_key.as_deref().is_some_and(is_allowed);
+        let abandoned: Vec<u16> = self.mqtt.outbound.unrepeatable_exactly_once().collect();
+        let state = self.exactly_once();
+        state.released.extend(abandoned);
+        let packet_ids = state.packet_ids();
+        Some(MqttOp::Disconnect {
+            client_id: self.mqtt.client_id.clone(),
+            connection: self.session.handle().id.0,
+            publishes_will,
+            had_queues: self.mqtt.subscriptions.has_queues(),
+            expiry_secs: self.mqtt.farewell.expiry_secs,
+            packet_ids: self.mqtt.farewell.is_loaded.then_some(packet_ids),
+            now_ms: clock::now_ms(),
+        })
+    }
+}
+
+fn will_key(session: &Session, will: &Will) -> String {
+    let mut key = String::new();
+    key_mapping(&session.node().settings().mqtt).routing_key(&will.topic, &mut key);
+    key
+}
+
+fn open_refused(session: &Session, spec: &OpenSpec, refusal: &Refusal) -> Stop {
+    let reason = match refusal.kind() {
+        _ if session.node().vhost(&spec.vhost).is_none() => Reason::BAD_USER_NAME_OR_PASSWORD,
+        ErrorKind::PermissionDenied => Reason::NOT_AUTHORIZED,
+        ErrorKind::NotAllowed => Reason::QUOTA_EXCEEDED,
+        _ => Reason::SERVER_UNAVAILABLE,
+    };
+    refused(reason, refusal.text())
+}
+
+/// Waits for the confirms of publishes, given by number and packet identifier. Returns the identifiers of those that were accepted.
+async fn accepted(session: &mut Session, mut unconfirmed: Vec<(u64, u16)>) -> Vec<u16> {
+    let mut accepted = Vec::new();
+    while !unconfirmed.is_empty() {
+        let Output::Confirms { confirms, .. } = next_output(session).await else { continue };
+        for confirm in confirms {
+            let (Confirm::Ack { tag, multiple } | Confirm::Nack { tag, multiple }) = confirm;
+            let covered = unconfirmed.extract_if(.., |(number, _)| *number == tag || multiple && *number < tag);
+            accepted.extend(covered.filter(|_| matches!(confirm, Confirm::Ack { .. })).map(|(_, packet_id)| packet_id));
+        }
+    }
+    accepted
+}

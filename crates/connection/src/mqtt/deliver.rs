@@ -1,0 +1,414 @@
+//! Messages to the client: deliveries from queues, retained messages, and their acknowledgements.
+//!
+//! The packet identifier of a message from the session's queue is derived from its position in that queue. It is therefore the same when
+//! the message is sent again, on any node, without being stored.
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use mqtt::convert::{Expiry, remaining_secs};
+use mqtt::encode::PublishHead;
+use mqtt::{Ack, AckKind, MAX_PACKET_BYTES, Property, Qos, Reason, SubscriptionOptions, Version, topic};
+use queue::{Outcome, Sequence};
+use runtime::clock;
+use rustc_hash::FxHashMap;
+use session::{Delivered, Tags, delivery_cost};
+
+use super::{Adapter, CHANNEL, Phase, mapping};
+use crate::protocol::Wire;
+
+/// The identifiers up to this one are derived from queue positions. The others are assigned in turn.
+const LAST_DERIVED_ID: u16 = 3 << 14;
+/// The most unacknowledged messages. An assigned identifier is therefore always free.
+const MAX_WINDOW: u16 = u16::MAX - LAST_DERIVED_ID;
+/// Retained messages are added to the output only while it is smaller than this.
+const RETAINED_OUTPUT_BYTES: usize = 256 * 1024;
+
+/// A message with QoS 1 or 2 that the client has not finished.
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    /// The packet that the client sends next.
+    expected: AckKind,
+    /// The delivery tag, or 0 if there is nothing to acknowledge.
+    tag: u64,
+}
+
+/// The retained messages that a new subscription has not received yet.
+#[derive(Debug)]
+struct RetainedCursor {
+    filter: Box<str>,
+    options: SubscriptionOptions,
+    /// The last topic that was sent.
+    after: Option<Box<str>>,
+}
+
+/// A PUBLISH, before it has a packet identifier and a topic alias.
+struct Outgoing<'a> {
+    topic: &'a str,
+    qos: Qos,
+    retain: bool,
+    is_duplicate: bool,
+    /// The preferred packet identifier.
+    packet_id: Option<u16>,
+    tag: u64,
+    properties: Vec<u8>,
+    payload: Bytes,
+}
+
+#[derive(Debug)]
+pub(super) struct Outbound {
+    window: u16,
+    max_packet_bytes: usize,
+    in_flight: FxHashMap<u16, InFlight>,
+    last_assigned_id: u16,
+    /// Deliveries that wait for the window. The prefetch of the consumers bounds them.
+    waiting: VecDeque<(Delivered, Option<Sequence>)>,
+    /// At most one cursor per subscription.
+    retained: VecDeque<RetainedCursor>,
+    /// Consecutive delivery tags that are acknowledged and not settled yet.
+    acknowledged: Option<(u64, u64)>,
+    max_aliases: u16,
+    aliases: HashMap<Box<str>, u16>,
+    /// A delivery was dropped, so its bytes will not be reported as written.
+    has_dropped: bool,
+    /// A buffer for the topic of the current message.
+    topic: String,
+}
+
+impl Default for Outbound {
+    fn default() -> Self {
+        Self {
+            window: MAX_WINDOW,
+            max_packet_bytes: MAX_PACKET_BYTES,
+            in_flight: FxHashMap::default(),
+            last_assigned_id: LAST_DERIVED_ID,
+            waiting: VecDeque::new(),
+            retained: VecDeque::new(),
+            acknowledged: None,
+            max_aliases: 0,
+            aliases: HashMap::new(),
+            has_dropped: false,
+            topic: String::new(),
+        }
+    }
+}
+
+impl Outbound {
+    pub(super) fn window(&self) -> u16 {
+        self.window
+    }
+
+    pub(super) fn limit_window(&mut self, max: u16) {
+        self.window = self.window.min(max);
+    }
+
+    pub(super) fn limit_packets(&mut self, max_bytes: u32) {
+        self.max_packet_bytes = self.max_packet_bytes.min(max_bytes as usize);
+    }
+
+    pub(super) fn allow_aliases(&mut self, max: u16) {
+        self.max_aliases = max;
+    }
+
+    /// Expects the PUBCOMP of an exchange that an earlier connection began.
+    pub(super) fn resume_released(&mut self, packet_id: u16) {
+        self.in_flight.insert(packet_id, InFlight { expected: AckKind::Complete, tag: 0 });
+    }
+
+    /// The QoS 2 exchanges whose PUBLISH the next connection cannot repeat. It releases them, so that their identifiers become free.
+    pub(super) fn unrepeatable_exactly_once(&self) -> impl Iterator<Item = u16> {
+        let is_unrepeatable = |id: u16, it: &InFlight| id > LAST_DERIVED_ID && it.expected == AckKind::Received;
+        self.in_flight.iter().filter(move |(id, it)| is_unrepeatable(**id, it)).map(|(id, _)| *id)
+    }
+
+    pub(super) fn add_retained(&mut self, filter: Box<str>, options: SubscriptionOptions) {
+        self.remove_retained(&filter);
+        self.retained.push_back(RetainedCursor { filter, options, after: None });
+    }
+
+    pub(super) fn remove_retained(&mut self, filter: &str) {
+        self.retained.retain(|cursor| *cursor.filter != *filter);
+    }
+
+    #[inline]
+    fn has_room(&self) -> bool {
+        self.in_flight.len() < usize::from(self.window)
+    }
+
+    #[inline]
+    pub(super) fn can_send_retained(&self, wire: &Wire) -> bool {
+        !self.retained.is_empty() && self.has_room() && wire.outbox.len() < RETAINED_OUTPUT_BYTES
+    }
+
+    fn free_id(&mut self, preferred: Option<u16>) -> u16 {
+        let mut id = preferred.unwrap_or(0);
+        while id == 0 || self.in_flight.contains_key(&id) {
+            self.last_assigned_id = self.last_assigned_id.checked_add(1).unwrap_or(LAST_DERIVED_ID + 1);
+            id = self.last_assigned_id;
+        }
+        id
+    }
+}
+
+impl Adapter<'_> {
+    #[inline]
+    pub(super) fn deliver(&mut self, delivered: Delivered, sequence: Option<Sequence>) {
+        let needs_window = Some(delivered.consumer) != self.mqtt.subscriptions.queue_consumers[0];
+        if self.is_closing() {
+            // The end of the session requeues it.
+        } else if needs_window && (!self.mqtt.outbound.has_room() || !self.mqtt.outbound.waiting.is_empty()) {
+            self.session.defer_delivery(delivery_cost(&delivered.message));
+            self.mqtt.outbound.waiting.push_back((delivered, sequence));
+        } else {
+            self.send_delivery(&delivered, sequence);
+        }
+    }
+
+    #[inline]
+    fn send_delivery(&mut self, delivered: &Delivered, sequence: Option<Sequence>) {
+        let mut topic = std::mem::take(&mut self.mqtt.outbound.topic);
+        let tag =
+            if Some(delivered.consumer) == self.mqtt.subscriptions.queue_consumers[0] { 0 } else { delivered.tag };
+        let outgoing = self.outgoing(delivered, sequence, tag, &mut topic);
+        let is_sent = match outgoing {
+            Ok(outgoing) => self.send_publish(outgoing),
+            Err(Outcome::Ack) => {
+                self.acknowledge(tag);
+                false
+            }
+            Err(outcome) => {
+                self.settle(tag, tag, outcome);
+                false
+            }
+        };
+        self.mqtt.outbound.has_dropped |= !is_sent;
+        self.mqtt.outbound.topic = topic;
+    }
+
+    /// The PUBLISH for a delivery, or the outcome of a delivery that the client does not receive.
+    #[inline]
+    fn outgoing<'a>(
+        &mut self,
+        delivered: &Delivered,
+        sequence: Option<Sequence>,
+        tag: u64,
+        topic: &'a mut String,
+    ) -> Result<Outgoing<'a>, Outcome> {
+        let (message, is_v5, mut properties) = (&delivered.message, self.mqtt.version == Version::V5, Vec::new());
+        let (_, key) = shards::split_envelope(message.envelope());
+        let stored = amqp::Properties::from_raw_trusted(message.properties());
+        let stored =
+            mapping(&self.mqtt.node).from_stored(key, stored, message.body(), topic, is_v5.then_some(&mut properties));
+        let queue =
+            self.mqtt.subscriptions.queue_consumers.iter().position(|consumer| *consumer == Some(delivered.consumer));
+        let (mut is_matched, mut granted, mut retain) = (false, None, false);
+        let mut add = |options: SubscriptionOptions| {
+            is_matched = true;
+            if !(options.no_local && *stored.publisher == *self.mqtt.client_id) {
+                granted = granted.max(Some(options.qos));
+                retain |= options.retain_as_published && stored.retain;
+                if options.id != 0 && is_v5 {
+                    Property::SubscriptionId(options.id).encode(&mut properties);
+                }
+            }
+        };
+        match queue {
+            Some(queue) => self.mqtt.subscriptions.matching(queue, topic).for_each(add),
+            None => {
+                // The client may have left the shared subscription while the delivery waited.
+                let shared = self.mqtt.subscriptions.shared.iter().find(|shared| shared.consumer == delivered.consumer);
+                let shared = shared.ok_or(Outcome::Requeue)?;
+                if topic::plain_filter(&shared.filter).is_some_and(|filter| topic::matches(filter, topic)) {
+                    add(shared.options);
+                }
+            }
+        }
+        // The exchange matches more than MQTT does for these topics. Any other message is in the queue for a reason: it preceded an
+        // UNSUBSCRIBE, or an operator has bound the queue.
+        if !is_matched
+            && !stored.has_exact_topic
+            && !topic.starts_with('$')
+            && !key.contains(['/', '+'])
+            && !key.is_empty()
+        {
+            granted = Some(if queue == Some(0) { Qos::AtMostOnce } else { Qos::AtLeastOnce });
+        }
+        let qos = granted.filter(|_| !topic.is_empty()).ok_or(Outcome::Ack)?.min(stored.qos);
+        let packet_id = sequence.filter(|_| queue == Some(1)).map(|it| (it.0 % u64::from(LAST_DERIVED_ID)) as u16 + 1);
+        if let Some((state, id)) = self.mqtt.exactly_once.as_mut().zip(packet_id) {
+            if !delivered.redelivered {
+                state.delivered_before.clear();
+            } else if state.delivered_before.remove(&id) && qos == Qos::ExactlyOnce {
+                return Err(Outcome::Ack);
+            }
+        }
+        match stored.expiry.filter(|_| is_v5) {
+            Some(Expiry::AtMs(at)) => {
+                Property::MessageExpiry(remaining_secs(at, clock::now_ms())).encode(&mut properties)
+            }
+            Some(Expiry::AfterSecs(secs)) => Property::MessageExpiry(secs).encode(&mut properties),
+            None => {}
+        }
+        let is_duplicate = delivered.redelivered && queue.is_some();
+        Ok(Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, properties, payload: stored.payload })
+    }
+
+    /// Writes a PUBLISH, for which the window must have room. Returns `false` if it is too large for the client, which counts as delivered.
+    #[inline]
+    fn send_publish(&mut self, outgoing: Outgoing<'_>) -> bool {
+        let Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, mut properties, payload } = outgoing;
+        let outbound = &mut self.mqtt.outbound;
+        let known_alias = if outbound.max_aliases == 0 { None } else { outbound.aliases.get(topic).copied() };
+        let next_alias = u16::try_from(outbound.aliases.len() + 1).ok().filter(|alias| *alias <= outbound.max_aliases);
+        let alias = known_alias.or(next_alias);
+        alias.into_iter().for_each(|alias| Property::TopicAlias(alias).encode(&mut properties));
+        let head = PublishHead {
+            topic: if known_alias.is_some() { "" } else { topic },
+            qos,
+            retain,
+            is_duplicate,
+            packet_id: if qos == Qos::AtMostOnce { 0 } else { outbound.free_id(packet_id) },
+            properties: &properties,
+            payload_bytes: payload.len(),
+        };
+        if head.packet_bytes(self.mqtt.version) > outbound.max_packet_bytes {
+            tracing::debug!(
+                client_id = &*self.mqtt.client_id,
+                topic,
+                "dropped a message that exceeds the client's maximum packet size"
+            );
+            self.acknowledge(tag);
+            return false;
+        }
+        if let (None, Some(alias)) = (known_alias, alias) {
+            outbound.aliases.insert(topic.into(), alias);
+        }
+        head.encode(self.wire.outbox.buffer(), self.mqtt.version);
+        self.wire.outbox.bytes(payload);
+        match qos {
+            Qos::AtMostOnce => self.acknowledge(tag),
+            Qos::AtLeastOnce => _ = outbound.in_flight.insert(head.packet_id, InFlight { expected: AckKind::Ack, tag }),
+            Qos::ExactlyOnce => {
+                _ = outbound.in_flight.insert(head.packet_id, InFlight { expected: AckKind::Received, tag })
+            }
+        }
+        true
+    }
+
+    /// Handles a PUBACK, PUBREC or PUBCOMP. An unexpected one is ignored, because it can belong to an earlier connection.
+    #[inline]
+    pub(super) fn receive_ack(&mut self, Ack { kind, packet_id, reason }: Ack) {
+        let release = |reason| Ack { kind: AckKind::Release, packet_id, reason };
+        let known = self.mqtt.outbound.in_flight.get(&packet_id).copied();
+        let Some(InFlight { tag, .. }) = known.filter(|it| it.expected == kind) else {
+            if kind == AckKind::Received && !reason.is_failure() {
+                let reason = if known.is_some() { Reason::SUCCESS } else { Reason::PACKET_IDENTIFIER_NOT_FOUND };
+                self.send_when_saved(release(reason), 0);
+            }
+            return;
+        };
+        if kind == AckKind::Received && !reason.is_failure() {
+            self.mqtt.outbound.resume_released(packet_id);
+            self.exactly_once().released.insert(packet_id);
+            return self.send_when_saved(release(Reason::SUCCESS), tag);
+        }
+        self.mqtt.outbound.in_flight.remove(&packet_id);
+        if kind == AckKind::Complete {
+            self.exactly_once().released.remove(&packet_id);
+            self.exactly_once().changed(None);
+        }
+        if reason.is_failure() && tag != 0 {
+            // As on RabbitMQ, a message that the client refuses is dead-lettered.
+            self.settle(tag, tag, Outcome::Discard);
+        } else {
+            self.acknowledge(tag);
+        }
+    }
+
+    /// Acknowledges a delivery, together with its neighbours. The tag 0 is ignored.
+    #[inline]
+    pub(super) fn acknowledge(&mut self, tag: u64) {
+        match &mut self.mqtt.outbound.acknowledged {
+            _ if tag == 0 => {}
+            Some((_, last)) if *last + 1 == tag => *last = tag,
+            _ => {
+                self.settle_acknowledged();
+                self.mqtt.outbound.acknowledged = Some((tag, tag));
+            }
+        }
+    }
+
+    pub(super) fn settle_acknowledged(&mut self) {
+        if let Some((first, last)) = self.mqtt.outbound.acknowledged.take() {
+            self.settle(first, last, Outcome::Ack);
+        }
+    }
+
+    fn settle(&mut self, first: u64, last: u64, outcome: Outcome) {
+        if let Err(refusal) = self.session.settle(CHANNEL, Tags::Range(first, last), outcome) {
+            self.stop(refusal.into());
+        }
+    }
+
+    /// Sends the deliveries and retained messages for which there is room. Deliveries go first, because they can be older than the
+    /// retained message of their topic.
+    pub(super) fn send_waiting(&mut self) {
+        if !matches!(self.mqtt.phase, Phase::Connected) {
+            return;
+        }
+        while self.mqtt.outbound.has_room()
+            && let Some((delivered, sequence)) = self.mqtt.outbound.waiting.pop_front()
+        {
+            self.session.undefer_deliveries(delivery_cost(&delivered.message));
+            self.send_delivery(&delivered, sequence);
+        }
+        while self.mqtt.outbound.can_send_retained(self.wire) {
+            self.send_next_retained();
+        }
+        if std::mem::take(&mut self.mqtt.outbound.has_dropped) && self.wire.outbox.is_empty() {
+            self.session.written(0, true);
+        }
+    }
+
+    fn send_next_retained(&mut self) {
+        let Some(RetainedCursor { filter, options, after }) = self.mqtt.outbound.retained.front_mut() else { return };
+        let (prefix, now_ms, options) = (topic::literal_prefix(filter), clock::now_ms(), *options);
+        let start = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded);
+        let is_exact = topic::is_valid_name(filter);
+        let state = self.session.vhost().mqtt();
+        let found = state
+            .retained_from(start)
+            .take_while(|(name, _)| if is_exact { *name == prefix } else { name.starts_with(prefix) })
+            .find(|(name, retained)| retained.expires_at_ms > now_ms && topic::matches(filter, name))
+            .map(|(name, retained)| (Box::<str>::from(name), retained.clone()));
+        drop(state);
+        let Some((topic, retained)) = found else {
+            self.mqtt.outbound.retained.pop_front();
+            return self.mqtt.outbound.retained.shrink_to(2 * self.mqtt.outbound.retained.len());
+        };
+        *after = Some(topic.clone());
+        let mut properties = Vec::new();
+        if self.mqtt.version == Version::V5 {
+            properties.extend_from_slice(&retained.message.properties);
+            if options.id != 0 {
+                Property::SubscriptionId(options.id).encode(&mut properties);
+            }
+            if retained.expires_at_ms != u64::MAX {
+                Property::MessageExpiry(remaining_secs(retained.expires_at_ms, now_ms)).encode(&mut properties);
+            }
+        }
+        let (qos, payload) = (Qos::from_bits(retained.message.qos).unwrap_or_default(), retained.message.payload);
+        let qos = qos.min(options.qos);
+        self.send_publish(Outgoing {
+            topic: &topic,
+            qos,
+            retain: true,
+            is_duplicate: false,
+            packet_id: None,
+            tag: 0,
+            properties,
+            payload,
+        });
+    }
+}

@@ -1,0 +1,366 @@
+//! Messages from the client.
+//!
+//! A retained message is routed only after its retained copy is committed. A subscriber that binds concurrently therefore receives at least
+//! one of the two. Later publishes wait behind it.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use metadata::Applied;
+use metadata::mqtt::{MqttOp, QUEUE_PREFIX, Retained};
+use mqtt::convert::{Mapping, Publisher, expiry_time};
+use mqtt::{Ack, AckKind, Message, Properties, Publish, Qos, Reason, Version};
+use node::MqttSettings;
+use runtime::clock;
+use session::{Confirm, KeyAlias, PublishOptions, Published, Session, new_record};
+
+use super::{Adapter, CHANNEL, RECEIVE_MAXIMUM, RETAIN, Stop, mapping, propose};
+
+/// The largest retained message: topic, properties and payload. A metadata change has at most 1 MiB.
+const MAX_RETAINED_BYTES: usize = 1_000_000;
+/// An empty queue of acknowledgements keeps at most this capacity.
+const KEEP_ACKS: usize = 32;
+
+/// The PUBACK or PUBREC of a message. They are sent in the order of their messages.
+#[derive(Clone, Copy, Debug)]
+struct AwaitedAck {
+    /// The number of the latest publish on the channel when this entry was added.
+    number: u64,
+    packet_id: u16,
+    qos: Qos,
+    reason: Reason,
+    is_confirmed: bool,
+}
+
+/// A message that waits for the commit of a retained message.
+#[derive(Debug)]
+struct Held {
+    topic: String,
+    qos: Qos,
+    retain: bool,
+    properties: Vec<u8>,
+    payload: Bytes,
+    packet_id: u16,
+    /// The message is not published, and gets this response.
+    refusal: Option<Reason>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Inbound {
+    /// The number of publishes on the channel.
+    published: u64,
+    acks: VecDeque<AwaitedAck>,
+    /// Bounded by one read, because the connection is not read while it holds messages.
+    held: VecDeque<Held>,
+    retains_in_flight: usize,
+    has_logged_limit: bool,
+    /// The topics of the client's aliases, starting with alias 1. An empty topic is an unused alias.
+    aliases: Vec<Box<str>>,
+    /// Buffers for the routing key and the envelope of the current message.
+    key: String,
+    envelope: Vec<u8>,
+}
+
+impl Inbound {
+    #[inline]
+    pub(super) fn is_holding(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn awaited_acks(&self) -> usize {
+        self.acks.len()
+    }
+
+    /// The publish numbers and packet identifiers of the QoS 2 messages that are not confirmed yet.
+    pub(super) fn unconfirmed_exactly_once(&self) -> Vec<(u64, u16)> {
+        let unconfirmed = self.acks.iter().filter(|ack| ack.qos == Qos::ExactlyOnce && !ack.is_confirmed);
+        unconfirmed.map(|ack| (ack.number, ack.packet_id)).collect()
+    }
+}
+
+/// The change that stores or deletes the retained copy of a message, and whether the message is too large to be stored.
+pub(super) fn retain_op(settings: &MqttSettings, message: &Message<'_>, payload: &Bytes) -> (MqttOp, bool) {
+    let mut properties = Vec::new();
+    message.properties.encode_forwarded(&mut properties);
+    let is_too_large = message.topic.len() + properties.len() + payload.len() > MAX_RETAINED_BYTES;
+    let retained = (!payload.is_empty() && !is_too_large).then(|| Retained {
+        message: metadata::mqtt::Message {
+            qos: message.qos as u8,
+            properties: properties.into(),
+            payload: payload.clone(),
+        },
+        expires_at_ms: expiry_time(message, clock::now_ms()).unwrap_or(u64::MAX),
+    });
+    (MqttOp::Retain { topic: message.topic.into(), retained, limits: settings.retained_limits }, is_too_large)
+}
+
+/// Publishes a message with its stored properties. A topic with an exact key of its own also reaches the subscriptions of that key.
+pub(super) fn publish_stored(
+    session: &mut Session,
+    mapping: Mapping<'_>,
+    key: &str,
+    message: &Message<'_>,
+    properties: &[u8],
+) -> session::Result<Published> {
+    let mut record = new_record(mapping.exchange, key, properties, message.payload)?;
+    let options = PublishOptions { allows_scalar_cc: true, ..PublishOptions::default() };
+    if !mapping.keys.is_ambiguous(message.topic) {
+        return session.publish(CHANNEL, &mut record, options);
+    }
+    let mut exact = String::new();
+    mapping.keys.exact_key(message.topic, &mut exact);
+    session.publish_with_alias(
+        CHANNEL,
+        &mut record,
+        options,
+        Some(KeyAlias { key: &exact, queue_prefix: QUEUE_PREFIX }),
+    )
+}
+
+impl Adapter<'_> {
+    #[inline]
+    pub(super) fn receive_publish(&mut self, Publish { message, packet_id, alias }: Publish<'_>) -> Result<(), Stop> {
+        if self.session.block_on_alarm() {
+            return Err(Stop::Later);
+        }
+        let Some(alias) = alias else { return self.accept_message(&message, packet_id) };
+        if alias == 0 || alias > self.settings().topic_alias_maximum {
+            return Err(mqtt::Error::new(Reason::TOPIC_ALIAS_INVALID, "the topic alias is out of range").into());
+        }
+        let (aliases, index) = (&mut self.mqtt.inbound.aliases, usize::from(alias - 1));
+        if !message.topic.is_empty() {
+            aliases.resize(aliases.len().max(index + 1), Box::default());
+            // A longer topic is refused whatever its end is.
+            aliases[index] = message.topic[..message.topic.ceil_char_boundary(amqp::MAX_NAME_BYTES + 1)].into();
+        }
+        let topic = aliases.get_mut(index).map(std::mem::take).filter(|topic| !topic.is_empty());
+        let topic = topic.ok_or(mqtt::Error::protocol("the topic alias has not been set"))?;
+        let result = self.accept_message(&Message { topic: &topic, ..message }, packet_id);
+        self.mqtt.inbound.aliases[index] = topic;
+        result
+    }
+
+    /// Publishes a message, or holds it.
+    #[inline]
+    fn accept_message(&mut self, message: &Message<'_>, packet_id: u16) -> Result<(), Stop> {
+        let is_retained = message.retain && self.settings().stores_retained;
+        if !is_retained && !self.mqtt.inbound.is_holding() {
+            return self.publish(message, packet_id);
+        }
+        let payload = Bytes::copy_from_slice(message.payload);
+        let mut refusal = None;
+        if is_retained && !self.is_duplicate(message, packet_id) {
+            match self.check_retained(message) {
+                Ok(()) => self.retain(message, &payload),
+                Err(stop) => refusal = Some(self.refusal_response(stop, message.qos)?),
+            }
+        }
+        let (topic, properties) = (message.topic.to_owned(), message.properties.raw().to_vec());
+        let Message { qos, retain, .. } = *message;
+        self.mqtt.inbound.held.push_back(Held { topic, qos, retain, properties, payload, packet_id, refusal });
+        Ok(())
+    }
+
+    fn is_duplicate(&self, message: &Message<'_>, packet_id: u16) -> bool {
+        message.qos == Qos::ExactlyOnce
+            && self.mqtt.exactly_once.as_ref().is_some_and(|state| state.contains(packet_id))
+    }
+
+    /// Checks the limits of a message, and computes its routing key.
+    #[inline]
+    fn prepare(&mut self, message: &Message<'_>) -> Result<(), Stop> {
+        let keys = mapping(&self.mqtt.node).keys;
+        if !keys.fits(message.topic) {
+            return Err(mqtt::Error::new(Reason::TOPIC_NAME_INVALID, "the topic name is longer than 255 bytes").into());
+        }
+        let size = self.session.check_body_size(message.payload.len() as u64);
+        size.map_err(|refusal| Stop::Failed(Reason::PACKET_TOO_LARGE, refusal.text().to_owned()))?;
+        self.mqtt.inbound.key.clear();
+        keys.routing_key(message.topic, &mut self.mqtt.inbound.key);
+        Ok(())
+    }
+
+    fn check_retained(&mut self, message: &Message<'_>) -> Result<(), Stop> {
+        self.prepare(message)?;
+        self.session.check_lease()?;
+        Ok(self.session.authorize_publish(&self.settings().exchange, &self.mqtt.inbound.key)?)
+    }
+
+    fn retain(&mut self, message: &Message<'_>, payload: &Bytes) {
+        let (op, is_too_large) = retain_op(self.settings(), message, payload);
+        if is_too_large {
+            self.log_retained_limit("it is larger than 1,000,000 bytes");
+        }
+        propose(self.session, op, Some(RETAIN));
+        self.mqtt.inbound.retains_in_flight += 1;
+    }
+
+    pub(super) fn retained(&mut self, applied: Applied) {
+        self.mqtt.inbound.retains_in_flight -= 1;
+        if applied == Applied::Unchanged {
+            self.log_retained_limit("mqtt.retained_message_store.max_messages or max_size_bytes is reached");
+        }
+    }
+
+    fn log_retained_limit(&mut self, reason: &str) {
+        if !std::mem::replace(&mut self.mqtt.inbound.has_logged_limit, true) {
+            let (connection, client_id) = (self.session.log_name(), &*self.mqtt.client_id);
+            tracing::warn!(connection, client_id, reason, "an MQTT retained message was not stored");
+        }
+    }
+
+    /// Publishes the oldest held message, once all retained copies are committed.
+    pub(super) fn publish_held(&mut self) -> Result<(), Stop> {
+        if self.mqtt.inbound.retains_in_flight > 0 {
+            return Err(Stop::Later);
+        }
+        let held = self.mqtt.inbound.held.pop_front().ok_or(Stop::Later)?;
+        let Held { ref topic, qos, retain, ref properties, ref payload, packet_id, refusal } = held;
+        let message = Message { topic, qos, retain, properties: Properties::from_raw_trusted(properties), payload };
+        let result = match refusal {
+            Some(reason) => {
+                self.await_ack(qos, packet_id, reason, true);
+                Ok(())
+            }
+            None => self.publish(&message, packet_id),
+        };
+        match result {
+            Err(Stop::Retry(_)) => self.mqtt.inbound.held.push_front(held),
+            _ if result.is_err() || self.mqtt.inbound.held.is_empty() => self.mqtt.inbound.held = VecDeque::new(),
+            _ => {}
+        }
+        result
+    }
+
+    /// Publishes the held messages of a connection that ends.
+    pub(super) fn publish_all_held(&mut self) {
+        self.mqtt.inbound.retains_in_flight = 0;
+        self.session.begin_input();
+        while self.publish_held().is_ok() {}
+    }
+
+    #[inline]
+    fn publish(&mut self, message: &Message<'_>, packet_id: u16) -> Result<(), Stop> {
+        if self.is_duplicate(message, packet_id) {
+            self.await_ack(message.qos, packet_id, Reason::SUCCESS, true);
+            return Ok(());
+        }
+        if message.qos == Qos::ExactlyOnce
+            && self.mqtt.version == Version::V5
+            && self.exactly_once().unreleased() >= usize::from(RECEIVE_MAXIMUM)
+        {
+            return Err(mqtt::Error::new(Reason::RECEIVE_MAXIMUM_EXCEEDED, "too many unreleased QoS 2 messages").into());
+        }
+        match self.route(message) {
+            Ok(is_routed) => {
+                self.mqtt.inbound.published += 1;
+                if message.qos == Qos::ExactlyOnce {
+                    self.exactly_once().unconfirmed.insert(packet_id);
+                }
+                let reason = if is_routed { Reason::SUCCESS } else { Reason::NO_MATCHING_SUBSCRIBERS };
+                self.await_ack(message.qos, packet_id, reason, false);
+            }
+            Err(stop) => {
+                let reason = self.refusal_response(stop, message.qos)?;
+                self.await_ack(message.qos, packet_id, reason, true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Hands a message to the session. Returns whether it reaches a queue.
+    #[inline]
+    fn route(&mut self, message: &Message<'_>) -> Result<bool, Stop> {
+        self.prepare(message)?;
+        let (mapping, Inbound { key, envelope, .. }) = (mapping(&self.mqtt.node), &mut self.mqtt.inbound);
+        let publisher = Publisher {
+            client_id: &self.mqtt.client_id,
+            has_no_local: self.mqtt.subscriptions.has_no_local(),
+            is_annotated: self.mqtt.node.settings().mqtt.annotates_client_id,
+        };
+        let properties = mapping.to_stored(message, publisher, clock::now_ms);
+        if !mapping.keys.is_ambiguous(message.topic) {
+            envelope.clear();
+            for text in [mapping.exchange, key] {
+                envelope.push(u8::try_from(text.len()).map_err(|_| amqp::LimitError::TooLarge(text.len()))?);
+                envelope.extend_from_slice(text.as_bytes());
+            }
+            let stored = amqp::Properties::from_raw_trusted(&properties);
+            if self.session.publish_run(CHANNEL).is_some_and(|mut run| run.publish(envelope, stored, message.payload)) {
+                return Ok(true);
+            }
+        }
+        Ok(!publish_stored(self.session, mapping, key, message, &properties)?.is_unroutable)
+    }
+
+    /// The reason code with which a message is refused while the connection stays open. Otherwise returns the error.
+    #[cold]
+    fn refusal_response(&self, stop: Stop, qos: Qos) -> Result<Reason, Stop> {
+        let Stop::Failed(reason, text) = &stop else { return Err(stop) };
+        let stays_open = match *reason {
+            Reason::NOT_AUTHORIZED => !self.settings().disconnects_unauthorized,
+            Reason::TOPIC_NAME_INVALID => self.mqtt.version == Version::V5 && qos != Qos::AtMostOnce,
+            _ => false,
+        };
+        if !stays_open {
+            return Err(stop);
+        }
+        tracing::debug!(connection = self.session.log_name(), reason = text, "refused an MQTT message");
+        Ok(*reason)
+    }
+
+    #[inline]
+    fn await_ack(&mut self, qos: Qos, packet_id: u16, reason: Reason, is_confirmed: bool) {
+        if qos != Qos::AtMostOnce {
+            let number = self.mqtt.inbound.published;
+            self.mqtt.inbound.acks.push_back(AwaitedAck { number, packet_id, qos, reason, is_confirmed });
+            if is_confirmed {
+                self.send_confirmed_acks();
+            }
+        }
+    }
+
+    pub(super) fn confirmed(&mut self, confirms: &[Confirm]) {
+        for &confirm in confirms {
+            let (Confirm::Ack { tag, multiple } | Confirm::Nack { tag, multiple }) = confirm;
+            let acks = &mut self.mqtt.inbound.acks;
+            let first = if multiple { 0 } else { acks.partition_point(|ack| ack.number < tag) };
+            for ack in acks.range_mut(first..).take_while(|ack| ack.number <= tag).filter(|ack| !ack.is_confirmed) {
+                ack.is_confirmed = true;
+                if let Confirm::Nack { .. } = confirm {
+                    ack.reason = Reason::QUOTA_EXCEEDED;
+                }
+                if let Some(state) = self.mqtt.exactly_once.as_mut().filter(|_| ack.qos == Qos::ExactlyOnce) {
+                    state.unconfirmed.remove(&ack.packet_id);
+                    state.received.extend((!ack.reason.is_failure()).then_some(ack.packet_id));
+                }
+            }
+        }
+        self.send_confirmed_acks();
+        self.save_packet_ids();
+    }
+
+    fn send_confirmed_acks(&mut self) {
+        while let Some(AwaitedAck { packet_id, qos, reason, .. }) =
+            self.mqtt.inbound.acks.pop_front_if(|ack| ack.is_confirmed)
+        {
+            match qos {
+                // Without a response, an MQTT 3 client keeps the message and sends it again.
+                _ if reason == Reason::QUOTA_EXCEEDED && self.mqtt.version != Version::V5 => {}
+                Qos::ExactlyOnce => self.send_when_saved(Ack { kind: AckKind::Received, packet_id, reason }, 0),
+                _ => self.send_ack(Ack { kind: AckKind::Ack, packet_id, reason }),
+            }
+        }
+        if self.mqtt.inbound.acks.is_empty() && self.mqtt.inbound.acks.capacity() > KEEP_ACKS {
+            self.mqtt.inbound.acks = VecDeque::new();
+        }
+    }
+
+    /// Handles a PUBREL.
+    pub(super) fn receive_release(&mut self, packet_id: u16) {
+        let is_known = self.exactly_once().received.remove(&packet_id);
+        let reason = if is_known { Reason::SUCCESS } else { Reason::PACKET_IDENTIFIER_NOT_FOUND };
+        self.send_when_saved(Ack { kind: AckKind::Complete, packet_id, reason }, 0);
+    }
+}

@@ -1,0 +1,357 @@
+//! SUBSCRIBE, UNSUBSCRIBE and the resumption of subscriptions. Each filter becomes a list of actions, which run one at a time.
+
+use std::collections::VecDeque;
+
+use amqp::{AMQPValue, FieldTable, Name};
+use metadata::mqtt::{MqttOp, SharedOptions, queue_expiry_ms, session_queues, shared_queue};
+use mqtt::topic::{self, SHARED_PREFIX};
+use mqtt::{Reason, RetainHandling, SubscriptionOptions, encode};
+use session::{BindingSpec, QueueSpec, Refusal, Reply, SubscribeSpec};
+use topology::{DestinationKind, QueueKind};
+
+use super::subscriptions::{Shared, binding_arguments, binding_options, queue_index};
+use super::{Adapter, CHANNEL, SHARE, Stop, mapping, propose};
+
+/// The most shared subscriptions of a session. Each has a durable queue, and a delivery searches them one by one.
+const MAX_SHARED: usize = 1000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Subscribe,
+    Unsubscribe,
+    Resume,
+}
+
+/// A filter with its new options, or without any if the subscription ends.
+type Change = (Box<str>, Option<SubscriptionOptions>);
+
+#[derive(Debug)]
+enum Action {
+    /// Creates a queue unless it exists.
+    Declare(QueueSpec),
+    /// Starts the consumer of one of the session's queues, or of the current shared subscription.
+    Consume(Name, Option<usize>),
+    Cancel(u32),
+    /// A binding, with the key that topic permissions see.
+    Bind(BindingSpec, String),
+    Unbind(BindingSpec, String),
+    /// Records the session's membership in the current shared subscription.
+    Share(Option<SubscriptionOptions>),
+}
+
+/// A SUBSCRIBE, an UNSUBSCRIBE or a resumption in progress.
+#[derive(Debug)]
+pub(super) struct Request {
+    kind: Kind,
+    packet_id: u16,
+    remaining: VecDeque<Change>,
+    results: Vec<Reason>,
+    /// The change that the actions belong to, and whether its subscription existed.
+    current: Option<(Change, bool)>,
+    actions: VecDeque<Action>,
+    /// The action whose reply is outstanding.
+    running: Option<Action>,
+    /// The first refusal of the current change.
+    failure: Option<(Reason, String)>,
+    /// The new subscriptions that receive retained messages after the SUBACK.
+    retained: Vec<(Box<str>, SubscriptionOptions)>,
+}
+
+impl Request {
+    fn new(kind: Kind, packet_id: u16, remaining: VecDeque<Change>) -> Box<Self> {
+        let (results, actions, retained) = (Vec::new(), VecDeque::new(), Vec::new());
+        Box::new(Self {
+            kind,
+            packet_id,
+            remaining,
+            results,
+            current: None,
+            actions,
+            running: None,
+            failure: None,
+            retained,
+        })
+    }
+
+    pub(super) fn subscribe(packet_id: u16, filters: &[(&str, SubscriptionOptions)]) -> Box<Self> {
+        Self::new(
+            Kind::Subscribe,
+            packet_id,
+            filters.iter().map(|&(filter, options)| (filter.into(), Some(options))).collect(),
+        )
+    }
+
+    pub(super) fn unsubscribe(packet_id: u16, filters: &[&str]) -> Box<Self> {
+        Self::new(Kind::Unsubscribe, packet_id, filters.iter().map(|&filter| (filter.into(), None)).collect())
+    }
+
+    /// Replaces the remaining actions of the current change with those that undo it.
+    fn fail(&mut self, reason: Reason, text: String) {
+        self.actions.clear();
+        // A resumed session keeps its membership unless it has lost the permission.
+        if self.failure.is_none()
+            && (self.kind != Kind::Resume || reason == Reason::NOT_AUTHORIZED)
+            && let Some(((filter, Some(_)), false)) = &self.current
+            && filter.starts_with(SHARED_PREFIX)
+        {
+            self.actions.push_back(Action::Share(None));
+        }
+        self.failure.get_or_insert((reason, text));
+    }
+}
+
+impl Adapter<'_> {
+    /// Restores the subscriptions of a resumed session from the bindings of its queues, and starts its consumers.
+    pub(super) fn resume_subscriptions(&mut self, stored: &metadata::mqtt::Session) {
+        let shared = stored.shared.iter().filter_map(|(filter, options)| {
+            Some((filter.clone(), Some(SubscriptionOptions::from_byte(options.flags, options.id).ok()?)))
+        });
+        let mut request = Request::new(Kind::Resume, 0, shared.collect());
+        let (topology, mapping) = (self.session.vhost().read(), mapping(&self.mqtt.node));
+        for (index, name) in session_queues(&self.mqtt.client_id).iter().enumerate() {
+            let (Some(queue), Ok(name)) = (topology.find_queue(name), Name::new(name)) else { continue };
+            for binding in topology.bindings_to_queue(queue.id).filter(|binding| binding.source == mapping.exchange) {
+                let mut filter = String::new();
+                mapping.keys.filter(binding.routing_key, &mut filter);
+                self.mqtt.subscriptions.set(&filter, Some(binding_options(index, binding.arguments)));
+            }
+            request.actions.push_back(Action::Consume(name, Some(index)));
+        }
+        self.mqtt.request = Some(request);
+    }
+
+    /// Runs the next step of the request.
+    pub(super) fn continue_request(&mut self) -> Result<(), Stop> {
+        let mut request = self.mqtt.request.take().ok_or(Stop::Later)?;
+        let result = if request.running.is_some() {
+            Err(Stop::Later)
+        } else if let Some(action) = request.actions.pop_front() {
+            self.start_action(&mut request, action)
+        } else if request.current.is_some() || request.failure.is_some() {
+            self.complete_change(&mut request)
+        } else if let Some(change) = request.remaining.pop_front() {
+            self.plan_change(&mut request, change)
+        } else {
+            self.respond(&request);
+            request.retained.into_iter().for_each(|(filter, options)| self.mqtt.outbound.add_retained(filter, options));
+            self.send_waiting();
+            return Ok(());
+        };
+        self.mqtt.request = Some(request);
+        result
+    }
+
+    fn respond(&mut self, request: &Request) {
+        let (out, Request { packet_id, results, .. }) = (self.wire.outbox.buffer(), request);
+        match request.kind {
+            Kind::Subscribe => encode::suback(out, self.mqtt.version, *packet_id, results),
+            Kind::Unsubscribe => encode::unsuback(out, self.mqtt.version, *packet_id, results),
+            Kind::Resume => {}
+        }
+    }
+
+    fn plan_change(&mut self, request: &mut Request, (filter, options): Change) -> Result<(), Stop> {
+        let keys = mapping(&self.mqtt.node).keys;
+        let is_shared = filter.starts_with(SHARED_PREFIX);
+        let fits = |plain: &&str| {
+            keys.fits(plain)
+                && !(is_shared && (Name::check(&shared_queue(&filter)).is_err() || filter.contains(['\r', '\n'])))
+        };
+        let Some(plain) = topic::plain_filter(&filter).filter(fits) else {
+            request.results.push(Reason::TOPIC_FILTER_INVALID);
+            return Ok(());
+        };
+        let consumer =
+            self.mqtt.subscriptions.shared.iter().find(|shared| shared.filter == filter).map(|it| it.consumer);
+        let exists = consumer.is_some() || !is_shared && self.mqtt.subscriptions.get(&filter).is_some();
+        match (options, is_shared) {
+            (None, _) if !exists => {
+                request.results.push(Reason::NO_SUBSCRIPTION_EXISTED);
+                return Ok(());
+            }
+            (Some(_), true) if !exists && self.mqtt.subscriptions.shared.len() >= MAX_SHARED => {
+                request.results.push(Reason::QUOTA_EXCEEDED);
+                return Ok(());
+            }
+            (None, true) => {
+                request.actions.extend(consumer.map(Action::Cancel).into_iter().chain([Action::Share(None)]))
+            }
+            (Some(options), true) => {
+                let name = Name::new(&shared_queue(&filter))?;
+                let (binding, permission_key) = self.binding(&name, plain, None)?;
+                // The membership comes first, because it keeps the queue from being deleted.
+                request.actions.extend((request.kind != Kind::Resume).then_some(Action::Share(Some(options))));
+                request.actions.push_back(Action::Declare(queue_spec(&name, self.settings().durable_queue_type, None)));
+                request.actions.push_back(Action::Bind(binding, permission_key));
+                request.actions.extend((!exists).then_some(Action::Consume(name, None)));
+            }
+            (options, false) => self.plan_bindings(request, plain, options, exists)?,
+        }
+        request.current = Some(((filter, options), exists));
+        Ok(())
+    }
+
+    /// Plans a subscription that is not shared. The new binding is created before the old one is removed, so no message is missed.
+    fn plan_bindings(
+        &self,
+        request: &mut Request,
+        filter: &str,
+        options: Option<SubscriptionOptions>,
+        exists: bool,
+    ) -> Result<(), Stop> {
+        let [first, second] = session_queues(&self.mqtt.client_id).map(|name| Name::new(&name));
+        let names = [first?, second?];
+        let mut wanted = None;
+        if let Some(options) = options {
+            let index = queue_index(options.qos);
+            if self.mqtt.subscriptions.queue_consumers[index].is_none() {
+                let (name, expiry_secs) = (&names[index], self.mqtt.farewell.expiry_secs);
+                let kind = if index == 1 { self.settings().durable_queue_type } else { QueueKind::Classic };
+                let spec = match expiry_secs {
+                    0 => QueueSpec { name: name.clone(), exclusive: true, ..QueueSpec::default() },
+                    _ => queue_spec(name, kind, queue_expiry_ms(expiry_secs)),
+                };
+                request.actions.extend([Action::Declare(spec), Action::Consume(name.clone(), Some(index))]);
+            }
+            let (binding, permission_key) = self.binding(&names[index], filter, Some(options))?;
+            wanted = Some((index, topology::values::object(&binding.arguments)));
+            request.actions.push_back(Action::Bind(binding, permission_key));
+        }
+        for (index, name) in names.iter().enumerate().filter(|_| exists) {
+            let (binding, permission_key) = self.binding(name, filter, None)?;
+            let topology = self.session.vhost().read();
+            let bindings = topology.find_queue(name).into_iter().flat_map(|queue| topology.bindings_to_queue(queue.id));
+            for old in bindings.filter(|old| *old.source == *binding.source && *old.routing_key == *binding.key) {
+                // Imported definitions have other integer types. Such a binding can be the same as the wanted one.
+                if wanted != Some((index, topology::values::object(old.arguments))) {
+                    let old = BindingSpec { arguments: old.arguments.clone(), ..binding.clone() };
+                    request.actions.push_back(Action::Unbind(old, permission_key.clone()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn binding(
+        &self,
+        queue: &Name,
+        filter: &str,
+        options: Option<SubscriptionOptions>,
+    ) -> Result<(BindingSpec, String), Stop> {
+        let (mapping, mut key, mut permission_key) = (mapping(&self.mqtt.node), String::new(), String::new());
+        mapping.keys.exact_key(filter, &mut key);
+        mapping.keys.routing_key(filter, &mut permission_key);
+        let spec = BindingSpec {
+            source: Name::new(mapping.exchange)?,
+            kind: DestinationKind::Queue,
+            destination: queue.clone(),
+            key: Name::new(&key)?,
+            arguments: options.map(|options| binding_arguments(self.mqtt.version, &key, options)).unwrap_or_default(),
+        };
+        Ok((spec, permission_key))
+    }
+
+    fn start_action(&mut self, request: &mut Request, action: Action) -> Result<(), Stop> {
+        let session = &mut *self.session;
+        let result = match &action {
+            Action::Declare(spec) if session.vhost().read().find_queue(&spec.name).is_some() => return Ok(()),
+            Action::Declare(spec) => session.declare_queue(CHANNEL, spec.clone()),
+            Action::Consume(queue, index) => {
+                let spec =
+                    SubscribeSpec { queue: queue.clone(), no_ack: *index == Some(0), ..SubscribeSpec::default() };
+                session.subscribe(CHANNEL, spec)
+            }
+            Action::Cancel(consumer) => {
+                let tag = session.consumer_tag(*consumer).unwrap_or_default().to_owned();
+                session.unsubscribe(CHANNEL, &tag)
+            }
+            Action::Bind(spec, key) => session.bind_as(CHANNEL, spec.clone(), Some(key)),
+            Action::Unbind(spec, key) => session.unbind_as(CHANNEL, spec.clone(), Some(key)),
+            Action::Share(options) => {
+                let Some(((filter, _), _)) = &request.current else { return Ok(()) };
+                let options = options.map(|options| SharedOptions { flags: options.to_byte(), id: options.id });
+                let (client_id, connection) = (self.mqtt.client_id.clone(), session.handle().id.0);
+                propose(session, MqttOp::Share { client_id, connection, filter: filter.clone(), options }, Some(SHARE));
+                Ok(())
+            }
+        };
+        match result.map_err(Stop::from) {
+            Ok(()) => request.running = Some(action),
+            Err(Stop::Failed(reason, text)) => request.fail(reason, text),
+            Err(stop) => {
+                request.actions.push_front(action);
+                return Err(stop);
+            }
+        }
+        Ok(())
+    }
+
+    /// The running action has ended. A change of the membership has no [`Reply`].
+    pub(super) fn request_replied(&mut self, reply: Result<Option<Reply>, Refusal>) {
+        let Some(request) = &mut self.mqtt.request else { return };
+        match (request.running.take(), reply.map_err(Stop::from)) {
+            (_, Err(Stop::Failed(reason, text))) => request.fail(reason, text),
+            (Some(Action::Consume(_, index)), Ok(Some(Reply::Subscribed { consumer: Some(consumer), .. }))) => {
+                match (index, &request.current) {
+                    (Some(index), _) => self.mqtt.subscriptions.queue_consumers[index] = Some(consumer),
+                    (None, Some(((filter, Some(options)), _))) => {
+                        self.mqtt.subscriptions.shared.push(Shared {
+                            filter: filter.clone(),
+                            options: *options,
+                            consumer,
+                        });
+                    }
+                    _ => {}
+                }
+            }
+            (Some(Action::Cancel(consumer)), _) => {
+                self.mqtt.subscriptions.shared.retain(|shared| shared.consumer != consumer)
+            }
+            _ => {}
+        }
+    }
+
+    fn complete_change(&mut self, request: &mut Request) -> Result<(), Stop> {
+        let current = request.current.take();
+        if let Some((reason, text)) = request.failure.take() {
+            request.results.push(reason);
+            let is_fatal = match request.kind {
+                // The client believes that it is subscribed, so it has to reconnect.
+                Kind::Resume => current.is_none() || reason != Reason::NOT_AUTHORIZED,
+                _ => reason == Reason::NOT_AUTHORIZED && self.settings().disconnects_unauthorized,
+            };
+            if is_fatal {
+                request.results.extend(request.remaining.iter().map(|_| reason));
+                self.respond(request);
+                return Err(Stop::Failed(reason, text));
+            }
+            let (connection, client_id) = (self.session.log_name(), &*self.mqtt.client_id);
+            tracing::warn!(connection, client_id, reason = text, "refused an MQTT subscription change");
+            return Ok(());
+        }
+        let Some(((filter, options), existed)) = current else { return Ok(()) };
+        request.results.push(options.map_or(Reason::SUCCESS, |options| Reason(options.qos as u8)));
+        if filter.starts_with(SHARED_PREFIX) {
+            let shared = self.mqtt.subscriptions.shared.iter_mut().find(|shared| shared.filter == filter);
+            shared.into_iter().zip(options).for_each(|(shared, options)| shared.options = options);
+            return Ok(());
+        }
+        self.mqtt.subscriptions.set(&filter, options);
+        match options.map(|options| (options, options.retain_handling)) {
+            Some((options, RetainHandling::Always)) => request.retained.push((filter, options)),
+            Some((options, RetainHandling::IfNew)) if !existed => request.retained.push((filter, options)),
+            Some(_) => {}
+            None => self.mqtt.outbound.remove_retained(&filter),
+        }
+        Ok(())
+    }
+}
+
+fn queue_spec(name: &Name, kind: QueueKind, expires_ms: Option<i64>) -> QueueSpec {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.name().into()));
+    if let Some(ms) = expires_ms {
+        arguments.insert("x-expires".into(), AMQPValue::LongLongInt(ms));
+    }
+    QueueSpec { name: name.clone(), durable: true, arguments, ..QueueSpec::default() }
+}

@@ -1,0 +1,128 @@
+//! The subscriptions of a connection, and their form as binding arguments.
+
+use amqp::{AMQPValue, FieldTable};
+use mqtt::{Qos, RetainHandling, SubscriptionOptions, Version, topic};
+
+const OPTIONS: &str = "x-mqtt-subscription-opts";
+
+/// The queue of the session that a subscription with this QoS is bound to: 0 or 1.
+pub(super) fn queue_index(qos: Qos) -> usize {
+    usize::from(qos != Qos::AtMostOnce)
+}
+
+#[derive(Debug)]
+struct Subscription {
+    has_wildcard: bool,
+    filter: Box<str>,
+    options: SubscriptionOptions,
+}
+
+/// A shared subscription, which has a queue and a consumer of its own.
+#[derive(Debug)]
+pub(super) struct Shared {
+    /// The filter with its `$share/GROUP/` prefix.
+    pub(super) filter: Box<str>,
+    pub(super) options: SubscriptionOptions,
+    pub(super) consumer: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    /// Sorted by `has_wildcard` and then by filter, so that only wildcard filters are matched one by one.
+    own: Vec<Subscription>,
+    no_local: usize,
+    /// The consumers of the session's two queues.
+    pub(super) queue_consumers: [Option<u32>; 2],
+    pub(super) shared: Vec<Shared>,
+}
+
+impl Subscriptions {
+    fn position(&self, filter: &str) -> Result<usize, usize> {
+        let key = (!topic::is_valid_name(filter), filter);
+        self.own.binary_search_by(|it| (it.has_wildcard, &*it.filter).cmp(&key))
+    }
+
+    pub(super) fn get(&self, filter: &str) -> Option<SubscriptionOptions> {
+        self.position(filter).ok().map(|index| self.own[index].options)
+    }
+
+    /// Adds or replaces a subscription that is not shared, or removes it if there are no options.
+    pub(super) fn set(&mut self, filter: &str, options: Option<SubscriptionOptions>) {
+        let (Ok(index) | Err(index)) = self.position(filter).inspect(|&index| {
+            self.no_local -= usize::from(self.own.remove(index).options.no_local);
+        });
+        if let Some(options) = options {
+            self.no_local += usize::from(options.no_local);
+            // Most clients have one subscription.
+            self.own.reserve_exact(usize::from(self.own.is_empty()));
+            self.own.insert(
+                index,
+                Subscription { has_wildcard: !topic::is_valid_name(filter), filter: filter.into(), options },
+            );
+        }
+    }
+
+    /// The options of the subscriptions that match a topic name and are bound to one of the session's queues.
+    #[inline]
+    pub(super) fn matching(&self, queue: usize, name: &str) -> impl Iterator<Item = SubscriptionOptions> {
+        let (exact, wildcards) = self.own.split_at(self.own.partition_point(|it| !it.has_wildcard));
+        let exact = exact.binary_search_by(|it| (*it.filter).cmp(name)).ok().map(|index| &exact[index]);
+        let all = exact.into_iter().chain(wildcards.iter().filter(move |it| topic::matches(&it.filter, name)));
+        all.map(|it| it.options).filter(move |options| queue_index(options.qos) == queue)
+    }
+
+    #[inline]
+    pub(super) fn has_no_local(&self) -> bool {
+        self.no_local > 0
+    }
+
+    pub(super) fn has_queues(&self) -> bool {
+        self.queue_consumers.iter().any(Option::is_some)
+    }
+
+    pub(super) fn consumers(&self) -> impl Iterator<Item = u32> {
+        self.queue_consumers.iter().flatten().copied().chain(self.shared.iter().map(|shared| shared.consumer))
+    }
+}
+
+/// The arguments of a subscription's binding, in RabbitMQ's form. For MQTT 3, the queue already implies QoS 0 or 1.
+pub(super) fn binding_arguments(version: Version, key: &str, options: SubscriptionOptions) -> FieldTable {
+    let mut arguments = FieldTable::default();
+    if version != Version::V5 && options.qos != Qos::ExactlyOnce {
+        return arguments;
+    }
+    let mut table = FieldTable::default();
+    table.insert("qos".into(), AMQPValue::ShortShortUInt(options.qos as u8));
+    table.insert("no-local".into(), AMQPValue::Boolean(options.no_local));
+    table.insert("retain-as-published".into(), AMQPValue::Boolean(options.retain_as_published));
+    table.insert("retain-handling".into(), AMQPValue::ShortShortUInt(options.retain_handling as u8));
+    if options.id != 0 {
+        table.insert("id".into(), AMQPValue::LongUInt(options.id));
+    }
+    arguments.insert("x-binding-key".into(), AMQPValue::LongString(key.into()));
+    arguments.insert(OPTIONS.into(), AMQPValue::FieldTable(table));
+    arguments
+}
+
+/// The options of a binding to one of the session's queues. Operators and imported definitions can supply any arguments.
+pub(super) fn binding_options(queue: usize, arguments: &FieldTable) -> SubscriptionOptions {
+    const MAX_ID: u32 = (1 << 28) - 1;
+    let field = |name: &str| match arguments.inner().get(OPTIONS)? {
+        AMQPValue::FieldTable(table) => table.inner().get(name),
+        _ => None,
+    };
+    let number = |name| field(name).and_then(topology::integer);
+    let flag = |name| field(name) == Some(&AMQPValue::Boolean(true));
+    SubscriptionOptions {
+        qos: match (queue, number("qos")) {
+            (0, _) => Qos::AtMostOnce,
+            (_, Some(2)) => Qos::ExactlyOnce,
+            _ => Qos::AtLeastOnce,
+        },
+        no_local: flag("no-local"),
+        retain_as_published: flag("retain-as-published"),
+        // It only matters at SUBSCRIBE.
+        retain_handling: RetainHandling::Never,
+        id: number("id").and_then(|id| u32::try_from(id).ok()).filter(|id| *id <= MAX_ID).unwrap_or(0),
+    }
+}
