@@ -19,6 +19,7 @@ pub mod limits;
 pub mod load;
 pub mod methods;
 pub mod model;
+pub mod mqtt;
 pub mod network;
 pub mod node;
 pub mod power;

@@ -33,6 +33,7 @@ pub(super) struct Endpoint {
     pub(super) amqp: SocketAddr,
     pub(super) stream: SocketAddr,
     pub(super) stomp: SocketAddr,
+    pub(super) mqtt: SocketAddr,
     pub(super) http: Http,
     pub(super) data_dir: PathBuf,
 }
@@ -68,18 +69,18 @@ pub(super) struct Member {
 impl Member {
     /// Starts a node below `directory`, and waits until it is ready. Only a node `with_shim` obeys its knobs.
     pub(super) fn start(directory: &Path, name: &str, membership: Option<Membership<'_>>, with_shim: bool) -> Member {
-        let [amqp, stream, stomp, address] = [(); 4].map(|()| free_address());
+        let [amqp, stream, stomp, mqtt, address] = [(); 5].map(|()| free_address());
         let (data_dir, knobs_path) = (directory.join(name), directory.join(format!("{name}.faults")));
         let knobs = File::create(&knobs_path).expect("the control file is created");
         knobs.set_len(3 * size_of::<i64>() as u64).expect("the control file is written");
         let config = format!(
             "{CONFIG}stream.listeners.tcp.default = {stream}\nstomp.listeners.tcp.default = {stomp}\n\
-             management.tcp.ip = {}\nmanagement.tcp.port = {}\n",
+             mqtt.listeners.tcp.default = {mqtt}\nmanagement.tcp.ip = {}\nmanagement.tcp.port = {}\n",
             Ipv4Addr::LOCALHOST,
             address.port()
         );
         let mut setup = Setup { config: Some(config), port: amqp.port(), ..Setup::on(&data_dir) };
-        setup.environment.push(("RABBITMQ_ENABLED_PLUGINS".into(), "rabbitmq_stomp".into()));
+        setup.environment.push(("RABBITMQ_ENABLED_PLUGINS".into(), "rabbitmq_stomp,rabbitmq_mqtt".into()));
         if let Some(Membership { listen, proxies, secret }) = membership {
             let words = ["--node-name", name, "--cluster-listen", &listen.to_string(), "--peers", &proxies.peers()];
             setup.arguments.extend(words.map(Into::into));
@@ -90,7 +91,7 @@ impl Member {
             setup.environment.push(("WARRENMQ_FAULT_FILE".into(), knobs_path.into()));
         }
         let http = Http { address, login: Some("guest:guest".to_owned()) };
-        Member { node: Node::start_as(setup), endpoint: Endpoint { amqp, stream, stomp, http, data_dir }, knobs }
+        Member { node: Node::start_as(setup), endpoint: Endpoint { amqp, stream, stomp, mqtt, http, data_dir }, knobs }
     }
 
     pub(super) fn set(&self, knob: Knob, value: i64) {

@@ -10,6 +10,7 @@ use amq_protocol::types::AMQPValue;
 use warrenmq_tests::bytes::Options;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{ack, consume, exchange_declare, publish, qos, queue_bind, queue_declare, table, text};
+use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::{Node, Wire, With, eventually};
@@ -326,4 +327,27 @@ fn a_durable_stomp_subscription_resumes_on_the_target() {
     client.publish("/topic/t.b", "after").call("SUBSCRIBE", DURABLE);
     let [first, second] = [(); 2].map(|()| client.message());
     assert_eq!([first.text(), second.text()], ["before", "after"]);
+}
+
+#[test]
+fn a_persistent_mqtt_session_resumes_on_the_target() {
+    let [old, new] = [(); 2].map(|()| mqtt::start(WITH_API));
+    // QoS 2 and No Local.
+    Connect::persistent("c").to(&old).subscribed("t/+", 6).disconnect();
+    let mut publisher = Connect::clean("p").to(&old);
+    publisher.publish(&Publish::new("t/a", "before", 1));
+    publisher.disconnect();
+    let plan = run(&old, &new, &["--dry-run"], 0);
+    assert!(plan.contains("MQTT retained messages and pending wills are not migrated"), "{plan}");
+
+    run(&old, &new, &[], 0);
+    let mut client = Connect::persistent("c").to(&new);
+    assert!(client.session_present);
+    client.publish(&Publish::new("t/b", "own", 1));
+    Connect::clean("p").to(&new).publish(&Publish::new("t/c", "after", 2));
+    let messages = [(); 2].map(|()| client.receive()).map(|message| (message.text(), message.qos));
+    assert_eq!(messages, [("t/a before".to_owned(), 1), ("t/c after".to_owned(), 2)]);
+    let mut client = client.subscribed("t/+", 6);
+    assert_eq!(Connect::clean("p").to(&new).publish(&Publish::new("t/d", "", 1)), 0, "the binding remains");
+    assert_eq!([client.unsubscribe("t/+"), client.publish(&Publish::new("t/e", "", 1))], [0, 0x10]);
 }

@@ -14,6 +14,7 @@ mod maintenance;
 mod management_of_clusters;
 mod members;
 mod messages_of_clusters;
+mod mqtt;
 mod one_history;
 mod other_nodes;
 mod outages;

@@ -12,6 +12,7 @@ use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::bytes::Options;
 use warrenmq_tests::cluster::{Cluster, NAMES};
 use warrenmq_tests::methods::{consume, qos, queue_declare, reject, table, text};
+use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
@@ -276,5 +277,28 @@ fn a_chosen_leader_and_the_mapping_of_a_hash_exchange_are_kept() {
         let expected: Vec<_> = numbers.repeat(2).iter().map(|number| format!("key-{number}")).collect();
         c.has_ready(queue, expected.len() as u32);
         assert_eq!(std::iter::from_fn(|| c.take_text(queue)).collect::<Vec<_>>(), expected);
+    }
+}
+
+/// The sessions `early` and `late` have the same state. That of the first is in the metadata snapshot, and that of the second in the log.
+#[test]
+fn mqtt_sessions_wills_and_retained_messages_are_restored() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("mqtt", "alone", &data);
+    let mut setup = Setup { config: Some(mqtt::LISTENERS.to_owned()), ..Setup::on(&data) };
+    mqtt::enable(&mut setup);
+    let node = Node::start_as(setup);
+    for name in ["early", "late"] {
+        let mut client = Connect::persistent(name).to(&node);
+        assert!(client.session_present);
+        // The broker has received this message, and awaits its release.
+        client.publish(&Publish { id: 9, dup: true, ..Publish::new(&format!("{name}/a.b"), "once", 2) });
+        let once = client.receive();
+        assert_eq!((once.text(), once.qos, once.properties), (format!("{name}/a.b once"), 2, vec![1, 1]));
+        assert_eq!(client.receive().text(), format!("{name}/will w"));
+        client.publish(&Publish::new(&format!("shared/{name}"), "s", 1));
+        assert_eq!(client.receive().text(), format!("shared/{name} s"));
+        assert_eq!(client.subscribed(&format!("kept/{name}"), 1).receive().text(), format!("kept/{name} r"));
     }
 }

@@ -1,4 +1,4 @@
-//! Structure-aware fuzzing of running nodes through every entry point: AMQP 0-9-1, AMQP 1.0, the stream protocol, STOMP, the HTTP API, definitions and `ctl`.
+//! Structure-aware fuzzing of running nodes through every entry point: AMQP 0-9-1, AMQP 1.0, the stream protocol, STOMP, MQTT, the HTTP API, definitions and `ctl`.
 //!
 //! A round starts new nodes and sends them requests that are mostly valid and have extreme or wrongly typed fields. All entry points use the same few queues
 //! and exchanges, so what one protocol stores another one reads. The nodes are then killed and restarted from their logs. A round fails if a node panics,
@@ -15,6 +15,7 @@ mod amqp10;
 mod ctl;
 mod exchange;
 mod http;
+mod mqtt;
 mod stomp;
 mod stream;
 mod values;
@@ -38,11 +39,12 @@ const STEPS: usize = 250;
 type EntryPoint = fn(&mut Generator, &Target<'_>) -> bool;
 
 /// The entry points, each with its share of the steps.
-const ENTRY_POINTS: [(&str, EntryPoint, usize); 7] = [
+const ENTRY_POINTS: [(&str, EntryPoint, usize); 8] = [
     ("amqp091", amqp091::run, 5),
     ("amqp10", amqp10::run, 5),
     ("stream", stream::run, 3),
     ("stomp", stomp::run, 3),
+    ("mqtt", mqtt::run, 3),
     ("http", http::run, 10),
     ("definitions", http::import, 2),
     ("ctl", ctl::run, 1),
@@ -73,6 +75,7 @@ struct Target<'a> {
     http: Http,
     stream: SocketAddr,
     stomp: SocketAddr,
+    mqtt: SocketAddr,
 }
 
 impl<'a> Target<'a> {
@@ -82,6 +85,7 @@ impl<'a> Target<'a> {
             http: Http::of(node),
             stream: StreamClient::address(node),
             stomp: warrenmq_tests::stomp::address(node),
+            mqtt: warrenmq_tests::mqtt::address(node),
         }
     }
 
@@ -128,6 +132,9 @@ fn send_requests(nodes: &[&Node], seed: u64, counts: &mut Counts) {
 
 fn enable_plugins(setup: &mut Setup) {
     warrenmq_tests::stomp::enable(setup);
+    setup.config.get_or_insert_default().push_str(warrenmq_tests::mqtt::LISTENERS);
+    // The last value of a variable applies.
+    setup.environment.push(("RABBITMQ_ENABLED_PLUGINS".into(), "rabbitmq_web_stomp,rabbitmq_mqtt".into()));
 }
 
 fn run_rounds(round: impl Fn(&str, u64, &mut Counts)) {

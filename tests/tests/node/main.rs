@@ -42,6 +42,7 @@ mod logging;
 mod management;
 mod message_actions;
 mod metrics;
+mod mqtt;
 mod pending_work;
 mod priorities;
 mod problems;

@@ -21,6 +21,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use warrenmq_tests::bytes::start_ok;
 use warrenmq_tests::methods::{consume, queue_declare};
+use warrenmq_tests::mqtt;
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::web_socket::WebSocket;
@@ -442,4 +443,26 @@ fn a_stomp_client_without_a_login_header_is_authenticated_by_its_certificate() {
     let mut listed: Vec<_> = listed.lines().collect();
     listed.sort_unstable();
     assert_eq!(listed, ["anna\ttrue", "anna\ttrue", "guest\ttrue"]);
+}
+
+#[test]
+fn an_mqtt_client_gets_its_user_client_id_and_virtual_host_from_its_certificate() {
+    let authority = Authority::new();
+    authority.certify("anna");
+    let node = mqtt::start(&format!(
+        "{}mqtt.listeners.ssl.1 = 127.0.0.1:0\nssl_options.verify = verify_peer\nssl_cert_login_from = common_name\n\
+         mqtt.ssl_cert_login = true\nmqtt.ssl_cert_client_id_from = subject_alternative_name\n",
+        authority.options("ssl_options"),
+    ));
+    let tunnel = Tunnel::to(Http::told(&node, "MQTT with TLS").address, authority.client(Some("anna")));
+    let connect = |client_id| mqtt::Connect { login: None, ..mqtt::Connect::clean(client_id) }.attempt(tunnel.address);
+    assert_eq!([connect("other").1, connect("localhost").1], [0x85, 0x86]);
+    node.ctl_ok(&["add_vhost", "v"]);
+    node.ctl_ok(&["add_user", "anna", "unused"]);
+    node.ctl_ok(&["set_permissions", "-p", "v", "anna", ".*", ".*", ".*"]);
+    node.ctl_ok(&["set_global_parameter", "mqtt_default_vhosts", r#"{"anna": "v"}"#]);
+    let mut client = connect("localhost").0.subscribed("t", 1);
+    client.publish(&mqtt::Publish::new("t", "m", 1));
+    assert_eq!(client.receive().text(), "t m");
+    assert_eq!(node.ctl_ok(&["list_mqtt_connections", "--silent", "user", "vhost", "ssl"]), "anna\tv\ttrue\n");
 }

@@ -8,6 +8,7 @@
 //! the round; the claims made before it remain. After the faults, every scenario must succeed again.
 
 mod claims;
+mod mqtt;
 mod queues;
 mod round;
 mod stomp;
@@ -32,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A name and the script of one round.
 type Scenario = (&'static str, fn(&mut Round<'_>));
 
-const SCENARIOS: [Scenario; 14] = [
+const SCENARIOS: [Scenario; 15] = [
     ("conditional-delete", queues::conditional_delete),
     ("timed-out-command", queues::timed_out_command),
     ("purge", queues::purge),
@@ -46,6 +47,7 @@ const SCENARIOS: [Scenario; 14] = [
     ("settled-link", queues::settled_link),
     ("http", queues::http),
     ("stomp", stomp::durable_subscription),
+    ("mqtt", mqtt::persistent_session),
     ("stream", streams::deduplication_and_offsets),
 ];
 

@@ -1,0 +1,81 @@
+//! MQTT in a cluster.
+
+use std::collections::BTreeSet;
+
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::mqtt::{Connect, LISTENERS, Publish, enable, kind};
+
+fn start() -> Cluster {
+    Cluster::start_as(LISTENERS, |_, setup| enable(setup))
+}
+
+#[test]
+fn a_client_id_is_connected_once_and_its_session_moves_between_nodes() {
+    let cluster = start();
+    let mut publisher = Connect::clean("p").to(cluster.node(2));
+    for connect in [Connect::clean("clean"), Connect::persistent("persistent")] {
+        let mut client = connect.to(cluster.node(0)).subscribed("t", 1);
+        for node in [1, 2, 0] {
+            publisher.publish(&Publish::new("t", node.to_string(), 1));
+            let unacknowledged = client.peek();
+            let successor = connect.to(cluster.node(node));
+            assert_eq!(std::mem::replace(&mut client, successor).closed(), Some(0x8E));
+            assert_eq!(client.session_present, !connect.clean);
+            if connect.clean {
+                client = client.subscribed("t", 1);
+            } else {
+                assert_eq!(client.receive(), Publish { dup: true, ..unacknowledged });
+                client.ping();
+            }
+        }
+    }
+}
+
+#[test]
+fn clients_of_a_failed_node_resume_elsewhere_and_lose_nothing() {
+    let mut cluster = start();
+    let mut observer = Connect::clean("o").to(cluster.node(1)).subscribed("will", 1);
+    let _subscriber = Connect::persistent("s").to(cluster.node(0)).subscribed("t/+", 1);
+    let _device = Connect::clean("device").will("will", 0).to(cluster.node(0));
+    let mut publisher = Connect::persistent("p").to(cluster.node(0));
+    let once = Publish { id: 500, ..Publish::new("t/once", "", 2) };
+    publisher.send_message(&once);
+    publisher.expect(kind::PUBREC);
+    for id in 1..=100 {
+        publisher.send_message(&Publish { id, ..Publish::new("t/n", id.to_string(), 1).retained() });
+    }
+    (0..100).for_each(|_| _ = publisher.expect(kind::PUBACK));
+
+    cluster.kill(0);
+    let mut publisher = Connect::persistent("p").to(cluster.node(1));
+    assert!(publisher.session_present);
+    publisher.publish(&Publish { dup: true, ..once });
+    publisher.publish(&Publish::new("t/last", "", 1));
+    let mut subscriber = Connect::persistent("s").to(cluster.node(2));
+    assert!(subscriber.session_present);
+    // Messages that the failed node held can arrive after later ones.
+    let received: BTreeSet<String> = subscriber.texts(102).into_iter().collect();
+    let expected = (1..=100).map(|id| format!("t/n {id}")).chain(["t/once ".to_owned(), "t/last ".to_owned()]);
+    assert_eq!(received, expected.collect());
+    assert_eq!(observer.receive().text(), "will device");
+    assert_eq!(observer.subscribed("t/#", 1).receive().text(), "t/n 100");
+}
+
+#[test]
+fn a_node_without_data_receives_sessions_and_retained_messages() {
+    let mut cluster = start();
+    cluster.kill(2);
+    let mut client = Connect::persistent("c").to(cluster.node(0)).subscribed("$share/g/t", 1);
+    // More than the metadata log keeps, so that the new node needs a snapshot.
+    for round in 0..30 {
+        client.publish(&Publish::new("r/large", vec![round; 500_000], 1).retained());
+    }
+    client.disconnect();
+    cluster.lose_disk(2);
+    cluster.start_missing();
+    let mut client = Connect::persistent("c").to(cluster.node(2)).subscribed("r/+", 1);
+    assert!(client.session_present);
+    assert!(client.receive().payload == vec![29; 500_000]);
+    Connect::clean("p").to(cluster.node(1)).publish(&Publish::new("t", "shared", 1));
+    assert_eq!(client.receive().text(), "t shared");
+}
