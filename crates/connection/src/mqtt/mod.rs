@@ -12,7 +12,7 @@ mod subscriptions;
 mod wills;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use inboxes::{Event, MetadataInput, ReplyTo};
 use metadata::mqtt::{Eviction, MqttOp};
@@ -38,6 +38,8 @@ const CHANNEL: u16 = 1;
 const RECEIVE_MAXIMUM: u16 = 1024;
 /// The publishes and QoS 2 packets that can await their response. A client has no more packet identifiers than this.
 const MAX_AWAITED_RESPONSES: usize = 1 << 16;
+/// How long the input of a client that exceeded a limit is discarded.
+const LINGER: Duration = Duration::from_secs(1);
 
 // The tokens of the adapter's own metadata changes. Those of the session's channels are below 2^48.
 const CLAIM: Token = Token(1 << 62);
@@ -349,6 +351,8 @@ impl Adapter<'_> {
 
     /// Closes the connection, and tells the client why if its protocol version can express that.
     fn fail(&mut self, reason: Reason, text: &str) {
+        let is_still_sending = self.mqtt.version == Version::V5
+            && matches!(reason, Reason::PACKET_TOO_LARGE | Reason::RECEIVE_MAXIMUM_EXCEEDED);
         match self.mqtt.phase {
             Phase::Closing => return,
             Phase::Connected => encode::disconnect(self.wire.outbox.buffer(), self.mqtt.version, reason),
@@ -361,6 +365,10 @@ impl Adapter<'_> {
             tracing::warn!(connection, client_id, reason = text, "closing MQTT connection");
         }
         self.close();
+        // Closing a socket with unread input resets the connection, and the client could miss the DISCONNECT.
+        if is_still_sending {
+            self.wire.phase = protocol::Phase::Lingering { until: self.session.now() + LINGER };
+        }
     }
 
     fn close(&mut self) {
