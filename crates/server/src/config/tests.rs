@@ -399,6 +399,8 @@ fn example_file_has_known_keys_alone_and_the_defaults_it_claims() {
         "cluster.listen",
         "stream.advertised",
         "web_amqp",
+        "mqtt.listeners",
+        "web_mqtt.tcp.port",
         "stomp.listeners",
         "web_stomp.tcp.port",
         "auth_mechanisms",
