@@ -12,8 +12,8 @@ pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::{AlarmResource, IntegritySettings};
 pub use node::{
-    Amqp10Limits, Interceptors, Limits, RABBITMQ_VERSION, Settings, StreamSettings, Threshold, placement, recovery,
-    startup_repair,
+    Amqp10Limits, Interceptors, Limits, MqttSettings, RABBITMQ_VERSION, Settings, StreamSettings, Threshold, placement,
+    recovery, startup_repair,
 };
 pub use replication::{
     Caller, ClusterSettings, DataLoss, FormerCluster, JoinError, LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, StartError,
