@@ -1,7 +1,6 @@
 //! A node without its client protocols: settings, startup, replicated metadata, alarms and limits.
 //!
 //! [`Node`] combines the store, the directory, the cluster and the shards. Connections and administration build on it.
-//! The tests in `simulation` run whole clusters of nodes on one thread.
 
 mod alarms;
 mod cluster_limits;
@@ -13,8 +12,6 @@ pub mod placement;
 pub mod quota;
 pub mod recovery;
 mod settings;
-#[cfg(test)]
-mod simulation;
 mod start;
 mod stream_settings;
 mod threshold;
@@ -23,5 +20,6 @@ pub use alarms::{AlarmResource, Alarms, Reservation};
 pub use node::{ANSWER_PATIENCE, Counters, Node, no_answer};
 pub use settings::{Amqp10Limits, Interceptors, Limits, RABBITMQ_VERSION, Settings};
 pub use shards::IntegritySettings;
+pub use start::log_options;
 pub use stream_settings::StreamSettings;
 pub use threshold::Threshold;

@@ -76,7 +76,7 @@ impl Node {
         };
         let mut run = [0; 8];
         getrandom::fill(&mut run).map_err(|error| StartError::Links(error.to_string()))?;
-        let node = Self::assemble_in_cluster(settings, wanted, store, u64::from_le_bytes(run).max(1), questions)?;
+        let node = Self::assemble(settings, wanted, store, u64::from_le_bytes(run).max(1), questions)?;
         node.store.start(writer)?;
         abort_on_panic::spawn(watch(Arc::clone(&node.alarms)));
         if let Some((listener, credentials)) = links {
@@ -85,9 +85,13 @@ impl Node {
         Ok(node)
     }
 
-    /// A node of a cluster with all its tasks, but without what connects it with the world: the log's threads, links, and the look at free memory.
-    /// `run` names this run of the node. Where other nodes may come, queues in memory are on one shard, so that they need not know how many cores there are.
-    pub(crate) fn assemble_in_cluster(
+    /// Builds a node on an open store and spawns its tasks. It starts no log thread, inter-node connection or resource monitor:
+    /// [`Node::start`] adds the real ones, and the node simulator supplies its own. `run` is the node's incarnation number, which
+    /// must differ for each start and must not be zero.
+    ///
+    /// # Errors
+    /// The stored state cannot be restored.
+    pub fn assemble(
         mut settings: Settings,
         wanted: &ClusterSettings,
         store: Store,
@@ -99,6 +103,7 @@ impl Node {
             settings.max_message_bytes = settings.max_message_bytes.min(replication::MAX_MESSAGE_BYTES);
         }
         let durable_shards = settings.durable_shards;
+        // A cluster member has one local shard, so that other nodes need not know its number of cores.
         let (local_shards, others) = match (wanted.has_links(), settings.shards) {
             (true, _) => (1, MAX_OTHER_NODES),
             (false, 0) => (u32::try_from(std::thread::available_parallelism().map_or(1, usize::from)).unwrap_or(1), 0),
@@ -249,8 +254,8 @@ impl Node {
     }
 }
 
-/// The log as the settings want it.
-pub(crate) fn log_options(settings: &Settings) -> LogOptions {
+/// The options with which a node opens its write-ahead log.
+pub fn log_options(settings: &Settings) -> LogOptions {
     LogOptions {
         file_bytes: settings.log_file_bytes,
         reserve_bytes: settings.log_file_bytes / RESERVE_SHARE,

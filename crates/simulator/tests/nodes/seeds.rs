@@ -1,5 +1,7 @@
-//! A failing seed is printed; `WARRENMQ_SIM_SEED=n` tells that story alone, `WARRENMQ_SIM_SEEDS=n` that many, and with `WARRENMQ_SIM_LOG=debug` (or another
-//! level) its nodes say what they do.
+//! Runs many seeds, and prints a seed that fails.
+//!
+//! `WARRENMQ_SIM_SEED=n` runs one seed, and `WARRENMQ_SIM_SEEDS=n` runs that many. `WARRENMQ_SIM_LOG=debug`, or another level, shows
+//! the logs of the nodes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,16 +9,16 @@ use runtime::clock;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-use super::story::run;
-use super::world::BEGINNING_MS;
+use crate::scenario::run;
+use crate::world::BEGINNING_MS;
 
 const DEFAULT_SEEDS: u64 = 20;
 const THREADS: usize = 2;
 
-/// The time of the story.
-struct StoryTime;
+/// Formats the time since the start of the scenario.
+struct SimulatedTime;
 
-impl FormatTime for StoryTime {
+impl FormatTime for SimulatedTime {
     fn format_time(&self, out: &mut Writer<'_>) -> std::fmt::Result {
         write!(out, "{:>6} ms", clock::now_ms().saturating_sub(BEGINNING_MS))
     }
@@ -26,7 +28,7 @@ pub(super) fn log_if_wanted() {
     if let Ok(level) = std::env::var("WARRENMQ_SIM_LOG") {
         use tracing_subscriber::prelude::*;
         let filter: tracing_subscriber::filter::Targets = level.parse().expect("a level, or targets with levels");
-        let log = tracing_subscriber::fmt::layer().with_timer(StoryTime).with_ansi(false).with_test_writer();
+        let log = tracing_subscriber::fmt::layer().with_timer(SimulatedTime).with_ansi(false).with_test_writer();
         // Another test may have installed it already.
         let _ = tracing_subscriber::registry().with(log).with(filter).try_init();
     }
@@ -44,7 +46,7 @@ fn clients_get_what_they_were_promised() {
     };
     log_if_wanted();
     let next = AtomicU64::new(seeds.start);
-    let (confirmed, deliveries, failed) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let [confirmed, deliveries, retries, failed] = [0; 4].map(AtomicU64::new);
     std::thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
@@ -54,30 +56,34 @@ fn clients_get_what_they_were_promised() {
                         return;
                     }
                     match std::panic::catch_unwind(|| run(seed)) {
-                        Ok(story) => {
-                            confirmed.fetch_add(story.confirmed, Ordering::Relaxed);
-                            deliveries.fetch_add(story.deliveries, Ordering::Relaxed);
+                        Ok(summary) => {
+                            confirmed.fetch_add(summary.confirmed, Ordering::Relaxed);
+                            deliveries.fetch_add(summary.deliveries, Ordering::Relaxed);
+retries.fetch_add(summary.retries, Ordering::Relaxed);
                         }
                         Err(_) => {
                             failed.fetch_add(1, Ordering::Relaxed);
-                            eprintln!("replay with WARRENMQ_SIM_SEED={seed} cargo test -p warrenmq-node simulation");
+                            eprintln!("replay with WARRENMQ_SIM_SEED={seed} cargo test -p warrenmq-simulator --test nodes seeds");
                         }
                     }
                 }
             });
         }
     });
-    let (confirmed, deliveries) = (confirmed.into_inner(), deliveries.into_inner());
-    eprintln!("{} stories, {confirmed} messages confirmed, {deliveries} deliveries", seeds.end - seeds.start);
-    assert_eq!(failed.into_inner(), 0, "the seed is above");
+    let [confirmed, deliveries, retries, failed] = [confirmed, deliveries, retries, failed].map(AtomicU64::into_inner);
+    let runs = seeds.end - seeds.start;
+    eprintln!("{runs} scenarios, {confirmed} messages confirmed, {deliveries} deliveries, {retries} retries");
+    assert_eq!(failed, 0, "the seed is above");
+    let did_work = confirmed > 500 * runs && deliveries > 500 * runs && retries > runs;
+    assert!(runs < DEFAULT_SEEDS || did_work, "the clients did too little for the checks to be meaningful");
 }
 
 #[test]
-fn the_same_seed_is_the_same_story() {
+fn the_same_seed_gives_the_same_run() {
     for seed in 0..5 {
         let (one, other) = (run(seed), run(seed));
-        let parted_at = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);
-        assert_eq!(parted_at, None, "seed {seed}: from this millisecond on it is another story");
+        let diverged_at = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);
+        assert_eq!(diverged_at, None, "seed {seed}: the runs differ from this millisecond on");
         assert_eq!(one, other);
     }
 }

@@ -1,20 +1,20 @@
-//! What goes wrong, and how much of it. Everything here can happen to a cluster that loses nothing.
+//! The injected faults. A cluster must survive each of them without data loss.
 
 use durable::shard_group;
 use inboxes::ShardInput;
 use storage::{GroupId, SimRng};
 
-use super::wire::Wire;
-use super::world::{Process, SHARDS, World};
+use crate::wire::Wire;
+use crate::world::{Process, SHARDS, World};
 
 /// The size of a clock step: two days, which is longer than any TTL of the scripts.
 const CLOCK_STEP_MS: i64 = 2 * 86_400_000;
 
-/// How much of what.
+/// The kinds of fault that a seed enables, and their rate.
 #[derive(Debug)]
-pub(super) struct Trouble {
-    pub(super) is_over: bool,
-    /// Between two troubles, in milliseconds.
+pub(super) struct Faults {
+    pub(super) is_disabled: bool,
+    /// The mean time between two faults, in milliseconds.
     interval: u64,
     crashes: bool,
     power_cuts: bool,
@@ -25,14 +25,14 @@ pub(super) struct Trouble {
     full_disks: bool,
     /// One of three nodes may still lose its disk. A second one could take a majority with it.
     wipe: bool,
-    /// Nodes come back at once.
+    /// Nodes restart immediately.
     quick_restarts: bool,
 }
 
-impl Trouble {
+impl Faults {
     pub(super) fn draw(rng: &mut SimRng) -> Self {
         Self {
-            is_over: true,
+            is_disabled: true,
             interval: 100 + rng.below(1500),
             crashes: !rng.one_in(4),
             power_cuts: rng.one_in(2),
@@ -46,67 +46,67 @@ impl Trouble {
         }
     }
 
-    /// Whether nodes die in this story.
+    /// Whether nodes can crash in this scenario.
     pub(super) fn may_kill(&self) -> bool {
         self.crashes || self.power_cuts || self.full_disks
     }
 
     pub(super) fn restart_delay(&self, rng: &mut SimRng) -> u64 {
-        if self.quick_restarts || self.is_over { 10 + rng.below(60) } else { rng.below(2000) }
+        if self.quick_restarts || self.is_disabled { 10 + rng.below(60) } else { rng.below(2000) }
     }
 
     pub(super) fn disk_delay(&self, rng: &mut SimRng) -> u64 {
         if self.slow_disks && rng.one_in(4) { 1 + rng.below(60) } else { 1 + rng.below(3) }
     }
 
-    /// Packets are lost now and then, and what follows them waits until they were sent again: on the way there and back not as long as a new
-    /// leader waits for news of clients.
+    /// A lost packet delays the following ones until it is retransmitted. A round trip stays shorter than the time for which a new
+    /// leader waits for the clients of other nodes.
     pub(super) fn network_delay(&self, rng: &mut SimRng) -> u64 {
         if self.slow_links && rng.one_in(50) { 1 + rng.below(120) } else { rng.below(3) }
     }
 }
 
 impl World {
-    /// The next trouble, and when there will be another.
-    pub(super) fn make_trouble(&mut self) -> u64 {
+    /// Injects one fault. Returns the milliseconds until the next one.
+    pub(super) fn inject_fault(&mut self) -> u64 {
         let count = self.hosts.len() as u64;
         let (host, other) = (self.rng.below(count) as usize, self.rng.below(count) as usize);
         let runs = self.process(host).is_some();
         match self.rng.below(16) {
-            0 | 1 if runs && self.trouble.crashes => self.crash(host, false),
-            2 if runs && self.trouble.power_cuts => self.crash(host, true),
-            3 if runs && self.trouble.power_cuts => {
-                // In the middle of something.
+            0 | 1 if runs && self.faults.crashes => self.crash(host, false),
+            2 if runs && self.faults.power_cuts => self.crash(host, true),
+            3 if runs && self.faults.power_cuts => {
+                // The power fails between two file system calls.
                 let calls = self.rng.below(12);
                 self.hosts[host].fs.lose_power_after(calls);
             }
-            4 | 5 if self.trouble.partitions => self.partition(host),
-            6 if host != other && self.trouble.partitions => {
+            4 | 5 if self.faults.partitions => self.partition(host),
+            6 if host != other && self.faults.partitions => {
                 let between = |hosts: [usize; 2]| hosts.contains(&host) && hosts.contains(&other);
                 self.wires.iter_mut().filter(|wire| between(wire.hosts)).for_each(Wire::cut);
-                // Both hear of it at once, and may meet in the middle.
+                // Both nodes notice immediately, and may reconnect at the same time.
                 [host, other].into_iter().for_each(|host| self.hosts[host].connect_at = self.now + self.rng.below(4));
             }
-            7 if self.trouble.pauses => self.hosts[host].paused_until = self.now + self.rng.below(1500),
-            8 if self.trouble.slow_disks => self.hosts[host].stalled_until = self.now + self.rng.below(1500),
+            7 if self.faults.pauses => self.hosts[host].paused_until = self.now + self.rng.below(1500),
+            8 if self.faults.slow_disks => self.hosts[host].stalled_until = self.now + self.rng.below(1500),
             9 | 10 if runs => self.shorten_log(host),
-            11 if self.trouble.partitions => {
+            11 if self.faults.partitions => {
                 let until = self.now + self.rng.below(2000);
                 self.deafen(host, until);
             }
-            12 if runs && self.trouble.full_disks => {
+            12 if runs && self.faults.full_disks => {
                 let host = &mut self.hosts[host];
                 host.fs.set_capacity(host.fs.used_bytes());
                 host.full_until = self.now + 1 + self.rng.below(1500);
             }
-            13 if self.trouble.wipe && self.trouble.power_cuts && self.may_wipe(host, other) => {
-                self.trouble.wipe = false;
+            13 if self.faults.wipe && self.faults.power_cuts && self.may_wipe(host, other) => {
+                self.faults.wipe = false;
                 self.wipe(host, other);
             }
             14 if runs => self.step_clock(host),
-            _ => self.hand_over(other),
+            _ => self.transfer_leadership(other),
         }
-        20 + self.rng.below(self.trouble.interval * 2)
+        20 + self.rng.below(self.faults.interval * 2)
     }
 
     /// Makes a node's system clock wrong, in either direction, for up to two seconds.
@@ -116,7 +116,7 @@ impl World {
         process.clock_wrong_until = self.now + self.rng.below(2000);
     }
 
-    /// Whether three nodes are voters of every group, and `other` is there to admit a replacement of `host`.
+    /// Whether three nodes are voters of every group, and `other` is running and can admit a replacement of `host`.
     fn may_wipe(&self, host: usize, other: usize) -> bool {
         let has_all_voters = |process: &Process| {
             let view = |group| process.cluster.view(GroupId(group));
@@ -125,7 +125,7 @@ impl World {
         self.hosts.len() == 3 && host != other && self.process(other).is_some_and(has_all_voters)
     }
 
-    /// A host no longer reaches some of the others, or is no longer reached, or both.
+    /// Partitions a host from some of the others, in one direction or both.
     fn partition(&mut self, host: usize) {
         let ways = 1 + self.rng.below(3);
         let until = self.now + self.rng.below(3000);
@@ -141,8 +141,7 @@ impl World {
         }
     }
 
-    /// Something in the network resets the others' ends of a host's connections. Its own ends stay open, and nothing comes out of them any more; until
-    /// then there are no new ones.
+    /// Resets the remote ends of a host's connections. Its own ends stay open and receive nothing. New connections fail until `until`.
     pub(super) fn deafen(&mut self, host: usize, until: u64) {
         for other in (0..self.hosts.len()).filter(|other| *other != host) {
             let between = |wire: &&mut Wire| wire.hosts.contains(&host) && wire.hosts.contains(&other);
@@ -151,19 +150,19 @@ impl World {
         }
     }
 
-    /// Its log wants to be rid of old entries: who needs them later has to be sent the state.
+    /// Makes a node write snapshots and compact its log. A follower that lacks the entries then needs a snapshot.
     pub(super) fn shorten_log(&self, host: usize) {
         let Some(process) = self.process(host) else { return };
-        let broker = &process.broker;
+        let node = &process.node;
         process.within(|_| {
             (0..SHARDS).for_each(|shard| {
-                broker.shards().shard(broker.shards().durable_shard(shard)).send(ShardInput::MakeSnapshot)
+                node.shards().shard(node.shards().durable_shard(shard)).send(ShardInput::MakeSnapshot)
             });
         });
     }
 
-    /// An operator moves a leader.
-    fn hand_over(&mut self, to: usize) {
+    /// Transfers the leadership of a random shard.
+    fn transfer_leadership(&mut self, to: usize) {
         let group = shard_group(self.rng.below(u64::from(SHARDS)) as u32);
         let Some(to) = self.process(to).map(|process| process.cluster.me()) else { return };
         let leads = |process: &&Process| process.cluster.view(group).is_some_and(|view| view.leading);
@@ -172,10 +171,10 @@ impl World {
         }
     }
 
-    /// No more trouble: whatever is broken is mended.
-    pub(super) fn become_calm(&mut self) {
-        self.trouble.is_over = true;
-        (self.trouble.slow_disks, self.trouble.slow_links) = (false, false);
+    /// Ends all faults.
+    pub(super) fn end_faults(&mut self) {
+        self.faults.is_disabled = true;
+        (self.faults.slow_disks, self.faults.slow_links) = (false, false);
         self.blocked_until.iter_mut().flatten().for_each(|until| *until = 0);
         for host in &mut self.hosts {
             host.fs.clear_faults();

@@ -13,20 +13,18 @@ use std::time::Duration;
 
 use cluster::link::{Role, Secret};
 use durable::{Store, shard_group};
+use node::{Node, Settings, log_options};
 use replication::{Cluster, ClusterSettings, StartError, store_joined};
 use runtime::simulated;
 use storage::{SimFs, SimRng};
 use tokio::runtime::{Builder, Runtime};
 
-use super::trouble::Trouble;
-use super::wire::Wire;
-use crate::node::Node;
-use crate::settings::Settings;
-use crate::start::log_options;
+use crate::faults::Faults;
+use crate::wire::Wire;
 
 /// How many durable shards there are.
 pub(super) const SHARDS: u32 = 2;
-/// Shorter than in the product, so that more happens in a story.
+/// Shorter than in the product, so that more happens in a scenario.
 const ELECTION_TIMEOUT_MS: u64 = 500;
 /// So often a node looks for nodes to which it has no link.
 const CONNECT_INTERVAL_MS: u64 = 100;
@@ -34,7 +32,7 @@ const CONNECT_INTERVAL_MS: u64 = 100;
 const LOG_FILE_BYTES: u32 = 512 * 1024;
 /// On the disk of each machine.
 const DATA_DIR: &str = "data";
-/// When stories begin, in milliseconds since 1970.
+/// When scenarios begin, in milliseconds since 1970.
 pub(super) const BEGINNING_MS: u64 = 1_700_000_000_000;
 
 /// The machines that there can be.
@@ -80,7 +78,7 @@ impl Host {
 
 /// A node that runs.
 pub(super) struct Process {
-    pub(super) broker: Arc<Node>,
+    pub(super) node: Arc<Node>,
     pub(super) cluster: Arc<Cluster>,
     writer: storage::Writer,
     /// It serves clients.
@@ -105,12 +103,12 @@ impl Process {
         let named = span.clone().entered();
         let clock = simulated::Clock::new(BEGINNING_MS + host.ahead_ms + now);
         simulated::set_clock(Some(&clock));
-        let (broker, writer) = match assemble(host, settings(host, index), run) {
+        let (node, writer) = match assemble(host, settings(host, index), run) {
             Ok(assembled) => assembled,
             Err(error) => panic!("node {index} does not start: {error}"),
         };
         let is_ready = Arc::new(AtomicBool::new(false));
-        let (waiting, ready) = (Arc::clone(&broker), Arc::clone(&is_ready));
+        let (waiting, ready) = (Arc::clone(&node), Arc::clone(&is_ready));
         runtime.spawn(async move {
             match waiting.ready().await {
                 Ok(()) => ready.store(true, Ordering::Release),
@@ -119,7 +117,7 @@ impl Process {
             }
         });
         let has_stopped = Arc::new(AtomicBool::new(false));
-        let (failing, failed) = (Arc::clone(&broker), Arc::clone(&has_stopped));
+        let (failing, failed) = (Arc::clone(&node), Arc::clone(&has_stopped));
         runtime.spawn(async move {
             let reason = failing.shards().failure().wait().await;
             tracing::error!(reason, "the node exits");
@@ -127,9 +125,9 @@ impl Process {
         });
         simulated::set_clock(None);
         drop((guard, named));
-        let cluster = Arc::clone(broker.cluster());
+        let cluster = Arc::clone(node.cluster());
         Self {
-            broker,
+            node,
             cluster,
             writer,
             is_ready,
@@ -148,10 +146,10 @@ impl Process {
 
     /// An operator stops it: it hands over what it leads, and lets go of its clients.
     pub(super) fn stop(&self) {
-        let (broker, has_stopped) = (Arc::clone(&self.broker), Arc::clone(&self.has_stopped));
+        let (node, has_stopped) = (Arc::clone(&self.node), Arc::clone(&self.has_stopped));
         self.runtime.spawn(async move {
-            broker.stop(STOP_PATIENCE).await;
-            broker.shards().flush().await;
+            node.stop(STOP_PATIENCE).await;
+            node.shards().flush().await;
             has_stopped.store(true, Ordering::Release);
         });
     }
@@ -193,7 +191,7 @@ impl Process {
         let _guard = (self.runtime.enter(), self.span.enter());
         simulated::set_clock(Some(&self.clock));
         if self.writer.turn() == storage::log::Turn::Worked
-            && let Err(error) = self.broker.store().log().maintain()
+            && let Err(error) = self.node.store().log().maintain()
         {
             tracing::error!(%error, "the log cannot be maintained");
         }
@@ -205,7 +203,7 @@ fn assemble(host: &Host, settings: Settings, run: u64) -> Result<(Arc<Node>, sto
     let (fs, options) = (Arc::new(host.fs.clone()), log_options(&settings));
     let (store, writer, _) = Store::open(fs, &settings.data_dir, options)?;
     let cluster = settings.cluster.clone().unwrap_or_else(|| ClusterSettings::alone(&settings.node_name));
-    Ok((Node::assemble_in_cluster(settings, &cluster, store, run, tokio::sync::mpsc::channel(1).0)?, writer))
+    Ok((Node::assemble(settings, &cluster, store, run, tokio::sync::mpsc::channel(1).0)?, writer))
 }
 
 fn settings(host: &Host, index: usize) -> Settings {
@@ -248,7 +246,7 @@ thread_local! {
     static PANICKED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A task that panics is only gone, for its runtime: here it ends the story.
+/// A task that panics is only gone, for its runtime: here it ends the scenario.
 fn notice_panics() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -263,13 +261,13 @@ fn notice_panics() {
 /// Everything but clients.
 pub(super) struct World {
     pub(super) rng: SimRng,
-    /// Milliseconds since the story began.
+    /// Milliseconds since the scenario began.
     pub(super) now: u64,
     pub(super) hosts: Vec<Host>,
     pub(super) wires: Vec<Wire>,
     /// What is sent from one to the other waits until then.
     pub(super) blocked_until: Vec<Vec<u64>>,
-    pub(super) trouble: Trouble,
+    pub(super) faults: Faults,
     /// By host: the last moment at which a leader may not have known of its clients, and may have given others what they had.
     pub(super) torn_at: Vec<u64>,
     /// All that was written to wires, in short.
@@ -283,20 +281,20 @@ impl World {
         notice_panics();
         PANICKED.set(false);
         let mut rng = SimRng::new(seed);
-        let trouble = Trouble::draw(&mut rng);
+        let faults = Faults::draw(&mut rng);
         let peers = NAMES[..count].iter().map(|name| (name.to_string(), name.to_string())).collect();
         let peers: Option<Vec<_>> = (count > 1).then_some(peers);
         let hosts: Vec<Host> = (0..count).map(|_| Host::new(peers.clone(), &mut rng)).collect();
         let mut work = SimRng::new(rng.next_u64());
         simulated::begin(move || Duration::from_millis(if work.one_in(8) { work.below(150) } else { work.below(4) }));
         let blocked_until = vec![vec![0; hosts.len()]; hosts.len()];
-        let secret = Secret::new(b"known to all nodes of the story");
+        let secret = Secret::new(b"known to all nodes of the scenario");
         Self {
             rng,
             now: 0,
             wires: Vec::new(),
             blocked_until,
-            trouble,
+            faults,
             torn_at: vec![0; hosts.len()],
             digest: DefaultHasher::new(),
             hosts,
@@ -315,12 +313,12 @@ impl World {
     /// A millisecond passes.
     pub(super) fn step(&mut self) {
         self.now += 1;
-        let Self { wires, rng, trouble, blocked_until, now, digest, .. } = self;
+        let Self { wires, rng, faults, blocked_until, now, digest, .. } = self;
         for wire in wires.iter_mut() {
             let hosts = wire.hosts;
             let delay = |bytes: usize| {
                 (hosts, bytes).hash(digest);
-                trouble.network_delay(rng)
+                faults.network_delay(rng)
             };
             wire.carry(*now, |from, to| blocked_until[from][to] > *now, delay);
         }
@@ -347,7 +345,7 @@ impl World {
         assert!(!PANICKED.get(), "a task of node {index} panicked");
         if host.write_at <= now && host.stalled_until <= now {
             process.write();
-            host.write_at = now + self.trouble.disk_delay(&mut self.rng);
+            host.write_at = now + self.faults.disk_delay(&mut self.rng);
         }
         if host.fs.is_without_power() {
             return self.crash(index, true);
@@ -450,7 +448,7 @@ impl World {
         } else {
             host.fs.kill_process();
         }
-        host.start_at = self.now + self.trouble.restart_delay(&mut self.rng);
+        host.start_at = self.now + self.faults.restart_delay(&mut self.rng);
         host.paused_until = self.now;
     }
 }

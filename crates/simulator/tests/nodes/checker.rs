@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash as _};
 use queue::Outcome;
 use storage::SimRng;
 
-use super::replicas;
+use crate::replicas;
 
 /// A message that came to a client.
 #[derive(Debug)]
@@ -73,6 +73,8 @@ pub(super) struct Checker {
     pub(super) digest: DefaultHasher,
     pub(super) confirmed: u64,
     pub(super) deliveries: u64,
+    /// The requests that a session asked its client to repeat.
+    pub(super) retries: u64,
     /// Queues that go with their last consumer, and had one.
     pub(super) visited: BTreeSet<usize>,
 }
@@ -87,6 +89,7 @@ impl Checker {
             digest: DefaultHasher::new(),
             confirmed: 0,
             deliveries: 0,
+            retries: 0,
             visited: BTreeSet::new(),
         }
     }

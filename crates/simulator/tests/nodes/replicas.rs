@@ -6,7 +6,7 @@ use std::path::Path;
 use queue::{QueueId, Returned, Sequence};
 use shards::replica_snapshot;
 
-use super::world::{Host, SHARDS};
+use crate::world::{Host, SHARDS};
 
 /// A queue, without where its messages lie.
 #[derive(Debug, PartialEq, Eq)]

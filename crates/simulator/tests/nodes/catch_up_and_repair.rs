@@ -1,0 +1,143 @@
+//! Incremental catch-up and repair, interrupted by power failures and leader changes.
+
+use std::path::{Path, PathBuf};
+
+use shards::IntegrityCounts;
+use storage::FileSystem as _;
+
+use crate::client::QueueRef;
+use crate::scenario::Scenario;
+use crate::trials::group_of;
+
+/// Longer than a catch-up or a repair takes.
+const TIMEOUT_MS: u64 = 30_000;
+/// The checker's messages have about this size on average.
+const MESSAGE_BYTES: u64 = 600;
+
+impl Scenario {
+    fn fill(&mut self, host: usize, queue: QueueRef, messages: u64) {
+        let client = self.client(host);
+        for _ in 0..messages / 50 {
+            let confirmed = self.checker.confirmed + 50;
+            self.tell(client, |client, publish| (0..50).for_each(|_| publish(client, queue)));
+            self.until(TIMEOUT_MS, "publishes are not confirmed", |scenario| scenario.checker.confirmed >= confirmed);
+        }
+        self.leave(client);
+    }
+
+    fn counts(&self, host: usize) -> IntegrityCounts {
+        self.world.process(host).map(|it| it.node.shards().integrity().counts()).unwrap_or_default()
+    }
+
+    /// A follower has `held` messages, and is down while `missed` more are published and compacted. Returns the hosts, leader first.
+    fn with_absent_follower(seed: u64, held: u64, missed: u64) -> (Self, QueueRef, [usize; 3]) {
+        let (mut scenario, queue) = Self::with_one_queue(seed);
+        let roles @ [leader, other, absent] = scenario.roles(queue);
+        scenario.fill(leader, queue, held);
+        scenario.pass(200);
+        scenario.world.crash(absent, true);
+        scenario.world.hosts[absent].start_at = u64::MAX;
+        scenario.fill(leader, queue, missed);
+        scenario.pass(200);
+        [leader, other].into_iter().for_each(|host| scenario.world.shorten_log(host));
+        scenario.pass(500);
+        scenario.world.hosts[absent].start_at = scenario.world.now;
+        (scenario, queue, roles)
+    }
+
+    /// All replicas are equal, and `host` delivers every confirmed message from its own files.
+    fn verify_through(&mut self, host: usize, queue: QueueRef) {
+        self.until(TIMEOUT_MS, "the replicas do not converge", |scenario| scenario.is_healthy());
+        let replicas = self.compare_replicas();
+        self.move_leader(group_of(queue), host);
+        self.drain(&replicas);
+    }
+
+    /// The segments of a host, and their sizes.
+    fn segments(&self, host: usize) -> Vec<(PathBuf, u64)> {
+        let dir = Path::new("data/segments");
+        let files = self.world.hosts[host].fs.list(dir).expect("the directory exists").into_iter();
+        files.filter(|file| file.name.ends_with(".segment")).map(|file| (dir.join(file.name), file.bytes)).collect()
+    }
+
+    /// Lets the host lose power at one of its next file system calls, and waits for its restart.
+    fn lose_power_after(&mut self, host: usize, calls: u64) {
+        self.world.hosts[host].fs.lose_power_after(calls);
+        let end = self.world.now + 2000;
+        while self.world.process(host).is_some() && self.world.now < end {
+            self.step();
+        }
+        self.world.crash(host, true);
+        self.until(TIMEOUT_MS, "the node does not start", |scenario| scenario.world.process(host).is_some());
+    }
+}
+
+#[test]
+fn a_returning_follower_fetches_only_the_messages_that_it_missed() {
+    let (mut scenario, queue, [.., absent]) = Scenario::with_absent_follower(1, 1000, 200);
+    scenario.until(TIMEOUT_MS, "the follower does not catch up", |scenario| scenario.is_healthy());
+    let received = scenario.counts(absent).catch_up_received_bytes;
+    assert!((1..400 * MESSAGE_BYTES).contains(&received), "{received} bytes");
+    scenario.verify_through(absent, queue);
+}
+
+#[test]
+fn catch_up_survives_a_power_failure() {
+    // The follower makes about this many file system calls from the receipt of the messages to their installation.
+    for calls in (0..20).step_by(2) {
+        let (mut scenario, queue, [.., absent]) = Scenario::with_absent_follower(calls, 100, 100);
+        scenario
+            .until(TIMEOUT_MS, "nothing is fetched", |scenario| scenario.counts(absent).catch_up_received_bytes > 0);
+        scenario.lose_power_after(absent, calls);
+        scenario.verify_through(absent, queue);
+    }
+}
+
+#[test]
+fn catch_up_resumes_after_a_failure_of_either_side() {
+    for is_leader_lost in [false, true] {
+        let (mut scenario, queue, [leader, _, absent]) = Scenario::with_absent_follower(2, 0, 2500);
+        scenario.until(TIMEOUT_MS, "nothing is stored", |scenario| !scenario.segments(absent).is_empty());
+        let stored: u64 = scenario.segments(absent).iter().map(|(_, bytes)| bytes).sum();
+        scenario.world.crash(if is_leader_lost { leader } else { absent }, true);
+        scenario.until(TIMEOUT_MS, "the follower does not catch up", |scenario| scenario.is_healthy());
+        let total: u64 = scenario.segments(absent).iter().map(|(_, bytes)| bytes).sum();
+        let received = scenario.counts(absent).catch_up_received_bytes;
+        assert!(stored < total, "the failure came too late");
+        assert!(received < if is_leader_lost { total } else { total - stored }, "{received} of {total} bytes");
+        scenario.verify_through(absent, queue);
+    }
+}
+
+#[test]
+fn a_corrupt_or_missing_segment_is_repaired_despite_a_power_failure() {
+    for calls in 0..6 {
+        let (mut scenario, queue, [.., victim]) = Scenario::with_absent_follower(calls, 0, 100);
+        scenario.until(TIMEOUT_MS, "the follower does not catch up", |scenario| scenario.is_healthy());
+        let ((segment, bytes), fs) = (scenario.segments(victim).remove(0), scenario.world.hosts[victim].fs.clone());
+        match calls % 3 {
+            0 => assert!(fs.damage(&segment, bytes / 2, 1)),
+            1 => fs.open(&segment).and_then(|file| file.truncate(bytes / 2).and_then(|()| file.sync())).unwrap(),
+            _ => fs.remove(&segment).and_then(|()| fs.sync_dir(Path::new("data/segments"))).unwrap(),
+        }
+        scenario.until(TIMEOUT_MS, "the corruption is not found", |scenario| scenario.counts(victim).found > 0);
+        scenario.lose_power_after(victim, calls);
+        scenario.until(TIMEOUT_MS, "the corruption is not repaired", |scenario| {
+            let is_repaired = scenario.segments(victim).iter().all(|(path, _)| *path != segment);
+            let counts = scenario.counts(victim);
+            is_repaired && counts.scrubs > 0 && counts.found == counts.repaired
+        });
+        scenario.verify_through(victim, queue);
+    }
+}
+
+#[test]
+fn catch_up_takes_from_another_replica_what_is_corrupt_on_the_leader() {
+    let (mut scenario, queue, [leader, _, absent]) = Scenario::with_absent_follower(3, 0, 1500);
+    let fs = scenario.world.hosts[leader].fs.clone();
+    let log = fs.list(Path::new("data/log")).expect("the directory exists").into_iter().map(|file| file.name);
+    let oldest = log.filter(|name| name.ends_with(".log")).min().expect("the log has a file");
+    assert!(fs.damage(&Path::new("data/log").join(oldest), 200_000, 1));
+    scenario.until(TIMEOUT_MS, "the leader is not repaired", |scenario| scenario.counts(leader).repaired > 0);
+    scenario.verify_through(absent, queue);
+}

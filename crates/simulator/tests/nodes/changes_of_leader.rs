@@ -1,0 +1,166 @@
+//! Scenarios of what is under way on a node when it loses the lead of a shard, wins it, or gets its state from another one.
+
+use std::time::Duration;
+
+use amqp::FieldTable;
+use durable::METADATA;
+use durable::moving::{Files, Guard};
+use inboxes::{MetadataInput, ShardInput};
+use metadata::{Change, ClusterOp, DeclareQueue};
+use queue::{Outcome, QueueId};
+use runtime::simulated;
+use storage::FileNumber;
+
+use crate::replicas;
+use crate::scenario::Scenario;
+use crate::scripts::{FIRST_QUEUE, Round, Step};
+use crate::trials::group_of;
+use crate::world::Process;
+
+/// As long as an entry may take to be committed.
+const COMMIT_MS: u64 = 8;
+/// Longer than a state takes to be stored.
+const STORED_MS: u64 = 400;
+
+/// An acknowledgement waits for the log, and with it all that was asked at that time is asked again when another node leads. If that is the client's own, it has
+/// heard already that the client has ended.
+#[test]
+fn a_client_that_has_ended_since_it_asked_keeps_no_message_when_its_node_leads_next() {
+    for commit_ms in 0..COMMIT_MS {
+        let (mut scenario, queue) = Scenario::with_one_queue(10);
+        let [leader, next, other] = scenario.roles(queue);
+        let client = scenario.client(next);
+        scenario.tell(client, |client, publish| (0..2).for_each(|_| publish(client, queue)));
+        scenario.pass(50);
+        scenario.tell(client, |client, _| client.get(queue));
+        scenario.pass(50);
+        scenario.tell(client, |client, _| {
+            client.settle_all(Outcome::Ack);
+            client.get(queue);
+        });
+        scenario.leave(client);
+        scenario.pass(commit_ms);
+        assert_eq!(scenario.roles(queue)[0], leader);
+        scenario.move_leader(group_of(queue), next);
+        let drainer = scenario.drainer(other, queue);
+        scenario.until(2000, "the second message is with nobody", |scenario| {
+            scenario.clients[drainer].taken.iter().any(|(_, message)| *message == 2)
+        });
+    }
+}
+
+/// A node stores its state while a later one comes in from another node. Were the older put in its place, the node could not start any more: the log begins behind
+/// the later one.
+#[test]
+fn a_state_that_is_being_stored_does_not_take_the_place_of_a_later_one_from_another_node() {
+    let (mut scenario, queue) = Scenario::with_one_queue(12);
+    let [leader, other, away] = scenario.roles(queue);
+    let publisher = scenario.client(leader);
+    let publish = |scenario: &mut Scenario| {
+        scenario.tell(publisher, |client, publish| (0..20).for_each(|_| publish(client, queue)));
+        scenario.pass(50);
+    };
+    publish(&mut scenario);
+    scenario.world.shorten_log(away);
+    scenario.pass(STORED_MS);
+    scenario.world.crash(away, false);
+    scenario.world.hosts[away].start_at = u64::MAX;
+    // The others go on without it, and forget what it lacks.
+    for _ in 0..3 {
+        publish(&mut scenario);
+        [leader, other].into_iter().for_each(|host| scenario.world.shorten_log(host));
+        scenario.pass(STORED_MS);
+    }
+    scenario.world.hosts[away].start_at = scenario.world.now;
+    scenario.pass(2);
+    simulated::fix_work_duration(Some(Duration::from_millis(STORED_MS)));
+    scenario.world.shorten_log(away);
+    scenario.pass(2);
+    simulated::fix_work_duration(None);
+    scenario.heal(queue);
+    scenario.pass(2 * STORED_MS);
+    scenario.world.crash(away, false);
+    scenario.heal(queue);
+}
+
+/// A leader copies live messages out of old files of its log, without one that it has settled. It loses its place before the settlement is
+/// committed, so the message is alive again. If the copies counted, this replica would have lost it.
+#[test]
+fn copies_that_lack_an_uncommitted_settlement_do_not_count_after_the_lead_is_lost() {
+    const CUT_OFF_MS: u64 = 4000;
+    let (mut scenario, queue) = Scenario::with_one_queue(14);
+    let [leader, ..] = scenario.roles(queue);
+    let client = scenario.client(leader);
+    scenario.tell(client, |client, publish| (0..3).for_each(|_| publish(client, queue)));
+    scenario.pass(50);
+    scenario.tell(client, |client, _| client.get(queue));
+    scenario.pass(50);
+    let until = scenario.world.now + CUT_OFF_MS;
+    scenario.world.blocked_until[leader].fill(until);
+    scenario.tell(client, |client, _| client.settle_all(Outcome::Ack));
+    scenario.pass(COMMIT_MS);
+    simulated::fix_work_duration(Some(Duration::from_millis(CUT_OFF_MS - 2 * STORED_MS)));
+    let files = Files::Log(FileNumber(0)..=FileNumber(1000));
+    let process = scenario.world.process(leader).expect("it lives");
+    process.within(|it| it.node.shards().shard(queue.shard).send(ShardInput::Leave { files, guard: Guard::default() }));
+    scenario.pass(2);
+    simulated::fix_work_duration(None);
+    scenario.pass(CUT_OFF_MS - 2 * STORED_MS);
+    scenario.world.shorten_log(leader);
+    scenario.pass(STORED_MS);
+    assert_ne!(scenario.roles(queue)[0], leader);
+    assert_eq!(replicas::of(&scenario.world.hosts[leader]).queues[&queue.id].messages.len(), 3);
+}
+
+/// The leader takes the others for dead before it notices that it has lost the majority.
+#[test]
+fn a_metadata_leader_that_returns_from_a_partition_deletes_no_queues_of_the_majority() {
+    let (mut scenario, queue) = Scenario::with_one_queue(3);
+    let leads = |host: &usize| {
+        scenario.world.process(*host).and_then(|it| it.cluster.view(METADATA)).is_some_and(|it| it.leading)
+    };
+    let leader = (0..3).find(leads).expect("the cluster is healthy");
+    let owner = (leader + 1) % 3;
+    scenario.world.process(owner).expect("it runs").within(|process| {
+        let (name, arguments) = ("replies".into(), FieldTable::default());
+        let declare = DeclareQueue { id: QueueId(0), shard: 0, name, auto_delete: false, arguments };
+        let op = ClusterOp::DeclareQueue { declare, home: process.cluster.home(), owner: None }.into();
+        let change = Change { vhost: "/".into(), op };
+        process.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
+    });
+    scenario.pass(2000);
+    let until = scenario.world.now + 4000;
+    for other in (0..3).filter(|&other| other != leader) {
+        scenario.world.blocked_until[leader][other] = until;
+        scenario.world.blocked_until[other][leader] = until;
+        scenario.cut(leader, other);
+    }
+    scenario.pass(4000);
+    scenario.heal(queue);
+    scenario.pass(3000);
+    let has_queue = |it: &Process| it.node.vhost("/").is_some_and(|vhost| vhost.read().find_queue("replies").is_some());
+    assert!(scenario.world.processes().all(has_queue));
+}
+
+/// The new leader commits the declaration, and announces that to all nodes while the old leader cannot hear it.
+#[test]
+fn a_declaration_is_answered_when_its_node_returns_from_a_partition() {
+    for partition_after_ms in 0..COMMIT_MS {
+        let (mut scenario, _) = Scenario::with_one_queue(3);
+        let leads = |host: &usize| {
+            scenario.world.process(*host).and_then(|it| it.cluster.view(METADATA)).is_some_and(|it| it.leading)
+        };
+        let leader = (0..3).find(leads).expect("the cluster is healthy");
+        let script = [Step::Declare(0), Step::Claim(0..=0)];
+        scenario.rounds.extend(Round::start(&scenario.world, [leader; 2], FIRST_QUEUE, &script));
+        scenario.pass(partition_after_ms);
+        let until = scenario.world.now + 3000;
+        for other in (0..3).filter(|&other| other != leader) {
+            scenario.world.blocked_until[leader][other] = until;
+            scenario.world.blocked_until[other][leader] = until;
+            scenario.cut(leader, other);
+        }
+        scenario
+            .until(10_000, "the declaration is not answered", |scenario| scenario.claims.contains_key(&FIRST_QUEUE));
+    }
+}
