@@ -535,7 +535,9 @@ impl Client {
                     self.state = State::Closed;
                 }
                 Output::Opened(Err(refusal)) | Output::Terminate(refusal) => {
-                    assert!(self.connection.session.node().is_closed_to_clients(), "the node is running: {refusal}");
+                    // A node also closes its connections when a snapshot replaces its metadata.
+                    let is_stopping = self.connection.session.node().is_closed_to_clients();
+                    assert!(is_stopping || refusal.text().ends_with("is resynchronizing"), "{refusal}");
                     self.state = State::Closed;
                 }
                 output => panic!("unexpected {output:?}: {self:?}"),

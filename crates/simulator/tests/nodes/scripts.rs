@@ -164,6 +164,10 @@ impl Round {
 
     fn try_advance(&mut self, world: &World, rng: &mut SimRng, claims: &mut Claims) -> Option<()> {
         let processes = [self.connections[0].process(world)?, self.connections[1].process(world)?];
+        // A node closes its connections when a snapshot replaces its metadata, but it cannot notify unlisted sessions.
+        if self.connections.iter().any(|connection| connection.session.vhost().is_ended()) {
+            return None;
+        }
         let step = self.steps.last()?.clone();
         match &step {
             Step::Pause => self.finish_step(world.now + rng.below(MAX_PAUSE_MS)),
