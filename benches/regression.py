@@ -4,8 +4,8 @@
     benches/regression.py PREVIOUS_BINARY NEW_BINARY
 
 The counts depend little on other load. They do depend on how messages are batched, which varies between runs, so the
-median of several interleaved rounds is compared. The cost of starting and stopping a node is subtracted. The exit status
-is 1 if the new build exceeds a tolerance.
+median of several interleaved rounds is compared. The cost of starting and stopping a node is subtracted. The exit
+status is 1 if the new build exceeds a tolerance.
 """
 
 import argparse
