@@ -15,6 +15,11 @@ fn samples(object: &Value, field: &str) -> Vec<Option<u64>> {
 #[test]
 fn charts_of_all_spans_go_on_after_a_restart() {
     let mut node = Node::start_with(WITH_API);
+    // A sample that overlaps the declaration has no counters for the queue, so its chart would omit the first interval.
+    eventually("the node has taken its first sample", || {
+        let nodes = Http::of(&node).get("/api/nodes?node_stats_age=60&node_stats_incr=5");
+        samples(&nodes[0], "mem_used").last() == Some(&None)
+    });
     let mut c = Wire::open(&node);
     c.call(queue_declare("q").with(|m| m.durable = true));
     (0..5).for_each(|_| _ = c.publish("", "q", "x"));
