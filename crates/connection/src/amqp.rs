@@ -84,7 +84,7 @@ impl Protocol for Amqp {
         selected!(self.frame_bytes(data))
     }
 
-    #[inline]
+    #[inline(always)]
     fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
         selected!(self.deliver(session, wire, delivery))
     }

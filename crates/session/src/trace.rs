@@ -5,12 +5,11 @@
 use std::sync::Arc;
 
 use amqp::{AMQPValue, FieldTable, Name, Properties, PropertiesBuilder};
-use queue::QueueId;
+use queue::{Message, QueueId};
 use shards::{Route, split_envelope};
 use topology::{MessageHeaders, QueueRecord, RouteSet};
 
 use crate::context::Context;
-use crate::output::Delivered;
 use crate::record::{Parts, new_record};
 
 const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -23,11 +22,11 @@ pub(crate) fn published(cx: &mut Context, channel: u16, message: Parts<'_>, queu
 }
 
 /// Traces a delivery from a queue.
-pub(crate) fn delivered(cx: &mut Context, queue: QueueId, delivery: &Delivered) {
+pub(crate) fn delivered(cx: &mut Context, channel: u16, queue: QueueId, redelivered: bool, message: &Message) {
     let Some(record) = cx.queue_by_id(queue) else { return };
-    let message = (delivery.message.envelope(), delivery.message.properties(), delivery.message.body_bytes());
-    let redelivered = AMQPValue::LongInt(delivery.redelivered.into());
-    trace(cx, delivery.channel, &format!("deliver.{}", record.name), message, ("redelivered", redelivered));
+    let message = (message.envelope(), message.properties(), message.body_bytes());
+    let redelivered = AMQPValue::LongInt(redelivered.into());
+    trace(cx, channel, &format!("deliver.{}", record.name), message, ("redelivered", redelivered));
 }
 
 fn trace(cx: &mut Context, channel: u16, key: &str, (envelope, raw, body): Parts<'_>, extra: (&str, AMQPValue)) {

@@ -24,7 +24,7 @@ impl Protocol for Amqp091 {
         self.decoder.needed(data)
     }
 
-    #[inline]
+    #[inline(always)]
     fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
         let Delivered { channel, consumer, tag, redelivered, ref message, .. } = delivery;
         let consumer_tag = session.consumer_tag(consumer).unwrap_or_default();

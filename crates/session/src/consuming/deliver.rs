@@ -26,10 +26,10 @@ const STREAM_BUDGET: usize = 512;
 
 impl Consuming {
     /// Assigns a tag to a delivery. Returns `None` if its consumer has ended.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn deliver(&mut self, cx: &mut Context, delivery: Delivery) -> Option<Delivered> {
         let Some(consumer) = self.consumers.get(&delivery.consumer.local) else {
-            self.requeue_orphan(cx, &delivery);
+            self.requeue_orphan(cx, delivery);
             return None;
         };
         let Delivery { consumer: id, queue, sequence, redelivered, attempts, message } = delivery;
@@ -45,17 +45,16 @@ impl Consuming {
             channel.unacked.push(Unacked { tag, queue, shard, consumer: id.local, sequence, at_ms: cx.now_ms });
             self.start_timeout(cx, timeout);
         }
-        let delivered = Delivered { channel: number, consumer: id.local, tag, redelivered, attempts, message };
         if cx.vhost().is_traced() {
-            trace::delivered(cx, queue, &delivered);
+            trace::delivered(cx, number, queue, redelivered, &message);
         }
-        Some(delivered)
+        Some(Delivered { channel: number, consumer: id.local, tag, redelivered, attempts, message })
     }
 
     /// Requeues a message that was in flight when the broker cancelled its consumer. If the consumer ended with its channel, the
     /// queue has requeued the message already and ignores this.
     #[cold]
-    fn requeue_orphan(&mut self, cx: &mut Context, delivery: &Delivery) {
+    fn requeue_orphan(&mut self, cx: &mut Context, delivery: Delivery) {
         if let Some(record) = cx.queue_by_id(delivery.queue).filter(|_| !self.channels.is_empty()) {
             cx.staging.settle(record.shard, delivery.queue, delivery.consumer, Outcome::Requeue, delivery.sequence);
         }
@@ -157,7 +156,7 @@ impl Consuming {
         }
         let delivery = Delivered { channel: number, consumer: holder, tag, redelivered, attempts, message };
         if cx.vhost().is_traced() {
-            trace::delivered(cx, queue, &delivery);
+            trace::delivered(cx, delivery.channel, queue, delivery.redelivered, &delivery.message);
         }
         cx.reply(number, Reply::Got(Some(Box::new(Got { delivery, remaining }))));
         Ok(())

@@ -35,7 +35,8 @@ impl Session {
 
     /// Handles an event from the mailbox. A delivery is returned directly, because it is the hot path. Take all outputs before the
     /// next event.
-    #[inline]
+    // Passing a delivery through calls copies it several times, which costs a sixth of the throughput of small messages.
+    #[inline(always)]
     pub fn event(&mut self, event: Event, was_paused: bool) -> Option<Delivered> {
         match event {
             Event::Deliver(delivery) if was_paused => self.consuming.deliver_after_pause(&mut self.cx, delivery),
