@@ -16,12 +16,12 @@ use hyper::server::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-use crate::read_limit::ReadLimit;
+use crate::read_limit::{Progress, ReadLimit};
 
 /// Largest head of a request, in bytes: browsers send their cookies, too.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
@@ -89,7 +89,7 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Client {
     stream: WebSocketStream<ReadLimit<TokioIo<Upgraded>>>,
-    read_limit: oneshot::Sender<()>,
+    progress: Progress,
     framing: Framing,
     authorization: Option<HeaderValue>,
 }
@@ -120,9 +120,9 @@ where
     let (upgrade, authorization) = upgrade.try_recv().map_err(|_| Error::NotAsked)?;
     let limit = Some(settings.max_message_bytes);
     let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
-    let (socket, read_limit) = ReadLimit::new(TokioIo::new(upgrade.await?));
+    let (socket, progress) = ReadLimit::new(TokioIo::new(upgrade.await?), settings.max_message_bytes);
     let stream = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-    Ok(Client { stream, read_limit, framing: settings.framing, authorization })
+    Ok(Client { stream, progress, framing: settings.framing, authorization })
 }
 
 impl Client {
@@ -138,7 +138,7 @@ impl Client {
     pub fn into_bytes(self, guard: impl Send + 'static) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(relay::BUFFER_BYTES);
         tokio::spawn(async move {
-            relay::run(self.stream, theirs, self.framing, self.read_limit).await;
+            relay::run(self.stream, theirs, self.framing, self.progress).await;
             drop(guard);
         });
         ours

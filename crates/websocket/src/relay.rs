@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
@@ -13,27 +13,28 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Error, Message, Utf8Bytes};
 
 use crate::Framing;
+use crate::read_limit::Progress;
 
 /// Bytes that are buffered in each direction. When a buffer is full, its source is not read.
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
 /// How long a client may take to read the remaining output and to complete the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Relays until one side has closed. The server's first output drops `read_limit`.
-pub(crate) async fn run<T>(
-    web: WebSocketStream<T>,
-    bytes: DuplexStream,
-    framing: Framing,
-    read_limit: oneshot::Sender<()>,
-) where
+/// Relays until one side has closed.
+pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream, framing: Framing, progress: Progress)
+where
     T: AsyncRead + AsyncWrite + Unpin,
 {
     let (sink, mut source) = web.split();
     let (mut from_server, to_server) = tokio::io::split(bytes);
     let (sink, to_server) = (Mutex::new(sink), Mutex::new(to_server));
+    let (mut received, mut answered) = (Some(progress.received), Some(progress.answered));
     let refused = {
         let inward = async {
             while let Some(message) = source.next().await {
+                if matches!(message, Ok(Message::Binary(_) | Message::Text(_))) {
+                    drop(received.take());
+                }
                 match message {
                     // After the server has closed the connection, input is discarded while its last output is sent.
                     Ok(Message::Binary(bytes)) => _ = to_server.lock().await.write_all(&bytes).await,
@@ -53,6 +54,10 @@ pub(crate) async fn run<T>(
                         tracing::warn!("WebSocket message is too large; closing the connection: {error}");
                         return Some((CloseCode::Size, "the message is too long"));
                     }
+                    Err(Error::Io(error)) if error.kind() == std::io::ErrorKind::QuotaExceeded => {
+                        tracing::warn!("WebSocket message is too large before authentication; closing the connection");
+                        return Some((CloseCode::Size, "the message is too long"));
+                    }
                     Err(error) => {
                         tracing::debug!("WebSocket connection closed: {error}");
                         return None;
@@ -62,7 +67,7 @@ pub(crate) async fn run<T>(
             None
         };
         let outward = async {
-            let (mut buffer, mut read_limit) = (BytesMut::new(), Some(read_limit));
+            let mut buffer = BytesMut::new();
             loop {
                 buffer.reserve(BUFFER_BYTES);
                 let read = from_server.read_buf(&mut buffer).await;
@@ -70,7 +75,7 @@ pub(crate) async fn run<T>(
                 if !matches!(read, Ok(1..)) {
                     return sink.send(close(CloseCode::Normal, "")).await;
                 }
-                drop(read_limit.take());
+                drop(answered.take());
                 while let Some(message) = next_message(&mut buffer, framing) {
                     sink.feed(message).await?;
                 }
@@ -131,7 +136,7 @@ mod tests {
         let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
         let config = WebSocketConfig::default().max_message_size(Some(max_message)).max_frame_size(Some(max_message));
         let server = WebSocketStream::from_raw_socket(server, Role::Server, Some(config)).await;
-        tokio::spawn(run(server, theirs, Framing::Binary, oneshot::channel().0));
+        tokio::spawn(run(server, theirs, Framing::Binary, crate::ReadLimit::new((), 0).1));
         (WebSocketStream::from_raw_socket(client, Role::Client, None).await, ours)
     }
 
