@@ -3,6 +3,7 @@
 use amqp::{PROTOCOL_HEADER, ProtocolHeader};
 use amqp10::frame::SASL_HEADER;
 use inboxes::Description;
+use queue::Message;
 use session::{Delivered, Output, Retry, Session};
 
 use crate::amqp10::Amqp10;
@@ -85,7 +86,7 @@ impl Protocol for Amqp {
     }
 
     #[inline(always)]
-    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
         selected!(self.deliver(session, wire, delivery))
     }
 

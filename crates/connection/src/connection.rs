@@ -97,10 +97,14 @@ impl<P: Protocol> Connection<P> {
                 self.protocol.describe(&self.session, &mut description);
                 // The receiver may have timed out.
                 let _ = receiver.send(description);
-            } else if !self.protocol.intercept(&mut self.session, &mut self.wire, &event)
-                && let Some(delivery) = self.session.event(event, was_paused)
-            {
-                self.protocol.deliver(&mut self.session, &mut self.wire, delivery);
+            } else if self.protocol.intercept(&mut self.session, &mut self.wire, &event) {
+                // The event was meant for the adapter.
+            } else if let Event::Deliver(delivery) = &event {
+                if let Some(delivered) = self.session.deliver(delivery, was_paused) {
+                    self.protocol.deliver(&mut self.session, &mut self.wire, delivered.with_message(&delivery.message));
+                }
+            } else {
+                self.session.event(event, was_paused);
             }
             self.take_outputs();
         }
@@ -123,7 +127,9 @@ impl<P: Protocol> Connection<P> {
 
     fn output(&mut self, output: Output) {
         match (output, self.wire.phase) {
-            (Output::Deliver(delivery), _) => self.protocol.deliver(&mut self.session, &mut self.wire, delivery),
+            (Output::Deliver(delivery), _) => {
+                self.protocol.deliver(&mut self.session, &mut self.wire, delivery.borrowed())
+            }
             (Output::Terminate(_), Phase::Closing { .. }) => {}
             (Output::Terminate(_), Phase::Handshake | Phase::Lingering { .. } | Phase::Gone) => self.hang_up(),
             (output, _) => {

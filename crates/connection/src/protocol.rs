@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use amqp::Outbox;
 use inboxes::{Description, Event};
+use queue::Message;
 use session::{Delivered, Output, Retry, Session};
 
 /// How long a client may take to answer a close, to hang up after it, or to read the last output.
@@ -31,7 +32,7 @@ pub(crate) trait Protocol: Send + 'static {
     }
 
     /// Encodes a delivery.
-    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered);
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>);
 
     /// Handles any other output of the session. [`Output::Terminate`] arrives only in [`Phase::Running`].
     fn output(&mut self, session: &mut Session, wire: &mut Wire, output: Output);

@@ -35,7 +35,7 @@ impl<K: Clone + Eq + Hash> Breakdown<K> {
         self.selected()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn of(&mut self, key: K) -> &mut Tally {
         self.select(|selected| *selected == key, || key.clone())
     }
@@ -55,6 +55,7 @@ impl<K: Clone + Eq + Hash> Breakdown<K> {
         key.and_then(|key| self.indexes.get(key)).map_or(&mut self.rest, |&index| &mut self.entries[index].1)
     }
 
+    #[cold]
     fn look_up(&mut self, key: K) {
         if let Some(&index) = self.indexes.get(&key) {
             self.selected = index;

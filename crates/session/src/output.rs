@@ -1,6 +1,6 @@
 //! What a session reports to its adapter.
 
-use std::borrow::Cow;
+use std::borrow::{Borrow, Cow};
 use std::sync::Arc;
 
 use amqp::{Properties, PropertiesBuilder, RawValue, TableWriter};
@@ -103,9 +103,9 @@ pub enum Reply {
     Committed,
 }
 
-/// A message for a consumer.
-#[derive(Debug)]
-pub struct Delivered {
+/// A message for a consumer. Adapters receive it with a borrowed message, so that the hot path copies nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct Delivered<M = Message> {
     /// The consumer's channel.
     pub channel: u16,
     /// The consumer's number, which the connection never reuses.
@@ -117,7 +117,7 @@ pub struct Delivered {
     /// How often it was returned, if its queue tracks that.
     pub attempts: Attempts,
     /// The message.
-    pub message: Message,
+    pub message: M,
 }
 
 /// A message that was fetched without a consumer.
@@ -129,14 +129,30 @@ pub struct Got {
     pub remaining: u64,
 }
 
-impl Delivered {
+impl<M> Delivered<M> {
+    /// The same delivery with another form of its message.
+    #[inline]
+    pub fn with_message<N>(&self, message: N) -> Delivered<N> {
+        let &Self { channel, consumer, tag, redelivered, attempts, .. } = self;
+        Delivered { channel, consumer, tag, redelivered, attempts, message }
+    }
+}
+
+impl<M: Borrow<Message>> Delivered<M> {
+    /// The same delivery with a borrowed message.
+    #[inline]
+    pub fn borrowed(&self) -> Delivered<&Message> {
+        self.with_message(self.message.borrow())
+    }
+
     /// The message's properties, with the delivery counts as headers if it was returned before.
     #[must_use]
     #[inline]
     pub fn properties(&self) -> Cow<'_, [u8]> {
+        let properties = self.message.borrow().properties();
         match self.attempts.acquired {
-            0 => Cow::Borrowed(self.message.properties()),
-            _ => Cow::Owned(with_attempts(self.message.properties(), self.attempts)),
+            0 => Cow::Borrowed(properties),
+            _ => Cow::Owned(with_attempts(properties, self.attempts)),
         }
     }
 }

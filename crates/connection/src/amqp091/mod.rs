@@ -8,6 +8,7 @@ mod outputs;
 mod state;
 
 use amqp::encode;
+use queue::Message;
 use session::{Delivered, Output, Retry, Session};
 
 use self::state::Adapter;
@@ -25,8 +26,8 @@ impl Protocol for Amqp091 {
     }
 
     #[inline(always)]
-    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
-        let Delivered { channel, consumer, tag, redelivered, ref message, .. } = delivery;
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
+        let Delivered { channel, consumer, tag, redelivered, message, .. } = delivery;
         let consumer_tag = session.consumer_tag(consumer).unwrap_or_default();
         encode::deliver_method(wire.outbox.buffer(), channel, consumer_tag, tag, redelivered, message.envelope());
         wire.outbox

@@ -35,13 +35,16 @@ impl Adapter<'_> {
             |handle: &u32| self.state.endpoints.get(&channel).is_some_and(|it| it.machine.credit(*handle) > 0);
         if let Some(handle) = consumer_tag.parse().ok().filter(has_credit) {
             let (tag, attempts) = (self.session.take_delivery_tag(channel), Attempts::default());
-            self.send(handle, &Delivered { channel, consumer: 0, tag, redelivered: false, attempts, message });
+            self.send(
+                handle,
+                &Delivered { channel, consumer: 0, tag, redelivered: false, attempts, message: &message },
+            );
         }
     }
 
     /// Sends a message over a link.
-    pub(super) fn send(&mut self, handle: u32, delivery: &Delivered) {
-        let &Delivered { channel: number, redelivered, attempts, ref message, .. } = delivery;
+    pub(super) fn send(&mut self, handle: u32, delivery: &Delivered<&Message>) {
+        let &Delivered { channel: number, redelivered, attempts, message, .. } = delivery;
         let Some(endpoint) = self.state.endpoints.get_mut(&number) else { return };
         let (delivery_id, body) = (id_of(delivery.tag), message.body_bytes());
         let is_first = !redelivered && attempts == Attempts::default();

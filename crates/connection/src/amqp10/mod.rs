@@ -20,6 +20,7 @@ mod stream_filters;
 use amqp10::opening::{LoginOutcome, login_outcome};
 use amqp10::{Condition, Error};
 use inboxes::Description;
+use queue::Message;
 use session::{Delivered, Output, Retry, Session};
 
 pub(crate) use self::state::Amqp10;
@@ -35,7 +36,7 @@ impl Protocol for Amqp10 {
         self.decoder.needed(data)
     }
 
-    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
         if let Some(handle) = session.consumer_tag(delivery.consumer).and_then(|tag| tag.parse().ok()) {
             Adapter { state: self, session, wire }.send(handle, &delivery);
         }

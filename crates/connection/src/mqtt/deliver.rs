@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mqtt::convert::{Expiry, remaining_secs};
 use mqtt::encode::PublishHead;
 use mqtt::{Ack, AckKind, MAX_PACKET_BYTES, Property, Qos, Reason, SubscriptionOptions, Version, topic};
-use queue::{Outcome, Sequence};
+use queue::{Message, Outcome, Sequence};
 use runtime::clock;
 use rustc_hash::FxHashMap;
 use session::{Delivered, Tags, delivery_cost};
@@ -153,20 +153,20 @@ impl Outbound {
 
 impl Adapter<'_> {
     #[inline]
-    pub(super) fn deliver(&mut self, delivered: Delivered, sequence: Option<Sequence>) {
+    pub(super) fn deliver(&mut self, delivered: Delivered<&Message>, sequence: Option<Sequence>) {
         let needs_window = Some(delivered.consumer) != self.mqtt.subscriptions.queue_consumers[0];
         if self.is_closing() {
             // The end of the session requeues it.
         } else if needs_window && (!self.mqtt.outbound.has_room() || !self.mqtt.outbound.waiting.is_empty()) {
-            self.session.defer_delivery(delivery_cost(&delivered.message));
-            self.mqtt.outbound.waiting.push_back((delivered, sequence));
+            self.session.defer_delivery(delivery_cost(delivered.message));
+            self.mqtt.outbound.waiting.push_back((delivered.with_message(delivered.message.clone()), sequence));
         } else {
             self.send_delivery(&delivered, sequence);
         }
     }
 
     #[inline]
-    fn send_delivery(&mut self, delivered: &Delivered, sequence: Option<Sequence>) {
+    fn send_delivery(&mut self, delivered: &Delivered<&Message>, sequence: Option<Sequence>) {
         let mut topic = std::mem::take(&mut self.mqtt.outbound.topic);
         let tag =
             if Some(delivered.consumer) == self.mqtt.subscriptions.queue_consumers[0] { 0 } else { delivered.tag };
@@ -190,12 +190,12 @@ impl Adapter<'_> {
     #[inline]
     fn outgoing<'a>(
         &mut self,
-        delivered: &Delivered,
+        delivered: &Delivered<&Message>,
         sequence: Option<Sequence>,
         tag: u64,
         topic: &'a mut String,
     ) -> Result<Outgoing<'a>, Outcome> {
-        let (message, is_v5, mut properties) = (&delivered.message, self.mqtt.version == Version::V5, Vec::new());
+        let (message, is_v5, mut properties) = (delivered.message, self.mqtt.version == Version::V5, Vec::new());
         let (_, key) = shards::split_envelope(message.envelope());
         let stored = amqp::Properties::from_raw_trusted(message.properties());
         let stored =
@@ -361,7 +361,7 @@ impl Adapter<'_> {
             && let Some((delivered, sequence)) = self.mqtt.outbound.waiting.pop_front()
         {
             self.session.undefer_deliveries(delivery_cost(&delivered.message));
-            self.send_delivery(&delivered, sequence);
+            self.send_delivery(&delivered.borrowed(), sequence);
         }
         while self.mqtt.outbound.can_send_retained(self.wire) {
             self.send_next_retained();

@@ -21,7 +21,7 @@ use mqtt::convert::Mapping;
 use mqtt::topic::KeyMapping;
 use mqtt::{AckKind, FixedHeader, Packet, Reason, Version, encode};
 use node::{MqttSettings, Node};
-use queue::{Sequence, Token};
+use queue::{Message, Sequence, Token};
 use session::{Delivered, ErrorKind, Output, Refusal, Session};
 
 use self::connect::Connecting;
@@ -191,7 +191,7 @@ impl Protocol for Mqtt {
     }
 
     #[inline]
-    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
         let sequence = self.sequence.take();
         self.with(session, wire).deliver(delivery, sequence);
     }
@@ -407,7 +407,7 @@ impl Adapter<'_> {
             Output::Confirms { confirms, .. } => self.confirmed(&confirms),
             Output::Resumed => self.mqtt.awaits_retry = false,
             _ if self.is_closing() => {}
-            Output::Deliver(delivered) => self.deliver(delivered, None),
+            Output::Deliver(delivered) => self.deliver(delivered.borrowed(), None),
             Output::Reply { reply, .. } => self.request_replied(reply.map(Some)),
             Output::Authenticated(result) => self.authenticated(result.is_ok()),
             Output::Opened(result) => self.opened(result),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::BufMut as _;
+use queue::Message;
 use session::{Delivered, Output, Retry, Session};
 use stomp::{Decoder, Rejection, padding};
 
@@ -70,10 +71,10 @@ impl Protocol for Stomp {
         !self.state.steps.is_empty() && runner::advance(&mut self.context(session, wire))
     }
 
-    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered) {
+    fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
         let Some(tag) = session.consumer_tag(delivery.consumer) else { return };
         let (number, properties) = (delivery.tag, delivery.properties());
-        self.state.write_message(&mut wire.outbox, tag, number, delivery.redelivered, &delivery.message, &properties);
+        self.state.write_message(&mut wire.outbox, tag, number, delivery.redelivered, delivery.message, &properties);
     }
 
     fn output(&mut self, session: &mut Session, wire: &mut Wire, output: Output) {

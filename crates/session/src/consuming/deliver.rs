@@ -27,13 +27,13 @@ const STREAM_BUDGET: usize = 512;
 impl Consuming {
     /// Assigns a tag to a delivery. Returns `None` if its consumer has ended.
     #[inline(always)]
-    pub(crate) fn deliver(&mut self, cx: &mut Context, delivery: Delivery) -> Option<Delivered> {
+    pub(crate) fn deliver(&mut self, cx: &mut Context, delivery: &Delivery) -> Option<Delivered<()>> {
         let Some(consumer) = self.consumers.get(&delivery.consumer.local) else {
             self.requeue_orphan(cx, delivery);
             return None;
         };
-        let Delivery { consumer: id, queue, sequence, redelivered, attempts, message } = delivery;
-        self.unwritten_bytes += delivery_cost(&message);
+        let &Delivery { consumer: id, queue, sequence, redelivered, attempts, ref message } = delivery;
+        self.unwritten_bytes += delivery_cost(message);
         let &Consumer { channel: number, no_ack, shard, timeout, .. } = consumer;
         let channel = self.channels.get_mut(&number)?;
         let tag = channel.take_tag();
@@ -46,15 +46,15 @@ impl Consuming {
             self.start_timeout(cx, timeout);
         }
         if cx.vhost().is_traced() {
-            trace::delivered(cx, number, queue, redelivered, &message);
+            trace::delivered(cx, number, queue, redelivered, message);
         }
-        Some(Delivered { channel: number, consumer: id.local, tag, redelivered, attempts, message })
+        Some(Delivered { channel: number, consumer: id.local, tag, redelivered, attempts, message: () })
     }
 
     /// Requeues a message that was in flight when the broker cancelled its consumer. If the consumer ended with its channel, the
     /// queue has requeued the message already and ignores this.
     #[cold]
-    fn requeue_orphan(&mut self, cx: &mut Context, delivery: Delivery) {
+    fn requeue_orphan(&mut self, cx: &mut Context, delivery: &Delivery) {
         if let Some(record) = cx.queue_by_id(delivery.queue).filter(|_| !self.channels.is_empty()) {
             cx.staging.settle(record.shard, delivery.queue, delivery.consumer, Outcome::Requeue, delivery.sequence);
         }
@@ -64,7 +64,7 @@ impl Consuming {
     /// Handles a delivery that was in the mailbox while the process was paused. Another leader may have given the message to another
     /// consumer since, so it is requeued and the current leader decides.
     #[cold]
-    pub(crate) fn deliver_after_pause(&mut self, cx: &mut Context, delivery: Delivery) -> Option<Delivered> {
+    pub(crate) fn deliver_after_pause(&mut self, cx: &mut Context, delivery: &Delivery) -> Option<Delivered<()>> {
         // A delivery without acknowledgement has left its queue, and no other node has the queues in this node's memory.
         let is_at_risk =
             |consumer: &&Consumer| !consumer.no_ack && consumer.shard >= cx.node.shards().local_shard_count();
@@ -185,7 +185,8 @@ impl Consuming {
         }
         let (queue, sequence, attempts) = (consumer.queue, Sequence(offset), Attempts::default());
         let consumer = cx.consumer_id(number);
-        self.deliver(cx, Delivery { consumer, queue, sequence, redelivered: false, attempts, message })
+        let delivery = Delivery { consumer, queue, sequence, redelivered: false, attempts, message };
+        Some(self.deliver(cx, &delivery)?.with_message(delivery.message))
     }
 
     /// A background thread has read chunks for a consumer.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use amqp::{Exception, MethodId, ReplyCode};
 use inboxes::Event;
 use metadata::Applied;
-use queue::Token;
+use queue::{Delivery, Token};
 use shards::Turn;
 use topology::auth::{Access, Permission, Resource};
 
@@ -33,19 +33,24 @@ impl Session {
         self.cx.node.cluster().resumed_from_pause(&mut self.resumed_at)
     }
 
-    /// Handles an event from the mailbox. A delivery is returned directly, because it is the hot path. Take all outputs before the
-    /// next event.
-    // Passing a delivery through calls copies it several times, which costs a sixth of the throughput of small messages.
-    #[inline(always)]
+    /// Handles an event from the mailbox, and returns the delivery if it is one. Take all outputs before the next event.
+    #[inline]
     pub fn event(&mut self, event: Event, was_paused: bool) -> Option<Delivered> {
-        match event {
-            Event::Deliver(delivery) if was_paused => self.consuming.deliver_after_pause(&mut self.cx, delivery),
-            Event::Deliver(delivery) => self.consuming.deliver(&mut self.cx, delivery),
-            event => {
-                self.other_event(event, was_paused);
-                None
-            }
+        if let Event::Deliver(delivery) = event {
+            return Some(self.deliver(&delivery, was_paused)?.with_message(delivery.message));
         }
+        self.other_event(event, was_paused);
+        None
+    }
+
+    /// Like [`event`](Self::event) for a delivery, but the message stays with the caller. Moving it through the calls costs a sixth
+    /// of the throughput of small messages.
+    #[inline(always)]
+    pub fn deliver(&mut self, delivery: &Delivery, was_paused: bool) -> Option<Delivered<()>> {
+        if was_paused {
+            return self.consuming.deliver_after_pause(&mut self.cx, delivery);
+        }
+        self.consuming.deliver(&mut self.cx, delivery)
     }
 
     /// The next result or notification.
