@@ -183,6 +183,8 @@ fn the_leader_locator_comes_from_the_policy_the_argument_or_the_configuration() 
 fn a_transferred_leader_stays_until_a_rebalance() {
     let mut cluster = balanced_cluster("");
     declare(cluster.node(0), "q", SHARDS, &balanced());
+    // The first elections can give each node four shards that are not its own. A rebalance waits for the assigned leaders.
+    eventually("the leaders are the assigned ones", || cluster.node(0).ctl(&["rebalance", "all"]).status.success());
     let before = leaders(cluster.node(0));
     let (queue, _) = before.iter().find(|(_, leader)| *leader != "c").expect("the queues are spread");
     eventually("c takes over", || cluster.node(0).ctl(&["transfer_leadership", queue, "c"]).status.success());
