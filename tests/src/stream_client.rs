@@ -255,7 +255,7 @@ impl<S: Read + Write> Client<S> {
 
     // ---- what comes -------------------------------------------------------------------------------------------------
 
-    /// Waits for something: `take` answers what it is, or `None` for what is to be passed over.
+    /// Reads frames until `take` returns a value. Frames for which it returns `None` are skipped.
     ///
     /// # Errors
     /// The connection ended.

@@ -97,10 +97,6 @@ pub(crate) struct Channels {
 }
 
 impl Channels {
-    pub(crate) fn len(&self) -> usize {
-        self.open.len()
-    }
-
     pub(crate) fn numbers(&self) -> Vec<u16> {
         self.open.keys().copied().collect()
     }

@@ -369,11 +369,6 @@ impl Session {
 
 /// Channels, and the end of the session.
 impl Session {
-    /// The number of open channels.
-    pub fn channel_count(&self) -> usize {
-        self.cx.channels.len()
-    }
-
     /// Opens a channel with an unused number other than zero.
     pub fn open_channel(&mut self, channel: u16) -> Result {
         self.cx.check_lease()?;

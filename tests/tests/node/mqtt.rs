@@ -42,7 +42,7 @@ fn pubacks_keep_their_order_and_report_missing_subscribers_and_full_queues() {
     node.ctl_ok(&["set_policy", "p", "^full$", r#"{"max-length": 1, "overflow": "reject-publish"}"#]);
     let _durable = Connect::persistent("durable").to(&node).subscribed("durable", 1);
     let mut client = Connect::clean("c").to(&node);
-    let messages = (1..).zip(["durable", "nobody", "full", "full", "durable"]);
+    let messages = (1..).zip(["durable", "unbound", "full", "full", "durable"]);
     client.send(
         &messages.flat_map(|(id, topic)| Publish { id, ..Publish::new(topic, "", 1) }.bytes(5)).collect::<Vec<_>>(),
     );

@@ -45,16 +45,7 @@ impl MqttDraft {
                     _ => return Err("expected distinguished_name or subject_alternative_name".to_owned()),
                 });
             }
-            ["ssl_cert_login_san_type"] => {
-                self.name_type = match value {
-                    "dns" => NameType::Dns,
-                    "ip" => NameType::Ip,
-                    "email" => NameType::Email,
-                    "uri" => NameType::Uri,
-                    "other_name" => NameType::Other,
-                    _ => return Err("expected dns, ip, email, uri or other_name".to_owned()),
-                };
-            }
+            ["ssl_cert_login_san_type"] => self.name_type = super::tls::san_type(value)?,
             ["ssl_cert_login_san_index"] => self.name_index = integer(value, "an index", 0..=max_u16)?,
             ["vhost"] => settings.vhost = name(value)?,
             ["exchange"] => settings.exchange = name(value)?,

@@ -147,16 +147,7 @@ impl TlsDraft {
                     _ => return Err("expected distinguished_name, common_name or subject_alternative_name".to_owned()),
                 };
             }
-            ["ssl_cert_login_san_type"] => {
-                self.name_type = match value {
-                    "dns" => NameType::Dns,
-                    "ip" => NameType::Ip,
-                    "email" => NameType::Email,
-                    "uri" => NameType::Uri,
-                    "other_name" => NameType::Other,
-                    _ => return Err("expected dns, ip, email, uri or other_name".to_owned()),
-                };
-            }
+            ["ssl_cert_login_san_type"] => self.name_type = san_type(value)?,
             ["ssl_cert_login_san_index"] => self.name_index = integer(value, "an index", 0..=MAX_NAMES)?,
             ["management", "ssl", rest @ ..] => return self.management.set(rest, value, place),
             ["prometheus", "ssl", rest @ ..] => return self.prometheus.set(rest, value, place),
@@ -457,3 +448,15 @@ impl Options {
 #[cfg(test)]
 #[path = "tls_tests.rs"]
 mod tests;
+
+/// Parses the type of a subject alternative name.
+pub(super) fn san_type(value: &str) -> Result<NameType, String> {
+    match value {
+        "dns" => Ok(NameType::Dns),
+        "ip" => Ok(NameType::Ip),
+        "email" => Ok(NameType::Email),
+        "uri" => Ok(NameType::Uri),
+        "other_name" => Ok(NameType::Other),
+        _ => Err("expected dns, ip, email, uri or other_name".to_owned()),
+    }
+}

@@ -43,7 +43,7 @@ fn a_client_that_has_ended_since_it_asked_keeps_no_message_when_its_node_leads_n
         assert_eq!(scenario.roles(queue)[0], leader);
         scenario.move_leader(group_of(queue), next);
         let drainer = scenario.drainer(other, queue);
-        scenario.until(2000, "the second message is with nobody", |scenario| {
+        scenario.until(2000, "the second message is not delivered", |scenario| {
             scenario.clients[drainer].taken.iter().any(|(_, message)| *message == 2)
         });
     }

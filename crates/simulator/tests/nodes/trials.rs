@@ -88,7 +88,7 @@ impl Scenario {
         self.pass(500);
     }
 
-    /// Who leads after a crash waits for consumers; if the node that led before is back, it leads again soon, and waits anew.
+    /// After a crash, the new leader waits for consumers to return. If the previous leader takes over again, that wait restarts.
     fn until_gone(&mut self, queue: QueueRef) {
         self.until(2 * RETURN_MS, "an auto-delete queue stays", |scenario| {
             scenario.world.processes().all(|process| find(process, queue.number).is_none())
@@ -186,7 +186,7 @@ fn what_waits_for_a_connection_when_its_node_is_stopped_goes_back() {
     scenario.world.hosts[leader].paused_until = scenario.world.now + STOPPED_MS;
     let drainer = scenario.drainer(other, queue);
     scenario.pass(STOPPED_MS - 1);
-    assert_eq!(scenario.clients[drainer].taken.len(), 2, "others get what nobody has seen");
+    assert_eq!(scenario.clients[drainer].taken.len(), 2, "undelivered messages go to other consumers");
     [client, getter].into_iter().for_each(|client| scenario.clients[client].poll_at = 0);
     scenario.pass(STOPPED_MS);
     scenario.clients.truncate(2);
@@ -337,8 +337,8 @@ fn an_auto_delete_queue_stays_while_a_consumer_comes_back_and_over_a_start_of_al
     scenario.until_gone(queue);
 }
 
-/// A client hears that its queue is declared, and tells a publisher elsewhere. That one's node led the metadata a moment ago, and has heard neither of the
-/// queue nor of its successor: were it sure of what it knows, it would confirm messages that nobody has.
+/// A client declares a queue and notifies a publisher on the previous metadata leader. That node knows neither the queue nor the new
+/// leader. If it trusted its metadata, it would confirm messages that no queue has stored.
 #[test]
 fn a_leader_whose_links_are_reset_at_the_other_ends_relies_on_its_metadata_no_more_when_others_change_it() {
     for seed in 0..8 {
