@@ -27,10 +27,7 @@ enum Header<'a> {
 /// If the message is larger than 4 GiB, which no limit allows.
 pub fn from_client(message: &Message<'_>, out: &mut Vec<u8>) -> u32 {
     let start = out.len();
-    if says_little(message)
-        && let Some(data) = plain_data(message)
-    {
-        let properties = if message.header.durable { &DURABLE[..] } else { &[0, 0] };
+    if let Some((properties, data)) = bare_parts(message) {
         out.extend_from_slice(properties);
         out.extend_from_slice(data);
         return properties.len() as u32;
@@ -42,6 +39,14 @@ pub fn from_client(message: &Message<'_>, out: &mut Vec<u8>) -> u32 {
         None => out.extend_from_slice(message.body),
     }
     u32::try_from(properties_bytes).expect("messages are smaller than 4 GiB")
+}
+
+/// The 0-9-1 properties and body of a message that needs no conversion, because it has only data and a durability flag.
+#[inline]
+#[must_use]
+pub fn bare_parts<'a>(message: &Message<'a>) -> Option<(&'static [u8], &'a [u8])> {
+    let data = says_little(message).then(|| plain_data(message))??;
+    Some((if message.header.durable { &DURABLE } else { &[0, 0] }, data))
 }
 
 /// Whether a message says nothing but that it is durable, and what it has to say: many do not.

@@ -28,7 +28,7 @@ mod table;
 mod to_client;
 
 pub use annotate::{added_annotations, annotated, merged_annotations};
-pub use from_client::from_client;
+pub use from_client::{bare_parts, from_client};
 pub use heads::LastHead;
 pub use kept::Kept;
 pub use table::{InvalidTable, to_table};

@@ -127,12 +127,12 @@ impl Adapter<'_> {
                 return Err(refused(Condition::NotImplemented, "Dynamic target not supported"));
             }
             self.check_write("")?;
-            let sender = Sender { exchange: Some(String::new()), key: None, temporary: None };
+            let sender = Sender::new(Some(String::new()), None);
             return self.begin_steps(number, link, "", vec![DECLARE_TEMPORARY], Role::Sender(sender));
         }
         let (found, durable) = (self.find_target(&target)?, target.durable > 0);
         let Some(Target { exchange, routing_key, queue }) = found else {
-            let sender = Sender { exchange: None, key: None, temporary: None };
+            let sender = Sender::new(None, None);
             return self.begin_steps(number, link, "", Vec::new(), Role::Sender(sender));
         };
         let (mut steps, mut declared) = (Vec::new(), String::new());
@@ -146,7 +146,7 @@ impl Adapter<'_> {
             }
         }
         self.check_write(&exchange)?;
-        let sender = Sender { exchange: Some(exchange), key: routing_key, temporary: None };
+        let sender = Sender::new(Some(exchange), routing_key);
         self.begin_steps(number, link, &declared, steps, Role::Sender(sender))
     }
 

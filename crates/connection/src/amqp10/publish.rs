@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use amqp::{MAX_NAME_BYTES, Properties};
-use amqp10::convert::from_client;
+use amqp10::convert::{bare_parts, from_client};
 use amqp10::message::{Message, term};
 use amqp10::performative::Transfer;
 use amqp10::session::{Arrived, Fate};
@@ -115,45 +115,12 @@ impl Adapter<'_> {
     /// Returns whether the message is unsettled and reached no queue.
     fn try_publish(&mut self, number: u16, arrived: &Arrived<'_>) -> Result<bool, PublishError> {
         let Arrived { handle, delivery_id, settled, .. } = *arrived;
-        let detach = |condition, text: &str| PublishError::from(Fault::Link(handle, Error::new(condition, text)));
-        let message =
-            Message::decode(&arrived.message).map_err(|error| detach(Condition::DecodeError, &error.to_string()))?;
-        let sender = self.sender(number, handle).expect("only senders publish");
-        let bad_address = if sender.exchange.is_some() { PublishError::Link } else { PublishError::Message };
-        let (exchange, key) = match &sender.exchange {
-            Some(exchange) => {
-                let key = sender.key.as_deref().or(message.properties.subject).unwrap_or_default();
-                (Cow::Borrowed(exchange.as_str()), Cow::Borrowed(key))
-            }
-            None => self.anonymous_target(handle, &message).map(|(exchange, key)| (exchange.into(), key.into()))?,
+        let message = Message::decode(&arrived.message)
+            .map_err(|error| detach(handle, Condition::DecodeError, &error.to_string()))?;
+        let published = match self.publish_bare(number, handle, &message) {
+            Some(published) => published,
+            None => self.publish_converted(number, arrived, &message)?,
         };
-        if !message.annotations.is_empty()
-            && let Some(copies) = message.annotation("x-cc").filter(|copies| !is_list_of_text(*copies))
-        {
-            let text = format!("bad value for 'x-cc' message-annotation: {}", term(copies));
-            return Err(bad_address(Error::new(Condition::InvalidField, text)));
-        }
-        let mut record = begin_record(&exchange, &key, arrived.message.len() + CONVERSION_BYTES).map_err(|_| {
-            let text = format!("exchange name and routing key must not exceed {MAX_NAME_BYTES} bytes each");
-            bad_address(Error::new(Condition::InvalidField, text))
-        })?;
-        record.properties_bytes = from_client(&message, &mut record.bytes);
-        if self.session.node().cluster().earlier_node().is_some() {
-            drop_sections(&mut record);
-        }
-        if message.properties.user_id.is_some() {
-            let checked = self.session.check_user_id(&Properties::from_raw_trusted(record.parts().1));
-            checked.map_err(|refusal| detach(Condition::UnauthorizedAccess, refusal.text()))?;
-        }
-        let options = PublishOptions { mandatory: !settled, allows_scalar_cc: true };
-        let published = self.session.publish(number, &mut record, options).map_err(|error| match &error {
-            session::Error::Refused(refusal) => match refusal.kind() {
-                ErrorKind::NotFound => bad_address(error_of(refusal)),
-                ErrorKind::PermissionDenied | ErrorKind::AccessRefused => error.into(),
-                _ => Fault::Link(handle, error_of(refusal)).into(),
-            },
-            session::Error::Retry(_) => error.into(),
-        })?;
         let (is_released, route) = (published.is_unroutable && !settled, published.rejectable_route);
         let endpoint = self.endpoint(number);
         if endpoint.published.is_empty() {
@@ -168,6 +135,60 @@ impl Adapter<'_> {
             has_outcome: false,
         });
         Ok(is_released)
+    }
+
+    /// The fast path: a small message that needs no conversion, on a link with a fixed and cached route.
+    #[inline]
+    fn publish_bare(&mut self, number: u16, handle: u32, message: &Message<'_>) -> Option<session::Published> {
+        let (properties, body) = bare_parts(message)?;
+        let Link::Sender(sender) = self.state.endpoints.get(&number)?.links.get(&handle)? else { return None };
+        let envelope = sender.envelope.as_deref()?;
+        self.session.publish_run(number)?.publish_numbered(envelope, Properties::from_raw_trusted(properties), body)
+    }
+
+    fn publish_converted(
+        &mut self,
+        number: u16,
+        arrived: &Arrived<'_>,
+        message: &Message<'_>,
+    ) -> Result<session::Published, PublishError> {
+        let Arrived { handle, settled, .. } = *arrived;
+        let sender = self.sender(number, handle).expect("only senders publish");
+        let bad_address = if sender.exchange.is_some() { PublishError::Link } else { PublishError::Message };
+        let (exchange, key) = match &sender.exchange {
+            Some(exchange) => {
+                let key = sender.key.as_deref().or(message.properties.subject).unwrap_or_default();
+                (Cow::Borrowed(exchange.as_str()), Cow::Borrowed(key))
+            }
+            None => self.anonymous_target(handle, message).map(|(exchange, key)| (exchange.into(), key.into()))?,
+        };
+        if !message.annotations.is_empty()
+            && let Some(copies) = message.annotation("x-cc").filter(|copies| !is_list_of_text(*copies))
+        {
+            let text = format!("bad value for 'x-cc' message-annotation: {}", term(copies));
+            return Err(bad_address(Error::new(Condition::InvalidField, text)));
+        }
+        let mut record = begin_record(&exchange, &key, arrived.message.len() + CONVERSION_BYTES).map_err(|_| {
+            let text = format!("exchange name and routing key must not exceed {MAX_NAME_BYTES} bytes each");
+            bad_address(Error::new(Condition::InvalidField, text))
+        })?;
+        record.properties_bytes = from_client(message, &mut record.bytes);
+        if self.session.node().cluster().earlier_node().is_some() {
+            drop_sections(&mut record);
+        }
+        if message.properties.user_id.is_some() {
+            let checked = self.session.check_user_id(&Properties::from_raw_trusted(record.parts().1));
+            checked.map_err(|refusal| detach(handle, Condition::UnauthorizedAccess, refusal.text()))?;
+        }
+        let options = PublishOptions { mandatory: !settled, allows_scalar_cc: true };
+        self.session.publish(number, &mut record, options).map_err(|error| match &error {
+            session::Error::Refused(refusal) => match refusal.kind() {
+                ErrorKind::NotFound => bad_address(error_of(refusal)),
+                ErrorKind::PermissionDenied | ErrorKind::AccessRefused => error.into(),
+                _ => Fault::Link(handle, error_of(refusal)).into(),
+            },
+            session::Error::Retry(_) => error.into(),
+        })
     }
 
     /// The exchange and routing key of a message on a link to the anonymous terminus.
@@ -225,6 +246,10 @@ impl Adapter<'_> {
             machine.confirmed(messages[0], u32::try_from(messages.len()).unwrap_or(u32::MAX), out);
         }
     }
+}
+
+fn detach(handle: u32, condition: Condition, text: &str) -> PublishError {
+    Fault::Link(handle, Error::new(condition, text)).into()
 }
 
 /// Drops the AMQP 1.0 sections of a message, because nodes of earlier releases would pass them on to clients.

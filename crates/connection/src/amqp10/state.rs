@@ -95,8 +95,20 @@ pub(super) struct Sender {
     pub(super) exchange: Option<String>,
     /// `None` if the subject of each message is its routing key.
     pub(super) key: Option<String>,
+    /// The exchange and the routing key as two short strings, if the link fixes both.
+    pub(super) envelope: Option<Box<[u8]>>,
     /// The queue that is deleted with the link.
     pub(super) temporary: Option<Box<str>>,
+}
+
+impl Sender {
+    pub(super) fn new(exchange: Option<String>, key: Option<String>) -> Self {
+        let record = exchange
+            .as_ref()
+            .zip(key.as_ref())
+            .and_then(|(exchange, key)| session::begin_record(exchange, key, 0).ok());
+        Self { exchange, key, envelope: record.map(|record| record.bytes[..].into()), temporary: None }
+    }
 }
 
 /// A published message whose outcome is not known yet.

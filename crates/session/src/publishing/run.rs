@@ -16,6 +16,7 @@ use super::router::Router;
 use super::{confirm_with_turn, publish_id};
 use crate::context::Context;
 use crate::direct_reply;
+use crate::output::Published;
 
 // The flags of the properties that may need a check before routing (AMQP 0-9-1 section 4.2.6.1).
 const HEADERS: u16 = 1 << 13;
@@ -76,6 +77,21 @@ impl<'m> PublishRun<'_, 'm> {
         self.counters.routed(route);
         self.messages += 1;
         true
+    }
+
+    /// Like [`publish`](Self::publish), with the result that [`Session::publish`](crate::Session::publish) would have.
+    #[inline]
+    pub fn publish_numbered(
+        &mut self,
+        envelope: &'m [u8],
+        properties: Properties<'_>,
+        body: &[u8],
+    ) -> Option<Published> {
+        let number = self.confirms.as_ref().map_or(0, |confirms| confirms.next_number());
+        self.publish(envelope, properties, body).then(|| {
+            let rejectable_route = self.last.filter(|(_, route)| route.may_refuse).map(|(_, route)| Arc::clone(route));
+            Published { number, is_unroutable: false, rejectable_route }
+        })
     }
 }
 
