@@ -33,6 +33,10 @@ const READS_PER_TURN: usize = 2;
 const MAX_IO_SLICES: usize = 64;
 /// Unhandled input up to this size is copied to a small buffer between reads, so that the read buffer returns to its pool.
 const SMALL_REST: usize = 4096;
+/// A frame of this size is read by itself.
+const LARGE_FRAME_BYTES: usize = pool::READ_BYTES / 2;
+/// What is read beyond a large frame: enough for the small frames that usually precede the next large one, and for its header.
+const LOOKAHEAD_BYTES: usize = 1024;
 /// The polls after which a connection counts as long-lived. A client that connects, declares, publishes and leaves needs fewer.
 const BRIEF_POLLS: u32 = 32;
 /// An event buffer that has grown beyond this capacity is freed.
@@ -266,9 +270,9 @@ impl<P: Protocol> ConnectionTask<P> {
         if !self.connection.wants_input() || self.connection.is_gone() {
             return Poll::Pending;
         }
-        self.make_room();
+        let end = self.make_room();
         let Some(stream) = &mut self.stream else { return Poll::Ready(Err(())) };
-        let mut buffer = ReadBuf::new(&mut self.input[self.input_bytes..]);
+        let mut buffer = ReadBuf::new(&mut self.input[self.input_bytes..end]);
         let polled = match stream {
             Socket::Plain(stream) => Pin::new(stream).poll_read(context, &mut buffer),
             Socket::Pipe(pipe) => Pin::new(&mut pipe.bytes).poll_read(context, &mut buffer),
@@ -290,7 +294,7 @@ impl<P: Protocol> ConnectionTask<P> {
                     return Poll::Ready(Err(()));
                 }
                 self.input_bytes += bytes;
-                let is_full = self.input_bytes == self.input.len();
+                let is_full = self.input_bytes == end;
                 if is_full {
                     self.connection.session.expect_bytes(READS_PER_TURN * pool::READ_BYTES);
                 }
@@ -311,10 +315,12 @@ impl<P: Protocol> ConnectionTask<P> {
         }
     }
 
-    /// Makes `input` large enough for another read, and for the whole current frame.
-    fn make_room(&mut self) {
+    /// Makes `input` large enough for another read, and for the whole current frame. Returns where the read ends.
+    fn make_room(&mut self) -> usize {
         let frame = self.connection.frame_bytes(&self.input[..self.input_bytes]).unwrap_or(0);
-        let wanted = frame.max(self.input_bytes + 1);
+        // A read stops soon after a large frame, so that little of the next frame has to be moved to the front of the buffer.
+        let is_large = frame >= LARGE_FRAME_BYTES && frame > self.input_bytes;
+        let wanted = if is_large { frame + LOOKAHEAD_BYTES } else { frame.max(self.input_bytes + 1) };
         if self.input.len() < pool::READ_BYTES || self.input.len() < wanted {
             let mut buffer = pool::take_read();
             if buffer.len() < wanted {
@@ -324,6 +330,7 @@ impl<P: Protocol> ConnectionTask<P> {
             self.input = buffer;
         }
         debug_assert!(self.input_bytes < self.input.len(), "there is room to read");
+        if is_large { wanted } else { self.input.len().min(wanted.max(pool::READ_BYTES).max(2 * self.input_bytes)) }
     }
 
     /// Keeps the unhandled input in as little memory as possible.

@@ -19,6 +19,8 @@ use crate::shards::Shards;
 const HAND_OVER_BYTES: usize = 32 * 1024;
 /// A message this large gets a buffer of its own when it is complete.
 pub const OWN_BUFFER_BYTES: usize = 16 * 1024;
+/// A message this large becomes a log entry of its own. A smaller one costs less to copy than an entry does.
+const OWN_ENTRY_BYTES: usize = 48 * 1024;
 /// What an op counts for in the bytes in flight, beside its message.
 const OP_BYTES: usize = 96;
 
@@ -282,11 +284,12 @@ impl Staging {
             };
             if shards.is_durable(index) {
                 let turn = if sole && own.is_empty() { Turn::Whole(&mut self.data) } else { Turn::Part(&self.data) };
-                for entry in durable_entries(ops, turn, &own) {
-                    let bytes = entry.payload.len();
-                    let buffers =
-                        if entry.payload.is_empty() { Vec::new() } else { vec![hold(entry.payload, shards.memory())] };
-                    send(&mut self.next_number, entry.ops, buffers, bytes);
+                // A client that waits for its turn may be committing a transaction, which is split as little as possible.
+                let shares_from = if urgent { usize::MAX } else { OWN_ENTRY_BYTES };
+                for DurableEntry { ops, copied, shared } in durable_entries(ops, turn, &own, shares_from) {
+                    let payload = shared.or_else(|| (!copied.is_empty()).then(|| hold(copied, shards.memory())));
+                    let bytes = payload.as_ref().map_or(0, Bytes::len);
+                    send(&mut self.next_number, ops, payload.into_iter().collect(), bytes);
                 }
                 continue;
             }
@@ -345,52 +348,46 @@ enum Turn<'a> {
     Part(&'a [u8]),
 }
 
-/// A batch for a durable shard: its payload is what goes to the log.
+/// A batch for a durable shard. Its messages are in one of the two buffers, which goes to the log as it is.
+#[derive(Default)]
 struct DurableEntry {
     ops: Vec<Op>,
-    payload: Vec<u8>,
+    copied: Vec<u8>,
+    /// The buffer of a single large message.
+    shared: Option<Bytes>,
 }
 
-/// Cuts ops into batches whose messages make log entries of a bounded size. The shard's leader puts what is said of them behind.
-fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes]) -> Vec<DurableEntry> {
-    let messages = ops.iter().any(|op| matches!(op, Op::Enqueue(_)));
+/// Splits ops into batches whose messages make log entries of a bounded size. A message in its own buffer is not copied if it has
+/// at least `shares_from` bytes.
+fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usize) -> Vec<DurableEntry> {
     let data = match turn {
-        // A few small messages are copied, so that the buffer stays with its thread.
-        Turn::Whole(data) if messages && data.len() < HAND_OVER_BYTES => {
-            return vec![DurableEntry { ops, payload: data.clone() }];
+        Turn::Whole(data) if ops.iter().any(|op| matches!(op, Op::Enqueue(_))) => {
+            // A few small messages are copied, so that the buffer stays with its thread.
+            let copied = if data.len() < HAND_OVER_BYTES { data.clone() } else { std::mem::take(data) };
+            return vec![DurableEntry { ops, copied, shared: None }];
         }
-        Turn::Whole(data) if messages => {
-            // The messages lie already as they are to be logged.
-            return vec![DurableEntry { ops, payload: std::mem::take(data) }];
-        }
-        Turn::Whole(data) => &*data,
+        Turn::Whole(_) => return vec![DurableEntry { ops, ..DurableEntry::default() }],
         Turn::Part(data) => data,
     };
-    let mut entries = Vec::new();
-    let mut current = DurableEntry { ops: Vec::new(), payload: Vec::new() };
-    let close = |entry: &mut DurableEntry, entries: &mut Vec<DurableEntry>| {
-        if entry.ops.is_empty() {
-            return;
-        }
-        entries.push(std::mem::replace(entry, DurableEntry { ops: Vec::new(), payload: Vec::new() }));
-    };
+    let (mut entries, mut current) = (Vec::new(), DurableEntry::default());
     for mut op in ops {
-        if let Op::Enqueue(enqueue) = &mut op {
-            let message = &mut enqueue.message;
-            let range = message.start as usize..(message.start + message.len) as usize;
-            let bytes = match message.buffer.checked_sub(1) {
-                None => &data[range],
-                Some(buffer) => &own[buffer as usize][range],
-            };
-            if !current.payload.is_empty() && current.payload.len() + bytes.len() > entry::ENTRY_BYTES {
-                close(&mut current, &mut entries);
+        if let Op::Enqueue(Enqueue { message, .. }) = &mut op {
+            let buffer = message.buffer.checked_sub(1).map(|index| &own[index as usize]);
+            let bytes = &buffer.map_or(data, |buffer| buffer)[message.start as usize..][..message.len as usize];
+            let shared = buffer.filter(|buffer| buffer.len() == bytes.len() && bytes.len() >= shares_from);
+            let is_full = shared.is_some() || current.copied.len() + bytes.len() > entry::ENTRY_BYTES;
+            if current.shared.is_some() || is_full && !current.copied.is_empty() {
+                entries.push(std::mem::take(&mut current));
             }
             message.buffer = 0;
-            message.start = u32::try_from(current.payload.len()).expect("entries are smaller than 4 GiB");
-            current.payload.extend_from_slice(bytes);
+            message.start = u32::try_from(current.copied.len()).expect("entries are smaller than 4 GiB");
+            match shared {
+                Some(buffer) => current.shared = Some(buffer.clone()),
+                None => current.copied.extend_from_slice(bytes),
+            }
         }
         current.ops.push(op);
     }
-    close(&mut current, &mut entries);
+    entries.push(current);
     entries
 }

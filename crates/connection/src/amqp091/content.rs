@@ -10,8 +10,8 @@ use shards::Record;
 use super::state::{Adapter, Channel, ChannelState, Fault, Incoming, not_open};
 
 /// Memory for the whole body is reserved when one part in this many has arrived. A client therefore cannot make the node allocate
-/// more than four times what it has sent.
-const RESERVE_ALL_AT: u64 = 4;
+/// more than 16 times what it has sent, and the reserved part is not touched. Growing until then copies the body again.
+const RESERVE_ALL_AT: u64 = 16;
 
 impl Channel {
     pub(super) fn begin_publish(&mut self, publish: &Publish<'_>) -> Result<(), Fault> {
