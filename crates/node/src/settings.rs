@@ -129,6 +129,8 @@ pub struct Settings {
     pub integrity: shards::IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
+    /// Whether the write-ahead log bypasses the page cache on a fast device.
+    pub log_direct_io: bool,
     /// `classic_queue.deliver_before_sync`: the default for queues without the policy key or argument.
     pub deliver_before_sync: bool,
     /// Below this many free bytes on the data directory's disk publishers are blocked.
@@ -203,6 +205,7 @@ impl Default for Settings {
             log_budget_bytes: 16 << 30,
             integrity: shards::IntegritySettings::default(),
             sync_delay: Duration::ZERO,
+            log_direct_io: true,
             deliver_before_sync: false,
             disk_free_limit_bytes: 50_000_000.into(),
             begins_empty: false,

@@ -272,6 +272,7 @@ pub fn log_options(settings: &Settings) -> LogOptions {
         reserve_bytes: settings.log_file_bytes / RESERVE_SHARE,
         min_free_bytes: u64::from(settings.log_file_bytes),
         budget_bytes: settings.log_budget_bytes,
+        direct_io: settings.log_direct_io,
         accept_damage: settings.accept_damage,
         // Then the log has to end before whatever is damaged: a replay that passes over an entry would number messages anew.
         verify: if settings.accept_damage { Verify::All } else { Verify::Newest },

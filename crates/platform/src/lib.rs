@@ -51,6 +51,12 @@ pub fn sync_data(file: &File) -> io::Result<()> {
     Ok(synced?)
 }
 
+/// The CPU time that the calling thread has used.
+#[must_use]
+pub fn thread_cpu_time() -> std::time::Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
 /// Whether a process with this ID exists, under any user.
 #[must_use]
 pub fn process_exists(pid: u32) -> bool {
@@ -133,6 +139,11 @@ mod tests {
                     let is_written = write_uncached(&file, block, 0).unwrap();
                     crate::sync_data(&file).unwrap();
                     assert_eq!(file.metadata().unwrap().len(), if is_written { 4096 } else { 0 });
+
+                    if let Ok(mut direct) = open_direct(&directory.path().join("file")) {
+                        direct.write_all(block).unwrap();
+                        assert_eq!(std::fs::read(directory.path().join("file")).unwrap(), block);
+                    }
 
                     let open = std::fs::File::open(directory.path()).unwrap();
                     assert!(path_of_open_directory(&open).is_none_or(|path| path.join("file").is_file()));

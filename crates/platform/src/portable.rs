@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
@@ -22,6 +22,14 @@ const OPEN_MAX: u64 = 10_240;
 /// None on this system.
 pub fn write_uncached(_file: &File, _bytes: &[u8], _offset: u64) -> io::Result<bool> {
     Ok(false)
+}
+
+/// Fails, because there is no `O_DIRECT`.
+///
+/// # Errors
+/// `Unsupported`.
+pub fn open_direct(_path: &Path) -> io::Result<File> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Writes bytes that a call of [`send_file`] will follow. Returns how many the socket accepted.

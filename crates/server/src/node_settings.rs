@@ -52,6 +52,7 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
         log_budget_bytes: config.log_budget_bytes,
         integrity: config.integrity,
         sync_delay: config.sync_delay,
+        log_direct_io: config.log_direct_io,
         deliver_before_sync: config.deliver_before_sync,
         body_budget_bytes: config.body_budget.limit_bytes(total_memory_bytes),
         disk_free_limit_bytes: config.disk_free_limit.bytes(total_memory_bytes).into(),

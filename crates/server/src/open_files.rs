@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors that clients do not get: the log keeps up to 30 files open, and segments, snapshots, links to other nodes and operators need some at the same
+/// Descriptors that clients do not get: the log keeps up to 40 files open, and segments, snapshots, links to other nodes and operators need some at the same
 /// time, on all shards.
 const KEPT_FOR_THE_NODE: u64 = 128;
 

@@ -16,12 +16,18 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 
 use crate::error::StorageError;
 
+/// The unit in which the page cache and direct I/O write to a device. No common device has larger blocks.
+pub(crate) const BLOCK_BYTES: u32 = 4096;
+
 /// Directories and names.
 pub trait FileSystem: Send + Sync {
     /// Creates a file that must not exist, open for reading and writing.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Opens a file that must exist, for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
+    /// Opens a file for writes that bypass the page cache. Their offsets, lengths and addresses must be multiples of
+    /// 4096. They are durable after a [`File::sync`] of any descriptor. Fails if the system has no direct I/O.
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Reads the whole of a file that must exist.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path)?;
@@ -107,6 +113,10 @@ impl FileSystem for DiskFs {
         Ok(Arc::new(DiskFile(fs::OpenOptions::new().read(true).write(true).open(path)?)))
     }
 
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(DiskFile(platform::open_direct(path)?)))
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<Listed>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(dir)? {
@@ -187,8 +197,7 @@ const MAX_BUFFERS: usize = 1024;
 
 /// Zeros are written in pieces of this size, one after the other is on the disk: what others sync meanwhile waits for one of them at most.
 const ZEROS_BYTES: usize = 1 << 20;
-/// Places and sizes of writes past the page cache are multiples of this, and so are addresses. No device has larger blocks.
-const DIRECT_ALIGNMENT: usize = 4096;
+const DIRECT_ALIGNMENT: usize = BLOCK_BYTES as usize;
 
 impl File for DiskFile {
     fn size(&self) -> io::Result<u64> {

@@ -49,13 +49,13 @@ mod types;
 pub mod varint;
 
 pub use error::{Damage, StorageError};
-pub use fs::{DiskFs, File, FileSystem};
+pub use fs::{DiskFs, File, FileSystem, Listed, Lock};
 pub use identity::Identity;
 pub use interval::Interval;
 pub use latencies::{LATENCY_BOUNDS_US, Latencies, LatencyCounts};
 pub use log::{
     Admission, Completion, Entry, GroupStatus, Log, LogActivity, LogOptions, LogThreads, LogUsage, Operation, Placed,
-    Recovered, StoredEntry, Submission, TornTail, Turn, Verify, Writer, Written,
+    Recovered, StoredEntry, Submission, Tenant, TornTail, Turn, Verify, Writer, Written,
 };
 pub use segment::{
     Alive, HEAD_BYTES, IndexRun, Message, NewMessage, RUN_BYTES, Run, SegmentOptions, Segments, SegmentsRecovered,

@@ -313,6 +313,11 @@ impl FileSystem for SimFs {
         Ok(self.handle(inode))
     }
 
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        // A direct write is no more durable than a buffered one.
+        self.open(path)
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<Listed>> {
         let disk = self.disk.lock();
         disk.has_power()?;

@@ -37,6 +37,10 @@ impl<F: FileSystem> FileSystem for SlowSync<F> {
         Ok(self.wrap(self.below.open(path)?))
     }
 
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(self.wrap(self.below.open_direct(path)?))
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<Listed>> {
         self.below.list(dir)
     }

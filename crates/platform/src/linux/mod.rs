@@ -36,6 +36,14 @@ pub fn write_uncached(file: &File, bytes: &[u8], offset: u64) -> io::Result<bool
     }
 }
 
+/// Opens an existing file for writes that bypass the page cache.
+///
+/// # Errors
+/// The file cannot be opened, or its file system has no direct I/O.
+pub fn open_direct(path: &std::path::Path) -> io::Result<File> {
+    Ok(rustix::fs::open(path, OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC, rustix::fs::Mode::empty())?.into())
+}
+
 /// Writes bytes that a call of [`send_file`] will follow. The kernel sends both in one packet. Returns how many bytes
 /// the socket accepted.
 ///

@@ -370,6 +370,7 @@ impl Draft {
                 config.integrity.scrub_interval = Duration::from_millis(milliseconds);
             }
             ["classic_queue", "deliver_before_sync"] => config.deliver_before_sync = boolean(value)?,
+            ["message_log", "direct_io"] => config.log_direct_io = boolean(value)?,
             ["message_log", "sync_delay"] => {
                 let milliseconds = integer(value, "a number of milliseconds", 0..=MAX_SYNC_DELAY_MS)?;
                 config.sync_delay = Duration::from_millis(milliseconds);

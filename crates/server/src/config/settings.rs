@@ -119,6 +119,8 @@ pub(crate) struct Config {
     pub integrity: IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
+    /// `message_log.direct_io`.
+    pub log_direct_io: bool,
     /// `classic_queue.deliver_before_sync`: the default for queues without the policy key or argument.
     pub deliver_before_sync: bool,
     /// The memory to count as the node's own, in bytes, in place of what the system says.
@@ -582,6 +584,7 @@ impl Default for Config {
             log_budget_bytes: 16 << 30,
             integrity: IntegritySettings::default(),
             sync_delay: Duration::ZERO,
+            log_direct_io: true,
             deliver_before_sync: false,
             total_memory_bytes: None,
             disk_free_limit: DiskLimit::Absolute(50_000_000),

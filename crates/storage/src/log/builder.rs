@@ -10,7 +10,10 @@ use super::{
     record::{ENTRY_RECORD_BYTES, EntryRecord, Record},
     writer::CurrentFile,
 };
-use crate::types::{FileId, FrameNumber, GroupId, Location, Ticket};
+use crate::{
+    fs::BLOCK_BYTES,
+    types::{FileId, FileNumber, FrameNumber, GroupId, Location, Ticket},
+};
 
 /// A frame in the making.
 #[derive(Default)]
@@ -21,6 +24,8 @@ pub(super) struct FrameBuilder {
     /// The writer's own records, before those of submissions.
     pub(super) own: Vec<Record>,
     pub(super) first_of_file: bool,
+    /// The number of [`FILLER`] records after all others.
+    pub(super) fillers: usize,
 }
 
 /// A submission that waits for the sync.
@@ -40,21 +45,29 @@ pub(super) struct Built {
     pub(super) records: Vec<Record>,
 }
 
-/// File systems read a block from the disk before they write a part of it, unless it is in the page cache.
-const BLOCK_BYTES: u32 = 4096;
+/// A record without effect, which every release reads.
+const FILLER: Record = Record::OldestFile(FileNumber(0));
+const FILLER_BYTES: usize = 9;
+/// The most that [`FrameBuilder::fill_block`] adds.
+pub(super) const MAX_FILL_BYTES: usize = 2 * BLOCK_BYTES as usize;
 
 const PADDING: [u8; (FRAME_ALIGNMENT + BLOCK_BYTES) as usize] = [0; (FRAME_ALIGNMENT + BLOCK_BYTES) as usize];
 
 impl Built {
-    /// What is to be written at the end of a file: the frame, and zeros up to the end of its last block if that is new to the page cache. The next
-    /// frame is written over them.
+    /// The frame, followed by zeros up to the end of its last block if that block is new to the page cache. Otherwise the
+    /// file system would read the block before writing part of it. The next frame overwrites the zeros.
     pub(super) fn slices(&self, file: &CurrentFile) -> Vec<IoSlice<'_>> {
         let end = file.end + self.length;
         let is_cached = end / BLOCK_BYTES == file.end / BLOCK_BYTES && !file.end.is_multiple_of(BLOCK_BYTES);
         let blank = if is_cached { 0 } else { end.next_multiple_of(BLOCK_BYTES).min(file.capacity) - end };
+        self.parts(blank as usize)
+    }
+
+    /// The frame, followed by `blank` zeros.
+    pub(super) fn parts(&self, blank: usize) -> Vec<IoSlice<'_>> {
         let head = std::iter::once(IoSlice::new(&self.head));
         let payloads = self.payloads.iter().map(|payload| IoSlice::new(payload));
-        let zeros = IoSlice::new(&PADDING[..self.padding + blank as usize]);
+        let zeros = IoSlice::new(&PADDING[..self.padding + blank]);
         head.chain(payloads).chain([zeros]).filter(|slice| !slice.is_empty()).collect()
     }
 }
@@ -81,6 +94,17 @@ impl FrameBuilder {
         self.own.push(record);
     }
 
+    /// Extends the frame so that it ends at a block boundary if it is written at `offset`. This must be the last change.
+    pub(super) fn fill_block(&mut self, offset: u32) {
+        let end = offset as usize + FRAME_HEADER_BYTES as usize + self.bytes();
+        let ends_block = |fillers: &usize| {
+            let end = (end + fillers * FILLER_BYTES).next_multiple_of(FRAME_ALIGNMENT as usize);
+            end.is_multiple_of(BLOCK_BYTES as usize)
+        };
+        // Steps of nine bytes can miss the last eight bytes of one block, but not of two in a row.
+        self.fillers = (0..=MAX_FILL_BYTES / FILLER_BYTES).find(ends_block).unwrap_or(0);
+    }
+
     pub(super) fn build(&self, file: &CurrentFile, number: FrameNumber, session: u32, first_of_session: bool) -> Built {
         let mut head = Vec::with_capacity(FRAME_HEADER_BYTES as usize + self.records_bytes);
         head.resize(FRAME_HEADER_BYTES as usize, 0);
@@ -97,6 +121,7 @@ impl FrameBuilder {
         for record in &records {
             record.encode(&mut head);
         }
+        (0..self.fillers).for_each(|_| FILLER.encode(&mut head));
         let payload_length: usize = payloads.iter().map(Bytes::len).sum();
         let header = FrameHeader {
             salt: file.salt,
@@ -165,7 +190,41 @@ impl Submission {
         self.operations.iter().fold((0, 0), |(records, payloads), operation| match operation {
             Operation::Append(entry) => (records + ENTRY_RECORD_BYTES, payloads + entry.payload_bytes()),
             Operation::HardState(state) => (records + 7 + state.len(), payloads),
-            _ => (records + 21, payloads),
+            Operation::Truncate { .. } => (records + 13, payloads),
+            Operation::CompactTo { .. } | Operation::SnapshotMark { .. } => (records + 21, payloads),
+            Operation::Forget => (records + 5, payloads),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{FileSystem, Index, SimFs, Term, log::Entry, log::frame::Frame};
+
+    #[test]
+    fn a_filled_frame_of_any_length_ends_at_a_block_boundary() {
+        let file = SimFs::new(1).create("file".as_ref()).unwrap();
+        let (number, path) = (FileNumber(1), "file".into());
+        let file = CurrentFile { number, file, path, salt: 0, capacity: 1 << 20, end: 4104, synced: 0 };
+        for length in 0..=BLOCK_BYTES as usize {
+            let (index, term) = (Index(1), Term(1));
+            let operations = vec![
+                Operation::Append(Entry { index, term, tag: 0, payload: vec![7; length].into(), tail: Bytes::new() }),
+                Operation::HardState(Bytes::from_static(b"state")),
+                Operation::Truncate { from: index },
+                Operation::CompactTo { index, term },
+                Operation::Forget,
+            ];
+            let submission =
+                Submission { group: GroupId(1), ticket: Ticket(1), critical: false, lazy: false, operations };
+            let (mut frame, (records_bytes, payload_bytes)) = (FrameBuilder::default(), submission.sizes());
+            frame.add(submission, records_bytes, payload_bytes);
+            frame.fill_block(file.end);
+            let built = frame.build(&file, FrameNumber(1), 1, false);
+            assert_eq!((file.end + built.length) % BLOCK_BYTES, 0, "payload of {length} bytes");
+            let bytes: Vec<u8> = built.parts(0).iter().flat_map(|part| part.to_vec()).collect();
+            assert_eq!(Frame::decode(&bytes).unwrap().records[..5], built.records);
+        }
     }
 }

@@ -145,11 +145,8 @@ impl Log {
             (leaving, oldest_needed.filter(|&needed| needed > announced))
         };
         if let Some(oldest) = announce {
-            let mut inbox = shared.inbox.lock();
-            inbox.messages.push(Message::Oldest(oldest));
-            inbox.urgent = true;
-            drop(inbox);
-            shared.wake_writer.notify_one();
+            shared.inbox.lock().messages.push(Message::Oldest(oldest));
+            self.interrupt();
         }
         if leaving.is_empty() {
             return Ok(());

@@ -18,15 +18,19 @@ mod activity;
 pub(crate) mod aside;
 mod at_disk;
 mod builder;
+mod device;
+mod direct;
 mod files;
 mod index;
 mod maintenance;
+mod overlap;
 mod pool;
 mod reader;
 mod recovery;
 mod scan;
 mod scrub;
 mod spoilt;
+mod tenant;
 mod threads;
 mod writer;
 
@@ -34,11 +38,12 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
+    task::Waker,
     time::Duration,
 };
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::{
     cache::ChunkCache,
@@ -51,6 +56,7 @@ use crate::{
 pub use activity::LogActivity;
 pub use reader::StoredEntry;
 pub use recovery::{Recovered, TornTail};
+pub use tenant::Tenant;
 pub use threads::LogThreads;
 pub use writer::{Turn, Writer};
 
@@ -100,6 +106,8 @@ pub struct LogOptions {
     pub accept_damage: bool,
     /// Other nodes rely on this log. A newest file that was truncated within its frames is then corrupt, and not a torn write.
     pub is_replicated: bool,
+    /// Write past the page cache while the device is fast. This saves CPU time, but reads must go to the device.
+    pub direct_io: bool,
 }
 
 impl Default for LogOptions {
@@ -118,6 +126,7 @@ impl Default for LogOptions {
             verify: Verify::Newest,
             accept_damage: false,
             is_replicated: false,
+            direct_io: true,
         }
     }
 }
@@ -293,8 +302,12 @@ struct Inbox {
     urgent: bool,
     /// The writer sleeps, and will look here soon in any case.
     wakes_by_itself: bool,
+    /// Set while the writer waits in its [`Tenant`].
+    waker: Option<Waker>,
     closed: bool,
     pending_bytes: u64,
+    /// The results of overlapping syncs, by thread.
+    sync_results: [Option<overlap::SyncResult>; overlap::SYNC_THREADS],
 }
 
 struct State {
@@ -362,10 +375,16 @@ impl Log {
         let urgent = !submission.lazy && !inbox.urgent;
         inbox.urgent |= urgent;
         inbox.messages.push(Message::Submit(submission));
-        drop(inbox);
         if asleep || urgent {
-            self.shared.wake_writer.notify_one();
+            self.shared.wake(inbox);
         }
+    }
+
+    /// Makes the writer take a turn, and then offer its thread to its [`Tenant`].
+    pub fn interrupt(&self) {
+        let mut inbox = self.shared.inbox.lock();
+        inbox.urgent = true;
+        self.shared.wake(inbox);
     }
 
     /// Takes submissions of the group again after one failed. Until then all later ones of the group fail, too, so that
@@ -530,6 +549,16 @@ impl State {
 }
 
 impl Shared {
+    /// Wakes the writer after a change of its inbox.
+    fn wake(&self, mut inbox: MutexGuard<'_, Inbox>) {
+        let waker = inbox.waker.take();
+        drop(inbox);
+        match waker {
+            Some(waker) => waker.wake(),
+            None => _ = self.wake_writer.notify_one(),
+        }
+    }
+
     fn wake_maintenance(&self) {
         *self.maintenance.lock() = true;
         self.wake_maintenance.notify_one();

@@ -10,6 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -44,6 +45,10 @@ pub(crate) struct Pool {
 
 /// New files get zeros while the log writes less than one byte for so many of them: then the disk has time for it.
 const ZEROS_PER_BYTE: u64 = 8;
+/// Freeing this many bytes holds up the device for about as long as one sync.
+const SHRINK_STEP_BYTES: usize = 1 << 20;
+/// The pause after each step lets waiting syncs pass.
+const SHRINK_PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 struct Waiting {
@@ -239,19 +244,37 @@ impl Pool {
             waiting.fewest_free = keep;
             keep
         };
-        self.trim(keep)
+        self.take_excess(keep).into_iter().try_for_each(|free| {
+            self.shrink(&free);
+            self.remove(free)
+        })
+    }
+
+    /// Frees a file's blocks in steps, while the log is in use. Deleting 64 MiB at once can hold up the device for 10 ms.
+    fn shrink(&self, free: &FreeFile) {
+        for size in (0..free.capacity).step_by(SHRINK_STEP_BYTES).skip(1).rev() {
+            // A file of the wrong size is removed at the next start.
+            if self.is_full() || free.file.truncate(size.into()).is_err() {
+                return;
+            }
+            std::thread::sleep(SHRINK_PAUSE);
+        }
     }
 
     /// Removes files beyond those to keep.
     pub(crate) fn trim(&self, keep: usize) -> Result<(), StorageError> {
-        let excess = {
-            let mut waiting = self.waiting.lock();
-            let keep = keep.min(waiting.free.len());
-            waiting.fewest_free = waiting.fewest_free.min(keep);
-            waiting.free.split_off(keep)
-        };
-        let remove = |free: FreeFile| self.fs.remove(&free.path).map_err(StorageError::io("remove", &free.path));
-        excess.into_iter().try_for_each(remove)
+        self.take_excess(keep).into_iter().try_for_each(|free| self.remove(free))
+    }
+
+    fn take_excess(&self, keep: usize) -> Vec<FreeFile> {
+        let mut waiting = self.waiting.lock();
+        let keep = keep.min(waiting.free.len());
+        waiting.fewest_free = waiting.fewest_free.min(keep);
+        waiting.free.split_off(keep)
+    }
+
+    fn remove(&self, free: FreeFile) -> Result<(), StorageError> {
+        self.fs.remove(&free.path).map_err(StorageError::io("remove", &free.path))
     }
 
     /// Bytes on disk of all files here.
@@ -363,6 +386,21 @@ impl Waiting {
 mod tests {
     use super::*;
     use crate::SimFs;
+
+    #[test]
+    fn an_unused_file_shrinks_in_steps_and_a_partly_shrunk_one_is_not_reused() {
+        let (fs, dir, step) = (SimFs::new(1), Path::new("log"), SHRINK_STEP_BYTES as u64);
+        let options = LogOptions { file_bytes: 4 * step as u32, reserve_files: 0, ..LogOptions::default() };
+        let pool = Pool::open(Arc::new(fs.clone()), dir, options.clone()).unwrap();
+        pool.put_back(pool.take(false).unwrap());
+        pool.trim_unused().unwrap();
+        let observer = fs.open(&dir.join("free-1")).unwrap();
+        pool.trim_unused().unwrap();
+        assert_eq!(observer.size().unwrap(), step, "only the last step is freed by the removal");
+        pool.take(false).unwrap().file.truncate(2 * step).unwrap();
+        assert_eq!(Pool::open(Arc::new(fs.clone()), dir, options).unwrap().bytes(), 0);
+        assert_eq!(fs.list(dir).unwrap(), []);
+    }
 
     #[test]
     fn free_files_that_the_log_did_not_need_are_given_up() {

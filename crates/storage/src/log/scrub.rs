@@ -78,11 +78,8 @@ impl Log {
             file.note_damage();
             state.retired = state.retired.max(number);
         }
-        let mut inbox = self.shared.inbox.lock();
-        inbox.messages.push(Message::Retire(number));
-        inbox.urgent = true;
-        drop(inbox);
-        self.shared.wake_writer.notify_one();
+        self.shared.inbox.lock().messages.push(Message::Retire(number));
+        self.interrupt();
     }
 
     /// The files in which a read has found corruption.

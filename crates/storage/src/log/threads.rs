@@ -64,8 +64,9 @@ impl Drop for LogThreads {
 impl Log {
     /// Tells writer and maintenance to end once everything submitted is written.
     pub fn close(&self) {
-        self.shared.inbox.lock().closed = true;
-        self.shared.wake_writer.notify_one();
+        let mut inbox = self.shared.inbox.lock();
+        inbox.closed = true;
+        self.shared.wake(inbox);
         self.shared.wake_maintenance();
     }
 

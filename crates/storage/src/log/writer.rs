@@ -8,17 +8,21 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use super::{
-    Completion, Entry, Message, Operation, Placed, Shared, Submission, Written,
-    builder::{Done, FrameBuilder},
+    Completion, Entry, Inbox, Message, Operation, Placed, Shared, Submission, Tenant, Written,
+    builder::{Built, Done, FrameBuilder, MAX_FILL_BYTES},
+    device::Device,
+    direct::DirectWriter,
     files::{LogFile, log_path},
     frame::{FRAME_ALIGNMENT, FRAME_HEADER_BYTES},
     header::{FileHeader, HEADER_BYTES, MAX_FILE_BYTES},
     index::FramePlace,
     maintenance::wants_next,
+    overlap::OverlappingSyncs,
     pool::FreeFile,
     record::{MAX_HARD_STATE_BYTES, Record},
 };
@@ -71,8 +75,16 @@ pub struct Writer {
     /// Groups as they will be when all that is written is synced.
     planned: BTreeMap<GroupId, Plan>,
     frame: FrameBuilder,
-    /// Frames written since the last sync.
+    /// Frames written since the last sync was started.
     unsynced: Vec<UnsyncedFrame>,
+    /// The time that their direct writes took. A buffered write spends it in the sync.
+    direct_time: Duration,
+    direct: DirectWriter,
+    overlapping: OverlappingSyncs,
+    device: Device,
+    /// [`Writer::run`] drives the writer. A simulation calls [`Writer::turn`], and must not depend on the real time.
+    is_threaded: bool,
+    tenant: Option<Box<dyn Tenant>>,
 }
 
 pub(super) struct CurrentFile {
@@ -98,7 +110,7 @@ struct Plan {
     last: Index,
 }
 
-struct UnsyncedFrame {
+pub(super) struct UnsyncedFrame {
     offset: u32,
     length: u32,
     records: Vec<Record>,
@@ -127,29 +139,72 @@ impl Writer {
             planned: BTreeMap::new(),
             frame,
             unsynced: Vec::new(),
+            direct_time: Duration::ZERO,
+            direct: DirectWriter::default(),
+            overlapping: OverlappingSyncs::default(),
+            device: Device::default(),
+            is_threaded: false,
+            tenant: None,
         }
     }
 
-    /// Works until the log is closed: the writer thread.
+    /// Lends the writer thread to `tenant` between its turns.
+    pub fn set_tenant(&mut self, tenant: Box<dyn Tenant>) {
+        self.tenant = Some(tenant);
+    }
+
+    /// The writer thread. Returns when the log is closed.
     pub fn run(&mut self) {
-        let shared = Arc::clone(&self.shared);
+        self.is_threaded = true;
         loop {
-            let has_work = self.wait_for_work();
-            let _at_work = shared.at_disk.begin();
-            if has_work {
-                if self.turn() == Turn::Closed {
-                    return;
-                }
-            } else {
+            self.shared.at_disk.set(self.overlapping.oldest_start());
+            let is_syncing = !self.overlapping.is_idle();
+            let has_work = match is_syncing {
+                true => self.wait_during_syncs(),
+                false => self.wait_in_tenant().unwrap_or_else(|| self.wait_for_work()),
+            };
+            self.shared.at_disk.set(self.overlapping.oldest_start().or_else(|| Some(Instant::now())));
+            self.finish_overlapping(false);
+            if has_work && self.turn() == Turn::Closed {
+                return self.shared.at_disk.set(None);
+            }
+            if !has_work && !is_syncing {
                 self.idle();
             }
         }
     }
 
+    /// Sleeps until the oldest sync has ended or another turn can begin. Returns whether one can.
+    fn wait_during_syncs(&self) -> bool {
+        let can_turn = |inbox: &Inbox| inbox.closed || inbox.urgent && self.overlapping.has_free_thread();
+        let mut inbox = self.shared.inbox.lock();
+        while !can_turn(&inbox) && inbox.sync_results[self.overlapping.oldest_thread()].is_none() {
+            self.shared.wake_writer.wait(&mut inbox);
+        }
+        can_turn(&inbox)
+    }
+
+    /// Runs the tenant until a turn is due, or for [`IDLE`]. Returns whether there is work, or `None` if the tenant is idle.
+    fn wait_in_tenant(&mut self) -> Option<bool> {
+        let poll_writer = |context: &mut Context<'_>| {
+            let mut inbox = self.shared.inbox.lock();
+            if inbox.urgent || inbox.closed {
+                return Poll::Ready(());
+            }
+            (inbox.waker, inbox.wakes_by_itself) = (Some(context.waker().clone()), true);
+            Poll::Pending
+        };
+        self.tenant.as_mut()?.run(&poll_writer, IDLE).then(|| {
+            let mut inbox = self.shared.inbox.lock();
+            (inbox.waker, inbox.wakes_by_itself) = (None, false);
+            inbox.urgent || inbox.closed || !inbox.messages.is_empty()
+        })
+    }
+
     /// Sleeps until there is something to write. Returns false after [`IDLE`] without, if the last frame is unproven.
     fn wait_for_work(&self) -> bool {
         let mut inbox = self.shared.inbox.lock();
-        while inbox.messages.is_empty() && !inbox.closed {
+        while inbox.messages.is_empty() && !inbox.urgent && !inbox.closed {
             if !self.can_prove() {
                 self.shared.wake_writer.wait(&mut inbox);
                 continue;
@@ -159,7 +214,7 @@ impl Writer {
             inbox.wakes_by_itself = false;
             if timed_out {
                 // Whatever is there has waited for long enough.
-                return !inbox.messages.is_empty();
+                return inbox.urgent || !inbox.messages.is_empty();
             }
         }
         // What is not urgent waits for company, but not for ever.
@@ -172,7 +227,7 @@ impl Writer {
         true
     }
 
-    /// Writes, syncs and reports all that has been submitted.
+    /// Writes, syncs and reports all that has been submitted. Only [`Writer::run`] may leave the sync in progress.
     pub fn turn(&mut self) -> Turn {
         let (messages, closed) = {
             let mut inbox = self.shared.inbox.lock();
@@ -180,6 +235,8 @@ impl Writer {
             (std::mem::take(&mut inbox.messages), inbox.closed)
         };
         let idle = messages.is_empty();
+        // The descriptors are opened before the writes, so that they see all errors of these writes.
+        let may_overlap = !closed && self.device.wants_overlap() && self.overlapping.prepare(&self.shared, &self.file);
         for message in messages {
             match message {
                 Message::Submit(submission) => self.take(submission),
@@ -188,8 +245,12 @@ impl Writer {
                 Message::Retire(file) => self.retire(file),
             }
         }
-        self.flush();
-        self.sync();
+        if may_overlap && self.overlapping.is_prepared(&self.file) {
+            self.start_overlapping();
+        } else {
+            self.flush();
+            self.sync();
+        }
         match (idle, closed) {
             (true, true) => Turn::Closed,
             (true, false) => Turn::Idle,
@@ -203,11 +264,13 @@ impl Writer {
         if self.can_prove() {
             self.write_frame();
             self.unsynced.clear();
+            self.direct_time = Duration::ZERO;
+            self.overlapping.close_file();
         }
     }
 
     fn can_prove(&self) -> bool {
-        let idle = self.frame.is_empty() && self.unsynced.is_empty();
+        let idle = self.frame.is_empty() && self.unsynced.is_empty() && self.overlapping.is_idle();
         !self.proven && idle && self.fits(0, SHORTENING_BYTES) && self.stopped().is_none()
     }
 
@@ -345,7 +408,7 @@ impl Writer {
 
     fn write_frame(&mut self) {
         let built = self.frame.build(&self.file, self.next_frame, self.session, !self.session_begun);
-        match self.file.file.write_at(&built.slices(&self.file), u64::from(self.file.end)) {
+        match self.append(&built) {
             Ok(()) => {
                 let done = self.frame.done(&self.file, &built);
                 self.shared.activity.wrote(built.length, done.iter().map(|done| done.placed.len()).sum());
@@ -374,25 +437,71 @@ impl Writer {
         }
     }
 
-    /// Makes the frames written so far durable and reports them.
-    fn sync(&mut self) {
-        if let Some(error) = self.stopped() {
-            return self.fail_unsynced(&error);
+    /// Writes a frame at the end of the file: directly if the device is fast, and otherwise through the page cache.
+    fn append(&mut self, built: &Built) -> io::Result<()> {
+        if self.shared.options.direct_io && !self.device.is_slow() && self.overlapping.is_idle() {
+            let started_at = Instant::now();
+            if self.direct.append(&*self.shared.fs, &self.file, &built.parts(0), built.length)? {
+                self.direct_time += started_at.elapsed();
+                return Ok(());
+            }
+        } else {
+            self.direct.close_file();
         }
-        if self.file.synced == self.file.end {
+        self.file.file.write_at(&built.slices(&self.file), u64::from(self.file.end))
+    }
+
+    /// Makes the frames written so far durable, and reports them.
+    fn sync(&mut self) {
+        self.finish_overlapping(true);
+        let frames = std::mem::take(&mut self.unsynced);
+        if let Some(error) = self.stopped() {
+            return self.fail_unsynced(frames, &error);
+        }
+        if self.file.synced < self.file.end {
+            let started_at = Instant::now();
+            let result = self.file.file.sync();
+            let elapsed = started_at.elapsed() + std::mem::take(&mut self.direct_time);
+            self.finish_sync(frames, self.file.end, result, elapsed);
+        }
+    }
+
+    /// Writes the frame in the making, and leaves the sync to another thread.
+    fn start_overlapping(&mut self) {
+        // The kernel writes a block only once at a time, so two syncs overlap only if they share no block.
+        if !self.frame.is_empty() && self.fits(MAX_FILL_BYTES, SHORTENING_BYTES) {
+            self.frame.fill_block(self.file.end);
+        }
+        self.flush();
+        if !self.unsynced.is_empty() {
+            self.overlapping.start(std::mem::take(&mut self.unsynced), self.file.end);
+        }
+    }
+
+    /// Reports the overlapping syncs that have ended, oldest first. With `wait`, waits for all of them.
+    fn finish_overlapping(&mut self, wait: bool) {
+        while let Some((sync, (result, elapsed))) = self.overlapping.take_oldest(&self.shared, wait) {
+            self.finish_sync(sync.frames, sync.end, result, elapsed);
+        }
+    }
+
+    /// Reports the frames of a sync that covered the file up to `end`. All earlier syncs have been reported.
+    fn finish_sync(&mut self, frames: Vec<UnsyncedFrame>, end: u32, result: io::Result<()>, elapsed: Duration) {
+        if let Some(error) = self.stopped().or_else(|| result.err().map(|error| self.stop("sync", &error))) {
+            return self.fail_unsynced(frames, &error);
+        }
+        self.shared.activity.syncs.count(elapsed);
+        let bytes = end - std::mem::replace(&mut self.file.synced, end);
+        if frames.is_empty() {
             return;
         }
-        let begun = Instant::now();
-        if let Err(error) = self.file.file.sync() {
-            let error = self.stop("sync", &error);
-            return self.fail_unsynced(&error);
+        self.publish(&frames);
+        let is_contended = self.report(frames) || !self.overlapping.is_idle();
+        if self.is_threaded {
+            self.device.record(elapsed, bytes, is_contended);
         }
-        self.shared.activity.syncs.count(begun.elapsed());
-        self.file.synced = self.file.end;
-        let frames = std::mem::take(&mut self.unsynced);
-        if !frames.is_empty() {
-            self.publish(&frames);
-            self.report(frames);
+        if let Some(tenant) = &mut self.tenant {
+            tenant.synced(elapsed);
         }
     }
 
@@ -410,13 +519,16 @@ impl Writer {
             }
         }
         drop(state);
-        self.planned.clear();
+        if self.unsynced.is_empty() && self.overlapping.is_idle() {
+            self.planned.clear();
+        }
         if look {
             self.shared.wake_maintenance();
         }
     }
 
-    fn report(&mut self, frames: Vec<UnsyncedFrame>) {
+    /// Tells the groups what is durable. Returns whether other submissions are waiting.
+    fn report(&mut self, frames: Vec<UnsyncedFrame>) -> bool {
         let mut groups: BTreeMap<GroupId, (Ticket, Vec<Placed>)> = BTreeMap::new();
         let mut bytes = 0;
         for done in frames.into_iter().flat_map(|frame| frame.done) {
@@ -433,6 +545,7 @@ impl Writer {
         for (group, (up_to, placed)) in &groups {
             self.completion.written(Written { group: *group, up_to: *up_to, placed, is_calm });
         }
+        !is_calm
     }
 
     /// Ends the current file and goes on in the next, which must have room for so many bytes.
@@ -446,6 +559,7 @@ impl Writer {
             Err((what, error)) => return Err(self.stop(what, &error)),
         };
         self.shared.activity.began_file();
+        self.overlapping.close_file();
         if let Err(error) = self.seal(&left) {
             return Err(self.stop("seal the predecessor of", &error));
         }
@@ -540,8 +654,8 @@ impl Writer {
         }
     }
 
-    fn fail_unsynced(&mut self, error: &StorageError) {
-        for done in std::mem::take(&mut self.unsynced).into_iter().flat_map(|frame| frame.done) {
+    fn fail_unsynced(&self, frames: Vec<UnsyncedFrame>, error: &StorageError) {
+        for done in frames.into_iter().flat_map(|frame| frame.done) {
             self.shared.inbox.lock().pending_bytes -= done.payload_bytes;
             self.completion.failed(done.group, done.ticket, error);
         }
