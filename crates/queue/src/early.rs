@@ -96,6 +96,12 @@ impl Machine {
             && self.consumers.next().is_some()
     }
 
+    /// Whether consumers have received all proposed messages, and have returned none.
+    pub fn has_delivered_proposed(&self) -> bool {
+        let is_delivered = |early: &Early| early.delivered == early.proposed.len() && early.returned == 0;
+        self.early.as_deref().is_some_and(|early| early.is_complete && is_delivered(early))
+    }
+
     /// Delivers proposed messages if no committed one precedes them. Returns whether it stopped for the turn of other queues.
     pub(crate) fn pump_early<A: Admission>(
         &mut self,

@@ -26,7 +26,7 @@ use rustc_hash::FxHashMap;
 
 use self::replies::{RequestKey, WithheldReply};
 use self::settings::SettingsState;
-use crate::entry_builder::{EntryBuilder, bytes_of, is_entry_by_itself};
+use crate::entry_builder::{EntryBuilder, bytes_of, is_entry_by_itself, is_unawaited};
 use crate::forwarded_clients::{self, ForwardedBatch};
 use crate::forwarder::PendingBatch;
 use crate::replica::Replica;
@@ -36,6 +36,9 @@ use crate::shards::Shards;
 const ENTRY_BYTES: usize = 256 * 1024;
 /// Settlements wait so long for an entry to ride along with.
 const SETTLE_MS: u64 = 5;
+/// The same while the entry has deferred messages. The acknowledgement of such a message waits for two entries, and must be on disk
+/// within 50 ms.
+const DEFER_MS: u64 = 16;
 /// A proposal that was not taken is made again after this.
 const RETRY_MS: u64 = 10;
 /// While a log is full it is looked at so often, and settlements wait so long for others: its reserve has to last until consumers have made space.
@@ -89,6 +92,8 @@ pub(crate) struct Leading {
     /// The same, if they settled a message that was delivered before its commit, each with the entry after whose commit the settlement
     /// can be logged. Later settling batches queue behind them, because a close relies on its batch for all earlier settlements.
     settling_later: VecDeque<(u64, Key)>,
+    /// Since when settlements or deferred messages wait for an entry, and when it is due.
+    waiting_since: Option<u64>,
     settle_at: Option<u64>,
     pub(crate) is_urgent: bool,
     /// Those whose settlements are in an entry.
@@ -119,6 +124,7 @@ impl Leading {
             in_line: FxHashMap::default(),
             settling: Vec::new(),
             settling_later: VecDeque::new(),
+            waiting_since: None,
             settle_at: None,
             is_urgent: false,
             settled: VecDeque::new(),
@@ -149,7 +155,13 @@ impl Leading {
     }
 
     /// Adds the messages of a batch to an entry. Returns to which.
-    fn add_messages(&mut self, run: u64, number: u64, batch: &Batch, hold: impl Fn(Vec<u8>) -> Bytes) -> u64 {
+    fn add_messages(
+        &mut self,
+        (run, number): Key,
+        batch: &Batch,
+        may_defer: bool,
+        hold: impl Fn(Vec<u8>) -> Bytes,
+    ) -> u64 {
         // All messages of an entry have the same enqueue time, so restored messages do not share one.
         let restored_time = batch.restored_time();
         let is_by_itself = is_entry_by_itself(batch) || restored_time.is_some();
@@ -159,7 +171,7 @@ impl Leading {
         if let Some(enqueued_at_ms) = restored_time {
             self.entry.ops = Some(durable::entry::Ops::new(enqueued_at_ms));
         }
-        self.entry.add(run, number, batch);
+        self.entry.add(run, number, batch, may_defer);
         let entry = self.made + 1;
         if is_by_itself {
             self.close_entry(&hold);
@@ -345,6 +357,10 @@ impl Replica {
     fn serve(&mut self, from: Option<MemberId>, run: u64, number: u64, batch: Arc<Batch>, is_repeated: bool) {
         let key = (run, number);
         let Some(leading) = &mut self.leading else { return };
+        if !leading.entry.deferred.is_empty() && !is_unawaited(&batch) {
+            // It may have to follow the deferred messages.
+            leading.entry.hurry();
+        }
         if let Some(open) = leading.open.get_mut(&key) {
             // Said again because a link was new: it is answered when it is done. Answers that were lost with the old link are given again.
             open.next_op = 0;
@@ -413,7 +429,7 @@ impl Replica {
             awaited = Some(HELD);
         }
         if settles_uncommitted {
-            leading.settling_later.push_back((leading.made + u64::from(leading.entry.is_pressing), key));
+            leading.settling_later.push_back((leading.made + u64::from(leading.entry.is_needed()), key));
         } else if let Some(&(entry, _)) = leading.settling_later.back().filter(|_| settles) {
             leading.settling_later.push_back((entry, key));
         } else if settles {
@@ -436,10 +452,11 @@ impl Replica {
     /// Adds the messages of a batch to an entry, and offers them to queues that deliver before the sync. Returns the entry's number.
     pub(crate) fn log_messages(&mut self, key: Key, batch: &Batch) -> Option<u64> {
         let (leading, is_default) = (self.leading.as_mut()?, self.shards.settings().deliver_before_sync);
-        if is_default || leading.settings.delivers_early {
+        let delivers_early = is_default || leading.settings.delivers_early;
+        if delivers_early {
             self.shard.propose(key, batch, is_default);
         }
-        Some(leading.add_messages(key.0, key.1, batch, |bytes| self.shards.memory().hold(bytes)))
+        Some(leading.add_messages(key, batch, delivers_early, |bytes| self.shards.memory().hold(bytes)))
     }
 
     /// A letter that goes on to another queue of this shard comes with the end of its stay in the one before: both are in one entry. If it has gone on

@@ -74,3 +74,19 @@ fn a_committed_acknowledgement_of_an_unsynced_message_survives_a_crash() {
     node.restart();
     assert_eq!(Wire::open(&node).ready("q"), 0);
 }
+
+#[test]
+fn an_early_delivery_without_a_confirm_is_logged_although_nothing_follows_it() {
+    let mut node = Node::start_with("classic_queue.deliver_before_sync = true\n");
+    let mut c = consumer(&node, "classic");
+    assert!(early_deliveries(&mut c, "classic") >= 3);
+    let mut publisher = Wire::open(&node);
+    publisher.publish("", "classic", "unconfirmed");
+    c.delivery();
+    // A listing counts only committed messages, and does not hurry the log.
+    let held = || node.ctl_ok(&["-q", "list_queues", "messages_unacknowledged", "--no-table-headers"]);
+    warrenmq_tests::eventually("the message is committed", || held().trim() == "1");
+    node.kill();
+    node.restart();
+    assert_eq!(Wire::open(&node).ready("classic"), 1);
+}

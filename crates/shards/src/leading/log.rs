@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use cluster::{Committed, ProposeError, Proposed};
+use queue::{Machine, QueueId};
 
-use super::{FULL_LOG_MS, Leading, RETRY_MS, SETTLE_MS};
+use super::{DEFER_MS, FULL_LOG_MS, Leading, RETRY_MS, SETTLE_MS};
 use crate::replica::Replica;
 
 impl Replica {
@@ -17,13 +18,22 @@ impl Replica {
             journals.push((queue, journal));
         });
         let settles = !leading.settling.is_empty();
-        let waits = settles || !leading.journals.is_empty();
-        let patience = if self.shards.is_log_full() { FULL_LOG_MS } else { SETTLE_MS };
-        leading.settle_at = waits.then(|| leading.settle_at.unwrap_or(now + patience));
+        let is_delivered = |queue: &QueueId| self.shard.queue(*queue).is_some_and(Machine::has_delivered_proposed);
+        if !leading.entry.deferred.iter().all(is_delivered) {
+            leading.entry.hurry();
+        }
+        let is_deferring = !leading.entry.deferred.is_empty();
+        let waits = settles || is_deferring || !leading.journals.is_empty();
+        leading.waiting_since = waits.then(|| leading.waiting_since.unwrap_or(now));
+        leading.settle_at = leading.waiting_since.map(|since| match (self.shards.is_log_full(), is_deferring) {
+            (true, _) => since + FULL_LOG_MS,
+            (false, true) => since + DEFER_MS,
+            (false, false) => since + SETTLE_MS,
+        });
         if !leading.is_entry_due() && leading.settle_at.is_none_or(|at| at > now) {
             return;
         }
-        (leading.settle_at, leading.is_urgent) = (None, false);
+        (leading.waiting_since, leading.settle_at, leading.is_urgent) = (None, None, false);
         for (queue, journal) in std::mem::take(&mut leading.journals) {
             leading.entry.ops().journal(queue, &journal);
         }
