@@ -99,6 +99,8 @@ pub struct OwnWork {
     pub log: LogUsage,
     /// Size of a file of the log, in bytes.
     pub log_file_bytes: u64,
+    /// Client connections that the log thread serves.
+    pub hosted_connections: usize,
     /// Files of messages that left the log.
     pub segments: u64,
     /// Messages that left queues as dead letters.
@@ -254,6 +256,7 @@ impl Admin {
         OwnWork {
             log: node.store().log().usage(),
             log_file_bytes: node.settings().log_file_bytes.into(),
+            hosted_connections: node.cluster().log_host().connections(),
             segments: node.store().segments().number() as u64,
             dead_letters: node.counters().dead_letters.read(),
             confirms: node.counters().confirm_latencies.read(),

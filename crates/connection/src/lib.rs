@@ -18,6 +18,7 @@ mod protocol;
 mod socket;
 mod stomp;
 mod task;
+mod traffic;
 
 pub use self::mqtt::publish_wills;
 pub use self::stomp::{StompLogin, StompSettings};

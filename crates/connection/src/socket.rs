@@ -73,7 +73,11 @@ pub(crate) trait Transmit {
 
 impl Transmit for Context<'_> {
     fn send(&mut self, stream: &mut TcpStream, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        Pin::new(stream).poll_write_vectored(self, slices)
+        match slices {
+            // `send` is cheaper than `writev`, which passes through the file layer.
+            [only] => Pin::new(stream).poll_write(self, only),
+            _ => Pin::new(stream).poll_write_vectored(self, slices),
+        }
     }
 
     fn send_piped(&mut self, pipe: &mut DuplexStream, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
@@ -86,7 +90,7 @@ pub(crate) struct AtOnce;
 
 impl Transmit for AtOnce {
     fn send(&mut self, stream: &mut TcpStream, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        match stream.try_write_vectored(slices) {
+        match if let [only] = slices { stream.try_write(only) } else { stream.try_write_vectored(slices) } {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
             result => Poll::Ready(result),
         }

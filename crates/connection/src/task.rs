@@ -5,6 +5,8 @@
 //!
 //! An otherwise idle thread that has events for a connection may run a turn itself ([`ServeNow`]), because waking the task would take
 //! longer. The task is therefore behind a lock, for which only its own runtime ever waits.
+//!
+//! A connection starts on the acceptor's thread and moves to the workers. While it has light durable [`Traffic`], the log thread hosts it.
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
@@ -18,12 +20,14 @@ use inboxes::{ConnectionHandle, Event, ServeNow};
 use parking_lot::{Mutex, MutexGuard};
 use runtime::pool;
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::runtime::Handle;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Sleep;
 
 use crate::connection::Connection;
 use crate::protocol::{Phase, Protocol};
 use crate::socket::{AtOnce, Socket, Transmit};
+use crate::traffic::Traffic;
 
 /// The turns after which a busy connection yields to other tasks.
 const TURNS_PER_POLL: usize = 16;
@@ -60,6 +64,10 @@ impl<P: Protocol> SharedTask<P> {
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             timer_phase: None,
             is_in_turn: false,
+            has_ended: false,
+            traffic: Traffic::default(),
+            is_hosted: false,
+            moves: 0,
         })));
         let is_first = handle.task.set(Arc::downgrade(&task) as Weak<dyn ServeNow>).is_ok();
         debug_assert!(is_first, "a connection has one task");
@@ -79,18 +87,60 @@ impl<P: Protocol> SharedTask<P> {
                 permit = None;
             }
             polls += 1;
-            if polls < BRIEF_POLLS { Poll::Pending } else { Poll::Ready(false) }
+            if polls < BRIEF_POLLS && !task.wants_host() { Poll::Pending } else { Poll::Ready(false) }
         })
         .await
     }
 
     /// Moves the socket to the current runtime, and serves the client until it disconnects.
     pub(crate) async fn run(self: Arc<Self>) {
-        if let Err(error) = self.0.lock().move_here() {
-            tracing::error!(%error, "cannot register a client socket for I/O events; closing the connection");
-            return;
+        loop {
+            {
+                let mut task = self.0.lock();
+                (task.moves, task.is_hosted) = (task.moves.wrapping_add(1), false);
+                task.move_here();
+            }
+            let poll = |context: &mut Context<'_>| {
+                let mut task = self.0.lock();
+                match task.poll(context) {
+                    Poll::Pending if !task.wants_host() => Poll::Pending,
+                    polled => Poll::Ready(polled.is_ready()),
+                }
+            };
+            if poll_fn(poll).await {
+                return;
+            }
+            // Most connections never get here, so the future is not part of their task.
+            Box::pin(self.run_hosted()).await;
         }
-        poll_fn(|context| self.0.lock().poll(context)).await;
+    }
+
+    /// Lets the log thread serve the client, until it disconnects, its traffic changes, or it is evicted.
+    async fn run_hosted(self: &Arc<Self>) {
+        let (host, moves) = {
+            let task = self.0.lock();
+            (Arc::clone(task.connection.session.node().cluster().log_host()), task.moves)
+        };
+        let (this, workers) = (Arc::downgrade(self), Handle::current());
+        let hosted = poll_fn(move |context| {
+            let Some(this) = this.upgrade() else { return Poll::Ready(()) };
+            let mut task = this.0.lock();
+            if task.moves != moves {
+                return Poll::Ready(());
+            }
+            if !std::mem::replace(&mut task.is_hosted, true) {
+                task.move_here();
+            }
+            // The tasks that the session spawns must not depend on the log thread.
+            let _workers = workers.enter();
+            if task.poll(context).is_pending() && task.traffic.is_still_light() {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
+            }
+        });
+        host.run(hosted).await;
+        self.0.lock().traffic.end_hosting();
     }
 }
 
@@ -124,6 +174,11 @@ struct ConnectionTask<P: Protocol> {
     timer_phase: Option<Phase>,
     /// This stays set after a panic, when the session may be inconsistent.
     is_in_turn: bool,
+    has_ended: bool,
+    traffic: Traffic,
+    is_hosted: bool,
+    /// Counts the moves to the workers. A hosted task that sees another count has been evicted.
+    moves: u32,
 }
 
 /// Releases what the connection holds, also after a panic.
@@ -136,23 +191,33 @@ impl<P: Protocol> Drop for ConnectionTask<P> {
 }
 
 impl<P: Protocol> ConnectionTask<P> {
-    /// Registers the socket and the timer with the current runtime.
-    fn move_here(&mut self) -> io::Result<()> {
-        if let Some(stream) = self.stream.take() {
-            self.stream = Some(stream.move_here()?);
-        }
+    /// Registers the socket and the timer with the current runtime. After a failure, the next poll ends the connection.
+    fn move_here(&mut self) {
+        self.stream = self.stream.take().and_then(|stream| {
+            let log = |error: &io::Error| {
+                tracing::error!(%error, "cannot register a client socket for I/O events; closing the connection");
+            };
+            stream.move_here().inspect_err(log).ok()
+        });
         self.timer.set(tokio::time::sleep(Duration::ZERO));
         self.timer_phase = None;
-        Ok(())
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if std::mem::replace(&mut self.is_in_turn, true) {
+        if self.has_ended || std::mem::replace(&mut self.is_in_turn, true) {
             return Poll::Ready(());
         }
         let polled = self.turns(context);
-        self.is_in_turn = false;
+        (self.is_in_turn, self.has_ended) = (false, polled.is_ready());
+        self.traffic.end_poll(self.connection.session.take_sent_to());
         polled
+    }
+
+    /// Whether to move to the log thread. The relay of a pipe would stay on the workers.
+    fn wants_host(&self) -> bool {
+        self.traffic.has_become_light()
+            && self.connection.session.node().cluster().log_host().is_open()
+            && !matches!(self.stream, Some(Socket::Pipe(_)))
     }
 
     fn turns(&mut self, context: &mut Context<'_>) -> Poll<()> {
@@ -247,6 +312,9 @@ impl<P: Protocol> ConnectionTask<P> {
         if self.events.is_empty() {
             return false;
         }
+        if self.is_hosted {
+            self.traffic.count_handover();
+        }
         self.connection.take_events(&mut self.events);
         if self.events.capacity() > KEEP_EVENTS {
             self.events = Vec::new();
@@ -299,6 +367,7 @@ impl<P: Protocol> ConnectionTask<P> {
                     self.connection.session.expect_bytes(READS_PER_TURN * pool::READ_BYTES);
                 }
                 self.connection.received(bytes);
+                self.traffic.count(bytes);
                 let used = self.connection.input(&self.input[..self.input_bytes]);
                 self.keep_rest(used);
                 Poll::Ready(Ok(is_full))
@@ -359,6 +428,7 @@ impl<P: Protocol> ConnectionTask<P> {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(bytes)) => {
                     self.connection.written(bytes);
+                    self.traffic.count(bytes);
                     any = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),

@@ -70,7 +70,7 @@ impl Node {
         settings: Settings,
         wanted: &ClusterSettings,
         store: Store,
-        writer: storage::Writer,
+        mut writer: storage::Writer,
         questions: mpsc::Sender<Question>,
     ) -> Result<Arc<Self>, StartError> {
         let links = match wanted.listen {
@@ -80,6 +80,7 @@ impl Node {
         let mut run = [0; 8];
         getrandom::fill(&mut run).map_err(|error| StartError::Links(error.to_string()))?;
         let node = Self::assemble(settings, wanted, store, u64::from_le_bytes(run).max(1), questions)?;
+        writer.set_tenant(node.cluster.log_tenant());
         node.store.start(writer)?;
         abort_on_panic::spawn(watch(Arc::clone(&node.alarms)));
         if let Some((listener, credentials)) = links {

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 use crate::feature_levels::StoredLevels;
 use crate::invitation::FormerCluster;
 use crate::link::Link;
+use crate::log_host::{HostTenant, LogHost};
 use crate::pause_detector::PauseDetector;
 use crate::questions::{Asked, Question, StreamQuestions};
 use crate::run_histories::RunHistories;
@@ -55,13 +56,26 @@ const AWAKE_AFTER: Duration = Duration::from_secs(1);
 /// So often all others are told that this node is there, whatever else is to be said.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// So many messages for queues, and removals, are little: more come under load, and then the log's thread has to write.
-pub const MAX_INLINE_STEPS: usize = 16;
+/// The most work that the log thread does in a replica's turn. Larger turns are left to the replica's task.
+#[derive(Clone, Copy, Debug)]
+pub struct InlineLimits {
+    /// Batches, enqueues and removals.
+    pub steps: usize,
+    /// Bytes of messages, which have to be copied to sockets.
+    pub bytes: usize,
+}
+
+impl InlineLimits {
+    /// More work means load, and the log thread is then needed for writing.
+    const USUAL: Self = Self { steps: 16, bytes: 64 * 1024 };
+    /// With [hosted](LogHost) connections, the log thread would have to write their output in any case.
+    const HOSTING: Self = Self { steps: 1024, bytes: 512 * 1024 };
+}
 
 /// A replica, as the log's thread sees it.
 pub trait InlineTurn: Send + Sync {
     /// Makes the replica's turn on this thread, if it is free and has little to do. Else its task is woken.
-    fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle);
+    fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits);
 }
 
 /// An entry to propose: messages as they came, and what is said of them.
@@ -171,6 +185,7 @@ pub struct Cluster {
     started: Instant,
     runtime: Handle,
     log: Log,
+    log_host: Arc<LogHost>,
     pub(crate) inboxes: Inboxes,
     /// Shared by turns of single groups, which have a lock each.
     node: RwLock<Option<Node>>,
@@ -268,6 +283,7 @@ impl Cluster {
             max_entry_bytes: usize::try_from(max_message_bytes).unwrap_or(usize::MAX).saturating_add(1 << 20),
             started: Instant::now(),
             runtime: Handle::current(),
+            log_host: Arc::new(LogHost::new(log.clone())),
             log,
             shard_loads: (0..inboxes.durable_shards).map(|_| ShardLoad::default()).collect(),
             catch_up_limit: CatchUpLimit::new(inboxes.durable_shards as usize + 1),
@@ -414,6 +430,16 @@ impl Cluster {
     /// For how long groups had no leader.
     pub fn elections(&self) -> LatencyCounts {
         self.elections.read()
+    }
+
+    /// Hosts connections on the log thread.
+    pub fn log_host(&self) -> &Arc<LogHost> {
+        &self.log_host
+    }
+
+    /// The work that the log thread does for [`Self::log_host`]. Without it, no connection is hosted.
+    pub fn log_tenant(&self) -> Box<dyn storage::Tenant> {
+        Box::new(HostTenant::new(Arc::clone(&self.log_host), Weak::clone(&self.this), &self.runtime))
     }
 
     /// There is a replica of the next durable shard.

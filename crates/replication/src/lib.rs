@@ -11,6 +11,7 @@ mod invitation;
 mod joining;
 mod link;
 mod link_tls;
+mod log_host;
 mod pause_detector;
 mod questions;
 mod quorum_check;
@@ -21,7 +22,7 @@ pub mod stored_formation;
 mod timeouts;
 
 pub use driver::{
-    Cluster, ClusterNode, INCOMING_GROUP_OFFSET, Inboxes, InlineTurn, MAX_ADDRESS_BYTES, MAX_INLINE_STEPS,
+    Cluster, ClusterNode, INCOMING_GROUP_OFFSET, Inboxes, InlineLimits, InlineTurn, MAX_ADDRESS_BYTES,
     MAX_MESSAGE_BYTES, MAX_OTHER_NODES, Payload, ShardLoad,
 };
 pub use inboxes::FeatureLevel;
@@ -29,6 +30,7 @@ pub use invitation::{Caller, FormerCluster, asked_to_join};
 pub use joining::{JoinError, join_cluster, member_among_peers, running_nodes};
 pub use link::Credentials;
 pub use link_tls::{LinkIdentity, LinkTls};
+pub use log_host::LogHost;
 pub use questions::{FETCH_QUESTION, MAX_QUESTIONS, Question, STREAM_QUESTION};
 pub use quorum_check::{HealthyCluster, QuorumCheck, QuorumError};
 pub use settings::ClusterSettings;

@@ -53,4 +53,4 @@ pub use request::{
     AddedAnnotations, AlarmPolicy, BindingSpec, Credentials, DeclareMode, DeleteQueueSpec, ExchangeSpec, KeyAlias,
     OpenSpec, Options, PublishOptions, QueueSpec, SubscribeSpec, Tags, TimeoutPolicy,
 };
-pub use session::Session;
+pub use session::{SentTo, Session};

@@ -63,6 +63,16 @@ pub struct Session {
     closing: Closing,
     /// The end of the last pause of the process that this session has seen.
     resumed_at: Duration,
+    sent_to: SentTo,
+}
+
+/// The kinds of shards that a session has sent batches to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SentTo {
+    /// A shard with a log.
+    pub durable: bool,
+    /// A shard in the memory of a node.
+    pub transient: bool,
 }
 
 /// Creation and inspection.
@@ -88,6 +98,7 @@ impl Session {
             backpressure: Backpressure::default(),
             closing: Closing::default(),
             resumed_at: Duration::ZERO,
+            sent_to: SentTo::default(),
             cx,
         }
     }

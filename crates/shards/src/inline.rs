@@ -1,7 +1,8 @@
-//! What the log's thread does of a replica's work.
+//! The turns of a replica that the log thread runs.
 //!
-//! Mostly a replica's task takes its turns. When the log's thread has written something small and nothing else waits for it, it makes the next turn itself, up to
-//! the sockets of publisher and consumer: to wake others for that takes longer than to do it.
+//! A replica's task usually runs its turns. The log thread runs a small turn itself after a sync, and for the batches of hosted
+//! connections. It also writes the resulting confirms and deliveries, because waking other threads would take longer. It never waits for
+//! the replica's lock, and never reads from disk.
 
 use std::sync::{Arc, Weak};
 
@@ -9,17 +10,15 @@ use cluster::Event as GroupEvent;
 use durable::entry::{self, LogOp};
 use inboxes::{ShardInput, work_or_time};
 use parking_lot::Mutex;
-use queue::{Effect, Op};
-use replication::{InlineTurn, MAX_INLINE_STEPS};
+use queue::{Effect, Op, Outcome};
+use replication::{InlineLimits, InlineTurn};
 use runtime::{AbortOnPanic, Mailbox, YieldPolicy, abort_on_panic, clock};
 use tokio::runtime::Handle;
 
+use crate::entry_builder::bytes_of;
 use crate::replica::Replica;
 use crate::replica_snapshot::Restored;
 use crate::shards::Shards;
-
-/// And so many bytes of messages, which have to be copied to sockets.
-const MAX_INLINE_BYTES: usize = 64 * 1024;
 
 /// A replica behind its lock, whose holder makes a turn.
 pub(crate) struct SharedReplica(Mutex<Replica>);
@@ -57,12 +56,12 @@ async fn run(shared: Arc<SharedReplica>) {
 }
 
 impl InlineTurn for SharedReplica {
-    fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle) {
+    fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits) {
         let _abort_on_panic = AbortOnPanic::new();
         let Some(mut replica) = self.0.try_lock() else { return inbox.wake() };
         let mut inputs = Vec::new();
         inbox.take_over(&mut inputs);
-        if replica.is_little(&inputs) {
+        if replica.is_little(&inputs, limits) {
             let _runtime = runtime.enter();
             replica.turn_inline(&mut inputs);
         } else {
@@ -77,14 +76,28 @@ pub(crate) fn is_quick(effect: &Effect) -> bool {
 }
 
 impl Replica {
-    /// Whether this is only what was committed, little of it, and nothing that it leads to is on the disk only.
-    fn is_little(&self, inputs: &[ShardInput]) -> bool {
+    /// Whether the inputs are few publishes and acknowledgements, or their commits, for queues whose messages are in memory.
+    fn is_little(&self, inputs: &[ShardInput], limits: InlineLimits) -> bool {
         let (mut steps, mut bytes, mut queues) = (0, 0, Vec::new());
         for input in inputs {
-            let ShardInput::Group(GroupEvent::Committed { entries, .. }) = input else { return false };
+            let entries = match input {
+                ShardInput::Group(GroupEvent::Committed { entries, .. }) => entries,
+                ShardInput::Batch(batch) if steps + batch.ops.len() <= limits.steps => {
+                    for op in &batch.ops {
+                        match op {
+                            Op::Enqueue(enqueue) => queues.extend(enqueue.targets.as_slice()),
+                            Op::Settle { queue, outcome: Outcome::Ack, .. } => queues.push(*queue),
+                            _ => return false,
+                        }
+                    }
+                    (steps, bytes) = (steps + batch.ops.len(), bytes + bytes_of(batch));
+                    continue;
+                }
+                _ => return false,
+            };
             for committed in entries {
                 bytes += committed.payload.len();
-                let decoded = (bytes <= MAX_INLINE_BYTES).then(|| entry::decode_committed(committed)).flatten();
+                let decoded = (bytes <= limits.bytes).then(|| entry::decode_committed(committed)).flatten();
                 for op in decoded.map(|decoded| decoded.ops).unwrap_or_default() {
                     match op {
                         LogOp::Enqueue { targets, .. } => queues.extend(targets.as_slice()),
@@ -97,9 +110,9 @@ impl Replica {
             }
         }
         let is_plain = |op: &Op| matches!(op, Op::Enqueue(_) | Op::Settle { .. });
-        bytes <= MAX_INLINE_BYTES
-            && steps.max(queues.len()) <= MAX_INLINE_STEPS
-            && self.leading.as_ref().is_some_and(|leading| leading.has_little_in_line(is_plain))
+        bytes <= limits.bytes
+            && steps.max(queues.len()) <= limits.steps
+            && self.leading.as_ref().is_some_and(|leading| leading.has_little_in_line(limits.steps, is_plain))
             && self.shard.is_in_memory(queues.into_iter())
     }
 

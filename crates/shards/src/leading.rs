@@ -20,7 +20,7 @@ use cluster::{MemberId, Proposed};
 use durable::follower_settings;
 use inboxes::{Request, ShardInput};
 use queue::{Batch, Effect, Journal, Machine, Op, QueueId, Settings};
-use replication::{MAX_INLINE_STEPS, Payload};
+use replication::Payload;
 use runtime::clock;
 use rustc_hash::FxHashMap;
 
@@ -36,8 +36,8 @@ use crate::shards::Shards;
 const ENTRY_BYTES: usize = 256 * 1024;
 /// Settlements wait so long for an entry to ride along with.
 const SETTLE_MS: u64 = 5;
-/// The same while the entry has deferred messages. The acknowledgement of such a message waits for two entries, and must be on disk
-/// within 50 ms.
+/// The same while the entry has deferred messages, and in turns on the log thread, where each timer costs wake-ups of the shard's task.
+/// The acknowledgement of a deferred message waits for two entries, and must be on disk within 50 ms.
 const DEFER_MS: u64 = 16;
 /// A proposal that was not taken is made again after this.
 const RETRY_MS: u64 = 10;
@@ -148,10 +148,10 @@ impl Leading {
     }
 
     /// Whether few batches wait for the log, with such ops only.
-    pub(crate) fn has_little_in_line(&self, is_plain: impl Fn(&Op) -> bool) -> bool {
+    pub(crate) fn has_little_in_line(&self, limit: usize, is_plain: impl Fn(&Op) -> bool) -> bool {
         let is_all_plain =
             |(_, key): &(u64, Key)| self.open.get(key).is_some_and(|open| open.batch.ops.iter().all(&is_plain));
-        self.line.len() <= MAX_INLINE_STEPS && self.line.iter().all(is_all_plain)
+        self.line.len() <= limit && self.line.iter().all(is_all_plain)
     }
 
     /// Adds the messages of a batch to an entry. Returns to which.

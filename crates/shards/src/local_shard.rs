@@ -9,6 +9,7 @@ use durable::timestamp_of;
 use inboxes::work_or_time;
 use inboxes::{Request, ShardInput};
 use queue::{Batch, Effect, Op, Shard};
+use replication::LogHost;
 use runtime::{AbortOnPanic, Mailbox, YieldPolicy, clock};
 use topology::ConnectionId;
 
@@ -61,6 +62,10 @@ impl Shards {
             && inbox.is_empty()
         {
             return local.serve(self, inbox, batch);
+        }
+        if LogHost::is_caller_hosted() && self.is_durable(shard) {
+            inbox.put(ShardInput::Batch(batch));
+            return self.cluster().log_host().request_turn(shard - self.local_shard_count());
         }
         inbox.send(ShardInput::Batch(batch));
     }

@@ -39,6 +39,7 @@ mod http_limits;
 mod interleaving;
 mod lapin;
 mod limits_of_queues;
+mod log_thread;
 mod logging;
 mod management;
 mod message_actions;

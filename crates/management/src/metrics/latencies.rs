@@ -2,7 +2,7 @@
 
 use admin::{LATENCY_BOUNDS_US, LatencyCounts, MESSAGE_SIZES, OwnWork};
 
-use super::families::{Classes, Families};
+use super::families::{Classes, Families, Kind};
 
 /// How RabbitMQ writes [`MESSAGE_SIZES`]: its dashboards ask for them so.
 const SIZE_TEXTS: [&str; MESSAGE_SIZES.len()] =
@@ -17,6 +17,9 @@ pub(super) fn add(families: &mut Families, work: &OwnWork) {
     let classes = Classes { bounds, texts: &SIZE_TEXTS, counts, sum };
     let help = "Body sizes of published messages";
     families.add_histogram("rabbitmq_message_size_bytes", help, vec![("protocol", "amqp091")], &classes);
+    let (help, hosted) =
+        ("Client connections that the write-ahead log's thread serves", work.hosted_connections as f64);
+    families.add_whole("warrenmq_log_hosted_connections".to_owned(), Kind::Gauge, help, [(Vec::new(), hosted)]);
     for (name, help, LatencyCounts { classes, sum_us, .. }) in [
         ("warrenmq_log_sync_seconds", "Duration of write-ahead log syncs", work.log.activity.syncs),
         (

@@ -9,7 +9,7 @@ use inboxes::ShardInput;
 use runtime::{AbortOnPanic, Mailbox};
 use storage::{Completion, GroupId, StorageError, Ticket, Written};
 
-use super::{Cluster, INCOMING_GROUP_OFFSET, MAX_INLINE_STEPS};
+use super::{Cluster, INCOMING_GROUP_OFFSET, InlineLimits};
 
 /// Puts something into the inbox of a shard, with a wake-up or without.
 type Tell = fn(&Mailbox<ShardInput>, ShardInput);
@@ -93,6 +93,16 @@ impl Cluster {
         }
     }
 
+    /// Runs a shard's turn on the log thread, for the batches of hosted connections. Wakes the shard's task if that is not possible.
+    pub(crate) fn run_turn_inline(&self, durable_shard: u32) {
+        let inbox = self.inboxes.of_group(durable::shard_group(durable_shard));
+        let replica = self.replicas.read().get(durable_shard as usize).and_then(std::sync::Weak::upgrade);
+        match replica {
+            Some(replica) => replica.take_turn(inbox, &self.runtime, InlineLimits::HOSTING),
+            None => inbox.wake(),
+        }
+    }
+
     /// Who hears of what is written beside a group: its shard.
     fn beside(&self, group: GroupId) -> Option<&Mailbox<ShardInput>> {
         let group = GroupId(group.0.checked_sub(INCOMING_GROUP_OFFSET)?);
@@ -107,12 +117,14 @@ impl Completion for Cluster {
             return inbox.send(ShardInput::Written(written.placed.to_vec()));
         }
         let replica = || self.replicas.read().get(written.group.0.checked_sub(1)? as usize)?.upgrade();
-        let is_little = written.is_calm && written.placed.len() <= MAX_INLINE_STEPS;
+        let is_hosting = self.log_host.connections() > 0;
+        let limits = if is_hosting { InlineLimits::HOSTING } else { InlineLimits::USUAL };
+        let is_little = (written.is_calm || is_hosting) && written.placed.len() <= limits.steps;
         let replica = is_little.then(replica).flatten();
         let tell = if replica.is_some() { Mailbox::put } else { Mailbox::send };
         self.with_group(written.group, tell, |group, now| group.written(written.up_to, written.placed, now));
         if let Some(replica) = replica {
-            replica.take_turn(self.inboxes.of_group(written.group), &self.runtime);
+            replica.take_turn(self.inboxes.of_group(written.group), &self.runtime, limits);
         }
     }
 

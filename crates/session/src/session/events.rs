@@ -9,7 +9,7 @@ use queue::{Delivery, Token};
 use shards::Turn;
 use topology::auth::{Access, Permission, Resource};
 
-use super::{ADMITTED, CAUGHT_UP, QUEUE_NAMES_RELEASED, Session};
+use super::{ADMITTED, CAUGHT_UP, QUEUE_NAMES_RELEASED, SentTo, Session};
 use crate::authorization::denied;
 use crate::channels::{AfterTurn, Pending};
 use crate::context::Queued;
@@ -269,6 +269,12 @@ impl Session {
         self.cx.staging.has_ops()
     }
 
+    /// Where batches were sent since the last call.
+    #[inline]
+    pub fn take_sent_to(&mut self) -> SentTo {
+        std::mem::take(&mut self.sent_to)
+    }
+
     /// Ends the turn: sends the staged ops to the shards. Outputs may follow.
     pub fn flush(&mut self) {
         let cx = &mut self.cx;
@@ -281,6 +287,9 @@ impl Session {
         let mut batches = Vec::new();
         cx.staging.flush(cx.node.shards(), &cx.handle, cx.is_urgent, |sent| {
             self.backpressure.sent(sent.bytes);
+            let is_durable = cx.node.shards().is_durable(sent.shard);
+            self.sent_to.durable |= is_durable;
+            self.sent_to.transient |= !is_durable;
             batches.push((sent.shard, sent.number, sent.bytes));
         });
         self.backpressure.block_if_backlogged(cx, &self.publishing);

@@ -25,10 +25,12 @@ impl Replica {
         let is_deferring = !leading.entry.deferred.is_empty();
         let waits = settles || is_deferring || !leading.journals.is_empty();
         leading.waiting_since = waits.then(|| leading.waiting_since.unwrap_or(now));
-        leading.settle_at = leading.waiting_since.map(|since| match (self.shards.is_log_full(), is_deferring) {
-            (true, _) => since + FULL_LOG_MS,
-            (false, true) => since + DEFER_MS,
-            (false, false) => since + SETTLE_MS,
+        leading.settle_at = leading.waiting_since.map(|since| {
+            match (self.shards.is_log_full(), is_deferring || self.peers.is_inline) {
+                (true, _) => since + FULL_LOG_MS,
+                (false, true) => since + DEFER_MS,
+                (false, false) => since + SETTLE_MS,
+            }
         });
         if !leading.is_entry_due() && leading.settle_at.is_none_or(|at| at > now) {
             return;

@@ -1,0 +1,102 @@
+//! Recognizes *light durable traffic*: small exchanges with durable queues only. The log thread hosts such connections.
+
+use session::SentTo;
+
+/// A poll that reads and writes more than this is heavy. A wake-up then costs little beside the copying.
+const LIGHT_BYTES: usize = 256 * 1024;
+/// The score at which a connection moves to the log thread. Moving costs about as much as two polls.
+const LIGHT_SCORE: u8 = 8;
+/// The score that a poll with other traffic loses. Three quarters of the polls must be light for the score to hold.
+const PENALTY: u8 = 3;
+/// The light polls that a connection must make after it has left the log thread by itself, so that it does not move back and forth.
+const BACKOFF_POLLS: u16 = 1000;
+
+/// A summary of a connection's recent polls.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    bytes: usize,
+    score: u8,
+    backoff: u16,
+}
+
+impl Traffic {
+    /// Counts bytes that were read or written.
+    pub(crate) fn count(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+
+    pub(crate) fn end_poll(&mut self, sent_to: SentTo) {
+        let bytes = std::mem::take(&mut self.bytes);
+        if bytes <= LIGHT_BYTES && sent_to.durable && !sent_to.transient {
+            self.score = LIGHT_SCORE.min(self.score + 1);
+            self.backoff = self.backoff.saturating_sub(1);
+        } else if bytes > LIGHT_BYTES || sent_to.transient {
+            self.score = self.score.saturating_sub(PENALTY);
+        }
+    }
+
+    /// A worker has sent events to the hosted connection, for example because its queue has a backlog on disk. Hosting then adds
+    /// wake-ups.
+    pub(crate) fn count_handover(&mut self) {
+        self.score = self.score.saturating_sub(PENALTY);
+    }
+
+    /// The connection returns to the workers.
+    pub(crate) fn end_hosting(&mut self) {
+        *self = Self { backoff: if self.is_still_light() { 0 } else { BACKOFF_POLLS }, ..Self::default() };
+    }
+
+    pub(crate) fn has_become_light(&self) -> bool {
+        self.score == LIGHT_SCORE && self.backoff == 0
+    }
+
+    pub(crate) fn is_still_light(&self) -> bool {
+        self.score > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DURABLE: SentTo = SentTo { durable: true, transient: false };
+
+    fn poll(traffic: &mut Traffic, times: impl Into<u16>, bytes: usize, sent_to: SentTo) {
+        for _ in 0..times.into() {
+            traffic.count(bytes);
+            traffic.end_poll(sent_to);
+        }
+    }
+
+    #[test]
+    fn a_connection_returns_soon_after_an_eviction_and_late_after_leaving() {
+        let mut traffic = Traffic::default();
+        poll(&mut traffic, LIGHT_SCORE, 100, DURABLE);
+        traffic.end_hosting();
+        poll(&mut traffic, LIGHT_SCORE, 100, DURABLE);
+        assert!(traffic.has_become_light());
+        (0..3).for_each(|_| traffic.count_handover());
+        traffic.end_hosting();
+        poll(&mut traffic, BACKOFF_POLLS - 1, 100, DURABLE);
+        assert!(!traffic.has_become_light());
+        poll(&mut traffic, 1_u8, 100, DURABLE);
+        assert!(traffic.has_become_light());
+    }
+
+    #[test]
+    fn only_small_exchanges_with_durable_queues_are_light() {
+        for (bytes, sent_to) in [(LIGHT_BYTES + 1, DURABLE), (100, SentTo { durable: true, transient: true })] {
+            let mut traffic = Traffic::default();
+            poll(&mut traffic, 100_u8, bytes, sent_to);
+            poll(&mut traffic, LIGHT_SCORE - 1, LIGHT_BYTES, DURABLE);
+            assert!(!traffic.has_become_light());
+            poll(&mut traffic, 1_u8, LIGHT_BYTES, DURABLE);
+            poll(&mut traffic, 100_u8, 8, SentTo::default());
+            assert!(traffic.has_become_light(), "heartbeats change nothing");
+            poll(&mut traffic, 2_u8, bytes, sent_to);
+            assert!(traffic.is_still_light());
+            poll(&mut traffic, 1_u8, bytes, sent_to);
+            assert!(!traffic.is_still_light());
+        }
+    }
+}

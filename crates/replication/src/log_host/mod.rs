@@ -1,0 +1,130 @@
+//! Hosts connections with light durable traffic on the log thread.
+//!
+//! Handing a message to the log thread and back costs more CPU time than processing and syncing it. The log thread therefore
+//! polls the sockets of such connections itself, runs their shards' turns, syncs, and writes the replies.
+//!
+//! Hosting is only an optimization. The connection's own task stays on the worker pool, and takes the connection back when it is
+//! *evicted*: when the [policy] says so, or when the log thread does not return from the disk.
+
+mod policy;
+mod tenant;
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use runtime::Mailbox;
+use storage::Log;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+
+pub(crate) use self::tenant::HostTenant;
+
+/// Connections are evicted when the log thread has been away from their sockets for one or two of these intervals.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
+
+thread_local! {
+    /// This thread is the log thread, and it is polling hosted connections.
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The part of the host that other threads use.
+pub struct LogHost {
+    log: Log,
+    /// The log thread's runtime, once it has accepted connections.
+    runtime: OnceLock<Handle>,
+    is_open: AtomicBool,
+    connections: AtomicUsize,
+    arrived: Notify,
+    evicted: Notify,
+    /// Counts how often the log thread has begun and ended polling. It is odd during polling.
+    phase: AtomicU64,
+    /// The durable shards that have batches of hosted connections. It is emptied after each round of polls.
+    due_shards: Mailbox<u32>,
+}
+
+/// A hosted task, which ends when this is dropped.
+struct Hosted<'a>(&'a LogHost, JoinHandle<()>);
+
+impl Drop for Hosted<'_> {
+    fn drop(&mut self) {
+        self.1.abort();
+        self.0.connections.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+impl LogHost {
+    pub(crate) fn new(log: Log) -> Self {
+        Self {
+            log,
+            runtime: OnceLock::new(),
+            is_open: AtomicBool::new(false),
+            connections: AtomicUsize::new(0),
+            arrived: Notify::new(),
+            evicted: Notify::new(),
+            phase: AtomicU64::new(0),
+            due_shards: Mailbox::default(),
+        }
+    }
+
+    /// Whether the log thread accepts connections.
+    pub fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::SeqCst)
+    }
+
+    /// The number of hosted connections.
+    pub fn connections(&self) -> usize {
+        self.connections.load(Ordering::SeqCst)
+    }
+
+    /// Runs a connection's task on the log thread. Returns when the task has ended, or is refused or evicted. After an eviction, the
+    /// task may be polled once more and is dropped much later.
+    pub async fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut evicted = pin!(self.evicted.notified());
+        evicted.as_mut().enable();
+        let Some(runtime) = self.runtime.get().filter(|_| self.is_open()) else { return };
+        let is_first = self.connections.fetch_add(1, Ordering::SeqCst) == 0;
+        let mut hosted = Hosted(self, runtime.spawn(task));
+        if is_first {
+            self.log.interrupt();
+            self.arrived.notify_one();
+        }
+        tokio::select! {
+            _ = &mut hosted.1 => {}
+            () = evicted => {}
+        }
+    }
+
+    /// Whether the caller runs on the log thread as a hosted connection.
+    pub fn is_caller_hosted() -> bool {
+        IS_POLLING.get()
+    }
+
+    /// Has the log thread run a durable shard's turn after the current round of polls. Only a hosted connection may call this.
+    pub fn request_turn(&self, durable_shard: u32) {
+        self.due_shards.send(durable_shard);
+    }
+
+    /// Evicts all connections, and refuses new ones.
+    fn close(&self) {
+        self.is_open.store(false, Ordering::SeqCst);
+        self.evicted.notify_waiters();
+    }
+
+    /// Closes the host whenever the disk holds up the log thread.
+    async fn watch(self: Arc<Self>) {
+        loop {
+            if self.connections() == 0 {
+                self.arrived.notified().await;
+            }
+            let before = self.phase.load(Ordering::Relaxed);
+            tokio::time::sleep(WATCHDOG_INTERVAL).await;
+            if before.is_multiple_of(2) && self.phase.load(Ordering::Relaxed) == before && self.connections() > 0 {
+                self.close();
+            }
+        }
+    }
+}
