@@ -20,12 +20,19 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Where the Debian package has what runs RabbitMQ without changing the user first.
 const RABBIT_LIB: &str = "/usr/lib/rabbitmq";
 
+/// The nodes listen on loopback and hold only generated messages.
+const CLUSTER_SECRET: &str = "warrenmq-compare-cluster-secret";
+/// Several nodes on one host cannot share the default ports.
+const NO_HTTP: &str = "management.tcp.listener = none\nprometheus.tcp.listener = none\n";
+
 /// Which broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Warren,
     Rabbit,
     Lavin,
+    /// See [`crate::floor`].
+    Floor,
 }
 
 /// A broker that can be started.
@@ -44,22 +51,35 @@ pub(crate) struct Running {
     pub(crate) port: u16,
     config: String,
     child: Child,
-    /// RabbitMQ's name server, our own, so that none stays behind.
-    name_server: Option<(Child, u16)>,
+    /// RabbitMQ's name server, our own, so that none stays behind. The first node of a cluster owns it.
+    name_server: Option<Child>,
+    ports: Ports,
+    /// The position of this node in `ports.nodes`.
+    index: usize,
+    /// The other nodes, if this is the first node of a cluster.
+    others: Vec<Running>,
+}
+
+/// The ports that all nodes of a cluster know.
+#[derive(Clone)]
+struct Ports {
+    name_server: u16,
+    /// The inter-node port of each node.
+    nodes: Vec<u16>,
 }
 
 /// Brokers that are there, WarrenMQ first; and a line on each that is not.
-pub(crate) fn find(warren: &Path) -> (Vec<Installed>, Vec<String>) {
+pub(crate) fn find(warren: &Path, baseline: Option<&Path>) -> (Vec<Installed>, Vec<String>) {
     let (mut found, mut missing) = (Vec::new(), Vec::new());
     let version = |binary: &Path| {
         let output = Command::new(binary).arg("--version").stdin(Stdio::null()).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).lines().next()?.trim().to_owned())
     };
-    match version(warren) {
-        Some(version) => {
-            found.push(Installed { kind: Kind::Warren, name: "WarrenMQ", version, binary: warren.to_owned() });
+    for (name, binary) in std::iter::once(("WarrenMQ", warren)).chain(baseline.map(|binary| ("Baseline", binary))) {
+        match version(binary) {
+            Some(version) => found.push(Installed { kind: Kind::Warren, name, version, binary: binary.to_owned() }),
+            None => missing.push(format!("{name}: {} does not run", binary.display())),
         }
-        None => missing.push(format!("WarrenMQ: {} does not run", warren.display())),
     }
     match rabbit_version() {
         Some(version) => {
@@ -73,6 +93,9 @@ pub(crate) fn find(warren: &Path) -> (Vec<Installed>, Vec<String>) {
             found.push(Installed { kind: Kind::Lavin, name: "LavinMQ", version, binary: "lavinmq".into() });
         }
         None => missing.push("LavinMQ: no lavinmq on PATH".to_owned()),
+    }
+    if let Ok(binary) = std::env::current_exe() {
+        found.push(Installed { kind: Kind::Floor, name: "Floor", version: "a minimal broker".to_owned(), binary });
     }
     (found, missing)
 }
@@ -97,26 +120,41 @@ impl Installed {
 
     /// Starts it under `parent` and waits until it accepts connections. `config` is for WarrenMQ alone.
     pub(crate) fn start(&self, parent: &Path, config: &str) -> io::Result<Running> {
-        let directory = tempfile::Builder::new().prefix("warrenmq-compare-").tempdir_in(parent)?;
-        let port = free_port()?;
-        let name_server = match self.kind {
-            Kind::Rabbit => {
-                let port = free_port()?;
-                Some((Command::new("epmd").args(["-port", &port.to_string()]).stdin(Stdio::null()).spawn()?, port))
-            }
-            Kind::Warren | Kind::Lavin => None,
+        self.start_cluster(parent, config, 1)
+    }
+
+    /// Whether [`Self::start_cluster`] can start several nodes. LavinMQ would need etcd.
+    pub(crate) fn can_cluster(&self) -> bool {
+        matches!(self.kind, Kind::Warren | Kind::Rabbit)
+    }
+
+    /// Starts a cluster, and returns its first node, which owns the others.
+    pub(crate) fn start_cluster(&self, parent: &Path, config: &str, count: usize) -> io::Result<Running> {
+        let ports =
+            Ports { name_server: free_port()?, nodes: (0..count).map(|_| free_port()).collect::<Result<_, _>>()? };
+        let node = |index| -> io::Result<Running> {
+            let directory = tempfile::Builder::new().prefix("warrenmq-compare-").tempdir_in(parent)?;
+            let mut epmd = Command::new("epmd");
+            epmd.args(["-address", "127.0.0.1", "-port", &ports.name_server.to_string()]).stdin(Stdio::null());
+            let mut running = Running {
+                installed: self.clone(),
+                port: free_port()?,
+                child: Command::new("true").spawn()?,
+                directory,
+                config: config.to_owned(),
+                name_server: (self.kind == Kind::Rabbit && index == 0).then(|| epmd.spawn()).transpose()?,
+                ports: ports.clone(),
+                index,
+                others: Vec::new(),
+            };
+            running.launch()?;
+            Ok(running)
         };
-        let mut running = Running {
-            installed: self.clone(),
-            child: Command::new("true").spawn()?,
-            directory,
-            port,
-            config: config.to_owned(),
-            name_server,
-        };
-        running.launch()?;
-        running.wait_until_ready()?;
-        Ok(running)
+        let mut first = node(0)?;
+        first.others = (1..count).map(node).collect::<Result<_, _>>()?;
+        first.others.iter_mut().try_for_each(Running::wait_until_ready)?;
+        first.wait_until_ready()?;
+        Ok(first)
     }
 }
 
@@ -134,8 +172,13 @@ impl Running {
     pub(crate) fn pid(&self) -> u32 {
         match self.installed.kind {
             Kind::Rabbit => descendant(self.child.id(), "beam.smp").unwrap_or(self.child.id()),
-            Kind::Warren | Kind::Lavin => self.child.id(),
+            Kind::Warren | Kind::Lavin | Kind::Floor => self.child.id(),
         }
+    }
+
+    /// The processes of all nodes, separated by commas.
+    pub(crate) fn pids(&self) -> String {
+        std::iter::once(self).chain(&self.others).map(|node| node.pid().to_string()).collect::<Vec<_>>().join(",")
     }
 
     /// Starts the process, without waiting.
@@ -145,30 +188,42 @@ impl Running {
         let log = fs::File::options().create(true).append(true).open(dir.join("output.log"))?;
         let mut command = Command::new(&self.installed.binary);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let port = self.port.to_string();
+        let (port, nodes) = (self.port.to_string(), &self.ports.nodes);
         match self.installed.kind {
             Kind::Warren => {
                 let config = dir.join("warrenmq.conf");
-                fs::write(&config, &self.config)?;
-                command.args(["server", "--listen", &format!("127.0.0.1:{port}"), "--config"]).arg(config);
+                let mut text = format!("{NO_HTTP}{}", self.config);
+                command.args(["server", "--listen", &format!("127.0.0.1:{port}"), "--config"]).arg(&config);
+                if nodes.len() > 1 {
+                    let (secret, own) = (dir.join("secret"), nodes[self.index]);
+                    fs::write(&secret, CLUSTER_SECRET)?;
+                    text += &format!("cluster.listen = 127.0.0.1:{own}\ncluster.secret_file = {}\n", secret.display());
+                    let peers: Vec<String> = nodes.iter().map(|port| format!("n{port}=127.0.0.1:{port}")).collect();
+                    command.args(["--node-name", &format!("n{own}"), "--peers", &peers.join(",")]);
+                }
+                fs::write(config, text)?;
                 command.arg("--data-dir").arg(dir.join("data"));
             }
             Kind::Rabbit => {
-                let names = self.name_server.as_ref().map_or(0, |(_, port)| *port);
                 fs::write(dir.join("enabled_plugins"), "[].\n")?;
                 // Since 4.3 it refuses what the transient workloads need, unless told otherwise; before 3.12 it does not know that setting.
                 let permit = match self.installed.major_version() {
                     Some(4..) => "deprecated_features.permit.transient_nonexcl_queues = true\n",
                     _ => "",
                 };
-                fs::write(dir.join("rabbitmq.conf"), format!("log.console.level = warning\n{permit}"))?;
+                let mut text = format!("log.console.level = warning\n{permit}");
+                for port in nodes.iter().filter(|_| nodes.len() > 1) {
+                    text += &format!("cluster_formation.classic_config.nodes.{port} = compare{port}@localhost\n");
+                }
+                fs::write(dir.join("rabbitmq.conf"), text)?;
                 command
                     .env("HOME", dir)
-                    .env("ERL_EPMD_PORT", names.to_string())
-                    .env("RABBITMQ_NODENAME", format!("compare{port}@localhost"))
+                    .env("ERL_EPMD_PORT", self.ports.name_server.to_string())
+                    .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", format!("-setcookie {CLUSTER_SECRET}"))
+                    .env("RABBITMQ_NODENAME", format!("compare{}@localhost", nodes[self.index]))
                     .env("RABBITMQ_NODE_PORT", &port)
                     .env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1")
-                    .env("RABBITMQ_DIST_PORT", free_port()?.to_string())
+                    .env("RABBITMQ_DIST_PORT", nodes[self.index].to_string())
                     .env("RABBITMQ_MNESIA_BASE", dir.join("data"))
                     .env("RABBITMQ_LOG_BASE", dir.join("log"))
                     .env("RABBITMQ_CONFIG_FILE", dir.join("rabbitmq.conf"))
@@ -180,6 +235,7 @@ impl Running {
                 command.arg("--data-dir").arg(dir.join("data")).args(["--bind", "127.0.0.1", "--amqp-port", &port]);
                 command.args(["--http-port", &free_port()?.to_string()]);
             }
+            Kind::Floor => _ = command.args(["--serve-floor", &port, "--dir"]).arg(dir),
         }
         self.child = command.spawn()?;
         Ok(())
@@ -231,7 +287,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         // Its data goes with it, so there is no reason to be gentle.
         self.kill();
-        if let Some((mut names, _)) = self.name_server.take() {
+        if let Some(mut names) = self.name_server.take() {
             let _ = names.kill();
             let _ = names.wait();
         }

@@ -26,6 +26,8 @@ pub(crate) struct Sizes {
     pub(crate) backlog: u64,
     pub(crate) queues: u64,
     pub(crate) space: u64,
+    /// The duration of the `tail` workload.
+    pub(crate) tail_seconds: u64,
     /// Type of RabbitMQ's durable queues.
     pub(crate) rabbit_queue_type: String,
 }
@@ -74,7 +76,7 @@ impl Context {
     pub(crate) fn perf(&self, broker: &Running, arguments: &str) -> io::Result<Value> {
         let arguments: Vec<String> = arguments.split_ascii_whitespace().map(str::to_owned).collect();
         let mut command = self.tool(broker, &arguments);
-        let output = command.args(["-i", "0", "--server-pid", &broker.pid().to_string()]).output()?;
+        let output = command.args(["-i", "0", "--server-pid", &broker.pids()]).output()?;
         let json: Value = serde_json::from_slice(&output.stdout).map_err(|_| {
             io::Error::other(format!(
                 "perf {}: {}",
@@ -93,7 +95,7 @@ impl Context {
     pub(crate) fn durable(&self, broker: &Running) -> String {
         match broker.kind() {
             Kind::Rabbit => format!("--durable --queue-type {}", self.sizes.rabbit_queue_type),
-            Kind::Warren | Kind::Lavin => "--durable".to_owned(),
+            Kind::Warren | Kind::Lavin | Kind::Floor => "--durable".to_owned(),
         }
     }
 }
@@ -106,17 +108,31 @@ pub(crate) fn number(json: &Value, path: &str) -> io::Result<f64> {
 /// Times, in microseconds, of overwriting `bytes` of a zeroed file and `fdatasync`, one begun per `pace`: what a confirm of one message costs at
 /// least.
 pub(crate) fn bare_sync_us(directory: &Path, bytes: usize, pace: Duration) -> io::Result<Vec<f64>> {
+    bare_sync_us_while(directory, bytes, pace, |syncs| syncs < BARE_SYNCS)
+}
+
+/// The same for as long as `goes_on` returns `true` for the number of samples so far. A stall also counts for each sync that it kept
+/// from starting, as it would for each message of a paced publisher.
+pub(crate) fn bare_sync_us_while(
+    directory: &Path,
+    bytes: usize,
+    pace: Duration,
+    goes_on: impl Fn(usize) -> bool,
+) -> io::Result<Vec<f64>> {
     let path = directory.join("bare-sync");
     let file = File::options().create(true).truncate(true).write(true).open(&path)?;
     file.write_all_at(&vec![0; bytes * BARE_SYNCS], 0)?;
     file.sync_all()?;
     let data = vec![0x5A; bytes];
     let mut times = Vec::with_capacity(BARE_SYNCS);
-    for number in 0..BARE_SYNCS {
+    while goes_on(times.len()) {
         let began = Instant::now();
-        file.write_all_at(&data, (number * bytes) as u64)?;
+        file.write_all_at(&data, (times.len() % BARE_SYNCS * bytes) as u64)?;
         file.sync_data()?;
-        times.push(began.elapsed().as_secs_f64() * 1e6);
+        let finished = Instant::now();
+        let is_missed = |start: &Instant| !pace.is_zero() && *start < finished;
+        let starts = std::iter::successors(Some(began), |start| Some(*start + pace).filter(is_missed));
+        times.extend(starts.map(|start| (finished - start).as_secs_f64() * 1e6));
         std::thread::sleep(pace.saturating_sub(began.elapsed()));
     }
     fs::remove_file(path)?;

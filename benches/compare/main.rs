@@ -5,6 +5,7 @@
 
 mod broker;
 mod context;
+mod floor;
 mod table;
 mod workloads;
 
@@ -13,7 +14,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use broker::{Installed, Running};
+use broker::{Installed, Kind, Running};
 use context::{Context, Sizes};
 use table::Results;
 use workloads::{Run, WORKLOADS};
@@ -27,6 +28,18 @@ struct Options {
     /// Brokers whose name contains one of these
     #[arg(long, value_delimiter = ',')]
     brokers: Vec<String>,
+    /// Another WarrenMQ binary to compare with, such as the previous release
+    #[arg(long)]
+    baseline: Option<PathBuf>,
+    /// Nodes of each broker in the runs under load. Clients connect to the first node
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
+    nodes: u8,
+    /// Seconds of the workload `tail`; 600 for the full length
+    #[arg(long, default_value_t = 20)]
+    tail_seconds: u64,
+    /// Runs the floor on this port
+    #[arg(long, hide = true, requires = "dir")]
+    serve_floor: Option<u16>,
     /// Seconds of each run under load
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
@@ -58,6 +71,10 @@ struct Options {
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    if let (Some(port), Some(directory)) = (options.serve_floor, &options.dir) {
+        eprintln!("the floor has stopped: {:?}", floor::serve(port, directory));
+        return ExitCode::FAILURE;
+    }
     let Some(binary) = warrenmq() else {
         println!(
             "no warrenmq to compare: build it with `cargo build --release -p warrenmq`, or name one in WARRENMQ_BIN"
@@ -65,7 +82,8 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let (mut brokers, missing) = broker::find(&binary);
+    let (mut brokers, missing) = broker::find(&binary, options.baseline.as_deref());
+    brokers.retain(|broker| options.nodes == 1 || broker.can_cluster());
     brokers.retain(|broker| wanted(&options.brokers, &broker.name.to_lowercase()));
     table::machine(&parent);
     for broker in &brokers {
@@ -87,6 +105,7 @@ fn main() -> ExitCode {
         backlog: options.backlog,
         queues: options.queues,
         space: options.space,
+        tail_seconds: options.tail_seconds,
         rabbit_queue_type: options.rabbit_queue_type,
     };
     let context = Context { tool: binary, parent, sizes, commands: Default::default() };
@@ -95,16 +114,20 @@ fn main() -> ExitCode {
     for (name, _, run) in chosen {
         eprintln!("{name} ...");
         let rounds = match run {
-            Run::Steady(work) => {
+            Run::Steady(work) | Run::WithFloor(work) => {
                 if running.is_empty() {
-                    running.extend(brokers.iter().map(|b| b.start(&context.parent, "").map_err(|e| e.to_string())));
+                    let start = |broker: &Installed| broker.start_cluster(&context.parent, "", options.nodes.into());
+                    running.extend(brokers.iter().map(|broker| start(broker).map_err(|error| error.to_string())));
                 }
-                in_turns(&context, &running, *work)
+                in_turns(&context, &running, *work, matches!(run, Run::WithFloor(_)))
             }
             Run::Whole(work) => {
                 // Brokers that are there would take their share of the machine.
                 running.clear();
-                let once = |broker: &Installed| vec![work(&context, broker).map_err(|error| error.to_string())];
+                let once = |broker: &Installed| match broker.kind {
+                    Kind::Floor if *name != "tail" => Vec::new(),
+                    _ => vec![work(&context, broker).map_err(|error| error.to_string())],
+                };
                 brokers.iter().map(once).collect()
             }
         };
@@ -125,11 +148,13 @@ fn in_turns(
     context: &Context,
     running: &[Result<Running, String>],
     work: workloads::Steady,
+    with_floor: bool,
 ) -> Vec<Vec<Result<context::Figures, String>>> {
     let mut rounds: Vec<Vec<_>> = running.iter().map(|_| Vec::new()).collect();
     for _ in 0..context.sizes.rounds {
         for (broker, results) in running.iter().zip(&mut rounds) {
             results.push(match broker {
+                Ok(broker) if broker.kind() == Kind::Floor && !with_floor => continue,
                 Ok(broker) => work(context, broker).map_err(|error| error.to_string()),
                 Err(error) => Err(error.clone()),
             });

@@ -2,10 +2,11 @@
 
 use std::io::{self, BufRead as _, BufReader};
 use std::process::{Child, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use crate::broker::{Installed, Kind, Running};
-use crate::context::{Context, Figures, bare_sync_us, disk_bytes, figure, number, peak_disk_bytes};
+use crate::context::{Context, Figures, bare_sync_us, bare_sync_us_while, disk_bytes, figure, number, peak_disk_bytes};
 
 /// Bytes of a body in the workloads about the disk.
 const BODY_BYTES: usize = 1024;
@@ -27,6 +28,8 @@ pub(crate) type Whole = fn(&Context, &Installed) -> io::Result<Figures>;
 pub(crate) enum Run {
     /// In turns, several rounds, on brokers that stay.
     Steady(Steady),
+    /// The same, and the floor supports it.
+    WithFloor(Steady),
     /// Once for each broker.
     Whole(Whole),
 }
@@ -44,36 +47,39 @@ pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
         "1 KiB persistent, 1,000 a second, each acknowledged, against a bare fdatasync at that pace",
         Run::Steady(|c, b| latency(c, b, "-r 1000 -c 1000 -A 1", Duration::from_millis(1))),
     ),
+    ("everyday-batched", "the load of `durable`", Run::WithFloor(|c, b| everyday(c, b, &format!("-s 1024 {STEADY}")))),
     (
         "everyday-single-acks",
         "100 confirms in flight, individual acknowledgements",
-        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 100 -q 250")),
+        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 100 -q 250")),
     ),
     (
         "everyday-one-confirm",
         "one confirm in flight",
-        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10")),
+        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10")),
     ),
     (
         "everyday-50-publishers",
         "50 publishers with one confirm in flight each",
-        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -x 50 -y 10 -q 10")),
+        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -x 50 -y 10 -q 10")),
     ),
     (
         "everyday-prefetch-1",
         "eight consumers with prefetch 1",
-        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 10 -y 8 -q 1 -r 20000")),
+        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 10 -y 8 -q 1 -r 20000")),
     ),
     (
         "everyday-200-queues",
         "200 queues with 20 messages per second each",
-        Run::Steady(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10 --queues 200 -r 20")),
+        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10 --queues 200 -r 20")),
     ),
     (
         "everyday-no-confirm",
         "1,000 messages per second without confirms",
-        Run::Steady(|c, b| everyday(c, b, "-s 1024 -r 1000 -q 10")),
+        Run::WithFloor(|c, b| everyday(c, b, "-s 1024 -r 1000 -q 10")),
     ),
+    ("everyday-no-confirm-early", "the same with delivery before the sync", Run::Steady(early)),
+    ("everyday-rpc", "16 B, one request in flight, direct reply-to", Run::WithFloor(rpc)),
     ("everyday-64-KiB", "64 KiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 65536 -c 50 -q 50"))),
     ("everyday-4-MiB", "4 MiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 4194304 -c 4 -q 4"))),
     (
@@ -84,7 +90,7 @@ pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
     ("transient-16", "16 B transient, auto-ack", Run::Steady(|c, b| transient(c, b, 16))),
     ("transient-1k", "1 KiB transient, auto-ack", Run::Steady(|c, b| transient(c, b, 1024))),
     ("fanout-600", "16 B to 600 transient queues by one fanout exchange", Run::Steady(fanout)),
-    ("rpc", "16 B, one request open, direct reply-to", Run::Steady(rpc)),
+    ("amqp10", "the load of `durable` over AMQP 1.0, relative to AMQP 0-9-1", Run::Steady(amqp10)),
     ("connections", "4 clients that connect, open a channel and close both, again and again", Run::Steady(connections)),
     ("idle", "start; 5,000 connections with a channel that do nothing", Run::Whole(idle)),
     ("backlog", "1 KiB persistent, nobody consumes; SIGKILL; drain", Run::Whole(backlog)),
@@ -94,6 +100,8 @@ pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
         "20 publishers with 100 confirms open each, while every fdatasync takes 2 ms longer",
         Run::Whole(slow_sync),
     ),
+    ("slow-paced", "1,000 messages per second, while every fdatasync takes 2 ms longer", Run::Whole(slow_paced)),
+    ("tail", "1,000 messages per second for a long time, beside a bare fdatasync", Run::Whole(tail)),
     ("space", "one message stays unacknowledged while others pass", Run::Whole(space)),
 ];
 
@@ -140,6 +148,22 @@ fn everyday(context: &Context, broker: &Running, load: &str) -> io::Result<Figur
     ])
 }
 
+/// The peers deliver before they sync in any case.
+fn early(context: &Context, broker: &Running) -> io::Result<Figures> {
+    let argument = if broker.kind() == Kind::Warren { "--queue-args x-deliver-before-sync=true" } else { "" };
+    everyday(context, broker, &format!("-s 1024 -r 1000 -q 10 {argument}"))
+}
+
+fn amqp10(context: &Context, broker: &Running) -> io::Result<Figures> {
+    if broker.kind() == Kind::Lavin {
+        return Ok(Vec::new());
+    }
+    let load = format!("-z {} -s {BODY_BYTES} {STEADY} {}", context.sizes.seconds, context.durable(broker));
+    let per_cpu = |load: &str| number(&context.perf(broker, load)?, "/server/messages_per_cpu_s");
+    let (amqp091, amqp10) = (per_cpu(&load)?, per_cpu(&format!("{load} --protocol amqp10"))?);
+    Ok(vec![figure("messages per CPU second", amqp10), figure("relative to AMQP 0-9-1", amqp10 / amqp091)])
+}
+
 fn hundred_queues(context: &Context, broker: &Running) -> io::Result<Figures> {
     let (seconds, durable) = (context.sizes.seconds, context.durable(broker));
     let load = format!("-z {seconds} --queues 100 -s {BODY_BYTES} -c 100 -f persistent -q 100 -A 10 {durable}");
@@ -172,6 +196,7 @@ fn fanout(context: &Context, broker: &Running) -> io::Result<Figures> {
 fn rpc(context: &Context, broker: &Running) -> io::Result<Figures> {
     let json = context.perf(broker, &format!("rpc -z {}", context.sizes.seconds))?;
     Ok(vec![
+        figure("calls per CPU second", number(&json, "/server/messages_per_cpu_s")?),
         figure("answer p50, µs", number(&json, "/latency_us/p50")?),
         figure("answer p99, µs", number(&json, "/latency_us/p99")?),
         figure("calls per second", number(&json, "/rate")?),
@@ -286,6 +311,50 @@ fn slow_sync(context: &Context, installed: &Installed) -> io::Result<Figures> {
         figure("messages per second", number(&json, "/receive_rate")?),
         figure("confirm p50, µs", number(&json, "/confirm_us/p50")?),
     ])
+}
+
+/// The latency in units of one sync, which is the confirm latency of a lone publisher.
+fn slow_paced(context: &Context, installed: &Installed) -> io::Result<Figures> {
+    if installed.kind != Kind::Warren {
+        return Ok(Vec::new());
+    }
+    let broker = installed.start(&context.parent, "message_log.sync_delay = 2\n")?;
+    let load = format!("-z {} -s {BODY_BYTES} -f persistent --durable", context.sizes.seconds);
+    let sync_us = number(&context.perf(&broker, &format!("{load} -c 1 -y 0"))?, "/confirm_us/p50")?;
+    let delivery_us = number(&context.perf(&broker, &format!("{load} -r 1000 -q 10"))?, "/latency_us/p50")?;
+    Ok(vec![
+        figure("one sync, µs", sync_us),
+        figure("delivery p50, µs", delivery_us),
+        figure("delivery p50 / one sync", delivery_us / sync_us),
+    ])
+}
+
+/// The probe syncs a file of its own during the whole run, so it shows the stalls of the disk.
+fn tail(context: &Context, installed: &Installed) -> io::Result<Figures> {
+    // Not a multiple of the load's interval, so that the two do not stay in step.
+    const PROBE_INTERVAL: Duration = Duration::from_micros(2300);
+    let broker = installed.start(&context.parent, "")?;
+    let (seconds, durable) = (context.sizes.tail_seconds, context.durable(&broker));
+    let (is_running, directory) = (AtomicBool::new(true), broker.directory());
+    let (json, probe) = std::thread::scope(|scope| {
+        let probe =
+            scope.spawn(|| bare_sync_us_while(directory, BODY_BYTES, PROBE_INTERVAL, |_| is_running.load(Relaxed)));
+        let json =
+            context.perf(&broker, &format!("-z {seconds} -s {BODY_BYTES} -f persistent -r 1000 -q 10 {durable}"));
+        is_running.store(false, Relaxed);
+        (json, probe.join())
+    });
+    let (json, mut bare) = (json?, probe.map_err(|_| io::Error::other("the probe panicked"))??);
+    bare.sort_by(f64::total_cmp);
+    let mut figures = Vec::new();
+    for (name, key, permille) in
+        [("p50", "p50", 500), ("p99", "p99", 990), ("p99.9", "p999", 999), ("maximum", "max", 1000)]
+    {
+        figures.push(figure(&format!("delivery {name}, µs"), number(&json, &format!("/latency_us/{key}"))?));
+        figures.push(figure(&format!("bare fdatasync {name}, µs"), bare[(bare.len() - 1) * permille / 1000]));
+    }
+    figures.push(figure("delivery p99.9 / bare p50", number(&json, "/latency_us/p999")? / bare[bare.len() / 2]));
+    Ok(figures)
 }
 
 fn space(context: &Context, installed: &Installed) -> io::Result<Figures> {

@@ -1,29 +1,28 @@
 //! Connections that come back by themselves, and publishes that go on until they are confirmed, as in oslo.messaging's driver.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use lapin::message::Delivery;
-use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions,
-    QueueBindOptions, QueueDeclareOptions,
-};
-use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, Consumer, Error, ExchangeKind};
-use tokio::sync::watch;
+use amqp::methods::{AMQPClass, basic, exchange, queue};
+use amqp::{AMQPValue, FieldTable};
+use perf::Uri;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::client::{Client, Delivery, Incoming};
 use crate::region::{Region, Stamp};
 
 /// How long a call, a publish or an attempt to connect may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// From a lost connection to the next attempt: the driver's `kombu_reconnect_delay`.
 const RECONNECT_AFTER: Duration = Duration::from_secs(1);
 /// From a publish that failed to the next attempt.
 const PUBLISH_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// How often it is looked whether a connection is still there.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The publishes that may wait for one connection's task.
+const MAX_WAITING_PUBLISHES: usize = 16;
 /// Queues that nobody uses any more go after this time, in milliseconds: the driver's `rabbit_transient_queues_ttl`.
 const EXPIRES_MS: i32 = 1_800_000;
 /// The exchange that reaches all agents.
@@ -41,106 +40,119 @@ pub(crate) enum Purpose {
     Fanout(usize),
 }
 
-/// The channel on which somebody publishes, while there is one.
-pub(crate) type Sending = watch::Receiver<Option<Channel>>;
+/// A publish, and the receiver of its confirm.
+pub(crate) struct Outgoing {
+    exchange: String,
+    key: String,
+    reply_to: Option<String>,
+    stamp: Stamp,
+    confirmed: oneshot::Sender<bool>,
+}
 
-/// Keeps a connection open that consumes from these queues, on one node after the other, and lends its channel.
+/// The connection on which a member publishes, while it is open.
+pub(crate) type Sending = watch::Receiver<Option<mpsc::Sender<Outgoing>>>;
+
+/// Keeps a connection open that consumes from these queues, on one node after the other, and offers it for publishing.
 pub(crate) async fn keep(
     region: Arc<Region>,
     number: usize,
     queues: Vec<(String, Purpose)>,
-    lent: watch::Sender<Option<Channel>>,
+    offered: watch::Sender<Option<mpsc::Sender<Outgoing>>>,
     sending: Sending,
 ) {
     for attempt in 0_usize.. {
         let uri = &region.uris[(number + attempt) % region.uris.len()];
-        let opening = timeout(PATIENCE, open(&region, uri, &queues, &sending)).await;
-        if let Ok(Ok((connection, channel, _consumers))) = opening {
-            lent.send_replace(Some(channel));
+        if let Ok(Ok(client)) = timeout(TIMEOUT, open(&region, uri, &queues)).await {
+            let (sender, outgoing) = mpsc::channel(MAX_WAITING_PUBLISHES);
+            offered.send_replace(Some(sender));
             region.up.fetch_add(1, Relaxed);
-            while connection.status().connected() {
-                sleep(LOOK_EVERY).await;
-            }
+            // It ends only when the connection is lost.
+            let _ = serve(&region, client, &queues, outgoing, &sending).await;
             region.up.fetch_sub(1, Relaxed);
             region.lost.fetch_add(1, Relaxed);
-            lent.send_replace(None);
+            offered.send_replace(None);
         }
         sleep(RECONNECT_AFTER).await;
     }
 }
 
-async fn open(
-    region: &Arc<Region>,
-    uri: &str,
-    queues: &[(String, Purpose)],
-    sending: &Sending,
-) -> Result<(Connection, Channel, Vec<Consumer>), Error> {
+/// Declares the queues and starts their consumers. Each consumer's tag is the name of its queue.
+async fn open(region: &Region, uri: &Uri, queues: &[(String, Purpose)]) -> io::Result<Client> {
     let _turn = region.gate.acquire().await;
-    let connection = Connection::connect(uri, ConnectionProperties::default()).await?;
-    let channel = connection.create_channel().await?;
-    channel.confirm_select(ConfirmSelectOptions::default()).await?;
-    let mut consumers = Vec::new();
+    let mut client = Client::connect(uri).await?;
     for (name, purpose) in queues {
-        consumers.push(consume(region, &channel, name, *purpose, sending).await?);
-    }
-    Ok((connection, channel, consumers))
-}
-
-async fn consume(
-    region: &Arc<Region>,
-    channel: &Channel,
-    name: &str,
-    purpose: Purpose,
-    sending: &Sending,
-) -> Result<Consumer, Error> {
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-    arguments.insert("x-expires".into(), AMQPValue::LongInt(EXPIRES_MS));
-    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-    channel.queue_declare(name.into(), durable, arguments).await?;
-    if let Purpose::Fanout(_) = purpose {
-        declare_exchange(channel).await?;
-        let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
-        channel.queue_bind(name.into(), ALL_AGENTS.into(), "".into(), options, arguments).await?;
-    }
-    let options = BasicConsumeOptions::default();
-    let consumer = channel.basic_consume(name.into(), "".into(), options, FieldTable::default()).await?;
-    let (region, sending) = (Arc::clone(region), sending.clone());
-    consumer.set_delegate(move |delivery: lapin::message::DeliveryResult| {
-        let (region, sending) = (Arc::clone(&region), sending.clone());
-        async move {
-            if let Ok(Some(delivery)) = delivery {
-                take(&region, purpose, delivery, sending).await;
-            }
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        arguments.insert("x-expires".into(), AMQPValue::LongInt(EXPIRES_MS));
+        let declare = queue::Declare { queue: name.as_str().into(), durable: true, arguments, ..<_>::default() };
+        client.call(AMQPClass::Queue(queue::AMQPMethod::Declare(declare))).await?;
+        if let Purpose::Fanout(_) = purpose {
+            let (exchange, kind) = (ALL_AGENTS.into(), "fanout".into());
+            let declare = exchange::Declare { exchange, kind, durable: true, ..<_>::default() };
+            client.call(AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare))).await?;
+            let bind = queue::Bind { queue: name.as_str().into(), exchange: ALL_AGENTS.into(), ..<_>::default() };
+            client.call(AMQPClass::Queue(queue::AMQPMethod::Bind(bind))).await?;
         }
-    });
-    Ok(consumer)
-}
-
-async fn declare_exchange(channel: &Channel) -> Result<(), Error> {
-    let options = ExchangeDeclareOptions { durable: true, ..Default::default() };
-    channel.exchange_declare(ALL_AGENTS.into(), ExchangeKind::Fanout, options, FieldTable::default()).await
-}
-
-async fn take(region: &Region, purpose: Purpose, delivery: Delivery, sending: Sending) {
-    // Before the work, as the driver does. What cannot be acknowledged is not worked on: it comes again.
-    if delivery.ack(BasicAckOptions::default()).await.is_err() {
-        return;
     }
-    let Some(stamp) = Stamp::read(&delivery.data) else { return };
+    for (name, _) in queues {
+        let consume =
+            basic::Consume { queue: name.as_str().into(), consumer_tag: name.as_str().into(), ..<_>::default() };
+        client.send(&AMQPClass::Basic(basic::AMQPMethod::Consume(consume)));
+    }
+    Ok(client)
+}
+
+async fn serve(
+    region: &Arc<Region>,
+    mut client: Client,
+    queues: &[(String, Purpose)],
+    mut outgoing: mpsc::Receiver<Outgoing>,
+    sending: &Sending,
+) -> io::Result<()> {
+    let (mut published, mut unconfirmed) = (0, BTreeMap::<u64, oneshot::Sender<bool>>::new());
+    loop {
+        client.flush().await?;
+        tokio::select! {
+            Some(Outgoing { exchange, key, reply_to, stamp, confirmed }) = outgoing.recv() => {
+                client.publish(&exchange, &key, reply_to.as_deref(), &stamp.body(region.size));
+                published += 1;
+                unconfirmed.insert(published, confirmed);
+            }
+            incoming = client.next() => match incoming? {
+                Incoming::Confirm { number, multiple, is_accepted } => {
+                    let numbers = if multiple { 0 } else { number }..=number;
+                    unconfirmed.extract_if(numbers, |_, _| true).for_each(|(_, confirmed)| _ = confirmed.send(is_accepted));
+                }
+                Incoming::Delivery(delivery) => {
+                    // The driver acknowledges before it does the work. If that fails, the message is delivered again.
+                    client.ack(delivery.tag);
+                    client.flush().await?;
+                    if let Some((_, purpose)) = queues.iter().find(|(name, _)| *name == delivery.consumer_tag) {
+                        take(region, *purpose, delivery, sending);
+                    }
+                }
+                Incoming::Reply(_) => {}
+            },
+        }
+    }
+}
+
+fn take(region: &Arc<Region>, purpose: Purpose, delivery: Delivery, sending: &Sending) {
+    let Some(stamp) = Stamp::read(&delivery.body) else { return };
     match purpose {
         Purpose::Report => region.reported(stamp, delivery.redelivered),
         Purpose::Answer => region.answered(stamp),
         Purpose::Fanout(agent) => region.fanned_out(agent, stamp, delivery.redelivered),
         Purpose::Call => {
-            if let Some(caller) = delivery.properties.reply_to() {
-                publish(region, sending, "", caller.as_str(), stamp, None).await;
+            if let Some(caller) = delivery.reply_to {
+                let (region, sending) = (Arc::clone(region), sending.clone());
+                tokio::spawn(async move { publish(&region, sending, "", &caller, stamp, None).await });
             }
         }
     }
 }
 
-/// Publishes until the message is confirmed, on whatever connection there is by then. `false` after [`PATIENCE`].
+/// Publishes until the message is confirmed, on whatever connection there is by then. `false` after [`TIMEOUT`].
 pub(crate) async fn publish(
     region: &Region,
     mut sending: Sending,
@@ -149,24 +161,18 @@ pub(crate) async fn publish(
     stamp: Stamp,
     reply_to: Option<&str>,
 ) -> bool {
-    let body = stamp.body(region.size);
-    let mut properties = BasicProperties::default().with_delivery_mode(2);
-    if let Some(queue) = reply_to {
-        properties = properties.with_reply_to(queue.into());
-    }
     let confirmed = async {
         loop {
-            let channel = sending.wait_for(Option::is_some).await.ok()?.clone()?;
-            let options = BasicPublishOptions::default();
-            let sent = channel.basic_publish(exchange.into(), key.into(), options, &body, properties.clone()).await;
-            if let Ok(confirm) = sent
-                && let Ok(Confirmation::Ack(_)) = confirm.await
-            {
+            let connection = sending.wait_for(Option::is_some).await.ok()?.clone()?;
+            let (confirmed, confirm) = oneshot::channel();
+            let reply_to = reply_to.map(str::to_owned);
+            let outgoing = Outgoing { exchange: exchange.to_owned(), key: key.to_owned(), reply_to, stamp, confirmed };
+            if connection.send(outgoing).await.is_ok() && confirm.await == Ok(true) {
                 return Some(());
             }
             region.publishes_again(stamp);
             sleep(PUBLISH_AGAIN_AFTER).await;
         }
     };
-    matches!(timeout(PATIENCE, confirmed).await, Ok(Some(())))
+    matches!(timeout(TIMEOUT, confirmed).await, Ok(Some(())))
 }

@@ -4,6 +4,7 @@
 //! listens, one takes answers, one publishes), an acknowledgement before the work, publishes that are tried until they are
 //! confirmed, a second from a lost connection to the next. Controllers call them, fan out to all, and take their reports.
 
+mod client;
 mod link;
 mod region;
 
@@ -17,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, interval, sleep, timeout};
 
-use link::{ALL_AGENTS, PATIENCE, Purpose, Sending, keep, publish};
+use link::{ALL_AGENTS, Purpose, Sending, TIMEOUT, keep, publish};
 use region::Region;
 
 /// Who calls the agents and fans out to them.
@@ -33,7 +34,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 struct Options {
     /// Nodes of the broker, as amqp://USER:PASSWORD@HOST:PORT/VHOST; connections spread over them
     #[arg(long, value_delimiter = ',', default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
-    uri: Vec<String>,
+    uri: Vec<perf::Uri>,
     /// Agents with three connections and three queues each
     #[arg(long, default_value_t = 600)]
     agents: usize,
@@ -88,9 +89,9 @@ async fn main() -> ExitCode {
     let members: Vec<Member> = (0..options.agents + CONTROLLERS).map(|number| member(&region, number)).collect();
     let connections = members.len() * CONNECTIONS;
     let began = Instant::now();
-    if timeout(PATIENCE, all_up(&region, connections)).await.is_err() {
+    if timeout(TIMEOUT, all_up(&region, connections)).await.is_err() {
         let up = region.up.load(Relaxed);
-        println!("{up} of {connections} connections are up after {} s", PATIENCE.as_secs());
+        println!("{up} of {connections} connections are up after {} s", TIMEOUT.as_secs());
         return ExitCode::FAILURE;
     }
     let agents = options.agents;
@@ -127,7 +128,7 @@ async fn main() -> ExitCode {
         }
     };
     // What has not come by then is counted as missing.
-    let _ = timeout(PATIENCE, arrived).await;
+    let _ = timeout(TIMEOUT, arrived).await;
     if tell(&region, &options, all) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -166,7 +167,7 @@ async fn break_something(region: &Region, command: &str, connections: usize) {
     println!("{command}: {}", status.map_or_else(|error| error.to_string(), |status| status.to_string()));
     // A connection that is cut is noticed within some milliseconds.
     sleep(Duration::from_millis(500)).await;
-    let back = timeout(PATIENCE, all_up(region, connections)).await.is_ok();
+    let back = timeout(TIMEOUT, all_up(region, connections)).await.is_ok();
     let (lost, seconds) = (region.lost.load(Relaxed) - lost, began.elapsed().as_secs_f64());
     println!("{lost} connections lost, {} after {seconds:.1} s", if back { "all back" } else { "not all back" });
 }
@@ -230,7 +231,7 @@ async fn call(region: Arc<Region>, options: Arc<Options>, controller: Arc<Member
             // Some agent, and another one each time.
             let agent = format!("agent.host-{}", stamp.number * 7919 % region.agents() as u64);
             publish(&region, controller.sending.clone(), "", &agent, stamp, Some(&controller.answers)).await;
-            let answered = timeout(PATIENCE, answer).await;
+            let answered = timeout(TIMEOUT, answer).await;
             matches!(answered, Ok(Ok(()))).then(|| began.elapsed().as_micros() as u64)
         });
     }

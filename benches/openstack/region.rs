@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use perf::Uri;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Connections that are opened at the same time.
@@ -55,7 +56,7 @@ pub(crate) struct Copies {
 /// A region that runs.
 pub(crate) struct Region {
     /// The nodes of the broker.
-    pub(crate) uris: Vec<String>,
+    pub(crate) uris: Vec<Uri>,
     /// Size of a body, in bytes.
     pub(crate) size: usize,
     /// Connections that are up, with all that they declare and consume.
@@ -78,7 +79,7 @@ fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Region {
-    pub(crate) fn new(uris: Vec<String>, agents: usize, size: usize) -> Self {
+    pub(crate) fn new(uris: Vec<Uri>, agents: usize, size: usize) -> Self {
         Self {
             uris,
             size,
