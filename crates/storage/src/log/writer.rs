@@ -3,18 +3,20 @@
 //! What a turn must never do: report what is not synced; leave half of a submission; write a submission of a group after
 //! one that failed; write anything after a failed write or sync.
 
+mod syncing;
+mod waiting;
+
 use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
     sync::Arc,
-    task::{Context, Poll},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use super::{
-    Completion, Entry, Inbox, Message, Operation, Placed, Shared, Submission, Tenant, Written,
-    builder::{Built, Done, FrameBuilder, MAX_FILL_BYTES},
+    Completion, Entry, Message, Operation, Placed, Shared, Submission, Tenant, Written,
+    builder::{Done, FrameBuilder},
     device::Device,
     direct::DirectWriter,
     files::{LogFile, log_path},
@@ -31,9 +33,6 @@ use crate::{
     fs::{File, FileSystem},
     types::{FileNumber, FrameNumber, GroupId, Index, Ticket},
 };
-
-/// After so long without work the writer adds an empty frame, whose presence proves that the one before was synced.
-const IDLE: Duration = Duration::from_millis(50);
 
 /// Room kept at the end of each file for the frame that names the next one.
 const SEAL_BYTES: u32 = 2 * FRAME_HEADER_BYTES;
@@ -146,85 +145,6 @@ impl Writer {
             is_threaded: false,
             tenant: None,
         }
-    }
-
-    /// Lends the writer thread to `tenant` between its turns.
-    pub fn set_tenant(&mut self, tenant: Box<dyn Tenant>) {
-        self.tenant = Some(tenant);
-    }
-
-    /// The writer thread. Returns when the log is closed.
-    pub fn run(&mut self) {
-        self.is_threaded = true;
-        loop {
-            self.shared.at_disk.set(self.overlapping.oldest_start());
-            let is_syncing = !self.overlapping.is_idle();
-            let has_work = match is_syncing {
-                true => self.wait_during_syncs(),
-                false => self.wait_in_tenant().unwrap_or_else(|| self.wait_for_work()),
-            };
-            self.shared.at_disk.set(self.overlapping.oldest_start().or_else(|| Some(Instant::now())));
-            self.finish_overlapping(false);
-            if has_work && self.turn() == Turn::Closed {
-                return self.shared.at_disk.set(None);
-            }
-            if !has_work && !is_syncing {
-                self.idle();
-            }
-        }
-    }
-
-    /// Sleeps until the oldest sync has ended or another turn can begin. Returns whether one can.
-    fn wait_during_syncs(&self) -> bool {
-        let can_turn = |inbox: &Inbox| inbox.closed || inbox.urgent && self.overlapping.has_free_thread();
-        let mut inbox = self.shared.inbox.lock();
-        while !can_turn(&inbox) && inbox.sync_results[self.overlapping.oldest_thread()].is_none() {
-            self.shared.wake_writer.wait(&mut inbox);
-        }
-        can_turn(&inbox)
-    }
-
-    /// Runs the tenant until a turn is due, or for [`IDLE`]. Returns whether there is work, or `None` if the tenant is idle.
-    fn wait_in_tenant(&mut self) -> Option<bool> {
-        let poll_writer = |context: &mut Context<'_>| {
-            let mut inbox = self.shared.inbox.lock();
-            if inbox.urgent || inbox.closed {
-                return Poll::Ready(());
-            }
-            (inbox.waker, inbox.wakes_by_itself) = (Some(context.waker().clone()), true);
-            Poll::Pending
-        };
-        self.tenant.as_mut()?.run(&poll_writer, IDLE).then(|| {
-            let mut inbox = self.shared.inbox.lock();
-            (inbox.waker, inbox.wakes_by_itself) = (None, false);
-            inbox.urgent || inbox.closed || !inbox.messages.is_empty()
-        })
-    }
-
-    /// Sleeps until there is something to write. Returns false after [`IDLE`] without, if the last frame is unproven.
-    fn wait_for_work(&self) -> bool {
-        let mut inbox = self.shared.inbox.lock();
-        while inbox.messages.is_empty() && !inbox.urgent && !inbox.closed {
-            if !self.can_prove() {
-                self.shared.wake_writer.wait(&mut inbox);
-                continue;
-            }
-            inbox.wakes_by_itself = true;
-            let timed_out = self.shared.wake_writer.wait_for(&mut inbox, IDLE).timed_out();
-            inbox.wakes_by_itself = false;
-            if timed_out {
-                // Whatever is there has waited for long enough.
-                return inbox.urgent || !inbox.messages.is_empty();
-            }
-        }
-        // What is not urgent waits for company, but not for ever.
-        let deadline = Instant::now() + IDLE;
-        while !inbox.urgent && !inbox.closed {
-            if self.shared.wake_writer.wait_until(&mut inbox, deadline).timed_out() {
-                break;
-            }
-        }
-        true
     }
 
     /// Writes, syncs and reports all that has been submitted. Only [`Writer::run`] may leave the sync in progress.
@@ -434,74 +354,6 @@ impl Writer {
                 let error = self.stop("write", &error);
                 self.fail_frame(&error);
             }
-        }
-    }
-
-    /// Writes a frame at the end of the file: directly if the device is fast, and otherwise through the page cache.
-    fn append(&mut self, built: &Built) -> io::Result<()> {
-        if self.shared.options.direct_io && !self.device.is_slow() && self.overlapping.is_idle() {
-            let started_at = Instant::now();
-            if self.direct.append(&*self.shared.fs, &self.file, &built.parts(0), built.length)? {
-                self.direct_time += started_at.elapsed();
-                return Ok(());
-            }
-        } else {
-            self.direct.close_file();
-        }
-        self.file.file.write_at(&built.slices(&self.file), u64::from(self.file.end))
-    }
-
-    /// Makes the frames written so far durable, and reports them.
-    fn sync(&mut self) {
-        self.finish_overlapping(true);
-        let frames = std::mem::take(&mut self.unsynced);
-        if let Some(error) = self.stopped() {
-            return self.fail_unsynced(frames, &error);
-        }
-        if self.file.synced < self.file.end {
-            let started_at = Instant::now();
-            let result = self.file.file.sync();
-            let elapsed = started_at.elapsed() + std::mem::take(&mut self.direct_time);
-            self.finish_sync(frames, self.file.end, result, elapsed);
-        }
-    }
-
-    /// Writes the frame in the making, and leaves the sync to another thread.
-    fn start_overlapping(&mut self) {
-        // The kernel writes a block only once at a time, so two syncs overlap only if they share no block.
-        if !self.frame.is_empty() && self.fits(MAX_FILL_BYTES, SHORTENING_BYTES) {
-            self.frame.fill_block(self.file.end);
-        }
-        self.flush();
-        if !self.unsynced.is_empty() {
-            self.overlapping.start(std::mem::take(&mut self.unsynced), self.file.end);
-        }
-    }
-
-    /// Reports the overlapping syncs that have ended, oldest first. With `wait`, waits for all of them.
-    fn finish_overlapping(&mut self, wait: bool) {
-        while let Some((sync, (result, elapsed))) = self.overlapping.take_oldest(&self.shared, wait) {
-            self.finish_sync(sync.frames, sync.end, result, elapsed);
-        }
-    }
-
-    /// Reports the frames of a sync that covered the file up to `end`. All earlier syncs have been reported.
-    fn finish_sync(&mut self, frames: Vec<UnsyncedFrame>, end: u32, result: io::Result<()>, elapsed: Duration) {
-        if let Some(error) = self.stopped().or_else(|| result.err().map(|error| self.stop("sync", &error))) {
-            return self.fail_unsynced(frames, &error);
-        }
-        self.shared.activity.syncs.count(elapsed);
-        let bytes = end - std::mem::replace(&mut self.file.synced, end);
-        if frames.is_empty() {
-            return;
-        }
-        self.publish(&frames);
-        let is_contended = self.report(frames) || !self.overlapping.is_idle();
-        if self.is_threaded {
-            self.device.record(elapsed, bytes, is_contended);
-        }
-        if let Some(tenant) = &mut self.tenant {
-            tenant.synced(elapsed);
         }
     }
 
