@@ -211,6 +211,8 @@ impl Running {
                     Some(4..) => "deprecated_features.permit.transient_nonexcl_queues = true\n",
                     _ => "",
                 };
+                let erlang_options =
+                    format!("-setcookie {CLUSTER_SECRET} -kernel inet_dist_use_interface {{127,0,0,1}}");
                 let mut text = format!("log.console.level = warning\n{permit}");
                 for port in nodes.iter().filter(|_| nodes.len() > 1) {
                     text += &format!("cluster_formation.classic_config.nodes.{port} = compare{port}@localhost\n");
@@ -219,7 +221,7 @@ impl Running {
                 command
                     .env("HOME", dir)
                     .env("ERL_EPMD_PORT", self.ports.name_server.to_string())
-                    .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", format!("-setcookie {CLUSTER_SECRET}"))
+                    .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", erlang_options)
                     .env("RABBITMQ_NODENAME", format!("compare{}@localhost", nodes[self.index]))
                     .env("RABBITMQ_NODE_PORT", &port)
                     .env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1")

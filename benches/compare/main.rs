@@ -84,7 +84,7 @@ fn main() -> ExitCode {
     let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
     let (mut brokers, missing) = broker::find(&binary, options.baseline.as_deref());
     brokers.retain(|broker| options.nodes == 1 || broker.can_cluster());
-    brokers.retain(|broker| wanted(&options.brokers, &broker.name.to_lowercase()));
+    brokers.retain(|broker| wanted(&options.brokers, broker.name));
     table::machine(&parent);
     for broker in &brokers {
         println!("broker: {}, {}", broker.name, broker.version);
@@ -164,7 +164,7 @@ fn in_turns(
 }
 
 fn wanted(names: &[String], name: &str) -> bool {
-    names.is_empty() || names.iter().any(|part| name.contains(&part.to_lowercase()))
+    names.is_empty() || names.iter().any(|part| name.to_lowercase().contains(&part.to_lowercase()))
 }
 
 /// The release binary in the target directory, or the one that `WARRENMQ_BIN` names.
