@@ -8,7 +8,10 @@ FROM rust:1.95-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make && rm -rf /var/lib/apt/lists/*
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked --package warrenmq
+# Profile-guided optimization doubles the build time. `--build-arg PGO=false` skips it.
+ARG PGO=true
+RUN if [ "$PGO" = true ]; then rustup component add llvm-tools && deploy/pgo.sh; \
+    else cargo build --release --locked --package warrenmq; fi
 
 FROM debian:bookworm-slim
 # To verify the servers of OAuth 2, LDAP, shovels, federation and peer discovery.
