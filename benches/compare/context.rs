@@ -111,7 +111,7 @@ pub(crate) fn bare_sync_us(directory: &Path, bytes: usize, pace: Duration) -> io
     bare_sync_us_while(directory, bytes, pace, |syncs| syncs < BARE_SYNCS)
 }
 
-/// The same for as long as `goes_on` returns `true` for the number of samples so far. A stall also counts for each sync that it kept
+/// Runs [`bare_sync_us`] for as long as `goes_on` returns `true` for the number of samples so far. A stall also counts for each sync that it kept
 /// from starting, as it would for each message of a paced publisher.
 pub(crate) fn bare_sync_us_while(
     directory: &Path,

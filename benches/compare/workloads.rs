@@ -28,7 +28,7 @@ pub(crate) type Whole = fn(&Context, &Installed) -> io::Result<Figures>;
 pub(crate) enum Run {
     /// In turns, several rounds, on brokers that stay.
     Steady(Steady),
-    /// The same, and the floor supports it.
+    /// Like `Steady`, and the floor takes part.
     WithFloor(Steady),
     /// Once for each broker.
     Whole(Whole),

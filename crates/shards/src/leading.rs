@@ -36,7 +36,8 @@ use crate::shards::Shards;
 const ENTRY_BYTES: usize = 256 * 1024;
 /// Settlements wait so long for an entry to ride along with.
 const SETTLE_MS: u64 = 5;
-/// The same while the entry has deferred messages, and in turns on the log thread, where each timer costs wake-ups of the shard's task.
+/// The delay that replaces [`SETTLE_MS`] while the entry has deferred messages. Turns on the log thread use it too, because each
+/// timer wakes the shard's task.
 /// The acknowledgement of a deferred message waits for two entries, and must be on disk within 50 ms.
 const DEFER_MS: u64 = 16;
 /// A proposal that was not taken is made again after this.
