@@ -4,6 +4,7 @@ use amqp::MAX_NAME_BYTES;
 use amqp::table::MAX_TABLE_DEPTH;
 use metadata::admin::author;
 use metadata::{AdminOp, Applied, PLACEMENT, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER, VhostLimits};
+use node::Node;
 use serde_json::{Value, json};
 use shovel::{SHOVEL, UPSTREAM, UPSTREAM_SET, check_shovel, check_upstream};
 use topology::policy::{Author, OPERATOR_POLICY, POLICY, Policy};
@@ -73,7 +74,7 @@ impl Admin {
         value: &Value,
     ) -> Result<(), AdminError> {
         self.check_vhost(vhost)?;
-        let op = set_parameter(component, name, value)?;
+        let op = set_parameter(&self.node, component, name, value)?;
         self.change(vhost, op).await.map(|_| ())
     }
 
@@ -198,10 +199,13 @@ fn component(author: Author) -> &'static str {
 }
 
 /// The change that sets a parameter of a virtual host.
-pub(crate) fn set_parameter(component: &str, name: &str, value: &Value) -> Result<AdminOp, AdminError> {
+pub(crate) fn set_parameter(node: &Node, component: &str, name: &str, value: &Value) -> Result<AdminOp, AdminError> {
     if let Some(author) = author(component) {
         let value = with_integer_priority(value);
-        Policy::from_value(name, &value, author).map_err(AdminError::Invalid)?;
+        let policy = Policy::from_value(name, &value, author).map_err(AdminError::Invalid)?;
+        if let Some(key) = topology::long_duration_key(policy.definition()) {
+            node.cluster().check_long_duration(key).map_err(AdminError::Invalid)?;
+        }
         return checked(component, name, &value);
     } else if component == VHOST_LIMITS {
         VhostLimits::from_value(value).map_err(AdminError::Invalid)?;

@@ -45,9 +45,15 @@ impl Admin {
     /// What a new virtual host begins with.
     ///
     /// # Errors
-    /// The password of a user that the configuration has for it.
+    /// A default user has an invalid password, or a member of the cluster does not support a default policy.
     pub(crate) fn vhost_defaults(&self, name: &str) -> Result<Vec<Change>, AdminError> {
         let settings = self.node.settings();
+        let definitions =
+            settings.vhost_defaults.policies.iter().filter_map(|it| it.value.get("definition")?.as_object());
+        for key in definitions.filter_map(topology::long_duration_key) {
+            let checked = self.node.cluster().check_long_duration(key);
+            checked.map_err(|reason| AdminError::Invalid(format!("default_policies: {reason}")))?;
+        }
         let changes = settings.vhost_defaults.changes(name, &settings.logins, self.node.directory());
         changes.map_err(|error| AdminError::Invalid(format!("default_users: {error}")))
     }

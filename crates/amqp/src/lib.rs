@@ -64,7 +64,9 @@ pub use content::ContentHeader;
 pub use delivery::Delivery;
 pub use frame::{FRAME_END, FRAME_HEADER_BYTES, FRAME_MIN_SIZE, FRAME_OVERHEAD_BYTES, Frame, FrameDecoder, FrameKind};
 pub use header::{PROTOCOL_HEADER, ProtocolHeader};
-pub use limits::{CheckedTable, LimitError, MAX_NAME_BYTES, MAX_TABLE_BYTES, MAX_TABLE_VALUES, Name, short_string};
+pub use limits::{
+    CheckedTable, LimitError, MAX_NAME_BYTES, MAX_TABLE_BYTES, MAX_TABLE_VALUES, MAX_TTL_MS, Name, short_string,
+};
 pub use method::{DecodeError, Method, Publish};
 pub use outbox::{COPY_BELOW, Outbox};
 pub use properties::{Properties, Property, SECTIONS};

@@ -13,6 +13,8 @@ use crate::table::{MAX_TABLE_DEPTH, put_table};
 
 /// Longest name or routing key, in bytes: the capacity of a short string.
 pub const MAX_NAME_BYTES: usize = 255;
+/// The longest `expiration`, `x-message-ttl` and `x-expires` in milliseconds: ten years, as in RabbitMQ.
+pub const MAX_TTL_MS: u64 = 315_360_000_000;
 /// Largest encoded table, in bytes. It is eight times the default frame size, and it bounds an entry of the metadata log.
 pub const MAX_TABLE_BYTES: usize = 1 << 20;
 /// Most values in a table, nested ones included. A value takes one byte on the wire at least and up to 600 bytes in memory.

@@ -1,6 +1,6 @@
 //! What queues need to know of a message's properties: its time to live and its priority.
 
-use amqp::Properties;
+use amqp::{MAX_TTL_MS, Properties};
 use queue::{Message, Stamp};
 use runtime::clock;
 
@@ -10,7 +10,7 @@ const EXPIRATION: u16 = 1 << 8;
 
 /// Time to live in milliseconds and priority. Most messages have neither, and are told from others by two bits.
 #[inline]
-pub fn ttl_and_priority(properties: &[u8]) -> (u32, Option<u8>) {
+pub fn ttl_and_priority(properties: &[u8]) -> (u64, Option<u8>) {
     match properties {
         [high, low, ..] if u16::from_be_bytes([*high, *low]) & (PRIORITY | EXPIRATION) != 0 => look(properties),
         _ => (Stamp::NO_TTL, None),
@@ -18,11 +18,11 @@ pub fn ttl_and_priority(properties: &[u8]) -> (u32, Option<u8>) {
 }
 
 #[cold]
-fn look(properties: &[u8]) -> (u32, Option<u8>) {
+fn look(properties: &[u8]) -> (u64, Option<u8>) {
     let properties = Properties::from_raw_trusted(properties);
     let text = properties.expiration().and_then(|expiration| std::str::from_utf8(expiration).ok());
-    // The largest that may be asked for is one more than what is kept apart for "none": 49 days, less a millisecond.
-    let ttl = text.and_then(|text| text.parse::<u32>().ok()).map(|ttl| ttl.min(Stamp::NO_TTL - 1));
+    // A publisher cannot exceed the limit, but an imported message can. Such a message does not expire.
+    let ttl = text.and_then(|text| text.parse().ok()).filter(|&ttl| ttl <= MAX_TTL_MS);
     (ttl.unwrap_or(Stamp::NO_TTL), properties.priority())
 }
 
@@ -52,7 +52,11 @@ mod tests {
         assert_eq!(ttl_and_priority(&follower_settings), (Stamp::NO_TTL, None));
         let both = PropertiesBuilder::new().set_content_type(b"x").set_priority(7).set_expiration(b"1500").build();
         assert_eq!(ttl_and_priority(&both), (1500, Some(7)));
-        let longest = PropertiesBuilder::new().set_expiration(b"4294967295").build();
-        assert_eq!(ttl_and_priority(&longest), (Stamp::NO_TTL - 1, None));
+        let ttl_of =
+            |ms: u64| ttl_and_priority(&PropertiesBuilder::new().set_expiration(ms.to_string().as_bytes()).build()).0;
+        for ms in [u32::MAX.into(), 1 << 32, MAX_TTL_MS] {
+            assert_eq!(ttl_of(ms), ms);
+        }
+        assert_eq!(ttl_of(MAX_TTL_MS + 1), Stamp::NO_TTL);
     }
 }

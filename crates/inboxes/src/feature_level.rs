@@ -23,6 +23,8 @@ impl FeatureLevel {
     pub const LARGE_CLUSTERS: Self = Self(5);
     /// MQTT sessions, wills and retained messages in the metadata.
     pub const MQTT: Self = Self(6);
+    /// Queue arguments and policies with durations of 2^32 milliseconds or more.
+    pub const LONG_DURATIONS: Self = Self(7);
     /// The level of this build.
-    pub const CURRENT: Self = Self::MQTT;
+    pub const CURRENT: Self = Self::LONG_DURATIONS;
 }

@@ -19,7 +19,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use amqp::{MAX_NAME_BYTES, PropertiesBuilder, RawValue, TableWriter};
+use amqp::{MAX_NAME_BYTES, MAX_TTL_MS, PropertiesBuilder, RawValue, TableWriter};
 use amqp10::convert::{AMQP10_TYPE, Kept};
 use amqp10::message::section;
 use amqp10::value::Value;
@@ -40,8 +40,6 @@ const AMQP10_CONTENT: &str = "message/vnd.rabbitmq.amqp";
 const TRANSIENT: &[u8] = &[0x10, 0, 1];
 const PERSISTENT: &[u8] = &[0x10, 0, 2];
 const RETAIN: u8 = 4;
-/// The longest TTL of a stored message, about 49 days.
-const MAX_TTL_MS: u64 = u32::MAX as u64 - 1;
 
 /// The settings of the conversion.
 #[derive(Clone, Copy, Debug)]
@@ -237,10 +235,10 @@ impl Mapping<'_> {
         name: &mut String,
         forwarded: Option<&mut Vec<u8>>,
     ) {
-        let ttl_ms = stored.expiration().and_then(|ttl| str::from_utf8(ttl).ok()?.parse::<u32>().ok());
+        let ttl_ms = stored.expiration().and_then(|ttl| str::from_utf8(ttl).ok()?.parse::<u64>().ok());
         let extension = stored.sections().and_then(Kept::decode).and_then(|kept| Extension::decode(kept.extension()?));
         let Some(extension) = extension else {
-            message.expiry = ttl_ms.map(|ttl_ms| Expiry::AfterSecs(ttl_ms / 1000));
+            message.expiry = ttl_ms.map(|ttl_ms| Expiry::AfterSecs(u32::try_from(ttl_ms / 1000).unwrap_or(u32::MAX)));
             let format = unwrap_amqp10_body(stored, &mut message.payload);
             return forwarded.into_iter().for_each(|out| self.put_amqp_properties(stored, format, out));
         };

@@ -76,7 +76,7 @@ impl Settings {
 
 impl Machine {
     /// Records a proposed message. `default` applies unless the settings decide.
-    pub(crate) fn propose(&mut self, origin: Origin, message: &Message, now: u64, ttl_ms: Option<u32>, default: bool) {
+    pub(crate) fn propose(&mut self, origin: Origin, message: &Message, now: u64, ttl_ms: Option<u64>, default: bool) {
         if !self.settings.allows_early_delivery(default) {
             return self.early.iter_mut().for_each(|early| early.is_complete = false);
         }
@@ -84,7 +84,7 @@ impl Machine {
         let early = self.early.get_or_insert_default();
         // Earlier messages may be in flight unrecorded. They are all committed when this one is.
         let state = match std::mem::replace(&mut early.is_complete, true) {
-            true => State::Waiting(message.clone(), ttl_ms.map_or(u64::MAX, |ttl_ms| now + u64::from(ttl_ms))),
+            true => State::Waiting(message.clone(), ttl_ms.map_or(u64::MAX, |ttl_ms| now.saturating_add(ttl_ms))),
             false => State::Barrier,
         };
         early.proposed.push_back((origin, state));

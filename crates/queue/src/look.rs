@@ -59,7 +59,7 @@ pub enum Seen {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lifetimes {
     /// The queue's own time to live, in milliseconds.
-    pub(crate) ttl_ms: Option<u32>,
+    pub(crate) ttl_ms: Option<u64>,
     /// Messages below this were there when the node took the queue over, at this time in milliseconds since 1970.
     pub(crate) begun: (Sequence, u64),
 }

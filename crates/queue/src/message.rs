@@ -17,20 +17,20 @@ pub struct Stamp {
     /// When it entered, in milliseconds since 1970.
     pub enqueued_at_ms: u64,
     /// Its own time to live in milliseconds; [`Stamp::NO_TTL`]: none.
-    pub ttl_ms: u32,
+    pub ttl_ms: u64,
     /// Its priority, if it names one; means nothing in a queue without priorities.
     pub priority: Option<u8>,
 }
 
 impl Stamp {
     /// The message itself says nothing of how long it lives.
-    pub const NO_TTL: u32 = u32::MAX;
+    pub const NO_TTL: u64 = u64::MAX;
 
     /// When it expires in a queue with this time to live: the lower of the two counts.
     #[must_use]
-    pub fn deadline(&self, queue_ttl_ms: Option<u32>) -> Option<u64> {
+    pub fn deadline(&self, queue_ttl_ms: Option<u64>) -> Option<u64> {
         let ttl = queue_ttl_ms.map_or(self.ttl_ms, |ttl| ttl.min(self.ttl_ms));
-        (ttl != Self::NO_TTL).then(|| self.enqueued_at_ms.saturating_add(u64::from(ttl)))
+        (ttl != Self::NO_TTL).then(|| self.enqueued_at_ms.saturating_add(ttl))
     }
 }
 

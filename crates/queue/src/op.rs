@@ -47,7 +47,7 @@ pub struct Enqueue {
     /// Where it lies in the batch's buffers.
     pub message: MessageRef,
     /// Its own time to live in milliseconds; [`Stamp::NO_TTL`]: none.
-    pub ttl_ms: u32,
+    pub ttl_ms: u64,
     /// Its priority; `None`: it names none.
     pub priority: Option<u8>,
     /// Names the publish in [`Effect::Rejected`]; 0: nobody wants to know.

@@ -22,7 +22,7 @@ pub struct Settings {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueLimits {
     /// Messages expire after this many milliseconds in the queue.
-    pub message_ttl_ms: Option<u32>,
+    pub message_ttl_ms: Option<u64>,
     /// The queue goes after this many milliseconds without use.
     pub expires_ms: Option<u64>,
     /// A declare is no use of it.

@@ -6,12 +6,26 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use amqp::{Exception, FieldTable, MethodId, ReplyCode};
 use queue::{Op, QueueId, Settings};
 use topology::QueueRecord;
 
 use crate::shards::Shards;
 
 impl Shards {
+    /// Checks that every member of the cluster supports a new queue with these arguments.
+    ///
+    /// # Errors
+    /// 406, with the name of a node that must be upgraded first.
+    pub fn check_queue_support(&self, name: &str, arguments: &FieldTable) -> Result<(), Exception> {
+        self.check_new_stream(name, arguments)?;
+        let Some(argument) = topology::long_duration_argument(arguments) else { return Ok(()) };
+        self.cluster().check_long_duration(argument).map_err(|reason| {
+            let text = format!("cannot declare queue '{name}': {reason}");
+            Exception::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE)
+        })
+    }
+
     /// A queue was declared. Called under the topology's lock: ops of clients that find the record come behind this one.
     pub fn queue_created(&self, record: &Arc<QueueRecord>) {
         self.remember_dead_lettering(record);

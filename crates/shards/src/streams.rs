@@ -45,7 +45,7 @@ impl Shards {
     ///
     /// # Errors
     /// 406, with the name of a node that has to be upgraded first.
-    pub fn check_new_stream(&self, name: &str, arguments: &FieldTable) -> Result<(), Exception> {
+    pub(crate) fn check_new_stream(&self, name: &str, arguments: &FieldTable) -> Result<(), Exception> {
         let kind = arguments.inner().get("x-queue-type");
         let is_stream =
             matches!(kind, Some(AMQPValue::LongString(kind)) if kind.as_bytes() == QueueKind::Stream.name().as_bytes());

@@ -1,12 +1,10 @@
 //! What values the arguments of `queue.declare` may have. Why one is refused is said in RabbitMQ's words.
 
-use amqp::{AMQPValue, FieldTable};
+use amqp::{AMQPValue, FieldTable, MAX_TTL_MS};
 
 use super::arguments::{DEAD_LETTER_EXCHANGE, FILTER_SIZE, SEGMENT_BYTES};
 use super::{QueueKind, field_value};
 
-/// Longest time to live: what a timer of RabbitMQ's takes, 2^32 - 1 milliseconds or 49 days.
-const MAX_EXPIRY_MS: i64 = u32::MAX as i64;
 /// Priorities are one byte on the wire.
 const MAX_PRIORITIES: i64 = u8::MAX as i64;
 /// Names and keys are short strings on the wire.
@@ -67,7 +65,7 @@ pub(super) fn size(value: &AMQPValue, _: &FieldTable) -> Result<(), Reason> {
 
 pub(super) fn message_ttl(value: &AMQPValue, _: &FieldTable) -> Result<(), Reason> {
     match non_negative(value)? {
-        number if number > MAX_EXPIRY_MS => Err(format!("{{value_too_large,{number}}}")),
+        number if number.unsigned_abs() > MAX_TTL_MS => Err(format!("{{value_too_large,{number}}}")),
         _ => Ok(()),
     }
 }

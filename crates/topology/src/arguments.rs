@@ -59,15 +59,15 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
         name: "x-expires",
         places: [1, 4, NO],
         check: check::expires,
-        policy: Some(operators(Rule::Time(1, "queue expiry"), Merge::Lower)),
+        policy: Some(operators(Rule::AtLeast(1, "queue expiry"), Merge::Lower)),
         set: |to, value| to.limits.expires_ms = value.count(),
     },
     QueueArgument {
         name: "x-message-ttl",
         places: [2, 14, NO],
         check: check::message_ttl,
-        policy: Some(operators(Rule::Time(0, "message TTL"), Merge::Lower)),
-        set: |to, value| to.limits.message_ttl_ms = value.count().and_then(|ms| u32::try_from(ms).ok()),
+        policy: Some(operators(Rule::AtLeast(0, "message TTL"), Merge::Lower)),
+        set: |to, value| to.limits.message_ttl_ms = value.count(),
     },
     QueueArgument {
         name: DEAD_LETTER_EXCHANGE,

@@ -31,6 +31,7 @@ mod happenings;
 mod hash_ring;
 mod headers;
 mod history;
+mod long_durations;
 mod placement;
 mod policies;
 pub mod policy;
@@ -74,6 +75,7 @@ pub use self::happenings::{BindingFacts, ExchangeFacts, Happening, argument_term
 pub use self::hash_ring::select_hashing;
 pub use self::headers::{HeaderSource, HeaderValue, MessageHeaders, NoHeaders};
 pub use self::history::{History, Remembered};
+pub use self::long_durations::{long_duration_argument, long_duration_key};
 pub use self::placement::LeaderLocator;
 pub use self::queue_record::{Declared, QueueDeclare, QueueKind, QueueRecord};
 pub use self::queue_settings::{DeadLetterStrategy, QueueSettings, StreamSettings};

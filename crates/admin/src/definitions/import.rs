@@ -219,7 +219,7 @@ impl Admin {
             _ => Item::new(),
         };
         if !limits.is_empty() {
-            let op = parameters::set_parameter(VHOST_LIMITS, "limits", &Value::Object(limits))?;
+            let op = parameters::set_parameter(&self.node, VHOST_LIMITS, "limits", &Value::Object(limits))?;
             steps.push(change(name, op));
         }
         Ok(steps)
@@ -260,7 +260,7 @@ impl Admin {
         {
             name_fields(definition);
         }
-        Ok(vec![change(vhost, parameters::set_parameter(component, name, &value)?)])
+        Ok(vec![change(vhost, parameters::set_parameter(&self.node, component, name, &value)?)])
     }
 
     fn import_global_parameter(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
@@ -274,7 +274,7 @@ impl Admin {
             .into_iter()
             .filter_map(|key| Some((key.to_owned(), item.get(key)?.clone())))
             .collect();
-        Ok(vec![change(vhost, parameters::set_parameter(POLICY, name, &Value::Object(policy))?)])
+        Ok(vec![change(vhost, parameters::set_parameter(&self.node, POLICY, name, &Value::Object(policy))?)])
     }
 
     fn import_queue(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
@@ -306,7 +306,7 @@ impl Admin {
         let checked = topology.check_declare_queue(&request)?;
         debug_assert!(matches!(checked, Declared::New));
         drop(topology);
-        self.node.shards().check_new_stream(&name, &arguments)?;
+        self.node.shards().check_queue_support(&name, &arguments)?;
         let cluster = self.node.cluster();
         let declare = DeclareQueue {
             id: QueueId(0),

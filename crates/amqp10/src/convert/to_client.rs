@@ -149,6 +149,7 @@ fn is_encoded(body: &[u8]) -> bool {
 
 fn header(out: &mut BytesMut, message: &Outgoing<'_>, deaths: Option<RawArray<'_>>) {
     let properties = message.properties;
+    // The field has 32 bits. A longer TTL is omitted, because a shorter value would expire the message early.
     let ttl_ms = properties.expiration().and_then(|ttl| str::from_utf8(ttl).ok()?.parse::<u32>().ok());
     encode::composite(out, section::HEADER, |header| {
         header.put(Value::Bool(properties.delivery_mode() == Some(2)));

@@ -188,6 +188,13 @@ impl<'a> Reader<'a> {
         place.resolve(std::slice::from_ref(self.frame)).map(|_| place)
     }
 
+    /// The properties of a message that [`Self::place`] returned.
+    pub(super) fn properties(&self, place: MessageRef) -> Read<&[u8]> {
+        self.frame
+            .get(place.start as usize + usize::from(place.envelope_bytes)..)?
+            .get(..place.properties_bytes as usize)
+    }
+
     pub(super) fn message(&mut self) -> Read<Message> {
         self.place()?.resolve(std::slice::from_ref(self.frame))
     }

@@ -2,14 +2,19 @@
 
 use bytes::Bytes;
 use durable::annotations;
+use durable::stamps::ttl_and_priority;
 use queue::{
     ConsumerStrategy, Enqueue, KeyOf, Op, Order, Outcome, Overflow, Priorities, QueueId, QueueLimits, Retry, RetryOf,
-    Settings, Targets, Token,
+    Settings, Stamp, Targets, Token,
 };
 use topology::key_of_message;
 
 use super::fields::{Reader, Writer};
 use super::{Read, put_spec, read_spec};
+
+/// The TTL field has 32 bits. Its largest value means that the message has no TTL, or a longer one that only its properties contain.
+/// A node of an earlier release takes both as no TTL, so it never expires a message early.
+const LONG_OR_NO_TTL: u64 = u32::MAX as u64;
 
 pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
     match op {
@@ -18,7 +23,7 @@ pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
             let targets = targets.as_slice();
             out.number(targets.len() as u64);
             targets.iter().for_each(|target| out.number(target.0));
-            out.number(u64::from(*ttl_ms));
+            out.number(LONG_OR_NO_TTL.min(*ttl_ms));
             out.option(priority.map(u64::from));
             out.number(*publish);
             out.message(&message.resolve(buffers).expect("a message lies in its batch's buffers"));
@@ -121,8 +126,10 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
         } else {
             Targets::Many((0..count).map(|_| input.number().map(QueueId)).collect::<Read<_>>()?)
         };
-        let (ttl_ms, priority, publish) = (input.as_()?, input.option()?, input.number()?);
-        return Some(Op::Enqueue(Enqueue { targets, message: input.place()?, ttl_ms, priority, publish }));
+        let (ttl_ms, priority, publish) = (input.as_::<u32>()?.into(), input.option()?, input.number()?);
+        let message = input.place()?;
+        let ttl_ms = if ttl_ms == LONG_OR_NO_TTL { long_ttl(input.properties(message)?) } else { ttl_ms };
+        return Some(Op::Enqueue(Enqueue { targets, message, ttl_ms, priority, publish }));
     }
     if kind == 14 {
         return Some(Op::Abandon);
@@ -169,6 +176,12 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
     })
 }
 
+/// The TTL of a message whose TTL field is [`LONG_OR_NO_TTL`].
+fn long_ttl(properties: &[u8]) -> u64 {
+    let (ttl_ms, _) = ttl_and_priority(properties);
+    if ttl_ms >= LONG_OR_NO_TTL { ttl_ms } else { Stamp::NO_TTL }
+}
+
 /// The settings that the first release has, whose nodes need them. Later ones are not added: a leader has them from its own metadata.
 pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
     // The leader takes `deliver_before_sync` from its own metadata.
@@ -195,7 +208,7 @@ pub(super) fn put_settings(out: &mut Writer, settings: &Settings) {
         unique,
         ..
     } = limits;
-    out.option(message_ttl_ms.map(u64::from));
+    out.option(*message_ttl_ms);
     out.option(*expires_ms);
     out.flag(*expires_though_declared);
     out.option(*max_length);

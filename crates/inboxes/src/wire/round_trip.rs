@@ -31,6 +31,16 @@ fn message() -> impl Strategy<Value = Message> {
     })
 }
 
+fn ttl() -> impl Strategy<Value = u64> {
+    let field_limit = u64::from(u32::MAX);
+    prop_oneof![
+        0..field_limit,
+        field_limit - 1..field_limit + 2,
+        field_limit..=amqp::MAX_TTL_MS,
+        Just(queue::Stamp::NO_TTL)
+    ]
+}
+
 fn consumer() -> impl Strategy<Value = ConsumerId> {
     (number(), any::<u32>()).prop_map(|(connection, local)| ConsumerId { connection, local })
 }
@@ -55,11 +65,11 @@ fn settings() -> impl Strategy<Value = Settings> {
     let order = prop_oneof![Just(Order::Arrival), Just(Order::Deadline), priorities];
     let retry = (select(vec![RetryOf::All, RetryOf::Failed, RetryOf::Returned]), number(), number());
     let retry = option::of(retry.prop_map(|(returns, min_ms, max_ms)| Retry { returns, min_ms, max_ms }));
-    let limits = (any::<([Option<u32>; 2], [Option<u64>; 3], [bool; 3])>(), overflow, order, retry).prop_map(
-        |((small, large, flags), overflow, order, retry)| {
+    let limits = (any::<(Option<u32>, [Option<u64>; 4], [bool; 3])>(), overflow, order, retry).prop_map(
+        |((delivery_limit, large, flags), overflow, order, retry)| {
             Box::new(QueueLimits {
-                message_ttl_ms: small[0],
-                delivery_limit: small[1],
+                message_ttl_ms: large[3],
+                delivery_limit,
                 expires_ms: large[0],
                 max_length: large[1],
                 max_length_bytes: large[2],
@@ -178,10 +188,17 @@ proptest! {
     }
 
     #[test]
-    fn a_published_message_decodes_to_itself(message in message(), queues in vec(number(), 1..4), ttl_ms: u32, priority: Option<u8>, publish in number()) {
+    fn a_published_message_decodes_to_itself(message in message(), queues in vec(number(), 1..4), ttl_ms in ttl(), priority: Option<u8>, publish in number()) {
+        let mut properties = amqp::PropertiesBuilder::new();
+        let expiration = ttl_ms.to_string();
+        if ttl_ms != queue::Stamp::NO_TTL {
+            properties = properties.set_expiration(expiration.as_bytes());
+        }
+        let message = Message::from_parts(message.envelope(), &properties.build(), message.body_bytes());
+        let properties_bytes = message.properties().len() as u32;
         let buffer = Bytes::from([message.envelope(), message.properties(), message.body_bytes()].concat());
         let envelope_bytes = message.envelope().len() as u16;
-        let place = MessageRef { buffer: 0, start: 0, len: buffer.len() as u32, envelope_bytes, properties_bytes: 2 };
+        let place = MessageRef { buffer: 0, start: 0, len: buffer.len() as u32, envelope_bytes, properties_bytes };
         let targets = Targets::Many(queues.into_iter().map(QueueId).collect());
         let ops = vec![Op::Enqueue(Enqueue { targets: targets.clone(), message: place, ttl_ms, priority, publish })];
         let batch = Batch { ops, buffers: vec![buffer], ..Batch::default() };

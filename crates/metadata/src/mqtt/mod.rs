@@ -40,8 +40,8 @@ pub fn shared_queue(filter: &str) -> String {
 /// The `x-expires` argument of a session's queues. Beyond ten years, the limit of that argument, there is none.
 #[must_use]
 pub fn queue_expiry_ms(expiry_secs: u32) -> Option<i64> {
-    const TEN_YEARS_SECS: u32 = 315_360_000;
-    (1..=TEN_YEARS_SECS).contains(&expiry_secs).then(|| i64::from(expiry_secs) * 1000)
+    let ms = u64::from(expiry_secs) * 1000;
+    (1..=amqp::MAX_TTL_MS).contains(&ms).then_some(ms.cast_signed())
 }
 
 /// An application message.

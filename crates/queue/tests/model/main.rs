@@ -39,7 +39,7 @@ enum Ask {
     Publish {
         places: u8,
         length: u8,
-        ttl_ms: u32,
+        ttl_ms: u64,
         priority: Option<u8>,
     },
     /// A letter has arrived.
@@ -127,7 +127,7 @@ fn limits() -> impl Strategy<Value = QueueLimits> {
     (limits, any::<(bool, bool)>(), overflow, order, returns()).prop_map(
         |((ttl, expires_ms, max_length, max_length_bytes), (dead_letters, declared), overflow, order, returns)| {
             QueueLimits {
-                message_ttl_ms: ttl.map(|ms| ms as u32),
+                message_ttl_ms: ttl,
                 expires_ms,
                 expires_though_declared: declared,
                 max_length,

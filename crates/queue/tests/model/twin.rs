@@ -28,7 +28,7 @@ enum Step {
     /// Messages that come with one entry; `hot`: they may stay in memory.
     Publish {
         hot: bool,
-        stamps: Vec<(u32, Option<u8>)>,
+        stamps: Vec<(u64, Option<u8>)>,
     },
     Consume {
         local: u32,

@@ -40,6 +40,18 @@ impl Cluster {
         others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
     }
 
+    /// Checks that every member can apply a change whose `setting` has a duration that does not fit into 32 bits.
+    ///
+    /// # Errors
+    /// The reason, with the name of a node that must be upgraded first.
+    pub fn check_long_duration(&self, setting: &str) -> Result<(), String> {
+        let Some(node) = self.member_below(FeatureLevel::LONG_DURATIONS) else { return Ok(()) };
+        Err(format!(
+            "'{setting}' is above {}: node {node} runs a release that does not support longer durations, or has not connected yet",
+            u32::MAX
+        ))
+    }
+
     /// The name of a connected node below [`FeatureLevel::STREAMS`]. It cannot decode AMQP 1.0 messages or [`queue::Op::Pick`].
     pub fn earlier_node(&self) -> Option<Box<str>> {
         if self.all_support(FeatureLevel::STREAMS) {

@@ -113,7 +113,7 @@ fn creation(cx: &Context, request: &QueueDeclare<'_>) -> Result<metadata::Op, Re
     if node.settings().limits.queues.is_some() {
         node.check_new_queue(name)?;
     }
-    node.shards().check_new_stream(name, request.arguments)?;
+    node.shards().check_queue_support(name, request.arguments)?;
     let topology = vhost.read();
     let limit = if vhost.is_ended() { Some(0) } else { vhost.limits().max_queues };
     if let Some(limit) = limit.filter(|&limit| topology.queue_count() as u64 >= limit) {

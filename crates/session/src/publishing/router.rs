@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::{MethodId, Properties, RawValue, ReplyCode};
+use amqp::{MAX_TTL_MS, MethodId, Properties, RawValue, ReplyCode};
 use dead_letter::delayed_message::{self, HeldBack};
 use inboxes::ReplyKey;
 use shards::{Record, Route, RouteCache, Versions, sender_selected, split_envelope, without_bcc};
@@ -15,9 +15,6 @@ use crate::error::{Refusal, Result};
 use crate::permissions::Permissions;
 use crate::record::{Parts, set_properties};
 use crate::request::{KeyAlias, PublishOptions};
-
-/// The largest `expiration` in milliseconds. RabbitMQ has the same limit.
-const MAX_EXPIRATION_MS: i128 = u32::MAX as i128;
 
 /// Where a message goes.
 #[derive(Debug)]
@@ -178,7 +175,7 @@ fn check_expiration(properties: &Properties<'_>) -> Result<(), Refusal> {
     } else {
         match text.trim_start_matches('+').parse::<i128>() {
             Ok(value) if value < 0 => format!("{{value_negative,{value}}}"),
-            Ok(value) if value <= MAX_EXPIRATION_MS => return Ok(()),
+            Ok(value) if value <= i128::from(MAX_TTL_MS) => return Ok(()),
             Ok(value) => format!("{{value_too_large,{value}}}"),
             Err(_) => format!("{{value_too_large,{text}}}"),
         }

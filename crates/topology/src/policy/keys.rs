@@ -11,8 +11,6 @@ use crate::arguments;
 pub(crate) enum Rule {
     /// A whole number from this on.
     AtLeast(i64, &'static str),
-    /// The same in milliseconds, up to what a timer of RabbitMQ's takes.
-    Time(i64, &'static str),
     /// A boolean.
     Flag(&'static str),
     /// A text.
@@ -63,9 +61,6 @@ const OTHER_KEYS: &[(&str, PolicyKey)] = &[
     ("stream-filter-size-bytes", users(Rule::AtLeast(16, "stream filter size"), Merge::Lower)),
     ("target-group-size", operators(Rule::AtLeast(1, "target group size"), Merge::Lower)),
 ];
-
-/// Largest time a timer of RabbitMQ's takes, in milliseconds.
-const MAX_EXPIRY_MS: i64 = u32::MAX as i64;
 
 /// What is to be known of the key of this name; `None`: there is none.
 pub(super) fn find(name: &str) -> Option<PolicyKey> {
@@ -128,7 +123,6 @@ fn refusal(rule: Rule, value: &Value) -> Option<&'static str> {
     let (fits, what) = match rule {
         Rule::Any => return None,
         Rule::AtLeast(least, what) => (value.as_i64().is_some_and(|number| number >= least), what),
-        Rule::Time(least, what) => (value.as_i64().is_some_and(|ms| (least..=MAX_EXPIRY_MS).contains(&ms)), what),
         Rule::Flag(what) => (value.is_boolean(), what),
         Rule::Text(what) => (value.as_str().is_some_and(|text| text.len() <= u8::MAX.into()), what),
         Rule::OneOf(words, what) => (value.as_str().is_some_and(|word| words.contains(&word)), what),
@@ -140,7 +134,7 @@ fn refusal(rule: Rule, value: &Value) -> Option<&'static str> {
 fn is_age(text: &str) -> bool {
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let unit = &text[digits.len()..];
-    matches!(unit, "Y" | "M" | "D" | "h" | "m" | "s") && digits.parse::<u32>().is_ok_and(|number| number > 0)
+    matches!(unit, "Y" | "M" | "D" | "h" | "m" | "s") && digits.parse::<u64>().is_ok_and(|number| number > 0)
 }
 
 /// A JSON value as RabbitMQ writes it in messages.

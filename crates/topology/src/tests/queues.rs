@@ -246,6 +246,11 @@ fn numbers_out_of_range_are_refused() {
         good_argument("x-message-ttl", AMQPValue::LongUInt(u32::MAX)).limits.message_ttl_ms,
         Some(4_294_967_295)
     );
+    let ten_years = || AMQPValue::LongLongInt(315_360_000_000);
+    assert_eq!(good_argument("x-message-ttl", ten_years()).limits.message_ttl_ms, Some(315_360_000_000));
+    assert_eq!(good_argument("x-expires", ten_years()).limits.expires_ms, Some(315_360_000_000));
+    let too_long = AMQPValue::LongLongInt(315_360_000_001);
+    bad_argument([("x-message-ttl", too_long)], "x-message-ttl", ": {value_too_large,315360000001}");
     assert_eq!(good_argument("x-max-length", huge()).limits.max_length, Some(1 << 40));
     assert_eq!(good_argument("x-max-length-bytes", int(0)).limits.max_length_bytes, Some(0));
     assert_eq!(good_argument("x-max-priority", int(0)).limits.order, Order::Arrival);
