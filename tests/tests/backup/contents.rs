@@ -30,6 +30,20 @@ fn size_of(directory: &Path) -> u64 {
 }
 
 #[test]
+fn ttls_of_years_survive() {
+    const YEAR_MS: i64 = 31_536_000_000;
+    let (source, target) = (Node::start(), Node::start());
+    declare(&source, "long", table([("x-message-ttl", AMQPValue::LongLongInt(YEAR_MS))]));
+    let properties = BasicProperties::default().with_expiration(YEAR_MS.to_string().into());
+    publish_all(&source, "", "long", [(properties.clone(), body(0, 10))]);
+    let path = source.directory().join("backup");
+    succeeds(backup(&source, &path, &[]));
+    succeeds(restore(&target, &path, &[]));
+    assert!(target.ctl_ok(&["list_queues", "arguments"]).contains(&YEAR_MS.to_string()));
+    assert_eq!(drain(&target, "long")[0].properties.expiration(), properties.expiration());
+}
+
+#[test]
 fn order_properties_priorities_and_unacknowledged_messages_survive() {
     let (source, mut target) = (Node::start(), Node::start());
     source.ctl_ok(&["add_user", "app", "secret"]);

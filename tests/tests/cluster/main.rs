@@ -10,6 +10,7 @@ mod exchanges_of_clusters;
 mod health;
 mod kubernetes;
 mod kubernetes_manifests;
+mod long_durations;
 mod maintenance;
 mod management_of_clusters;
 mod members;

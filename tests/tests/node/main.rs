@@ -41,6 +41,7 @@ mod lapin;
 mod limits_of_queues;
 mod log_thread;
 mod logging;
+mod long_durations;
 mod management;
 mod message_actions;
 mod metrics;
