@@ -21,6 +21,7 @@ mod recovery;
 pub mod rejoin;
 mod repair;
 mod salvage;
+mod sharing;
 pub mod snapshot;
 pub mod stamps;
 mod store;

@@ -13,6 +13,7 @@ use runtime::background;
 use rustc_hash::FxHashMap;
 use storage::{
     Alive, FileId, FileKind, FileNumber, Interval, NewMessage, QueueKey, Run, SegmentNumber, StorageError, Survivor,
+    Survivors,
 };
 
 use crate::reader::{self, Reader};
@@ -311,11 +312,11 @@ fn alive_of(listed: &Listed) -> (QueueKey, Alive) {
 
 /// Where each listed message lies in the log. Entries are looked into in the order in which they lie there, so that those that several
 /// queues share are read once.
-fn survivors(reader: &Reader, listed: &[Listed]) -> Result<Vec<Survivor>, StorageError> {
+fn survivors(reader: &Reader, listed: &[Listed]) -> Result<Survivors, StorageError> {
     let flat = listed.iter().flat_map(|listed| listed.parts.iter().map(|part| (listed.queue, part)));
     let mut parts: Vec<(QueueId, &Part)> = flat.collect();
     parts.sort_unstable_by_key(|(_, part)| (part.chunk.file, part.chunk.offset));
-    let mut survivors = Vec::new();
+    let mut survivors = Survivors::default();
     for (queue, &Part { chunk, ref alive, starts_run }) in parts {
         let entry = reader::location(&chunk);
         let bytes = match chunk.kind {

@@ -12,8 +12,8 @@ use crate::annotations::annotations;
 use crate::entry::{self, LogOp};
 use crate::moving::chunk_of_run;
 use crate::salvage::{Losses, follower_settings};
-use crate::snapshot;
 use crate::store::{Store, for_each_entry, shard_group};
+use crate::{sharing, snapshot};
 
 /// Messages that are lost in damage that was accepted, by queue.
 pub type Lost = FxHashMap<QueueId, u64>;
@@ -361,7 +361,7 @@ fn is_gone(store: &Store, group: GroupId, place: Place) -> bool {
 
 /// How many bytes a message of a run has, about.
 fn bytes_each(run: &IndexRun) -> u64 {
-    u64::from(run.end.saturating_sub(run.start)).div_ceil(run.count().max(1))
+    run.bytes.div_ceil(run.count().max(1))
 }
 
 /// A part of a segment as chunks of a size that is brought back at once. `each` is how many bytes a message has, about.
@@ -409,6 +409,7 @@ fn take_common(wanted: &mut Vec<Interval>, have: &[Interval]) -> Vec<Interval> {
 /// Retains a shard's messages at startup, and allows its other segments to be deleted.
 pub fn account(store: &Store, group: GroupId, shard: &Shard) {
     retain(store, shard);
+    sharing::restore(store.log(), shard.queues().map(|(_, machine)| machine.cold_chunks().copied()));
     store.segments().release_uncounted(group);
 }
 

@@ -383,7 +383,7 @@ impl Replica {
         self.shard.set_restoring(false);
         let may_deliver = self.may_serve();
         let (mut batch, mut place_in_batch) = ((0, 0), 0);
-        let (mut retained, mut messages) = (0, 0);
+        let (mut retained, mut sharing, mut messages) = (0, storage::Sharing::default(), 0);
         for op in decoded.ops {
             match op {
                 LogOp::Batch { run, number } => {
@@ -414,6 +414,9 @@ impl Replica {
                     let logged = CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver, origin };
                     let taken = self.shard.enqueue_logged(logged, &mut self.peers, &mut self.effects);
                     retained += taken.queues * bytes;
+                    if taken.queues > 1 {
+                        sharing.add(bytes, taken.queues, taken.queues * bytes);
+                    }
                     if taken.refused {
                         self.refused(batch, place_in_batch);
                     }
@@ -470,6 +473,7 @@ impl Replica {
             && let FileKind::Log(file) = location.file.kind()
         {
             self.log.retain(file, retained);
+            self.log.note_sharing(file, sharing);
         }
     }
 

@@ -81,10 +81,14 @@ fn read_segment(
     let bytes = Bytes::from(bytes.map_err(StorageError::io("read", path))?);
     let end = header.map_or(bytes.len(), |header| bytes.len().min(header.records_end as usize));
     let mut found = 0;
-    for (offset, record) in segment::mending::good_records(&bytes[..end], number) {
+    for message in segment::mending::intact_messages(&bytes[..end], number) {
         found += 1;
-        let (queue, sequence, body) = (record.queue, record.sequence, bytes.slice_ref(record.body));
-        each(Found { offset: offset as u64, is_damaged: false, content: Content::Message { queue, sequence, body } });
+        let (queue, sequence, body) = (message.queue, message.sequence, bytes.slice_ref(message.body));
+        each(Found {
+            offset: message.offset as u64,
+            is_damaged: false,
+            content: Content::Message { queue, sequence, body },
+        });
     }
     Ok(found)
 }

@@ -40,6 +40,7 @@ mod interval;
 mod latencies;
 pub mod log;
 pub mod segment;
+mod sharing;
 mod sim_fs;
 mod sim_rng;
 mod slow_sync;
@@ -59,8 +60,9 @@ pub use log::{
 };
 pub use segment::{
     Alive, HEAD_BYTES, IndexRun, Message, NewMessage, RUN_BYTES, Run, SegmentOptions, Segments, SegmentsRecovered,
-    Survivor,
+    Survivor, Survivors,
 };
+pub use sharing::Sharing;
 pub use sim_fs::{SECTOR_BYTES, SimFault, SimFs};
 pub use sim_rng::SimRng;
 pub use slow_sync::SlowSync;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use common::{Event, Events, append, small_options, submission};
 use warrenmq_storage::{
     Alive, FileKind, FileNumber, GroupId, HEAD_BYTES, Index, Interval, Location, Operation, QueueKey, Run,
-    SegmentNumber, SegmentOptions, SimFs, SimRng, StorageError, Store, StoreOptions, Survivor, Term, Writer,
+    SegmentNumber, SegmentOptions, Sharing, SimFs, SimRng, StorageError, Store, StoreOptions, Survivor, Term, Writer,
 };
 
 const GROUP: GroupId = GroupId(1);
@@ -26,8 +26,17 @@ const DEFAULT_SEEDS: u64 = 60;
 
 #[derive(Clone, Debug)]
 enum Op {
-    Enqueue { queue: u64, sequence: u64, body: Bytes },
-    Remove { queue: u64, sequence: u64 },
+    /// One message for `queue` and the `more` queues after it.
+    Enqueue {
+        queue: u64,
+        more: u8,
+        sequence: u64,
+        body: Bytes,
+    },
+    Remove {
+        queue: u64,
+        sequence: u64,
+    },
 }
 
 /// Queue and sequence before the body, or before nothing.
@@ -36,8 +45,8 @@ const OP_BYTES: usize = 17;
 impl Op {
     fn encode(&self) -> Vec<u8> {
         let (kind, queue, sequence, body) = match self {
-            Op::Enqueue { queue, sequence, body } => (1, queue, sequence, &body[..]),
-            Op::Remove { queue, sequence } => (2, queue, sequence, &[][..]),
+            Op::Enqueue { queue, more, sequence, body } => (1 + more, queue, sequence, &body[..]),
+            Op::Remove { queue, sequence } => (0, queue, sequence, &[][..]),
         };
         [&[kind], &queue.to_le_bytes()[..], &sequence.to_le_bytes()[..], body].concat()
     }
@@ -46,8 +55,10 @@ impl Op {
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
         let (queue, sequence) = (number(1), number(9));
         match bytes[0] {
-            1 => Op::Enqueue { queue, sequence, body: Bytes::copy_from_slice(&bytes[OP_BYTES..]) },
-            _ => Op::Remove { queue, sequence },
+            0 => Op::Remove { queue, sequence },
+            queues => {
+                Op::Enqueue { queue, more: queues - 1, sequence, body: Bytes::copy_from_slice(&bytes[OP_BYTES..]) }
+            }
         }
     }
 }
@@ -70,10 +81,15 @@ impl Shard {
         assert_eq!(index.0, self.applied + 1, "entries come in order");
         self.applied = index.0;
         match op {
-            Op::Enqueue { queue, sequence, body } => {
-                let place = location.slice(OP_BYTES as u32, body.len() as u32);
-                store.log.retain(log_file(place), needed(place));
-                self.live.insert((*queue, *sequence), Place::Log(place));
+            Op::Enqueue { queue, more, sequence, body } => {
+                let (place, queues) = (location.slice(OP_BYTES as u32, body.len() as u32), u64::from(*more) + 1);
+                store.log.retain(log_file(place), queues * needed(place));
+                if queues > 1 {
+                    let mut sharing = Sharing::default();
+                    sharing.add(needed(place), queues, queues * needed(place));
+                    store.log.note_sharing(log_file(place), sharing);
+                }
+                self.live.extend(keys(*queue, *more, *sequence).map(|key| (key, Place::Log(place))));
             }
             Op::Remove { queue, sequence } => match self.live.remove(&(*queue, *sequence)) {
                 Some(Place::Log(place)) => store.log.release(log_file(place), needed(place)),
@@ -147,8 +163,9 @@ impl Shard {
             for entry in entries {
                 shard.applied = entry.index.0;
                 match Op::decode(&entry.payload) {
-                    Op::Enqueue { queue, sequence, body } => {
-                        live.insert((queue, sequence), entry.location.slice(OP_BYTES as u32, body.len() as u32));
+                    Op::Enqueue { queue, more, sequence, body } => {
+                        let location = entry.location.slice(OP_BYTES as u32, body.len() as u32);
+                        live.extend(keys(queue, more, sequence).map(|key| (key, location)));
                     }
                     Op::Remove { queue, sequence } => {
                         live.remove(&(queue, sequence));
@@ -177,6 +194,11 @@ impl Shard {
     }
 }
 
+/// The queues and the sequence number of an enqueued message.
+fn keys(queue: u64, more: u8, sequence: u64) -> impl Iterator<Item = (u64, u64)> {
+    (queue..=queue + u64::from(more)).map(move |queue| (queue, sequence))
+}
+
 /// What every third message has in front of its body in a segment.
 fn head(sequence: u64) -> Option<[u8; HEAD_BYTES]> {
     sequence.is_multiple_of(3).then_some([sequence as u8; HEAD_BYTES])
@@ -201,6 +223,7 @@ struct Run_ {
     next_ticket: u64,
     next_sequence: u64,
     copied: u64,
+    /// Rewrites of segments with shared bodies.
     rewritten: u64,
 }
 
@@ -217,9 +240,11 @@ impl Run_ {
 
     fn note(&mut self, op: &Op) {
         match op {
-            Op::Enqueue { queue, sequence, body } => self.alive.insert((*queue, *sequence), body.clone()),
-            Op::Remove { queue, sequence } => self.alive.remove(&(*queue, *sequence)),
-        };
+            Op::Enqueue { queue, more, sequence, body } => {
+                self.alive.extend(keys(*queue, *more, *sequence).map(|key| (key, body.clone())))
+            }
+            Op::Remove { queue, sequence } => _ = self.alive.remove(&(*queue, *sequence)),
+        }
     }
 
     fn check(&mut self, store: &Store, shard: &Shard) {
@@ -267,7 +292,8 @@ impl Run_ {
                 let queue = if self.rng.one_in(12) { 1 } else { 2 + self.rng.below(QUEUES - 1) };
                 let sequence = self.next_sequence;
                 let body = vec![sequence as u8; self.rng.below(1200) as usize];
-                Op::Enqueue { queue, sequence, body: body.into() }
+                let more = self.rng.below(QUEUES - queue + 1) as u8;
+                Op::Enqueue { queue, more, sequence, body: body.into() }
             };
             self.note(&op);
             self.ops.push(op.clone());
@@ -349,6 +375,9 @@ impl Run_ {
             if !due.is_empty() && self.rng.one_in(2) {
                 let in_due = |place: &Place| matches!(place, Place::Segment(segment) if due.contains(segment));
                 let keys = shard.live.iter().filter(|(_, place)| in_due(place)).map(|(key, _)| *key).collect();
+                let has_shared =
+                    |number: &SegmentNumber| store.segments.index(*number).is_ok_and(|it| !it.sharing.is_empty());
+                self.rewritten += u64::from(due.iter().any(has_shared));
                 let runs = store.segments.rewrite(GROUP, &due, &mut |queue| {
                     let all = shard.live.range((queue.0, 0)..=(queue.0, u64::MAX));
                     let inside = all.filter(|(_, place)| in_due(place));
@@ -358,7 +387,6 @@ impl Run_ {
                         starts: sequences.into_iter().filter(|&sequence| sequence.is_multiple_of(5)).collect(),
                     }
                 })?;
-                self.rewritten += 1;
                 shard.move_to(store, &runs, &keys);
             }
         }

@@ -8,6 +8,7 @@ mod damage;
 mod disk_full;
 mod durability;
 mod failed_sync;
+mod fanout;
 mod input_limits;
 mod malformed_input;
 mod old_data;

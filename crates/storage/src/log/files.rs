@@ -9,12 +9,15 @@ use std::{
     },
 };
 
+use parking_lot::Mutex;
+
 use crate::{
     fs::File,
     log::{
         header::{FileHeader, HEADER_BYTES},
         index::GroupIndex,
     },
+    sharing::Sharing,
     types::{FileNumber, GroupId, Index},
 };
 
@@ -28,8 +31,10 @@ pub(crate) struct LogFile {
     chunks: Vec<u32>,
     /// The last entry of each group in this file.
     last_of_group: BTreeMap<GroupId, Index>,
-    /// Bytes that queues still need, as they reported them.
+    /// Bytes that queues still need, as they reported them. A message counts once for each of its queues.
     live: AtomicU64,
+    /// The messages that were retained by more than one queue.
+    sharing: Mutex<Sharing>,
     /// Where damage begins that was accepted.
     pub(crate) accepted: Vec<u32>,
     /// What was found to be lost when the log was opened: from and to.
@@ -76,6 +81,7 @@ impl LogFile {
             chunks: vec![HEADER_BYTES],
             last_of_group: BTreeMap::new(),
             live: AtomicU64::new(0),
+            sharing: Mutex::default(),
             accepted: Vec::new(),
             lost: Vec::new(),
             is_damaged: AtomicBool::new(false),
@@ -134,6 +140,17 @@ impl LogFile {
 
     pub(crate) fn live(&self) -> u64 {
         self.live.load(Ordering::Acquire)
+    }
+
+    /// An estimate of the live bytes in which a shared message counts once.
+    pub(crate) fn occupied(&self) -> u64 {
+        self.sharing.lock().occupied(self.live()).min(self.end.into())
+    }
+
+    pub(crate) fn note_sharing(&self, more: Sharing) {
+        let mut sharing = self.sharing.lock();
+        sharing.stored += more.stored;
+        sharing.counted += more.counted;
     }
 
     pub(crate) fn retain(&self, bytes: u64) {

@@ -77,7 +77,8 @@ impl Log {
             if number == newest || excess == 0 || !file.is_compacted(&state.groups) {
                 break;
             }
-            copied += file.live();
+            // An upper bound, because messages with a shared body become a single segment.
+            copied += file.live().min(file.end.into());
             if due.is_some() && copied > COPY_OUT_BYTES {
                 break;
             }
@@ -94,7 +95,7 @@ impl Log {
 
     fn excess(&self, state: &State, slack_bytes: Option<u64>) -> u64 {
         let options = &self.shared.options;
-        let live: u64 = state.files.values().map(LogFile::live).sum();
+        let live: u64 = state.files.values().map(LogFile::occupied).sum();
         // On a full disk whatever is not alive keeps publishers waiting.
         let times = if self.shared.pool.is_exhausted() { 1 } else { 2 };
         let allowed = live.saturating_mul(times).saturating_add(slack_bytes.unwrap_or(options.slack_bytes));

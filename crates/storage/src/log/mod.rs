@@ -50,6 +50,7 @@ use crate::{
     error::StorageError,
     fs::FileSystem,
     identity::Identity,
+    sharing::Sharing,
     types::{FileNumber, GroupId, Index, Location, Term, Ticket},
 };
 
@@ -269,7 +270,7 @@ pub struct LogUsage {
     pub disk_bytes: u64,
     /// Bytes of the files that hold the log, without free and reserve files.
     pub log_bytes: u64,
-    /// Bytes that queues need ([`Log::retain`]).
+    /// An estimate of the bytes that queues need ([`Log::retain`]). A shared message counts once.
     pub live_bytes: u64,
     /// Number of files that hold the log.
     pub files: usize,
@@ -437,6 +438,15 @@ impl Log {
         }
     }
 
+    /// Records that several queues have retained the same messages, so that compaction counts them once.
+    pub fn note_sharing(&self, file: FileNumber, sharing: Sharing) {
+        if !sharing.is_empty()
+            && let Some(file) = self.shared.state.read().files.get(&file)
+        {
+            file.note_sharing(sharing);
+        }
+    }
+
     /// A queue no longer needs bytes that it retained.
     ///
     /// # Panics
@@ -463,7 +473,7 @@ impl Log {
         LogUsage {
             disk_bytes: log_bytes + free_bytes,
             log_bytes,
-            live_bytes: state.files.values().map(LogFile::live).sum(),
+            live_bytes: state.files.values().map(LogFile::occupied).sum(),
             files: state.files.len(),
             pending_bytes,
             activity: self.shared.activity.read(),

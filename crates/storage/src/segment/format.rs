@@ -20,27 +20,33 @@
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 4 | length of the body |
-//! | 4 | 4 | CRC32C of the segment number, bytes 8..24 and the body |
+//! | 0 | 4 | length of the body; bit 31 marks a reference record |
+//! | 4 | 4 | CRC32C of the segment number, bytes 8..24 and the body; inverted in a reference record |
 //! | 8 | 8 | queue |
 //! | 16 | 8 | sequence |
 //! | 24 | .. | body |
+//!
+//! A body that several queues share is in the record of the first one. The others have reference records (`references.rs`).
 //!
 //! Index: the number of replaced segments (u32) and their numbers (u64 each); then per queue a *run*: queue u64, start of its
 //! first record u32, end of its last u32, number of points u32, the points (sequence u64, offset u32), number of intervals
 //! u32, the intervals (first u64, last u64). Points stand at most [`POINT_SPACING`] bytes apart.
 //!
+//! In a segment with references, bit 31 of the first number is set. The number of shared bodies and the number of their messages
+//! follow it (u64 each), and each run ends with its [`IndexRun::bytes`] (u64). Version 1 has no references, and is otherwise the same.
+//!
 //! The file is written aside, synced and renamed, so nothing of it is ever torn. A bad index is rebuilt from the records;
-//! a bad record is damage, and concerns that message alone.
+//! a corrupt record loses the messages that it contains or that refer to it.
 
 use crate::{
     codec::{Input, Output, Short, set},
     interval::{self, Interval},
+    sharing::Sharing,
     types::{GroupId, QueueKey, SegmentNumber},
 };
 
 /// Version of the segment format.
-pub const SEGMENT_FORMAT: u32 = 1;
+pub const SEGMENT_FORMAT: u32 = 2;
 /// Length of the header.
 pub const SEGMENT_HEADER_BYTES: usize = 64;
 /// Length of a record before its body.
@@ -50,6 +56,8 @@ pub const SEGMENT_RECORD_BYTES: usize = 24;
 pub const POINT_SPACING: u32 = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"WRNMQSEG";
+/// Set in the length of a reference record, and in the first number of the index of a segment that has one.
+const HAS_REFERENCES: u32 = 1 << 31;
 
 /// Why bytes are not a segment's header or index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +84,7 @@ pub struct SegmentHeader {
     pub number: SegmentNumber,
     /// The group whose messages it holds.
     pub group: GroupId,
-    /// Number of records.
+    /// Number of messages. Each reference counts as one.
     pub records: u32,
     /// End of the records.
     pub records_end: u32,
@@ -132,25 +140,28 @@ fn header_checksum(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..SEGMENT_HEADER_BYTES])
 }
 
-/// A message in a segment, its checksum good.
+/// A record with a valid checksum: a message, or references to the bodies of earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentRecord<'a> {
     /// Its queue.
     pub queue: QueueKey,
     /// Its sequence.
     pub sequence: u64,
-    /// As the queue stored it.
+    /// The message as the queue stored it, or the encoded references.
     pub body: &'a [u8],
+    /// Whether it is a reference record.
+    pub has_references: bool,
 }
 
 impl<'a> SegmentRecord<'a> {
     /// The header of the record; the body follows it in the file.
     pub fn encode_header(&self, segment: SegmentNumber) -> [u8; SEGMENT_RECORD_BYTES] {
         let mut bytes = [0; SEGMENT_RECORD_BYTES];
-        set(&mut bytes, 0, (self.body.len() as u32).to_le_bytes());
+        let flag = if self.has_references { HAS_REFERENCES } else { 0 };
+        set(&mut bytes, 0, (self.body.len() as u32 | flag).to_le_bytes());
         set(&mut bytes, 8, self.queue.0.to_le_bytes());
         set(&mut bytes, 16, self.sequence.to_le_bytes());
-        let crc = record_checksum(segment, &bytes[8..], self.body);
+        let crc = record_checksum(segment, &bytes[8..], self.body, self.has_references);
         set(&mut bytes, 4, crc.to_le_bytes());
         bytes
     }
@@ -161,9 +172,14 @@ impl<'a> SegmentRecord<'a> {
         let (length, crc) = (input.u32()?, input.u32()?);
         let names = input.0.get(..16).ok_or(SegmentFault::Damaged)?;
         let (queue, sequence) = (QueueKey(input.u64()?), input.u64()?);
-        let body = input.take(length as usize)?;
-        let good = crc == record_checksum(segment, names, body);
-        good.then_some(SegmentRecord { queue, sequence, body }).ok_or(SegmentFault::Damaged)
+        let (body, has_references) = (input.take((length & !HAS_REFERENCES) as usize)?, length & HAS_REFERENCES != 0);
+        let good = crc == record_checksum(segment, names, body, has_references);
+        good.then_some(SegmentRecord { queue, sequence, body, has_references }).ok_or(SegmentFault::Damaged)
+    }
+
+    /// The unverified length of the record that `bytes` begin with, including its header.
+    pub(super) fn length_of(bytes: &[u8]) -> Option<usize> {
+        Some(SEGMENT_RECORD_BYTES + (u32::from_le_bytes(*bytes.first_chunk()?) & !HAS_REFERENCES) as usize)
     }
 
     /// Bytes of the record in the file.
@@ -172,9 +188,11 @@ impl<'a> SegmentRecord<'a> {
     }
 }
 
-fn record_checksum(segment: SegmentNumber, names: &[u8], body: &[u8]) -> u32 {
+fn record_checksum(segment: SegmentNumber, names: &[u8], body: &[u8], has_references: bool) -> u32 {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&segment.0.to_le_bytes()), names);
-    crc32c::crc32c_append(crc, body)
+    let crc = crc32c::crc32c_append(crc, body);
+    // The checksum does not cover the length field, so it must depend on the flag there.
+    if has_references { !crc } else { crc }
 }
 
 /// One queue's messages in a segment.
@@ -186,6 +204,8 @@ pub struct IndexRun {
     pub start: u32,
     /// End of its last record.
     pub end: u32,
+    /// The size of its records if each had its own body.
+    pub bytes: u64,
     /// Sequences and offsets of some records, the first always; both rise.
     pub points: Vec<(u64, u32)>,
     /// The sequences of its records.
@@ -216,11 +236,14 @@ pub struct SegmentIndex {
     pub replaces: Vec<SegmentNumber>,
     /// One run per queue, sorted by queue.
     pub runs: Vec<IndexRun>,
+    /// The messages that share a body.
+    pub sharing: Sharing,
 }
 
 impl SegmentIndex {
-    /// Takes a record into account that lies at `offset`. False if it is not above the last one in queue and sequence.
-    pub(crate) fn add(&mut self, queue: QueueKey, sequence: u64, offset: u32, length: u32) -> bool {
+    /// Adds a message of the record at `offset`, which has `length` bytes. False if it is not above the last one in queue and sequence.
+    pub(crate) fn add(&mut self, queue: QueueKey, sequence: u64, offset: u32, length: u32, body_bytes: u32) -> bool {
+        let bytes = SEGMENT_RECORD_BYTES as u64 + u64::from(body_bytes);
         match self.runs.last_mut() {
             Some(run) if run.queue == queue => {
                 if run.last() >= sequence {
@@ -232,12 +255,14 @@ impl SegmentIndex {
                 }
                 interval::push(&mut run.intervals, sequence);
                 run.end = offset + length;
+                run.bytes += bytes;
             }
             Some(run) if run.queue > queue => return false,
             _ => self.runs.push(IndexRun {
                 queue,
                 start: offset,
                 end: offset + length,
+                bytes,
                 points: vec![(sequence, offset)],
                 intervals: vec![Interval { first: sequence, last: sequence }],
             }),
@@ -253,7 +278,12 @@ impl SegmentIndex {
     /// The bytes of the index.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        bytes.put_u32_le(self.replaces.len() as u32);
+        let has_references = !self.sharing.is_empty();
+        bytes.put_u32_le(self.replaces.len() as u32 | if has_references { HAS_REFERENCES } else { 0 });
+        if has_references {
+            bytes.put_u64_le(self.sharing.stored);
+            bytes.put_u64_le(self.sharing.counted);
+        }
         self.replaces.iter().for_each(|number| bytes.put_u64_le(number.0));
         for run in &self.runs {
             bytes.put_u64_le(run.queue.0);
@@ -269,6 +299,9 @@ impl SegmentIndex {
                 bytes.put_u64_le(interval.first);
                 bytes.put_u64_le(interval.last);
             }
+            if has_references {
+                bytes.put_u64_le(run.bytes);
+            }
         }
         bytes
     }
@@ -277,11 +310,19 @@ impl SegmentIndex {
     pub fn decode(bytes: &[u8]) -> Result<SegmentIndex, SegmentFault> {
         let mut input = Input(bytes);
         let mut index = SegmentIndex::default();
-        for _ in 0..input.u32()? {
+        let replaced = input.u32()?;
+        let has_references = replaced & HAS_REFERENCES != 0;
+        if has_references {
+            index.sharing = Sharing { stored: input.u64()?, counted: input.u64()? };
+            if index.sharing.stored >= index.sharing.counted {
+                return Err(SegmentFault::Damaged);
+            }
+        }
+        for _ in 0..replaced & !HAS_REFERENCES {
             index.replaces.push(SegmentNumber(input.u64()?));
         }
         while !input.is_empty() {
-            let run = decode_run(&mut input)?;
+            let run = decode_run(&mut input, has_references)?;
             if index.runs.last().is_some_and(|last| last.queue >= run.queue || last.end > run.start) {
                 return Err(SegmentFault::Damaged);
             }
@@ -291,7 +332,7 @@ impl SegmentIndex {
     }
 }
 
-fn decode_run(input: &mut Input<'_>) -> Result<IndexRun, SegmentFault> {
+fn decode_run(input: &mut Input<'_>, has_references: bool) -> Result<IndexRun, SegmentFault> {
     let (queue, start, end) = (QueueKey(input.u64()?), input.u32()?, input.u32()?);
     let mut points: Vec<(u64, u32)> = Vec::new();
     for _ in 0..input.u32()? {
@@ -310,9 +351,10 @@ fn decode_run(input: &mut Input<'_>) -> Result<IndexRun, SegmentFault> {
         }
         intervals.push(interval);
     }
+    let bytes = if has_references { input.u64()? } else { end.saturating_sub(start).into() };
     let first = intervals.first().map(|interval| (interval.first, start));
     let whole = first.is_some() && points.first().copied() == first && points.iter().all(|point| point.1 < end);
-    if whole { Ok(IndexRun { queue, start, end, points, intervals }) } else { Err(SegmentFault::Damaged) }
+    if whole { Ok(IndexRun { queue, start, end, bytes, points, intervals }) } else { Err(SegmentFault::Damaged) }
 }
 
 #[cfg(test)]
@@ -332,15 +374,17 @@ mod tests {
         };
         let good = header.encode();
         assert_eq!(SegmentHeader::decode(&good), Ok(header));
-        let record = SegmentRecord { queue: QueueKey(1), sequence: 2, body: b"body" };
+        let record = SegmentRecord { queue: QueueKey(1), sequence: 2, body: b"body", has_references: false };
         let mut bytes = record.encode_header(SegmentNumber(9)).to_vec();
         bytes.extend_from_slice(record.body);
         assert_eq!(SegmentRecord::decode(&bytes, SegmentNumber(9)), Ok(record));
         assert!(SegmentRecord::decode(&bytes, SegmentNumber(8)).is_err(), "of another segment");
         for at in 0..bytes.len() {
-            let mut bad = bytes.clone();
-            bad[at] ^= 1;
-            assert!(SegmentRecord::decode(&bad, SegmentNumber(9)).is_err(), "byte {at}");
+            for bit in [1, 0x80] {
+                let mut bad = bytes.clone();
+                bad[at] ^= bit;
+                assert!(SegmentRecord::decode(&bad, SegmentNumber(9)).is_err(), "byte {at}");
+            }
         }
         for at in 0..good.len() {
             let mut bad = good;
@@ -351,11 +395,12 @@ mod tests {
 
     #[test]
     fn index_survives_its_encoding_and_refuses_every_cut() {
-        let mut index = SegmentIndex { replaces: vec![SegmentNumber(3)], runs: Vec::new() };
+        let sharing = Sharing { stored: 1, counted: 2 };
+        let mut index = SegmentIndex { replaces: vec![SegmentNumber(3)], runs: Vec::new(), sharing };
         for (queue, sequence, offset) in [(1, 5, 64), (1, 6, 100), (1, 9, 70_000), (4, 1, 80_000)] {
-            assert!(index.add(QueueKey(queue), sequence, offset, 30));
+            assert!(index.add(QueueKey(queue), sequence, offset, 30, 500));
         }
-        assert!(!index.add(QueueKey(4), 1, 90_000, 30), "not above the last");
+        assert!(!index.add(QueueKey(4), 1, 90_000, 30, 6), "not above the last");
         assert_eq!(index.runs[0].points, [(5, 64), (9, 70_000)]);
         assert_eq!(index.runs[0].count(), 3);
         let bytes = index.encode();

@@ -1,25 +1,61 @@
 //! What is still good of a segment that went bad on the medium.
 
-use std::{io::IoSlice, path::Path};
+use std::{collections::BTreeMap, io::IoSlice, path::Path};
 
 use super::{
     ASIDE,
     format::{SEGMENT_HEADER_BYTES, SEGMENT_RECORD_BYTES, SegmentHeader, SegmentIndex, SegmentRecord},
+    references::{self, Extent, Reference},
     segment_path,
     writer::SegmentWriter,
 };
 use crate::{
     error::StorageError,
     fs::{FileSystem, free_name, read_up_to},
-    types::{GroupId, SegmentNumber},
+    types::{GroupId, QueueKey, SegmentNumber},
 };
 
 /// Bytes that are checksummed in vain while a good record is looked for: where every byte may be a length, this ends the search. Some
 /// tenths of a second.
 const SEARCH_BYTES: usize = 1 << 30;
 
+/// A message whose record and body are intact.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IntactMessage<'a> {
+    /// The start and length of its own record, or of its reference record.
+    pub(crate) offset: usize,
+    pub(crate) length: usize,
+    pub(crate) queue: QueueKey,
+    pub(crate) sequence: u64,
+    pub(crate) body: &'a [u8],
+    pub(crate) extent: Extent,
+    pub(crate) is_reference: bool,
+}
+
+/// The intact messages among the bytes of a segment (header included), in file order.
+pub(crate) fn intact_messages(bytes: &[u8], segment: SegmentNumber) -> impl Iterator<Item = IntactMessage<'_>> {
+    // The bodies of the intact message records so far, sorted.
+    let mut intact: Vec<Extent> = Vec::new();
+    good_records(bytes, segment).flat_map(move |(offset, record)| {
+        let SegmentRecord { queue, sequence, body, has_references: is_reference } = record;
+        let (own, referenced) = if is_reference {
+            let mut referenced = references::decode(sequence, body, offset as u32).unwrap_or_default();
+            referenced.retain(|reference| intact.binary_search(&reference.body).is_ok());
+            (None, referenced)
+        } else {
+            let body = Extent { offset: (offset + SEGMENT_RECORD_BYTES) as u32, length: body.len() as u32 };
+            intact.push(body);
+            (Some(Reference { sequence, body }), Vec::new())
+        };
+        own.into_iter().chain(referenced).map(move |Reference { sequence, body: extent }| {
+            let body = &bytes[extent.offset as usize..extent.end() as usize];
+            IntactMessage { offset, length: record.encoded_length(), queue, sequence, body, extent, is_reference }
+        })
+    })
+}
+
 /// The good records among the bytes of a segment (header included), with their offsets; sorted as they lie there.
-pub(crate) fn good_records(bytes: &[u8], segment: SegmentNumber) -> impl Iterator<Item = (usize, SegmentRecord<'_>)> {
+fn good_records(bytes: &[u8], segment: SegmentNumber) -> impl Iterator<Item = (usize, SegmentRecord<'_>)> {
     let mut search = Search { bytes, segment, left: SEARCH_BYTES };
     let mut from = SEGMENT_HEADER_BYTES;
     std::iter::from_fn(move || {
@@ -38,7 +74,7 @@ struct Search<'a> {
 impl<'a> Search<'a> {
     fn next(&mut self, from: usize) -> Option<(usize, SegmentRecord<'a>)> {
         // Where one ends the next begins; behind a bad one that is so if its length is good. Else anywhere.
-        let behind = length_at(self.bytes, from).and_then(|length| from.checked_add(SEGMENT_RECORD_BYTES + length));
+        let behind = length_at(self.bytes, from).and_then(|length| from.checked_add(length));
         if let Some(found) = self.at(from).or_else(|| behind.and_then(|behind| self.at(behind))) {
             return Some(found);
         }
@@ -46,7 +82,7 @@ impl<'a> Search<'a> {
     }
 
     fn at(&mut self, offset: usize) -> Option<(usize, SegmentRecord<'a>)> {
-        let length = length_at(self.bytes, offset)? + SEGMENT_RECORD_BYTES;
+        let length = length_at(self.bytes, offset)?;
         let bytes = self.bytes.get(offset..)?;
         if length > bytes.len() {
             return None;
@@ -60,8 +96,7 @@ impl<'a> Search<'a> {
 }
 
 fn length_at(bytes: &[u8], offset: usize) -> Option<usize> {
-    let length = bytes.get(offset..)?.first_chunk()?;
-    Some(u32::from_le_bytes(*length) as usize)
+    SegmentRecord::length_of(bytes.get(offset..)?)
 }
 
 /// Writes a damaged segment anew with what is good of it, after a copy of it was set aside. `group` is `None` if nothing says whose it
@@ -86,25 +121,28 @@ pub(super) fn mend(
     tracing::error!(copy = %aside.display(), "quarantined a copy of a corrupt segment; you can salvage its messages, then delete it");
     let header = SegmentHeader::decode(&bytes).ok();
     let end = header.map_or(bytes.len(), |header| bytes.len().min(header.records_end as usize));
-    let mut records = good_records(&bytes[..end], number).peekable();
-    let Some(group) = group.filter(|_| records.peek().is_some()) else {
+    let mut messages = intact_messages(&bytes[..end], number).peekable();
+    let Some(group) = group.filter(|_| messages.peek().is_some()) else {
         fs.remove(&path).map_err(StorageError::io("remove", &path))?;
         fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
         return Ok(None);
     };
     let mut writer = SegmentWriter::create(fs, dir, node, number, group)?;
     let mut last = None;
-    for (_, record) in records {
-        let place = Some((record.queue, record.sequence));
-        if last < place {
-            writer.add(record.queue, record.sequence, [&[], record.body])?;
-            last = place;
+    // The new place of each body that was written.
+    let mut moved = BTreeMap::new();
+    for IntactMessage { queue, sequence, body, extent, .. } in messages {
+        if last >= Some((queue, sequence)) {
+            continue;
+        }
+        last = Some((queue, sequence));
+        match moved.get(&extent) {
+            Some(&written) => writer.add_reference(queue, sequence, written)?,
+            None => _ = moved.insert(extent, writer.add(queue, sequence, [&[], body])?),
         }
     }
-    let length = writer.length();
     // What it replaced went when it was new.
-    let (header, index) = writer.finish(Vec::new())?;
-    Ok(Some((length + u64::from(header.index_length), index)))
+    writer.finish(Vec::new()).map(Some)
 }
 
 fn keep(fs: &dyn FileSystem, aside: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -120,14 +158,13 @@ fn keep(fs: &dyn FileSystem, aside: &Path, bytes: &[u8]) -> std::io::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::QueueKey;
 
     fn file() -> (Vec<u8>, Vec<usize>) {
         let mut bytes = vec![0; SEGMENT_HEADER_BYTES];
         let mut offsets = Vec::new();
         for sequence in 0..5 {
             let body = vec![b'a'; 10 + sequence as usize];
-            let record = SegmentRecord { queue: QueueKey(1), sequence, body: &body };
+            let record = SegmentRecord { queue: QueueKey(1), sequence, body: &body, has_references: false };
             offsets.push(bytes.len());
             bytes.extend_from_slice(&record.encode_header(SegmentNumber(7)));
             bytes.extend_from_slice(&body);

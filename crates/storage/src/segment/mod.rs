@@ -5,15 +5,19 @@
 //! copied out of the oldest log files ([`Segments::copy_out`]), or out of segments that are mostly dead
 //! ([`Segments::rewrite`]). Both write new files first; then the shard, at one moment of its own choosing, moves its queues
 //! to the new places and says with [`Segments::adopt`] how much is alive in them. A segment with nothing alive is
-//! deleted.
+//! deleted. A body that several queues share is stored once in a segment, and the other queues refer to it.
 //!
 //! After a start nothing is known to be alive: each shard restores its queues and calls [`Segments::recount`].
 
 pub mod format;
 
+mod copy_out;
+mod cursor;
 pub(crate) mod mending;
+mod output;
 mod owner;
 mod reading;
+mod references;
 mod rewriting;
 mod scrub;
 mod writer;
@@ -30,15 +34,19 @@ use crate::{
     error::{Damage, StorageError},
     fs::{FileSystem, free_name, read_up_to},
     interval::{self, Interval},
-    types::{GroupId, Location, QueueKey, SegmentNumber},
+    sharing::Sharing,
+    types::{GroupId, QueueKey, SegmentNumber},
 };
 
+pub use copy_out::{HEAD_BYTES, Survivor, Survivors};
 pub use format::IndexRun;
+pub use output::RUN_BYTES;
 pub use owner::change_owner;
 pub use reading::Message;
-pub use rewriting::{NewMessage, RUN_BYTES};
+pub use rewriting::NewMessage;
 
 use format::{SEGMENT_FORMAT, SEGMENT_HEADER_BYTES, SEGMENT_RECORD_BYTES, SegmentFault, SegmentHeader, SegmentIndex};
+use references::ReferenceCounter;
 
 /// How segments are written. Sizes in bytes.
 #[derive(Clone, Debug)]
@@ -57,24 +65,6 @@ impl Default for SegmentOptions {
     fn default() -> SegmentOptions {
         SegmentOptions { segment_bytes: 64 << 20, merge_files: 8, accept_damage: false, is_replicated: false }
     }
-}
-
-/// Length of a [`Survivor`]'s head.
-pub const HEAD_BYTES: usize = 14;
-
-/// A message to be copied out of the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Survivor {
-    /// Its queue.
-    pub queue: QueueKey,
-    /// Its sequence in the queue.
-    pub sequence: u64,
-    /// Its body, in the log.
-    pub location: Location,
-    /// Put before the body: what the owner must know to take it apart.
-    pub head: Option<[u8; HEAD_BYTES]>,
-    /// A run of its own begins here: none goes over this boundary.
-    pub starts_run: bool,
 }
 
 /// Where runs of a queue are to begin, and which of its sequences are alive, when segments are rewritten.
@@ -144,6 +134,7 @@ struct Segment {
     /// Messages alive; `None` until somebody has counted.
     live: Option<u64>,
     bytes: u64,
+    sharing: Sharing,
     runs: Vec<KnownRun>,
     /// A message in it did not read as it was written: the file is set aside, not deleted.
     is_damaged: bool,
@@ -405,14 +396,15 @@ impl State {
         for run in index.runs {
             self.of_queue.entry((group, run.queue)).or_default().push(number);
             let (queue, first, last, count) = (run.queue, run.first(), run.last(), run.count());
-            let start = run.points.first().map_or(run.end, |&(_, offset)| offset);
-            let bytes = u64::from(run.end.saturating_sub(start))
-                .saturating_sub(count.saturating_mul(SEGMENT_RECORD_BYTES as u64));
+            let bytes = run.bytes.saturating_sub(count.saturating_mul(SEGMENT_RECORD_BYTES as u64));
             let run_known = Run { queue, first, last, count, bytes, segment: number };
             runs.push(KnownRun { run: run_known, end: run.end, points: run.points });
         }
         let records = runs.iter().map(|known| known.run.count).sum();
-        self.segments.insert(number, Segment { group, records, live: None, bytes, runs, is_damaged: false });
+        self.segments.insert(
+            number,
+            Segment { group, records, live: None, bytes, sharing: index.sharing, runs, is_damaged: false },
+        );
     }
 
     fn remove(&mut self, number: SegmentNumber) -> Option<Segment> {
@@ -483,14 +475,19 @@ fn load(
     let mut index = SegmentIndex::default();
     let mut first_bad = None;
     let mut expected = SEGMENT_HEADER_BYTES;
-    for (offset, record) in mending::good_records(&bytes, number) {
-        if offset != expected
-            || !index.add(record.queue, record.sequence, offset as u32, record.encoded_length() as u32)
-        {
+    let mut counter = ReferenceCounter::default();
+    for message in mending::intact_messages(&bytes, number) {
+        let (offset, length) = (message.offset as u32, message.length as u32);
+        let is_added = index.add(message.queue, message.sequence, offset, length, message.extent.length);
+        if message.offset > expected || !is_added {
             first_bad.get_or_insert(expected);
         }
-        expected = offset + record.encoded_length();
+        if message.is_reference {
+            counter.add(message.extent);
+        }
+        expected = message.offset + message.length;
     }
+    index.sharing = counter.sharing();
     let records = u32::try_from(index.count()).unwrap_or(u32::MAX);
     let missing = header.records - records.min(header.records);
     let damage = (missing > 0).then(|| Damage {

@@ -1,23 +1,20 @@
 //! Reading messages from segments: one by its place, or a queue's in order. Files are opened for each call, so that
 //! thousands of segments need no open files and a deleted one frees its space at once.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 use super::{
     Segments, Shared,
-    format::{SEGMENT_RECORD_BYTES, SegmentRecord},
+    cursor::{Cursor, Item},
+    format::SEGMENT_RECORD_BYTES,
     segment_path,
 };
 use crate::{
     error::StorageError,
-    fs::{File, read_up_to},
-    types::{FileId, FileKind, GroupId, Location, QueueKey, SegmentNumber},
+    types::{FileKind, GroupId, Location, QueueKey, SegmentNumber},
 };
-
-/// Read at once by a reader in order: what it gets ahead.
-const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// A message as read from a segment. The body is a slice of what was read at once: copy what is kept long.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +30,7 @@ pub struct Message {
 }
 
 impl Segments {
-    /// The message whose body lies at a place.
+    /// The message whose body lies at a place. For a shared body, that is the message of the first queue.
     ///
     /// # Errors
     /// `Gone` if the segment was rewritten or deleted: find the message by queue and sequence. `Damaged` if its checksum
@@ -44,7 +41,8 @@ impl Segments {
         let start = location.offset.checked_sub(SEGMENT_RECORD_BYTES as u32).ok_or_else(gone)?;
         let end = u32::try_from(location.end()).map_err(|_| gone())?;
         let mut cursor = self.shared.cursor(segment, start, end)?;
-        let message = cursor.next()?.ok_or_else(gone)?;
+        let item = cursor.next()?.ok_or_else(gone)?;
+        let message = cursor.load(item)?;
         if message.location == location { Ok(message) } else { Err(gone()) }
     }
 
@@ -63,19 +61,18 @@ impl Segments {
         let cursor = cursor.map_err(|error| self.shared.missing_if_known(segment, error))?;
         let mut cursor = cursor.ok_or_else(|| StorageError::Gone { what: format!("segment {segment}") })?;
         let (mut found, mut corruption) = (Vec::new(), None);
-        loop {
-            match self.shared.next_intact(&mut cursor, &mut corruption)? {
-                Some(message) if message.sequence < sequences.start => {}
-                Some(message) if message.sequence < sequences.end => {
-                    let is_last = message.sequence + 1 == sequences.end;
-                    found.push(message);
-                    if is_last {
-                        return Ok((found, corruption));
-                    }
+        while let Some(item) = self.shared.next_item(&mut cursor, &mut corruption)?
+            && item.sequence < sequences.end
+        {
+            let is_last = item.sequence + 1 == sequences.end;
+            if item.sequence >= sequences.start {
+                found.extend(self.shared.load_intact(&mut cursor, item, &mut corruption)?);
+                if is_last {
+                    break;
                 }
-                _ => return Ok((found, corruption)),
             }
         }
+        Ok((found, corruption))
     }
 
     /// Whether a message was damaged and left out, here or when a segment was rewritten, since the start.
@@ -127,7 +124,7 @@ impl Segments {
             if bytes > max_bytes && !found.is_empty() {
                 return Ok(found);
             }
-            if let Some(next) = self.shared.next_good(&mut cursor)? {
+            if let Some(next) = self.shared.next_good_from(&mut cursor, from)? {
                 begun.push((next, cursor));
             }
             // A crash may have left a message in two segments.
@@ -138,85 +135,46 @@ impl Segments {
     }
 }
 
-/// Reads the records of a run one after the other, many at once from disk.
-pub(super) struct Cursor {
-    segment: SegmentNumber,
-    file: Arc<dyn File>,
-    path: std::path::PathBuf,
-    /// Offset of the next record, and where the last one ends.
-    pub(super) offset: u32,
-    pub(super) end: u32,
-    buffer: Bytes,
-    buffer_start: u32,
-}
-
-impl Cursor {
-    /// The next record.
-    pub(super) fn next(&mut self) -> Result<Option<Message>, StorageError> {
-        if self.offset >= self.end {
-            return Ok(None);
-        }
-        self.fill(SEGMENT_RECORD_BYTES)?;
-        let at = (self.offset - self.buffer_start) as usize;
-        let length = self.buffer[at..].first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize);
-        self.fill(SEGMENT_RECORD_BYTES.saturating_add(length))?;
-        let at = (self.offset - self.buffer_start) as usize;
-        let Ok(SegmentRecord { queue, sequence, body }) = SegmentRecord::decode(&self.buffer[at..], self.segment)
-        else {
-            return Err(StorageError::damaged(&self.path, u64::from(self.offset), "a message is unreadable"));
-        };
-        let body = self.buffer.slice_ref(body);
-        let start = self.offset + SEGMENT_RECORD_BYTES as u32;
-        let location = Location { file: FileId::segment(self.segment), offset: start, length: body.len() as u32 };
-        self.offset = start + location.length;
-        Ok(Some(Message { queue, sequence, body, location }))
-    }
-
-    /// Where the next record begins if the length of the one at the offset is good.
-    fn behind(&self) -> Option<u32> {
-        let at = (self.offset - self.buffer_start) as usize;
-        let length = u32::from_le_bytes(*self.buffer.get(at..)?.first_chunk()?);
-        let behind = self.offset.checked_add(SEGMENT_RECORD_BYTES as u32)?.checked_add(length)?;
-        (behind <= self.end).then_some(behind)
-    }
-
-    /// Has so many bytes from the offset on in the buffer, as far as the run goes.
-    fn fill(&mut self, length: usize) -> Result<(), StorageError> {
-        let have = (self.buffer_start as usize + self.buffer.len()).saturating_sub(self.offset as usize);
-        let rest = (self.end - self.offset) as usize;
-        if self.offset >= self.buffer_start && have >= length.min(rest) {
-            return Ok(());
-        }
-        let length = length.max(READ_AHEAD_BYTES).min(rest);
-        let bytes = read_up_to(&*self.file, u64::from(self.offset), length);
-        self.buffer = bytes.map_err(StorageError::io("read", &self.path))?.into();
-        self.buffer_start = self.offset;
-        Ok(())
-    }
-}
-
 impl Shared {
-    /// The next record that is good. A bad one is reported; those behind it are found by its length, or from the next point of the
-    /// index on, at most [`super::format::POINT_SPACING`] bytes later.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    pub(super) fn next_good(&self, cursor: &mut Cursor) -> Result<Option<Message>, StorageError> {
+    /// Runs a read that skips corruption, and reports what it skipped as lost.
+    pub(super) fn reporting_loss<T>(
+        &self,
+        cursor: &mut Cursor,
+        read: impl FnOnce(&mut Cursor, &mut Option<StorageError>) -> T,
+    ) -> T {
         let mut corruption = None;
-        let next = self.next_intact(cursor, &mut corruption);
+        let result = read(cursor, &mut corruption);
         if let Some(error) = corruption {
             self.has_lost.store(true, Ordering::Relaxed);
             tracing::error!(%error, resumed_at_offset = cursor.offset, "messages in a segment are unreadable and are lost on this node");
         }
-        next
+        result
     }
 
-    /// The next intact record. If corrupt records were skipped, `corruption` holds the first error afterwards.
-    fn next_intact(
+    /// The message of an item. `None` if its body is corrupt; `corruption` then holds the first error.
+    pub(super) fn load_intact(
+        &self,
+        cursor: &mut Cursor,
+        item: Item,
+        corruption: &mut Option<StorageError>,
+    ) -> Result<Option<Message>, StorageError> {
+        match cursor.load(item) {
+            Err(error @ StorageError::Damaged(_)) => _ = corruption.get_or_insert(error),
+            other => return other.map(Some),
+        }
+        self.mark_corrupt(cursor.segment);
+        Ok(None)
+    }
+
+    /// The next item of an intact record. If corrupt records were skipped, `corruption` holds the first error afterwards.
+    ///
+    /// The record after a corrupt one is found by that one's length, or at the next point of the index, which is at most
+    /// [`super::format::POINT_SPACING`] bytes later.
+    pub(super) fn next_item(
         &self,
         cursor: &mut Cursor,
         corruption: &mut Option<StorageError>,
-    ) -> Result<Option<Message>, StorageError> {
+    ) -> Result<Option<Item>, StorageError> {
         match cursor.next() {
             Err(error @ StorageError::Damaged(_)) => _ = corruption.get_or_insert(error),
             other => return other,
@@ -235,13 +193,18 @@ impl Shared {
         }
     }
 
+    /// The next intact message from a sequence number on. Corrupt ones are reported as lost.
     fn next_good_from(&self, cursor: &mut Cursor, sequence: u64) -> Result<Option<Message>, StorageError> {
-        while let Some(message) = self.next_good(cursor)? {
-            if message.sequence >= sequence {
-                return Ok(Some(message));
+        self.reporting_loss(cursor, |cursor, corruption| {
+            while let Some(item) = self.next_item(cursor, corruption)? {
+                if item.sequence >= sequence
+                    && let Some(message) = self.load_intact(cursor, item, corruption)?
+                {
+                    return Ok(Some(message));
+                }
             }
-        }
-        Ok(None)
+            Ok(None)
+        })
     }
 
     /// The next offset in a segment at which a record is known to begin.
@@ -259,7 +222,7 @@ impl Shared {
             std::io::ErrorKind::NotFound => StorageError::Gone { what: format!("segment {segment}") },
             _ => StorageError::io("open", &path)(error),
         })?;
-        Ok(Cursor { segment, file, path, offset, end, buffer: Bytes::new(), buffer_start: offset })
+        Ok(Cursor::new(segment, file, path, offset, end))
     }
 
     /// A cursor near a sequence of a queue, at or before it; `None` if the segment has nothing of the queue.

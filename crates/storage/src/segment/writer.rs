@@ -4,6 +4,7 @@ use std::{io::IoSlice, path::Path, sync::Arc};
 
 use super::{
     format::{SEGMENT_HEADER_BYTES, SEGMENT_RECORD_BYTES, SegmentHeader, SegmentIndex, SegmentRecord},
+    references::{self, Extent, MAX_REFERENCES, Reference, ReferenceCounter},
     segment_path,
 };
 use crate::{
@@ -28,6 +29,10 @@ pub(super) struct SegmentWriter<'a> {
     flushed: u64,
     records: u32,
     index: SegmentIndex,
+    /// The references of `pending_queue` that are not in a record yet.
+    pending: Vec<Reference>,
+    pending_queue: QueueKey,
+    counter: ReferenceCounter,
 }
 
 impl<'a> SegmentWriter<'a> {
@@ -41,8 +46,22 @@ impl<'a> SegmentWriter<'a> {
         let path = unfinished(dir, number);
         let file = fs.create(&path).map_err(StorageError::io("create", path))?;
         let buffer = vec![0; SEGMENT_HEADER_BYTES];
-        let index = SegmentIndex::default();
-        Ok(SegmentWriter { fs, dir, node, number, group, file, buffer, flushed: 0, records: 0, index })
+        let (index, pending, counter) = Default::default();
+        Ok(SegmentWriter {
+            fs,
+            dir,
+            node,
+            number,
+            group,
+            file,
+            buffer,
+            flushed: 0,
+            records: 0,
+            index,
+            pending,
+            pending_queue: QueueKey(0),
+            counter,
+        })
     }
 
     pub(super) fn number(&self) -> SegmentNumber {
@@ -54,30 +73,67 @@ impl<'a> SegmentWriter<'a> {
         self.flushed + self.buffer.len() as u64
     }
 
-    /// Adds a message, which must be above the last one in queue and sequence.
-    pub(super) fn add(&mut self, queue: QueueKey, sequence: u64, body: [&[u8]; 2]) -> Result<(), StorageError> {
-        let offset = self.length() as u32;
-        let start = self.buffer.len();
-        self.buffer.extend_from_slice(&[0; SEGMENT_RECORD_BYTES]);
-        body.iter().for_each(|part| self.buffer.extend_from_slice(part));
-        let (header, body) = self.buffer[start..].split_at_mut(SEGMENT_RECORD_BYTES);
-        let record = SegmentRecord { queue, sequence, body };
-        let length = record.encoded_length() as u32;
-        header.copy_from_slice(&record.encode_header(self.number));
-        assert!(self.index.add(queue, sequence, offset, length), "messages come sorted");
-        self.records += 1;
-        if self.buffer.len() >= BUFFER_BYTES {
-            self.flush()?;
+    /// Adds a message, which must be above the last one in queue and sequence. Returns where its body is.
+    pub(super) fn add(&mut self, queue: QueueKey, sequence: u64, body: [&[u8]; 2]) -> Result<Extent, StorageError> {
+        self.write_references()?;
+        let extent = self.write_record(queue, sequence, body, false)?;
+        self.index_message(queue, sequence, extent, extent.length);
+        Ok(extent)
+    }
+
+    /// Like [`Self::add`], for a message whose body this writer has already written.
+    pub(super) fn add_reference(&mut self, queue: QueueKey, sequence: u64, body: Extent) -> Result<(), StorageError> {
+        if queue != self.pending_queue || self.pending.len() == MAX_REFERENCES {
+            self.write_references()?;
+        }
+        self.pending_queue = queue;
+        self.pending.push(Reference { sequence, body });
+        Ok(())
+    }
+
+    fn write_references(&mut self) -> Result<(), StorageError> {
+        let Some(first) = self.pending.first().map(|first| first.sequence) else { return Ok(()) };
+        let (queue, pending) = (self.pending_queue, std::mem::take(&mut self.pending));
+        let record = self.write_record(queue, first, [&[], &references::encode(first, &pending)], true)?;
+        for Reference { sequence, body } in pending {
+            self.index_message(queue, sequence, record, body.length);
+            self.counter.add(body);
         }
         Ok(())
     }
 
-    /// Makes the segment durable under its name. `replaces` names segments that are superfluous from then on.
-    pub(super) fn finish(
-        mut self,
-        replaces: Vec<SegmentNumber>,
-    ) -> Result<(SegmentHeader, SegmentIndex), StorageError> {
-        self.index.replaces = replaces;
+    fn write_record(
+        &mut self,
+        queue: QueueKey,
+        sequence: u64,
+        body: [&[u8]; 2],
+        has_references: bool,
+    ) -> Result<Extent, StorageError> {
+        let offset = self.length() as u32 + SEGMENT_RECORD_BYTES as u32;
+        let start = self.buffer.len();
+        self.buffer.extend_from_slice(&[0; SEGMENT_RECORD_BYTES]);
+        body.iter().for_each(|part| self.buffer.extend_from_slice(part));
+        let (header, body) = self.buffer[start..].split_at_mut(SEGMENT_RECORD_BYTES);
+        header.copy_from_slice(&SegmentRecord { queue, sequence, body, has_references }.encode_header(self.number));
+        let extent = Extent { offset, length: body.len() as u32 };
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.flush()?;
+        }
+        Ok(extent)
+    }
+
+    /// Indexes a message of the record that has the body `record`.
+    fn index_message(&mut self, queue: QueueKey, sequence: u64, record: Extent, body_bytes: u32) {
+        let offset = record.record_offset();
+        assert!(self.index.add(queue, sequence, offset, record.end() - offset, body_bytes), "messages come sorted");
+        self.records += 1;
+    }
+
+    /// Makes the segment durable under its name, and returns its size and index. `replaces` names segments that are superfluous from
+    /// then on.
+    pub(super) fn finish(mut self, replaces: Vec<SegmentNumber>) -> Result<(u64, SegmentIndex), StorageError> {
+        self.write_references()?;
+        (self.index.replaces, self.index.sharing) = (replaces, self.counter.sharing());
         let records_end = self.length() as u32;
         let index = self.index.encode();
         let header = SegmentHeader {
@@ -97,7 +153,7 @@ impl<'a> SegmentWriter<'a> {
         let path = segment_path(self.dir, self.number);
         self.fs.rename(&aside, &path).map_err(StorageError::io("rename", &aside))?;
         self.fs.sync_dir(self.dir).map_err(StorageError::io("sync", self.dir))?;
-        Ok((header, self.index))
+        Ok((self.flushed, self.index))
     }
 
     /// Removes what was written.

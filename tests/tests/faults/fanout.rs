@@ -1,0 +1,84 @@
+//! Disk use when one message waits in many queues.
+
+use std::fs;
+use std::ops::Range;
+
+use amq_protocol::protocol::confirm;
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::methods::{queue_bind, queue_declare, queue_delete};
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+const SMALL_LOG: &str = "message_log.file_size = 1MiB\n";
+const QUEUES: usize = 120;
+const MESSAGES: usize = 10;
+const BODY_BYTES: usize = 20_000;
+/// Each of the twelve shards stores its own copy.
+const STORED_BYTES: u64 = (12 * MESSAGES * BODY_BYTES) as u64;
+
+fn body(number: usize) -> String {
+    format!("{number:04}").repeat(BODY_BYTES / 4)
+}
+
+fn subscriber(number: usize) -> String {
+    format!("subscriber-{number}")
+}
+
+fn publish_backlog(node: &Node) {
+    let mut c = Wire::open(node);
+    for name in (0..QUEUES).map(subscriber) {
+        c.call(queue_declare(&name).with(|m| m.durable = true));
+        c.call(queue_bind(&name, "amq.fanout", ""));
+    }
+    c.call(confirm::Select::default());
+    (0..MESSAGES).for_each(|number| _ = c.publish("amq.fanout", "", body(number)));
+    c.all_confirmed(1..=MESSAGES as u64);
+}
+
+/// Writes 16 MB that are no longer needed to the log. That is less than the backlog would be with one copy for each queue.
+fn pass_traffic(node: &Node) {
+    let mut c = Wire::open(node);
+    c.call(queue_declare("traffic").with(|m| m.durable = true));
+    c.call(confirm::Select::default());
+    for number in 1..=80 {
+        c.publish("", "traffic", vec![0; 200_000]).all_confirmed(number..=number);
+    }
+    c.call(queue_delete("traffic"));
+}
+
+fn await_compaction(node: &Node) {
+    let first_file = node.data_dir().join("log/00000000000000000001.log");
+    let segment_bytes = || -> u64 {
+        let files = fs::read_dir(node.data_dir().join("segments")).expect("the directory exists");
+        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
+    };
+    eventually("the backlog leaves the log", || !first_file.exists() && segment_bytes() >= STORED_BYTES);
+    assert!(segment_bytes() < STORED_BYTES * 5 / 4, "{} bytes in segments", segment_bytes());
+}
+
+fn assert_backlog(node: &Node, queues: Range<usize>) {
+    let mut c = Wire::open(node);
+    for name in queues.map(subscriber) {
+        assert!(std::iter::from_fn(|| c.take_text(&name)).eq((0..MESSAGES).map(body)), "{name}");
+    }
+}
+
+#[test]
+fn a_backlog_from_before_a_restart_is_compacted_once_for_each_shard() {
+    let mut node = Node::start_with(SMALL_LOG);
+    publish_backlog(&node);
+    node.restart();
+    pass_traffic(&node);
+    await_compaction(&node);
+    assert_backlog(&node, 0..QUEUES / 4);
+    node.restart();
+    assert_backlog(&node, QUEUES / 4..QUEUES);
+}
+
+#[test]
+fn every_replica_compacts_a_backlog_once_for_each_shard() {
+    let cluster = Cluster::start_with(SMALL_LOG);
+    publish_backlog(cluster.node(0));
+    pass_traffic(cluster.node(0));
+    cluster.nodes().into_iter().for_each(await_compaction);
+    assert_backlog(cluster.node(1), 0..QUEUES);
+}
