@@ -12,7 +12,7 @@ const SMALL_LOG: &str = "message_log.file_size = 1MiB\n";
 const QUEUES: usize = 120;
 const MESSAGES: usize = 10;
 const BODY_BYTES: usize = 20_000;
-/// Each of the twelve shards stores its own copy.
+/// Each of up to twelve shards stores its own copy.
 const STORED_BYTES: u64 = (12 * MESSAGES * BODY_BYTES) as u64;
 
 fn body(number: usize) -> String {
@@ -46,13 +46,12 @@ fn pass_traffic(node: &Node) {
 }
 
 fn await_compaction(node: &Node) {
-    let first_file = node.data_dir().join("log/00000000000000000001.log");
-    let segment_bytes = || -> u64 {
-        let files = fs::read_dir(node.data_dir().join("segments")).expect("the directory exists");
-        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
-    };
-    eventually("the backlog leaves the log", || !first_file.exists() && segment_bytes() >= STORED_BYTES);
-    assert!(segment_bytes() < STORED_BYTES * 5 / 4, "{} bytes in segments", segment_bytes());
+    // The backlog was written to the first few files.
+    let has_left = |number: u32| !node.data_dir().join(format!("log/{number:020}.log")).exists();
+    eventually("the backlog leaves the log", || (1..=8).all(has_left));
+    let segments = fs::read_dir(node.data_dir().join("segments")).expect("the directory exists");
+    let bytes: u64 = segments.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
+    assert!(bytes > 0 && bytes < STORED_BYTES * 5 / 4, "{bytes} bytes in segments");
 }
 
 fn assert_backlog(node: &Node, queues: Range<usize>) {

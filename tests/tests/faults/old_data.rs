@@ -280,6 +280,20 @@ fn a_chosen_leader_and_the_mapping_of_a_hash_exchange_are_kept() {
     }
 }
 
+/// Thirty queues share five messages, which were compacted into segments with reference records.
+#[test]
+fn segments_with_shared_bodies_are_read() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("shared-bodies", "alone", &data);
+    let node = Node::start_as(Setup::on(&data));
+    let mut c = Wire::open(&node);
+    let expected: Vec<String> = (0..5).map(|number| format!("message {number}").repeat(20)).collect();
+    for queue in (0..30).map(|number| format!("subscriber-{number}")) {
+        assert_eq!(std::iter::from_fn(|| c.take_text(&queue)).collect::<Vec<_>>(), expected, "{queue}");
+    }
+}
+
 /// The sessions `early` and `late` have the same state. That of the first is in the metadata snapshot, and that of the second in the log.
 #[test]
 fn mqtt_sessions_wills_and_retained_messages_are_restored() {
