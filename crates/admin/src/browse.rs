@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cluster::MemberId;
 use durable::{read_to_look, shard_group};
 use inboxes::ShardInput;
-use queue::{Look, Message, QueueId, Seen, Sequence, Stamp, Standing};
+use queue::{Look, Message, QueueId, Seen, Sequence, Sight, Stamp, Standing};
 use serde_json::{Value, json};
 use shards::{Shards, split_envelope};
 use tokio::sync::{Semaphore, oneshot};
@@ -298,35 +298,23 @@ impl Admin {
     /// The messages behind what a step has seen, read from the disk if they are there only. `None`: they lie elsewhere by now, or cannot be read at
     /// present.
     async fn read(&self, record: &QueueRecord, look: &Look, seen: &Seen) -> Option<Vec<Found>> {
-        let expires_at_ms = |sequence, stamp| look.lifetimes.deadline(sequence, stamp);
-        let (chunk, alive) = match seen {
-            Seen::Here(sight) => {
-                return Some(vec![Found {
-                    sequence: sight.sequence,
-                    standing: sight.standing,
-                    redelivered: sight.redelivered,
-                    stamp: sight.stamp,
-                    expires_at_ms: expires_at_ms(sight.sequence, sight.stamp),
-                    message: sight.message.clone(),
-                }]);
-            }
-            Seen::OnDisk { alive, .. } if alive.is_empty() => return Some(Vec::new()),
-            Seen::OnDisk { chunk, alive } => (*chunk, alive),
+        let found = |Sight { sequence, standing, redelivered, stamp, message }| {
+            let expires_at_ms = look.lifetimes.deadline(sequence, stamp);
+            Found { sequence, standing, redelivered, stamp, expires_at_ms, message }
+        };
+        let (chunk, outlines) = match seen {
+            Seen::Here(sight) => return Some(vec![found(sight.clone())]),
+            Seen::OnDisk { chunk, messages } => (*chunk, messages),
         };
         let (node, queue) = (std::sync::Arc::clone(&self.node), record.id);
         let group = shard_group(record.shard.checked_sub(node.shards().durable_shard(0))?);
         let reading = tokio::task::spawn_blocking(move || read_to_look(node.store(), group, queue, &chunk));
         let messages = reading.await.ok()?.ok()?;
-        let is_alive = |number: u64| {
-            let run = alive.get(alive.partition_point(|&(_, last)| last < number));
-            run.is_some_and(|&(first, _)| first <= number)
-        };
-        let found = messages.into_iter().filter(|&(number, ..)| is_alive(number)).map(|(number, message, stamp)| {
-            let sequence = Sequence(number);
-            let (standing, redelivered) = (Standing::Ready, sequence < look.marked);
-            Found { sequence, standing, redelivered, stamp, expires_at_ms: expires_at_ms(sequence, stamp), message }
+        let sights = messages.into_iter().filter_map(|(number, message, stamp)| {
+            let index = outlines.binary_search_by_key(&number, |outline| outline.sequence.0).ok()?;
+            Some(outlines[index].complete(message, stamp))
         });
-        Some(found.collect())
+        Some(sights.map(found).collect())
     }
 }
 
@@ -334,7 +322,7 @@ impl Admin {
 fn first_of(seen: &Seen) -> u64 {
     match seen {
         Seen::Here(sight) => sight.sequence.0,
-        Seen::OnDisk { chunk, alive } => alive.first().map_or(chunk.first, |&(first, _)| first),
+        Seen::OnDisk { chunk, messages } => messages.first().map_or(chunk.first, |first| first.sequence.0),
     }
 }
 

@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use queue::{Chunk, Message, Place, QueueId, Shard, Stamp};
+use queue::{Chunk, ChunkKind, MessageRef, QueueId, Shard};
 
-use crate::moving::chunk_of;
 use crate::salvage::follower_settings;
 use crate::snapshot;
 
@@ -60,15 +59,18 @@ impl Capture {
         self.0.lock().snapshot = snapshot::encode(shard, 0);
     }
 
-    /// Records a message that the replica is about to enqueue.
+    /// Records a message of the log entry `entry` that the replica is about to enqueue.
     #[cold]
-    pub fn record(&self, shard: &Shard, targets: &[QueueId], message: &Message, place: Place, stamp: Stamp) {
+    pub fn record(&self, shard: &Shard, targets: &[QueueId], entry: &Chunk, message: &MessageRef) {
+        let MessageRef { start, len, envelope_bytes, properties_bytes, .. } = *message;
+        let kind = ChunkKind::Message { envelope_bytes, properties_bytes };
+        let chunk = Chunk { kind, offset: entry.offset + start, length: len, ..*entry };
         let mut contents = self.0.lock();
         for &queue in targets {
             if contents.recorded.len() == MAX_RECORDED_MESSAGES {
                 contents.error = Some(CaptureError::Overflow);
             } else if let Some(machine) = shard.queue(queue) {
-                contents.recorded.push((queue, chunk_of(machine.next_sequence(), message, place, stamp)));
+                contents.recorded.push((queue, Chunk { first: machine.next_sequence().0, ..chunk }));
             }
         }
     }
@@ -93,9 +95,9 @@ impl Capture {
             let queue = queues.entry(saved.id).or_default();
             let machine = saved.into_machine(follower_settings());
             queue.next_sequence = machine.next_sequence().0;
-            for chunk in machine.cold_chunks() {
-                queue.chunks.push(*chunk);
-                machine.cold_alive(chunk).into_iter().for_each(|(first, last)| queue.add_live(first, last + 1));
+            for chunk in machine.chunks() {
+                queue.chunks.push(chunk);
+                machine.live_in(&chunk).into_iter().for_each(|(first, last)| queue.add_live(first, last + 1));
             }
         }
         for (id, chunk) in recorded {

@@ -98,7 +98,7 @@ fn localize_queue(
     let queue = saved.id;
     let span_of = |chunk: &Chunk| Span { queue, first: chunk.first, end: chunk.end() };
     let removed = Span::list(saved.removed.iter().map(|&(first, last)| Span { queue, first, end: last + 1 }));
-    let live = Span::subtract(&Span::list(saved.chunks.iter().map(span_of)), &removed);
+    let live = Span::subtract(&Span::list(saved.chunks().map(|chunk| span_of(&chunk))), &removed);
 
     // A local chunk is kept whole. If it lacks a live message, this replica already knows of its later removal.
     let (mut chunks, mut present) = (Vec::new(), Vec::new());
@@ -110,7 +110,8 @@ fn localize_queue(
     }
 
     let wanted = Span::subtract(&live, &Span::list(chunks.iter().map(span_of)));
-    for remote in &saved.chunks {
+    for remote in saved.chunks() {
+        let remote = &remote;
         for span in span_of(remote).within(&wanted) {
             let found: Vec<Span> = span.within(&fetched.spans).collect();
             chunks.extend(found.iter().map(|&piece| part_of(remote, piece, fetched.segment_of(piece))));
@@ -126,7 +127,7 @@ fn localize_queue(
     chunks.dedup_by(|next, last| last.absorb(next));
     let absent = Span::subtract(&Span::list(chunks.iter().map(span_of)), &Span::list(present));
     saved.removed = absent.into_iter().map(|span| (span.first, span.end - 1)).collect();
-    saved.chunks = chunks;
+    saved.set_chunks(chunks);
 }
 
 /// The chunk for a part of another node's chunk that is in a local segment.
@@ -163,7 +164,7 @@ mod tests {
     fn shard(file: u64, entries: u32, removed: impl IntoIterator<Item = u64>) -> Shard {
         let mut machine = Machine::new(QUEUE, follower_settings());
         for offset in 0..entries {
-            machine.enqueue_cold(Chunk { count: 10, bytes: 1000, file, offset, ..Chunk::default() }, 0);
+            machine.enqueue_stored(Chunk { count: 10, bytes: 1000, file, offset, ..Chunk::default() });
         }
         machine.remove(&removed.into_iter().map(Sequence).collect::<Intervals>(), &mut Vec::new());
         let mut shard = Shard::new();
@@ -186,9 +187,9 @@ mod tests {
 
         let machine = saved.into_machine(follower_settings());
         let segment = |number| FileId::segment(SegmentNumber(number)).to_raw();
-        let chunks: Vec<_> = machine.cold_chunks().map(|it| (it.first, it.end(), it.records(), it.file)).collect();
+        let chunks: Vec<_> = machine.chunks().map(|it| (it.first, it.end(), it.records(), it.file)).collect();
         assert_eq!(chunks, [(10, 20, 10, 1), (20, 26, 6, segment(7)), (26, 36, 9, segment(8))]);
-        let live: Vec<_> = machine.cold_chunks().flat_map(|chunk| machine.cold_alive(chunk)).collect();
+        let live: Vec<_> = machine.chunks().flat_map(|chunk| machine.live_in(&chunk)).collect();
         assert_eq!(live, [(12, 19), (20, 25), (26, 32), (34, 35)]);
         assert_eq!(machine.next_sequence(), Sequence(50));
     }

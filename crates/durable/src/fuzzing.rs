@@ -39,8 +39,8 @@ pub fn shard_snapshot(body: &[u8]) {
     bytes.extend_from_slice(&crc32c::crc32c(body).to_le_bytes());
     let Some((_, queues)) = snapshot::decode(&bytes) else { return };
     for queue in queues {
-        let mut machine = queue.into_machine(Settings { durable: true, ..Settings::default() });
-        let _ = (machine.counts(), machine.next_sequence(), machine.wanted_chunk());
-        machine.cold_chunks().for_each(|chunk| drop(machine.cold_alive(chunk)));
+        let machine = queue.into_machine(Settings { durable: true, ..Settings::default() });
+        let _ = (machine.counts(), machine.next_sequence(), machine.claims());
+        machine.chunks().for_each(|chunk| drop(machine.live_in(&chunk)));
     }
 }

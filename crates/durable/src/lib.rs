@@ -23,6 +23,7 @@ mod repair;
 mod salvage;
 mod sharing;
 pub mod snapshot;
+mod spill;
 pub mod stamps;
 mod store;
 pub mod stored;
@@ -36,6 +37,7 @@ pub use reader::Reader;
 pub use recovery::{Lost, Recovered, account, replay, replay_own, replay_replica, retain};
 pub use repair::repaired;
 pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
+pub use spill::{Spill, remove_spill_files};
 pub use stamps::{stamp_of, timestamp_of};
 pub use store::{
     HISTORY, LAST_BACKUP, METADATA, Store, erase, for_each_entry, has_grown, is_leaving, is_unused, mark_grown,

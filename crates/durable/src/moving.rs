@@ -80,58 +80,12 @@ pub struct Moved {
     queues: Vec<(QueueId, Vec<Chunk>)>,
 }
 
-/// A message in memory as a chunk of its own.
-pub fn chunk_of(
-    sequence: queue::Sequence,
-    message: &queue::Message,
-    place: queue::Place,
-    stamp: queue::Stamp,
-) -> Chunk {
-    let bytes = u32::try_from(message.len()).expect("messages are limited to less than 4 GiB");
-    let (kind, length) = match FileId::from_raw(place.file).kind() {
-        FileKind::Log(_) => {
-            let envelope_bytes = u16::try_from(message.envelope().len()).expect("two short strings");
-            let properties_bytes = u32::try_from(message.properties().len()).expect("properties fit a frame");
-            (ChunkKind::Message { envelope_bytes, properties_bytes }, bytes)
-        }
-        FileKind::Segment(_) => (ChunkKind::Run { records: 1 }, 0),
-    };
-    Chunk {
-        kind,
-        first: sequence.0,
-        skip: 0,
-        count: 1,
-        bytes,
-        file: place.file,
-        offset: place.offset,
-        length,
-        body_bytes: u32::try_from(message.body_len()).expect("the length is within the message"),
-        enqueued_at_ms: stamp.enqueued_at_ms,
-        marks: stamp.into(),
-    }
-}
-
 /// All that a shard has in these files.
 pub(crate) fn list(shard: &Shard, files: &Files) -> Vec<Listed> {
     let mut listed = Vec::new();
     for (queue, machine) in shard.queues() {
-        let in_memory = machine.messages().filter_map(|(sequence, message, place, stamp)| {
-            let place = place.filter(|place| files.contains(*place))?;
-            let (chunk, alive) = (chunk_of(sequence, message, place, stamp), vec![(sequence.0, sequence.0)]);
-            Some(Part { chunk, alive, starts_run: false })
-        });
-        let cold =
-            machine.cold_chunks().filter(|chunk| files.contains(Place { file: chunk.file, offset: chunk.offset }));
-        let cold = cold.map(|chunk| Part { chunk: *chunk, alive: machine.cold_alive(chunk), starts_run: true });
-        let mut parts: Vec<_> = in_memory.chain(cold).collect();
-        // Some in memory lie behind others that are not.
-        parts.sort_by_key(|part| part.chunk.first);
-        let mut behind_cold = false;
-        for part in &mut parts {
-            let is_cold = part.starts_run;
-            part.starts_run |= behind_cold;
-            behind_cold = is_cold;
-        }
+        let part = |chunk| Part { chunk, alive: machine.live_in(&chunk), starts_run: true };
+        let parts: Vec<_> = machine.chunks_in(&|place| files.contains(place)).map(part).collect();
         if !parts.is_empty() {
             listed.push(Listed { queue, parts });
         }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use queue::{Chunk, ChunkKind, Message, MessageRef, Paged, Place, QueueId, Release};
+use queue::{Chunk, ChunkKind, LoadedMessage, Message, MessageRef, QueueId, Release};
+use runtime::MessageMemory;
 use storage::{FileId, FileKind, GroupId, HEAD_BYTES, Location, Log, QueueKey, Segments, StorageError};
 
 use crate::entry::{self, LogOp};
@@ -164,7 +165,13 @@ impl Reader {
     /// Reads what a chunk holds for a queue, in order: one for each of its numbers. What is damaged is lost: it is reported, once,
     /// with file and place, and stands as `None`; so does what has no record. `None` in place of all: the system refuses to read at present,
     /// which says nothing of the messages. On a replicated shard, corruption also returns `None`, and the file is reported for repair.
-    pub fn read_chunk(&self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
+    /// The buffers of the result are counted in `memory`.
+    pub fn read_chunk(
+        &self,
+        queue: QueueId,
+        chunk: &Chunk,
+        memory: &Arc<MessageMemory>,
+    ) -> Option<Vec<Option<LoadedMessage>>> {
         let read = if let ChunkKind::Run { .. } = chunk.kind {
             self.read_run(queue, chunk)
         } else {
@@ -178,7 +185,9 @@ impl Reader {
                     }
                 }
                 let all = messages.iter_mut().flatten().map(|paged| &mut paged.message);
-                Message::detach_together(all.filter(|message| message.len() < COPY_BELOW_BYTES).collect());
+                let (small, large): (Vec<_>, Vec<_>) = all.partition(|message| message.len() < COPY_BELOW_BYTES);
+                Message::detach_together(small, |buffer| memory.hold(buffer));
+                large.into_iter().for_each(|message| message.wrap(|bytes| memory.hold_shared(bytes)));
                 self.outage.is_over(self.group);
                 Some(messages)
             }
@@ -195,7 +204,7 @@ impl Reader {
 
     /// # Errors
     /// The system refuses to read.
-    fn read_entry(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<Paged>>, StorageError> {
+    fn read_entry(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<LoadedMessage>>, StorageError> {
         let lost = || Ok(vec![None; chunk.count as usize]);
         let bytes = match self.log.read(location(chunk)) {
             Ok(bytes) => bytes,
@@ -211,16 +220,15 @@ impl Reader {
 
         let page = |reference: &MessageRef| {
             let message = reference.resolve(std::slice::from_ref(&bytes))?;
-            let place = Place { file: chunk.file, offset: chunk.offset + reference.start };
             let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
-            Some(Paged { message, place, stamp })
+            Some(LoadedMessage { message, stamp })
         };
         Ok(messages.iter().map(page).collect())
     }
 
     /// # Errors
     /// The system refuses to read.
-    fn read_run(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<Paged>>, StorageError> {
+    fn read_run(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<LoadedMessage>>, StorageError> {
         let mut found = vec![None; chunk.count as usize];
         let (mut next, mut rewrites, is_replicated) = (chunk.first, 0, self.is_replicated());
         while next < chunk.end() {
@@ -253,10 +261,9 @@ impl Reader {
                     );
                     continue;
                 };
-                let place = Place { file: chunk.file, offset: 0 };
                 *slot = reference.resolve(&[message.body]).map(|message| {
                     let stamp = stamp_of(message.properties(), enqueued_at_ms);
-                    Paged { message, place, stamp }
+                    LoadedMessage { message, stamp }
                 });
             }
         }

@@ -81,7 +81,7 @@ pub fn replay_own(
         find_messages(store, group, shard, &mut losses)?;
     }
     // Nothing of it was retained yet.
-    let _ = (shard.take_releases(), shard.take_memory_change());
+    shard.take_releases();
     Ok(applied.0)
 }
 
@@ -111,8 +111,8 @@ pub fn replay_replica(
         Ok::<(), StorageError>(())
     })?;
     // The log may end before what the state has of it.
-    let gone = |chunk: &Chunk| is_gone(store, group, Place { file: chunk.file, offset: chunk.offset });
-    if is_whole && !shard.queues().flat_map(|(_, machine)| machine.cold_chunks()).any(gone) {
+    let gone = |chunk: Chunk| is_gone(store, group, chunk.place());
+    if is_whole && !shard.queues().flat_map(|(_, machine)| machine.chunks()).any(gone) {
         return Ok(None);
     }
     if !has_state {
@@ -140,7 +140,6 @@ pub fn replay_replica(
 fn find_messages(store: &Store, group: GroupId, shard: &mut Shard, losses: &mut Losses) -> Result<(), StorageError> {
     for queue in shard.queues().map(|(queue, _)| queue).collect::<Vec<_>>() {
         let machine = shard.queue_mut(queue).expect("the key was listed above");
-        machine.forget_dead_chunks();
         losses.mark_redelivered(machine);
     }
     locate(store, group, shard, losses)
@@ -264,8 +263,7 @@ fn apply(
                 // What is for streams is in files of their own.
                 for queue in targets.as_slice().iter().filter(|queue| !queue.is_stream()) {
                     if let Some(machine) = losses.queue(shard, *queue) {
-                        let skip = machine.count_in_entry(chunk.file, chunk.offset);
-                        machine.enqueue_cold(chunk, skip);
+                        machine.enqueue_stored(chunk);
                     }
                 }
             }
@@ -317,8 +315,8 @@ fn locate(store: &Store, group: GroupId, shard: &mut Shard, losses: &mut Losses)
     let gone = |place: Place| is_gone(store, group, place);
     let mut wanted: FxHashMap<QueueKey, Vec<Interval>> = FxHashMap::default();
     for (queue, machine) in shard.queues() {
-        for chunk in machine.cold_chunks().filter(|chunk| gone(Place { file: chunk.file, offset: chunk.offset })) {
-            let alive = machine.cold_alive(chunk).into_iter().map(|(first, last)| Interval { first, last });
+        for chunk in machine.chunks_in(&gone) {
+            let alive = machine.live_in(&chunk).into_iter().map(|(first, last)| Interval { first, last });
             wanted.entry(QueueKey(queue.0)).or_default().extend(alive);
         }
     }
@@ -409,7 +407,7 @@ fn take_common(wanted: &mut Vec<Interval>, have: &[Interval]) -> Vec<Interval> {
 /// Retains a shard's messages at startup, and allows its other segments to be deleted.
 pub fn account(store: &Store, group: GroupId, shard: &Shard) {
     retain(store, shard);
-    sharing::restore(store.log(), shard.queues().map(|(_, machine)| machine.cold_chunks().copied()));
+    sharing::restore(store.log(), shard.queues().map(|(_, machine)| machine.chunks()));
     store.segments().release_uncounted(group);
 }
 
@@ -417,10 +415,10 @@ pub fn account(store: &Store, group: GroupId, shard: &Shard) {
 pub fn retain(store: &Store, shard: &Shard) {
     let mut in_log: FxHashMap<FileNumber, u64> = FxHashMap::default();
     let mut in_segments: FxHashMap<SegmentNumber, u64> = FxHashMap::default();
-    for chunk in shard.queues().flat_map(|(_, machine)| machine.cold_chunks()) {
-        match FileId::from_raw(chunk.file).kind() {
-            FileKind::Log(file) => *in_log.entry(file).or_default() += u64::from(chunk.bytes),
-            FileKind::Segment(segment) => *in_segments.entry(segment).or_default() += u64::from(chunk.records()),
+    for claim in shard.queues().flat_map(|(_, machine)| machine.claims()) {
+        match FileId::from_raw(claim.file).kind() {
+            FileKind::Log(file) => *in_log.entry(file).or_default() += claim.bytes,
+            FileKind::Segment(segment) => *in_segments.entry(segment).or_default() += claim.messages,
         }
     }
     in_log.into_iter().for_each(|(file, bytes)| store.log().retain(file, bytes));

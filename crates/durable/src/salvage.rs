@@ -86,9 +86,8 @@ impl Losses {
         {
             for queue in targets.as_slice() {
                 let Some(machine) = self.queue(shard, *queue) else { continue };
-                let skip = machine.count_in_entry(chunk.file, chunk.offset);
                 let sequence = machine.next_sequence();
-                machine.enqueue_cold(chunk, skip);
+                machine.enqueue_stored(chunk);
                 machine.remove(&Intervals::one(sequence), &mut Vec::new());
                 *self.messages.entry(*queue).or_default() += 1;
             }

@@ -11,7 +11,7 @@
 //! leaving = sequence, number of the reason for which it becomes a dead letter
 //! annotated = sequence, what consumers have added to the message behind its length
 //! ```
-//! A message in memory is written as a chunk of its own. Version 1 had no runs, version 2 no returns, and nothing of chunks behind
+//! Version 1 had no runs, version 2 no returns, and nothing of chunks behind
 //! the records; version 3 said of returns only how often there was a failure, version 4 nothing of what leaves and of uses, version 5 nothing of annotations: it is still written where there are none, as the release before reads it. The file is written aside, synced and renamed, so it is whole or not there.
 
 use std::io;
@@ -25,7 +25,6 @@ use storage::{FileSystem, StorageError, varint};
 
 use crate::annotations::annotations;
 use crate::entry;
-use crate::moving::chunk_of;
 
 const MAGIC: &[u8; 8] = b"WMQSHARD";
 /// The newest format that this version reads.
@@ -57,7 +56,8 @@ pub struct SavedQueue {
     pub id: QueueId,
     next: Sequence,
     handed_out_up_to: Sequence,
-    pub(crate) chunks: Vec<Chunk>,
+    /// The chunks as the file has them, and its format. Decoded, they would take several times the memory of the queue.
+    chunks: (Vec<u8>, u32),
     pub(crate) removed: Vec<(u64, u64)>,
     returned: Vec<(Sequence, Returned)>,
     leaving: Vec<(Sequence, Reason)>,
@@ -66,10 +66,20 @@ pub struct SavedQueue {
 }
 
 impl SavedQueue {
+    /// The locations of the messages, in order.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = Chunk> + '_ {
+        let (mut input, mut end) = (&self.chunks.0[..], 0);
+        std::iter::from_fn(move || decode_chunk(&mut input, end, self.chunks.1).inspect(|chunk| end = chunk.end()))
+    }
+
+    pub(crate) fn set_chunks(&mut self, chunks: Vec<Chunk>) {
+        self.chunks = (encode_chunks(chunks.into_iter()).1, FORMAT);
+    }
+
     /// The queue, with the settings that the metadata has for it.
     pub fn into_machine(self, settings: Settings) -> Machine {
         let mut machine =
-            Machine::restore(self.id, settings, self.next, self.handed_out_up_to, self.chunks, &self.removed);
+            Machine::restore(self.id, settings, self.next, self.handed_out_up_to, self.chunks(), &self.removed);
         self.returned.into_iter().for_each(|(sequence, returned)| machine.restore_returned(sequence, returned));
         for (sequence, reason) in self.leaving {
             machine.note_leaving(reason, &Intervals::one(sequence));
@@ -109,29 +119,23 @@ fn encode_queue(out: &mut Vec<u8>, id: QueueId, machine: &Machine, format: u32) 
     for number in [id.0, machine.next_sequence().0, machine.handed_out_up_to().0] {
         varint::put(out, number);
     }
-    let chunks = machine.stored_chunks(chunk_of);
-    varint::put(out, chunks.len() as u64);
-    let mut end = 0;
-    for chunk in &chunks {
-        encode_chunk(out, chunk, end);
-        end = chunk.first + u64::from(chunk.count);
-    }
-    let removed: Vec<(u64, u64)> = machine.cold_removed().collect();
+    let mut removed = Vec::new();
+    let (count, chunks) = encode_chunks(machine.chunks().inspect(|chunk| removed.extend(machine.removed_in(chunk))));
+    varint::put(out, count);
+    out.extend_from_slice(&chunks);
     varint::put(out, removed.len() as u64);
     for (first, last) in removed {
         varint::put(out, first);
         varint::put(out, last - first);
     }
-    let all: Vec<(Sequence, Returned)> = machine.returned().collect();
-    varint::put(out, all.len() as u64);
-    for (sequence, Returned { attempts, turn, until_ms }) in all {
+    varint::put(out, machine.returned().count() as u64);
+    for (sequence, Returned { attempts, turn, until_ms }) in machine.returned() {
         for number in [sequence.0, attempts.acquired.into(), attempts.failed.into(), turn, until_ms] {
             varint::put(out, number);
         }
     }
-    let leaving: Vec<(Sequence, Reason)> = machine.leaving().collect();
-    varint::put(out, leaving.len() as u64);
-    for (sequence, reason) in leaving {
+    varint::put(out, machine.leaving().count() as u64);
+    for (sequence, reason) in machine.leaving() {
         varint::put(out, sequence.0);
         varint::put(out, entry::number_of(reason).into());
     }
@@ -144,6 +148,16 @@ fn encode_queue(out: &mut Vec<u8>, id: QueueId, machine: &Machine, format: u32) 
             out.extend_from_slice(&annotations.bytes);
         }
     }
+}
+
+/// Returns the number of chunks and their encoding.
+fn encode_chunks(chunks: impl Iterator<Item = Chunk>) -> (u64, Vec<u8>) {
+    let (mut out, mut count, mut end) = (Vec::new(), 0, 0);
+    for chunk in chunks {
+        encode_chunk(&mut out, &chunk, end);
+        (count, end) = (count + 1, chunk.end());
+    }
+    (count, out)
 }
 
 fn encode_chunk(out: &mut Vec<u8>, chunk: &Chunk, end: u64) {
@@ -210,13 +224,12 @@ fn decode_queue(input: &mut &[u8], format: u32) -> Option<SavedQueue> {
     if count > input.len() {
         return None;
     }
-    let mut chunks = Vec::with_capacity(count);
-    let mut end = 0;
+    let (encoded, mut end) = (*input, 0);
     for _ in 0..count {
         let chunk = decode_chunk(input, end, format)?;
         end = chunk.first.checked_add(u64::from(chunk.count))?;
-        chunks.push(chunk);
     }
+    let chunks = (encoded[..encoded.len() - input.len()].to_vec(), format);
     let runs: usize = varint::take_as(input)?;
     if runs > input.len() {
         return None;
@@ -345,16 +358,16 @@ mod tests {
     const SEGMENT: u64 = 1 << 63 | 4;
 
     fn machine() -> Machine {
-        let mut machine = Machine::new(QueueId(5), Settings { durable: true, ..Settings::default() });
-        let message = queue::Message::from_parts(b"\0\0", b"\0\0", b"hello");
-        let stamp = queue::Stamp { enqueued_at_ms: 99, ttl_ms: 5, priority: None };
-        machine.enqueue(message, stamp, Some(queue::Place { file: 3, offset: 700 }));
+        let marks = Marks { timed: true, ranked: false };
+        let kind = ChunkKind::Message { envelope_bytes: 2, properties_bytes: 2 };
+        let message = Chunk { kind, count: 1, bytes: 9, body_bytes: 5, file: 3, offset: 700, ..Chunk::default() };
+        let message = Chunk { length: 9, enqueued_at_ms: 99, marks, ..message };
         let chunk = Chunk { count: 4, bytes: 40, body_bytes: 24, file: 3, offset: 900, length: 80, ..Chunk::default() };
-        let chunk = Chunk { enqueued_at_ms: 1234, marks: Marks { timed: true, ranked: false }, ..chunk };
-        machine.enqueue_cold(chunk, 2);
+        let chunk = Chunk { enqueued_at_ms: 1234, marks, first: 1, skip: 2, ..chunk };
         let run = Chunk { kind: ChunkKind::Run { records: 2 }, count: 3, file: SEGMENT, offset: 0, length: 0, ..chunk };
-        machine.enqueue_cold(run, 0);
-        machine.remove(&[Sequence(6)].into_iter().collect(), &mut Vec::new());
+        let (settings, next) = (Settings { durable: true, ..Settings::default() }, Sequence(0));
+        let chunks = [message, chunk, Chunk { first: 5, skip: 0, ..run }];
+        let mut machine = Machine::restore(QueueId(5), settings, next, next, chunks, &[(6, 6)]);
         for (failed, until_ms, sequences) in [(true, 0, vec![2, 3]), (false, 7000, vec![3])] {
             let sequences = sequences.into_iter().map(Sequence).collect();
             machine.note_return(&Return { failed, until_ms, sequences });
@@ -376,15 +389,15 @@ mod tests {
         let restored = queues.into_iter().next().expect("one queue").into_machine(settings);
         assert_eq!(restored.next_sequence(), Sequence(8));
         assert_eq!(restored.counts().ready, 7);
-        let chunks: Vec<_> = restored.cold_chunks().map(|c| (c.first, c.skip, c.count, c.records(), c.file)).collect();
+        let chunks: Vec<_> = restored.chunks().map(|c| (c.first, c.skip, c.count, c.records(), c.file)).collect();
         assert_eq!(chunks, [(0, 0, 1, 1, 3), (1, 2, 4, 4, 3), (5, 0, 3, 2, SEGMENT)]);
-        let times: Vec<_> = restored.cold_chunks().map(|c| (c.enqueued_at_ms, c.marks.timed, c.body_bytes)).collect();
+        let times: Vec<_> = restored.chunks().map(|c| (c.enqueued_at_ms, c.marks.timed, c.body_bytes)).collect();
         assert_eq!(times, [(99, true, 5), (1234, true, 24), (1234, true, 24)]);
         let returned = |acquired, failed, turn, until_ms| {
             let attempts = Attempts { acquired, failed };
             Returned { attempts, turn, until_ms }
         };
-        let expected = [(Sequence(2), returned(1, 1, 0, 0)), (Sequence(3), returned(2, 1, 2, 7000))];
+        let expected = [(Sequence(2), returned(1, 1, 0, 0)), (Sequence(3), returned(2, 1, 0, 7000))];
         assert_eq!(restored.returned().collect::<Vec<_>>(), expected);
         assert_eq!(restored.leaving().collect::<Vec<_>>(), [(Sequence(4), Reason::Rejected)]);
         assert_eq!(restored.used_until_ms(), 8000);

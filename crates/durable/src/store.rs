@@ -337,7 +337,7 @@ pub fn erase(dir: &Path) -> std::io::Result<()> {
 }
 
 fn finish_erasing(dir: &Path) -> std::io::Result<()> {
-    for part in DIRECTORIES.into_iter().chain([HISTORY]) {
+    for part in DIRECTORIES.into_iter().chain([HISTORY, crate::spill::SPILL]) {
         match std::fs::remove_dir_all(dir.join(part)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}

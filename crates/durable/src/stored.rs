@@ -7,7 +7,6 @@ use bytes::Bytes;
 use queue::{Chunk, ChunkKind, Machine, Marks, QueueId, Shard};
 use storage::{FileId, FileKind, NewMessage, QueueKey, StorageError};
 
-use crate::moving::chunk_of;
 use crate::reader::{self, Reader};
 
 /// Consecutive sequence numbers of one queue. Lists of spans are sorted and disjoint.
@@ -102,15 +101,7 @@ impl Stored {
 
 /// The locations of a queue's messages from `first` on, in order.
 pub(crate) fn stored_from(queue: QueueId, machine: &Machine, first: u64) -> impl Iterator<Item = Stored> {
-    let in_memory = machine.messages_from(first).filter_map(move |(sequence, message, place, stamp)| {
-        Some(Stored::new(queue, chunk_of(sequence, message, place?, stamp), [(sequence.0, sequence.0)]))
-    });
-    let cold = machine.cold_chunks_from(first).map(move |chunk| Stored::new(queue, *chunk, machine.cold_alive(chunk)));
-    let (mut in_memory, mut cold) = (in_memory.peekable(), cold.peekable());
-    std::iter::from_fn(move || {
-        let bound = cold.peek().map_or(u64::MAX, |next| next.chunk.first);
-        in_memory.next_if(|next| next.chunk.first < bound).or_else(|| cold.next())
-    })
+    machine.chunks_from(first).map(move |chunk| Stored::new(queue, chunk, machine.live_in(&chunk)))
 }
 
 /// Locates the live messages in `spans`, up to about `max_bytes`. Also returns the start of the remainder, if there is one.
@@ -143,9 +134,7 @@ pub(crate) fn has_file(reader: &Reader, chunk: &Chunk) -> bool {
 /// The files in which a shard expects live messages, but which are not part of the store.
 #[must_use]
 pub fn missing_files(shard: &Shard, reader: &Reader) -> Vec<FileId> {
-    let is_missing = |machine: &Machine, chunk| !has_file(reader, chunk) && !machine.cold_alive(chunk).is_empty();
-    let chunks =
-        shard.queues().flat_map(|(_, machine)| machine.cold_chunks().filter(move |it| is_missing(machine, it)));
+    let chunks = shard.queues().flat_map(|(_, machine)| machine.chunks()).filter(|chunk| !has_file(reader, chunk));
     let files: std::collections::BTreeSet<FileId> = chunks.map(|chunk| FileId::from_raw(chunk.file)).collect();
     files.into_iter().collect()
 }
@@ -164,7 +153,7 @@ impl Reader {
     pub fn read_stored(&self, located: &[Stored]) -> Result<(Vec<NewMessage>, Vec<Span>), StorageError> {
         let (mut messages, mut rest) = (Vec::new(), located);
         while let Some(first) = rest.first() {
-            // Messages in memory are located one by one, but are read from their segment together.
+            // Adjacent runs of a segment are read together.
             let unmarked = |stored: &Stored| Chunk { marks: Marks::default(), ..stored.chunk };
             let mut chunk = unmarked(first);
             let follows = |next: &&Stored| {

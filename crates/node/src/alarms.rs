@@ -161,6 +161,7 @@ impl Alarms {
     /// Sets and clears all alarms by the current limits, and reports them to the other nodes. Returns when the next check is due.
     pub fn check(&self) -> Duration {
         let mut announced = self.announced.lock();
+        self.shards.body_cache().set_budget(self.settings.body_budget());
         let (memory_is_short, is_near) = self.check_memory();
         let disk_is_short = self.check_disk();
         let others = self.shards.cluster().alarms_of_others();

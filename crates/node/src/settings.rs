@@ -119,8 +119,8 @@ pub struct Settings {
     pub mqtt: MqttSettings,
     /// Above this many bytes of memory publishers are blocked.
     pub memory_high_watermark_bytes: Threshold,
-    /// Bytes of durable messages that may stay in memory; beyond it they are on disk only until they are wanted.
-    pub body_budget_bytes: u64,
+    /// The memory for cached message bodies. `None` means a share of the memory high watermark.
+    pub body_budget_bytes: Option<u64>,
     /// Size of a file of the log of durable queues, in bytes.
     pub log_file_bytes: u32,
     /// Size of that log, in bytes, beyond which its oldest messages are moved to segments.
@@ -200,7 +200,7 @@ impl Default for Settings {
             stream: StreamSettings::default(),
             mqtt: MqttSettings::default(),
             memory_high_watermark_bytes: u64::MAX.into(),
-            body_budget_bytes: u64::MAX,
+            body_budget_bytes: None,
             log_file_bytes: 64 << 20,
             log_budget_bytes: 16 << 30,
             integrity: shards::IntegritySettings::default(),
@@ -230,7 +230,19 @@ impl Default for Settings {
     }
 }
 
+/// The default body budget is this fraction of the memory high watermark. The rest is for indexes, connections and messages in flight.
+const WATERMARKS_PER_BODY_BUDGET: u64 = 6;
+/// The default body budget is at most this large: half a second of messages at full speed. A larger backlog is drained from disk as
+/// fast as from memory.
+const MAX_DEFAULT_BODY_BUDGET_BYTES: u64 = 256 << 20;
+
 impl Settings {
+    /// The memory for cached message bodies under the current watermark.
+    pub(crate) fn body_budget(&self) -> u64 {
+        let share = self.memory_high_watermark_bytes.bytes() / WATERMARKS_PER_BODY_BUDGET;
+        self.body_budget_bytes.unwrap_or(share.min(MAX_DEFAULT_BODY_BUDGET_BYTES))
+    }
+
     /// A directory with nothing in it yet.
     pub(crate) fn empty_directory(&self) -> Directory {
         Directory::new(&self.node_name, &self.default_vhost, &self.loopback_users)

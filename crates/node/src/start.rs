@@ -135,11 +135,11 @@ impl Node {
         let completion = Arc::clone(&cluster) as Arc<dyn storage::Completion>;
         store.listen(&completion);
         let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));
-        let Settings { body_budget_bytes, log_file_bytes, deliver_before_sync, integrity, .. } = settings;
+        let Settings { log_file_bytes, deliver_before_sync, integrity, .. } = settings;
         let of_shards = ShardSettings {
             local_shards,
             durable_shards,
-            body_budget_bytes,
+            body_budget_bytes: settings.body_budget(),
             log_file_bytes,
             deliver_before_sync,
             integrity,
@@ -183,6 +183,10 @@ impl Node {
                 return Err(StartError::Links(text.to_owned()));
             }
         }
+        if let Err(error) = durable::remove_spill_files(&**self.store.fs(), self.store.dir()) {
+            tracing::warn!(%error, "cannot delete the spill files of the previous run");
+        }
+        runtime::abort_on_panic::spawn(shards::run_eviction(Arc::clone(shards)));
         let state = restore_replicated(shards)?;
         let mut metadata =
             ReplicatedMetadata::new(Arc::clone(settings), Arc::clone(shards), Arc::clone(connections), state);

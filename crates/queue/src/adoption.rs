@@ -1,106 +1,93 @@
-//! Consumers over a change of leaders: what the old leader of a queue knew of them, and how the new one takes it over.
+//! Consumers across a leader change.
 //!
-//! What is out with whom is the leader's affair alone: it is in no log. So the nodes that consumers are connected to keep what each of them
-//! holds ([`Holding`]), and tell the next leader before it delivers anything. Then nothing is handed out twice, and acknowledgements
-//! that are still to come find what they are for.
+//! The log does not record which consumer holds which message. The consumers' nodes keep that ([`Holding`]), and report it to the next
+//! leader before it delivers anything. No message is then delivered twice, and later acknowledgements still apply.
 
 use std::collections::BTreeSet;
 
-use rustc_hash::FxHashMap;
+use rustc_hash::FxHashSet;
 
-use crate::live::State;
-use crate::{Admission, ConsumerId, ConsumerSpec, Intervals, Machine, QueueId, Sequence, Shard};
+use crate::{ConsumerId, ConsumerSpec, Intervals, Machine, QueueId, Sequence, Shard};
 
-/// Who consumes from a queue, or holds messages of it, and what is out with it.
+/// A consumer or holder of a queue, and its unacknowledged messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
     /// The queue.
     pub queue: QueueId,
     /// The consumer or holder.
     pub consumer: ConsumerId,
-    /// How it is served. `None`: it gets nothing more, but has not settled everything.
+    /// How it is served. `None` if it receives no more messages.
     pub spec: Option<ConsumerSpec>,
-    /// Its place among all that ever consumed: where one at a time does, who came earlier goes first.
+    /// Its position among all consumers that the queue ever had. It decides the single active consumer.
     pub arrival: u64,
-    /// What is out with it.
+    /// Its unacknowledged messages.
     pub held: Intervals,
 }
 
 impl Machine {
-    /// All that consume or hold something; of a single active consumer's queue the active one first.
-    pub fn holdings(&mut self) -> Vec<Holding> {
-        let holding = |consumer, spec, arrival| {
-            let (queue, held) = (self.id, Intervals::default());
-            Holding { queue, consumer, spec, arrival, held }
-        };
-        let consumers = self.consumers.in_order();
-        let mut holdings: Vec<Holding> =
-            consumers.map(|consumer| holding(consumer.id, Some(consumer.spec), consumer.arrival())).collect();
-        let mut places: FxHashMap<ConsumerId, usize> =
-            holdings.iter().enumerate().map(|(place, holding)| (holding.consumer, place)).collect();
+    /// All consumers and holders. A single active consumer comes first.
+    #[must_use]
+    pub fn holdings(&self) -> Vec<Holding> {
         // The next leader cannot resolve an alias, so it has to deliver that message again.
-        let aliased: BTreeSet<Sequence> = self.aliased().collect();
-        let in_memory = self.live.below(Sequence(u64::MAX)).filter_map(|(sequence, slot)| match slot.state {
-            State::Out(consumer) if !aliased.contains(&sequence) => Some((sequence, consumer)),
-            _ => None,
-        });
-        for (sequence, consumer) in in_memory.chain(self.cold.picks.out()) {
-            let place = *places.entry(consumer).or_insert_with(|| {
-                holdings.push(holding(consumer, None, 0));
-                holdings.len() - 1
-            });
-            holdings[place].held.push(sequence);
-        }
-        holdings
+        let aliased: FxHashSet<Sequence> = self.aliased().collect();
+        let holding = |consumer, spec, arrival| {
+            let (mut held, requeuing) = (self.holders.messages(consumer, &self.slots), self.requeuing_of(consumer));
+            if !aliased.is_empty() || !requeuing.is_empty() {
+                held = held.iter().filter(|it| !aliased.contains(it) && !requeuing.contains_sorted(*it)).collect();
+            }
+            Holding { queue: self.id, consumer, spec, arrival, held }
+        };
+        let consumers = self.consumers.in_order().map(|it| holding(it.id, Some(it.spec), it.arrival()));
+        let others = self.holders.ids().filter(|&id| !self.consumers.contains(id));
+        consumers.chain(others.map(|id| holding(id, None, 0)).filter(|holding| !holding.held.is_empty())).collect()
     }
 
-    /// Takes a consumer over with what it holds. What is out with it here but not in `holding` never reached it, and is ready again, without
-    /// having come back.
+    /// Takes over a consumer and its messages, without reading them. A message that this leader delivered to it, but that is not in
+    /// `holding`, never arrived. It becomes ready again and does not count as returned.
     pub fn adopt(&mut self, holding: &Holding) {
         let id = holding.consumer;
+        self.cancel_requeues(id);
         if holding.spec.is_none() {
-            // It ended at another host; what its node said before that may have come late.
+            // It was cancelled under another leader, and an earlier report of its node may have arrived late.
             self.detach(id, false);
         }
         let is_new = holding.spec.is_some() && !self.consumers.contains(id);
         if let Some(spec) = holding.spec.filter(|_| is_new) {
             self.consumers.take_over(id, spec, holding.arrival);
         }
-        let claimed: BTreeSet<Sequence> = holding.held.iter().collect();
-        self.return_early(id, |alias| !is_new && claimed.contains(&alias));
-        let claimed: BTreeSet<Sequence> = claimed.into_iter().map(|sequence| self.resolve(sequence)).collect();
-        let out = self.live.below(Sequence(u64::MAX)).filter(|(_, slot)| slot.state == State::Out(id));
-        // Of one that had ended here, and whose node does not know that, all is counted anew.
-        let lost: Vec<Sequence> =
-            out.map(|(sequence, _)| sequence).filter(|sequence| is_new || !claimed.contains(sequence)).collect();
-        self.return_lost(id, &lost);
-        // What it has is in memory by now.
-        self.put_back_picks(id);
-        let mut count = 0;
-        for sequence in claimed {
-            count += u32::from(self.claim(sequence, id));
-        }
+        let reported = holding.held.sorted();
+        self.return_early(id, |alias| !is_new && reported.contains_sorted(alias));
+        let claimed = reported.iter().map(|sequence| self.resolve(sequence)).collect::<Intervals>().sorted();
+        // A consumer that had ended here has no credit for its messages, so all of them are claimed again.
+        let held = self.holders.messages(id, &self.slots);
+        let lost: Intervals = held.iter().filter(|&sequence| is_new || !claimed.contains_sorted(sequence)).collect();
+        let count = self.release_held(id, &lost, |machine, sequence| {
+            if id.is_mover() {
+                return machine.make_ready_or_delayed(sequence);
+            }
+            machine.slot_mut(sequence).mark_redelivered();
+            machine.make_ready(sequence);
+        });
+        self.consumers.credit(id, count);
+        let count = claimed.iter().map(|sequence| u32::from(self.claim(sequence, id))).sum();
         self.consumers.hold(id, count);
-        // If it was turned away before, because too much was on its way, nobody else would say that this is over.
+        // If an earlier leader had parked it, no resume would arrive here.
         self.consumers.resume(id);
     }
 }
 
 impl Shard {
-    /// What all consumers and holders have, queue by queue.
-    pub fn holdings(&mut self) -> Vec<Holding> {
-        let mut queues: Vec<QueueId> = self.queues().map(|(queue, _)| queue).collect();
-        queues.sort_unstable();
-        queues
-            .into_iter()
-            .flat_map(|queue| self.queue_mut(queue).expect("the key was listed above").holdings())
-            .collect()
+    /// The consumers and holders of all queues.
+    #[must_use]
+    pub fn holdings(&self) -> Vec<Holding> {
+        let mut queues: Vec<(QueueId, &Machine)> = self.queues().collect();
+        queues.sort_unstable_by_key(|(queue, _)| *queue);
+        queues.into_iter().flat_map(|(_, machine)| machine.holdings()).collect()
     }
 
-    /// Takes a consumer over, and reads the messages that it holds back from disk. Returns `false` if the consumer has to be cancelled:
-    /// the queue does not exist, or an exclusive consumer would have to share it. The client can still settle what it holds.
-    pub fn adopt<A: Admission>(&mut self, holding: &Holding, admission: &mut A) -> bool {
-        self.bring_back(holding.queue, &holding.held, admission);
+    /// Takes over a consumer. Returns `false` if the consumer has to be cancelled: the queue does not exist, or an exclusive consumer
+    /// would have to share it. The client can still settle what it holds.
+    pub fn adopt(&mut self, holding: &Holding) -> bool {
         let Some(machine) = self.queue_mut(holding.queue) else { return false };
         let consumers = &machine.consumers;
         let conflicts = |spec: ConsumerSpec| consumers.has_exclusive() || (spec.exclusive && consumers.len() > 0);
@@ -117,8 +104,8 @@ impl Shard {
         !is_refused
     }
 
-    /// The node of these connections has said all that they hold. What else is out with them here never reached them, and is ready again, without
-    /// having come back; consumers that it does not know of are gone.
+    /// The node of these connections has reported all their holdings. Their other consumers end, and their other deliveries, which
+    /// never arrived, become ready again.
     pub fn forget_unnamed(&mut self, connections: &BTreeSet<u64>, holdings: &[Holding]) {
         let named: BTreeSet<(QueueId, ConsumerId)> =
             holdings.iter().map(|holding| (holding.queue, holding.consumer)).collect();
@@ -147,26 +134,17 @@ mod tests {
     const A: ConsumerId = ConsumerId { connection: 1, local: 1 };
     const B: ConsumerId = ConsumerId { connection: 2, local: 1 };
 
-    struct All;
-
-    impl Admission for All {
-        fn admit(&mut self, _: ConsumerId, _: usize) -> bool {
-            true
-        }
-    }
-
     fn queue(messages: u64) -> Machine {
         let mut machine = Machine::new(QueueId(1), Settings::default());
         for number in 0..messages {
-            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", &[number as u8]), Stamp::default(), None);
+            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", &[number as u8]), Stamp::default(), 0);
         }
         machine
     }
 
     fn delivered(machine: &mut Machine) -> Vec<(ConsumerId, u64)> {
-        let mut effects = Vec::new();
-        machine.pump(&mut All, &mut effects);
-        effects
+        machine
+            .serve_for_test(0)
             .into_iter()
             .filter_map(|effect| match effect {
                 crate::Effect::Deliver(delivery) => Some((delivery.consumer, delivery.sequence.0)),
@@ -189,10 +167,11 @@ mod tests {
         holdings.iter().for_each(|holding| new.adopt(holding));
         assert_eq!((new.counts().ready, new.counts().unacked, new.counts().consumers), (2, 4, 2));
         assert_eq!(delivered(&mut new), [], "both have their prefetch");
-        let settled = new.settle(A, &Intervals::one(Sequence(0)), Outcome::Ack);
-        assert_eq!(settled, Intervals::one(Sequence(0)));
+        new.settle(A, &Intervals::one(Sequence(0)), Outcome::Ack);
+        assert!(!new.contains(Sequence(0)));
         assert_eq!(delivered(&mut new), [(A, 4)]);
-        assert!(new.settle(B, &Intervals::one(Sequence(2)), Outcome::Ack).is_empty(), "that is with the other");
+        new.settle(B, &Intervals::one(Sequence(2)), Outcome::Ack);
+        assert!(new.contains(Sequence(2)), "the other consumer holds it");
     }
 
     #[test]
@@ -201,7 +180,7 @@ mod tests {
         let next = || {
             let mut machine = Machine::new(QueueId(1), settings());
             for number in 0..3 {
-                machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", &[number]), Stamp::default(), None);
+                machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", &[number]), Stamp::default(), 0);
             }
             machine
         };
@@ -230,7 +209,7 @@ mod tests {
         let next = || {
             let settings = Settings { consumer_strategy: crate::ConsumerStrategy::OneByArrival, ..Settings::default() };
             let mut machine = Machine::new(QueueId(1), settings);
-            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), None);
+            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), 0);
             machine
         };
         let mut old = Machine::new(QueueId(1), next().settings().clone());
@@ -246,7 +225,7 @@ mod tests {
         new.adopt(&holdings[1]);
         assert_eq!(delivered(&mut new), [(A, 0)]);
         new.adopt(&holdings[0]);
-        new.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), None);
+        new.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), 0);
         assert_eq!(delivered(&mut new), []);
         new.settle(A, &Intervals::one(Sequence(0)), Outcome::Ack);
         assert_eq!(delivered(&mut new), [(B, 1)]);
@@ -310,7 +289,8 @@ mod tests {
         holding.spec = None;
         next.adopt(&holding);
         assert_eq!((next.counts().unacked, next.counts().consumers), (1, 0));
-        assert_eq!(next.settle(A, &Intervals::one(Sequence(0)), Outcome::Ack), holding.held);
+        next.settle(A, &holding.held, Outcome::Ack);
+        assert_eq!((next.counts().ready, next.counts().unacked), (2, 0));
         assert_eq!(delivered(&mut next), []);
     }
 

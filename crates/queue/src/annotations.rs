@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::live::State;
 use crate::{Intervals, Machine, Message, Sequence};
 
 /// Most bytes that consumers may add to one message. What would be more is left out, and what was there before stays: a message that is tried for ever must not grow for ever.
@@ -56,10 +55,6 @@ impl AnnotatedMessages {
         self.until_ms.clear();
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.of.is_empty() && self.until_ms.is_empty()
-    }
-
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&Annotations> {
         if self.of.is_empty() { None } else { self.of.get(&sequence.0) }
     }
@@ -87,6 +82,9 @@ impl AnnotatedMessages {
     }
 
     pub(crate) fn forget_within(&mut self, first: u64, last: u64) {
+        if self.of.is_empty() && self.until_ms.is_empty() {
+            return;
+        }
         while let Some((&sequence, annotations)) = self.of.range(first..=last).next() {
             self.bytes -= annotations.bytes.len();
             self.of.remove(&sequence);
@@ -106,20 +104,17 @@ impl Machine {
         }
         let mut taken = Intervals::default();
         for sequence in sequences.iter() {
-            let is_there = match self.live.get(sequence) {
-                Some(slot) => slot.state != State::Settled,
-                None => self.chunk_with(sequence).is_some(),
-            };
-            if !is_there {
+            if !self.contains(sequence) {
                 continue;
             }
+            let annotated = self.returns.annotations_mut();
             if until_ms > 0 {
-                self.returns.annotations.until_ms.insert(sequence.0, until_ms);
+                annotated.until_ms.insert(sequence.0, until_ms);
             }
-            let all = self.returns.annotations.with(sequence, added);
-            let room = MAX_ANNOTATION_BYTES_OF_QUEUE.saturating_sub(self.returns.annotations.bytes);
+            let all = annotated.with(sequence, added);
+            let room = MAX_ANNOTATION_BYTES_OF_QUEUE.saturating_sub(annotated.bytes);
             if all.bytes.len() <= MAX_ANNOTATION_BYTES.min(room) {
-                self.returns.annotations.insert(sequence, all);
+                annotated.insert(sequence, all);
                 taken.push(sequence);
             }
         }
@@ -130,22 +125,27 @@ impl Machine {
 
     /// The log says that messages got annotations.
     pub fn note_annotations(&mut self, sequences: &Intervals, added: &Annotations) {
-        let next = self.next_sequence();
-        for sequence in sequences.iter().filter(|&sequence| sequence < next) {
-            let all = self.returns.annotations.with(sequence, added);
-            self.returns.annotations.insert(sequence, all);
+        for sequence in self.live_among(sequences).iter() {
+            let annotated = self.returns.annotations_mut();
+            let all = annotated.with(sequence, added);
+            annotated.insert(sequence, all);
         }
     }
 
     /// All annotations, for a snapshot.
     pub fn annotations(&self) -> impl Iterator<Item = (Sequence, &Annotations)> + '_ {
-        self.returns.annotations.of.iter().map(|(&sequence, annotations)| (Sequence(sequence), annotations))
+        self.returns
+            .annotations()
+            .into_iter()
+            .flat_map(|all| &all.of)
+            .map(|(&sequence, annotations)| (Sequence(sequence), annotations))
     }
 
     /// A message with what consumers have added to it. `None`: that is nothing.
-    pub(crate) fn annotated(&self, sequence: Sequence) -> Option<Message> {
-        let Annotations { bytes, rules } = self.returns.annotations.get(sequence)?;
-        Some((rules.apply)(&self.live.get(sequence)?.message, bytes))
+    #[inline]
+    pub(crate) fn annotated(&self, sequence: Sequence, message: &Message) -> Option<Message> {
+        let Annotations { bytes, rules } = self.returns.annotations()?.get(sequence)?;
+        Some((rules.apply)(message, bytes))
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
         let limits = QueueLimits { tracks_returns, ..QueueLimits::default() };
         let mut machine = Machine::new(QueueId(1), Settings { limits: Some(Box::new(limits)), ..Settings::default() });
         for _ in 0..2 {
-            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b"body"), Stamp::default(), None);
+            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b"body"), Stamp::default(), 0);
         }
         machine
     }
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(give_back(&mut machine, b"two", 0), b"one ");
         assert_eq!(give_back(&mut machine, b"", 0), b"one two");
         machine.remove(&Intervals::one(Sequence(0)), &mut Vec::new());
-        assert_eq!((machine.annotations().count(), machine.returns.annotations.bytes), (0, 0));
+        assert_eq!((machine.annotations().count(), machine.returns.annotations_mut().bytes), (0, 0));
         assert_eq!(give_back(&mut machine, b"", 0), b"body");
     }
 
@@ -214,9 +214,8 @@ mod tests {
         let mut machine = queue(true);
         machine.set_now(1000);
         give_back(&mut machine, b"later", 2000);
-        assert_eq!((machine.counts().ready, machine.next_wake()), (1, Some(2000)));
-        machine.set_now(2000);
-        machine.wake();
+        assert_eq!((machine.counts().ready, machine.next_retry()), (1, Some(2000)));
+        machine.serve_for_test(2000);
         assert_eq!(give_back(&mut machine, b"", 1500), b"later");
         assert_eq!(machine.counts().ready, 2, "that time is over");
     }

@@ -1,16 +1,18 @@
-//! Queues that take no message twice: one with the same key as a message that is still there goes at once.
+//! Queues that drop a message if an earlier one with the same key is still ready, delayed or unacknowledged.
 //!
-//! The key is whatever the queue's [`KeyOf`] finds in a message. It is free again when the message has left or is settled, so that who
-//! acknowledges something can publish it anew.
+//! The queue keeps a fixed-size digest of each key, so it needs no bodies. A key is free again when its message is settled or
+//! dead-lettered.
 
-use std::collections::BTreeMap;
-
-use crate::live::State;
+use crate::collections::{SequenceMap, SortedSet};
+use crate::slot::State;
 use crate::{Machine, Message, Sequence};
 
-/// How the key of a message is found. All queues of a program use the same one.
+/// A collision-resistant digest of a deduplication key.
+pub type KeyDigest = [u8; 16];
+
+/// Finds the key of a message. All queues of a program use the same function.
 #[derive(Clone, Copy, Debug)]
-pub struct KeyOf(pub fn(&Message) -> Option<Box<[u8]>>);
+pub struct KeyOf(pub fn(&Message) -> Option<KeyDigest>);
 
 impl PartialEq for KeyOf {
     fn eq(&self, _: &Self) -> bool {
@@ -20,36 +22,51 @@ impl PartialEq for KeyOf {
 
 impl Eq for KeyOf {}
 
-/// The messages of such a queue by key. One that has gone may still be named, until somebody looks.
-pub(crate) type Keys = BTreeMap<Box<[u8]>, Sequence>;
+/// The keys in use. Both fields have the same entries.
+#[derive(Debug, Default)]
+pub(crate) struct Keys {
+    digests: SortedSet<KeyDigest>,
+    by_message: SequenceMap<KeyDigest>,
+}
+
+impl Keys {
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.digests.memory_bytes() + self.by_message.memory_bytes()
+    }
+}
 
 impl Machine {
-    fn message_key(&self, message: &Message) -> Option<Box<[u8]>> {
-        self.settings.rule(|limits| limits.unique).and_then(|KeyOf(key_of)| key_of(message))
+    /// Registers the key of a message, if it has one. Returns `false` if another message has that key.
+    pub(crate) fn claim_key(&mut self, sequence: Sequence, message: &Message) -> bool {
+        let Some(digest) = self.settings.rule(|limits| limits.unique).and_then(|KeyOf(key_of)| key_of(message)) else {
+            return true;
+        };
+        let is_leaving = self.slots.get(sequence.0).is_some_and(|slot| slot.state == State::Leaving);
+        let keys = &mut self.need_upkeep().keys;
+        if is_leaving || keys.by_message.get(sequence.0).is_some() {
+            return true;
+        }
+        let is_free = keys.digests.first_from(digest) != Some(digest);
+        if is_free {
+            keys.digests.insert(digest);
+            keys.by_message.insert(sequence.0, digest);
+        }
+        is_free
     }
 
-    /// A message has just come, or came back from disk. If an earlier one with its key is there, it goes again.
-    pub(crate) fn refuse_duplicate(&mut self, sequence: Sequence) {
-        let Some(KeyOf(key_of)) = self.settings.rule(|limits| limits.unique) else { return };
-        let slot = self.live.get(sequence).expect("the entry was inserted above");
-        let (Some(key), is_ready) = (key_of(&slot.message), slot.state == State::Ready) else { return };
-        let state_of = |other: Sequence| self.live.get(other).map(|slot| slot.state);
-        let earlier = self.timers.as_ref().and_then(|timers| state_of(*timers.keys.get(&key)?));
-        if is_ready && matches!(earlier, Some(State::Ready | State::Delayed | State::Out(_))) {
-            self.leave_line(sequence);
-            self.discard(sequence);
-        } else {
-            self.need_upkeep().keys.insert(key, sequence);
+    #[inline(always)]
+    pub(crate) fn release_key(&mut self, sequence: Sequence) {
+        if let Some(upkeep) = &mut self.upkeep
+            && let Some(digest) = upkeep.keys.by_message.remove(sequence.0)
+        {
+            upkeep.keys.digests.remove(digest);
         }
     }
 
-    /// A message is not there any more.
-    pub(crate) fn forget_key(&mut self, message: &Message, sequence: Sequence) {
-        if let Some(key) = self.message_key(message)
-            && let Some(timers) = &mut self.timers
-            && timers.keys.get(&key) == Some(&sequence)
-        {
-            timers.keys.remove(&key);
+    pub(crate) fn release_keys_within(&mut self, mut first: u64, last: u64) {
+        while let Some(number) = self.upkeep.as_ref().and_then(|it| it.keys.by_message.first_within(first, last)) {
+            self.release_key(Sequence(number));
+            first = number + 1;
         }
     }
 }

@@ -110,7 +110,7 @@ impl Machine {
         admission: &mut A,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let (is_empty, next_sequence) = (self.ready == 0 && !self.is_cold(), self.next_sequence());
+        let (is_empty, next_sequence) = (self.ready.len() == 0 && self.is_prepared(), self.next_sequence());
         let Some(early) = self.early.as_mut().filter(|early| is_empty && early.returned == 0) else { return false };
         while let Some((_, state)) = early.proposed.get_mut(early.delivered)
             && let State::Waiting(message, expires_at) = state

@@ -32,6 +32,29 @@ impl Intervals {
         }
     }
 
+    /// Removes all numbers, and keeps room for at most `capacity` intervals.
+    pub(crate) fn clear(&mut self, capacity: usize) {
+        self.runs.clear();
+        self.runs.shrink_to(capacity);
+    }
+
+    /// The same numbers in ascending order, each once.
+    pub(crate) fn sorted(&self) -> Self {
+        let mut runs = self.runs.clone();
+        runs.sort();
+        runs.dedup_by(|next, kept| {
+            let touches = next.0 <= kept.1.saturating_add(1);
+            kept.1 = if touches { kept.1.max(next.1) } else { kept.1 };
+            touches
+        });
+        Self { runs }
+    }
+
+    /// Whether a [sorted](Self::sorted) list contains a number.
+    pub(crate) fn contains_sorted(&self, Sequence(number): Sequence) -> bool {
+        self.runs.get(self.runs.partition_point(|&(_, last)| last < number)).is_some_and(|&(first, _)| first <= number)
+    }
+
     /// How many intervals there are: what the list costs to hold or to send.
     #[must_use]
     pub fn runs(&self) -> &[(u64, u64)] {

@@ -3,66 +3,74 @@
 //! A [`Shard`] owns many queues, each a [`Machine`]. It receives a [`Batch`] of [`Op`]s and returns [`Effect`]s, such
 //! as deliveries and replies, for its task to perform.
 //!
-//! A machine's state has two parts:
+//! A machine's state has three layers:
 //!
-//! - *Replicated state*: the live messages, their order and their delivery counts. Only [`Machine::enqueue`] and
-//!   [`Machine::remove`] change it. In a durable shard they run after the op is committed.
-//! - *Leader-local state*: consumers, credit, and which messages are ready or delivered. It changes immediately
-//!   ([`Machine::settle`], [`Machine::attach`], [`Machine::pump`]), and a new leader rebuilds it.
+//! - *Replicated state*: the live messages, their locations on disk (`locations.rs`) and their returns. In a durable shard, it
+//!   changes when an entry is committed.
+//! - *Leader-local state*: consumers, the order of the ready messages (`ready.rs`), and a slot (`slot.rs`) for each message that is
+//!   cached, is not ready or has its own lane. It changes immediately, and a new leader rebuilds it.
+//! - *The cache*: message bodies (`cache.rs`). Any body can be evicted, and is read again when it is needed. A non-durable queue
+//!   spills a body before it evicts it.
 //!
-//! A message's sequence number never changes. Messages at and above the *cursor* have never been delivered. Requeued
-//! messages are in a separate index that is served first, so they keep their original order. Messages with a
-//! non-default priority are in that index too (`order.rs`).
-//!
-//! Time is an input: the task calls [`Shard::set_now`] before each turn, and each logged message has its publish time.
-//! The leader decides on expiry and length limits (`timers_and_limits.rs`) and records the results as removals.
+//! Time is an input: the task calls [`Shard::set_now`] before each turn, and each logged message has its publish time. Long work
+//! pauses at the end of a time slice and continues in the next turn (`host.rs`).
 
 mod adoption;
 mod annotations;
-mod cold;
+mod cache;
+mod chunk;
+mod chunk_page;
+mod collections;
 mod consumers;
+mod dead_letters;
+mod delivery;
 mod duplicates;
 mod early;
-mod interval_set;
+mod expiry;
+mod holders;
+mod host;
 mod intervals;
-mod line;
-mod live;
+mod locations;
 mod look;
 mod machine;
 mod message;
 mod op;
-mod order;
-mod paging;
 mod picking;
+mod preparation;
+mod ready;
 mod reservation;
 mod returns;
 mod role_change;
 mod settings;
 mod shard;
+mod slot;
+mod storage;
 mod tally;
-mod timers_and_limits;
+mod upkeep;
+mod usage;
 
 pub use adoption::Holding;
 pub use annotations::{AnnotationRules, Annotations, MAX_ANNOTATION_BYTES, MAX_ANNOTATION_BYTES_OF_QUEUE};
-pub use cold::{Chunk, ChunkKind, Marks, Release};
+pub use chunk::{Chunk, ChunkKind, Marks, Place, Release};
 pub use consumers::ConsumerSpec;
-pub use duplicates::KeyOf;
+pub use dead_letters::{LETTER_BYTES_IN_FLIGHT, LETTERS_IN_FLIGHT};
+pub use delivery::AttachRefused;
+pub use duplicates::{KeyDigest, KeyOf};
 pub use early::Origin;
+pub use host::{Admission, LoadedMessage, SpilledMessage};
 pub use intervals::Intervals;
-pub use live::Place;
-pub use look::{Lifetimes, Look, Seen, Sight, Standing};
-pub use machine::{Admission, AttachRefused, Journal, Machine, Paged};
+pub use look::{Lifetimes, Look, Outline, Seen, Sight, Standing};
+pub use machine::{Journal, Machine};
 pub use message::{Message, MessageRef, Stamp};
 pub use op::{
     Batch, ConsumerId, Counts, Delivery, Effect, Enqueue, GetReply, Letter, Op, Outcome, Reason, Reply, Targets, Token,
 };
 pub use reservation::Reserved;
 pub use returns::{Attempts, Return, Returned};
-pub use role_change::{FailoverTimeouts, Locate};
+pub use role_change::FailoverTimeouts;
 pub use settings::{ConsumerStrategy, Order, Overflow, Priorities, QueueLimits, Retry, RetryOf, Settings};
-pub use shard::{CommittedMessage, MemoryChange, Shard, Taken};
+pub use shard::{CommittedMessage, Shard, Taken};
 pub use tally::{Figures, Tally};
-pub use timers_and_limits::LETTERS_IN_FLIGHT;
 
 /// The identity of a queue: the metadata index of its creation, so a re-declared name is never the old queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

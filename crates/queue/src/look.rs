@@ -1,93 +1,109 @@
-//! Looking at the messages of a queue without taking them: nothing is handed out, marked, reordered or brought back from disk.
+//! Browsing the messages of a queue. It delivers nothing, changes no state and does not use the cache.
 //!
-//! A look is a step of bounded length, so that the queue's shard goes on with its clients between two of them. What is on disk only is answered as
-//! places ([`Chunk`]): the caller reads them, beside the shard. Between two steps messages come and go. None is seen twice, because a
-//! message keeps its sequence for life.
+//! Browsing proceeds in bounded steps, so the shard serves its clients in between. A step returns the locations of evicted messages,
+//! and the caller reads them. No message is seen twice, because sequence numbers are permanent.
 
-use crate::cold::Chunk;
-use crate::live::{Slot, State};
-use crate::{ConsumerId, Machine, Message, QueueId, Sequence, Shard, Stamp};
+use crate::slot::State;
+use crate::{Annotations, Chunk, ConsumerId, Machine, Message, QueueId, Sequence, Shard, Stamp};
 
-/// Places for messages that are looked at in one step: some dozens of microseconds.
-const STEP_PLACES: usize = 1000;
-/// Chunks of the part on disk that one step answers.
-const STEP_CHUNKS: usize = 64;
+/// A step ends after this many messages, or at the end of the chunk that exceeds it.
+const STEP_MESSAGES: usize = 1000;
+/// A step ends after chunks of this many bytes that the caller has to read.
+const STEP_DISK_BYTES: u64 = 4 << 20;
 
-/// Who has a message that is seen.
+/// The state of a browsed message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Ready: it can be delivered.
+    /// It can be delivered.
     Ready,
-    /// Delayed: it came back and is held back for a while.
+    /// It was requeued and waits for its retry.
     Delayed,
-    /// A consumer, or a channel that got it.
+    /// It is unacknowledged.
     Out(ConsumerId),
-    /// Leaving: it is on its way as a dead letter.
+    /// It is being dead-lettered.
     Leaving,
 }
 
-/// A message in memory, as it was when somebody looked.
+/// A browsed message.
 #[derive(Clone, Debug)]
 pub struct Sight {
-    /// Its place in the queue.
+    /// Its sequence number.
     pub sequence: Sequence,
-    /// Who has it.
+    /// Its state.
     pub standing: Standing,
-    /// It may have been seen by a consumer before.
+    /// A client may have received it before.
     pub redelivered: bool,
-    /// What it said when it entered.
+    /// Its enqueue time, TTL and priority.
     pub stamp: Stamp,
-    /// The message, which shares its memory with the queue.
+    /// The message with its annotations.
     pub message: Message,
 }
 
-/// A part of what is seen, in the order of the sequences.
+/// A browsed message without the parts that are on disk.
+#[derive(Clone, Debug)]
+pub struct Outline {
+    /// Its sequence number.
+    pub sequence: Sequence,
+    standing: Standing,
+    redelivered: bool,
+    annotations: Option<Annotations>,
+}
+
+impl Outline {
+    /// Adds the parts that are on disk.
+    #[must_use]
+    pub fn complete(&self, message: Message, stamp: Stamp) -> Sight {
+        let Self { sequence, standing, redelivered, .. } = *self;
+        let annotated = self.annotations.as_ref().map(|added| (added.rules.apply)(&message, &added.bytes));
+        Sight { sequence, standing, redelivered, stamp, message: annotated.unwrap_or(message) }
+    }
+}
+
+/// A part of a step. The parts are in sequence order.
 #[derive(Clone, Debug)]
 pub enum Seen {
-    /// A message in memory.
+    /// A cached message.
     Here(Sight),
-    /// Messages that are on disk only: all of them are ready.
+    /// Messages that the caller has to read.
     OnDisk {
-        /// Where they lie.
+        /// Their location.
         chunk: Chunk,
-        /// Which of the chunk's numbers are alive, from where the look began.
-        alive: Vec<(u64, u64)>,
+        /// The messages in sequence order, at least one.
+        messages: Vec<Outline>,
     },
 }
 
-/// How long messages of a queue live.
+/// What decides when the messages of a queue expire.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lifetimes {
-    /// The queue's own time to live, in milliseconds.
+    /// The queue's message TTL in milliseconds.
     pub(crate) ttl_ms: Option<u64>,
-    /// Messages below this were there when the node took the queue over, at this time in milliseconds since 1970.
+    /// The next sequence number, and the time, when this node became the queue's leader.
     pub(crate) begun: (Sequence, u64),
 }
 
 impl Lifetimes {
-    /// When a message expires, in milliseconds since 1970.
+    /// When a message expires, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn deadline(&self, sequence: Sequence, mut stamp: Stamp) -> Option<u64> {
         let (end, begun_ms) = self.begun;
         if sequence < end {
-            // The clock that gave it its time may have been ahead: it did not come after the queue was taken over.
+            // The clock of an earlier leader may have been ahead.
             stamp.enqueued_at_ms = stamp.enqueued_at_ms.min(begun_ms);
         }
         stamp.deadline(self.ttl_ms)
     }
 }
 
-/// One step.
+/// One step of browsing.
 #[derive(Clone, Debug, Default)]
 pub struct Look {
-    /// What was seen.
+    /// The messages.
     pub seen: Vec<Seen>,
-    /// Where the next step begins; `None`: there is nothing more.
+    /// Where the next step begins; `None` at the end of the queue.
     pub next: Option<Sequence>,
-    /// When messages expire.
+    /// When the messages expire.
     pub lifetimes: Lifetimes,
-    /// What is on disk only and below this may have been seen by a consumer before.
-    pub marked: Sequence,
     /// The number that the next message will get.
     pub end: Sequence,
 }
@@ -97,73 +113,58 @@ impl Machine {
         Lifetimes { ttl_ms: self.settings.rule(|limits| limits.message_ttl_ms), begun: self.begun }
     }
 
-    /// Looks at messages from a sequence on, as far as one step goes.
+    /// Browses one step, beginning at a sequence number.
     #[must_use]
     pub fn look(&self, from: Sequence) -> Look {
-        let mut look = Look {
-            lifetimes: self.lifetimes(),
-            marked: self.reservation.marked,
-            end: self.next_sequence(),
-            ..Look::default()
-        };
-        let mut places = STEP_PLACES;
-        for (number, slot) in self.live.slots_from(from.0) {
-            let Some(left) = places.checked_sub(1) else {
-                look.next = Some(Sequence(number));
-                return look;
-            };
-            places = left;
-            look.seen.extend(slot.and_then(|slot| self.sight(number, slot)));
+        let mut look = Look { lifetimes: self.lifetimes(), end: self.next, ..Look::default() };
+        let (mut visited, mut disk_bytes) = (0, 0);
+        for chunk in self.chunks_from(from.0) {
+            let first = chunk.first.max(from.0);
+            if visited >= STEP_MESSAGES || disk_bytes >= STEP_DISK_BYTES {
+                return Look { next: Some(Sequence(first)), ..look };
+            }
+            let live = self.locations.live().within(first, chunk.end() - 1).flat_map(|(first, last)| first..=last);
+            let messages: Vec<Outline> = live.inspect(|_| visited += 1).filter_map(|it| self.outline(it)).collect();
+            if let Some(cached) = messages.iter().map(|outline| self.sight(outline)).collect::<Option<Vec<_>>>() {
+                look.seen.extend(cached);
+            } else {
+                disk_bytes += u64::from(chunk.bytes);
+                look.seen.push(Seen::OnDisk { chunk, messages });
+            }
         }
-        look.next = self.look_at_cold(from.0.max(self.live.next_sequence().0), places, &mut look.seen);
+        for (number, _) in self.bodies.range(self.stored_below.max(from.0), u64::MAX) {
+            if visited >= STEP_MESSAGES {
+                return Look { next: Some(Sequence(number)), ..look };
+            }
+            visited += 1;
+            look.seen.extend(self.outline(number).and_then(|outline| self.sight(&outline)));
+        }
         look
     }
 
-    /// The part of the queue in which messages are on disk only, but for some. Returns where to go on.
-    fn look_at_cold(&self, from: u64, mut places: usize, seen: &mut Vec<Seen>) -> Option<Sequence> {
-        let mut chunks = STEP_CHUNKS;
-        for chunk in self.cold.chunks_from(from) {
-            let first = chunk.first.max(from);
-            if !chunk.is_held() {
-                let (Some(left), Some(left_chunks)) = (places.checked_sub(1), chunks.checked_sub(1)) else {
-                    return Some(Sequence(first));
-                };
-                (places, chunks) = (left, left_chunks);
-                // What was purged is only waiting for its removal.
-                if chunk.first >= self.purged_up_to {
-                    let alive = self.cold.removed().gaps_within(first, chunk.end() - 1);
-                    seen.push(Seen::OnDisk { chunk: *chunk, alive });
-                }
-                continue;
-            }
-            for number in first..chunk.end() {
-                let Some(left) = places.checked_sub(1) else { return Some(Sequence(number)) };
-                places = left;
-                seen.extend(self.live.get(Sequence(number)).and_then(|slot| self.sight(number, slot)));
-            }
-        }
-        None
-    }
-}
-
-impl Machine {
-    /// What is seen of a message in memory: nothing, if it was settled and only waits for its removal.
-    fn sight(&self, number: u64, slot: &Slot) -> Option<Seen> {
-        let standing = match slot.state {
-            State::Ready => Standing::Ready,
-            State::Delayed => Standing::Delayed,
-            State::Out(holder) => Standing::Out(holder),
-            State::Leaving => Standing::Leaving,
-            State::Settled => return None,
+    /// Returns `None` for a settled message.
+    fn outline(&self, number: u64) -> Option<Outline> {
+        let (sequence, slot) = (Sequence(number), self.slots.get(number));
+        let standing = match slot.map(|slot| (slot.state, slot.holder)) {
+            None if !self.contains(sequence) => return None,
+            None | Some((State::Ready, _)) => Standing::Ready,
+            Some((State::Delayed, _)) => Standing::Delayed,
+            Some((State::Held, holder)) => Standing::Out(self.holders.id(holder)),
+            Some((State::Leaving, _)) => Standing::Leaving,
         };
-        let sequence = Sequence(number);
-        let message = self.annotated(sequence).unwrap_or_else(|| slot.message.clone());
-        Some(Seen::Here(Sight { sequence, standing, redelivered: slot.redelivered, stamp: slot.stamp, message }))
+        let annotations = self.returns.annotations().and_then(|all| all.get(sequence)).cloned();
+        Some(Outline { sequence, standing, redelivered: self.is_redelivered(sequence, slot), annotations })
+    }
+
+    /// Returns `None` if the body is not cached.
+    fn sight(&self, outline: &Outline) -> Option<Seen> {
+        let (message, slot) = (self.cached(outline.sequence)?, self.slots.get(outline.sequence.0)?);
+        Some(Seen::Here(outline.complete(message.clone(), slot.stamp())))
     }
 }
 
 impl Shard {
-    /// Looks at messages of a queue, as [`Machine::look`]. `None`: there is no such queue.
+    /// [`Machine::look`] for one of the queues. Returns `None` if the queue does not exist.
     #[must_use]
     pub fn look(&self, queue: QueueId, from: Sequence) -> Option<Look> {
         self.queue(queue).map(|machine| machine.look(from))
@@ -180,7 +181,7 @@ mod tests {
     fn queue(messages: u64) -> Machine {
         let mut machine = Machine::new(QueueId(1), Settings::default());
         for number in 0..messages {
-            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", &number.to_be_bytes()), Stamp::default(), None);
+            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", &number.to_be_bytes()), Stamp::default(), 0);
         }
         machine
     }

@@ -1,163 +1,173 @@
-//! One queue: its messages, its consumers, and who gets what.
+//! The state of one queue, and how messages enter and leave it.
 
-use std::collections::BTreeSet;
-
-use crate::cold::{Chunk, Cold, Release};
+use crate::cache::Body;
+use crate::collections::SequenceMap;
 use crate::consumers::Consumers;
 use crate::early::Early;
-use crate::line::{Key, Line};
-use crate::live::{Live, Place, Slot, State};
+use crate::holders::Holders;
+use crate::locations::Locations;
+use crate::ready::Ready;
 use crate::reservation::{Reservation, Reserved};
 use crate::returns::Returns;
-use crate::timers_and_limits::TimersAndLimits;
+use crate::slot::{Slot, State};
+use crate::upkeep::Upkeep;
 use crate::{
-    Annotations, ConsumerId, ConsumerSpec, ConsumerStrategy, Counts, Delivery, Effect, GetReply, Intervals, Message,
-    Outcome, QueueId, Reason, Return, Sequence, Settings, Stamp, Tally,
+    Annotations, Chunk, Counts, Intervals, Message, QueueId, Reason, Release, Return, Sequence, Settings, Stamp, Tally,
 };
 
-/// What a durable queue wants in its log.
+/// The changes of a durable queue that are not in the log yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Journal {
-    /// Messages that are settled: to be removed.
+    /// Settled messages, which are to be removed.
     pub removed: Intervals,
-    /// Messages that came back, in a queue that tracks returns, in order.
+    /// Requeued messages in the order of their return, in a queue that tracks returns.
     pub returned: Vec<Return>,
-    /// What consumers have added to messages.
+    /// Annotations that consumers have added.
     pub annotated: Vec<(Annotations, Intervals)>,
-    /// Messages that leave as dead letters, and why.
+    /// Messages that are being dead-lettered, with the reason.
     pub leaving: Vec<(Reason, Intervals)>,
-    /// The queue counts as used until this time, in milliseconds since 1970; [`Journal::IN_USE`]: until somebody says otherwise.
+    /// The queue counts as used until this time in milliseconds since the Unix epoch, or [`Journal::IN_USE`].
     pub used_until_ms: Option<u64>,
-    /// How far messages may be handed out; `None`: as before.
+    /// The new range of messages that may be delivered.
     pub reserved: Option<Reserved>,
 }
 
 impl Journal {
-    /// A queue has consumers, which are a use of it.
+    /// The queue has consumers, so it counts as used until further notice.
     pub const IN_USE: u64 = u64::MAX;
     /// The queue's leader has deleted it. Final: no later use replaces it.
     pub const DELETED: u64 = u64::MAX - 1;
 
-    /// Whether somebody waits for it.
+    /// Whether a consumer waits for it.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         self.reserved.is_some_and(|reserved| reserved.is_urgent)
     }
 }
 
-/// A message that was brought back from disk, and where it lies there.
-#[derive(Clone, Debug)]
-pub struct Paged {
-    /// The message.
-    pub message: Message,
-    /// Its place.
-    pub place: Place,
-    /// What it said when it entered.
-    pub stamp: Stamp,
-}
-
-/// Decides, at the moment of delivery, whether a consumer's connection can take one more message. This is how a slow reader
-/// stops its deliveries: bytes wait in the queue, not in front of its socket.
-pub trait Admission {
-    /// Whether `consumer` may be given a message of `bytes`. After a `false` the consumer gets nothing until it is resumed.
-    fn admit(&mut self, consumer: ConsumerId, bytes: usize) -> bool;
-
-    /// Whether other queues have their turn after the message that was just admitted: its consumer shares a limit with consumers of these.
-    fn is_others_turn(&self) -> bool {
-        false
-    }
-
-    /// Reads a chunk of a durable queue back from disk: all messages that its entry brought for the queue, in order; `None` among them
-    /// stands for one that is lost. `None` in place of all says nothing about them: the disk cannot be read at present, and is asked again.
-    /// Queues in memory have no chunks.
-    fn read_chunk(&mut self, _queue: QueueId, _chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
-        Some(Vec::new())
-    }
-}
-
-/// Why a consumer cannot be attached: another one, or this one, wants the queue for itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AttachRefused;
-
 /// A queue.
 ///
-/// Invariants:
-/// - `line` holds the `Ready` messages that do not simply follow each other from `cursor` on (`order.rs`);
-/// - `ready` and `unacked` count the `Ready` and the `Out` messages in memory, `ready_bytes` the bodies of the `Ready` ones;
-/// - what is cold follows what is in memory and was not handed out since the node started; below `purged_up_to` it is settled.
+/// A message has up to three independent parts: a location, a slot and a cached body.
+///
+/// - An unsettled message has a slot, or else it is *unindexed*: it is in the normal lane and has a location.
+/// - An unsettled message has a location or a cached body. With a location, its body can be evicted in any state.
+/// - A settled message has only a location, until its removal is applied.
 #[derive(Debug)]
 pub struct Machine {
     pub(crate) id: QueueId,
     pub(crate) settings: Settings,
-    pub(crate) live: Live,
-    /// No message below was never handed out, but for those in the line.
-    pub(crate) cursor: Sequence,
-    pub(crate) line: Line,
-    pub(crate) ready: u64,
+    /// The number of the next message. It is higher than any number that was ever used.
+    pub(crate) next: Sequence,
+    pub(crate) locations: Locations,
+    /// Messages below this number have a location, and the others have none. It is `u64::MAX` in a durable queue.
+    pub(crate) stored_below: u64,
+    /// File and offset of the log entry that had the last message, and how many messages it has had so far.
+    last_entry: (u64, u32, u32),
+    pub(crate) slots: SequenceMap<Slot>,
+    /// Each has a slot that is not estimated.
+    pub(crate) bodies: SequenceMap<Body>,
+    /// The total length of the bodies in `bodies`.
+    pub(crate) cached_bytes: u64,
+    /// The unindexed messages, and the slots in the state `Ready`.
+    pub(crate) ready: Ready,
+    /// The body bytes of the slots in the state `Ready`.
     pub(crate) ready_bytes: u64,
+    pub(crate) unindexed: Unindexed,
+    /// Lists each slot in the state `Held` under its holder.
+    pub(crate) holders: Holders,
+    /// The number of slots in the state `Held`, and their body bytes.
     pub(crate) unacked: u64,
     pub(crate) unacked_bytes: u64,
-    pub(crate) tally: Tally,
+    /// Every message that this leader has delivered is below this number.
+    pub(crate) delivered_below: Sequence,
     pub(crate) consumers: Consumers,
-    pub(crate) cold: Cold,
     pub(crate) returns: Returns,
-    /// What more there is to do; most queues have none.
-    pub(crate) timers: Option<Box<TimersAndLimits>>,
-    /// Cold messages below this were purged and wait for their removal.
-    pub(crate) purged_up_to: u64,
+    /// Exists once the queue has needed more than delivery. Most queues never do.
+    pub(crate) upkeep: Option<Box<Upkeep>>,
     pub(crate) reservation: Reservation,
+    /// In a non-durable queue, only `removed` is used. It lists spilled messages until the end of the turn.
     pub(crate) journal: Journal,
-    /// Messages below this were here when the node took the queue over, at this time in milliseconds since 1970.
+    /// The value of `next`, and the time, when this node became the queue's leader.
     pub(crate) begun: (Sequence, u64),
-    /// The log entry that brought the last message, and how many it brought so far.
-    pub(crate) last_entry: (u64, u32, u32),
-    /// Set once the queue has been allowed to deliver before the sync.
+    /// Exists once the queue has been allowed to deliver before the sync.
     pub(crate) early: Option<Box<Early>>,
+    pub(crate) tally: Tally,
+    /// The oldest message when the figures were last taken, and its timestamp property.
+    pub(crate) head_timestamp: Option<(Sequence, Option<u64>)>,
+}
+
+/// The size of the unindexed messages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Unindexed {
+    pub(crate) count: u64,
+    /// Their body bytes. It can be an estimate after a leader change or compaction, and is zero when `count` is.
+    pub(crate) bytes: u64,
+}
+
+impl Unindexed {
+    #[inline]
+    pub(crate) fn add(&mut self, count: u64, bytes: u64) {
+        (self.count, self.bytes) = (self.count + count, self.bytes.saturating_add(bytes));
+    }
+
+    pub(crate) fn subtract(&mut self, count: u64, bytes: u64) {
+        self.count -= count;
+        self.bytes = if self.count == 0 { 0 } else { self.bytes.saturating_sub(bytes) };
+    }
 }
 
 impl Machine {
     /// An empty queue.
     #[must_use]
     pub fn new(id: QueueId, settings: Settings) -> Self {
-        let consumers = Consumers::new(settings.consumer_strategy);
-        let timers = settings.need_upkeep().then(Box::default);
-        let reservation = Reservation::new(&settings);
         Self {
             id,
-            settings,
-            live: Live::default(),
-            cursor: Sequence(0),
-            line: Line::default(),
-            ready: 0,
+            next: Sequence(0),
+            locations: Locations::default(),
+            stored_below: if settings.durable { u64::MAX } else { 0 },
+            last_entry: (0, 0, 0),
+            slots: SequenceMap::default(),
+            bodies: SequenceMap::default(),
+            cached_bytes: 0,
+            ready: Ready::new(&settings),
             ready_bytes: 0,
+            unindexed: Unindexed::default(),
+            holders: Holders::default(),
             unacked: 0,
             unacked_bytes: 0,
-            tally: Tally::default(),
-            consumers,
-            cold: Cold::default(),
+            delivered_below: Sequence(0),
+            consumers: Consumers::new(settings.consumer_strategy),
             returns: Returns::default(),
-            timers,
-            purged_up_to: 0,
-            reservation,
+            upkeep: settings.need_upkeep().then(Box::default),
+            reservation: Reservation::new(&settings),
             journal: Journal::default(),
             begun: (Sequence(0), 0),
-            last_entry: (0, 0, 0),
             early: None,
+            tally: Tally::default(),
+            head_timestamp: None,
+            settings,
         }
     }
 
-    /// How it behaves.
+    /// The queue's settings.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Ready messages, unacked messages and consumers.
+    /// The number that the next message will get.
+    #[must_use]
+    pub fn next_sequence(&self) -> Sequence {
+        self.next
+    }
+
+    /// The numbers of messages and consumers.
     #[must_use]
     pub fn counts(&self) -> Counts {
+        let requeuing = self.requeuing();
         Counts {
-            ready: self.ready + self.cold_ready(),
-            unacked: self.unacked + self.cold.picks.out().count() as u64,
+            ready: self.ready.len() + requeuing,
+            unacked: self.unacked - requeuing,
             consumers: u32::try_from(self.consumers.len()).unwrap_or(u32::MAX),
             delayed: self.delayed() + self.letters(),
             active: self.consumers.active(),
@@ -165,422 +175,215 @@ impl Machine {
         }
     }
 
-    /// Whether there is something to deliver and somebody who can take it.
-    #[must_use]
-    pub fn can_deliver(&self) -> bool {
-        self.ready + self.cold_ready() > 0 && self.consumers.next().is_some()
-    }
-
-    /// Whether a message that comes now would be delivered at once: then it need not go to disk only, whatever the budget says.
-    #[must_use]
-    pub fn has_waiting_consumer(&self) -> bool {
-        self.ready == 0 && self.cold.is_empty() && self.consumers.next().is_some()
-    }
-
-    // ---- replicated state -------------------------------------------------------------------------------------------
-
-    /// Puts a message at the end, in memory. While there is a cold part only those do that [`stand out`](Machine::stands_out); for others see
-    /// [`Machine::enqueue_cold`].
-    pub fn enqueue(&mut self, message: Message, stamp: Stamp, place: Option<Place>) -> Sequence {
-        if stamp.ttl_ms != Stamp::NO_TTL {
-            self.need_upkeep();
-        }
-        self.tally.published += 1;
-        let slot = Slot { message, state: State::Ready, redelivered: false, stamp, place };
-        if !self.is_cold() && !self.stands_out(&stamp) {
-            // The common case: it goes when all before it have.
-            self.ready += 1;
-            self.ready_bytes += slot.message.body_len() as u64;
-            return self.live.push(slot);
-        }
-        debug_assert!(self.stands_out(&stamp), "in-memory messages precede those on disk");
-        let sequence = self.put_last(slot);
-        self.line_up(sequence);
-        self.refuse_duplicate(sequence);
-        sequence
-    }
-
-    /// Gives a message the next number, and a place in memory wherever those before it are.
-    pub(crate) fn put_last(&mut self, slot: Slot) -> Sequence {
-        let sequence = self.next_sequence();
-        if self.is_cold() {
-            self.cold.push_held();
-        }
-        self.live.put(sequence, slot);
-        sequence
-    }
-
-    /// All messages of this queue are in memory: it has to know them all.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.settings.rule(|limits| limits.unique).is_some()
-    }
-
-    /// The number that the next message will get.
-    #[must_use]
-    pub fn next_sequence(&self) -> Sequence {
-        self.cold.end().map_or(self.live.next_sequence(), Sequence)
-    }
-
-    /// Takes messages out, whatever their state, and says which bytes on disk are needed no more. Returns how many bytes of
-    /// memory they had.
-    pub fn remove(&mut self, sequences: &Intervals, releases: &mut Vec<Release>) -> u64 {
-        let mut bytes = 0;
-        let mut ahead = Vec::new();
-        for &(first, last) in sequences.runs() {
-            let cold_from = self.live.next_sequence().0;
-            for sequence in first..=last.min(cold_from.saturating_sub(1)) {
-                bytes += self.remove_one(Sequence(sequence), releases);
-            }
-            if last >= cold_from {
-                let first = first.max(cold_from);
-                ahead.extend(self.live.ahead_within(first, last));
-                for sequence in ahead.drain(..) {
-                    bytes += self.remove_one(sequence, releases);
-                }
-                self.cold.remove(first, last);
-                self.returns.forget_within(first, last);
-            }
-        }
-        self.drop_dead_chunks(releases);
-        bytes
-    }
-
-    fn remove_one(&mut self, sequence: Sequence, releases: &mut Vec<Release>) -> u64 {
-        let Some(slot) = self.live.remove(sequence) else { return 0 };
-        if self.settings.limits.is_some() {
-            self.forget_key(&slot.message, sequence);
-        }
-        let bytes = slot.message.len() as u64;
-        if let Some(place) = slot.place {
-            // Neighbours mostly lie in the same file, and each release takes a lock of the log.
-            match releases.last_mut().filter(|last| last.file == place.file && !last.lost) {
-                Some(last) => (last.bytes, last.messages) = (last.bytes + bytes, last.messages + 1),
-                None => releases.push(Release { file: place.file, bytes, messages: 1, lost: false }),
-            }
-        }
-        match slot.state {
-            State::Out(consumer) => {
-                self.unacked -= 1;
-                self.unacked_bytes -= slot.message.body_len() as u64;
-                self.consumers.credit(consumer, 1);
-            }
-            State::Delayed => self.forget_delayed(sequence),
-            State::Ready => drop(self.forget_ready(sequence, &slot.stamp, slot.message.body_len())),
-            State::Settled | State::Leaving => {}
-        }
-        self.returns.forget(sequence);
-        bytes
-    }
-
-    /// The queue is deleted: says what it needs no more, and how many bytes of memory it had.
-    pub fn forget_all(&mut self, releases: &mut Vec<Release>) -> u64 {
-        let mut bytes = 0;
-        for (_, slot) in self.live.iter() {
-            bytes += slot.message.len() as u64;
-            releases.extend(slot.release());
-        }
-        releases.extend(self.cold_chunks().map(Chunk::release));
-        bytes
-    }
-
-    /// What is to be written to the log since the last call.
+    /// Takes the changes that are to be logged.
     pub fn take_journal(&mut self) -> Journal {
         std::mem::take(&mut self.journal)
     }
 
-    /// A message in memory, its place and whether it was handed out before: for snapshots and moves.
-    pub fn messages(&self) -> impl Iterator<Item = (Sequence, &Message, Option<Place>, Stamp)> {
-        self.live.iter().map(|(sequence, slot)| (sequence, &slot.message, slot.place, slot.stamp))
-    }
+    // ---- entering ---------------------------------------------------------------------------------------------------
 
-    // ---- leader-local state -----------------------------------------------------------------------------------------
-
-    /// Settles deliveries that are out with `consumer`, and answers which of them are now to be removed. Those that go back to the queue
-    /// are not; nor are dead letters, which go when they have arrived. Stale numbers are passed over.
-    pub fn settle(&mut self, consumer: ConsumerId, sequences: &Intervals, outcome: Outcome) -> Intervals {
-        let (settled, count) = self.settle_held(consumer, sequences, outcome);
-        if outcome == Outcome::Ack && !consumer.is_mover() {
-            self.tally.acknowledged += u64::from(count);
-        }
-        self.consumers.credit(consumer, count);
-        settled
-    }
-
-    /// [`Machine::settle`] without the consumer's credit. Also returns the number of deliveries that the consumer held.
+    /// Appends a message to a non-durable queue. `now` is the time of the turn.
     #[inline]
-    pub(crate) fn settle_held(
+    pub fn enqueue(&mut self, message: Message, stamp: Stamp, now: u64) {
+        if stamp.ttl_ms != Stamp::NO_TTL {
+            self.need_upkeep();
+        }
+        self.tally.published += 1;
+        let sequence = self.take_sequence();
+        let slot = Slot::new(stamp, body_bytes(&message));
+        if self.settings.limits.is_some() && !self.claim_key(sequence, &message) {
+            return self.log_removal(sequence);
+        }
+        self.ready.insert(self.key_of(sequence, &slot), sequence);
+        self.ready_bytes += u64::from(slot.body_bytes);
+        self.slots.insert(sequence.0, slot);
+        self.cache(sequence, message, now);
+    }
+
+    /// Appends a committed message to a durable queue. Its body is cached if `may_cache` and no message on disk precedes it,
+    /// or if a consumer waits for it.
+    #[inline]
+    pub(crate) fn enqueue_committed(
         &mut self,
-        consumer: ConsumerId,
-        sequences: &Intervals,
-        outcome: Outcome,
-    ) -> (Intervals, u32) {
-        let mut settled = Intervals::default();
-        let (mut count, mut bytes) = (0, 0);
-        for sequence in sequences.iter() {
-            let Some(slot) = self.live.get_mut(sequence).filter(|slot| slot.state == State::Out(consumer)) else {
-                if self.settle_moved(consumer, sequence, outcome) {
-                    settled.push(sequence);
-                    if self.settings.durable {
-                        self.journal.removed.push(sequence);
-                    }
-                }
-                continue;
-            };
-            count += 1;
-            bytes += slot.message.body_len() as u64;
-            match outcome {
-                Outcome::Discard if self.settings.dead_letters() => self.dispose(sequence, Reason::Rejected),
-                Outcome::Ack | Outcome::Discard => {
-                    slot.state = State::Settled;
-                    settled.push(sequence);
-                    if self.settings.durable {
-                        self.journal.removed.push(sequence);
-                    }
-                }
-                Outcome::Requeue => self.come_back(consumer, sequence, false),
-                Outcome::Fail => self.come_back(consumer, sequence, true),
-            }
+        message: Message,
+        stamp: Stamp,
+        chunk: Chunk,
+        may_cache: bool,
+        now: u64,
+    ) {
+        let has_own_lane = self.settings.limits.is_some() && self.settings.lane_of(&stamp) != self.ready.normal_lane();
+        let is_cached = (may_cache && (has_own_lane || self.unindexed.count == 0))
+            || (self.ready.len() == 0 && self.consumers.next().is_some());
+        let needs_index = has_own_lane || self.settings.rule(|limits| limits.unique).is_some();
+        // A scan in progress indexes the message in its order.
+        if (!is_cached && !needs_index) || self.is_scanning() {
+            return self.enqueue_stored(chunk);
         }
-        self.unacked -= u64::from(count);
-        self.unacked_bytes -= bytes;
-        (settled, count)
-    }
-
-    /// A message was out and is ready again.
-    pub(crate) fn make_ready(&mut self, sequence: Sequence) {
-        let slot = self.live.get_mut(sequence).expect("delivered messages are live");
-        slot.state = State::Ready;
-        slot.redelivered = true;
-        self.line_up(sequence);
-    }
-
-    /// Messages were out with a consumer and never reached it: ready again, and not counted as returned.
-    pub(crate) fn return_lost(&mut self, consumer: ConsumerId, sequences: &[Sequence]) {
-        self.unacked -= sequences.len() as u64;
-        let bodies = sequences.iter().filter_map(|&sequence| self.live.get(sequence));
-        self.unacked_bytes -= bodies.map(|slot| slot.message.body_len() as u64).sum::<u64>();
-        for &sequence in sequences {
-            if consumer.is_mover() { self.settle_down(sequence) } else { self.make_ready(sequence) }
+        let sequence = self.next;
+        self.store(chunk);
+        self.enqueue(message, stamp, now);
+        if !is_cached {
+            self.evict_one(sequence);
         }
-        self.consumers.credit(consumer, u32::try_from(sequences.len()).unwrap_or(u32::MAX));
     }
 
-    /// A message that nobody seemed to have turns out to be with a consumer. Returns whether that was so.
-    pub(crate) fn claim(&mut self, sequence: Sequence, consumer: ConsumerId) -> bool {
-        let Some(slot) = self.live.get(sequence) else { return false };
-        let (stamp, bytes) = (slot.stamp, slot.message.body_len() as u64);
+    /// Appends messages of a log entry to a durable queue without indexing them. `first` and `skip` of the chunk are ignored.
+    #[inline]
+    pub fn enqueue_stored(&mut self, chunk: Chunk) {
+        if chunk.marks.timed {
+            self.need_upkeep();
+        }
+        self.store(chunk);
+        self.tally.published += u64::from(chunk.count);
+        let end = self.next.0 + u64::from(chunk.count);
+        self.ready.normal.insert(self.next.0, end - 1);
+        self.unindexed.add(chunk.count.into(), chunk.body_bytes.into());
+        self.next = Sequence(end);
+    }
+
+    /// Records the location of the next messages.
+    #[inline]
+    pub(crate) fn store(&mut self, chunk: Chunk) {
+        let (file, offset, count) = self.last_entry;
+        let skip = if (file, offset) == (chunk.file, chunk.offset) { count } else { 0 };
+        self.last_entry = (chunk.file, chunk.offset, skip + chunk.count);
+        self.locations.push(Chunk { first: self.next.0, skip, ..chunk });
+    }
+
+    #[inline]
+    pub(crate) fn take_sequence(&mut self) -> Sequence {
+        self.next.0 += 1;
+        Sequence(self.next.0 - 1)
+    }
+
+    // ---- changing state ---------------------------------------------------------------------------------------------
+
+    /// Takes a message out of the lane, timer or holder of its current state. The caller must give it a new state or discard it.
+    #[inline]
+    pub(crate) fn unlink(&mut self, sequence: Sequence) {
+        let slot = *self.slots.get(sequence.0).expect("only indexed messages change their state");
         match slot.state {
-            // It was held back for long enough, but nobody has looked yet.
-            State::Delayed => self.forget_delayed(sequence),
-            State::Ready => self.take_from_anywhere(sequence, &stamp),
-            State::Out(_) | State::Settled | State::Leaving => return false,
-        }
-        self.live.get_mut(sequence).expect("ready messages are live").state = State::Out(consumer);
-        self.unacked += 1;
-        self.unacked_bytes += bytes;
-        true
-    }
-
-    /// A ready message with this stamp is ready no more, though others may go before it; its state is still to be changed.
-    pub(crate) fn take_from_anywhere(&mut self, sequence: Sequence, stamp: &Stamp) {
-        if !self.is_lined(sequence, stamp) && sequence < self.live.next_sequence() {
-            self.move_cursor_over(sequence);
-        }
-        self.take_out(sequence);
-    }
-
-    /// Starts a consumer. Returns its place among all that ever came.
-    ///
-    /// # Errors
-    /// When it or another one wants to be alone, or an exclusive one meets a single active consumer queue.
-    pub fn attach(&mut self, consumer: ConsumerId, spec: ConsumerSpec) -> Result<u64, AttachRefused> {
-        if self.consumers.has_exclusive()
-            || (spec.exclusive
-                && (self.consumers.len() > 0 || self.settings.consumer_strategy != ConsumerStrategy::All))
-        {
-            return Err(AttachRefused);
-        }
-        let arrival = self.consumers.add(consumer, spec);
-        self.reserve_for_consumers();
-        Ok(arrival)
-    }
-
-    /// Tells consumers which one is the single active one now.
-    pub(crate) fn tell_activity(&mut self, effects: &mut Vec<Effect>) {
-        let ready = self.counts().ready;
-        for (consumer, is_active) in self.consumers.take_news().into_iter().zip([false, true]) {
-            let ready = if is_active { ready } else { 0 };
-            effects.extend(consumer.map(|consumer| Effect::Activity { consumer, is_active, ready }));
-        }
-    }
-
-    /// Ends a consumer, or gives back what a holder got. Returns whether a consumer went.
-    pub fn detach(&mut self, consumer: ConsumerId, requeue: bool) -> bool {
-        let held = self.consumers.remove(consumer);
-        if requeue {
-            // A consumer's deliveries are counted, a holder's are not: it has as many as there are.
-            let left = usize::try_from(held.map_or(u64::MAX, u64::from).min(self.unacked)).unwrap_or(usize::MAX);
-            let below = self.live.below(self.out_up_to());
-            let out = below.filter(|(_, slot)| slot.state == State::Out(consumer));
-            let mut bytes = 0;
-            let out = out.take(left).map(|(sequence, slot)| {
-                bytes += slot.message.body_len() as u64;
-                (sequence, slot.stamp)
-            });
-            let out: Vec<(Sequence, Stamp)> = out.collect();
-            self.unacked_bytes -= bytes;
-            // As they were handed out, so they come back.
-            let mut out: Vec<(Key, Sequence)> =
-                out.into_iter().map(|(sequence, stamp)| (self.key_of(sequence, &stamp), sequence)).collect();
-            out.sort_unstable();
-            self.unacked -= out.len() as u64;
-            out.into_iter().for_each(|(_, sequence)| self.come_back(consumer, sequence, true));
-            self.put_back_picks(consumer);
-            self.return_early(consumer, |_| false);
-        }
-        held.is_some()
-    }
-
-    /// The consumers of connections, and whoever else of them holds messages.
-    #[must_use]
-    pub fn holders(&mut self, is_of_one: impl Fn(u64) -> bool) -> Vec<ConsumerId> {
-        let mut holders: BTreeSet<ConsumerId> = self.consumers.ids().collect();
-        holders.extend(self.cold.picks.out().map(|(_, mover)| mover).chain(self.early_holders()));
-        for (_, slot) in self.live.below(self.out_up_to()) {
-            if let State::Out(holder) = slot.state {
-                holders.insert(holder);
+            State::Ready => {
+                self.ready.remove(self.key_of(sequence, &slot), sequence);
+                self.ready_bytes -= u64::from(slot.body_bytes);
             }
-        }
-        holders.into_iter().filter(|holder| is_of_one(holder.connection)).collect()
-    }
-
-    /// The consumers.
-    pub fn consumers(&self) -> impl Iterator<Item = ConsumerId> + '_ {
-        self.consumers.ids()
-    }
-
-    /// A consumer that admission turned away can take messages again.
-    pub fn resume(&mut self, consumer: ConsumerId) {
-        self.consumers.resume(consumer);
-    }
-
-    /// Takes the next message for `holder`, which is not one of the consumers.
-    pub fn get(&mut self, holder: ConsumerId, no_ack: bool) -> Option<GetReply> {
-        let Some(sequence) = self.next_ready().filter(|&sequence| !self.is_stale(sequence)) else {
-            self.tally.got_nothing += 1;
-            return None;
-        };
-        let (attempts, annotated) = (self.attempts(sequence), self.annotated(sequence));
-        let (message, redelivered) = self.hand_out(sequence, holder, no_ack);
-        let message = annotated.unwrap_or(message);
-        self.tally.handed_out(true, no_ack, redelivered);
-        self.reserve_ahead();
-        // What has expired behind it is at the head now, and not among those that are left.
-        self.expire(false);
-        Some(GetReply { queue: self.id, sequence, redelivered, attempts, message, remaining: self.counts().ready })
-    }
-
-    /// Settles all ready messages, and answers which: they are to be removed.
-    pub fn purge(&mut self) -> Intervals {
-        let mut sequences: Intervals = std::mem::take(&mut self.line).into_sequences().collect();
-        self.take_delayed().into_iter().for_each(|sequence| sequences.push(sequence));
-        for sequence in sequences.iter() {
-            self.live.get_mut(sequence).expect("ready messages are live").state = State::Settled;
-        }
-        while let Some(sequence) = self.live.next_at(self.cursor) {
-            let slot = self.live.get_mut(sequence).expect("the entry was found above");
-            if slot.state == State::Ready {
-                slot.state = State::Settled;
-                sequences.push(sequence);
+            State::Delayed => self.cancel_retry(sequence),
+            State::Held => {
+                self.consumers.credit(self.holders.id(slot.holder), 1);
+                self.slot_mut(sequence).state = State::Ready;
+                self.holders.release(slot.holder, 1, &self.slots);
+                (self.unacked, self.unacked_bytes) =
+                    (self.unacked - 1, self.unacked_bytes - u64::from(slot.body_bytes));
             }
-            self.cursor = Sequence(sequence.0 + 1);
+            State::Leaving => self.need_upkeep().letters.body_bytes -= u64::from(slot.body_bytes),
         }
-        for (sequence, slot) in self.live.ahead().filter(|(_, slot)| slot.state == State::Ready) {
-            slot.state = State::Settled;
-            sequences.push(sequence);
-        }
-        self.ready = 0;
-        self.ready_bytes = 0;
-        if let (Some(front), Some(end)) = (self.cold.front(), self.cold.end()) {
-            if front.first >= self.purged_up_to {
-                // Those that are held in memory may be out with somebody.
-                let alive = self.cold.removed().gaps_within(front.first, end - 1);
-                alive.into_iter().for_each(|(first, last)| sequences.push_run(first, last));
-            }
-            self.purged_up_to = end;
-        }
-        if self.settings.durable {
-            sequences.runs().iter().for_each(|&(first, last)| self.journal.removed.push_run(first, last));
-        }
-        sequences
     }
 
-    /// Delivers while there are messages and consumers with room. Returns whether it stopped before that, because it is the turn of other queues.
-    pub fn pump<A: Admission>(&mut self, admission: &mut A, effects: &mut Vec<Effect>) -> bool {
-        let mut is_others_turn = false;
-        while self.ready > 0 && !is_others_turn {
-            let Some(slot) = self.consumers.next() else { break };
-            let Some(sequence) = self.next_ready() else { break };
-            if self.timers.is_some() && self.is_stale(sequence) {
-                self.expire(false);
-                // Of what has expired not all can go now: it is not delivered either.
-                if self.next_ready() == Some(sequence) {
-                    break;
-                }
-                continue;
-            }
-            if !self.reservation.covers(sequence) {
-                self.await_log(sequence);
-                break;
-            }
-            let consumer = self.consumers.get(slot);
-            let (id, no_ack) = (consumer.id, consumer.spec.no_ack);
-            let annotated = self.annotated(sequence);
-            let plain = || self.live.get(sequence).expect("ready messages are live").message.len();
-            let bytes = annotated.as_ref().map_or_else(plain, Message::len);
-            if !admission.admit(id, bytes) {
-                self.consumers.park(slot);
-                continue;
-            }
-            let attempts = self.attempts(sequence);
-            let (message, redelivered) = self.hand_out(sequence, id, no_ack);
-            let message = annotated.unwrap_or(message);
-            self.tally.handed_out(false, no_ack, redelivered);
-            self.consumers.served(slot);
-            let delivery = Delivery { consumer: id, queue: self.id, sequence, redelivered, attempts, message };
-            effects.push(Effect::Deliver(delivery));
-            is_others_turn = admission.is_others_turn();
-        }
-        self.reserve_ahead();
-        is_others_turn
+    #[inline]
+    pub(crate) fn slot_mut(&mut self, sequence: Sequence) -> &mut Slot {
+        self.slots.get_mut(sequence.0).expect("only indexed messages change their state")
     }
 
-    fn hand_out(&mut self, sequence: Sequence, to: ConsumerId, no_ack: bool) -> (Message, bool) {
-        debug_assert!(self.reservation.covers(sequence), "a delivery is logged before it is sent");
-        if self.timers.is_none() && self.line.is_empty() {
-            // The common case: it is the one at the cursor.
-            let slot = self.live.get(sequence).expect("ready messages are live");
-            self.ready -= 1;
-            self.ready_bytes -= slot.message.body_len() as u64;
-            self.cursor = Sequence(sequence.0 + 1);
-        } else {
-            self.take_out(sequence);
-        }
-        if no_ack && !self.settings.durable {
-            self.returns.forget(sequence);
-            let slot = self.live.remove(sequence).expect("ready messages are live");
-            self.forget_key(&slot.message, sequence);
-            return (slot.message, slot.redelivered);
-        }
-        let slot = self.live.get_mut(sequence).expect("ready messages are live");
-        if no_ack {
-            slot.state = State::Settled;
+    /// Whether a message is in the queue and is not settled.
+    pub(crate) fn contains(&self, sequence: Sequence) -> bool {
+        self.slots.get(sequence.0).is_some() || self.ready.normal.contains(sequence.0)
+    }
+
+    // ---- leaving ----------------------------------------------------------------------------------------------------
+
+    /// Settles an unlinked message for good. Returns its body if that was cached.
+    #[inline(always)]
+    pub(crate) fn discard(&mut self, sequence: Sequence) -> Option<Message> {
+        self.log_removal(sequence);
+        self.drop_slot(sequence)
+    }
+
+    #[inline]
+    pub(crate) fn log_removal(&mut self, sequence: Sequence) {
+        if sequence.0 < self.stored_below {
             self.journal.removed.push(sequence);
-        } else {
-            self.unacked += 1;
-            self.unacked_bytes += slot.message.body_len() as u64;
-            slot.state = State::Out(to);
         }
-        (slot.message.clone(), slot.redelivered)
     }
+
+    /// Drops the slot and the body of an unlinked message. Replicated state stays until the removal is applied.
+    #[inline(always)]
+    pub(crate) fn drop_slot(&mut self, sequence: Sequence) -> Option<Message> {
+        if !self.settings.durable {
+            self.returns.forget_within(sequence.0, sequence.0);
+        }
+        self.slots.remove(sequence.0);
+        self.release_key(sequence);
+        self.uncache(sequence)
+    }
+
+    /// Applies the removal of messages, whatever their state. Appends the disk space that they retained to `releases`.
+    pub fn remove(&mut self, sequences: &Intervals, releases: &mut Vec<Release>) {
+        for &(first, last) in sequences.runs() {
+            if first < self.next.0 {
+                let last = last.min(self.next.0 - 1);
+                self.forget_within(first, last);
+                self.locations.remove(first, last, false, releases);
+            }
+        }
+    }
+
+    /// Removes everything of the messages `first..=last` except for their locations.
+    pub(crate) fn forget_within(&mut self, first: u64, last: u64) {
+        let mut from = first;
+        while let Some(number) = self.slots.first_within(from, last) {
+            self.unlink(Sequence(number));
+            self.drop_slot(Sequence(number));
+            from = number + 1;
+        }
+        while let Some((from, to)) = self.ready.normal.remove_first_within(first, last) {
+            let (count, average) = (to - from + 1, self.unindexed.bytes / self.unindexed.count);
+            self.unindexed.subtract(count, count * average);
+            self.release_keys_within(from, to);
+        }
+        self.returns.forget_within(first, last);
+    }
+
+    /// Settles all ready and delayed messages.
+    pub fn purge(&mut self) {
+        let mut purged = Intervals::default();
+        self.ready.normal.intervals().for_each(|(first, last)| purged.push_run(first, last));
+        self.slots.retain(|number, slot| {
+            let is_purged = matches!(slot.state, State::Ready | State::Delayed);
+            if is_purged {
+                purged.push(Sequence(number));
+            }
+            !is_purged
+        });
+        self.bodies.retain(|number, body| {
+            let stays = self.slots.get(number).is_some();
+            self.cached_bytes -= if stays { 0 } else { body.message.body_len() as u64 };
+            stays
+        });
+        (self.ready, self.ready_bytes, self.unindexed) = (Ready::new(&self.settings), 0, Unindexed::default());
+        self.cancel_retries();
+        for &(first, last) in purged.sorted().runs() {
+            self.release_keys_within(first, last);
+            if !self.settings.durable {
+                self.returns.forget_within(first, last);
+            }
+            if first < self.stored_below {
+                self.journal.removed.push_run(first, last.min(self.stored_below - 1));
+            }
+        }
+    }
+
+    /// Applies the removals of a non-durable queue, which wait for no log.
+    #[inline]
+    pub(crate) fn release_spilled(&mut self, releases: &mut Vec<Release>) {
+        if !self.settings.durable && !self.journal.removed.is_empty() {
+            for &(first, last) in std::mem::take(&mut self.journal.removed).runs() {
+                self.locations.remove(first, last, false, releases);
+            }
+        }
+    }
+}
+
+#[inline]
+pub(crate) fn body_bytes(message: &Message) -> u32 {
+    u32::try_from(message.body_len()).expect("messages are limited to less than 4 GiB")
 }

@@ -98,18 +98,17 @@ impl Message {
         }
     }
 
-    /// The same message in a buffer of its own: for one that stays while those around it go.
-    #[must_use]
-    pub fn detached(&self) -> Self {
-        Self { data: Bytes::copy_from_slice(&self.data), ..*self }
-    }
-
-    /// Moves messages into one buffer that has nothing else.
-    pub fn detach_together(messages: Vec<&mut Self>) {
-        let mut buffer = Bytes::from(messages.iter().map(|message| &message.data[..]).collect::<Vec<_>>().concat());
+    /// Copies messages into one buffer that has nothing else. `share` makes that buffer shareable.
+    pub fn detach_together(messages: Vec<&mut Self>, share: impl FnOnce(Vec<u8>) -> Bytes) {
+        let mut buffer = share(messages.iter().map(|message| &message.data[..]).collect::<Vec<_>>().concat());
         for message in messages {
             message.data = buffer.split_to(message.data.len());
         }
+    }
+
+    /// Passes the message's bytes through `wrap`, which must return the same bytes.
+    pub fn wrap(&mut self, wrap: impl FnOnce(Bytes) -> Bytes) {
+        self.data = wrap(std::mem::take(&mut self.data));
     }
 
     /// Whether it is a record for a stream: [`MessageRef::is_record`].

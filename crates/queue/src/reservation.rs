@@ -119,7 +119,7 @@ impl Machine {
 
     /// No client gets anything any more: the log is to say what was handed out, and not what might have been.
     pub(crate) fn end_to_hand_out(&mut self) {
-        let exact = self.out_up_to().max(self.reservation.marked).min(self.next_sequence());
+        let exact = self.delivered_below.max(self.reservation.marked).min(self.next_sequence());
         if self.settings.durable && self.reservation.asked > exact {
             self.reserve_anew(exact);
         }
@@ -146,8 +146,8 @@ impl Machine {
         if !self.settings.durable {
             return;
         }
-        let is_empty = self.ready + self.cold_ready() == 0;
-        let from = if is_empty { self.next_sequence() } else { self.out_up_to() };
+        let is_empty = self.ready.len() == 0;
+        let from = self.ready.head().map_or(self.next, |head| head.max(self.delivered_below));
         if from.0.saturating_add(self.consumers.room(MAX_AHEAD)) > self.reservation.asked.0 {
             // What is published from now on comes behind it in the log.
             self.reserve(from, !is_empty);
@@ -158,8 +158,8 @@ impl Machine {
     #[inline]
     pub(crate) fn reserve_ahead(&mut self) {
         let Reservation { asked, ahead, .. } = self.reservation;
-        if ahead > 0 && asked.0.saturating_sub(self.out_up_to().0) < ahead / 2 {
-            self.reserve(self.out_up_to(), false);
+        if ahead > 0 && asked.0.saturating_sub(self.delivered_below.0) < ahead / 2 {
+            self.reserve(self.delivered_below, false);
         }
     }
 
@@ -181,12 +181,12 @@ impl Machine {
 
     /// How many of the ready messages go to consumers as soon as the log says that they may.
     pub(crate) fn due_out(&self) -> u64 {
-        if self.awaits_log() { self.consumers.room(MAX_AHEAD).min(self.ready + self.cold_ready()) } else { 0 }
+        if self.awaits_log() { self.consumers.room(MAX_AHEAD).min(self.ready.len()) } else { 0 }
     }
 
     /// Whether the next message may not be handed out yet. Then the log is asked for it.
     pub(crate) fn must_wait(&mut self) -> bool {
-        match self.next_ready() {
+        match self.ready.head() {
             Some(next) if !self.reservation.covers(next) && !self.is_stale(next) => {
                 self.await_log(next);
                 true
@@ -204,17 +204,9 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Admission, ConsumerId, ConsumerSpec, Effect, Intervals, Message, Outcome, QueueId, Stamp};
+    use crate::{ConsumerId, ConsumerSpec, Effect, Intervals, Message, Outcome, QueueId, Stamp};
 
     const CONSUMER: ConsumerId = ConsumerId { connection: 1, local: 1 };
-
-    struct All;
-
-    impl Admission for All {
-        fn admit(&mut self, _: ConsumerId, _: usize) -> bool {
-            true
-        }
-    }
 
     /// A queue, and what its log says of it.
     struct CommittedMessage {
@@ -235,8 +227,7 @@ mod tests {
         }
 
         fn deliver(&mut self) -> Vec<u64> {
-            let mut effects = Vec::new();
-            self.machine.pump(&mut All, &mut effects);
+            let effects = self.machine.serve_for_test(0);
             let sequence =
                 |effect| if let Effect::Deliver(delivery) = effect { Some(delivery.sequence.0) } else { None };
             effects.into_iter().filter_map(sequence).collect()
@@ -262,7 +253,7 @@ mod tests {
     }
 
     fn publish(machine: &mut Machine) {
-        machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), None);
+        machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), 0);
     }
 
     #[test]

@@ -1,199 +1,236 @@
-//! Messages that came back: how often, in which order, and until when they are held back.
+//! Requeued messages: how often they were returned, in which order, and when they are retried.
 //!
-//! Only queues that track returns ([`QueueLimits::tracks_returns`](crate::QueueLimits::tracks_returns)) know this. It is replicated: each return is in
-//! the log ([`Journal::returned`](crate::Journal::returned)) with the time until which the message waits, so that a replay needs no clock. Other queues
-//! count how often consumers said that they had failed with a message, for as long as they are led by the same node.
-
-use std::collections::BTreeMap;
+//! A queue that [tracks returns](crate::QueueLimits::tracks_returns) logs each return with its retry time, so a replay needs no
+//! clock. Other queues only count failures, and only for as long as they keep their leader.
 
 use crate::annotations::AnnotatedMessages;
-use crate::live::State;
-use crate::{Intervals, Machine, Reason, Sequence};
+use crate::collections::SequenceMap;
+use crate::host::{Context, Pause};
+use crate::slot::{Slot, State};
+use crate::{Admission, Intervals, Machine, Reason, Sequence};
 
-/// How often a message came back.
+/// How often a message was returned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Attempts {
-    /// All times; 0 in queues that do not track that.
+    /// All returns; 0 in a queue that does not track them.
     pub acquired: u32,
-    /// Those that count against the delivery limit: a consumer refused it, or went without a word.
+    /// The returns that count towards the delivery limit: a consumer rejected the message or disconnected.
     pub failed: u32,
 }
 
-/// Messages that came back together.
+/// Messages that were returned together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Return {
-    /// It counts as a failure.
+    /// The return counts as a failure.
     pub failed: bool,
-    /// They are held back until this time, in milliseconds since 1970; 0: not at all.
+    /// They are delayed until this time in milliseconds since the Unix epoch; 0 if they are not delayed.
     pub until_ms: u64,
-    /// Which, in the order in which they came back.
+    /// The messages, in the order of their return.
     pub sequences: Intervals,
 }
 
-/// What is known of a message that came back.
+/// The history of a returned message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Returned {
-    /// How often.
+    /// How often it was returned.
     pub attempts: Attempts,
-    /// Who came back earlier goes first.
+    /// Its position in the returned lane.
     pub turn: u64,
-    /// It is held back until this time, in milliseconds since 1970; 0: it is not.
+    /// It is delayed until this time in milliseconds since the Unix epoch; 0 if it is not delayed.
     pub until_ms: u64,
 }
 
-/// What is known of all.
+/// A [`Returned`] in 16 bytes. A delayed message gets a new turn when it is retried, so only one of the two is stored.
+#[derive(Clone, Copy, Debug, Default)]
+struct Record {
+    attempts: Attempts,
+    /// The retry time with the `DELAYED` bit, or else the turn.
+    position: u64,
+}
+
+const DELAYED: u64 = 1 << 63;
+
+impl From<Returned> for Record {
+    fn from(Returned { attempts, turn, until_ms }: Returned) -> Self {
+        let position = if until_ms > 0 { until_ms.min(!DELAYED) | DELAYED } else { turn.min(!DELAYED) };
+        Self { attempts, position }
+    }
+}
+
+impl From<Record> for Returned {
+    fn from(Record { attempts, position }: Record) -> Self {
+        let (turn, until_ms) = if position & DELAYED == 0 { (position, 0) } else { (0, position & !DELAYED) };
+        Self { attempts, turn, until_ms }
+    }
+}
+
+/// The retry time of a delayed message and its sequence number, in 48 bits each. It is ordered by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RetryTimer([u32; 3]);
+
+impl RetryTimer {
+    const MASK: u64 = (1 << 48) - 1;
+
+    fn new(until_ms: u64, Sequence(number): Sequence) -> Self {
+        let bits = u128::from(until_ms.min(Self::MASK)) << 48 | u128::from(number & Self::MASK);
+        Self([64, 32, 0].map(|shift| (bits >> shift) as u32))
+    }
+
+    fn until_ms(self) -> u64 {
+        u64::from(self.0[0]) << 16 | u64::from(self.0[1] >> 16)
+    }
+
+    /// The message. Its high bits follow from the queue's `next` number, because no queue spans 2^48 numbers.
+    fn sequence(self, next: Sequence) -> Sequence {
+        let low = u64::from(self.0[1]) << 32 | u64::from(self.0[2]);
+        Sequence(next.0 - (next.0.wrapping_sub(low) & Self::MASK))
+    }
+}
+
+/// What a queue knows of its returned and dead-lettered messages. Most queues have none.
 #[derive(Debug, Default)]
-pub(crate) struct Returns {
-    of: BTreeMap<u64, Returned>,
+pub(crate) struct Returns(Option<Box<Records>>);
+
+/// Each field has entries only for messages whose removal has not been applied.
+#[derive(Debug, Default)]
+struct Records {
+    /// Replicated.
+    returned: SequenceMap<Record>,
+    /// Higher than the turn of every record.
     next_turn: u64,
-    /// Messages that leave a durable queue as dead letters, and why: the node that leads it next sends them on, and delivers them no more.
-    leaving: BTreeMap<u64, Reason>,
-    /// How often consumers failed with messages of a queue that does not track returns.
-    failures: BTreeMap<u64, u32>,
-    /// What consumers have added to messages.
-    pub(crate) annotations: AnnotatedMessages,
+    /// Replicated. The next leader sends these letters again instead of delivering the messages.
+    leaving: SequenceMap<Reason>,
+    /// The failures in a queue that does not track returns. Not replicated.
+    failures: SequenceMap<u32>,
+    annotations: AnnotatedMessages,
 }
 
 impl Returns {
-    pub(crate) fn get(&self, sequence: Sequence) -> Option<&Returned> {
-        // In most queues nothing ever comes back.
-        if self.of.is_empty() { None } else { self.of.get(&sequence.0) }
+    fn records(&mut self) -> &mut Records {
+        self.0.get_or_insert_default()
     }
 
-    pub(crate) fn attempts(&self, sequence: Sequence) -> Attempts {
-        let failures = || if self.failures.is_empty() { None } else { self.failures.get(&sequence.0).copied() };
-        let untracked = || Attempts { acquired: 0, failed: failures().unwrap_or_default() };
-        self.get(sequence).map_or_else(untracked, |returned| returned.attempts)
+    #[inline(always)]
+    pub(crate) fn get(&self, sequence: Sequence) -> Option<Returned> {
+        self.0.as_ref()?.returned.get(sequence.0).map(|&record| record.into())
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Sequence, Returned)> + '_ {
-        self.of.iter().map(|(&sequence, &returned)| (Sequence(sequence), returned))
+    #[inline]
+    pub(crate) fn annotations(&self) -> Option<&AnnotatedMessages> {
+        self.0.as_ref().map(|records| &records.annotations)
     }
 
-    /// A message came back once more. Returns how often by now.
-    pub(crate) fn count(&mut self, sequence: Sequence, failed: bool) -> Attempts {
-        let turn = self.take_turn();
-        let returned = self.of.entry(sequence.0).or_default();
-        returned.turn = turn;
-        returned.until_ms = 0;
-        returned.attempts.acquired = returned.attempts.acquired.saturating_add(1);
-        returned.attempts.failed = returned.attempts.failed.saturating_add(failed.into());
-        returned.attempts
+    pub(crate) fn annotations_mut(&mut self) -> &mut AnnotatedMessages {
+        &mut self.records().annotations
     }
 
-    /// A message that came back is held back until then.
-    pub(crate) fn hold(&mut self, sequence: Sequence, until_ms: u64) {
-        self.of.get_mut(&sequence.0).expect("only requeued messages are delayed").until_ms = until_ms;
+    #[inline]
+    fn attempts(&self, sequence: Sequence) -> Attempts {
+        let Some(records) = &self.0 else { return Attempts::default() };
+        let untracked = || Attempts { acquired: 0, failed: records.failures.get(sequence.0).copied().unwrap_or(0) };
+        records.returned.get(sequence.0).map_or_else(untracked, |record| record.attempts)
     }
 
-    /// A message is held back no more: it stands behind those that came back meanwhile.
-    pub(crate) fn release(&mut self, sequence: Sequence) {
-        let turn = self.take_turn();
-        if let Some(returned) = self.of.get_mut(&sequence.0) {
-            returned.turn = turn;
-            returned.until_ms = 0;
-        }
+    /// The first message from this number on that is returned or leaving.
+    pub(crate) fn first_from(&self, from: u64) -> Option<u64> {
+        let Records { returned, leaving, .. } = self.0.as_deref()?;
+        returned.first_within(from, u64::MAX).into_iter().chain(leaving.first_within(from, u64::MAX)).min()
     }
 
-    pub(crate) fn restore(&mut self, sequence: Sequence, returned: Returned) {
-        self.next_turn = self.next_turn.max(returned.turn.saturating_add(1));
-        self.of.insert(sequence.0, returned);
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.0.as_deref().map_or(0, |Records { returned, leaving, failures, .. }| {
+            returned.memory_bytes() + leaving.memory_bytes() + failures.memory_bytes()
+        })
+    }
+
+    /// The attempts of a message after one more return.
+    fn next_attempts(&self, sequence: Sequence, failed: bool) -> Attempts {
+        let before = self.get(sequence).unwrap_or_default().attempts;
+        Attempts { acquired: before.acquired.saturating_add(1), failed: before.failed.saturating_add(failed.into()) }
+    }
+
+    /// Records a message behind all that were returned before it.
+    fn append(&mut self, sequence: Sequence, attempts: Attempts, until_ms: u64) {
+        let turn = self.records().next_turn;
+        self.restore(sequence, Returned { attempts, turn, until_ms });
+    }
+
+    fn restore(&mut self, sequence: Sequence, returned: Returned) {
+        let records = self.records();
+        records.next_turn = records.next_turn.max(returned.turn.saturating_add(1));
+        records.returned.insert(sequence.0, returned.into());
     }
 
     /// Discards the failure counts and delays that only the current leader knows.
     pub(crate) fn forget_unlogged(&mut self) {
-        self.failures.clear();
-        self.annotations.forget_delays();
-    }
-
-    pub(crate) fn forget(&mut self, sequence: Sequence) {
-        if !self.of.is_empty() {
-            self.of.remove(&sequence.0);
-        }
-        if !self.leaving.is_empty() {
-            self.leaving.remove(&sequence.0);
-        }
-        if !self.failures.is_empty() {
-            self.failures.remove(&sequence.0);
-        }
-        if !self.annotations.is_empty() {
-            self.annotations.forget_within(sequence.0, sequence.0);
+        if let Some(records) = &mut self.0 {
+            records.failures = SequenceMap::default();
+            records.annotations.forget_delays();
         }
     }
 
+    #[inline]
     pub(crate) fn forget_within(&mut self, first: u64, last: u64) {
-        while let Some((&sequence, _)) = self.of.range(first..=last).next() {
-            self.of.remove(&sequence);
+        if let Some(records) = &mut self.0 {
+            records.returned.remove_within(first, last);
+            records.leaving.remove_within(first, last);
+            records.failures.remove_within(first, last);
+            records.annotations.forget_within(first, last);
         }
-        while let Some((&sequence, _)) = self.leaving.range(first..=last).next() {
-            self.leaving.remove(&sequence);
-        }
-        while let Some((&sequence, _)) = self.failures.range(first..=last).next() {
-            self.failures.remove(&sequence);
-        }
-        self.annotations.forget_within(first, last);
     }
 
     pub(crate) fn note_leaving(&mut self, sequence: Sequence, reason: Reason) {
-        self.leaving.insert(sequence.0, reason);
+        self.records().leaving.insert(sequence.0, reason);
     }
 
+    #[inline]
     pub(crate) fn leaving(&self, sequence: Sequence) -> Option<Reason> {
-        if self.leaving.is_empty() { None } else { self.leaving.get(&sequence.0).copied() }
-    }
-
-    fn take_turn(&mut self) -> u64 {
-        self.next_turn = self.next_turn.saturating_add(1);
-        self.next_turn - 1
+        self.0.as_ref()?.leaving.get(sequence.0).copied()
     }
 }
 
 impl Machine {
-    /// What came back, of messages that did.
+    /// The returned messages, for a snapshot.
     pub fn returned(&self) -> impl Iterator<Item = (Sequence, Returned)> + '_ {
-        self.returns.iter()
+        let records = self.returns.0.iter().flat_map(|records| records.returned.iter());
+        records.map(|(number, &record)| (Sequence(number), record.into()))
     }
 
-    /// Messages that are on their way as dead letters, and why.
+    /// The messages that are being dead-lettered, for a snapshot.
     pub fn leaving(&self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
-        self.returns.leaving.iter().map(|(&sequence, &reason)| (Sequence(sequence), reason))
+        let records = self.returns.0.iter().flat_map(|records| records.leaving.iter());
+        records.map(|(number, &reason)| (Sequence(number), reason))
     }
 
-    /// The log says that messages leave as dead letters.
+    /// The live messages among `sequences`. A replica ignores what the log says of other numbers.
+    pub(crate) fn live_among(&self, sequences: &Intervals) -> Intervals {
+        let mut live = Intervals::default();
+        let found = sequences.runs().iter().flat_map(|&(first, last)| self.locations.live().within(first, last));
+        found.for_each(|(first, last)| live.push_run(first, last));
+        live
+    }
+
+    /// Applies the logged start of dead-lettering on a follower.
     pub fn note_leaving(&mut self, reason: Reason, sequences: &Intervals) {
-        let next = self.next_sequence();
-        for sequence in sequences.iter().filter(|&sequence| sequence < next) {
-            self.returns.note_leaving(sequence, reason);
-        }
+        self.live_among(sequences).iter().for_each(|sequence| self.returns.note_leaving(sequence, reason));
     }
 
-    /// The log says that messages came back.
+    /// Applies a logged return on a follower, which has no slots.
     pub fn note_return(&mut self, returned: &Return) {
-        let next = self.next_sequence();
-        for sequence in returned.sequences.iter().filter(|&sequence| sequence < next) {
-            // A replica that follows a log does not see that messages are handed out.
-            let state = self.live.get(sequence).map(|slot| slot.state);
-            match state {
-                Some(State::Ready) => drop(self.leave_line(sequence)),
-                Some(State::Delayed) => self.forget_delayed(sequence),
-                _ => {}
-            }
-            self.returns.count(sequence, returned.failed);
-            self.returns.hold(sequence, returned.until_ms);
-            if let Some(State::Ready | State::Delayed) = state {
-                self.settle_down(sequence);
-            }
+        debug_assert!(self.slots.is_empty(), "a leader records its returns when they happen");
+        for sequence in self.live_among(&returned.sequences).iter() {
+            self.returns.append(sequence, self.returns.next_attempts(sequence, returned.failed), returned.until_ms);
         }
     }
 
-    /// A snapshot says what is known of a message.
+    /// Applies a record of a snapshot.
     pub fn restore_returned(&mut self, sequence: Sequence, returned: Returned) {
-        if sequence < self.next_sequence() {
+        if self.locations.live().contains(sequence.0) {
             self.returns.restore(sequence, returned);
         }
     }
 
-    /// How often a message was returned. A delivery that may have happened before this node took the queue over counts as one failure.
+    /// How often a message was returned. A delivery that an earlier leader may have made counts as one failure.
     #[inline]
     pub(crate) fn attempts(&self, sequence: Sequence) -> Attempts {
         let mut attempts = self.returns.attempts(sequence);
@@ -203,87 +240,94 @@ impl Machine {
         attempts
     }
 
-    /// A message that was out comes back, unless it has failed too often.
-    pub(crate) fn give_back(&mut self, sequence: Sequence, failed: bool) {
+    /// Whether a client may have received the message before.
+    #[inline(always)]
+    pub(crate) fn is_redelivered(&self, sequence: Sequence, slot: Option<&Slot>) -> bool {
+        slot.is_some_and(Slot::is_redelivered)
+            || sequence < self.reservation.marked
+            || self.returns.get(sequence).is_some()
+    }
+
+    /// Requeues an unlinked message that a client has returned, unless it has failed too often.
+    pub(crate) fn requeue(&mut self, sequence: Sequence, failed: bool) {
+        self.slot_mut(sequence).mark_redelivered();
         let Some(limits) = self.settings.limits.as_deref().filter(|limits| limits.tracks_returns) else {
             if failed {
-                let failures = self.returns.failures.entry(sequence.0).or_default();
-                *failures = failures.saturating_add(1);
+                let failures = &mut self.returns.records().failures;
+                failures.insert(sequence.0, failures.get(sequence.0).map_or(1, |count| count.saturating_add(1)));
             }
             return self.make_ready(sequence);
         };
         let (limit, retry) = (limits.delivery_limit, limits.retry);
-        let attempts = self.returns.count(sequence, failed);
+        let attempts = self.returns.next_attempts(sequence, failed);
         if limit.is_some_and(|limit| attempts.failed > limit) {
+            self.returns.append(sequence, attempts, 0);
             if !self.settings.dead_letters() {
                 self.need_upkeep().given_up += 1;
             }
             return self.dispose(sequence, Reason::DeliveryLimit);
         }
-        // What its consumer says counts more than what the queue does with all.
-        let wanted = self.returns.annotations.take_until(sequence);
-        let until_ms = match wanted.filter(|&until_ms| until_ms > self.need_upkeep().now) {
-            Some(until_ms) => until_ms,
-            None => {
-                let delay = retry.and_then(|retry| retry.delay_ms(failed, attempts));
-                delay.map_or(0, |delay| self.need_upkeep().now.saturating_add(delay))
-            }
-        };
-        self.returns.hold(sequence, until_ms);
+        // A delay that the consumer requests overrides the queue's.
+        let requested = self.returns.annotations_mut().take_until(sequence);
+        let until_ms = requested.filter(|&until_ms| until_ms > self.need_upkeep().now).unwrap_or_else(|| {
+            let delay = retry.and_then(|retry| retry.delay_ms(failed, attempts));
+            delay.map_or(0, |delay| self.need_upkeep().now.saturating_add(delay))
+        });
+        self.returns.append(sequence, attempts, until_ms);
         if self.settings.durable {
             match self.journal.returned.last_mut() {
                 Some(last) if (last.failed, last.until_ms) == (failed, until_ms) => last.sequences.push(sequence),
                 _ => self.journal.returned.push(Return { failed, until_ms, sequences: Intervals::one(sequence) }),
             }
         }
-        self.live.get_mut(sequence).expect("delivered messages are live").redelivered = true;
-        self.settle_down(sequence);
+        self.make_ready_or_delayed(sequence);
     }
 
-    /// A message that came back is ready, or held back.
-    pub(crate) fn settle_down(&mut self, sequence: Sequence) {
-        let until_ms = self.returns.get(sequence).map_or(0, |returned| returned.until_ms);
-        let slot = self.live.get_mut(sequence).expect("requeued messages are live");
-        if until_ms == 0 {
-            slot.state = State::Ready;
-            return self.line_up(sequence);
+    /// Makes an unlinked message ready, or delayed if it has a retry time.
+    pub(crate) fn make_ready_or_delayed(&mut self, sequence: Sequence) {
+        match self.returns.get(sequence).map_or(0, |returned| returned.until_ms) {
+            0 => self.make_ready(sequence),
+            until_ms => {
+                self.slot_mut(sequence).state = State::Delayed;
+                self.need_upkeep().delayed.insert(RetryTimer::new(until_ms, sequence));
+            }
         }
-        slot.state = State::Delayed;
-        self.need_upkeep().delayed.insert((until_ms, sequence));
     }
 
-    /// How many messages are held back.
+    /// The number of messages that wait for a retry.
     pub(crate) fn delayed(&self) -> u64 {
-        self.timers.as_ref().map_or(0, |timers| timers.delayed.len() as u64)
+        self.upkeep.as_ref().map_or(0, |upkeep| upkeep.delayed.len() as u64)
     }
 
-    /// When the next message is held back no more.
-    pub(crate) fn next_wake(&self) -> Option<u64> {
-        self.timers.as_ref()?.delayed.first().map(|&(until_ms, _)| until_ms)
+    pub(crate) fn next_retry(&self) -> Option<u64> {
+        self.upkeep.as_ref()?.delayed.first().map(RetryTimer::until_ms)
     }
 
-    /// Messages that were held back long enough are ready.
-    pub(crate) fn wake(&mut self) {
-        while let Some(timers) = &mut self.timers
-            && let Some(&(until_ms, sequence)) = timers.delayed.first()
-            && until_ms <= timers.now
+    /// Makes the messages ready whose retry is due. They follow those that were returned in the meantime.
+    pub(crate) fn retry_due<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
+        while let Some(upkeep) = &mut self.upkeep
+            && let Some(due) = upkeep.delayed.first()
+            && due.until_ms() <= upkeep.now
         {
-            timers.delayed.pop_first();
-            self.returns.release(sequence);
-            self.settle_down(sequence);
+            cx.spend(1)?;
+            upkeep.delayed.remove(due);
+            let sequence = due.sequence(self.next);
+            self.returns.append(sequence, self.returns.attempts(sequence), 0);
+            self.make_ready(sequence);
+        }
+        Ok(())
+    }
+
+    /// Removes the timer of a delayed message.
+    pub(crate) fn cancel_retry(&mut self, sequence: Sequence) {
+        if let (Some(returned), Some(upkeep)) = (self.returns.get(sequence), &mut self.upkeep) {
+            upkeep.delayed.remove(RetryTimer::new(returned.until_ms, sequence));
         }
     }
 
-    /// A message that was held back is gone.
-    pub(crate) fn forget_delayed(&mut self, sequence: Sequence) {
-        if let (Some(returned), Some(timers)) = (self.returns.get(sequence), &mut self.timers) {
-            timers.delayed.remove(&(returned.until_ms, sequence));
+    pub(crate) fn cancel_retries(&mut self) {
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.delayed = Default::default();
         }
-    }
-
-    /// None is held back any more: answers those that were, still in that state.
-    pub(crate) fn take_delayed(&mut self) -> Vec<Sequence> {
-        let delayed = self.timers.as_mut().map(|timers| std::mem::take(&mut timers.delayed));
-        delayed.into_iter().flatten().map(|(_, sequence)| sequence).collect()
     }
 }

@@ -1,12 +1,9 @@
 //! The change of a durable queue between follower and leader.
 //!
-//! Both roles start from the replicated state alone: no consumers, no timers, and every message on disk. A follower holds no messages
-//! in memory, so its promotion takes constant time per queue, whatever the size of the backlog.
+//! Both roles start from the replicated state alone: no consumers, no timers, no slots and no cached bodies. The locations are kept,
+//! so a promotion does not take longer with a larger backlog.
 
-use crate::{Chunk, Machine, Message, Place, Sequence, Settings, Stamp};
-
-/// Returns the chunk that refers to the stored copy of an in-memory message.
-pub type Locate = fn(Sequence, &Message, Place, Stamp) -> Chunk;
+use crate::{Journal, Machine, Settings, Tally};
 
 /// How long a new leader waits for the other nodes, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,94 +27,95 @@ impl Default for FailoverTimeouts {
 }
 
 impl Machine {
-    /// The locations of all stored messages, in sequence order.
-    #[must_use]
-    pub fn stored_chunks(&self, locate: Locate) -> Vec<Chunk> {
-        let in_memory = self
-            .messages()
-            .filter_map(|(sequence, message, place, stamp)| Some(locate(sequence, message, place?, stamp)));
-        let mut chunks: Vec<Chunk> = in_memory.chain(self.cold_chunks().copied()).collect();
-        // A message in memory can follow messages that are only on disk.
-        chunks.sort_by_key(|chunk| chunk.first);
-        chunks.dedup_by(|next, last| last.end() == next.first && last.absorb(next));
-        chunks
+    /// Discards the leader-local state. The result equals the queue that a snapshot would restore.
+    pub(crate) fn reset(&mut self, settings: Settings) {
+        let old = std::mem::replace(self, Self::new(self.id, settings));
+        self.note_handed_out(old.handed_out_up_to());
+        if old.used_until_ms() > 0 {
+            self.note_use(old.used_until_ms());
+        }
+        (self.next, self.locations, self.returns) = (old.next, old.locations, old.returns);
+        self.returns.forget_unlogged();
+        self.make_stored_ready();
     }
 
-    /// Discards the leader-local state. The result equals the queue that a snapshot would restore.
-    pub(crate) fn reset(&mut self, settings: Settings, locate: Locate) {
-        let (next, handed_out) = (self.next_sequence(), self.handed_out_up_to());
-        let mut reset = if self.messages().next().is_some() {
-            let removed: Vec<(u64, u64)> = self.cold_removed().collect();
-            Self::restore(self.id, settings, next, handed_out, self.stored_chunks(locate), &removed)
-        } else {
-            let first = self.cold.front().map_or(next, |chunk| Sequence(chunk.first));
-            let mut empty = Self::restore(self.id, settings, first, handed_out, Vec::new(), &[]);
-            empty.cold = std::mem::take(&mut self.cold);
-            empty.cold.picks = crate::picking::Picks::default();
-            empty
-        };
-        reset.returns = std::mem::take(&mut self.returns);
-        reset.returns.forget_unlogged();
-        if self.used_until_ms() > 0 {
-            reset.note_use(self.used_until_ms());
+    /// Makes this node the queue's leader. The queue's idle time continues, but not from before `up_since`, when the node started.
+    /// `after_start` means that no node has led it since then, so an auto-delete queue waits for a new first consumer.
+    pub(crate) fn begin(&mut self, now: u64, up_since: u64, after_start: bool, timeouts: FailoverTimeouts) {
+        self.begin_to_hand_out();
+        if after_start {
+            // Replayed messages do not count as published.
+            self.tally = Tally::default();
         }
-        *self = reset;
+        if after_start && self.settings.auto_delete && self.used_until_ms() == Journal::IN_USE {
+            self.log_use(now);
+        }
+        self.begun = (self.next, now);
+        if !after_start && self.settings.dead_letters() {
+            self.need_upkeep().letters.paused_until_ms = now.saturating_add(timeouts.dead_letters_arrive_ms);
+        }
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.consumers_return_ms = Some(timeouts.consumers_return_ms);
+        }
+        self.begin_indexing();
+        if self.locations.marks().timed {
+            self.need_upkeep();
+        }
+        match &mut self.upkeep {
+            Some(upkeep) if (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
+                upkeep.used_at = upkeep.used_until_ms.min(now).max(up_since);
+            }
+            _ => self.used(now),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ConsumerId, Intervals, Marks, QueueId, Reason};
-
-    fn locate(sequence: Sequence, _: &Message, place: Place, _: Stamp) -> Chunk {
-        Chunk { first: sequence.0, count: 1, file: place.file, offset: place.offset, ..Chunk::default() }
-    }
+    use crate::{Chunk, ConsumerId, Intervals, Marks, Message, QueueId, Reason, Sequence, Stamp};
 
     fn durable() -> Settings {
         Settings { durable: true, ..Settings::default() }
     }
 
     #[test]
-    fn a_follower_is_promoted_without_copying_its_backlog() {
+    fn a_promoted_follower_keeps_its_replicated_state() {
         let mut machine = Machine::new(QueueId(1), durable());
         for offset in 0..100 {
             let marks = Marks { timed: offset == 0, ranked: false };
-            machine.enqueue_cold(Chunk { count: 10, file: 1, offset, marks, ..Chunk::default() }, 0);
+            machine.enqueue_stored(Chunk { count: 10, file: 1, offset, marks, ..Chunk::default() });
         }
         machine.remove(&(5..8).map(Sequence).collect(), &mut Vec::new());
         machine.note_handed_out(Sequence(20));
         machine.note_leaving(Reason::Expired, &Intervals::one(Sequence(30)));
         machine.note_use(77);
-        let address = machine.cold_chunks().next().map(std::ptr::from_ref);
 
-        machine.reset(durable(), locate);
-        assert_eq!(machine.cold_chunks().next().map(std::ptr::from_ref), address);
+        machine.reset(durable());
         assert_eq!((machine.counts().ready, machine.next_sequence()), (997, Sequence(1000)));
         assert_eq!((machine.handed_out_up_to(), machine.used_until_ms()), (Sequence(20), 77));
         assert!(machine.leaving().eq([(Sequence(30), Reason::Expired)]));
-        assert!(machine.cold.marks().timed);
+        assert!(machine.locations.marks().timed);
         machine.remove(&(0..10).map(Sequence).collect(), &mut Vec::new());
-        assert!(!machine.cold.marks().timed);
+        assert!(!machine.locations.marks().timed);
     }
 
     #[test]
     fn a_former_leader_keeps_the_messages_whose_removal_is_not_logged() {
-        for in_memory in [0, 3] {
-            let mut machine = Machine::new(QueueId(1), durable());
-            for offset in 0..in_memory {
-                let message = Message::from_parts(b"\0\0", b"\0\0", b"body");
-                machine.enqueue(message, Stamp::default(), Some(Place { file: 1, offset }));
-            }
-            machine.enqueue_cold(Chunk { count: 10, file: 2, ..Chunk::default() }, 0);
-            machine.hand_out_freely();
-            machine.get(ConsumerId { connection: 1, local: 1 }, false);
-            machine.purge();
-            assert_eq!(machine.counts().ready, 0);
-
-            machine.reset(durable(), locate);
-            assert_eq!((machine.counts().ready, machine.counts().unacked), (10 + u64::from(in_memory), 0));
-            assert_eq!((machine.messages().count(), machine.take_journal()), (0, crate::Journal::default()));
+        let mut machine = Machine::new(QueueId(1), durable());
+        for offset in 0..3 {
+            let message = Message::from_parts(b"\0\0", b"\0\0", b"body");
+            let chunk = Chunk { count: 1, file: 1, offset, ..Chunk::default() };
+            machine.enqueue_committed(message, Stamp::default(), chunk, true, 0);
         }
+        machine.enqueue_stored(Chunk { count: 10, file: 2, ..Chunk::default() });
+        machine.hand_out_freely();
+        assert!(machine.get(ConsumerId { connection: 1, local: 1 }, false).is_some());
+        machine.purge();
+        assert_eq!(machine.counts().ready, 0);
+
+        machine.reset(durable());
+        assert_eq!((machine.counts().ready, machine.counts().unacked), (13, 0));
+        assert_eq!((machine.bodies.len(), machine.take_journal()), (0, Journal::default()));
     }
 }

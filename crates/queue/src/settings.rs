@@ -141,6 +141,10 @@ impl Settings {
         self.limits.as_deref().is_some_and(|limits| limits.dead_letters)
     }
 
+    pub(crate) fn tracks_returns(&self) -> bool {
+        self.limits.as_deref().is_some_and(|limits| limits.tracks_returns)
+    }
+
     /// Whether new messages are refused when it is full.
     pub(crate) fn refuses_publishes(&self) -> bool {
         let refuses = |limits: &QueueLimits| {
@@ -149,8 +153,7 @@ impl Settings {
         self.limits.as_deref().is_some_and(refuses)
     }
 
-    /// Whether a queue with these needs more than delivering: [`TimersAndLimits`](crate::timers_and_limits::TimersAndLimits). What is counted at a return
-    /// needs none, and priorities do when the first message comes that names one.
+    /// Whether a queue with these settings needs an [`Upkeep`](crate::upkeep::Upkeep) from the start.
     pub(crate) fn need_upkeep(&self) -> bool {
         let is_remembered_to_be_used = self.auto_delete && self.durable;
         let needs = |limits: &QueueLimits| {

@@ -1,4 +1,4 @@
-//! Many queues and the ops on them: what one shard task owns.
+//! The queues of one shard, and the ops on them.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -6,36 +6,40 @@ use std::iter;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
+use self::service::OP_ALLOWANCE;
 use crate::early::Aliases;
-use crate::{
-    Admission, Batch, Chunk, Effect, Enqueue, FailoverTimeouts, Machine, Op, Paged, QueueId, Release, Reply, Stamp,
-    Token,
-};
+use crate::host::{Context, Slice};
+use crate::{Admission, Batch, Effect, Enqueue, FailoverTimeouts, Machine, Op, QueueId, Release, Reply, Stamp, Token};
 
 mod logged;
+mod service;
+mod usage;
 
 pub use logged::{CommittedMessage, Taken};
 
-/// What could not be read from the disk is tried again after this, in milliseconds: soon for who waits, seldom for a disk that takes long to
-/// say no.
-const READ_AGAIN_MS: u64 = 500;
+/// The allowance of work that an op needs to be finished before it takes effect.
+const UNLIMITED: u32 = u32::MAX;
 
 /// The queues of a shard.
 #[derive(Debug, Default)]
 pub struct Shard {
     queues: FxHashMap<QueueId, Entry>,
-    /// Queues that may have something to deliver, each once.
+    /// Queues that may have work in this turn. An existing queue is here or in `in_turn` exactly if its entry is `dirty`.
     dirty: Vec<QueueId>,
-    /// Of these the ones that go on when others have had their turn.
+    /// Queues that continue after those in `dirty`.
     in_turn: Vec<QueueId>,
-    /// Durable queues whose journal may have something, perhaps more than once.
+    /// Queues that continue in the next turn. An existing queue is here exactly if its entry `is_paused`.
+    paused: Vec<QueueId>,
+    /// Includes all durable queues whose journal is not empty, some more than once.
     journaled: Vec<QueueId>,
-    accounts: Accounts,
-    /// The time of this turn, in milliseconds since 1970.
-    now: u64,
-    /// When queues want to be looked at though nobody asks anything of them; each at most once.
+    work: Work,
+    /// The `timer` of each entry that has one.
     timers: BTreeSet<(u64, QueueId)>,
-    /// Queues that have ended here, and whose end is not in the log yet; `None`: nobody wants them kept.
+    /// The sum of [`Entry::counted_bodies`].
+    cached_bodies: u64,
+    /// A lower bound of the times at which the cached bodies were cached.
+    oldest_cached_ms: Option<u64>,
+    /// Deleted queues whose deletion is not in the log yet. `None` if deleted queues are dropped at once.
     ended: Option<FxHashMap<QueueId, Machine>>,
     /// See [`Shard::set_restoring`].
     is_restoring: bool,
@@ -43,49 +47,35 @@ pub struct Shard {
     aliases: Aliases,
 }
 
-/// How much memory the messages of a shard's durable queues took and gave back, in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MemoryChange {
-    /// Came into memory.
-    pub added: u64,
-    /// Went out of it.
-    pub removed: u64,
-}
-
-/// What queues took and gave back since somebody asked.
+/// What the queues share while they are served.
 #[derive(Debug, Default)]
-struct Accounts {
+struct Work {
+    /// The time of this turn in milliseconds since the Unix epoch. It never decreases.
+    now: u64,
+    slice: Slice,
+    /// Disk space that is no longer needed and has not been reported.
     releases: Vec<Release>,
-    memory: MemoryChange,
-}
-
-/// What became of a queue that was looked after.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Served {
-    /// It has nothing more to do.
-    Done,
-    /// It has, when others have had their turn.
-    InTurn,
-    /// It has ended.
-    Gone,
 }
 
 #[derive(Debug)]
 struct Entry {
     machine: Machine,
     dirty: bool,
-    /// Its place among the shard's timers.
+    is_paused: bool,
+    /// When the queue is served next if no op arrives.
     timer: Option<u64>,
-    /// The disk could not be read. Until the timer nobody tries again: that may take long, and others wait meanwhile.
+    /// A read has failed, and `timer` is the retry at the latest.
     is_unreadable: bool,
+    /// The number of cached bodies when the queue was last marked or served.
+    counted_bodies: u64,
 }
 
 impl Entry {
     fn new(machine: Machine) -> Self {
-        Self { machine, dirty: false, timer: None, is_unreadable: false }
+        Self { machine, dirty: false, is_paused: false, timer: None, is_unreadable: false, counted_bodies: 0 }
     }
 
-    /// Puts the queue, once, among those to be looked at.
+    #[inline]
     fn mark_dirty(&mut self, queue: QueueId, dirty: &mut Vec<QueueId>) {
         if !self.dirty {
             self.dirty = true;
@@ -93,99 +83,30 @@ impl Entry {
         }
     }
 
-    fn read<A: Admission>(&mut self, queue: QueueId, chunk: &Chunk, admission: &mut A) -> Option<Vec<Option<Paged>>> {
-        if self.is_unreadable {
-            return None;
-        }
-        let messages = admission.read_chunk(queue, chunk);
-        self.is_unreadable = messages.is_none();
-        messages
-    }
-
-    /// Brings the first chunk back from disk. `false`: that cannot be read at present.
-    #[must_use]
-    fn page_in<A: Admission>(
-        &mut self,
-        queue: QueueId,
-        chunk: &Chunk,
-        admission: &mut A,
-        accounts: &mut Accounts,
-    ) -> bool {
-        let Some(messages) = self.read(queue, chunk, admission) else { return false };
-        accounts.memory.added += self.machine.page_in(messages, &mut accounts.releases);
-        true
-    }
-
-    /// Brings any chunk back from disk. `false`: that cannot be read at present.
-    #[must_use]
-    fn hold<A: Admission>(
-        &mut self,
-        queue: QueueId,
-        chunk: &Chunk,
-        admission: &mut A,
-        accounts: &mut Accounts,
-    ) -> bool {
-        if self.machine.cold.front().is_some_and(|front| front.first == chunk.first) {
-            return self.page_in(queue, chunk, admission, accounts);
-        }
-        let Some(messages) = self.read(queue, chunk, admission) else { return false };
-        accounts.memory.added += self.machine.hold(chunk, messages, &mut accounts.releases);
-        true
-    }
-
-    /// Brings the next message back from disk, if it is there only.
-    fn bring_next<A: Admission>(&mut self, queue: QueueId, admission: &mut A, accounts: &mut Accounts) {
-        while let Some(chunk) = self.machine.wanted_chunk()
-            && self.page_in(queue, &chunk, admission, accounts)
-        {
-            self.machine.expire(false);
-        }
-    }
-
-    /// Delivers what the queue can, bringing back from disk what it needs. Returns whether it goes on when others have had their turn.
-    fn pump<A: Admission>(
-        &mut self,
-        queue: QueueId,
-        admission: &mut A,
-        accounts: &mut Accounts,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        loop {
-            if self.machine.pump(admission, effects) {
-                return true;
-            }
-            let Some(chunk) = self.machine.wanted_chunk().filter(|_| self.machine.can_deliver()) else { return false };
-            if !self.page_in(queue, &chunk, admission, accounts) {
-                return false;
-            }
-        }
+    #[inline]
+    fn recount(&mut self, total: &mut u64) {
+        let bodies = self.machine.bodies.len() as u64;
+        *total = *total + bodies - std::mem::replace(&mut self.counted_bodies, bodies);
     }
 
     #[inline]
-    fn pump_early<A: Admission>(
-        &mut self,
-        now: u64,
-        aliases: &mut Aliases,
-        admission: &mut A,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        self.machine.can_deliver_early() && self.machine.pump_early(now, aliases, admission, effects)
+    fn with_context<'a, A>(
+        &'a mut self,
+        Work { now, slice, releases }: &'a mut Work,
+        allowance: u32,
+        host: &'a mut A,
+    ) -> (&'a mut Machine, Context<'a, A>) {
+        let is_unreadable = &mut self.is_unreadable;
+        (&mut self.machine, Context { host, releases, slice, allowance, now: *now, is_unreadable })
     }
 
-    /// Whether the queue refuses a message with such a body, after it delivered what it could.
-    fn refuses<A: Admission>(
-        &mut self,
-        queue: QueueId,
-        body_bytes: u64,
-        admission: &mut A,
-        accounts: &mut Accounts,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        if !self.machine.is_full_for(body_bytes) {
-            return false;
+    /// Whether the queue rejects a message with a body of this size, after it has delivered what it can.
+    #[inline]
+    fn refuses<A: Admission>(&mut self, bytes: u64, work: &mut Work, host: &mut A, effects: &mut Vec<Effect>) -> bool {
+        self.machine.is_full_for(bytes) && {
+            let (machine, mut cx) = self.with_context(work, OP_ALLOWANCE, host);
+            machine.refuses(bytes, &mut cx, effects)
         }
-        while self.pump(queue, admission, accounts, effects) {}
-        self.machine.is_full_for(body_bytes)
     }
 }
 
@@ -214,37 +135,14 @@ impl Shard {
         self.queues.get(&queue).map(|entry| &entry.machine)
     }
 
-    // ---- time -------------------------------------------------------------------------------------------------------
-
-    /// What time it is, in milliseconds since 1970: said before each turn. Time that went back stands still.
-    pub fn set_now(&mut self, now_ms: u64) {
-        self.now = self.now.max(now_ms);
-        while let Some(&(deadline, queue)) = self.timers.first()
-            && deadline <= self.now
-        {
-            self.timers.pop_first();
-            if let Some(entry) = self.queues.get_mut(&queue) {
-                entry.timer = None;
-                entry.is_unreadable = false;
-            }
-            self.mark(queue);
-        }
-    }
-
-    /// When the shard wants to know what time it is, if nothing is asked of it before.
-    #[must_use]
-    pub fn next_timer(&self) -> Option<u64> {
-        self.timers.first().map(|&(deadline, _)| deadline)
-    }
-
-    /// The queues that were restored are this node's from now on, which is up since then. The time of unused ones goes on where the log says
-    /// until when they were used, and begins anew with the node. `after_start`: no node had them since this one started.
+    /// Makes this node, which started at `up_since_ms`, the leader of the restored queues. `after_start` means that no node has led
+    /// them since then.
     pub fn begin(&mut self, now_ms: u64, up_since_ms: u64, after_start: bool) {
         self.set_now(now_ms);
         let queues: Vec<QueueId> = self.queues.keys().copied().collect();
         for queue in queues {
             self.queues.get_mut(&queue).expect("the key was listed above").machine.begin(
-                self.now,
+                self.work.now,
                 up_since_ms,
                 after_start,
                 self.failover_timeouts,
@@ -255,8 +153,7 @@ impl Shard {
 
     // ---- ops --------------------------------------------------------------------------------------------------------
 
-    /// Carries out a batch, in order, and appends what it asks of the world. Deliveries that its messages give rise to
-    /// wait until [`Shard::deliver`], so that many batches share them.
+    /// Applies a batch to non-durable queues, in order. Deliveries wait for [`Shard::deliver`], so that many batches share them.
     pub fn apply<A: Admission>(&mut self, batch: Batch, admission: &mut A, effects: &mut Vec<Effect>) {
         let Batch { connection, number, ops, buffers, .. } = batch;
         for op in ops {
@@ -268,11 +165,8 @@ impl Shard {
                 }
                 Op::Settle { queue, consumer, outcome, sequences } => {
                     if let Some(entry) = self.queues.get_mut(&queue) {
-                        entry.machine.set_now(self.now);
-                        let settled = entry.machine.settle(consumer, &sequences, outcome);
-                        if !settled.is_empty() {
-                            entry.machine.remove(&settled, &mut self.accounts.releases);
-                        }
+                        entry.machine.set_now(self.work.now);
+                        entry.machine.settle(consumer, &sequences, outcome);
                         self.mark(queue);
                     }
                 }
@@ -285,120 +179,22 @@ impl Shard {
         effects.push(Effect::BatchDone { connection, number });
     }
 
-    /// Delivers what can be delivered.
-    pub fn deliver<A: Admission>(&mut self, admission: &mut A, effects: &mut Vec<Effect>) {
-        loop {
-            while let Some(queue) = self.dirty.pop() {
-                let Some(entry) = self.queues.get_mut(&queue) else { continue };
-                entry.dirty = false;
-                let durable = entry.machine.settings().durable;
-                if self.service(queue, admission, effects) == Served::InTurn
-                    && let Some(entry) = self.queues.get_mut(&queue)
-                {
-                    entry.mark_dirty(queue, &mut self.in_turn);
-                }
-                if durable {
-                    self.journaled.push(queue);
-                }
-            }
-            if self.in_turn.is_empty() {
-                return;
-            }
-            std::mem::swap(&mut self.dirty, &mut self.in_turn);
-            self.dirty.reverse();
-        }
-    }
-
-    /// Does all that one queue has to do. Returns `false` if the queue ended.
-    fn look_after<A: Admission>(&mut self, queue: QueueId, admission: &mut A, effects: &mut Vec<Effect>) -> bool {
-        loop {
-            match self.service(queue, admission, effects) {
-                Served::InTurn => {}
-                served => return served == Served::Done,
-            }
-        }
-    }
-
-    /// Does what one queue has to do: delivers, and if there is more, that.
-    fn service<A: Admission>(&mut self, queue: QueueId, admission: &mut A, effects: &mut Vec<Effect>) -> Served {
-        let Self { queues, accounts, aliases, now, .. } = self;
-        let Some(entry) = queues.get_mut(&queue) else { return Served::Gone };
-        if entry.machine.consumers.has_news() {
-            // Before the messages that it gets.
-            entry.machine.tell_activity(effects);
-        }
-        if !entry.machine.has_upkeep() {
-            let is_others_turn =
-                entry.pump(queue, admission, accounts, effects) || entry.pump_early(*now, aliases, admission, effects);
-            if entry.is_unreadable {
-                self.set_timer(queue, None);
-            }
-            return if is_others_turn { Served::InTurn } else { Served::Done };
-        }
-        entry.machine.set_now(*now);
-        if entry.machine.is_abandoned() {
-            self.drop_queue(queue, effects);
-            return Served::Gone;
-        }
-        while let Some(chunk) = entry.machine.chunk_to_hold() {
-            if !entry.hold(queue, &chunk, admission, accounts) {
-                // It goes before what is in memory, which waits with it.
-                entry.machine.hold_later(&chunk);
-                self.set_timer(queue, None);
-                return Served::Done;
-            }
-        }
-        entry.machine.wake();
-        entry.machine.expire(false);
-        // What consumers are to have is neither too old nor too much.
-        if entry.pump(queue, admission, accounts, effects) || entry.pump_early(*now, aliases, admission, effects) {
-            return Served::InTurn;
-        }
-        if entry.machine.awaits_log() {
-            entry.machine.post(effects);
-            return Served::Done;
-        }
-        while let Some(chunk) = entry.machine.enforce_limits() {
-            if !entry.page_in(queue, &chunk, admission, accounts) {
-                break;
-            }
-        }
-        entry.machine.post(effects);
-        entry.machine.end_turn();
-        let deadline = entry.machine.deadline();
-        self.set_timer(queue, deadline);
-        Served::Done
-    }
-
-    /// Has a queue looked at then, and soon if the disk could not be read for it.
-    fn set_timer(&mut self, queue: QueueId, deadline: Option<u64>) {
-        let Some(entry) = self.queues.get_mut(&queue) else { return };
-        // Once there is a moment to try again, nothing that happens meanwhile puts it off.
-        let read_again = [entry.timer, Some(self.now + READ_AGAIN_MS)].into_iter().flatten();
-        let deadline = deadline.into_iter().chain(read_again.filter(|_| entry.is_unreadable)).min();
-        if entry.timer != deadline {
-            if let Some(old) = entry.timer {
-                self.timers.remove(&(old, queue));
-            }
-            self.timers.extend(deadline.map(|deadline| (deadline, queue)));
-            entry.timer = deadline;
-        }
-    }
-
-    // ---- within a turn ------------------------------------------------------------------------------------------------
-
-    /// Ends all consumers of a connection and sends back what is out with it. Looks at every queue: for connections that went without
-    /// saying what they held.
+    /// Ends all consumers of a connection and requeues its messages. It visits every queue, so it is only for a connection that
+    /// could not list what it held.
     pub fn forget_connection(&mut self, connection: u64, effects: &mut Vec<Effect>) {
         let queues: Vec<QueueId> = self.queues.keys().copied().collect();
         for queue in queues {
             let Some(entry) = self.queues.get_mut(&queue) else { continue };
             let machine = &mut entry.machine;
-            machine.set_now(self.now);
+            machine.set_now(self.work.now);
             let mut was_consumer = false;
-            for holder in machine.holders(|holder| holder == connection) {
+            let holders = machine.holders(|holder| holder == connection);
+            if holders.is_empty() {
+                continue;
+            }
+            for holder in holders {
                 was_consumer |= machine.detach(holder, true);
-                machine.used(self.now);
+                machine.used(self.work.now);
             }
             if was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0 {
                 self.drop_queue(queue, effects);
@@ -408,7 +204,7 @@ impl Shard {
         }
     }
 
-    /// Answers whether a queue was full and refused it.
+    /// Returns whether a full queue has rejected the message.
     fn enqueue<A: Admission>(
         &mut self,
         enqueue: &Enqueue,
@@ -416,38 +212,27 @@ impl Shard {
         admission: &mut A,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        // A batch is made by this node's connections: a reference that points nowhere is a fault of ours.
+        // The batch was built or validated by this node.
         let message = enqueue.message.resolve(buffers).expect("a message lies in its batch's buffers");
-        let stamp = Stamp { enqueued_at_ms: self.now, ttl_ms: enqueue.ttl_ms, priority: enqueue.priority };
-        let Self { queues, accounts, dirty, .. } = self;
+        let stamp = Stamp { enqueued_at_ms: self.work.now, ttl_ms: enqueue.ttl_ms, priority: enqueue.priority };
+        let Self { queues, work, dirty, .. } = self;
         let targets = enqueue.targets.as_slice();
         let mut refused = false;
         for (&queue, message) in targets.iter().zip(iter::repeat_n(message, targets.len())) {
             let Some(entry) = queues.get_mut(&queue) else { continue };
-            if entry.refuses(queue, message.body_len() as u64, admission, accounts, effects) {
+            if entry.refuses(message.body_len() as u64, work, admission, effects) {
                 refused = true;
-                entry.machine.refuse(message, stamp, None);
+                entry.machine.refuse(message, stamp, None, work.now);
             } else {
-                entry.machine.enqueue(message, stamp, None);
+                entry.machine.enqueue(message, stamp, work.now);
             }
             entry.mark_dirty(queue, dirty);
         }
         refused
     }
 
-    fn mark(&mut self, queue: QueueId) {
-        if let Some(entry) = self.queues.get_mut(&queue)
-            && (entry.machine.can_deliver()
-                || entry.machine.has_upkeep()
-                || entry.machine.consumers.has_news()
-                || entry.machine.can_deliver_early())
-        {
-            entry.mark_dirty(queue, &mut self.dirty);
-        }
-    }
-
-    /// The ops that are not on the hot path. What was enqueued before is delivered first, so that counts and gets see what a
-    /// consumer would have left.
+    /// Applies an op other than an enqueue or a settlement. The queue is served first, so that a count or a get sees what its
+    /// consumers have left.
     fn command<A: Admission>(&mut self, connection: u64, op: Op, admission: &mut A, effects: &mut Vec<Effect>) {
         let answer = |token: Option<Token>, reply: Reply, effects: &mut Vec<Effect>| {
             if let Some(token) = token {
@@ -458,7 +243,7 @@ impl Shard {
             return self.forget_connection(connection, effects);
         }
         if let Op::Create { queue, settings } = op {
-            let now = self.now;
+            let now = self.work.now;
             self.queues.entry(queue).or_insert_with(|| {
                 let mut machine = Machine::new(queue, settings);
                 machine.used(now);
@@ -481,20 +266,12 @@ impl Shard {
                 unreachable!("the operation was handled above")
             }
         };
-        if !self.queues.contains_key(&queue) || !self.look_after(queue, admission, effects) {
+        if !self.look_after(queue, admission, effects) {
             return answer(token, Reply::Gone, effects);
         }
-        if let Op::DeadLetterDone { sequences, .. } = &op {
-            self.bring_back(queue, sequences, admission);
-        }
-        if let Op::Purge { .. } = &op {
-            // What movers have is not purged, and of what is on disk only all is.
-            let picked = self.queues[&queue].machine.picked_on_disk();
-            self.bring_back(queue, &picked, admission);
-        }
-        let now = self.now;
+        let now = self.work.now;
         let entry = self.queues.get_mut(&queue).expect("the entry was checked above");
-        let machine = &mut entry.machine;
+        let (machine, mut cx) = entry.with_context(&mut self.work, UNLIMITED, admission);
         if machine.settings().durable {
             self.journaled.push(queue);
         }
@@ -514,35 +291,30 @@ impl Shard {
                 self.mark(queue);
             }
             Op::Purge { .. } => {
+                // It reads nothing, so it cannot pause.
+                let _ = machine.prepare_states(&mut cx);
                 let messages = machine.counts().ready + machine.delayed();
-                let purged = machine.purge();
+                machine.purge();
                 if machine.purge_letters() {
                     effects.push(Effect::PurgeLetters { queue });
-                }
-                if !machine.settings().durable {
-                    machine.remove(&purged, &mut self.accounts.releases);
                 }
                 answer(token, Reply::Purged(messages), effects);
                 self.mark(queue);
             }
             Op::Get { holder, no_ack, .. } => {
-                entry.machine.used(now);
-                // Who cannot wait for what cannot be read at present hears that there is nothing, as when others have it all.
-                entry.bring_next(queue, admission, &mut self.accounts);
-                let mut got = entry.machine.get(holder, no_ack);
-                while got.is_some()
-                    && let Some(chunk) = entry.machine.chunk_that_may_expire()
-                    && entry.page_in(queue, &chunk, admission, &mut self.accounts)
-                {
-                    entry.machine.expire(false);
-                }
+                machine.used(now);
+                // An unreadable queue appears empty to a client that cannot wait.
+                let mut result = machine.load_head(&mut cx);
+                let mut got = machine.get(holder, no_ack);
                 if let Some(got) = &mut got {
-                    got.remaining = entry.machine.counts().ready;
+                    // Expired messages that have become the head do not count as remaining.
+                    cx.allowance = OP_ALLOWANCE;
+                    result = machine.expire(false, &mut cx);
+                    got.remaining = machine.counts().ready;
                 }
-                let is_unreadable = entry.is_unreadable;
                 answer(token, Reply::Get(got), effects);
-                if is_unreadable {
-                    self.set_timer(queue, None);
+                if let Err(pause) = result {
+                    self.pause(queue, pause);
                 }
                 self.mark(queue);
             }
@@ -573,15 +345,15 @@ impl Shard {
             }
             Op::Restore { .. } => {}
             Op::Delete { if_unused, if_empty, .. } => {
-                let (counts, held_back) = (machine.counts(), machine.delayed());
+                let (counts, delayed) = (machine.counts(), machine.delayed());
                 if if_unused && counts.consumers > 0 {
                     answer(token, Reply::InUse, effects);
-                } else if if_empty && counts.ready + held_back > 0 {
+                } else if if_empty && counts.ready + delayed > 0 {
                     answer(token, Reply::NotEmpty, effects);
                 } else {
                     let consumers: Vec<_> = machine.consumers().collect();
                     self.drop_queue(queue, effects);
-                    answer(token, Reply::Deleted(counts.ready + held_back), effects);
+                    answer(token, Reply::Deleted(counts.ready + delayed), effects);
                     effects.extend(consumers.into_iter().map(|consumer| Effect::CancelConsumer { consumer }));
                 }
             }
@@ -596,15 +368,20 @@ impl Shard {
             if let Some(deadline) = entry.timer {
                 self.timers.remove(&(deadline, queue));
             }
+            self.cached_bodies -= entry.counted_bodies;
             if let Some(ended) = &mut self.ended {
+                (entry.machine.bodies, entry.machine.cached_bytes) = Default::default();
                 ended.insert(queue, entry.machine);
             } else {
-                // A queue of the log gives back what it has there.
-                self.accounts.memory.removed += entry.machine.forget_all(&mut self.accounts.releases);
+                self.work.releases.extend(entry.machine.claims());
+            }
+            if self.queues.len() * 4 < self.queues.capacity() {
+                self.queues.shrink_to(self.queues.len() * 2);
             }
         }
-        if self.dirty.last() == Some(&queue) {
-            self.dirty.pop();
+        // A follower never serves its dirty queues.
+        if self.dirty.len() > 2 * self.queues.len() {
+            self.dirty.retain(|queue| self.queues.contains_key(queue));
         }
         effects.push(Effect::QueueGone { queue });
     }

@@ -1,31 +1,32 @@
-//! What happened to the messages of a queue, in numbers that only grow: for rates.
+//! The statistics of a queue.
 
-use crate::live::State;
-use crate::{Counts, Machine, Message, QueueId, Shard};
+use crate::host::{Context, Pause};
+use crate::slot::State;
+use crate::{Admission, Counts, Machine, Message, Sequence};
 
-/// So many messages at the head are looked at for one that is not settled yet: more settled ones wait for the log only under load, and then the head changes all the time.
-const HEAD_PLACES: usize = 64;
+/// The search for the oldest message skips at most this many dead letters.
+const HEAD_SLOTS: usize = 2 * crate::LETTERS_IN_FLIGHT;
 
-/// Counted since the node has the queue.
+/// Counters since this node became the leader of the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Messages that came in.
+    /// Enqueued messages.
     pub published: u64,
     /// Deliveries to consumers that acknowledge.
     pub delivered: u64,
-    /// Deliveries to consumers that do not.
+    /// Deliveries to consumers with automatic acknowledgement.
     pub delivered_no_ack: u64,
-    /// Messages that were got, to be acknowledged.
+    /// Messages fetched with `basic.get` and manual acknowledgement.
     pub got: u64,
-    /// Messages that were got and settled at once.
+    /// Messages fetched with `basic.get` and automatic acknowledgement.
     pub got_no_ack: u64,
-    /// Gets that found nothing.
+    /// Calls of `basic.get` that found no message.
     pub got_nothing: u64,
-    /// Of all that were handed out, those that may have been before.
+    /// Deliveries with the redelivered flag.
     pub redelivered: u64,
     /// Messages that were acknowledged.
     pub acknowledged: u64,
-    /// Messages that were brought back from disk.
+    /// Messages that were read from disk.
     pub read: u64,
 }
 
@@ -34,30 +35,30 @@ pub struct Tally {
 pub struct Figures {
     /// Messages and consumers.
     pub counts: Counts,
-    /// What happened so far.
+    /// The counters.
     pub tally: Tally,
     /// Bytes in the bodies of ready messages.
     pub ready_bytes: u64,
-    /// Bytes in the bodies of messages that are out with a consumer or holder.
+    /// Bytes in the bodies of messages that are unacknowledged.
     pub unacked_bytes: u64,
-    /// Memory that the queue takes, in bytes: of messages only what is not on disk alone.
+    /// The memory of the queue's indexes and cached bodies, in bytes.
     pub memory_bytes: u64,
-    /// Ready messages that are on disk only.
+    /// Messages whose body is only on disk, in any state.
     pub on_disk: u64,
-    /// Bytes in the bodies of the others, and of what is out.
+    /// Bytes in the cached bodies.
     pub bodies_in_memory: u64,
-    /// The timestamp of the first message, if that names one and is in memory.
+    /// The timestamp property of the oldest message.
     pub head_timestamp: Option<u64>,
     /// Dead-lettered messages that their target queues have not confirmed yet. They are included in [`Counts::delayed`].
     pub dead_letters: u64,
-    /// Bytes in the bodies of those messages. Only durable queues report it.
+    /// Bytes in the bodies of those messages.
     pub dead_letter_bytes: u64,
     /// Ready messages that were requeued. Only queues that track returns report it.
     pub requeued: u64,
 }
 
 impl Tally {
-    /// A message was handed out.
+    /// Counts a delivery.
     pub(crate) fn handed_out(&mut self, is_got: bool, no_ack: bool, is_redelivered: bool) {
         let counter = match (is_got, no_ack) {
             (false, false) => &mut self.delivered,
@@ -71,43 +72,59 @@ impl Tally {
 }
 
 impl Machine {
-    /// The queue in numbers. `timestamp_of`: what a message says of its time.
+    /// The queue in numbers. `head_timestamp` is that of the last call of [`Shard::figures`](crate::Shard::figures).
     #[must_use]
-    pub fn figures(&self, timestamp_of: fn(&Message) -> Option<u64>) -> Figures {
-        let mut first = self.live.iter().take(HEAD_PLACES);
-        let head = first.find(|(_, slot)| !matches!(slot.state, State::Settled | State::Leaving));
-        let slot_in = |sequence, state| self.live.get(sequence).filter(|slot| slot.state == state);
+    pub fn figures(&self) -> Figures {
+        let upkeep = self.upkeep.as_deref();
+        let index_bytes = size_of::<Self>()
+            + self.locations.memory_bytes()
+            + self.slots.memory_bytes()
+            + self.bodies.memory_bytes()
+            + self.ready.memory_bytes()
+            + self.returns.memory_bytes()
+            + upkeep.map_or(0, |upkeep| upkeep.delayed.memory_bytes() + upkeep.keys.memory_bytes());
+        let remembered = self.head_timestamp.filter(|(sequence, _)| Some(*sequence) == self.oldest());
         Figures {
             counts: self.counts(),
             tally: self.tally,
             ready_bytes: self.ready_body_bytes(),
             unacked_bytes: self.unacked_bytes,
-            memory_bytes: size_of::<Self>() as u64 + self.ready_bytes + self.unacked_bytes,
-            on_disk: self.cold_ready(),
-            bodies_in_memory: self.ready_bytes + self.unacked_bytes,
-            head_timestamp: head.and_then(|(_, slot)| timestamp_of(&slot.message)),
+            memory_bytes: index_bytes as u64 + self.cached_bytes,
+            on_disk: self.uncached(),
+            bodies_in_memory: self.cached_bytes,
+            head_timestamp: remembered.and_then(|(_, timestamp)| timestamp),
             dead_letters: self.letters(),
-            dead_letter_bytes: self
-                .leaving()
-                .filter_map(|(sequence, _)| slot_in(sequence, State::Leaving))
-                .map(|slot| slot.message.body_len() as u64)
-                .sum(),
-            requeued: self.returns.iter().filter_map(|(sequence, _)| slot_in(sequence, State::Ready)).count() as u64,
+            dead_letter_bytes: upkeep.map_or(0, |upkeep| upkeep.letters.body_bytes),
+            requeued: self.ready.returned_len(),
         }
     }
-}
 
-impl Shard {
-    /// These queues in numbers, or all, as [`Machine::figures`] has them.
-    #[must_use]
-    pub fn figures(
-        &self,
-        only: Option<&[QueueId]>,
+    /// The oldest message that is ready, delayed or unacknowledged.
+    fn oldest(&self) -> Option<Sequence> {
+        let indexed = self.slots.iter().take(HEAD_SLOTS).find(|(_, slot)| slot.state != State::Leaving);
+        indexed.map(|(number, _)| number).into_iter().chain(self.ready.normal.first()).min().map(Sequence)
+    }
+
+    /// Remembers the timestamp property of the oldest message. An evicted message is read once, and is not cached.
+    pub(crate) fn find_head_timestamp<A: Admission>(
+        &mut self,
         timestamp_of: fn(&Message) -> Option<u64>,
-    ) -> Vec<(QueueId, Figures)> {
-        match only {
-            Some(queues) => queues.iter().filter_map(|&id| Some((id, self.queue(id)?.figures(timestamp_of)))).collect(),
-            None => self.queues().map(|(queue, machine)| (queue, machine.figures(timestamp_of))).collect(),
-        }
+        cx: &mut Context<'_, A>,
+    ) -> Result<(), Pause> {
+        let Some(head) = self.oldest().filter(|&head| self.head_timestamp.is_none_or(|(known, _)| known != head))
+        else {
+            return Ok(());
+        };
+        let timestamp = match self.cached(head) {
+            Some(message) => timestamp_of(message),
+            None => {
+                let chunk = self.locations.find(head.0).expect("an uncached message has a location");
+                let records = cx.read(self.id, &chunk)?;
+                let record = records.get((head.0 - chunk.first) as usize).and_then(Option::as_ref);
+                record.and_then(|loaded| timestamp_of(&loaded.message))
+            }
+        };
+        self.head_timestamp = Some((head, timestamp));
+        Ok(())
     }
 }

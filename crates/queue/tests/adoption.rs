@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use warrenmq_queue::{
-    Admission, Chunk, ConsumerId, ConsumerSpec, Effect, Holding, Intervals, Machine, Message, Outcome, Paged, Place,
+    Admission, Chunk, ConsumerId, ConsumerSpec, Effect, Holding, Intervals, LoadedMessage, Machine, Message, Outcome,
     QueueId, Sequence, Settings, Shard, Stamp,
 };
 
@@ -16,10 +16,9 @@ impl Admission for Disk {
         true
     }
 
-    fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
-        let paged = |sequence: u64| Paged {
+    fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        let paged = |sequence: u64| LoadedMessage {
             message: Message::from_parts(b"\0\0", b"\0\0", &sequence.to_le_bytes()),
-            place: Place { file: chunk.file, offset: chunk.offset },
             stamp: Stamp::default(),
         };
         Some((chunk.first..chunk.end()).map(|sequence| Some(paged(sequence))).collect())
@@ -76,10 +75,13 @@ fn a_new_leader_gives_a_message_to_one_consumer_at_a_time() {
             let held: Intervals = there.iter().filter(is_held).copied().map(Sequence).collect();
             out.extend(held.iter().map(|sequence| (sequence.0, consumer(local))));
             let spec = Some(ConsumerSpec { prefetch: random.below(6) as u32, ..ConsumerSpec::default() });
-            assert!(shard.adopt(
-                &Holding { queue: QUEUE, consumer: consumer(local), spec, arrival: u64::from(local), held },
-                &mut Disk
-            ));
+            assert!(shard.adopt(&Holding {
+                queue: QUEUE,
+                consumer: consumer(local),
+                spec,
+                arrival: u64::from(local),
+                held
+            }));
         }
         for _ in 0..30 {
             if random.below(3) == 0 {
@@ -110,9 +112,9 @@ fn a_returning_exclusive_consumer_is_refused_if_another_has_taken_its_place() {
         arrival: connection,
         held: Intervals::default(),
     };
-    assert!(shard.adopt(&holding(2, true), &mut Disk));
-    assert!(shard.adopt(&holding(2, true), &mut Disk), "the same consumer in a new session");
-    assert!(!shard.adopt(&holding(1, true), &mut Disk));
-    assert!(!shard.adopt(&holding(3, false), &mut Disk));
+    assert!(shard.adopt(&holding(2, true)));
+    assert!(shard.adopt(&holding(2, true)), "the same consumer in a new session");
+    assert!(!shard.adopt(&holding(1, true)));
+    assert!(!shard.adopt(&holding(3, false)));
     assert_eq!(shard.queue(QUEUE).map(|machine| machine.counts().consumers), Some(1));
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use warrenmq_queue::{
     Admission, Batch, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, Delivery, Effect, Enqueue, Holding, Intervals,
-    Message, MessageRef, Op, Outcome, Place, QueueId, Sequence, Settings, Shard, Stamp, Targets,
+    Message, MessageRef, Op, Outcome, QueueId, Sequence, Settings, Shard, Stamp, Targets,
 };
 
 const QUEUE: QueueId = QueueId(7);
@@ -75,10 +75,10 @@ impl Leader {
 
     fn commit(&mut self) -> Vec<Delivery> {
         let (number, message) = self.uncommitted.pop_front().expect("a proposed message");
-        let (stamp, place, chunk) = (Stamp::default(), Place { file: 1, offset: 0 }, Chunk::default());
+        let (stamp, chunk) = (Stamp::default(), Chunk { count: 1, ..Chunk::default() });
         let origin = (1, number, 0);
         let logged =
-            CommittedMessage { targets: &[QUEUE], message, stamp, place, chunk, hot: true, may_deliver: true, origin };
+            CommittedMessage { targets: &[QUEUE], message, stamp, chunk, may_cache: true, may_deliver: true, origin };
         self.shard.enqueue_logged(logged, &mut Unlimited, &mut Vec::new());
         self.deliveries()
     }
@@ -150,7 +150,7 @@ fn a_reconnected_node_keeps_the_early_deliveries_that_it_reports() {
     assert_eq!((leader.commit(), leader.commit()), (vec![], vec![]));
     let held = [&sent[0], &sent[2]].into_iter().map(|delivery| delivery.sequence).collect();
     let holding = Holding { queue: QUEUE, consumer: CONSUMER, spec: Some(ConsumerSpec::default()), arrival: 0, held };
-    assert!(leader.shard.adopt(&holding, &mut Unlimited));
+    assert!(leader.shard.adopt(&holding));
     assert_eq!(bodies(&leader.deliveries()), [("b", true)]);
     assert_eq!(leader.commit(), []);
     assert_eq!(bodies(&leader.commit()), [("d", true)]);

@@ -21,7 +21,7 @@ fn the_next_message_gets_the_number_of_the_snapshot_even_if_the_last_ones_are_go
 fn a_message_behind_removed_ones_keeps_its_number_after_restoring() {
     let settings = Settings { durable: true, ..Settings::default() };
     let mut machine = Machine::restore(QueueId(1), settings, Sequence(10), Sequence(0), vec![chunk(0, 5)], &[]);
-    machine.enqueue_cold(chunk(0, 1), 0);
+    machine.enqueue_stored(chunk(0, 1));
     assert_eq!(machine.next_sequence(), Sequence(11));
     // The removal that the log has of message 10 takes out that one, and none of the first five.
     let removed: warrenmq_queue::Intervals = [Sequence(10)].into_iter().collect();
@@ -30,9 +30,9 @@ fn a_message_behind_removed_ones_keeps_its_number_after_restoring() {
 }
 
 #[test]
-fn numbers_behind_the_last_chunk_are_not_given_again_when_it_is_brought_back() {
+fn numbers_behind_the_last_chunk_are_not_given_again_when_it_is_removed() {
     let settings = Settings { durable: true, ..Settings::default() };
     let mut machine = Machine::restore(QueueId(1), settings, Sequence(10), Sequence(0), vec![chunk(0, 5)], &[]);
-    machine.page_in(vec![None; 5], &mut Vec::new());
+    machine.remove(&(0..5).map(Sequence).collect(), &mut Vec::new());
     assert_eq!(machine.next_sequence(), Sequence(10));
 }

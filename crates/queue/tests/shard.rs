@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use queue::{
     Admission, Batch, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, ConsumerStrategy, Effect, Enqueue, Intervals,
-    Journal, KeyOf, LETTERS_IN_FLIGHT, Machine, Marks, Message, MessageRef, Op, Order, Outcome, Overflow, Paged, Place,
-    Priorities, QueueId, QueueLimits, Reason, Reply, Sequence, Settings, Shard, Stamp, Targets, Token,
+    Journal, KeyOf, LETTERS_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, MessageRef, Op, Order, Outcome,
+    Overflow, Priorities, QueueId, QueueLimits, Reason, Reply, Sequence, Settings, Shard, Stamp, Targets, Token,
 };
 use warrenmq_queue as queue;
 
@@ -37,13 +37,12 @@ impl Admission for Gate {
         self.places.is_some()
     }
 
-    fn read_chunk(&mut self, _queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
+    fn read_chunk(&mut self, _queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
         if self.is_unreadable {
             return None;
         }
-        let place = Place { file: chunk.file, offset: chunk.offset };
         let messages = self.disk[&chunk.offset].iter().skip(chunk.skip as usize).take(chunk.count as usize);
-        Some(messages.map(|(message, stamp)| Some(Paged { message: message.clone(), place, stamp: *stamp })).collect())
+        Some(messages.map(|(message, stamp)| Some(LoadedMessage { message: message.clone(), stamp: *stamp })).collect())
     }
 }
 
@@ -366,7 +365,7 @@ fn with_rules(durable: bool, limits: QueueLimits) -> Settings {
 
 impl Story {
     /// Takes what a log brought: one entry with these bodies, published at this time.
-    fn logged(&mut self, at_ms: u64, bodies: &[&str], hot: bool) -> (Vec<Effect>, Vec<bool>) {
+    fn logged(&mut self, at_ms: u64, bodies: &[&str], may_cache: bool) -> (Vec<Effect>, Vec<bool>) {
         let mut effects = Vec::new();
         let mut refused = Vec::new();
         self.number += 1;
@@ -385,15 +384,13 @@ impl Story {
                 ..Chunk::default()
             };
             let stamp = Stamp { enqueued_at_ms: at_ms, ..Stamp::default() };
-            let place = Place { file: 1, offset };
             let targets = &[QUEUE];
             let logged = CommittedMessage {
                 targets,
                 message: message.clone(),
                 stamp,
-                place,
                 chunk,
-                hot,
+                may_cache,
                 may_deliver: true,
                 origin: (0, 0, 0),
             };
@@ -414,11 +411,7 @@ impl Story {
     /// The messages that are in the queue's state if it is stored now.
     fn stored(&self) -> Vec<u64> {
         let machine = self.shard.queue(QUEUE).expect("the queue is there");
-        let cold = machine.cold_chunks().flat_map(|chunk| machine.cold_alive(chunk));
-        let in_memory = machine.messages().map(|(sequence, ..)| sequence.0);
-        let mut all: Vec<u64> = cold.flat_map(|(first, last)| first..=last).chain(in_memory).collect();
-        all.sort_unstable();
-        all
+        machine.chunks().flat_map(|chunk| machine.live_in(&chunk)).flat_map(|(first, last)| first..=last).collect()
     }
 
     fn removed(&mut self) -> Vec<u64> {
@@ -553,7 +546,8 @@ fn a_refused_message_that_is_dead_lettered_is_removed_when_it_has_arrived() {
 #[test]
 fn a_queue_without_duplicates_has_each_key_once_at_a_time() {
     // The first letter of a body is its key; capitals are none.
-    let key = KeyOf(|message| message.body_bytes().get(..1).filter(|key| key[0].is_ascii_lowercase()).map(Into::into));
+    let key =
+        KeyOf(|message| message.body_bytes().first().filter(|key| key.is_ascii_lowercase()).map(|&key| [key; 16]));
     let mut story = Story::with(with_rules(false, QueueLimits { unique: Some(key), ..QueueLimits::default() }));
     story.publish(&["a1", "a2", "b1", "A", "A"]);
     assert_eq!(story.get(false), ["got a1 left 3"]);
@@ -686,14 +680,13 @@ fn a_queue_that_has_ended_goes_on_as_the_log_says_until_its_end_is_there() {
     let log = |story: &mut Story, offset: u32| {
         let message = Message::from_parts(b"\0\0", b"\0\0", b"");
         let chunk = Chunk { count: 1, bytes: 4, file: 1, offset, length: 9, ..Chunk::default() };
-        let (stamp, place) = (Stamp::default(), Place { file: 1, offset });
+        let stamp = Stamp::default();
         let logged = CommittedMessage {
             targets: &[QUEUE],
             message,
             stamp,
-            place,
             chunk,
-            hot: true,
+            may_cache: true,
             may_deliver: true,
             origin: (0, 0, 0),
         };
@@ -724,7 +717,7 @@ fn a_queue_counts_what_happens_to_its_messages() {
     let get = |no_ack| Op::Get { queue: QUEUE, holder: consumer(9), no_ack, token: Token(0) };
     story.run(vec![get(true)]);
     story.consume(1, ConsumerSpec { prefetch: 1, ..ConsumerSpec::default() });
-    let figures = |story: &Story| story.shard.figures(None, |_| None)[0].1;
+    let figures = |story: &Story| story.shard.queue(QUEUE).expect("the queue exists").figures();
     let now = figures(&story);
     assert_eq!((now.ready_bytes, now.unacked_bytes), (3, 2));
     story.settle(1, Outcome::Requeue, &[1]);

@@ -19,25 +19,35 @@ impl MessageMemory {
 
     /// Makes `buffer` shareable and counts it until its last slice is gone.
     pub fn hold(self: &Arc<Self>, buffer: Vec<u8>) -> Bytes {
-        self.bytes.fetch_add(buffer.capacity() as u64, Ordering::Relaxed);
-        Bytes::from_owner(Held { buffer, memory: Arc::clone(self) })
+        self.count(buffer.capacity(), buffer)
+    }
+
+    /// Counts bytes that are shareable already, until the last slice of the result is gone.
+    pub fn hold_shared(self: &Arc<Self>, buffer: Bytes) -> Bytes {
+        self.count(buffer.len(), buffer)
+    }
+
+    fn count<T: AsRef<[u8]> + Send + 'static>(self: &Arc<Self>, bytes: usize, buffer: T) -> Bytes {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        Bytes::from_owner(Held { buffer, bytes: bytes as u64, memory: Arc::clone(self) })
     }
 }
 
-struct Held {
-    buffer: Vec<u8>,
+struct Held<T> {
+    buffer: T,
+    bytes: u64,
     memory: Arc<MessageMemory>,
 }
 
-impl AsRef<[u8]> for Held {
+impl<T: AsRef<[u8]>> AsRef<[u8]> for Held<T> {
     fn as_ref(&self) -> &[u8] {
-        &self.buffer
+        self.buffer.as_ref()
     }
 }
 
-impl Drop for Held {
+impl<T> Drop for Held<T> {
     fn drop(&mut self) {
-        self.memory.bytes.fetch_sub(self.buffer.capacity() as u64, Ordering::Relaxed);
+        self.memory.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

@@ -9,8 +9,6 @@ pub enum Watermark {
     Relative(f64),
     /// A number of bytes.
     Absolute(u64),
-    /// A fraction of the total memory, and this many bytes at most.
-    Capped(f64, u64),
 }
 
 impl Default for Watermark {
@@ -29,7 +27,6 @@ impl Watermark {
             // The cast saturates at both ends and maps NaN to 0; a watermark needs no 53 bits.
             Self::Relative(fraction) => (total_bytes as f64 * fraction) as u64,
             Self::Absolute(bytes) => bytes,
-            Self::Capped(fraction, bytes) => Self::Relative(fraction).limit_bytes(total_bytes).min(bytes),
         }
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
         sync_delay: config.sync_delay,
         log_direct_io: config.log_direct_io,
         deliver_before_sync: config.deliver_before_sync,
-        body_budget_bytes: config.body_budget.limit_bytes(total_memory_bytes),
+        body_budget_bytes: config.body_budget.map(|budget| budget.limit_bytes(total_memory_bytes)),
         disk_free_limit_bytes: config.disk_free_limit.bytes(total_memory_bytes).into(),
         begins_empty: config.load_definitions.is_some(),
         vhosts: first.more_vhosts.clone(),

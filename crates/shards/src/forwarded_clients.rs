@@ -178,7 +178,7 @@ pub(crate) fn take(
         }
         for holding in holdings {
             peers.consumes(holding.consumer, holding.queue);
-            if !shard.adopt(&holding, peers) && holding.spec.is_some() {
+            if !shard.adopt(&holding) && holding.spec.is_some() {
                 // Its queue went while nobody was told.
                 effects.push(Effect::CancelConsumer { consumer: holding.consumer });
             }

@@ -241,7 +241,7 @@ impl Replica {
         let after_start = !std::mem::replace(&mut self.knows_a_leader, true);
         self.shard.begin(clock::now_ms(), self.up_since_ms, after_start);
         for holding in self.forwarder.hand_over(&self.peers) {
-            if !self.shard.adopt(&holding, &mut self.peers) && holding.spec.is_some() {
+            if !self.shard.adopt(&holding) && holding.spec.is_some() {
                 self.effects.push(Effect::CancelConsumer { consumer: holding.consumer });
             }
         }
@@ -264,10 +264,6 @@ impl Replica {
         let own = holdings.into_iter().filter(|holding| self.peers.is_local(holding.consumer.connection)).collect();
         self.forwarder.take_over(own, next_own);
         self.peers.dismiss_forwarders();
-        self.report_usage();
-        let in_memory: usize =
-            self.shard.queues().flat_map(|(_, machine)| machine.messages()).map(|(_, m, ..)| m.len()).sum();
-        self.shards.bodies.fetch_sub(in_memory as u64, std::sync::atomic::Ordering::Relaxed);
         self.reset_shard(|_| follower_settings());
     }
 
@@ -340,7 +336,11 @@ impl Replica {
             if is_repeated {
                 peers.forwarders.refuse_again(&forwarder);
             }
-            let ForwardedBatch { from, run, batch } = forwarder;
+            let ForwardedBatch { from, run, mut batch } = forwarder;
+            if is_entry_by_itself(&batch) {
+                // Other batches are copied into an entry, which is counted.
+                peers.disk.count(&mut batch);
+            }
             self.serve(Some(from), run, batch.number, Arc::new(batch), is_repeated);
         }
     }
@@ -469,7 +469,7 @@ impl Replica {
         let mut ops: Vec<Op> = Vec::with_capacity(batch.ops.len());
         for op in &batch.ops {
             if let Op::DeadLetterDone { queue, sequences } = op
-                && !self.shard.move_on(*queue, sequences, &mut self.peers)
+                && !self.shard.move_on(*queue, sequences)
             {
                 ops.pop_if(|before| matches!(before, Op::Enqueue(_)));
             }
@@ -560,10 +560,10 @@ impl Replica {
         *leading.in_line.entry(connection).or_default() += 1;
     }
 
-    /// The first batch in the line is carried out.
-    fn leave_line(&mut self, connection: u64) {
+    /// Removes a batch that has been carried out from the line.
+    fn leave_line(&mut self, at: usize, connection: u64) {
         let Some(leading) = &mut self.leading else { return };
-        leading.line.pop_front();
+        leading.line.remove(at);
         let count = leading.in_line.get_mut(&connection).expect("a queued batch is counted");
         *count -= 1;
         if *count == 0 {

@@ -10,10 +10,12 @@
 //! Batches are numbered within an incarnation of their node, and each log entry names the batches that it contains. A
 //! batch that is pending during a leader change is resent and takes effect once.
 
+mod body_cache;
 mod capture;
 mod catching_up;
 pub mod convert;
 mod credits;
+mod disk;
 mod entry_builder;
 mod fetch;
 mod forwarded_clients;
@@ -50,6 +52,7 @@ mod streams;
 mod transfer;
 mod turns;
 
+pub use body_cache::{BodyCache, run_eviction};
 pub use capture::PinnedFiles;
 pub use inline::start_replica;
 pub use integrity::{Corruption, Integrity, IntegrityCounts, IntegritySettings, start_integrity_tasks};

@@ -5,14 +5,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use cluster::MemberId;
-use durable::timestamp_of;
+use durable::{Spill, Store, timestamp_of};
 use inboxes::work_or_time;
 use inboxes::{Request, ShardInput};
-use queue::{Batch, Effect, Op, Shard};
+use queue::{Batch, Effect, Look, Op, QueueId, Seen, Sequence, Shard};
 use replication::LogHost;
-use runtime::{AbortOnPanic, Mailbox, YieldPolicy, clock};
+use runtime::{AbortOnPanic, Mailbox, MessageMemory, YieldPolicy, clock};
 use topology::ConnectionId;
 
+use crate::disk::Disk;
 use crate::forwarded_clients;
 use crate::shard_connections::ShardConnections;
 use crate::shards::Shards;
@@ -91,11 +92,12 @@ impl fmt::Debug for LocalShard {
 }
 
 impl LocalShard {
-    pub(crate) fn new(index: u32) -> Self {
+    pub(crate) fn new(index: u32, store: &Store, memory: Arc<MessageMemory>) -> Self {
+        let spill = Spill::new(Arc::clone(store.fs()), store.dir(), index);
         Self {
             index,
             shard: Shard::new(),
-            peers: ShardConnections::new(None),
+            peers: ShardConnections::new(Disk::Spill(spill, memory)),
             inputs: Vec::new(),
             effects: Vec::new(),
             task_sleeps_until: None,
@@ -114,6 +116,10 @@ impl LocalShard {
         inbox.take(&mut inputs);
         let taken = inputs.len();
         self.turn(shards, &mut inputs);
+        if shards.body_cache().evict(&mut self.shard, &mut self.peers) {
+            inbox.send(ShardInput::Retry);
+        }
+        self.report_usage(shards);
         self.inputs = inputs;
         taken
     }
@@ -125,6 +131,7 @@ impl LocalShard {
         self.shard.apply(batch, &mut self.peers, &mut self.effects);
         self.shard.deliver(&mut self.peers, &mut self.effects);
         self.dispatch(shards);
+        self.report_usage(shards);
         let timer = self.shard.next_timer();
         if timer.is_some_and(|timer| self.task_sleeps_until.is_none_or(|until| timer < until)) {
             // With nothing to do, the task only finds out how long it may sleep now.
@@ -156,7 +163,6 @@ impl LocalShard {
                 | ShardInput::MakeSnapshot
                 | ShardInput::Leave { .. }
                 | ShardInput::Moved { .. }
-                | ShardInput::Retry
                 | ShardInput::Group(_)
                 | ShardInput::ReadBarrier(..)
                 | ShardInput::Capture(..)
@@ -168,14 +174,17 @@ impl LocalShard {
                     }
                     self.take_forwarded(from, session, request);
                 }
-                // The caller may have lost patience.
-                ShardInput::Survey(only, answer) => _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of)),
-                ShardInput::Look(queue, from, answer) => _ = answer.send(self.shard.look(queue, from)),
+                // The caller may have timed out.
+                ShardInput::Survey(only, answer) => {
+                    _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of, &mut self.peers));
+                }
+                ShardInput::Look(queue, from, answer) => _ = answer.send(self.look(queue, from)),
                 ShardInput::ForwarderLost(member) => {
                     forwarded_clients::suspend(member, &mut self.shard, &mut self.peers, &mut self.effects);
                 }
                 ShardInput::Link { member, is_up: true } => self.peers.forwarders.await_hello(member),
-                ShardInput::FromLeader { .. } | ShardInput::Link { .. } | ShardInput::OwnerGone => {}
+                ShardInput::FromLeader { .. } | ShardInput::Link { .. } | ShardInput::OwnerGone | ShardInput::Retry => {
+                }
             }
             if self.effects.len() >= DISPATCH_AT {
                 self.shard.deliver(&mut self.peers, &mut self.effects);
@@ -197,8 +206,36 @@ impl LocalShard {
             // Nodes of earlier releases pass on policies, past ones too.
             forwarder.batch.ops.retain(|op| !matches!(op, Op::Configure { .. }));
             peers.forwarders.refuse_lost(&forwarder, |queue| shard.queue(queue).is_some());
+            peers.disk.count(&mut forwarder.batch);
             shard.apply(forwarder.batch, peers, effects);
         }
+    }
+
+    /// Browses a queue. Only the shard can read its spill files, so it does that here. The step ends at an unreadable chunk.
+    fn look(&mut self, queue: QueueId, from: Sequence) -> Option<Look> {
+        let mut look = self.shard.look(queue, from)?;
+        for seen in std::mem::take(&mut look.seen) {
+            let Seen::OnDisk { chunk, messages } = seen else {
+                look.seen.push(seen);
+                continue;
+            };
+            let Some(mut records) = self.peers.disk.read(queue, &chunk) else {
+                look.next = messages.first().map(|first| first.sequence);
+                break;
+            };
+            look.seen.extend(messages.iter().filter_map(|outline| {
+                let loaded = records.get_mut((outline.sequence.0 - chunk.first) as usize)?.take()?;
+                Some(Seen::Here(outline.complete(loaded.message, loaded.stamp)))
+            }));
+        }
+        Some(look)
+    }
+
+    fn report_usage(&mut self, shards: &Shards) {
+        if let Disk::Spill(spill, _) = &mut self.peers.disk {
+            spill.release(&self.shard.take_releases());
+        }
+        shards.body_cache().report(self.index, &self.shard);
     }
 
     fn dispatch(&mut self, shards: &Shards) {

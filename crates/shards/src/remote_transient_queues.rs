@@ -42,7 +42,7 @@ impl RemoteTransientQueues {
             cluster,
             shard,
             inbox,
-            peers: ShardConnections::new(None),
+            peers: ShardConnections::new(crate::disk::Disk::Remote),
             forwarder,
             unsent: 1,
             unreachable_since: Some(Instant::now()),

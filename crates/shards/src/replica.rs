@@ -1,7 +1,6 @@
 //! A durable shard on one of several nodes: applies what is committed, and is leader of the queues while this node leads, forwarder else.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use cluster::{Committed, Event as GroupEvent, LeaseTerm, MemberId};
 use durable::entry::{self, LogOp};
@@ -9,13 +8,14 @@ use durable::{
     Files, Guard, Moved, Reader, annotations, follower_settings, moving, shard_group, snapshot, stamp_of, timestamp_of,
 };
 use inboxes::ShardInput;
-use queue::{Batch, CommittedMessage, Effect, Journal, Machine, Message, Place, QueueId, Release, Shard, Targets};
+use queue::{Batch, CommittedMessage, Effect, Journal, Machine, Message, QueueId, Release, Shard, Targets};
 use replication::Cluster;
 use runtime::{Mailbox, background, clock};
 use storage::{FileKind, GroupId, Index, Log};
 use tokio::sync::oneshot;
 
 use crate::catching_up::Transfers;
+use crate::disk::Disk;
 use crate::forwarded_clients;
 use crate::forwarder::{Forwarder, return_unseen};
 use crate::inline::is_quick;
@@ -113,7 +113,7 @@ impl Replica {
         Self {
             inbox: shards.shard_inbox(index as usize),
             forwarder: Forwarder::new(Arc::clone(&cluster), index, index),
-            peers: ShardConnections::new(Some(reader.clone())),
+            peers: ShardConnections::new(Disk::Log(reader.clone(), Arc::clone(shards.memory()))),
             transfers: Transfers::new(&log, group, staged),
             replay_end: log.status(group).map_or(0, |status| status.last.0),
             is_moving: false,
@@ -182,8 +182,11 @@ impl Replica {
         if self.reader.is_cut_off() && self.has_others() {
             self.shards.failure().give_up(&"the disk has been unreadable for a minute; other nodes have its data");
         }
-        self.report_usage();
         self.dispatch();
+        if !self.peers.is_inline && self.shards.body_cache().evict(&mut self.shard, &mut self.peers) {
+            self.wake_task();
+        }
+        self.report_usage();
         self.cluster.shard_load(self.durable_shard).set_queues(self.shard.len());
         // Behind confirms and deliveries, which need not wait for it.
         if let Some(up_to) = self.unreported.take() {
@@ -247,7 +250,7 @@ impl Replica {
             }
             ShardInput::Survey(only, answer) => {
                 if self.leading.is_some() {
-                    let _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of));
+                    let _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of, &mut self.peers));
                 }
             }
             // Who asks a node that does not lead, or not surely, hears nothing, and asks again.
@@ -378,8 +381,8 @@ impl Replica {
             panic!("cannot decode entry {index} of shard {}", self.durable_shard);
         };
         let leads = self.leading.is_some();
-        let has_room = leads && self.shards.has_room_for_bodies();
-        let (mut hot, capture) = (has_room, self.capture.upgrade());
+        let has_room = leads && self.shards.body_cache().has_room();
+        let (mut may_cache, capture) = (has_room, self.capture.upgrade());
         self.shard.set_restoring(false);
         let may_deliver = self.may_serve();
         let (mut batch, mut place_in_batch) = ((0, 0), 0);
@@ -392,11 +395,14 @@ impl Replica {
                     let open = self.leading.as_ref().and_then(|leading| leading.open.get(&batch));
                     let is_restored = open.is_some_and(|open| open.batch.restored_time().is_some());
                     self.shard.set_restoring(is_restored);
-                    hot = has_room && !is_restored;
+                    may_cache = has_room && !is_restored;
                 }
                 LogOp::Enqueue { mut targets, message, marks } => {
                     let chunk = entry::chunk_of(*location, &message, decoded.now_ms, marks);
-                    let place = Place { file: chunk.file, offset: location.offset + message.start };
+                    if let Some(capture) = &capture {
+                        let queues = targets.as_slice().iter().copied().filter(|queue| !queue.is_stream());
+                        capture.record(&self.shard, &queues.collect::<Vec<_>>(), &chunk, &message);
+                    }
                     let message = message.resolve(std::slice::from_ref(payload)).expect("checked when it was decoded");
                     // Most say nothing of it: what nobody looks at need not come out of memory.
                     let says_more = marks.timed || marks.ranked;
@@ -407,11 +413,8 @@ impl Replica {
                         self.refused(batch, place_in_batch);
                     }
                     let (targets, bytes) = (targets.as_slice(), message.len() as u64);
-                    if let Some(capture) = &capture {
-                        capture.record(&self.shard, targets, &message, place, stamp);
-                    }
                     let origin = (batch.0, batch.1, place_in_batch);
-                    let logged = CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver, origin };
+                    let logged = CommittedMessage { targets, message, stamp, chunk, may_cache, may_deliver, origin };
                     let taken = self.shard.enqueue_logged(logged, &mut self.peers, &mut self.effects);
                     retained += taken.queues * bytes;
                     if taken.queues > 1 {
@@ -509,7 +512,8 @@ impl Replica {
     // ---- accounts -----------------------------------------------------------------------------------------------------
 
     pub(crate) fn report_usage(&mut self) {
-        let lost = self.shards.report_usage(&mut self.shard, &self.reader);
+        self.shards.body_cache().report(self.index, &self.shard);
+        let lost = self.reader.release(self.shard.take_releases());
         if !lost.is_empty() {
             self.saving.moved.push((lost, Guard::default()));
             self.saving.is_due = true;
@@ -525,7 +529,7 @@ impl Replica {
     /// Reduces the queues to their replicated state, with these settings.
     pub(crate) fn reset_shard(&mut self, settings: impl FnMut(QueueId) -> queue::Settings) {
         self.is_listed = false;
-        self.shard.reset(settings, moving::chunk_of);
+        self.shard.reset(settings);
     }
 
     /// Has what the shard needs of these files copied.
@@ -600,8 +604,6 @@ impl Replica {
         let queues: Vec<QueueId> = shard.queues().map(|(queue, _)| queue).collect();
         queues.into_iter().for_each(|queue| shard.drop_logged(queue));
         self.reader.release_all(&shard.take_releases());
-        let memory = shard.take_memory_change();
-        self.shards.bodies.fetch_sub(memory.removed, Ordering::Relaxed);
     }
 
     /// Requests a snapshot if entries were applied since the last one.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cluster::MemberId;
-use durable::Reader;
 use inboxes::{ConnectionHandle, Event, Limit, Share};
-use queue::{Admission, Chunk, ConsumerId, Effect, Op, Paged, QueueId};
+use queue::{Admission, Chunk, ConsumerId, Effect, LoadedMessage, Op, QueueId, SpilledMessage};
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
 
+use crate::disk::Disk;
 use crate::forwarded_clients::ForwardedClients;
 use crate::shards::Shards;
 
@@ -18,8 +18,8 @@ pub(crate) struct ShardConnections {
     connections: FxHashMap<u64, Peer>,
     /// Connections that have something in `outgoing`, each once.
     touched: Vec<u64>,
-    /// Where the messages of durable queues are read back from.
-    reader: Option<Reader>,
+    /// Where the shard's evicted messages are.
+    pub(crate) disk: Disk,
     /// Other nodes whose clients use this shard.
     pub(crate) forwarders: ForwardedClients,
     /// The last message that was admitted was for a consumer with a shared limit.
@@ -70,18 +70,25 @@ impl Admission for ShardConnections {
         self.is_shared
     }
 
-    fn read_chunk(&mut self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
-        let reader = self.reader.as_ref().expect("only queues of a shard with a log have chunks");
-        reader.read_chunk(queue, chunk)
+    fn read_chunk(&mut self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        self.disk.read(queue, chunk)
+    }
+
+    fn spill(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
+        self.disk.spill(messages)
+    }
+
+    fn clock_ms(&self) -> u64 {
+        runtime::clock::now_ms()
     }
 }
 
 impl ShardConnections {
-    pub(crate) fn new(reader: Option<Reader>) -> Self {
+    pub(crate) fn new(disk: Disk) -> Self {
         Self {
             connections: FxHashMap::default(),
             touched: Vec::new(),
-            reader,
+            disk,
             forwarders: ForwardedClients::default(),
             is_shared: false,
             is_inline: false,

@@ -8,12 +8,13 @@ use inboxes::MetadataInput;
 use inboxes::{ShardInput, StreamUsers};
 use metadata::{Change, Directory};
 use parking_lot::{Mutex, RwLock};
-use queue::{Letter, Op, QueueId, Release};
+use queue::{Letter, Op, QueueId};
 use replication::Cluster;
 use runtime::{Failure, Mailbox, MessageMemory, background};
 use rustc_hash::{FxHashMap, FxHashSet};
 use topology::QueueRecord;
 
+use crate::body_cache::BodyCache;
 use crate::inline::SharedReplica;
 use crate::integrity::{Integrity, IntegritySettings};
 use crate::letters::{DeadLetterInput, PendingDeadLetter};
@@ -26,7 +27,7 @@ pub struct ShardSettings {
     pub local_shards: u32,
     /// How many there are for durable queues.
     pub durable_shards: u32,
-    /// Durable messages beyond so many bytes stay on disk only.
+    /// The initial memory budget for message bodies.
     pub body_budget_bytes: u64,
     /// The size of a file of the log.
     pub log_file_bytes: u32,
@@ -62,8 +63,7 @@ pub struct Shards {
     /// A stream has begun a segment.
     pub(crate) retention_is_due: tokio::sync::Notify,
     memory: Arc<MessageMemory>,
-    /// Bytes of durable messages that are in memory.
-    pub(crate) bodies: AtomicU64,
+    body_cache: BodyCache,
     /// The log of another node has room for removals only.
     is_log_of_others_full: AtomicBool,
     /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
@@ -92,8 +92,12 @@ impl Shards {
         cluster: Arc<Cluster>,
         inboxes: Vec<Arc<Mailbox<ShardInput>>>,
     ) -> Self {
+        let memory = Arc::<MessageMemory>::default();
+        let local_shard = |index| Mutex::new(LocalShard::new(index, &store, Arc::clone(&memory)));
+        let own_shards = settings.local_shards + settings.durable_shards;
         Self {
-            local_shards: (0..settings.local_shards).map(|index| Mutex::new(LocalShard::new(index))).collect(),
+            local_shards: (0..settings.local_shards).map(local_shard).collect(),
+            body_cache: BodyCache::new(Arc::clone(&memory), settings.body_budget_bytes, own_shards),
             settings,
             store,
             directory,
@@ -107,8 +111,7 @@ impl Shards {
             settings_version: AtomicU64::new(0),
             dead_letter_sources: Mutex::default(),
             retention_is_due: tokio::sync::Notify::new(),
-            memory: Arc::default(),
-            bodies: AtomicU64::new(0),
+            memory,
             is_log_of_others_full: AtomicBool::new(false),
             pins: Mutex::new(0),
             replicas: RwLock::default(),
@@ -157,15 +160,6 @@ impl Shards {
         &self.stream_users
     }
 
-    /// Gives up what a shard needs no more on disk, and counts what it has in memory. Returns what is to be given up after the shard's next snapshot.
-    #[must_use]
-    pub(crate) fn report_usage(&self, shard: &mut queue::Shard, reader: &durable::Reader) -> Vec<Release> {
-        let change = shard.take_memory_change();
-        self.bodies.fetch_add(change.added, Ordering::Relaxed);
-        self.bodies.fetch_sub(change.removed, Ordering::Relaxed);
-        reader.release(shard.take_releases())
-    }
-
     /// Writes what the durable shards still have for the log.
     pub async fn flush(&self) {
         let flushed: Vec<_> = (0..self.settings.durable_shards)
@@ -186,9 +180,9 @@ impl Shards {
         &self.memory
     }
 
-    /// Whether a durable message that comes now may stay in memory.
-    pub(crate) fn has_room_for_bodies(&self) -> bool {
-        self.bodies.load(Ordering::Relaxed) < self.settings.body_budget_bytes
+    /// The budget for message bodies in memory.
+    pub fn body_cache(&self) -> &BodyCache {
+        &self.body_cache
     }
 
     /// How many shards there are, of all kinds.

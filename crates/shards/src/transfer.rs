@@ -172,17 +172,18 @@ fn write(
     put(&[state])?;
     let mut entry = Builder::default();
     for (queue, machine) in shard.queues() {
-        for chunk in machine.cold_chunks() {
+        for chunk in machine.chunks() {
             if progress.is_unwanted.load(Ordering::Acquire) {
                 return Ok(());
             }
             // A file that is gone had nothing alive in it any more.
-            if !is_there(reader, chunk) {
+            if !is_there(reader, &chunk) {
                 continue;
             }
             // Who wants the state asks again.
-            let messages = reader.read_chunk(queue, chunk).ok_or("messages are temporarily unreadable")?;
-            let alive = machine.cold_alive(chunk).into_iter().flat_map(|(first, last)| first..=last);
+            let messages =
+                reader.read_chunk(queue, &chunk, &Arc::default()).ok_or("messages are temporarily unreadable")?;
+            let alive = machine.live_in(&chunk).into_iter().flat_map(|(first, last)| first..=last);
             for sequence in alive {
                 let place = usize::try_from(sequence - chunk.first).expect("a chunk is in memory as a whole");
                 let Some(paged) = messages.get(place).and_then(Option::as_ref) else { continue };

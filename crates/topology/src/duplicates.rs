@@ -46,12 +46,12 @@ fn key_of(message: &dyn HeaderSource) -> Option<Vec<u8>> {
     Some([&[kind], &bytes[..]].concat())
 }
 
-/// The same for a queue.
-pub fn key_of_message(message: &Message) -> Option<Box<[u8]>> {
+/// The digest of that key, for a queue.
+pub fn key_of_message(message: &Message) -> Option<queue::KeyDigest> {
     let properties = Properties::from_raw_trusted(message.properties());
     // Most messages have no headers, and are told from others by two bytes.
     properties.headers()?;
-    key_of(&MessageHeaders(properties)).map(Vec::into_boxed_slice)
+    <sha2::Sha256 as sha2::Digest>::digest(key_of(&MessageHeaders(properties))?).first_chunk().copied()
 }
 
 /// The keys that an exchange has seen.

@@ -57,7 +57,8 @@ fn standstill(written: &AtomicU64) -> u64 {
 #[test]
 fn reader_who_stops_blocks_publishers_not_the_broker() {
     let _alone = alone();
-    let node = Node::start_with("vm_memory_high_watermark.absolute = 200MB\n");
+    // With a budget above the watermark, the backlog is not spilled and raises the alarm.
+    let node = Node::start_with("vm_memory_high_watermark.absolute = 200MB\nbody_budget.absolute = 10GB\n");
 
     // Work that is to go on meanwhile: 500 small messages for a consumer on a connection of its own.
     let mut other = Wire::open(&node);

@@ -12,6 +12,7 @@ mod auth_http;
 mod auth_ldap;
 mod auth_oauth2;
 mod authorization;
+mod body_cache;
 mod browsing;
 mod command_line;
 mod config_reload;

@@ -3,7 +3,7 @@
 import { bulkActions } from './bulk.js';
 import { h } from './dom.js';
 import { count } from './format.js';
-import { Paged } from './paged.js';
+import { LoadedMessage } from './paged.js';
 import { table } from './table.js';
 
 /**
@@ -25,10 +25,10 @@ const REST = 100;
 
 /** @param {Listing} listing @returns {import('./screen.js').Page} */
 export function listPage({ title, label, parts, fields, columns, key, actions, bulk }) {
-  /** @param {Screen} screen @returns {Paged} */
+  /** @param {Screen} screen @returns {LoadedMessage} */
   function rows(screen) {
     const { state } = screen;
-    state.rows ??= new Paged(
+    state.rows ??= new LoadedMessage(
       () => parts(screen),
       () => {
         const { name, regex, sort, reverse } = screen.query;

@@ -9,7 +9,7 @@ const REST = 30;
 /** Pages that are remembered. */
 const KEPT = 40;
 
-export class Paged {
+export class LoadedMessage {
   /**
    * @param {() => (string | undefined)[]} parts where the listing is
    * @param {() => Record<string, any>} query filter, order and columns

@@ -1,29 +1,27 @@
-//! The steps of which a shard with a log makes its turn: what is decided is logged first, or at the same time, and takes effect when it is there.
+//! The steps of a durable shard's turn. Its task logs the shard's decisions, and applies them when they are committed.
 
 use std::iter;
 
-use super::{Entry, MemoryChange, Shard};
+use super::{Entry, OP_ALLOWANCE, Shard};
 use crate::early::Aliases;
 use crate::{
-    Admission, Annotations, Batch, Chunk, ConsumerId, Effect, FailoverTimeouts, Intervals, Journal, Locate, Machine,
-    Message, Op, Origin, Outcome, Place, QueueId, Release, Reserved, Sequence, Settings, Stamp,
+    Admission, Annotations, Batch, Chunk, ConsumerId, Effect, FailoverTimeouts, Intervals, Journal, Machine, Message,
+    Op, Origin, Outcome, QueueId, Reserved, Sequence, Settings, Stamp,
 };
 
-/// A message that is in the log, on its way into queues.
+/// A committed message that is about to be enqueued.
 #[derive(Debug)]
 pub struct CommittedMessage<'a> {
-    /// Where it goes.
+    /// Its queues.
     pub targets: &'a [QueueId],
     /// The message.
     pub message: Message,
-    /// What it said when it was published.
+    /// Its enqueue time, TTL and priority.
     pub stamp: Stamp,
-    /// Where it lies.
-    pub place: Place,
-    /// Its entry.
+    /// Its location.
     pub chunk: Chunk,
-    /// Whether it may stay in memory.
-    pub hot: bool,
+    /// Whether the cache has room for its body.
+    pub may_cache: bool,
     /// Whether a full queue may deliver, to make room for it.
     pub may_deliver: bool,
     /// Identifies it among the messages that [`Shard::propose`] has recorded.
@@ -33,20 +31,21 @@ pub struct CommittedMessage<'a> {
 /// What became of a [`CommittedMessage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Taken {
-    /// How many queues hold its bytes on disk now.
+    /// The number of queues that retain its bytes on disk.
     pub queues: u64,
-    /// A queue was full and refused it.
+    /// A full queue has rejected it.
     pub refused: bool,
 }
 
 impl Shard {
-    /// Whether these queues, and all that have something to do, are in memory as a whole: a turn then reads nothing from the disk.
-    pub fn is_in_memory(&self, mut queues: impl Iterator<Item = QueueId>) -> bool {
-        let is_cold = |queue: &QueueId| self.queues.get(queue).is_some_and(|entry| entry.machine.is_cold());
-        !self.dirty.iter().any(is_cold) && !queues.any(|queue| is_cold(&queue))
+    /// Whether a turn for these queues and the pending ones reads nothing from disk and continues no long work.
+    pub fn is_in_memory(&self, queues: impl Iterator<Item = QueueId>) -> bool {
+        let is_cached = |entry: &Entry| entry.machine.uncached() == 0 && entry.machine.is_prepared();
+        self.paused.is_empty()
+            && self.dirty.iter().copied().chain(queues).all(|queue| self.queues.get(&queue).is_none_or(is_cached))
     }
 
-    /// Makes a queue from a snapshot, or an empty one.
+    /// Adds a queue that does not exist.
     pub fn restore(&mut self, queue: QueueId, machine: Machine) {
         self.queues.insert(queue, Entry::new(machine));
     }
@@ -56,7 +55,7 @@ impl Shard {
         self.queues.iter().map(|(&queue, entry)| (queue, &entry.machine))
     }
 
-    /// One of the queues, for what only its own methods can do.
+    /// One of the queues.
     pub fn queue_mut(&mut self, queue: QueueId) -> Option<&mut Machine> {
         self.queues.get_mut(&queue).map(|entry| &mut entry.machine)
     }
@@ -65,7 +64,7 @@ impl Shard {
     /// removal reaches the journal only with its commit.
     pub fn settle(&mut self, queue: QueueId, consumer: ConsumerId, sequences: &Intervals, outcome: Outcome) -> bool {
         let Some(Entry { machine, .. }) = self.queues.get_mut(&queue) else { return false };
-        machine.set_now(self.now);
+        machine.set_now(self.work.now);
         let early = machine.early.is_some().then(|| machine.settle_early(consumer, sequences, outcome));
         machine.settle(consumer, early.as_ref().map_or(sequences, |(resolved, _)| resolved), outcome);
         self.look_at(queue);
@@ -87,7 +86,7 @@ impl Shard {
             let ttl_ms = Some(enqueue.ttl_ms).filter(|&ttl_ms| ttl_ms != Stamp::NO_TTL);
             for &queue in enqueue.targets.as_slice().iter().filter(|queue| !queue.is_stream()) {
                 let Some(entry) = self.queues.get_mut(&queue) else { continue };
-                entry.machine.propose((run, number, position), &message, self.now, ttl_ms, default);
+                entry.machine.propose((run, number, position), &message, self.work.now, ttl_ms, default);
                 if entry.machine.can_deliver_early() {
                     entry.mark_dirty(queue, &mut self.dirty);
                 }
@@ -95,7 +94,7 @@ impl Shard {
         }
     }
 
-    /// Adds annotations to messages at once; that waits in the journal, too.
+    /// Adds annotations to messages at once, and records them in the journal.
     pub fn annotate(&mut self, queue: QueueId, sequences: &Intervals, annotations: &Annotations, until_ms: u64) {
         if let Some(entry) = self.queues.get_mut(&queue) {
             entry.machine.annotate(sequences, annotations, until_ms);
@@ -105,51 +104,42 @@ impl Shard {
         }
     }
 
-    /// Carries out an op that is neither an enqueue nor a settle.
+    /// Applies an op other than an enqueue or a settlement.
     pub fn execute<A: Admission>(&mut self, connection: u64, op: Op, admission: &mut A, effects: &mut Vec<Effect>) {
         self.command(connection, op, admission, effects);
     }
 
-    /// Puts a message that is in the log into its queues: into memory, or (if it is not hot) only its place, unless somebody waits for
-    /// it.
+    /// Appends a committed message to its queues.
     pub fn enqueue_logged<A: Admission>(
         &mut self,
         logged: CommittedMessage<'_>,
         admission: &mut A,
         effects: &mut Vec<Effect>,
     ) -> Taken {
-        let CommittedMessage { targets, message, stamp, place, chunk, hot, may_deliver, origin } = logged;
-        let Self { queues, accounts, dirty, ended, is_restoring, journaled, .. } = self;
+        let CommittedMessage { targets, message, stamp, chunk, may_cache, may_deliver, origin } = logged;
+        let Self { queues, work, dirty, ended, is_restoring, journaled, .. } = self;
         let mut taken = Taken::default();
         for (&queue, message) in targets.iter().zip(iter::repeat_n(message, targets.len())) {
             let Some(entry) = queues.get_mut(&queue) else {
                 if let Some(machine) = ended.as_mut().and_then(|ended| ended.get_mut(&queue)) {
-                    let skip = machine.count_in_entry(chunk.file, chunk.offset);
-                    machine.enqueue_cold(chunk, skip);
+                    machine.enqueue_stored(chunk);
                     taken.queues += 1;
                 }
                 continue;
             };
             taken.queues += 1;
-            let skip = entry.machine.count_in_entry(chunk.file, chunk.offset);
             let body_bytes = message.body_len() as u64;
             let is_delivered = entry.machine.is_delivered_early(origin);
             let refused = match may_deliver {
                 _ if *is_restoring || is_delivered => false,
-                true => entry.refuses(queue, body_bytes, admission, accounts, effects),
+                true => entry.refuses(body_bytes, work, admission, effects),
                 false => entry.machine.is_full_for(body_bytes),
             };
             let machine = &mut entry.machine;
-            let may_stay = !machine.is_cold() && (hot || is_delivered || machine.has_waiting_consumer());
-            if refused || may_stay || machine.stands_out(&stamp) {
-                accounts.memory.added += message.len() as u64;
-                if refused {
-                    machine.refuse(message, stamp, Some(place));
-                } else {
-                    machine.enqueue(message, stamp, Some(place));
-                }
+            if refused {
+                machine.refuse(message, stamp, Some(chunk), work.now);
             } else {
-                machine.enqueue_cold(chunk, skip);
+                machine.enqueue_committed(message, stamp, chunk, may_cache || is_delivered, work.now);
             }
             if machine.early.is_some() {
                 machine.commit_early(origin, Sequence(machine.next_sequence().0 - 1));
@@ -167,43 +157,38 @@ impl Shard {
         self.is_restoring = is_restoring;
     }
 
-    /// Takes messages out whose removal is in the log.
+    /// Applies a committed removal.
     pub fn remove(&mut self, queue: QueueId, sequences: &Intervals) {
         if let Some(entry) = self.queues.get_mut(&queue) {
-            self.accounts.memory.removed += entry.machine.remove(sequences, &mut self.accounts.releases);
+            entry.machine.remove(sequences, &mut self.work.releases);
             self.mark(queue);
         } else if let Some(machine) = self.ended.as_mut().and_then(|ended| ended.get_mut(&queue)) {
-            self.accounts.memory.removed += machine.remove(sequences, &mut self.accounts.releases);
+            machine.remove(sequences, &mut self.work.releases);
         }
     }
 
-    /// Whether whatever a queue has may be handed out.
+    /// Whether the queue's reservation covers all of its messages.
     #[must_use]
     pub fn may_hand_out_all(&self, queue: QueueId) -> bool {
         self.queues.get(&queue).is_none_or(|entry| entry.machine.may_hand_out_all())
     }
 
-    /// Whether this op asks for a message that may not be handed out yet, or cannot be read at present. Then the log is asked to say so, and the op has to
-    /// wait: it is tried again after what the log has written, and when a timer is due.
+    /// Whether a `basic.get` has to wait: its message is not reserved or is unreadable, or its queue has not finished other work.
+    /// The task retries it after each commit and each timer.
     pub fn must_wait<A: Admission>(&mut self, op: &Op, admission: &mut A, effects: &mut Vec<Effect>) -> bool {
         let &Op::Get { queue, .. } = op else { return false };
-        if let Some(entry) = self.queues.get_mut(&queue) {
-            entry.bring_next(queue, admission, &mut self.accounts);
-            if entry.is_unreadable {
-                self.set_timer(queue, None);
-                return true;
-            }
+        if !self.may_hand_out_all(queue) {
+            self.look_after(queue, admission, effects);
         }
-        if self.may_hand_out_all(queue) || !self.look_after(queue, admission, effects) {
-            return false;
-        }
-        let entry = self.queues.get_mut(&queue).expect("the queue was accessed above");
-        entry.bring_next(queue, admission, &mut self.accounts);
-        self.journaled.push(queue);
-        entry.machine.must_wait()
+        let Some(entry) = self.queues.get_mut(&queue) else { return false };
+        let (machine, mut cx) = entry.with_context(&mut self.work, OP_ALLOWANCE, admission);
+        machine.set_now(cx.now);
+        let result = machine.load_head(&mut cx).map(|()| machine.must_wait());
+        self.look_at(queue);
+        result.inspect_err(|&pause| self.pause(queue, pause)).unwrap_or(true)
     }
 
-    /// The log says that everything below may be handed out, or (0) that what it said before does not count any more.
+    /// Applies a committed reservation: the messages below `up_to` may be delivered. Zero cancels the earlier reservations.
     pub fn note_handed_out(&mut self, queue: QueueId, up_to: Sequence) {
         if let Some(machine) = self.queue_mut(queue) {
             machine.note_handed_out(up_to);
@@ -211,12 +196,12 @@ impl Shard {
         }
     }
 
-    /// The log says what a queue wanted it to say of how far messages are handed out.
+    /// Applies the reservation of a queue's journal.
     pub fn note_reserved(&mut self, queue: QueueId, reserved: &Reserved) {
         reserved.said().for_each(|up_to| self.note_handed_out(queue, up_to));
     }
 
-    /// The log will never say anything again: consumers go on without it.
+    /// Lets the queues deliver without reservations, because the log accepts no more entries.
     pub fn hand_out_freely(&mut self) {
         for (&queue, entry) in &mut self.queues {
             entry.machine.hand_out_freely();
@@ -224,7 +209,7 @@ impl Shard {
         }
     }
 
-    /// No client gets anything any more: the log is to say what was handed out.
+    /// Reduces the reservations to what was delivered, at a graceful shutdown.
     pub fn end_to_hand_out(&mut self) {
         for (&queue, entry) in &mut self.queues {
             entry.machine.end_to_hand_out();
@@ -232,7 +217,7 @@ impl Shard {
         }
     }
 
-    /// What the durable queues want in the log since the last call.
+    /// Takes the journals that are not empty.
     pub fn take_journals(&mut self, mut each: impl FnMut(QueueId, Journal)) {
         let mut journaled = std::mem::take(&mut self.journaled);
         for queue in journaled.drain(..) {
@@ -247,27 +232,18 @@ impl Shard {
         self.journaled = journaled;
     }
 
-    /// Bytes on disk that are needed no more, since the last call.
-    pub fn take_releases(&mut self) -> Vec<Release> {
-        std::mem::take(&mut self.accounts.releases)
-    }
-
-    /// Memory taken and given back since the last call.
-    pub fn take_memory_change(&mut self) -> MemoryChange {
-        std::mem::take(&mut self.accounts.memory)
-    }
-
     // ---- replicas -------------------------------------------------------------------------------------------------------
 
     /// Reduces every queue to its replicated state and gives it new settings. A replica does this when it gains or loses leadership.
-    pub fn reset(&mut self, mut settings: impl FnMut(QueueId) -> Settings, locate: Locate) {
+    pub fn reset(&mut self, mut settings: impl FnMut(QueueId) -> Settings) {
         self.revive_ended();
-        let (mut queues, accounts) = (std::mem::take(&mut self.queues), std::mem::take(&mut self.accounts));
+        let (mut queues, work) = (std::mem::take(&mut self.queues), std::mem::take(&mut self.work));
         for (&queue, entry) in &mut queues {
-            entry.machine.reset(settings(queue), locate);
-            (entry.dirty, entry.timer, entry.is_unreadable) = (false, None, false);
+            entry.machine.reset(settings(queue));
+            (entry.dirty, entry.is_paused, entry.is_unreadable) = (false, false, false);
+            (entry.timer, entry.counted_bodies) = (None, 0);
         }
-        *self = Self { queues, accounts, ..Self::default() };
+        *self = Self { queues, work, ..Self::default() };
     }
 
     /// Sets the timeouts that [`Shard::begin`] applies.
@@ -275,13 +251,13 @@ impl Shard {
         self.failover_timeouts = timeouts;
     }
 
-    /// From now on queues that end are kept until the log says that they are gone: a leader may lose its place before. No client finds them, but what the
-    /// log says of them is done, as on all replicas.
+    /// Keeps deleted queues until the log drops them, because the leader may be replaced before that. Clients cannot use such a queue,
+    /// but committed entries apply to it as on every replica.
     pub fn keep_ended(&mut self) {
         self.ended.get_or_insert_default();
     }
 
-    /// The queues that the log has: also those that have ended here.
+    /// The queues in the log, including deleted ones that it has not dropped.
     pub fn logged_queues(&self) -> impl Iterator<Item = (QueueId, &Machine)> {
         let ended = self.ended.iter().flatten().map(|(&queue, machine)| (queue, machine));
         self.queues().chain(ended)
@@ -293,13 +269,13 @@ impl Shard {
         self.queue(queue).or_else(|| self.ended.as_ref()?.get(&queue))
     }
 
-    /// Whether this queue has ended, and its end is not in the log yet.
+    /// Whether the queue is deleted and the log has not dropped it.
     #[must_use]
     pub fn is_ended(&self, queue: QueueId) -> bool {
         self.ended.as_ref().is_some_and(|ended| ended.contains_key(&queue))
     }
 
-    /// Queues whose end is not in the log are there again.
+    /// Restores the deleted queues that the log has not dropped.
     pub fn revive_ended(&mut self) {
         for (queue, machine) in self.ended.take().into_iter().flatten() {
             self.restore(queue, machine);
@@ -324,53 +300,38 @@ impl Shard {
 
     /// Replaces the settings of a queue without applying the old ones once more.
     pub fn reconfigure(&mut self, queue: QueueId, settings: Settings) {
-        let now = self.now;
+        let now = self.work.now;
         if let Some(machine) = self.queue_mut(queue).filter(|machine| *machine.settings() != settings) {
             machine.configure(settings, now);
             self.look_at(queue);
         }
     }
 
-    /// A queue that the log says is gone.
+    /// Applies the committed drop of a queue.
     pub fn drop_logged(&mut self, queue: QueueId) {
         let kept = self.ended.take();
         self.drop_queue(queue, &mut Vec::new());
         self.ended = kept;
-        if let Some(mut machine) = self.ended.as_mut().and_then(|ended| ended.remove(&queue)) {
-            self.accounts.memory.removed += machine.forget_all(&mut self.accounts.releases);
+        if let Some(machine) = self.ended.as_mut().and_then(|ended| ended.remove(&queue)) {
+            self.work.releases.extend(machine.claims());
         }
     }
 
-    /// Messages of a queue go on to other queues of the shard, with the next entry of its log. Returns whether they are still there: they may have gone
-    /// on before.
-    pub fn move_on<A: Admission>(&mut self, queue: QueueId, sequences: &Intervals, admission: &mut A) -> bool {
-        self.bring_back(queue, sequences, admission);
+    /// Settles letters that the next log entry moves to other queues of the shard. Returns `false` if one was settled before.
+    pub fn move_on(&mut self, queue: QueueId, sequences: &Intervals) -> bool {
         let Some(machine) = self.queue_mut(queue) else { return false };
         sequences.iter().all(|sequence| machine.take_letter(sequence))
     }
 
-    /// Brings back those of these messages that are on disk only.
-    pub(crate) fn bring_back<A: Admission>(&mut self, queue: QueueId, sequences: &Intervals, admission: &mut A) {
-        let Some(entry) = self.queues.get_mut(&queue) else { return };
-        for sequence in sequences.iter() {
-            // One that cannot be read now is delivered again later: nothing here says that somebody has it.
-            if let Some(chunk) = entry.machine.chunk_with(sequence)
-                && !entry.hold(queue, &chunk, admission, &mut self.accounts)
-            {
-                return self.set_timer(queue, None);
-            }
-        }
-    }
-
-    /// The queue is used.
+    /// Records a use of the queue.
     pub(crate) fn used(&mut self, queue: QueueId) {
-        let now = self.now;
+        let now = self.work.now;
         if let Some(machine) = self.queue_mut(queue) {
             machine.used(now);
         }
     }
 
-    /// The queue may have something to deliver or to log.
+    /// Schedules a queue that may have something to deliver or to log.
     pub(crate) fn look_at(&mut self, queue: QueueId) {
         self.journaled.push(queue);
         self.mark(queue);

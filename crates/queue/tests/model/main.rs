@@ -5,6 +5,7 @@
 
 mod naive;
 mod ring;
+mod spill;
 mod twin;
 
 use std::collections::{BTreeMap, HashMap};
@@ -110,6 +111,10 @@ enum Step {
     /// A connection is gone without a word.
     Forget {
         connection: u64,
+    },
+    /// Bodies of at least this age are evicted.
+    Evict {
+        age_ms: u64,
     },
     /// Time goes by.
     Wait {
@@ -217,6 +222,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (any::<usize>(), prop::option::weighted(0.7, 0u32..4))
             .prop_map(|(who, messages)| Step::Allow { who, messages }),
         1 => (1..=2u64).prop_map(|connection| Step::Forget { connection }),
+        2 => (0..8u64).prop_map(|age_ms| Step::Evict { age_ms }),
         5 => (1..=8u64).prop_map(|ms| Step::Wait { ms }),
     ]
 }
@@ -290,6 +296,10 @@ impl Pair {
                     self.gate.set(consumer, messages);
                     self.model.gate.set(consumer, messages);
                 }
+            }
+            Step::Evict { age_ms } => {
+                assert!(self.shard.evict((self.model.now + 1).saturating_sub(age_ms), &mut self.gate));
+                assert!(age_ms > 0 || self.shard.cached_bodies() == 0, "a body can be evicted in any state");
             }
             Step::Wait { ms } => {
                 self.model.now += ms;
@@ -503,6 +513,13 @@ impl Pair {
         assert_eq!(self.shard.next_timer(), self.model.timer(), "when something is due");
         let counts = self.model.counts();
         assert_eq!(self.shard.len(), counts.len(), "queues");
+        self.gate.spill.release(self.shard.take_releases());
+        let stored = self.shard.queues().flat_map(|(_, machine)| machine.claims()).map(|claim| claim.messages);
+        assert_eq!(self.gate.spill.live(), stored.sum::<u64>(), "spilled messages that are not released");
+        let messages = counts.iter().map(|(_, counts)| counts.ready + counts.unacked + counts.delayed).sum::<u64>();
+        let on_disk = self.shard.queues().map(|(_, machine)| machine.figures().on_disk).sum::<u64>();
+        assert_eq!(self.shard.cached_bodies() + on_disk, messages, "a message is cached or on disk");
+        assert!(self.gate.spill.live() <= messages, "a settled message releases its spilled copy");
         for (id, counts) in counts {
             let machine = self.shard.queue(id).expect("a queue of the model is one of the shard");
             assert_eq!(machine.counts(), counts, "counts of {id:?}");
@@ -528,6 +545,11 @@ fn answer(reply: Reply) -> Seen {
     }
 }
 
+/// In a third of the cases, all bodies are evicted after each step.
+fn no_budget() -> impl Strategy<Value = bool> {
+    prop::bool::weighted(1.0 / 3.0)
+}
+
 /// As many cases as the environment asks for, and at least ours. Failing cases are printed whole and become named tests by hand.
 fn config() -> Config {
     let config = Config { failure_persistence: None, ..Config::default() };
@@ -538,10 +560,13 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_shard_does_what_the_model_does(steps in prop::collection::vec(step(), 1..40)) {
+    fn a_shard_does_what_the_model_does(steps in prop::collection::vec(step(), 1..40), has_no_budget in no_budget()) {
         let mut pair = Pair::new();
         for step in steps {
             pair.step(step);
+            if has_no_budget {
+                pair.step(Step::Evict { age_ms: 0 });
+            }
         }
     }
 }

@@ -4,10 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use queue::{
-    Admission, Attempts, ConsumerId, ConsumerSpec, ConsumerStrategy, Counts, Message, Order, Outcome, Overflow,
-    Priorities, QueueId, QueueLimits, Reason, RetryOf, Sequence, Settings, Stamp,
+    Admission, Attempts, Chunk, ConsumerId, ConsumerSpec, ConsumerStrategy, Counts, LoadedMessage, Message, Order,
+    Outcome, Overflow, Priorities, QueueId, QueueLimits, Reason, RetryOf, Sequence, Settings, SpilledMessage, Stamp,
 };
 use warrenmq_queue as queue;
+
+use crate::spill::Spill;
 
 /// What can be seen of a shard's effects on one queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +35,7 @@ pub(crate) enum Seen {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gate {
     allowances: BTreeMap<ConsumerId, u32>,
+    pub(crate) spill: Spill,
 }
 
 impl Gate {
@@ -54,6 +57,14 @@ impl Admission for Gate {
                 true
             }
         }
+    }
+
+    fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        Some(self.spill.read(chunk))
+    }
+
+    fn spill(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
+        Some(self.spill.write(messages))
     }
 }
 

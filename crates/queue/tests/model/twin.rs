@@ -6,13 +6,13 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use queue::{
     Admission, Attempts, Batch, Chunk, ChunkKind, CommittedMessage, ConsumerId, ConsumerSpec, Effect, Enqueue, Holding,
-    Intervals, Machine, Message, MessageRef, Op, Order, Outcome, Overflow, Paged, Place, QueueId, QueueLimits, Reason,
-    Reply, Return, Seen as LookedAt, Sequence, Settings, Shard, Stamp, Targets, Token,
+    Intervals, KeyOf, LoadedMessage, Machine, Message, MessageRef, Op, Order, Outcome, Overflow, QueueId, QueueLimits,
+    Reason, Release, Reply, Return, Seen as LookedAt, Sequence, Settings, Shard, Stamp, Targets, Token,
 };
 use rustc_hash::FxHashMap;
 use warrenmq_queue as queue;
 
-use crate::{config, settings};
+use crate::{config, no_budget, settings};
 
 const QUEUE: QueueId = QueueId(1);
 /// The file of the log, and a segment that messages move to.
@@ -57,6 +57,10 @@ enum Step {
     },
     /// The log's messages are copied into a segment.
     Move,
+    /// The durable queue evicts the bodies of at least this age.
+    Evict {
+        age_ms: u64,
+    },
     /// The node goes down and comes back: from the log, or from a snapshot.
     Crash {
         snapshot: bool,
@@ -86,6 +90,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Purge),
         3 => (1u64..8).prop_map(|ms| Step::Wait { ms }),
         1 => Just(Step::Move),
+        2 => (0u64..8).prop_map(|age_ms| Step::Evict { age_ms }),
         2 => any::<bool>().prop_map(|snapshot| Step::Crash { snapshot }),
     ]
 }
@@ -115,6 +120,19 @@ struct Disk {
     numbered: BTreeMap<u64, (Message, Stamp)>,
     /// What was copied into the segment.
     copied: BTreeSet<u64>,
+    /// The bytes of the log, and the messages of the segment, that the queue has not released.
+    retained: [u64; 2],
+}
+
+fn amounts(releases: &[Release]) -> [u64; 2] {
+    let of = |file| releases.iter().filter(move |release| release.file == file);
+    [of(LOG).map(|release| release.bytes).sum(), of(SEGMENT).map(|release| release.messages).sum()]
+}
+
+impl Disk {
+    fn release(&mut self, releases: &[Release]) {
+        self.retained.iter_mut().zip(amounts(releases)).for_each(|(retained, amount)| *retained -= amount);
+    }
 }
 
 impl Admission for Disk {
@@ -122,16 +140,15 @@ impl Admission for Disk {
         true
     }
 
-    fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<Paged>>> {
-        let place = Place { file: chunk.file, offset: chunk.offset };
-        let page = |(message, stamp): &(Message, Stamp)| Paged { message: message.clone(), place, stamp: *stamp };
+    fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        let page = |(message, stamp): &(Message, Stamp)| LoadedMessage { message: message.clone(), stamp: *stamp };
         Some(match chunk.kind {
             ChunkKind::Entry => {
                 let Entry::Messages(messages) = &self.log[chunk.offset as usize] else { panic!("{chunk:?} has none") };
                 let of_chunk = messages.iter().skip(chunk.skip as usize).take(chunk.count as usize);
                 of_chunk.map(|message| Some(page(message))).collect()
             }
-            ChunkKind::Message { .. } => vec![self.numbered.get(&chunk.first).map(page)],
+            ChunkKind::Message { .. } => panic!("only snapshots of earlier releases have {chunk:?}"),
             ChunkKind::Run { .. } => {
                 let found = |number| self.copied.contains(&number).then(|| page(&self.numbered[&number]));
                 (chunk.first..chunk.end()).map(found).collect()
@@ -214,16 +231,16 @@ impl Side {
             for (message, stamp) in messages {
                 let number = self.machine().next_sequence().0;
                 self.disk.numbered.insert(number, (message.clone(), *stamp));
-                let (place, chunk) = (Place { file: LOG, offset }, chunk_of(offset, message, *stamp));
+                let chunk = chunk_of(offset, message, *stamp);
+                self.disk.retained[0] += u64::from(chunk.bytes);
                 let message = message.clone();
                 let logged = CommittedMessage {
                     origin: (0, 0, 0),
                     targets: &[QUEUE],
                     message,
                     stamp: *stamp,
-                    place,
                     chunk,
-                    hot,
+                    may_cache: hot,
                     may_deliver: true,
                 };
                 refused += usize::from(self.shard.enqueue_logged(logged, &mut self.disk, &mut effects).refused);
@@ -303,6 +320,8 @@ impl Side {
             self.shard.remove(QUEUE, &journal.removed);
             self.disk.log.push(Entry::Removed(journal.removed));
         }
+        self.disk.release(&self.shard.take_releases());
+        assert_eq!(amounts(&self.machine().claims()), self.disk.retained, "what the queue retains on disk");
         has_reserved
     }
 
@@ -314,13 +333,12 @@ impl Side {
             for seen in look.seen {
                 match seen {
                     LookedAt::Here(sight) => all.push((number_of(&sight.message), sight.sequence)),
-                    LookedAt::OnDisk { chunk, alive } => {
-                        let messages = self.disk.read_chunk(QUEUE, &chunk).expect("the disk can be read");
-                        let there = (chunk.first..).zip(messages).filter_map(|(number, paged)| Some((number, paged?)));
-                        let is_alive =
-                            |number: u64| alive.iter().any(|(first, last)| (*first..=*last).contains(&number));
-                        let alive = there.filter(|(number, _)| is_alive(*number));
-                        all.extend(alive.map(|(number, paged)| (number_of(&paged.message), Sequence(number))));
+                    LookedAt::OnDisk { chunk, messages } => {
+                        let records = self.disk.read_chunk(QUEUE, &chunk).expect("the disk can be read");
+                        for sequence in messages.iter().map(|outline| outline.sequence) {
+                            let record = records[(sequence.0 - chunk.first) as usize].as_ref().expect("it is live");
+                            all.push((number_of(&record.message), sequence));
+                        }
                     }
                 }
             }
@@ -346,17 +364,14 @@ impl Side {
         for consumer in std::mem::take(&mut self.out).into_keys().chain((0..3).map(consumer)) {
             self.machine().detach(consumer, false);
             let holding = Holding { queue: QUEUE, consumer, spec: None, arrival: 0, held: Intervals::default() };
-            self.shard.adopt(&holding, &mut self.disk);
+            self.shard.adopt(&holding);
         }
     }
 
     /// All messages lie in a segment from now on.
     fn copy(&mut self) {
-        let in_memory: Vec<u64> = self.machine().messages().map(|(sequence, ..)| sequence.0).collect();
-        let mut runs: Vec<(u64, u64)> = in_memory.into_iter().map(|number| (number, number)).collect();
         let machine = self.shard.queue(QUEUE).expect("it is there");
-        runs.extend(machine.cold_chunks().flat_map(|chunk| machine.cold_alive(chunk)));
-        runs.sort_unstable();
+        let runs: Vec<(u64, u64)> = machine.chunks().flat_map(|chunk| machine.live_in(&chunk)).collect();
         let run = |&(first, last): &(u64, u64)| {
             let count = (last - first + 1) as u32;
             let kind = ChunkKind::Run { records: count };
@@ -364,8 +379,10 @@ impl Side {
         };
         self.disk.copied.extend(runs.iter().flat_map(|&(first, last)| first..=last));
         let runs: Vec<Chunk> = runs.iter().map(run).collect();
-        let lost =
-            self.machine().relocate(&|place| place.file == LOG, &runs, &mut Vec::new(), &mut FxHashMap::default());
+        let (mut releases, mut alive) = (Vec::new(), FxHashMap::default());
+        let lost = self.machine().relocate(&|place| place.file == LOG, &runs, &mut releases, &mut alive);
+        self.disk.release(&releases);
+        self.disk.retained[1] += alive.values().sum::<u64>();
         assert_eq!(lost, 0, "everything was copied");
     }
 
@@ -374,14 +391,8 @@ impl Side {
         let machine = self.machine();
         let settings = machine.settings().clone();
         let restored = if snapshot {
-            let mut chunks: Vec<Chunk> = machine.cold_chunks().copied().collect();
-            chunks.extend(machine.messages().map(|(sequence, message, _, stamp)| Chunk {
-                kind: ChunkKind::Message { envelope_bytes: 2, properties_bytes: 2 },
-                first: sequence.0,
-                ..chunk_of(0, message, stamp)
-            }));
-            chunks.sort_by_key(|chunk| chunk.first);
-            let removed: Vec<(u64, u64)> = machine.cold_removed().collect();
+            let chunks: Vec<Chunk> = machine.chunks().collect();
+            let removed: Vec<(u64, u64)> = chunks.iter().flat_map(|chunk| machine.removed_in(chunk)).collect();
             let (next, handed_out) = (machine.next_sequence(), machine.handed_out_up_to());
             let mut restored = Machine::restore(QUEUE, settings, next, handed_out, chunks, &removed);
             machine.returned().for_each(|(sequence, returned)| restored.restore_returned(sequence, returned));
@@ -389,6 +400,7 @@ impl Side {
         } else {
             self.replay(settings)
         };
+        self.disk.retained = amounts(&restored.claims());
         self.shard = Shard::new();
         self.shard.restore(QUEUE, restored);
         self.out.clear();
@@ -402,18 +414,15 @@ impl Side {
             match entry {
                 Entry::Messages(messages) => {
                     for (message, stamp) in messages {
-                        let chunk = chunk_of(offset as u32, message, *stamp);
-                        let skip = machine.count_in_entry(chunk.file, chunk.offset);
-                        machine.enqueue_cold(chunk, skip);
+                        machine.enqueue_stored(chunk_of(offset as u32, message, *stamp));
                     }
                 }
-                Entry::Removed(sequences) => drop(machine.remove(sequences, &mut Vec::new())),
+                Entry::Removed(sequences) => machine.remove(sequences, &mut Vec::new()),
                 Entry::Returned(returned) => machine.note_return(returned),
                 Entry::Leaving(reason, sequences) => machine.note_leaving(*reason, sequences),
                 Entry::HandedOut(up_to) => machine.note_handed_out(*up_to),
             }
         }
-        machine.forget_dead_chunks();
         machine
     }
 }
@@ -516,6 +525,11 @@ impl Pair {
                 }
             }
             Step::Move => self.sides[1].copy(),
+            Step::Evict { age_ms } => {
+                let Side { shard, disk, .. } = &mut self.sides[1];
+                assert!(shard.evict((self.now + 1).saturating_sub(age_ms), disk));
+                assert!(age_ms > 0 || shard.cached_bodies() == 0, "a body can be evicted in any state");
+            }
             // In which order those come back that were held back meanwhile is not logged.
             Step::Crash { .. } if self.holds_back => {}
             Step::Crash { snapshot } => {
@@ -551,10 +565,19 @@ proptest! {
     fn a_durable_queue_does_what_one_in_memory_does(
         settings in settings().prop_map(common),
         steps in prop::collection::vec(step(), 1..40),
+        has_no_budget in no_budget(),
+        is_unique in prop::bool::weighted(0.2),
     ) {
+        let mut settings = settings;
+        if is_unique {
+            settings.limits.get_or_insert_default().unique = Some(KeyOf(|message| Some([number_of(message) as u8 % 7; 16])));
+        }
         let mut pair = Pair::new(&settings);
         for step in steps {
             pair.step(step);
+            if has_no_budget {
+                pair.step(Step::Evict { age_ms: 0 });
+            }
         }
     }
 }

@@ -586,8 +586,8 @@ impl Draft {
             (None, None) => {}
         }
         match (self.bodies_absolute, self.bodies_relative) {
-            (Some(bytes), _) => config.body_budget = Watermark::Absolute(bytes),
-            (None, Some(ratio)) => config.body_budget = Watermark::Relative(ratio),
+            (Some(bytes), _) => config.body_budget = Some(Watermark::Absolute(bytes)),
+            (None, Some(ratio)) => config.body_budget = Some(Watermark::Relative(ratio)),
             (None, None) => {}
         }
         match (self.disk_absolute, self.disk_relative) {

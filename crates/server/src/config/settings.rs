@@ -21,13 +21,6 @@ use super::stomp::StompConfig;
 use super::stream::StreamConfig;
 use super::value::ListenAddress;
 
-/// Memory for the bodies of durable messages, unless configured: this share of the node's memory, and no more than [`BODY_BUDGET_BYTES`]. So a small
-/// container stays below its alarm.
-const BODY_BUDGET_SHARE: f64 = 0.1;
-/// As much as comes in half a second at full speed, so that consumers who keep up never read from disk. More would make nobody faster: a backlog is drained
-/// from disk as fast as from memory, and the rest of the machine is its other programs'.
-const BODY_BUDGET_BYTES: u64 = 256 << 20;
-
 /// Where nodes reach each other, unless something else is said: the port that RabbitMQ's nodes use, which firewalls know.
 pub(crate) const CLUSTER_PORT: u16 = 25672;
 
@@ -109,8 +102,8 @@ pub(crate) struct Config {
     pub permits_amqp_address_v1: bool,
     /// Memory in use from which on publishers are blocked.
     pub memory_watermark: Watermark,
-    /// Memory for the bodies of durable messages; those beyond are on disk only until they are wanted.
-    pub body_budget: Watermark,
+    /// The memory for cached message bodies. `None` means a share of the memory watermark.
+    pub body_budget: Option<Watermark>,
     /// Size of a file of the message log, in bytes.
     pub log_file_bytes: u32,
     /// Size of the message log, in bytes, beyond which its oldest messages are moved to segments.
@@ -579,7 +572,7 @@ impl Default for Config {
             permits_amqp_address_v1: true,
             memory_watermark: Watermark::default(),
             // Below the watermark, so that a backlog goes to disk before it blocks publishers.
-            body_budget: Watermark::Capped(BODY_BUDGET_SHARE, BODY_BUDGET_BYTES),
+            body_budget: None,
             log_file_bytes: 64 << 20,
             log_budget_bytes: 16 << 30,
             integrity: IntegritySettings::default(),

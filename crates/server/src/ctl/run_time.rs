@@ -42,7 +42,7 @@ impl RunTime {
     /// The memory watermark as it was set, with the name that RabbitMQ has for its kind.
     pub(super) fn watermark(&self) -> Value {
         match *self.watermark.lock() {
-            Watermark::Relative(share) | Watermark::Capped(share, _) => json!({"relative": share}),
+            Watermark::Relative(share) => json!({"relative": share}),
             Watermark::Absolute(bytes) => json!({"absolute": bytes}),
         }
     }

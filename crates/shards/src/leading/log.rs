@@ -1,5 +1,6 @@
 //! What a leader writes to the log, and what follows when it is committed.
 
+use rustc_hash::FxHashSet;
 use std::sync::Arc;
 
 use cluster::{Committed, ProposeError, Proposed};
@@ -98,23 +99,27 @@ impl Replica {
         if !self.may_serve() {
             return;
         }
-        let mut must_wait = false;
+        // A batch that has to wait delays only the later ones of its connection. They stay in the line, before `at`.
+        let (mut waiting, mut at) = (FxHashSet::default(), 0);
         while let Some(leading) = &mut self.leading {
             let committed = leading.committed;
-            let first = leading.line.front().filter(|(entry, _)| *entry <= committed && !must_wait);
-            if let Some(&(_, key)) = first {
+            if let Some(&(_, key)) = leading.line.get(at).filter(|(entry, _)| *entry <= committed) {
                 let open = leading.open.get_mut(&key).expect("a queued batch is open");
                 let (from, number, batch, next_op) = (open.from, open.number, Arc::clone(&open.batch), open.next_op);
+                if waiting.contains(&batch.connection) {
+                    at += 1;
+                    continue;
+                }
                 if from.is_none_or(|forwarder| !self.peers.forwarders.will_repeat(forwarder, key.0, number))
                     && let Some(next_op) = self.carry_out(from, number, &batch, next_op)
                 {
-                    // The log is being asked, and then it goes on from there.
+                    // It continues from that op in a later turn.
                     self.open(key).next_op = next_op;
-                    must_wait = true;
+                    waiting.insert(batch.connection);
                     continue;
                 }
                 self.open(key).is_carried_out = true;
-                self.leave_line(batch.connection);
+                self.leave_line(at, batch.connection);
                 self.finish_part(key);
             } else if let Some((_, keys)) = leading.settled.pop_front_if(|(entry, _)| *entry <= committed) {
                 keys.into_iter().for_each(|key| self.finish_part(key));

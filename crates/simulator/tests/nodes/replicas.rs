@@ -36,7 +36,7 @@ pub(super) fn of(host: &Host) -> Replicas {
         replicas.applied.push(restored.applied);
         replicas.runs.push(restored.runs.into_iter().collect());
         for (id, machine) in restored.shard.queues() {
-            let alive = machine.cold_chunks().flat_map(|chunk| machine.cold_alive(chunk));
+            let alive = machine.chunks().flat_map(|chunk| machine.live_in(&chunk));
             let messages = alive.flat_map(|(first, last)| first..=last).collect();
             let returned = machine.returned().collect();
             replicas.queues.insert(id, Queue { next: machine.next_sequence(), messages, returned });

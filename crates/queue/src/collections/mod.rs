@@ -1,0 +1,9 @@
+//! Containers whose memory per element stays small with millions of messages.
+
+mod interval_set;
+mod sequence_map;
+mod sorted_set;
+
+pub(crate) use interval_set::IntervalSet;
+pub(crate) use sequence_map::SequenceMap;
+pub(crate) use sorted_set::SortedSet;

@@ -1,0 +1,136 @@
+//! Message TTLs and length limits.
+//!
+//! The queue's leader decides, and logs the results as removals, so followers need no clock. Messages expire only at the head of
+//! their lane.
+
+use crate::host::{Context, Pause};
+use crate::ready::RETURNED;
+use crate::slot::Slot;
+use crate::{Admission, Chunk, Machine, Message, Overflow, Reason, Sequence, Stamp};
+
+impl Machine {
+    /// When an indexed message expires.
+    fn deadline_of(&self, sequence: Sequence) -> Option<u64> {
+        let slot = self.slots.get(sequence.0).filter(|slot| !slot.is_estimated())?;
+        self.lifetimes().deadline(sequence, slot.stamp())
+    }
+
+    /// Whether a message has expired and is not fresh.
+    pub(crate) fn is_stale(&self, sequence: Sequence) -> bool {
+        self.upkeep.as_ref().is_some_and(|upkeep| sequence < upkeep.fresh_from) && self.is_due(sequence)
+    }
+
+    fn is_due(&self, sequence: Sequence) -> bool {
+        let now = self.upkeep.as_ref().map_or(0, |upkeep| upkeep.now);
+        self.deadline_of(sequence).is_some_and(|deadline| deadline <= now)
+    }
+
+    fn lacks_stamp(&self, sequence: Sequence) -> bool {
+        self.slots.get(sequence.0).is_none_or(Slot::is_estimated)
+    }
+
+    /// Whether a stored message must be read to know when it expires.
+    fn may_have_ttl(&self, sequence: Sequence) -> bool {
+        self.settings.rule(|limits| limits.message_ttl_ms).is_some()
+            || (self.locations.marks().timed && self.locations.find(sequence.0).is_some_and(|chunk| chunk.marks.timed))
+    }
+
+    /// Removes the expired messages at the head of each lane. `fresh_too` includes those that were enqueued in this turn.
+    pub(crate) fn expire<A: Admission>(&mut self, fresh_too: bool, cx: &mut Context<'_, A>) -> Result<(), Pause> {
+        let Some(upkeep) = &self.upkeep else { return Ok(()) };
+        let (fresh_from, mut lane) = (upkeep.fresh_from, Some(RETURNED));
+        while let Some(from) = lane
+            && self.may_dispose()
+            && let Some((found, head)) = self.ready.head_from(from)
+        {
+            if self.lacks_stamp(head) && self.may_have_ttl(head) {
+                self.load(head, cx)?;
+            } else if !self.is_due(head) {
+                lane = self.lane_after(found);
+            } else if fresh_too || head < fresh_from {
+                cx.spend(1)?;
+                self.unlink(head);
+                self.dispose(head, Reason::Expired);
+            } else {
+                lane = found.checked_add(1);
+            }
+        }
+        Ok(())
+    }
+
+    /// When the next message expires. While dead letters wait for room, the arrival of others wakes the queue instead.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        let first = self.ready.head_from(RETURNED).filter(|_| self.may_dispose());
+        let heads = std::iter::successors(first, |&(lane, _)| self.ready.head_from(self.lane_after(lane)?));
+        heads.filter_map(|(_, head)| self.deadline_of(head)).min()
+    }
+
+    // ---- length -----------------------------------------------------------------------------------------------------
+
+    fn exceeds_limits(&self, messages: u64, bytes: u64) -> bool {
+        let Some(limits) = self.settings.limits.as_deref() else { return false };
+        limits.max_length.is_some_and(|max| messages > max) || limits.max_length_bytes.is_some_and(|max| bytes > max)
+    }
+
+    /// The body bytes of the ready messages.
+    pub(crate) fn ready_body_bytes(&self) -> u64 {
+        self.ready_bytes.saturating_add(self.unindexed.bytes)
+    }
+
+    /// Whether the queue rejects a new message with a body of this size.
+    #[inline]
+    pub(crate) fn is_full_for(&self, body_bytes: u64) -> bool {
+        if !self.settings.refuses_publishes() {
+            return false;
+        }
+        let (ready, due_out) = (self.ready.len(), self.due_out());
+        let ready_bytes = if due_out == ready { 0 } else { self.ready_body_bytes() };
+        self.exceeds_limits(ready - due_out + 1, ready_bytes.saturating_add(body_bytes))
+    }
+
+    fn must_drop_head(&self) -> bool {
+        self.settings.limits.as_deref().is_some_and(|limits| limits.overflow == Overflow::DropHead)
+            && self.exceeds_limits(self.ready.len(), self.ready_body_bytes())
+            && self.may_dispose()
+    }
+
+    /// Removes expired messages, and then the head while the queue is too long.
+    pub(crate) fn enforce_limits<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
+        self.expire(true, cx)?;
+        if !self.must_drop_head() {
+            return Ok(());
+        }
+        while self.must_drop_head()
+            && let Some(head) = self.ready.head()
+        {
+            if self.lacks_stamp(head) {
+                self.load(head, cx)?;
+                continue;
+            }
+            cx.spend(1)?;
+            let reason = if self.is_due(head) { Reason::Expired } else { Reason::MaxLen };
+            self.unlink(head);
+            self.dispose(head, reason);
+        }
+        self.expire(true, cx)
+    }
+
+    /// Takes a message that the queue has rejected because it is full. A committed message, which has a `chunk`, uses up a
+    /// sequence number like any other, because the followers do not know of the rejection.
+    pub(crate) fn refuse(&mut self, message: Message, stamp: Stamp, chunk: Option<Chunk>, now: u64) {
+        let overflow = self.settings.rule(|limits| Some(limits.overflow));
+        let is_dead_lettered = overflow == Some(Overflow::RejectPublishDlx) && self.settings.dead_letters();
+        match chunk {
+            Some(chunk) => self.store(chunk),
+            None if !is_dead_lettered => return,
+            None => {}
+        }
+        let sequence = self.take_sequence();
+        if !is_dead_lettered {
+            return self.log_removal(sequence);
+        }
+        self.slots.insert(sequence.0, Slot::new(stamp, crate::machine::body_bytes(&message)));
+        self.cache(sequence, message, now);
+        self.dispose(sequence, Reason::MaxLen);
+    }
+}

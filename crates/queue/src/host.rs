@@ -1,0 +1,127 @@
+//! What a queue needs from the task that runs it: flow control, disk access, and a bound on the length of a turn.
+
+use crate::{Chunk, ConsumerId, Message, QueueId, Release, Sequence, Stamp};
+
+/// Long work stops after this many milliseconds and continues in the next turn, so that other queues are served.
+const SLICE_MS: u64 = 10;
+/// The clock is read once per this many units of work. A unit is one message, or about 100 ns.
+const UNITS_PER_CHECK: u32 = 2048;
+/// The units that a read or write counts for.
+pub(crate) const DISK_UNITS: u32 = 512;
+
+/// A message that was read from disk.
+#[derive(Clone, Debug)]
+pub struct LoadedMessage {
+    /// The message.
+    pub message: Message,
+    /// Its enqueue time, TTL and priority.
+    pub stamp: Stamp,
+}
+
+/// A message of a non-durable queue that is about to be written to disk.
+#[derive(Clone, Copy, Debug)]
+pub struct SpilledMessage<'a> {
+    /// Its sequence number.
+    pub sequence: Sequence,
+    /// The message.
+    pub message: &'a Message,
+    /// Its enqueue time, TTL and priority.
+    pub stamp: Stamp,
+}
+
+/// The environment of a shard's queues.
+pub trait Admission {
+    /// Whether the connection of `consumer` can take a message of `bytes`. After `false`, the consumer receives nothing until it
+    /// is resumed. The messages of a slow reader therefore wait in the queue, not in front of its socket.
+    fn admit(&mut self, consumer: ConsumerId, bytes: usize) -> bool;
+
+    /// Whether other queues have their turn after the message that was just admitted, because their consumers share a limit
+    /// with its consumer.
+    fn is_others_turn(&self) -> bool {
+        false
+    }
+
+    /// Reads a chunk. The result has one element for each of its numbers, which is `None` if the record is absent or lost.
+    /// Returns `None` if the disk is temporarily unreadable; the queue then retries.
+    fn read_chunk(&mut self, _queue: QueueId, _chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        None
+    }
+
+    /// Writes messages of a non-durable queue, in sequence order, to temporary storage. Returns the [`Chunk::file`] by which
+    /// they are read and released, or `None` if the write failed.
+    fn spill(&mut self, _messages: &[SpilledMessage<'_>]) -> Option<u64> {
+        None
+    }
+
+    /// A monotonic time in milliseconds that also advances within a turn. With a constant time, turns are unbounded.
+    fn clock_ms(&self) -> u64 {
+        0
+    }
+}
+
+/// Why a queue has left work undone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pause {
+    /// The time slice is over. The queue continues in the next turn.
+    SliceOver,
+    /// The disk is unreadable. The queue retries after a delay.
+    Unreadable,
+}
+
+/// The time that all queues of a shard share for long work in one turn.
+#[derive(Debug, Default)]
+pub(crate) struct Slice {
+    /// The units since the clock was last read.
+    units: u32,
+    /// When the clock was first read in this slice.
+    began_ms: Option<u64>,
+    is_over: bool,
+}
+
+/// What a queue uses while it is served.
+pub(crate) struct Context<'a, A> {
+    pub(crate) host: &'a mut A,
+    /// Collects the disk space that queues no longer need.
+    pub(crate) releases: &'a mut Vec<Release>,
+    pub(crate) slice: &'a mut Slice,
+    /// Units that may be spent although the slice is over.
+    pub(crate) allowance: u32,
+    /// The time of the turn in milliseconds since the Unix epoch.
+    pub(crate) now: u64,
+    /// A read of this queue has failed. No further read is tried before its retry timer, because a failure can be slow.
+    pub(crate) is_unreadable: &'a mut bool,
+}
+
+impl<A: Admission> Context<'_, A> {
+    /// Accounts for work that is about to be done.
+    ///
+    /// # Errors
+    /// The slice is over.
+    #[inline]
+    pub(crate) fn spend(&mut self, units: u32) -> Result<(), Pause> {
+        if self.slice.is_over {
+            self.allowance = self.allowance.checked_sub(units).ok_or(Pause::SliceOver)?;
+            return Ok(());
+        }
+        self.slice.units += units;
+        if self.slice.units >= UNITS_PER_CHECK {
+            let now = self.host.clock_ms();
+            self.slice.units = 0;
+            self.slice.is_over = now >= *self.slice.began_ms.get_or_insert(now) + SLICE_MS;
+        }
+        Ok(())
+    }
+
+    /// Reads a chunk within the slice.
+    pub(crate) fn read(&mut self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<LoadedMessage>>, Pause> {
+        if *self.is_unreadable {
+            return Err(Pause::Unreadable);
+        }
+        self.spend(DISK_UNITS)?;
+        let messages = self.host.read_chunk(queue, chunk);
+        *self.is_unreadable = messages.is_none();
+        // A large chunk makes the next call of `spend` read the clock.
+        self.slice.units += chunk.records().saturating_add(chunk.bytes / 1024).min(UNITS_PER_CHECK);
+        messages.ok_or(Pause::Unreadable)
+    }
+}

@@ -1,0 +1,244 @@
+//! Serving the queues of a shard: deliveries, timers and other work that no op asks for.
+
+use super::{Entry, Shard};
+use crate::early::Aliases;
+use crate::host::{Context, DISK_UNITS, Pause, Slice};
+use crate::{Admission, Effect, Machine, QueueId};
+
+/// An unreadable queue retries after this many milliseconds. A failing disk can be slow to fail, and other queues wait meanwhile.
+const READ_AGAIN_MS: u64 = 500;
+/// The work that a queue may do for an op although the slice is over. With it, a small queue always answers exactly.
+pub(super) const OP_ALLOWANCE: u32 = 8 * DISK_UNITS;
+
+/// The result of serving a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Served {
+    /// It has nothing more to do in this turn.
+    Done,
+    /// It continues after the other queues have had their turn.
+    InTurn,
+    /// It has been deleted.
+    Gone,
+}
+
+impl Machine {
+    /// Delivers committed messages, and then early ones. Returns whether it stopped for the turn of other queues.
+    #[inline]
+    fn pump_all<A: Admission>(
+        &mut self,
+        aliases: &mut Aliases,
+        cx: &mut Context<'_, A>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<bool, Pause> {
+        Ok(self.pump(cx, effects)? || (self.can_deliver_early() && self.pump_early(cx.now, aliases, cx.host, effects)))
+    }
+
+    /// Does all that a queue with upkeep has to do, except for sending letters.
+    fn maintain<A: Admission>(
+        &mut self,
+        aliases: &mut Aliases,
+        cx: &mut Context<'_, A>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<bool, Pause> {
+        self.prepare(cx)?;
+        self.retry_due(cx)?;
+        self.expire(false, cx)?;
+        // Messages that consumers can take are neither expired nor beyond the length limit.
+        let is_others_turn = self.pump_all(aliases, cx, effects)?;
+        if !is_others_turn && !self.awaits_log() {
+            self.enforce_limits(cx)?;
+        }
+        Ok(is_others_turn)
+    }
+
+    /// Whether the queue rejects a message with a body of this size, after it has delivered what it can.
+    pub(super) fn refuses<A: Admission>(
+        &mut self,
+        bytes: u64,
+        cx: &mut Context<'_, A>,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        self.set_now(cx.now);
+        while self.prepare(cx).is_ok() && self.pump(cx, effects) == Ok(true) {}
+        self.is_full_for(bytes)
+    }
+
+    /// Serves a queue outside of a shard.
+    #[cfg(test)]
+    pub(crate) fn serve_for_test(&mut self, now: u64) -> Vec<Effect> {
+        struct All;
+        impl Admission for All {
+            fn admit(&mut self, _: crate::ConsumerId, _: usize) -> bool {
+                true
+            }
+        }
+        let (mut releases, mut slice, mut is_unreadable, mut effects) = Default::default();
+        let (releases, slice, is_unreadable) = (&mut releases, &mut slice, &mut is_unreadable);
+        let mut cx = Context { host: &mut All, releases, slice, allowance: 0, now, is_unreadable };
+        self.set_now(now);
+        self.maintain(&mut Aliases::default(), &mut cx, &mut effects).expect("nothing is on disk");
+        effects
+    }
+}
+
+impl Shard {
+    /// Begins a turn at this time in milliseconds since the Unix epoch. An earlier time than the last one is ignored.
+    pub fn set_now(&mut self, now_ms: u64) {
+        self.work.now = self.work.now.max(now_ms);
+        self.work.slice = Slice::default();
+        self.oldest_cached_ms.get_or_insert(self.work.now);
+        if !self.paused.is_empty() {
+            // They are served after the queues with new work. The one that used up the last slice comes last.
+            let mut paused = std::mem::take(&mut self.paused);
+            paused.rotate_left(1);
+            for queue in paused.into_iter().rev() {
+                if let Some(entry) = self.queues.get_mut(&queue) {
+                    entry.is_paused = false;
+                    entry.mark_dirty(queue, &mut self.dirty);
+                }
+            }
+        }
+        while let Some(&(deadline, queue)) = self.timers.first()
+            && deadline <= self.work.now
+        {
+            self.timers.pop_first();
+            if let Some(entry) = self.queues.get_mut(&queue) {
+                entry.timer = None;
+                entry.is_unreadable = false;
+            }
+            self.mark(queue);
+        }
+    }
+
+    /// When the shard needs its next turn if no op arrives.
+    #[must_use]
+    pub fn next_timer(&self) -> Option<u64> {
+        if !self.paused.is_empty() {
+            return Some(self.work.now);
+        }
+        self.timers.first().map(|&(deadline, _)| deadline)
+    }
+
+    /// Serves the queues that have work.
+    pub fn deliver<A: Admission>(&mut self, admission: &mut A, effects: &mut Vec<Effect>) {
+        loop {
+            while let Some(queue) = self.dirty.pop() {
+                let Some(entry) = self.queues.get_mut(&queue) else { continue };
+                entry.dirty = false;
+                let durable = entry.machine.settings().durable;
+                if self.service(queue, 0, admission, effects) == Served::InTurn
+                    && let Some(entry) = self.queues.get_mut(&queue)
+                {
+                    entry.mark_dirty(queue, &mut self.in_turn);
+                }
+                if durable {
+                    self.journaled.push(queue);
+                }
+            }
+            if self.in_turn.is_empty() {
+                return;
+            }
+            std::mem::swap(&mut self.dirty, &mut self.in_turn);
+            self.dirty.reverse();
+        }
+    }
+
+    /// Serves one queue before an op. Returns whether the queue exists.
+    pub(super) fn look_after<A: Admission>(
+        &mut self,
+        queue: QueueId,
+        admission: &mut A,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        loop {
+            match self.service(queue, OP_ALLOWANCE, admission, effects) {
+                Served::InTurn => {}
+                served => return served == Served::Done,
+            }
+        }
+    }
+
+    fn service<A: Admission>(
+        &mut self,
+        queue: QueueId,
+        allowance: u32,
+        host: &mut A,
+        effects: &mut Vec<Effect>,
+    ) -> Served {
+        let Some(entry) = self.queues.get_mut(&queue) else { return Served::Gone };
+        let (machine, mut cx) = entry.with_context(&mut self.work, allowance, host);
+        if machine.consumers.has_news() {
+            // The notification precedes the consumer's first delivery.
+            machine.tell_activity(effects);
+        }
+        let mut result = Ok(false);
+        if !machine.has_upkeep() {
+            result = machine.pump_all(&mut self.aliases, &mut cx, effects);
+        }
+        // A read can find messages that need upkeep.
+        if machine.has_upkeep() && result == Ok(false) {
+            machine.set_now(cx.now);
+            if machine.is_abandoned() {
+                self.drop_queue(queue, effects);
+                return Served::Gone;
+            }
+            result = machine.maintain(&mut self.aliases, &mut cx, effects);
+            if result != Ok(true) {
+                cx.allowance = OP_ALLOWANCE;
+                result = machine.post(&mut cx, effects).and(result);
+            }
+        }
+        machine.release_spilled(cx.releases);
+        let is_finished = machine.has_upkeep() && result != Ok(true) && !machine.awaits_log();
+        if is_finished {
+            machine.end_turn();
+        }
+        let deadline = (is_finished && result.is_ok()).then(|| machine.deadline());
+        let is_unreadable = entry.is_unreadable;
+        entry.recount(&mut self.cached_bodies);
+        if let Err(pause) = result {
+            self.pause(queue, pause);
+        } else if deadline.is_some() || is_unreadable {
+            self.set_timer(queue, deadline.flatten());
+        }
+        if result == Ok(true) { Served::InTurn } else { Served::Done }
+    }
+
+    /// Arranges for a queue to continue its work later.
+    pub(super) fn pause(&mut self, queue: QueueId, pause: Pause) {
+        let Some(entry) = self.queues.get_mut(&queue) else { return };
+        if pause == Pause::SliceOver && !std::mem::replace(&mut entry.is_paused, true) {
+            self.paused.push(queue);
+        }
+        if entry.is_unreadable {
+            self.set_timer(queue, None);
+        }
+    }
+
+    /// Sets the timer of a queue to `deadline`, or to its next retry if it is unreadable and that is earlier.
+    fn set_timer(&mut self, queue: QueueId, deadline: Option<u64>) {
+        let Some(entry) = self.queues.get_mut(&queue) else { return };
+        // A retry that is scheduled is not postponed.
+        let retries = [entry.timer, Some(self.work.now + READ_AGAIN_MS)].into_iter().flatten();
+        let deadline = deadline.into_iter().chain(retries.filter(|_| entry.is_unreadable)).min();
+        if entry.timer != deadline {
+            if let Some(old) = entry.timer {
+                self.timers.remove(&(old, queue));
+            }
+            self.timers.extend(deadline.map(|deadline| (deadline, queue)));
+            entry.timer = deadline;
+        }
+    }
+
+    /// Schedules a queue for [`Shard::deliver`] if it may have work.
+    pub(super) fn mark(&mut self, queue: QueueId) {
+        let Some(entry) = self.queues.get_mut(&queue) else { return };
+        entry.recount(&mut self.cached_bodies);
+        let Entry { machine, .. } = entry;
+        machine.release_spilled(&mut self.work.releases);
+        if machine.can_deliver() || machine.has_upkeep() || machine.consumers.has_news() || machine.can_deliver_early()
+        {
+            entry.mark_dirty(queue, &mut self.dirty);
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The memory and disk space that the queues of a shard use: reporting it, and evicting cached bodies.
+
+use super::Shard;
+use crate::host::{Pause, Slice};
+use crate::{Admission, Figures, Message, QueueId, Release};
+
+/// The time slices that one call of [`Shard::figures`] may spend on reading the oldest messages of its queues.
+const FIGURE_SLICES: u32 = 3;
+
+impl Shard {
+    /// Takes the disk space that queues have released since the last call.
+    pub fn take_releases(&mut self) -> Vec<Release> {
+        std::mem::take(&mut self.work.releases)
+    }
+
+    /// The number of cached bodies. A message counts once for each of its queues.
+    #[must_use]
+    pub fn cached_bodies(&self) -> u64 {
+        self.cached_bodies
+    }
+
+    /// No body was cached before this time in milliseconds since the Unix epoch. `None` means that none is cached.
+    #[must_use]
+    pub fn oldest_cached_ms(&self) -> Option<u64> {
+        self.oldest_cached_ms
+    }
+
+    /// Evicts the bodies that were cached before a time, for at most one time slice. Non-durable queues spill theirs first. Returns
+    /// whether it has finished.
+    pub fn evict<A: Admission>(&mut self, before_ms: u64, host: &mut A) -> bool {
+        self.work.slice = Slice::default();
+        let mut oldest = None;
+        for entry in self.queues.values_mut().filter(|entry| !entry.machine.bodies.is_empty()) {
+            let (machine, mut cx) = entry.with_context(&mut self.work, 0, host);
+            let result = machine.evict(before_ms, &mut cx);
+            entry.recount(&mut self.cached_bodies);
+            let Ok(oldest_of_queue) = result else { return false };
+            oldest = oldest.into_iter().chain(oldest_of_queue).min();
+        }
+        self.oldest_cached_ms = oldest;
+        true
+    }
+
+    /// The figures of these queues, or of all. `timestamp_of` finds the timestamp property of a message. If the oldest messages of
+    /// very many queues must be read for that, some timestamps appear only in a later call.
+    pub fn figures<A: Admission>(
+        &mut self,
+        only: Option<&[QueueId]>,
+        timestamp_of: fn(&Message) -> Option<u64>,
+        host: &mut A,
+    ) -> Vec<(QueueId, Figures)> {
+        let queues = only.map_or_else(|| self.queues.keys().copied().collect(), <[QueueId]>::to_vec);
+        let (mut figures, mut slices) = (Vec::with_capacity(queues.len()), 1);
+        let slice_of_turn = std::mem::take(&mut self.work.slice);
+        for queue in queues {
+            let Some(entry) = self.queues.get_mut(&queue) else { continue };
+            let (machine, mut cx) = entry.with_context(&mut self.work, 0, host);
+            let mut result = machine.find_head_timestamp(timestamp_of, &mut cx);
+            if result == Err(Pause::SliceOver) && slices < FIGURE_SLICES {
+                (*cx.slice, slices) = (Slice::default(), slices + 1);
+                result = machine.find_head_timestamp(timestamp_of, &mut cx);
+            }
+            figures.push((queue, machine.figures()));
+            if result == Err(Pause::Unreadable) {
+                self.pause(queue, Pause::Unreadable);
+            }
+        }
+        self.work.slice = slice_of_turn;
+        figures
+    }
+}

@@ -1,0 +1,86 @@
+//! The state that only some queues need: timers, dead letters, deduplication keys and unfinished work.
+//!
+//! A queue without an [`Upkeep`] pays one check of an empty pointer per turn.
+
+use crate::collections::SortedSet;
+use crate::dead_letters::Letters;
+use crate::duplicates::Keys;
+use crate::preparation::Preparation;
+use crate::returns::RetryTimer;
+use crate::{Machine, Order, Sequence, Settings};
+
+#[derive(Debug, Default)]
+pub(crate) struct Upkeep {
+    /// The time of this turn in milliseconds since the Unix epoch.
+    pub(crate) now: u64,
+    /// Messages from this one on were enqueued in this turn. A waiting consumer receives them even if their TTL is zero.
+    pub(crate) fresh_from: Sequence,
+    /// When the queue was last used.
+    pub(crate) used_at: u64,
+    /// Until when the log counts the queue as used; 0 if it has no such record.
+    pub(crate) used_until_ms: u64,
+    /// [`FailoverTimeouts::consumers_return_ms`](crate::FailoverTimeouts::consumers_return_ms) at the last leader change.
+    pub(crate) consumers_return_ms: Option<u64>,
+    /// Has an element for each slot in the state `Delayed`.
+    pub(crate) delayed: SortedSet<RetryTimer>,
+    pub(crate) letters: Letters,
+    /// Messages that were dropped at their delivery limit and have not been reported.
+    pub(crate) given_up: u64,
+    pub(crate) keys: Keys,
+    pub(crate) preparation: Preparation,
+}
+
+impl Machine {
+    /// Whether the queue needs more than delivery.
+    #[inline]
+    #[must_use]
+    pub fn has_upkeep(&self) -> bool {
+        self.upkeep.is_some()
+    }
+
+    pub(crate) fn need_upkeep(&mut self) -> &mut Upkeep {
+        let fresh_from = self.next;
+        self.upkeep.get_or_insert_with(|| Box::new(Upkeep { fresh_from, ..Upkeep::default() }))
+    }
+
+    /// Sets the time of this turn.
+    #[inline]
+    pub(crate) fn set_now(&mut self, now: u64) {
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.now = now;
+        }
+    }
+
+    /// Ends the turn: the messages so far are no longer fresh.
+    pub(crate) fn end_turn(&mut self) {
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.fresh_from = self.next;
+        }
+    }
+
+    /// Replaces the settings.
+    pub(crate) fn configure(&mut self, settings: Settings, now: u64) {
+        let had_expiry = self.settings.rule(|limits| limits.expires_ms).is_some();
+        let indexing = |settings: &Settings| {
+            let ttl_ms = settings.rule(|limits| limits.message_ttl_ms).filter(|_| settings.order() == Order::Deadline);
+            (settings.order(), ttl_ms, settings.rule(|limits| limits.unique))
+        };
+        let previous = std::mem::replace(&mut self.settings, settings);
+        if indexing(&previous) != indexing(&self.settings) {
+            self.reorder();
+        }
+        if self.settings.need_upkeep() {
+            self.need_upkeep();
+        }
+        if !had_expiry {
+            self.used(now);
+        }
+        self.set_now(now);
+    }
+
+    /// When the queue must be served next if no op arrives.
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        let letters = &self.upkeep.as_ref()?.letters;
+        [self.abandoned_at(), self.next_retry(), letters.resume_at(), self.next_expiry()].into_iter().flatten().min()
+    }
+}

@@ -1,0 +1,70 @@
+//! When a queue was last used, for queue expiry and auto-delete.
+
+use crate::{FailoverTimeouts, Journal, Machine};
+
+/// A use is logged as lasting for this fraction of the queue's expiry, so that frequent uses share one record. The next leader keeps
+/// the queue at most that much longer.
+const USE_ROUNDED_TO: u64 = 16;
+
+impl Machine {
+    /// Records a use, such as the start or end of a consumer.
+    pub(crate) fn used(&mut self, now: u64) {
+        let Some(upkeep) = &mut self.upkeep else { return };
+        upkeep.used_at = now;
+        let expires_ms = self.settings.rule(|limits| limits.expires_ms);
+        let auto_delete = self.settings.auto_delete;
+        if !self.settings.durable || (expires_ms.is_none() && !auto_delete) {
+            return;
+        }
+        let was_consumed = upkeep.used_until_ms == Journal::IN_USE;
+        // An auto-delete queue remembers that it has had a consumer.
+        let is_consumed = self.consumers.len() > 0 || (was_consumed && auto_delete);
+        let is_record_outdated = expires_ms.is_some() && now > upkeep.used_until_ms;
+        if is_consumed != was_consumed || is_record_outdated {
+            let rounded = now.saturating_add(expires_ms.unwrap_or(0) / USE_ROUNDED_TO);
+            self.log_use(if is_consumed { Journal::IN_USE } else { rounded });
+        }
+    }
+
+    pub(crate) fn log_use(&mut self, until_ms: u64) {
+        self.note_use(until_ms);
+        self.journal.used_until_ms = Some(until_ms);
+    }
+
+    /// Until when the log counts the queue as used; 0 if it has no such record.
+    #[must_use]
+    pub fn used_until_ms(&self) -> u64 {
+        self.upkeep.as_ref().map_or(0, |upkeep| upkeep.used_until_ms)
+    }
+
+    /// Applies a logged use.
+    pub fn note_use(&mut self, until_ms: u64) {
+        if self.used_until_ms() != Journal::DELETED {
+            self.need_upkeep().used_until_ms = until_ms;
+        }
+    }
+
+    /// Records a redeclaration, which is a use for some queue types.
+    pub(crate) fn declared(&mut self, now: u64) {
+        if self.settings.limits.as_deref().is_some_and(|limits| !limits.expires_though_declared) {
+            self.used(now);
+        }
+    }
+
+    /// Whether the queue has been unused for so long that it is deleted.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        let now = self.upkeep.as_ref().map(|upkeep| upkeep.now);
+        self.abandoned_at().is_some_and(|at| now >= Some(at))
+    }
+
+    /// When the queue is deleted unless it is used before.
+    pub(crate) fn abandoned_at(&self) -> Option<u64> {
+        let upkeep = self.upkeep.as_ref().filter(|_| self.consumers.len() == 0)?;
+        let expires_ms = self.settings.rule(|limits| limits.expires_ms);
+        // The last consumer of this auto-delete queue ended under another leader.
+        let is_left_over = self.settings.auto_delete && upkeep.used_until_ms == Journal::IN_USE;
+        let return_ms = upkeep.consumers_return_ms.unwrap_or(FailoverTimeouts::DEFAULT.consumers_return_ms);
+        let timeout_ms = expires_ms.into_iter().chain(is_left_over.then_some(return_ms)).min()?;
+        Some(upkeep.used_at.saturating_add(timeout_ms))
+    }
+}

@@ -1,0 +1,243 @@
+//! The memory of a queue and the length of a turn are bounded, whatever the size of a backlog.
+
+use std::cell::Cell;
+
+use warrenmq_queue::{
+    Admission, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, Effect, Figures, Holding, Intervals,
+    LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Priorities, QueueId,
+    QueueLimits, Retry, RetryOf, Sequence, Settings, Shard, Stamp,
+};
+
+const QUEUE: QueueId = QueueId(1);
+const OTHER: QueueId = QueueId(2);
+const WORKER: ConsumerId = ConsumerId { connection: 1, local: 1 };
+const MESSAGES: u64 = 200_000;
+
+/// A disk whose messages are computed from their numbers, and a clock that advances by a millisecond whenever it is read.
+#[derive(Default)]
+struct Host {
+    body_bytes: usize,
+    has_priorities: bool,
+    lost: Option<u64>,
+    reads: u64,
+    clock_ms: Cell<u64>,
+}
+
+impl Host {
+    fn message(&self, number: u64) -> LoadedMessage {
+        let mut body = number.to_le_bytes().to_vec();
+        body.resize(self.body_bytes.max(8), 0);
+        let priority = self.has_priorities.then_some((number * 7 % 10) as u8);
+        LoadedMessage {
+            message: Message::from_parts(b"\0\0", b"\0\0", &body),
+            stamp: Stamp { priority, ..Stamp::default() },
+        }
+    }
+}
+
+impl Admission for Host {
+    fn admit(&mut self, _: ConsumerId, _: usize) -> bool {
+        true
+    }
+
+    fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        self.reads += 1;
+        Some(
+            (chunk.first..chunk.end())
+                .map(|number| (self.lost != Some(number)).then(|| self.message(number)))
+                .collect(),
+        )
+    }
+
+    fn clock_ms(&self) -> u64 {
+        self.clock_ms.replace(self.clock_ms.get() + 1)
+    }
+}
+
+/// A new leader with a backlog on disk.
+struct Leader {
+    shard: Shard,
+    host: Host,
+    now: u64,
+}
+
+impl Leader {
+    fn new(limits: QueueLimits, host: Host, messages: u64, per_entry: u32) -> Self {
+        let settings = Settings { durable: true, limits: Some(Box::new(limits)), ..Settings::default() };
+        let mut machine = Machine::new(QUEUE, settings);
+        for entry in 0..messages as u32 / per_entry {
+            let (body_bytes, marks) = (per_entry * 8, Marks { timed: false, ranked: host.has_priorities });
+            let chunk = Chunk { count: per_entry, bytes: per_entry * 12, body_bytes, marks, ..Chunk::default() };
+            machine.enqueue_stored(Chunk { file: 1, offset: entry * 64, length: 50, ..chunk });
+        }
+        let mut shard = Shard::new();
+        shard.restore(QUEUE, machine);
+        shard.restore(OTHER, Machine::new(OTHER, Settings { durable: true, ..Settings::default() }));
+        shard.begin(1, 1, true);
+        shard.hand_out_freely();
+        Self { shard, host, now: 1 }
+    }
+
+    fn execute(&mut self, op: Op) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        self.shard.execute(1, op, &mut self.host, &mut effects);
+        effects
+    }
+
+    fn consume(&mut self, queue: QueueId, prefetch: u32) {
+        let spec = ConsumerSpec { prefetch, ..ConsumerSpec::default() };
+        self.execute(Op::Attach { queue, consumer: WORKER, spec, token: None });
+    }
+
+    fn turn(&mut self) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        self.now += 1;
+        self.shard.set_now(self.now);
+        self.shard.deliver(&mut self.host, &mut effects);
+        effects
+    }
+
+    /// Takes turns until no work is due. Returns their number, and the delivered messages.
+    fn finish(&mut self) -> (usize, Vec<u64>) {
+        let (mut turns, mut delivered) = (0, Vec::new());
+        while turns == 0 || self.shard.next_timer().is_some_and(|timer| timer <= self.now) {
+            turns += 1;
+            delivered.extend(self.turn().into_iter().filter_map(|effect| match effect {
+                Effect::Deliver(delivery) => Some(delivery.sequence.0),
+                _ => None,
+            }));
+        }
+        (turns, delivered)
+    }
+
+    fn figures(&mut self) -> Figures {
+        let timestamp = |message: &Message| message.body_bytes().first_chunk().map(|it| u64::from_le_bytes(*it));
+        self.shard.figures(Some(&[QUEUE]), timestamp, &mut self.host)[0].1
+    }
+
+    /// The memory for each message once all bodies are evicted.
+    fn bytes_per_message(&mut self) -> u64 {
+        while !self.shard.evict(self.now + 1, &mut self.host) {}
+        assert_eq!((self.shard.cached_bodies(), self.figures().bodies_in_memory), (0, 0));
+        self.figures().memory_bytes / MESSAGES
+    }
+
+    /// Whether a message for another queue is delivered in the next turn.
+    fn serves_other_queue(&mut self) -> bool {
+        self.consume(OTHER, 0);
+        let LoadedMessage { message, stamp } = self.host.message(0);
+        let (targets, chunk) = (&[OTHER], Chunk { count: 1, bytes: 12, file: 2, ..Chunk::default() });
+        let committed =
+            CommittedMessage { targets, message, stamp, chunk, may_cache: true, may_deliver: true, origin: (0, 0, 0) };
+        self.shard.set_now(self.now);
+        self.shard.enqueue_logged(committed, &mut self.host, &mut Vec::new());
+        self.turn().iter().any(|effect| matches!(effect, Effect::Deliver(delivery) if delivery.queue == OTHER))
+    }
+}
+
+fn all_messages() -> Intervals {
+    (0..MESSAGES).map(Sequence).collect()
+}
+
+fn with_priorities() -> (QueueLimits, Host) {
+    let order = Order::Priority(Priorities { max: 9, normal: 0 });
+    (QueueLimits { order, ..QueueLimits::default() }, Host { has_priorities: true, ..Host::default() })
+}
+
+#[test]
+fn memory_per_message_is_small_in_every_state() {
+    let retry = Some(Retry { returns: RetryOf::All, min_ms: 1_000_000, max_ms: 1_000_000 });
+    let limits = QueueLimits { tracks_returns: true, retry, ..QueueLimits::default() };
+    let mut leader = Leader::new(limits, Host::default(), MESSAGES, 1);
+    assert!(leader.bytes_per_message() < 16, "ready");
+    leader.consume(QUEUE, 0);
+    leader.finish();
+    assert_eq!(leader.figures().counts.unacked, MESSAGES);
+    assert!(leader.bytes_per_message() < 40, "unacknowledged: {}", leader.bytes_per_message());
+    leader.shard.settle(QUEUE, WORKER, &all_messages(), Outcome::Fail);
+    assert!(leader.shard.holdings()[0].held.is_empty(), "the next leader does not count requeued messages as held");
+    assert!(leader.finish().0 > 1, "the requeue takes several turns");
+    assert_eq!(leader.figures().counts.delayed, MESSAGES);
+    assert!(leader.bytes_per_message() < 68, "delayed: {}", leader.bytes_per_message());
+
+    let (limits, host) = with_priorities();
+    let mut leader = Leader::new(limits, host, MESSAGES, 1);
+    leader.finish();
+    assert!(leader.bytes_per_message() < 56, "priorities: {}", leader.bytes_per_message());
+}
+
+#[test]
+fn a_new_leader_scans_priorities_in_steps_and_keeps_no_bodies() {
+    let (limits, host) = with_priorities();
+    let mut leader = Leader::new(limits, host, MESSAGES, 100);
+    assert!(leader.serves_other_queue());
+    leader.consume(QUEUE, 3);
+    let (turns, delivered) = leader.finish();
+    assert!(turns > 5, "{turns}");
+    assert_eq!(delivered, [7, 17, 27]);
+    assert!(leader.shard.cached_bodies() <= 100);
+}
+
+#[test]
+fn a_backlog_expires_in_steps() {
+    let limits = QueueLimits { message_ttl_ms: Some(0), ..QueueLimits::default() };
+    let mut leader = Leader::new(limits, Host::default(), MESSAGES, 100);
+    assert!(leader.serves_other_queue());
+    assert!(leader.figures().counts.ready > MESSAGES / 2);
+    leader.finish();
+    assert_eq!(leader.figures().counts.ready, 0);
+}
+
+#[test]
+fn a_large_requeue_proceeds_in_steps_and_keeps_the_order() {
+    let mut leader = Leader::new(QueueLimits::default(), Host::default(), MESSAGES, 100);
+    leader.consume(QUEUE, 0);
+    leader.finish();
+    leader.execute(Op::Detach { queue: QUEUE, consumer: WORKER, requeue: true, token: None });
+    assert_eq!((leader.figures().counts.ready, leader.figures().counts.unacked), (MESSAGES, 0));
+    leader.consume(QUEUE, 0);
+    assert!(leader.turn().is_empty() && leader.serves_other_queue());
+    assert!(leader.finish().1.into_iter().eq(0..MESSAGES));
+}
+
+#[test]
+fn a_new_leader_adopts_and_settles_messages_without_reading_them() {
+    let mut leader = Leader::new(QueueLimits::default(), Host::default(), MESSAGES, 100);
+    leader.shard.adopt(&Holding { queue: QUEUE, consumer: WORKER, spec: None, arrival: 0, held: all_messages() });
+    leader.shard.settle(QUEUE, WORKER, &all_messages(), Outcome::Ack);
+    leader.finish();
+    assert_eq!((leader.figures().counts.unacked, leader.figures().counts.ready, leader.host.reads), (0, 0, 0));
+}
+
+#[test]
+fn large_dead_letters_are_loaded_a_few_at_a_time() {
+    let limits = QueueLimits { message_ttl_ms: Some(0), dead_letters: true, ..QueueLimits::default() };
+    let mut leader = Leader::new(limits, Host { body_bytes: 1 << 20, ..Host::default() }, 20, 1);
+    let mut sent = 0;
+    while sent < 20 {
+        let letters: Intervals = (leader.turn().into_iter())
+            .filter_map(|effect| if let Effect::DeadLetter(letter) = effect { Some(letter.sequence) } else { None })
+            .collect();
+        assert!((1..=LETTER_BYTES_IN_FLIGHT as u64 >> 20).contains(&letters.count()), "{letters:?}");
+        sent += letters.count();
+        leader.bytes_per_message();
+        leader.execute(Op::DeadLetterDone { queue: QUEUE, sequences: letters });
+    }
+    assert_eq!(leader.figures().dead_letters, 0);
+}
+
+#[test]
+fn the_timestamp_of_a_head_on_disk_is_read_once() {
+    let mut leader = Leader::new(QueueLimits::default(), Host::default(), 100, 10);
+    leader.shard.remove(QUEUE, &(0..15).map(Sequence).collect());
+    assert_eq!([leader.figures().head_timestamp, leader.figures().head_timestamp], [Some(15); 2]);
+    assert_eq!((leader.host.reads, leader.shard.cached_bodies()), (1, 0));
+}
+
+#[test]
+fn a_lost_message_is_skipped_and_its_space_waits_for_a_snapshot() {
+    let mut leader = Leader::new(QueueLimits::default(), Host { lost: Some(1), ..Host::default() }, 4, 2);
+    leader.consume(QUEUE, 0);
+    assert_eq!(leader.finish().1, [0, 2, 3]);
+    assert_eq!(leader.shard.take_releases().iter().map(|it| (it.messages, it.lost)).collect::<Vec<_>>(), [(1, true)]);
+}

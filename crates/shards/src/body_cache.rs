@@ -1,0 +1,129 @@
+//! The node-wide budget for message bodies in memory.
+//!
+//! Use is measured in whole buffers, so a message counts once however many queues have it. Above the budget, a task advances a
+//! cutoff time, and every shard evicts the bodies that it cached before that time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use inboxes::ShardInput;
+use queue::{Admission, Shard};
+use runtime::{MessageMemory, clock};
+use tokio::sync::Notify;
+
+use crate::shards::Shards;
+
+/// The memory of a cached body and its slot in one queue, without the message's bytes.
+const ENTRY_BYTES: u64 = 96;
+/// Eviction starts at this share of the budget, in eighths. The rest is room for new messages in the meantime.
+const EVICT_ABOVE_EIGHTHS: u64 = 7;
+/// Each step evicts the oldest of this many parts of the time that the cache spans.
+const STEPS_PER_SPAN: u64 = 4;
+/// The time between two steps.
+const STEP_INTERVAL: Duration = Duration::from_millis(10);
+/// A body stays for at least this many milliseconds. Under any budget, a read then serves many deliveries, and a consumer that keeps
+/// up causes no disk access.
+const MIN_AGE_MS: u64 = 50;
+
+/// The state that the shards of a node share.
+#[derive(Debug)]
+pub struct BodyCache {
+    memory: Arc<MessageMemory>,
+    budget_bytes: AtomicU64,
+    /// The sum of [`ShardUsage::bodies`].
+    bodies: AtomicU64,
+    /// Bodies that were cached before this time are to be evicted. It never decreases.
+    cutoff_ms: AtomicU64,
+    /// Indexed by shard.
+    shards: Vec<ShardUsage>,
+    is_over_budget: Notify,
+}
+
+/// What a shard reported at the end of its last turn. Only that shard writes it.
+#[derive(Debug)]
+#[repr(align(64))]
+struct ShardUsage {
+    /// [`Shard::cached_bodies`].
+    bodies: AtomicU64,
+    /// [`Shard::oldest_cached_ms`], or `u64::MAX` if no body is cached.
+    oldest_ms: AtomicU64,
+}
+
+impl BodyCache {
+    pub(crate) fn new(memory: Arc<MessageMemory>, budget_bytes: u64, shards: u32) -> Self {
+        let usage = |_| ShardUsage { bodies: AtomicU64::new(0), oldest_ms: AtomicU64::new(u64::MAX) };
+        Self {
+            memory,
+            budget_bytes: budget_bytes.into(),
+            bodies: AtomicU64::new(0),
+            cutoff_ms: AtomicU64::new(0),
+            shards: (0..shards).map(usage).collect(),
+            is_over_budget: Notify::new(),
+        }
+    }
+
+    /// Changes the budget.
+    pub fn set_budget(&self, bytes: u64) {
+        self.budget_bytes.store(bytes, Ordering::Relaxed);
+        if self.must_evict() {
+            self.is_over_budget.notify_one();
+        }
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.memory.bytes() + self.bodies.load(Ordering::Relaxed) * ENTRY_BYTES
+    }
+
+    /// Whether a committed message may be cached although no consumer waits for it.
+    pub(crate) fn has_room(&self) -> bool {
+        self.used_bytes() < self.budget_bytes.load(Ordering::Relaxed)
+    }
+
+    fn must_evict(&self) -> bool {
+        self.bodies.load(Ordering::Relaxed) > 0
+            && self.used_bytes() > self.budget_bytes.load(Ordering::Relaxed) / 8 * EVICT_ABOVE_EIGHTHS
+    }
+
+    /// Evicts a shard's bodies that are older than the cutoff, for one time slice. Returns whether the shard needs another turn.
+    pub(crate) fn evict(&self, shard: &mut Shard, host: &mut impl Admission) -> bool {
+        let cutoff_ms = self.cutoff_ms.load(Ordering::Relaxed);
+        shard.oldest_cached_ms().is_some_and(|oldest_ms| oldest_ms < cutoff_ms) && !shard.evict(cutoff_ms, host)
+    }
+
+    /// Publishes what a shard has cached, at the end of its turn.
+    pub(crate) fn report(&self, index: u32, shard: &Shard) {
+        let (usage, bodies) = (&self.shards[index as usize], shard.cached_bodies());
+        usage.oldest_ms.store(shard.oldest_cached_ms().filter(|_| bodies > 0).unwrap_or(u64::MAX), Ordering::Relaxed);
+        let before = usage.bodies.load(Ordering::Relaxed);
+        if bodies != before {
+            usage.bodies.store(bodies, Ordering::Relaxed);
+            self.bodies.fetch_add(bodies.wrapping_sub(before), Ordering::Relaxed);
+        }
+        if bodies > before && self.must_evict() {
+            self.is_over_budget.notify_one();
+        }
+    }
+
+    /// Advances the cutoff by one step. Returns the shards that have older bodies.
+    fn advance(&self, now_ms: u64) -> impl Iterator<Item = u32> + '_ {
+        let oldest = |usage: &ShardUsage| usage.oldest_ms.load(Ordering::Relaxed);
+        let oldest_ms = self.shards.iter().map(oldest).min().unwrap_or(u64::MAX).min(now_ms);
+        let step_ms = (now_ms - oldest_ms).div_ceil(STEPS_PER_SPAN);
+        let cutoff_ms = (oldest_ms + step_ms).min(now_ms.saturating_sub(MIN_AGE_MS));
+        let cutoff_ms = self.cutoff_ms.fetch_max(cutoff_ms, Ordering::Relaxed).max(cutoff_ms);
+        (0..).zip(&self.shards).filter(move |(_, usage)| oldest(usage) < cutoff_ms).map(|(index, _)| index)
+    }
+}
+
+/// Keeps the cache within its budget. Runs for as long as the node does.
+pub async fn run_eviction(shards: Arc<Shards>) {
+    let cache = shards.body_cache();
+    loop {
+        cache.is_over_budget.notified().await;
+        while cache.must_evict() {
+            cache.advance(clock::now_ms()).for_each(|shard| shards.shard(shard).send(ShardInput::Retry));
+            tokio::time::sleep(STEP_INTERVAL).await;
+        }
+    }
+}

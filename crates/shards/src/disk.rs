@@ -1,0 +1,38 @@
+//! Where the evicted messages of a shard are.
+
+use std::sync::Arc;
+
+use durable::{Reader, Spill};
+use queue::{Chunk, LoadedMessage, QueueId, SpilledMessage};
+use runtime::MessageMemory;
+
+/// The storage of a shard. Each variant counts the buffers that it reads.
+pub(crate) enum Disk {
+    /// The log and the segments of a durable shard.
+    Log(Reader, Arc<MessageMemory>),
+    /// The spill files of an in-memory shard.
+    Spill(Spill, Arc<MessageMemory>),
+    /// The queues are on another node.
+    Remote,
+}
+
+impl Disk {
+    pub(crate) fn read(&mut self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        match self {
+            Self::Log(reader, memory) => reader.read_chunk(queue, chunk, memory),
+            Self::Spill(spill, memory) => spill.read(chunk, memory),
+            Self::Remote => None,
+        }
+    }
+
+    pub(crate) fn spill(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
+        if let Self::Spill(spill, _) = self { spill.write(messages) } else { None }
+    }
+
+    /// Counts the buffers of a batch from another node, as a connection counts those of its own batches.
+    pub(crate) fn count(&self, batch: &mut queue::Batch) {
+        if let Self::Log(_, memory) | Self::Spill(_, memory) = self {
+            batch.buffers.iter_mut().for_each(|buffer| *buffer = memory.hold_shared(std::mem::take(buffer)));
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The body cache: a backlog in any state stays on disk, in durable and non-durable queues.
+
+use std::fs;
+
+use amq_protocol::protocol::{BasicProperties, confirm};
+use amq_protocol::types::{AMQPValue, FieldTable};
+use warrenmq_tests::methods::{ack, consume, nack, publish, queue_declare, queue_delete, table, text};
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+const SMALL_BUDGET: &str = "body_budget.absolute = 1MB\n";
+const MESSAGES: u64 = 200;
+const BODY_BYTES: usize = 100_000;
+/// Far below the 20 MB of a backlog.
+const FEW_BYTES: u64 = 2_000_000;
+
+fn body(number: u64) -> Vec<u8> {
+    let mut body = format!("{number} ").into_bytes();
+    body.resize(BODY_BYTES, b'.');
+    body
+}
+
+fn backlog(node: &Node, durable: bool, arguments: FieldTable, properties: fn(u64) -> BasicProperties) -> Wire {
+    let mut c = Wire::open(node);
+    c.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (durable, arguments)));
+    c.call(confirm::Select::default());
+    for number in 0..MESSAGES {
+        c.publish_with(publish("", "q"), properties(number).with_timestamp(1000 + number), body(number));
+    }
+    c.all_confirmed(1..=MESSAGES);
+    c
+}
+
+fn plain(_: u64) -> BasicProperties {
+    BasicProperties::default()
+}
+
+fn figure(node: &Node, name: &str) -> u64 {
+    let listing = node.ctl_ok(&["list_queues", "name", name, "--silent"]);
+    let value = listing.lines().find_map(|line| line.strip_prefix("q\t"));
+    value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no {name} in {listing:?}"))
+}
+
+fn await_eviction(node: &Node) {
+    eventually("the bodies are evicted", || figure(node, "message_bytes_ram") < FEW_BYTES);
+    assert!((1..2 * FEW_BYTES).contains(&figure(node, "memory")));
+}
+
+fn spilled_bytes(node: &Node) -> u64 {
+    let files = fs::read_dir(node.data_dir().join("spill")).into_iter().flatten().flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+}
+
+fn receives(c: &mut Wire, numbers: impl Iterator<Item = u64>, redelivered: bool) {
+    for number in numbers {
+        let delivery = c.delivery();
+        assert!(delivery.body == body(number), "message {number}");
+        assert_eq!(delivery.method.redelivered, redelivered, "message {number}");
+    }
+}
+
+#[test]
+fn unacknowledged_and_requeued_messages_are_evicted_and_redelivered_intact() {
+    for durable in [true, false] {
+        let node = Node::start_with(SMALL_BUDGET);
+        let mut c = backlog(&node, durable, FieldTable::default(), plain);
+        await_eviction(&node);
+        assert_eq!(figure(&node, "head_message_timestamp"), 1000);
+        c.call(consume("q", "worker"));
+        receives(&mut c, 0..MESSAGES, false);
+        await_eviction(&node);
+        assert_eq!(figure(&node, "message_bytes_unacknowledged"), MESSAGES * BODY_BYTES as u64);
+        c.send(nack(MESSAGES, true).with(|m| m.multiple = true));
+        receives(&mut c, 0..MESSAGES, true);
+        c.send(ack(2 * MESSAGES).with(|m| m.multiple = true));
+        eventually("the queue and its spill files are empty", || figure(&node, "messages") + spilled_bytes(&node) == 0);
+    }
+}
+
+#[test]
+fn messages_with_priorities_are_evicted_and_keep_their_order() {
+    for durable in [true, false] {
+        let node = Node::start_with(SMALL_BUDGET);
+        let arguments = table([("x-max-priority", AMQPValue::LongInt(5))]);
+        let mut c = backlog(&node, durable, arguments, |number| plain(0).with_priority((number % 4) as u8));
+        await_eviction(&node);
+        c.call(consume("q", "worker").with(|m| m.no_ack = true));
+        receives(&mut c, (0..4).rev().flat_map(|priority| (priority..MESSAGES).step_by(4)), false);
+    }
+}
+
+#[test]
+fn messages_that_wait_for_a_retry_are_evicted() {
+    let node = Node::start_with(SMALL_BUDGET);
+    let arguments = table([
+        ("x-queue-type", text("quorum")),
+        ("x-delayed-retry-type", text("all")),
+        ("x-delayed-retry-min", AMQPValue::LongInt(600_000)),
+    ]);
+    let mut c = backlog(&node, true, arguments, plain);
+    c.call(consume("q", "worker"));
+    receives(&mut c, 0..MESSAGES, false);
+    c.send(nack(MESSAGES, true).with(|m| m.multiple = true));
+    eventually("all messages are delayed", || figure(&node, "messages_unacknowledged") == 0);
+    await_eviction(&node);
+}
+
+#[test]
+fn a_deduplicating_queue_keeps_its_keys_without_the_bodies() {
+    let mut node = Node::start_with(SMALL_BUDGET);
+    let keyed = |number: u64| plain(0).with_headers(table([("x-deduplication-header", text(&number.to_string()))]));
+    backlog(&node, true, table([("x-message-deduplication", AMQPValue::Boolean(true))]), keyed);
+    for published in 1..=2 {
+        await_eviction(&node);
+        let mut c = Wire::open(&node);
+        c.call(confirm::Select::default());
+        for number in [7, MESSAGES + published] {
+            c.publish_with(publish("", "q"), keyed(number), "late");
+        }
+        c.all_confirmed(1..=2);
+        eventually("only the new key is accepted", || u64::from(c.ready("q")) == MESSAGES + published);
+        node.restart();
+    }
+}
+
+#[test]
+fn messages_that_wait_to_be_dead_lettered_are_evicted() {
+    let node = Node::start_with(SMALL_BUDGET);
+    let arguments = table([("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text("letters"))]);
+    let mut c = backlog(&node, true, arguments, plain);
+    c.call(queue_declare("letters").with(|m| m.durable = true));
+    c.call(consume("q", "worker"));
+    receives(&mut c, 0..MESSAGES, false);
+    await_eviction(&node);
+    c.send(nack(MESSAGES, false).with(|m| m.multiple = true));
+    c.call(consume("letters", "reader").with(|m| m.no_ack = true));
+    receives(&mut c, 0..MESSAGES, false);
+}
+
+#[test]
+fn spill_files_are_deleted_with_their_queue_and_at_startup() {
+    let mut node = Node::start_with(SMALL_BUDGET);
+    let mut c = backlog(&node, false, FieldTable::default(), plain);
+    eventually("the backlog is spilled", || spilled_bytes(&node) > 5 * FEW_BYTES);
+    c.call(queue_delete("q"));
+    eventually("the files are deleted", || spilled_bytes(&node) == 0);
+    backlog(&node, false, FieldTable::default(), plain);
+    eventually("the backlog is spilled", || spilled_bytes(&node) > 5 * FEW_BYTES);
+    node.kill();
+    node.restart();
+    assert_eq!(spilled_bytes(&node), 0);
+}
+
+#[test]
+fn the_default_budget_follows_the_watermark() {
+    let node = Node::start();
+    let mut c = backlog(&node, false, FieldTable::default(), plain);
+    assert_eq!(figure(&node, "message_bytes_ram"), MESSAGES * BODY_BYTES as u64);
+    assert!(!node.data_dir().join("spill").exists(), "a backlog within the budget is not written to disk");
+    node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", "6MB"]);
+    await_eviction(&node);
+    c.call(consume("q", "worker").with(|m| m.no_ack = true));
+    receives(&mut c, 0..MESSAGES, false);
+}
