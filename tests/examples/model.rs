@@ -17,6 +17,7 @@
 //! | `--faults` | Injects process, network, clock and disk faults, and runs the scenarios. Each seed gets new nodes. |
 //! | `--strict` | Allows redeliveries in a cluster only after a logged election. Needs an idle machine. |
 //! | `--rabbitmq` | Avoids the few sequences that RabbitMQ 4.3 mishandles; `model::Options` lists them. |
+//! | `--tiny-budget` | Starts the nodes without memory for message bodies. |
 //! | `--deliver-before-sync` | Starts the nodes with `classic_queue.deliver_before_sync`, and permits what that gives up. |
 //! | `--whole-messages` | Does not interleave the frames of different messages, which crashes release `41fb3ac`. |
 //! | `--keep-going` | Continues after a failing seed, with new nodes. |
@@ -69,6 +70,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--histories" => arguments.histories = Some(value()?.into()),
             "--repeat" => arguments.repeat = true,
             "--rabbitmq" => arguments.options.rabbitmq = true,
+            "--tiny-budget" => arguments.options.tiny_budget = true,
             "--deliver-before-sync" => arguments.options.deliver_before_sync = true,
             "--whole-messages" => arguments.options.whole_messages = true,
             "--faults" => arguments.options.faults = true,

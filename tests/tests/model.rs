@@ -8,9 +8,11 @@ use warrenmq_tests::model::{self, Brokers, Options};
 const DEFAULT_SECONDS: u64 = 60;
 
 fn run_seeds(nodes: usize) {
-    let mut brokers = Brokers::start(nodes, Options::default());
+    let mut by_budget = [None, None];
     for seed in model::seeds("WARRENMQ_MODEL_SECONDS", DEFAULT_SECONDS) {
-        model::assert_passes(&mut brokers, seed, Options::default(), env!("CARGO_TARGET_TMPDIR").as_ref());
+        let options = Options { tiny_budget: model::has_tiny_budget(seed), ..Options::default() };
+        let brokers = by_budget[usize::from(options.tiny_budget)].get_or_insert_with(|| Brokers::start(nodes, options));
+        model::assert_passes(brokers, seed, options, env!("CARGO_TARGET_TMPDIR").as_ref());
     }
 }
 

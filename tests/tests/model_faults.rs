@@ -12,7 +12,8 @@ const NODES: [usize; 4] = [3, 1, 5, 3];
 #[test]
 fn random_faults_lose_no_confirmed_message() {
     for (seed, &nodes) in model::seeds("WARRENMQ_MODEL_FAULT_SECONDS", DEFAULT_SECONDS).zip(NODES.iter().cycle()) {
-        let options = Options { faults: true, deliver_before_sync: seed % 3 == 2, ..Options::default() };
+        let (deliver_before_sync, tiny_budget) = (seed % 3 == 2, model::has_tiny_budget(seed));
+        let options = Options { faults: true, deliver_before_sync, tiny_budget, ..Options::default() };
         model::assert_passes(&mut Brokers::start(nodes, options), seed, options, env!("CARGO_TARGET_TMPDIR").as_ref());
     }
 }

@@ -79,8 +79,9 @@ impl Member {
         let knobs = File::create(&knobs_path).expect("the control file is created");
         knobs.set_len(3 * size_of::<i64>() as u64).expect("the control file is written");
         let early = if options.deliver_before_sync { "classic_queue.deliver_before_sync = true\n" } else { "" };
+        let budget = if options.tiny_budget { "body_budget.absolute = 1\n" } else { "" };
         let config = format!(
-            "{CONFIG}{early}stream.listeners.tcp.default = {stream}\nstomp.listeners.tcp.default = {stomp}\n\
+            "{CONFIG}{early}{budget}stream.listeners.tcp.default = {stream}\nstomp.listeners.tcp.default = {stomp}\n\
              mqtt.listeners.tcp.default = {mqtt}\nmanagement.tcp.ip = {}\nmanagement.tcp.port = {}\n",
             Ipv4Addr::LOCALHOST,
             address.port()

@@ -72,6 +72,13 @@ pub struct Options {
     pub whole_messages: bool,
     /// Whether classic queues deliver before the sync. A failover can then duplicate a message without marking it.
     pub deliver_before_sync: bool,
+    /// Whether the nodes have no memory for message bodies, so that they evict or spill every message that stays for a moment.
+    pub tiny_budget: bool,
+}
+
+/// Whether a seed runs with [`Options::tiny_budget`]. A third of the seeds do, independently of the seed's remainder by three.
+pub fn has_tiny_budget(seed: u64) -> bool {
+    seed % 3 == seed / 3 % 3
 }
 
 impl Default for Options {
@@ -84,6 +91,7 @@ impl Default for Options {
             rabbitmq: false,
             whole_messages: false,
             deliver_before_sync: false,
+            tiny_budget: false,
         }
     }
 }
@@ -182,7 +190,8 @@ pub fn seeds(seconds_variable: &str, default_seconds: u64) -> impl Iterator<Item
 pub fn assert_passes(brokers: &mut Brokers, seed: u64, options: Options, directory: &Path) {
     let faults = if options.faults { " --faults" } else { "" };
     let early = if options.deliver_before_sync { " --deliver-before-sync" } else { "" };
-    let arguments = format!("--nodes {} --seed {seed}{faults}{early}", brokers.addresses().len());
+    let budget = if options.tiny_budget { " --tiny-budget" } else { "" };
+    let arguments = format!("--nodes {} --seed {seed}{faults}{early}{budget}", brokers.addresses().len());
     println!("{arguments}");
     let report = run(brokers, seed, options);
     if !report.violations.is_empty() {

@@ -46,6 +46,8 @@ pub(super) struct Host {
     /// The nodes that its own begins a cluster with. `None`: it is alone, and no other can reach it.
     peers: Option<Vec<(String, String)>>,
     pub(super) process: Option<Process>,
+    /// In a third of the seeds, its node has no memory for message bodies.
+    body_budget_bytes: Option<u64>,
     /// Its clock is so far ahead, in milliseconds.
     ahead_ms: u64,
     /// Then its node is started.
@@ -65,6 +67,7 @@ impl Host {
             fs: SimFs::new(rng.next_u64()),
             peers,
             process: None,
+            body_budget_bytes: None,
             ahead_ms: rng.below(100),
             start_at: rng.below(50),
             paused_until: 0,
@@ -222,6 +225,7 @@ fn settings(host: &Host, index: usize) -> Settings {
     Settings {
         node_name: name,
         data_dir: DATA_DIR.into(),
+        body_budget_bytes: host.body_budget_bytes,
         log_file_bytes: LOG_FILE_BYTES,
         log_budget_bytes: u64::from(LOG_FILE_BYTES) * 4,
         // Catch-up lasts long enough for faults to interrupt it, and scrubs race with compaction.
@@ -284,7 +288,9 @@ impl World {
         let faults = Faults::draw(&mut rng);
         let peers = NAMES[..count].iter().map(|name| (name.to_string(), name.to_string())).collect();
         let peers: Option<Vec<_>> = (count > 1).then_some(peers);
-        let hosts: Vec<Host> = (0..count).map(|_| Host::new(peers.clone(), &mut rng)).collect();
+        let body_budget_bytes = (seed % 3 == 1).then_some(0);
+        let hosts: Vec<Host> =
+            (0..count).map(|_| Host { body_budget_bytes, ..Host::new(peers.clone(), &mut rng) }).collect();
         let mut work = SimRng::new(rng.next_u64());
         simulated::begin(move || Duration::from_millis(if work.one_in(8) { work.below(150) } else { work.below(4) }));
         let blocked_until = vec![vec![0; hosts.len()]; hosts.len()];
