@@ -1,6 +1,6 @@
-//! The newest entries of a group, in memory: all that are not on disk yet, and of the others as many as the budget allows.
+//! The newest entries of a group, in memory: all that are not on disk yet, and of the others the recent ones, within a budget.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -53,12 +53,14 @@ pub(crate) struct EntryCache {
     entries: VecDeque<Cached>,
     bytes: usize,
     budget: usize,
+    /// The last applied entry at the previous expiry, and the time of that expiry.
+    expiry_mark: (u64, Duration),
 }
 
 impl EntryCache {
     /// An empty cache; the next entry has the index `first`.
     pub(crate) fn new(first: u64, budget: usize) -> EntryCache {
-        EntryCache { first, entries: VecDeque::new(), bytes: 0, budget }
+        EntryCache { first, entries: VecDeque::new(), bytes: 0, budget, expiry_mark: (0, Duration::ZERO) }
     }
 
     pub(crate) fn first(&self) -> u64 {
@@ -115,6 +117,16 @@ impl EntryCache {
                 }
                 _ => return,
             }
+        }
+    }
+
+    /// Drops the entries that were applied between one and two periods ago. `applied` is the last applied entry.
+    pub(crate) fn expire(&mut self, applied: u64, now: Duration, period: Duration) {
+        let (expired, marked_at) = self.expiry_mark;
+        if now >= marked_at + period {
+            self.expiry_mark = (applied, now);
+            self.trim(applied, expired);
+            self.entries.shrink_to(2 * self.entries.len());
         }
     }
 

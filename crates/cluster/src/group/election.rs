@@ -28,6 +28,9 @@ const FIRST_TICKS: usize = 2;
 const NEXT_TICKS: usize = 2;
 /// Writes that an election takes, one after the other: the candidate's vote for itself, and the others' votes.
 const WRITES: u32 = 2;
+/// A follower cannot tell which entries the other members have, so it caches applied entries for this many election timeouts.
+/// If it is elected, it can then send the previous leader's last entries without reading the disk.
+const CACHE_ELECTION_TIMEOUTS: u32 = 3;
 
 /// A lease is prolonged so many times before it would run out: a lost answer does no harm.
 const BEATS: u32 = 4;
@@ -52,6 +55,10 @@ impl Group {
         self.after_raft();
         self.watch_transfer();
         self.remember_commit(now);
+        if self.leader().is_some() {
+            let period = self.config.election_timeout() * CACHE_ELECTION_TIMEOUTS;
+            self.raft.mut_store().cache.expire(self.handed, now, period);
+        }
     }
 
     /// What is due at a time rather than at a tick.

@@ -226,6 +226,11 @@ impl Group {
         others.map(matched).min().unwrap_or(u64::MAX)
     }
 
+    #[cfg(test)]
+    pub(crate) fn first_cached(&self) -> u64 {
+        self.raft.raft.store().cache.first()
+    }
+
     fn log(&self) -> Log {
         self.raft.raft.store().log().clone()
     }

@@ -400,3 +400,25 @@ fn entries_that_may_be_committed_are_replaced_only_if_no_peer_was_restored() {
         assert_eq!((follower.failed, follower.log.term(GROUP, Index(3))), (is_restored, Some(Term(term))));
     }
 }
+
+#[test]
+fn a_follower_releases_applied_entries_when_no_election_can_need_them() {
+    let mut follower = Lied::follower(3);
+    let mut heartbeat = Message::default();
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    (heartbeat.term, heartbeat.commit) = (2, 3);
+    let mut batch = RaftBatch::new(Class::Control);
+    batch.add(GROUP, &heartbeat);
+    let heartbeat = batch.finish().unwrap().to_bytes();
+    let mut first_cached_after = |seconds| {
+        while follower.now < Duration::from_secs(seconds) {
+            follower.now += Duration::from_millis(50);
+            follower.node.receive(MemberId::of([2; 16]), &heartbeat, follower.now).unwrap();
+            follower.node.tick(follower.now);
+            follower.work();
+        }
+        follower.node.with_group(GROUP, |group, _| group.first_cached()).unwrap()
+    };
+    assert!(first_cached_after(3) <= 2);
+    assert_eq!(first_cached_after(7), 4);
+}
