@@ -11,6 +11,7 @@ pub mod encode;
 mod packet;
 mod properties;
 mod reason;
+pub mod search;
 #[cfg(test)]
 mod tests;
 pub mod topic;

@@ -123,7 +123,6 @@ impl Outbound {
     }
 
     pub(super) fn add_retained(&mut self, filter: Box<str>, options: SubscriptionOptions) {
-        self.remove_retained(&filter);
         self.retained.push_back(RetainedCursor { filter, options, after: None });
     }
 
@@ -374,14 +373,12 @@ impl Adapter<'_> {
     fn send_next_retained(&mut self) {
         let Some(RetainedCursor { filter, options, after }) = self.mqtt.outbound.retained.front_mut() else { return };
         let (prefix, now_ms, options) = (topic::literal_prefix(filter), clock::now_ms(), *options);
-        let start = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded);
-        let is_exact = topic::is_valid_name(filter);
+        let start = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded).map(str::to_owned);
         let state = self.session.vhost().mqtt();
-        let found = state
-            .retained_from(start)
-            .take_while(|(name, _)| if is_exact { *name == prefix } else { name.starts_with(prefix) })
-            .find(|(name, retained)| retained.expires_at_ms > now_ms && topic::matches(filter, name))
-            .map(|(name, retained)| (Box::<str>::from(name), retained.clone()));
+        let retained_from = |start: Bound<&str>| state.retained_from(start);
+        let found =
+            mqtt::search::find_matching(filter, start, retained_from, |retained| retained.expires_at_ms > now_ms)
+                .map(|(name, retained)| (Box::<str>::from(name), retained.clone()));
         drop(state);
         let Some((topic, retained)) = found else {
             self.mqtt.outbound.retained.pop_front();

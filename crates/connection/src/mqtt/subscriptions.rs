@@ -1,9 +1,11 @@
 //! The subscriptions of a connection, and their form as binding arguments.
 
 use amqp::{AMQPValue, FieldTable};
-use mqtt::{Qos, RetainHandling, SubscriptionOptions, Version, topic};
+use mqtt::{Qos, RetainHandling, SubscriptionOptions, Version, search, topic};
 
 const OPTIONS: &str = "x-mqtt-subscription-opts";
+/// Up to this many wildcard filters are all compared with a topic name, which is faster than a search.
+const MAX_SCANNED: usize = 16;
 
 /// The queue of the session that a subscription with this QoS is bound to: 0 or 1.
 pub(super) fn queue_index(qos: Qos) -> usize {
@@ -28,7 +30,7 @@ pub(super) struct Shared {
 
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
-    /// Sorted by `has_wildcard` and then by filter, so that only wildcard filters are matched one by one.
+    /// Sorted by `has_wildcard` and then by filter.
     own: Vec<Subscription>,
     no_local: usize,
     /// The consumers of the session's two queues.
@@ -48,18 +50,20 @@ impl Subscriptions {
 
     /// Adds or replaces a subscription that is not shared, or removes it if there are no options.
     pub(super) fn set(&mut self, filter: &str, options: Option<SubscriptionOptions>) {
-        let (Ok(index) | Err(index)) = self.position(filter).inspect(|&index| {
-            self.no_local -= usize::from(self.own.remove(index).options.no_local);
-        });
-        if let Some(options) = options {
-            self.no_local += usize::from(options.no_local);
-            // Most clients have one subscription.
-            self.own.reserve_exact(usize::from(self.own.is_empty()));
-            self.own.insert(
-                index,
-                Subscription { has_wildcard: !topic::is_valid_name(filter), filter: filter.into(), options },
-            );
-        }
+        let previous = match (self.position(filter), options) {
+            (Ok(index), Some(options)) => Some(std::mem::replace(&mut self.own[index].options, options)),
+            (Ok(index), None) => Some(self.own.remove(index).options),
+            (Err(index), Some(options)) => {
+                // Most clients have one subscription.
+                self.own.reserve_exact(usize::from(self.own.is_empty()));
+                let has_wildcard = !topic::is_valid_name(filter);
+                self.own.insert(index, Subscription { has_wildcard, filter: filter.into(), options });
+                None
+            }
+            (Err(_), None) => None,
+        };
+        self.no_local += usize::from(options.is_some_and(|options| options.no_local));
+        self.no_local -= usize::from(previous.is_some_and(|options| options.no_local));
     }
 
     /// The options of the subscriptions that match a topic name and are bound to one of the session's queues.
@@ -67,7 +71,12 @@ impl Subscriptions {
     pub(super) fn matching(&self, queue: usize, name: &str) -> impl Iterator<Item = SubscriptionOptions> {
         let (exact, wildcards) = self.own.split_at(self.own.partition_point(|it| !it.has_wildcard));
         let exact = exact.binary_search_by(|it| (*it.filter).cmp(name)).ok().map(|index| &exact[index]);
-        let all = exact.into_iter().chain(wildcards.iter().filter(move |it| topic::matches(&it.filter, name)));
+        let (scanned, searched) = match wildcards.len() {
+            ..=MAX_SCANNED => (wildcards, Vec::new()),
+            _ => (&[][..], search::matching_filters(wildcards, |it| &it.filter, name)),
+        };
+        let scanned = scanned.iter().filter(move |it| topic::matches(&it.filter, name));
+        let all = exact.into_iter().chain(scanned).chain(searched.into_iter().map(|position| &wildcards[position]));
         all.map(|it| it.options).filter(move |options| queue_index(options.qos) == queue)
     }
 
