@@ -46,8 +46,14 @@ impl Admin {
     /// All policies: `vhost`, `name`, `pattern`, `apply-to`, `definition`, `priority`.
     #[must_use]
     pub fn policies(&self, author: Author) -> Vec<Row> {
+        self.select_policies(author, None, None)
+    }
+
+    /// The policies with the given virtual host and name. `None` selects all.
+    #[must_use]
+    pub fn select_policies(&self, author: Author, vhost: Option<&str>, name: Option<&str>) -> Vec<Row> {
         let parameters = self.node.directory().parameters();
-        let of_author = parameters.iter().filter(|(_, component, ..)| *component == self::component(author));
+        let of_author = parameters.select(vhost, Some(component(author)), name);
         let rows = of_author.filter_map(|(vhost, _, name, value)| {
             let policy = Policy::from_value(name, value, author).ok()?;
             Some(row([
@@ -94,26 +100,19 @@ impl Admin {
     /// The runtime parameters that are no policies: `vhost`, `component`, `name`, `value`.
     #[must_use]
     pub fn parameters(&self) -> Vec<Row> {
-        self.parameters_of(|component| author(component).is_none())
+        let mut rows = self.select_parameters(None, None, None);
+        rows.retain(|row| row["component"] != OPERATOR_POLICY);
+        rows
     }
 
-    /// The same with policies of operators among them, which are for operators alone to see as such.
+    /// The parameters with the given virtual host, component and name. `None` selects all. Operator policies are included, and
+    /// other policies only if `component` names them.
     #[must_use]
-    pub fn all_parameters(&self) -> Vec<Row> {
-        self.parameters_of(|component| component != POLICY)
-    }
-
-    /// The policies of users in the form of parameters.
-    #[must_use]
-    pub fn policy_parameters(&self) -> Vec<Row> {
-        self.parameters_of(|component| component == POLICY)
-    }
-
-    fn parameters_of(&self, is_meant: impl Fn(&str) -> bool) -> Vec<Row> {
+    pub fn select_parameters(&self, vhost: Option<&str>, component: Option<&str>, name: Option<&str>) -> Vec<Row> {
         let parameters = self.node.directory().parameters();
-        let is_listed = |vhost: &str, component: &str| !vhost.is_empty() && component != VHOST_MAKER;
-        let others =
-            parameters.iter().filter(|(vhost, component, ..)| is_listed(vhost, component) && is_meant(component));
+        let others = parameters.select(vhost, component, name).filter(|&(vhost, found, ..)| {
+            !vhost.is_empty() && found != VHOST_MAKER && (found != POLICY || component.is_some())
+        });
         let rows = others.map(|(vhost, component, name, value)| {
             row([
                 ("vhost", vhost.into()),
@@ -148,9 +147,15 @@ impl Admin {
     /// The parameters that belong to no virtual host: `name`, `value`.
     #[must_use]
     pub fn global_parameters(&self) -> Vec<Row> {
+        self.select_global_parameters(None)
+    }
+
+    /// The listed global parameter with this name, or all of them.
+    #[must_use]
+    pub fn select_global_parameters(&self, name: Option<&str>) -> Vec<Row> {
         let parameters = self.node.directory().parameters();
-        let global = parameters.iter().filter(|(vhost, component, name, _)| {
-            vhost.is_empty() && ![USER_LIMITS, PLACEMENT].contains(component) && *name != DEFINITIONS_HASH
+        let global = (parameters.select(Some(""), None, name)).filter(|(_, component, name, _)| {
+            ![USER_LIMITS, PLACEMENT].contains(component) && *name != DEFINITIONS_HASH
         });
         global.map(|(_, _, name, value)| row([("name", name.into()), ("value", value.clone())])).collect()
     }

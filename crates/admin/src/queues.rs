@@ -368,13 +368,21 @@ impl Admin {
     /// # Errors
     /// The virtual host is not there.
     pub fn exchanges(&self, vhost: &str) -> Result<Vec<Row>, AdminError> {
+        self.select_exchanges(vhost, None)
+    }
+
+    /// The exchange with this name, or all exchanges of the virtual host.
+    ///
+    /// # Errors
+    /// The virtual host does not exist.
+    pub fn select_exchanges(&self, vhost: &str, name: Option<&str>) -> Result<Vec<Row>, AdminError> {
         let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
         let maker = {
             let parameters = self.node.directory().parameters();
             parameters.get(vhost, VHOST_MAKER, "user").cloned().unwrap_or_else(|| NODE_USER.into())
         };
         let topology = found.read();
-        let rows = topology.exchanges().map(|exchange: &Exchange| {
+        let describe = |exchange: &Exchange| {
             let policy = exchange.policies.policy.as_ref().map_or(Value::Null, |policy| policy.name().into());
             let is_predeclared = exchange.name.is_empty() || exchange.name.starts_with("amq.");
             let user = match &exchange.declared_by {
@@ -393,8 +401,11 @@ impl Admin {
                 ("policy", policy),
                 ("user_who_performed_action", user),
             ])
-        });
-        Ok(rows.collect())
+        };
+        Ok(match name {
+            Some(name) => Vec::from_iter(topology.find_exchange(name).map(describe)),
+            None => topology.exchanges().map(describe).collect(),
+        })
     }
 
     /// The number of messages that wait in a delayed exchange. `None` means another exchange type, or that a queue did not respond.
@@ -409,6 +420,19 @@ impl Admin {
     /// # Errors
     /// The virtual host is not there.
     pub fn bindings(&self, vhost: &str) -> Result<Vec<Row>, AdminError> {
+        self.select_bindings(vhost, None, None)
+    }
+
+    /// The bindings with the given source and destination. `None` selects all.
+    ///
+    /// # Errors
+    /// The virtual host does not exist.
+    pub fn select_bindings(
+        &self,
+        vhost: &str,
+        source: Option<&str>,
+        destination: Option<(DestinationKind, &str)>,
+    ) -> Result<Vec<Row>, AdminError> {
         let vhost = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
         let topology = vhost.read();
         let binding = |source: &str, destination: &str, kind: &str, key: &str, arguments: Value| {
@@ -421,11 +445,22 @@ impl Admin {
                 ("arguments", arguments),
             ])
         };
-        let mut rows: Vec<Row> = topology
-            .queues()
-            .map(|queue| binding("", &queue.name, "queue", &queue.name, Value::Array(Vec::new())))
-            .collect();
-        rows.extend(topology.bindings().map(|view: BindingView<'_>| {
+        let queues = match (source, destination) {
+            (None | Some(""), None) => topology.queues().collect(),
+            (None | Some(""), Some((DestinationKind::Queue, name))) => Vec::from_iter(topology.find_queue(name)),
+            _ => Vec::new(),
+        };
+        let default =
+            |queue: &Arc<QueueRecord>| binding("", &queue.name, "queue", &queue.name, Value::Array(Vec::new()));
+        let mut rows: Vec<Row> = queues.into_iter().map(default).collect();
+        let views: Vec<BindingView<'_>> = match (source, destination) {
+            (_, Some((kind, name))) => {
+                topology.bindings_to(kind, name).filter(|view| source.is_none_or(|it| it == view.source)).collect()
+            }
+            (Some(source), None) => topology.bindings_from(source).collect(),
+            (None, None) => topology.bindings().collect(),
+        };
+        rows.extend(views.into_iter().map(|view| {
             let kind = destination_kind(view.destination_kind);
             binding(view.source, view.destination, kind, view.routing_key, values::triples(view.arguments))
         }));
@@ -446,9 +481,7 @@ impl Admin {
         let kind = if to_queue { DestinationKind::Queue } else { DestinationKind::Exchange };
         let Some(vhost) = self.node.vhost(vhost) else { return Vec::new() };
         let topology = vhost.read();
-        let found = topology
-            .bindings_from(source)
-            .filter(|binding| binding.destination_kind == kind && binding.destination == destination);
+        let found = topology.bindings_to(kind, destination).filter(|binding| binding.source == source);
         found.map(|binding| (binding.routing_key.to_owned(), binding.arguments.clone())).collect()
     }
 

@@ -68,8 +68,8 @@ impl Administration {
     /// The links to upstreams that policies want.
     fn federation_links(&self, is_here: impl Fn(&str, &str) -> bool) -> Vec<Assigned> {
         let mut by_vhost: BTreeMap<String, Vec<(String, String, Value)>> = BTreeMap::new();
-        for (vhost, component, name, value) in self.node.directory().parameters().iter() {
-            if component == UPSTREAM || component == UPSTREAM_SET {
+        for component in [UPSTREAM, UPSTREAM_SET] {
+            for (vhost, name, value) in self.node.directory().parameters().of_component(component) {
                 let parameter = (component.to_owned(), name.to_owned(), value.clone());
                 by_vhost.entry(vhost.to_owned()).or_default().push(parameter);
             }
@@ -193,8 +193,7 @@ impl Host for ShovelHost {
         let is_here = shared.placement();
         let mut all: Vec<Assigned> = {
             let parameters = shared.node.directory().parameters();
-            let shovels = parameters.iter().filter(|(_, component, ..)| *component == SHOVEL);
-            let assigned = shovels.map(|(vhost, _, name, value)| Assigned {
+            let assigned = parameters.of_component(SHOVEL).map(|(vhost, name, value)| Assigned {
                 vhost: Some(vhost.to_owned()),
                 name: name.to_owned(),
                 job: Job::Shovel(value.clone()),

@@ -196,12 +196,13 @@ impl Admin {
     #[must_use]
     pub fn own_exchanges(&self, clients: &[OwnConnection]) -> Vec<OwnExchange> {
         let mut all = Vec::new();
+        let mut channels = BTreeMap::<&str, Vec<&OwnChannel>>::new();
+        for channel in clients.iter().flat_map(|client| &client.channels) {
+            channels.entry(&channel.vhost).or_default().push(channel);
+        }
         for vhost in self.node.directory().vhosts() {
             let mut published = vhost.published();
-            let channels = clients.iter().flat_map(|client| &client.channels);
-            for (exchange, tally) in
-                channels.filter(|channel| *channel.vhost == *vhost.name()).flat_map(|channel| &channel.exchanges)
-            {
+            for (exchange, tally) in channels.get(vhost.name()).into_iter().flatten().flat_map(|it| &it.exchanges) {
                 published.entry(Arc::clone(exchange)).or_default().plus(tally);
             }
             let name: Arc<str> = vhost.name().into();

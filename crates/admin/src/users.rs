@@ -124,6 +124,12 @@ impl Admin {
     /// All users as definitions have them: `name`, `password_hash`, `hashing_algorithm`, `tags`, `limits`.
     #[must_use]
     pub fn user_records(&self) -> Vec<Row> {
+        self.select_user_records(None)
+    }
+
+    /// The record of the user with this name, or of all users.
+    #[must_use]
+    pub fn select_user_records(&self, name: Option<&str>) -> Vec<Row> {
         let access = self.node.access();
         let parameters = self.node.directory().parameters();
         let record = |user: &Arc<User>| {
@@ -137,7 +143,7 @@ impl Admin {
                 ("limits", parameters.get("", USER_LIMITS, user.name()).cloned().unwrap_or(json!({}))),
             ])
         };
-        access.users().map(record).collect()
+        access.select_users(name).map(record).collect()
     }
 
     /// All users: `user`, `tags`.
@@ -177,8 +183,14 @@ impl Admin {
     /// All permissions: `user`, `vhost`, `configure`, `write`, `read`.
     #[must_use]
     pub fn permissions(&self) -> Vec<Row> {
+        self.select_permissions(None, None)
+    }
+
+    /// The permissions with the given user and virtual host. `None` selects all.
+    #[must_use]
+    pub fn select_permissions(&self, user: Option<&str>, vhost: Option<&str>) -> Vec<Row> {
         let access = self.node.access();
-        let each = access.all_permissions().map(|(user, vhost, permissions)| {
+        let each = access.select_permissions(user, vhost).map(|(user, vhost, permissions)| {
             let pattern = |permission| Value::from(permissions.pattern(permission).as_str());
             row([
                 ("user", user.into()),
@@ -229,8 +241,14 @@ impl Admin {
     /// All topic permissions: `user`, `vhost`, `exchange`, `write`, `read`.
     #[must_use]
     pub fn topic_permissions(&self) -> Vec<Row> {
+        self.select_topic_permissions(None, None)
+    }
+
+    /// The topic permissions with the given user and virtual host. `None` selects all.
+    #[must_use]
+    pub fn select_topic_permissions(&self, user: Option<&str>, vhost: Option<&str>) -> Vec<Row> {
         let access = self.node.access();
-        let each = access.all_topic_permissions().map(|(user, vhost, exchange, permissions)| {
+        let each = access.select_topic_permissions(user, vhost).map(|(user, vhost, exchange, permissions)| {
             row([
                 ("user", user.into()),
                 ("vhost", vhost.into()),

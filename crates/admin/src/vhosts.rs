@@ -133,7 +133,14 @@ impl Admin {
     /// All virtual hosts, by name.
     #[must_use]
     pub fn vhosts(&self) -> Vec<Row> {
-        let mut vhosts = self.node.directory().vhosts();
+        self.select_vhosts(None)
+    }
+
+    /// The virtual host with this name, or all of them.
+    #[must_use]
+    pub fn select_vhosts(&self, name: Option<&str>) -> Vec<Row> {
+        let mut vhosts =
+            name.map_or_else(|| self.node.directory().vhosts(), |name| Vec::from_iter(self.node.vhost(name)));
         vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
         let running = self.nodes().into_iter().filter(|node| node["running"] == true);
         let names = running.filter_map(|node| Some((node["name"].as_str()?.to_owned(), "running".into())));

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use metadata::admin::Gone;
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
 
 use crate::description::ConnectionInfo;
 use crate::handle::{ConnectionHandle, Event};
+use crate::open_connections::OpenConnections;
 
 /// Connections of a run, as a number of bits: the others name the run.
 const CONNECTION_BITS: u32 = 36;
@@ -17,13 +19,18 @@ const CONNECTION_BITS: u32 = 36;
 #[derive(Debug)]
 pub struct Connections {
     handles: Mutex<FxHashMap<u64, Arc<ConnectionHandle>>>,
+    open: Mutex<OpenConnections>,
     next: AtomicU64,
 }
 
 impl Connections {
     /// None yet. They get numbers that no other node gives, and no other run of this one.
     pub fn new(run: u64) -> Self {
-        Self { handles: Mutex::default(), next: AtomicU64::new((run << CONNECTION_BITS).max(1)) }
+        Self {
+            handles: Mutex::default(),
+            open: Mutex::default(),
+            next: AtomicU64::new((run << CONNECTION_BITS).max(1)),
+        }
     }
 
     /// A number that no connection has: also for what asks shards without a client.
@@ -45,7 +52,13 @@ impl Connections {
 
     /// A connection is gone.
     pub fn unregister(&self, connection: ConnectionId) {
+        self.open.lock().remove(connection);
         self.handles.lock().remove(&connection.0);
+    }
+
+    /// The open connections. No connection or channel opens or closes while the guard lives.
+    pub fn open(&self) -> MutexGuard<'_, OpenConnections> {
+        self.open.lock()
     }
 
     /// How many there are.
@@ -68,6 +81,12 @@ impl Connections {
     /// Sends each an event.
     pub fn tell_all(&self, event: impl Fn() -> Event) {
         self.all().iter().for_each(|handle| handle.mailbox.send(event()));
+    }
+
+    /// Closes the connections of a deleted user or virtual host.
+    pub fn close_those_of(&self, gone: &Gone) {
+        let (handles, text) = (self.open().members(gone), Arc::<str>::from(gone.to_string()));
+        handles.iter().for_each(|handle| handle.mailbox.send(Event::Close(Arc::clone(&text))));
     }
 
     /// Closes connections with `320 CONNECTION_FORCED` and this text. Returns how many were told.

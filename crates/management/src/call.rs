@@ -140,6 +140,11 @@ impl Call {
         }
     }
 
+    /// A part of the path, if the route has it.
+    pub(crate) fn optional_part(&self, name: &str) -> Option<&str> {
+        self.has_part(name).then(|| self.part(name))
+    }
+
     /// The one virtual host that a listing is limited to, by its path or by the `x-vhost` header.
     ///
     /// # Errors

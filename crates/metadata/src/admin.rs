@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use amqp::{Exception, MethodId, ReplyCode};
 use queue::QueueId;
-use topology::QueueRecord;
+use topology::PolicyChange;
 use topology::auth::AuthError;
 use topology::policy::{Author, OPERATOR_POLICY, POLICY, Policy};
 
@@ -24,8 +24,8 @@ pub struct SideEffects {
     pub orphans: Vec<(u32, QueueId)>,
     /// Connections of this virtual host or user are to be closed.
     pub gone: Option<Gone>,
-    /// Queues whose settings a policy changed.
-    pub settings: Vec<Arc<QueueRecord>>,
+    /// The effect of a policy on existing queues.
+    pub policy: PolicyChange,
 }
 
 /// What went, and its connections with it.
@@ -130,7 +130,7 @@ fn set_parameter(
         let found = find_vhost(directory, vhost)?;
         if let Some(author) = author(component) {
             let policy = Policy::from_value(name, &value, author).map_err(invalid)?;
-            side_effects.settings = found.replay(|topology| topology.set_policy(author, policy));
+            side_effects.policy = found.replay(|topology| topology.set_policy(author, policy));
         } else if component == VHOST_LIMITS {
             found.set_limits(VhostLimits::from_value(&value).map_err(invalid)?);
         }
@@ -153,7 +153,7 @@ fn clear_parameter(
     let found = directory.change_parameters(|parameters| parameters.clear(vhost, component, name));
     if found && let Some(vhost) = directory.vhost(vhost) {
         if let Some(author) = author(component) {
-            side_effects.settings = vhost.replay(|topology| topology.clear_policy(author, name));
+            side_effects.policy = vhost.replay(|topology| topology.clear_policy(author, name));
         } else if component == VHOST_LIMITS {
             vhost.set_limits(VhostLimits::default());
         }

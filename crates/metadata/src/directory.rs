@@ -3,21 +3,21 @@
 //! Changed only by changes that are in the metadata's log (`metadata::admin`), so that it is the same after a restart, and read by everyone. The one
 //! thing in it that comes from the configuration is who may only log in over loopback.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockReadGuard};
 use queue::QueueId;
 use rustc_hash::FxHashMap;
-use serde_json::Value;
 use tokio::sync::Notify;
-use topology::Topology;
 use topology::auth::AccessControl;
+use topology::{QueueRecord, Topology};
 
 use crate::admin_op::VhostInfo;
 use crate::events::Events;
 use crate::limits::UserLimits;
+use crate::parameters::Parameters;
+use crate::queue_index::QueueIndex;
 use crate::vhost::Vhost;
 
 /// Component of the limits of a virtual host, which have the name `limits`.
@@ -36,52 +36,11 @@ pub const PLACEMENT: &str = "placement";
 /// Component of who made a virtual host, under the name `user`: its predeclared exchanges are that user's. Listings leave it out.
 pub const VHOST_MAKER: &str = "vhost-declared-by";
 
-/// Component and name of a runtime parameter.
-type ParameterKey = (Box<str>, Box<str>);
-
-/// Runtime parameters by virtual host (empty: none), component and name.
-#[derive(Debug, Default)]
-pub struct Parameters(BTreeMap<Box<str>, BTreeMap<ParameterKey, Value>>);
-
-impl Parameters {
-    /// Sets one. Returns whether that changed anything.
-    pub(crate) fn set(&mut self, vhost: &str, component: &str, name: &str, value: Value) -> bool {
-        let of_vhost = self.0.entry(vhost.into()).or_default();
-        let before = of_vhost.insert((component.into(), name.into()), value.clone());
-        before != Some(value)
-    }
-
-    /// Removes one. Returns whether it was there.
-    pub(crate) fn clear(&mut self, vhost: &str, component: &str, name: &str) -> bool {
-        let Some(of_vhost) = self.0.get_mut(vhost) else { return false };
-        let found = of_vhost.remove(&(component.into(), name.into())).is_some();
-        if of_vhost.is_empty() {
-            self.0.remove(vhost);
-        }
-        found
-    }
-
-    /// Forgets those of a virtual host.
-    pub(crate) fn forget_vhost(&mut self, vhost: &str) {
-        self.0.remove(vhost);
-    }
-
-    pub fn get(&self, vhost: &str, component: &str, name: &str) -> Option<&Value> {
-        self.0.get(vhost)?.get(&(component.into(), name.into()))
-    }
-
-    /// Virtual host, component, name and value of each, in the order of these.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str, &str, &Value)> {
-        self.0.iter().flat_map(|(vhost, of_vhost)| {
-            of_vhost.iter().map(move |((component, name), value)| (&**vhost, &**component, &**name, value))
-        })
-    }
-}
-
 /// The directory.
 #[derive(Debug)]
 pub struct Directory {
     vhosts: RwLock<FxHashMap<String, Arc<Vhost>>>,
+    queue_index: Arc<QueueIndex>,
     access: RwLock<AccessControl>,
     access_version: AtomicU64,
     parameters: RwLock<Parameters>,
@@ -102,6 +61,7 @@ impl Directory {
         access.set_loopback_users(loopback_users.iter().cloned());
         Self {
             vhosts: RwLock::default(),
+            queue_index: Arc::default(),
             access_version: AtomicU64::new(access.version()),
             access: RwLock::new(access),
             parameters: RwLock::default(),
@@ -153,7 +113,12 @@ impl Directory {
 
     /// The virtual host that a queue is in.
     pub fn vhost_of(&self, queue: QueueId) -> Option<Arc<Vhost>> {
-        self.vhosts().into_iter().find(|vhost| vhost.read().find_queue_by_id(queue).is_some())
+        self.queue_index.vhost_of(queue)
+    }
+
+    /// The record of a queue in any virtual host.
+    pub fn queue_record(&self, queue: QueueId) -> Option<Arc<QueueRecord>> {
+        self.vhost_of(queue)?.read().find_queue_by_id(queue).cloned()
     }
 
     /// The sum of a number over all virtual hosts.
@@ -188,12 +153,10 @@ impl Directory {
 
     /// Messages of a queue are lost in damage that was accepted.
     pub fn report_lost(&self, queue: QueueId, messages: u64) {
-        for vhost in self.vhosts() {
-            if let Some(record) = vhost.read().all_queues().find(|record| record.id == queue) {
-                let (vhost, queue) = (vhost.name(), &*record.name);
-                tracing::error!(queue, vhost, messages, "messages were lost to corruption (--accept-damage)");
-                return;
-            }
+        if let Some((vhost, record)) = self.vhost_of(queue).zip(self.queue_record(queue)) {
+            let (vhost, queue) = (vhost.name(), &*record.name);
+            tracing::error!(queue, vhost, messages, "messages were lost to corruption (--accept-damage)");
+            return;
         }
         // A node of a cluster reads the newest declarations later. `warrenmq salvage` has the number with each message.
         tracing::error!(
@@ -219,7 +182,7 @@ impl Directory {
     pub(crate) fn put_vhost(&self, name: &str, info: Option<VhostInfo>) -> bool {
         let mut vhosts = self.vhosts.write();
         let made = !vhosts.contains_key(name);
-        let new = || Arc::new(Vhost::new(name, Arc::clone(&self.events)));
+        let new = || Vhost::new(name, Arc::clone(&self.events), Arc::clone(&self.queue_index));
         let vhost = vhosts.entry(name.to_owned()).or_insert_with(new);
         let updated = info.is_some_and(|info| vhost.set_info(info));
         made || updated

@@ -148,7 +148,7 @@ fn policies_count_at_once_for_what_is_there() {
     };
     let before = vhost.version();
     let (_, side_effects) = admin::apply(&directory, "/", &policy("p", r#"{"max-length":9}"#)).expect("set");
-    assert_eq!(side_effects.settings.iter().map(|record| &*record.name).collect::<Vec<_>>(), ["q1"]);
+    assert_eq!(side_effects.policy.queues.iter().map(|record| &*record.name).collect::<Vec<_>>(), ["q1"]);
     assert_eq!((max_length("q1"), max_length("x1")), (Some(9), None));
     assert!(vhost.version() > before, "who cached what the queue is looks again");
     let operator = AdminOp::SetParameter {

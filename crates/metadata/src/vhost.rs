@@ -1,7 +1,8 @@
 //! A virtual host: its topology behind a lock, and a version that tells without the lock whether a cached route still holds.
 
-use std::sync::Arc;
+use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use queue::QueueId;
@@ -13,22 +14,33 @@ use crate::admin_op::VhostInfo;
 use crate::events::{Cause, Events};
 use crate::limits::VhostLimits;
 use crate::mqtt::MqttState;
+use crate::queue_index::QueueIndex;
 use crate::tally::{ByExchangeAndQueue, Tally};
 
-/// From so many exchanges on it is looked which of them are still there.
-const FORGET_AT: usize = 1024;
+/// The number of counters from which those of deleted exchanges and queues are removed.
+const MIN_PRUNED: usize = 1024;
 
-/// What went from exchanges to queues on channels that have ended.
+/// Counters of closed channels, with keys that can be deleted.
 #[derive(Debug)]
-struct Routed {
-    all: ByExchangeAndQueue,
-    /// From so many on it is looked which queues are still there: twice as many as there were the last time, so that it costs little.
-    forget_at: usize,
+struct Counters<K, V> {
+    all: FxHashMap<K, V>,
+    /// The size after the last pruning. The next one waits for twice that size, so its amortized cost is constant.
+    pruned_len: usize,
 }
 
-impl Default for Routed {
+impl<K, V> Default for Counters<K, V> {
     fn default() -> Self {
-        Self { all: ByExchangeAndQueue::default(), forget_at: FORGET_AT }
+        Self { all: FxHashMap::default(), pruned_len: 0 }
+    }
+}
+
+impl<K: Eq + Hash, V> Counters<K, V> {
+    fn prune(&mut self, mut exists: impl FnMut(&K) -> bool) {
+        if self.all.len() > MIN_PRUNED.max(2 * self.pruned_len) {
+            self.all.retain(|key, _| exists(key));
+            self.pruned_len = self.all.len();
+            self.all.shrink_to(2 * self.pruned_len);
+        }
     }
 }
 
@@ -36,6 +48,8 @@ impl Default for Routed {
 #[derive(Debug)]
 pub struct Vhost {
     name: Box<str>,
+    this: Weak<Self>,
+    queue_index: Arc<QueueIndex>,
     topology: RwLock<Topology>,
     version: AtomicU64,
     /// Locked before the topology, if both are needed.
@@ -47,9 +61,9 @@ pub struct Vhost {
     /// Bytes that came and went on connections that have ended, and what these did.
     traffic: Mutex<([u64; 2], Tally)>,
     /// What was published on channels that have ended, by exchange.
-    published: Mutex<FxHashMap<Arc<str>, Tally>>,
+    published: Mutex<Counters<Arc<str>, Tally>>,
     /// And where that went, by exchange and queue.
-    routed: Mutex<Routed>,
+    routed: Mutex<Counters<(Arc<str>, QueueId), u64>>,
     /// An operator wants to see what is published and delivered.
     traced: AtomicBool,
     /// It is deleted: nothing is made in it any more. Set under the topology's lock.
@@ -58,12 +72,14 @@ pub struct Vhost {
 
 impl Vhost {
     /// A new virtual host. What comes and goes is told to `events`.
-    pub(crate) fn new(name: &str, events: Arc<Events>) -> Self {
+    pub(crate) fn new(name: &str, events: Arc<Events>, queue_index: Arc<QueueIndex>) -> Arc<Self> {
         let mut topology = Topology::with_clock(name, clock::now_ms);
         events.add_exchanges(&mut topology);
         let version = AtomicU64::new(topology.version());
-        Self {
+        Arc::new_cyclic(|this| Self {
             name: name.into(),
+            this: Weak::clone(this),
+            queue_index,
             topology: RwLock::new(topology),
             version,
             mqtt: RwLock::default(),
@@ -75,7 +91,7 @@ impl Vhost {
             routed: Mutex::default(),
             traced: AtomicBool::new(false),
             ended: AtomicBool::new(false),
-        }
+        })
     }
 
     /// Its name.
@@ -121,13 +137,10 @@ impl Vhost {
         if !routed.is_empty() {
             let mut kept = self.routed.lock();
             routed.into_iter().for_each(|(way, messages)| *kept.all.entry(way).or_default() += messages);
-            if kept.all.len() > kept.forget_at {
-                let topology = self.topology.read();
-                kept.all.retain(|(exchange, queue), _| {
-                    topology.find_queue_by_id(*queue).is_some() && topology.find_exchange(exchange).is_some()
-                });
-                kept.forget_at = FORGET_AT.max(2 * kept.all.len());
-            }
+            kept.prune(|(exchange, queue)| {
+                let topology = self.read();
+                topology.find_queue_by_id(*queue).is_some() && topology.find_exchange(exchange).is_some()
+            });
         }
         let mut exchanges = exchanges.peekable();
         if exchanges.peek().is_none() {
@@ -135,18 +148,14 @@ impl Vhost {
         }
         let mut published = self.published.lock();
         for (exchange, tally) in exchanges {
-            published.entry(Arc::clone(exchange)).or_default().plus(tally);
+            published.all.entry(Arc::clone(exchange)).or_default().plus(tally);
         }
-        if published.len() > FORGET_AT {
-            // Not of exchanges that are gone.
-            let topology = self.topology.read();
-            published.retain(|exchange, _| topology.find_exchange(exchange).is_some());
-        }
+        published.prune(|exchange| self.read().find_exchange(exchange).is_some());
     }
 
     /// What was published on channels that have ended, by exchange.
     pub fn published(&self) -> FxHashMap<Arc<str>, Tally> {
-        self.published.lock().clone()
+        self.published.lock().all.clone()
     }
 
     /// Where that went, by exchange and queue.
@@ -179,6 +188,7 @@ impl Vhost {
     pub(crate) fn end(&self) -> Vec<(u32, QueueId)> {
         let topology = self.topology.write();
         self.ended.store(true, Ordering::Release);
+        self.queue_index.remove_all(&topology);
         topology.all_queues().map(|queue| (queue.shard, queue.id)).collect()
     }
 
@@ -205,7 +215,7 @@ impl Vhost {
     pub fn apply<R>(&self, cause: Cause<'_>, change: impl FnOnce(&mut Topology) -> R) -> R {
         let mut topology = self.topology.write();
         topology.watch(matches!(cause, Cause::User(_)) && self.events.are_wanted());
-        let result = change(&mut topology);
+        let result = self.queue_index.update(&self.this, &mut topology, change);
         self.version.store(topology.version(), Ordering::Release);
         self.events.look_at(&topology);
         if let Cause::User(user) = cause {
@@ -217,11 +227,33 @@ impl Vhost {
     /// Applies a change again that is in the log, with all that followed from it.
     pub(crate) fn replay<R>(&self, change: impl FnOnce(&mut Topology) -> R) -> R {
         let mut topology = self.topology.write();
-        let result = change(&mut topology);
+        let result = self.queue_index.update(&self.this, &mut topology, change);
         topology.take_used_up();
         topology.take_orphans();
         self.events.look_at(&topology);
         self.version.store(topology.version(), Ordering::Release);
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pruning_has_a_constant_amortized_cost_and_bounds_the_size() {
+        const KEYS: usize = 8 * MIN_PRUNED;
+        for exists in [true, false] {
+            let (mut counters, mut lookups) = (Counters::default(), 0);
+            for key in 0..KEYS {
+                counters.all.insert(key, ());
+                counters.prune(|_| {
+                    lookups += 1;
+                    exists
+                });
+            }
+            assert!(lookups <= 2 * KEYS, "{lookups} lookups");
+            assert!(if exists { counters.all.len() == KEYS } else { counters.all.len() <= MIN_PRUNED });
+        }
     }
 }

@@ -287,12 +287,9 @@ impl ReplicatedMetadata {
         admitted
     }
 
-    fn propose(&mut self, mut gathered: Vec<Bytes>) {
-        if !gathered.is_empty() && DeclaredQueues::are_limited(self.shards.directory(), self.settings.limits) {
-            gathered = self.limit_queues(&gathered);
-        }
+    fn propose(&mut self, gathered: Vec<Bytes>) {
         let mut entry = vec![FORMAT];
-        for item in gathered {
+        for item in self.limit_queues(&gathered) {
             entry.extend_from_slice(&item);
             if entry.len() > ENTRY_BYTES {
                 self.entries.push_back(payload(std::mem::replace(&mut entry, vec![FORMAT])));
@@ -500,6 +497,7 @@ impl ReplicatedMetadata {
     fn forget(&mut self, record: &QueueRecord) {
         self.shards.queue_deleted(record.id);
         let home = self.state.homes.remove(&record.id);
+        topology::shrink_if_sparse(&mut self.state.homes);
         if home.is_none_or(|home| home.run == self.cluster.incarnation()) {
             let delete = QueueOp::Delete { queue: record.id, if_unused: false, if_empty: false, token: None };
             self.shards.send_ops(record.shard, vec![delete]);

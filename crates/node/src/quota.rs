@@ -9,12 +9,11 @@
 //! release does not know the question: its clients count for nobody but itself until it is upgraded.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use amqp::{Exception, MethodId, ReplyCode};
 use bytes::Bytes;
-use inboxes::{ConnectionHandle, ConnectionInfo, Connections, Event};
+use inboxes::{ConnectionHandle, ConnectionInfo, Connections, Event, OpenConnections};
 use metadata::{Applied, Directory};
 use parking_lot::Mutex;
 use queue::Token;
@@ -70,10 +69,9 @@ impl Claims {
         ticket
     }
 
-    /// How many of this kind a connection has that came later.
-    fn later_than(&self, ticket: Ticket, connection: ConnectionId, kind: Kind) -> u64 {
-        let is_later = |claim: &&Claim| claim.connection == connection && claim.kind == kind && claim.ticket >= ticket;
-        self.open.iter().filter(is_later).count() as u64
+    /// The claims that did not precede this ticket.
+    fn later_than(&self, ticket: Ticket) -> impl Iterator<Item = &Claim> {
+        self.open.iter().filter(move |claim| claim.ticket >= ticket)
     }
 }
 
@@ -132,26 +130,24 @@ impl Quotas {
     /// 530 when the limit of the node, of the virtual host or of the user is reached.
     pub fn admit_connection(
         &self,
-        handle: &ConnectionHandle,
+        handle: &Arc<ConnectionHandle>,
         info: ConnectionInfo,
     ) -> Result<Option<Question>, Exception> {
         let (vhost, user) = (info.vhost.clone(), info.user.clone());
         // Under the lock, so that two who come at the same time are counted one after the other.
-        let connections = self.connections.lock();
-        if let Some(limit) = self.settings.limits.connections {
-            let open = connections.values().filter(|other| other.info.get().is_some()).count();
-            if open as u64 >= limit {
-                let text = format!("connection refused: node connection limit ({limit}) is reached");
-                return Err(Exception::new(ReplyCode::NotAllowed, text, MethodId::CONNECTION_OPEN));
-            }
+        let mut connections = self.connections.open();
+        if let Some(limit) =
+            self.settings.limits.connections.filter(|&limit| connections.of_node().connections >= limit)
+        {
+            let text = format!("connection refused: node connection limit ({limit}) is reached");
+            return Err(Exception::new(ReplyCode::NotAllowed, text, MethodId::CONNECTION_OPEN));
         }
         let is_limited = self.is_limited(Kind::Connection, &vhost, &user);
         if is_limited {
-            let usage = self.usage(&mut connections.values(), &vhost, &user, Ticket::LAST);
+            let usage = self.usage(&connections, &vhost, &user, Ticket::LAST);
             self.check_usage(Kind::Connection, &vhost, &user, usage)?;
         }
-        let set = handle.info.set(info);
-        debug_assert!(set.is_ok(), "a connection opens once");
+        connections.add(handle, info);
         Ok(self.question(is_limited, Kind::Connection, handle.id, vhost, user))
     }
 
@@ -162,13 +158,8 @@ impl Quotas {
     pub fn admit_channel(&self, handle: &ConnectionHandle) -> Result<Option<Question>, Exception> {
         let (vhost, user) = handle.info.get().map(|info| (&*info.vhost, &*info.user)).unwrap_or_default();
         let (of_node, is_limited) = (self.settings.limits.channels, self.is_limited(Kind::Channel, vhost, user));
-        if of_node.is_none() && !is_limited {
-            handle.channels.fetch_add(1, Ordering::Relaxed);
-            return Ok(None);
-        }
-        let connections = self.connections.lock();
-        let open = || connections.values().map(|other| u64::from(other.channels.load(Ordering::Relaxed))).sum::<u64>();
-        if let Some(limit) = of_node.filter(|&limit| open() >= limit) {
+        let mut connections = self.connections.open();
+        if let Some(limit) = of_node.filter(|&limit| connections.of_node().channels >= limit) {
             let node = &self.settings.node_name;
             let text = format!(
                 "number of channels opened on node '{node}' has reached the maximum allowed limit of ({limit})"
@@ -176,10 +167,10 @@ impl Quotas {
             return Err(Exception::new(ReplyCode::NotAllowed, text, MethodId::NONE));
         }
         if is_limited {
-            let usage = self.usage(&mut connections.values(), vhost, user, Ticket::LAST);
+            let usage = self.usage(&connections, vhost, user, Ticket::LAST);
             self.check_usage(Kind::Channel, vhost, user, usage)?;
         }
-        handle.channels.fetch_add(1, Ordering::Relaxed);
+        connections.add_channel(handle);
         Ok(self.question(is_limited, Kind::Channel, handle.id, vhost.into(), user.into()))
     }
 
@@ -190,12 +181,12 @@ impl Quotas {
             let of_others = quotas.usage_of_others(&question).await;
             let Question { ticket, kind, vhost, user } = question;
             let result = {
-                let connections = quotas.connections.lock();
-                let usage = quotas.usage(&mut connections.values(), &vhost, &user, ticket).plus(of_others);
+                let mut connections = quotas.connections.open();
+                let usage = quotas.usage(&connections, &vhost, &user, ticket).plus(of_others);
                 let result = quotas.check_usage(kind, &vhost, &user, usage);
                 if result.is_err() {
                     // It is on its way out, and takes nobody's place until it is gone.
-                    handle.is_refused.store(true, Ordering::Relaxed);
+                    connections.refuse(&handle);
                 }
                 quotas.claims.lock().open.retain(|claim| claim.ticket != ticket);
                 result
@@ -209,13 +200,13 @@ impl Quotas {
         let number = |name: &str| question[name].as_u64().unwrap_or(u64::MAX);
         let ticket = Ticket { time: number("time"), member: number("member") };
         let text = |name: &str| question[name].as_str().unwrap_or_default();
-        let connections = self.connections.lock();
+        let connections = self.connections.open();
         if ticket.time != u64::MAX {
             // Who comes here from now on is later.
             let mut claims = self.claims.lock();
             claims.time = claims.time.max(ticket.time);
         }
-        let usage = self.usage(&mut connections.values(), text("vhost"), text("user"), ticket);
+        let usage = self.usage(&connections, text("vhost"), text("user"), ticket);
         json!([usage.connections_of_vhost, usage.connections_of_user, usage.channels_of_user])
     }
 
@@ -264,26 +255,23 @@ impl Quotas {
     }
 
     /// What this node has of a virtual host and a user, without what is later than the ticket.
-    fn usage(
-        &self,
-        connections: &mut dyn Iterator<Item = &Arc<ConnectionHandle>>,
-        vhost: &str,
-        user: &str,
-        ticket: Ticket,
-    ) -> Usage {
-        let claims = self.claims.lock();
-        let mut usage = Usage::default();
-        for handle in connections.filter(|handle| !handle.is_refused.load(Ordering::Relaxed)) {
-            let Some(info) = handle.info.get() else { continue };
-            let later = |kind| if claims.open.is_empty() { 0 } else { claims.later_than(ticket, handle.id, kind) };
-            let is_counted = u64::from(later(Kind::Connection) == 0);
-            if *info.vhost == *vhost {
-                usage.connections_of_vhost += is_counted;
-            }
-            if *info.user == *user {
-                usage.connections_of_user += is_counted;
-                let channels = u64::from(handle.channels.load(Ordering::Relaxed));
-                usage.channels_of_user += channels.saturating_sub(later(Kind::Channel));
+    fn usage(&self, connections: &OpenConnections, vhost: &str, user: &str, ticket: Ticket) -> Usage {
+        let of_user = connections.of_user(user);
+        let mut usage = Usage {
+            connections_of_vhost: connections.of_vhost(vhost).connections,
+            connections_of_user: of_user.connections,
+            channels_of_user: of_user.channels,
+        };
+        for claim in self.claims.lock().later_than(ticket) {
+            let Some(info) = connections.counted(claim.connection) else { continue };
+            let (in_vhost, by_user) = (u64::from(*info.vhost == *vhost), u64::from(*info.user == *user));
+            match claim.kind {
+                Kind::Connection => {
+                    usage.connections_of_vhost -= in_vhost;
+                    usage.connections_of_user -= by_user;
+                }
+                // The channel can have closed already.
+                Kind::Channel => usage.channels_of_user = usage.channels_of_user.saturating_sub(by_user),
             }
         }
         usage
@@ -334,7 +322,7 @@ mod tests {
         let connection = ConnectionId(1);
         let asked = |node: &mut Claims, by: Ticket| {
             node.time = node.time.max(by.time);
-            1 - node.later_than(by, connection, Kind::Connection)
+            1 - node.later_than(by).count()
         };
         // Both have their tickets before either is asked.
         let (mut one, mut two) = (Claims::default(), Claims::default());

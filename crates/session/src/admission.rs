@@ -39,15 +39,14 @@ pub(crate) fn find_vhost(node: &Node, name: &str) -> Result<Arc<Vhost>, Exceptio
 /// 530: a limit is reached.
 pub(crate) fn reserve(
     node: &Node,
-    handle: &ConnectionHandle,
+    handle: &Arc<ConnectionHandle>,
     info: ConnectionInfo,
     max_connections: Option<(&str, usize)>,
 ) -> Result<Option<Question>, Exception> {
-    if let Some((key, max)) = max_connections {
-        let is_alike = |other: &ConnectionInfo| other.protocol.label() == info.protocol.label();
-        if node.connections().lock().values().filter(|other| other.info.get().is_some_and(is_alike)).count() >= max {
-            return Err(not_allowed(format!("{key} = {max} is reached")));
-        }
+    if let Some((key, max)) = max_connections
+        && node.connections().open().of_protocol(info.protocol.label()) >= max
+    {
+        return Err(not_allowed(format!("{key} = {max} is reached")));
     }
     node.quotas().admit_connection(handle, info)
 }

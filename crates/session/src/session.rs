@@ -129,7 +129,7 @@ impl Session {
         let port = u16::try_from(handle.id.0 % u64::from(u16::MAX)).expect("the remainder fits 16 bits");
         let mut session = Self::with_handle(node, handle, ([127, 0, 0, 1], port).into(), None, now);
         let info = session.login.info(&session.cx, user.name().trim_start_matches('\0'), "DIRECT", spec);
-        let _ = session.cx.handle.info.set(info);
+        node.connections().open().add(&session.cx.handle, info);
         admission::opened(node, &session.cx.handle);
         session.permissions.set_user(user, now);
         session.cx.vhost = Some(vhost);
@@ -397,7 +397,7 @@ impl Session {
 
     /// Opens a channel to which no channel limit applies. There is no reply.
     pub fn open_unlimited_channel(&mut self, channel: u16) {
-        self.cx.handle.channels.fetch_add(1, Ordering::Relaxed);
+        self.cx.node.connections().open().add_channel(&self.cx.handle);
         self.add_channel(channel);
     }
 
@@ -446,7 +446,7 @@ impl Session {
             self.publishing.remove_channel(&self.cx, channel);
             crate::events::channel_closed(&self.cx, channel, self.consuming.remove_channel(channel));
             self.cx.node.counters().churn.count(Happened::ChannelClosed);
-            self.cx.handle.channels.fetch_sub(1, Ordering::Relaxed);
+            self.cx.node.connections().open().remove_channel(&self.cx.handle);
         }
         self.backpressure.check_channel(&mut self.cx);
     }

@@ -208,7 +208,6 @@ impl Replica {
 
     pub(crate) fn begin_to_lead(&mut self, term: u64) {
         self.step_down();
-        let settings_version = self.shards.settings_version();
         let (known_up_to, records) = self.shards.queues_of_shard(self.index);
         let records: FxHashMap<QueueId, Settings> = records.into_iter().collect();
         self.reset_shard(|queue| records.get(&queue).cloned().unwrap_or_else(follower_settings));
@@ -229,7 +228,6 @@ impl Replica {
             self.shard.drop_logged(queue);
             leading.entry.drop_queue(queue);
         }
-        leading.settings.version = settings_version;
         for (queue, settings) in records {
             leading.settings.note(&settings);
             if self.shard.queue(queue).is_none() {

@@ -3,14 +3,42 @@
 //! A node that starts, or was cut off, goes through the metadata's past: also through a length limit or a time to live that was lifted long ago. No queue may
 //! act on that. So a queue's leader goes by its own metadata, whatever another node says, and a node that starts says nothing before it has reached the present.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use amqp::{Exception, FieldTable, MethodId, ReplyCode};
+use parking_lot::Mutex;
 use queue::{Op, QueueId, Settings};
 use topology::QueueRecord;
 
 use crate::shards::Shards;
+
+/// The queues of a durable shard whose settings have changed. Its leader applies them before anything that waits in its inbox.
+#[derive(Debug, Default)]
+pub(crate) struct ChangedSettings {
+    /// Whether `queues` has an element. It changes under the lock, and every turn reads it without the lock.
+    has_queues: AtomicBool,
+    queues: Mutex<BTreeSet<QueueId>>,
+}
+
+impl ChangedSettings {
+    fn add(&self, queue: QueueId) {
+        let mut queues = self.queues.lock();
+        queues.insert(queue);
+        self.has_queues.store(true, Ordering::Release);
+    }
+
+    /// Removes and returns the queues.
+    #[inline]
+    pub(crate) fn take(&self) -> Option<BTreeSet<QueueId>> {
+        self.has_queues.load(Ordering::Acquire).then(|| {
+            let mut queues = self.queues.lock();
+            self.has_queues.store(false, Ordering::Release);
+            std::mem::take(&mut *queues)
+        })
+    }
+}
 
 impl Shards {
     /// Checks that every member of the cluster supports a new queue with these arguments.
@@ -37,7 +65,7 @@ impl Shards {
     /// A policy changed what counts for a queue.
     pub fn queue_settings_changed(&self, record: &Arc<QueueRecord>) {
         self.remember_dead_lettering(record);
-        self.settings_version.fetch_add(1, Ordering::AcqRel);
+        self.mark_settings_changed(record);
         self.configure_stream(record);
         if !self.is_elsewhere(record.shard) && !self.withholds(record) {
             self.send_ops(record.shard, vec![Op::Configure { queue: record.id, settings: record.machine_settings() }]);
@@ -46,7 +74,9 @@ impl Shards {
 
     /// The record of a queue was removed.
     pub fn queue_deleted(&self, queue: QueueId) {
-        self.dead_letter_sources.lock().remove(&queue);
+        let mut sources = self.dead_letter_sources.lock();
+        sources.remove(&queue);
+        topology::shrink_if_sparse(&mut sources);
     }
 
     /// The last record of a queue that had a dead letter exchange. Messages that left the queue under it follow it, even if a policy
@@ -68,9 +98,10 @@ impl Shards {
         }
     }
 
-    /// Changes whenever the settings of any queue do.
-    pub(crate) fn settings_version(&self) -> u64 {
-        self.settings_version.load(Ordering::Acquire)
+    fn mark_settings_changed(&self, record: &QueueRecord) {
+        if self.is_durable(record.shard) {
+            self.changed_settings[(record.shard - self.local_shard_count()) as usize].add(record.id);
+        }
     }
 
     /// The queues of a shard with their settings, and a metadata index up to which that list is complete.
@@ -87,7 +118,6 @@ impl Shards {
         install();
         drop(whole);
         self.metadata_restored();
-        self.settings_version.fetch_add(1, Ordering::AcqRel);
         for vhost in self.directory().vhosts() {
             for record in vhost.read().queues() {
                 if record.shard < self.local_shard_count() {
@@ -96,6 +126,7 @@ impl Shards {
                 if self.has_queues_of(record.shard) {
                     self.queue_settings_changed(record);
                 } else {
+                    self.mark_settings_changed(record);
                     self.configure_stream(record);
                 }
             }
@@ -119,8 +150,7 @@ impl Shards {
     /// How a queue behaves by this node's metadata; `None` if it is not there yet, or not any more.
     pub(crate) fn queue_settings(&self, queue: QueueId) -> Option<Settings> {
         let _whole = self.metadata_install.read();
-        let vhosts = self.directory().vhosts();
-        vhosts.iter().find_map(|vhost| Some(vhost.read().find_queue_by_id(queue)?.machine_settings()))
+        self.directory().queue_record(queue).map(|record| record.machine_settings())
     }
 
     /// Whether news of a queue waits for [`Self::metadata_known`].

@@ -19,6 +19,7 @@ use crate::inline::SharedReplica;
 use crate::integrity::{Integrity, IntegritySettings};
 use crate::letters::{DeadLetterInput, PendingDeadLetter};
 use crate::local_shard::LocalShard;
+use crate::queue_settings::ChangedSettings;
 
 /// What shards need of the configuration.
 #[derive(Clone, Copy, Debug)]
@@ -56,8 +57,8 @@ pub struct Shards {
     pub(crate) withheld: Mutex<Option<FxHashSet<QueueId>>>,
     /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
     pub(crate) metadata_install: RwLock<()>,
-    /// Counts changes of queue settings.
-    pub(crate) settings_version: AtomicU64,
+    /// For each durable shard, the queues whose settings changed since its last turn.
+    pub(crate) changed_settings: Box<[ChangedSettings]>,
     /// For each queue, its last record that had a dead letter exchange.
     pub(crate) dead_letter_sources: Mutex<FxHashMap<QueueId, Arc<QueueRecord>>>,
     /// A stream has begun a segment.
@@ -108,7 +109,7 @@ impl Shards {
             stream_users: StreamUsers::default(),
             withheld: Mutex::new(Some(FxHashSet::default())),
             metadata_install: RwLock::default(),
-            settings_version: AtomicU64::new(0),
+            changed_settings: (0..settings.durable_shards).map(|_| ChangedSettings::default()).collect(),
             dead_letter_sources: Mutex::default(),
             retention_is_due: tokio::sync::Notify::new(),
             memory,

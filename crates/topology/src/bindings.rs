@@ -3,7 +3,7 @@
 //! Everything about one binding takes constant or logarithmic time, so that a queue with one binding goes as quickly from
 //! an exchange with 100,000 bindings as from one with two.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use amqp::FieldTable;
@@ -12,6 +12,7 @@ use rustc_hash::FxHashMap;
 
 use super::exchange::ExchangeId;
 use super::history::Remembered;
+use super::shrink::shrink_if_sparse;
 use super::targets::Target;
 use super::{Presence, Topology, field_value};
 
@@ -39,7 +40,7 @@ pub(super) struct Binding {
 }
 
 /// What makes two bindings the same one.
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct BindingKey {
     source: ExchangeId,
     destination: Destination,
@@ -53,7 +54,7 @@ struct BindingKey {
 #[derive(Debug, Default)]
 pub(super) struct Bindings {
     pub(super) all: BTreeMap<BindingId, Binding>,
-    by_key: HashMap<BindingKey, BindingId>,
+    by_key: BTreeMap<BindingKey, BindingId>,
     by_source: FxHashMap<ExchangeId, BTreeSet<BindingId>>,
     by_queue: FxHashMap<QueueId, BTreeSet<BindingId>>,
     by_exchange: FxHashMap<ExchangeId, BTreeSet<BindingId>>,
@@ -157,6 +158,7 @@ fn remove_from<K: std::hash::Hash + Eq>(index: &mut FxHashMap<K, BTreeSet<Bindin
     ids.remove(&id);
     if ids.is_empty() {
         index.remove(key);
+        shrink_if_sparse(index);
     }
 }
 
@@ -209,6 +211,35 @@ impl Topology {
     pub fn bindings_to_queue(&self, id: QueueId) -> impl Iterator<Item = BindingView<'_>> {
         let ids = self.bindings.by_queue.get(&id);
         ids.into_iter().flatten().map(|id| self.view(&self.bindings.all[id]))
+    }
+
+    /// The bindings to a queue or exchange, oldest first.
+    pub fn bindings_to(&self, kind: DestinationKind, name: &str) -> impl Iterator<Item = BindingView<'_>> {
+        let ids = match kind {
+            DestinationKind::Queue => self.find_queue(name).and_then(|record| self.bindings.by_queue.get(&record.id)),
+            DestinationKind::Exchange => self.exchanges.find(name).and_then(|id| self.bindings.by_exchange.get(&id)),
+        };
+        ids.into_iter().flatten().map(|id| self.view(&self.bindings.all[id]))
+    }
+
+    /// The bindings from an exchange to a queue with one routing key. They differ only in their arguments.
+    pub fn bindings_with_key<'a>(
+        &'a self,
+        exchange: &str,
+        queue: &str,
+        routing_key: &'a str,
+    ) -> impl Iterator<Item = BindingView<'a>> + use<'a> {
+        let ends =
+            self.exchanges.find(exchange).zip(self.find_queue(queue).map(|record| Destination::Queue(record.id)));
+        ends.into_iter().flat_map(move |(source, destination)| {
+            let first = BindingKey { source, destination, routing_key: routing_key.into(), arguments: Box::default() };
+            (self.bindings.by_key.range(first..))
+                .take_while(move |(key, _)| {
+                    crate::work::examine();
+                    (key.source, key.destination, &*key.routing_key) == (source, destination, routing_key)
+                })
+                .map(|(_, id)| self.view(&self.bindings.all[id]))
+        })
     }
 
     /// The bindings that survive a restart, oldest first.

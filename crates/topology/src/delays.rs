@@ -124,6 +124,7 @@ impl Topology {
         };
         let ranges: Ranges = (0..RANGES).map(record).collect();
         self.delays.by_id.extend(ranges.iter().map(|record| (record.id, Arc::clone(record))));
+        self.changed_queues.extend(ranges.iter().map(|record| record.id));
         self.changed();
         self.delays.by_exchange.entry(name).or_insert(ranges)
     }
@@ -145,7 +146,9 @@ impl Topology {
 
     /// What an exchange held back goes with it.
     pub(super) fn drop_delays(&mut self, exchange: &str) {
-        self.orphans.extend(self.delays.remove(exchange).iter().flat_map(|ranges| ranges.iter().cloned()));
+        let Some(ranges) = self.delays.remove(exchange) else { return };
+        self.changed_queues.extend(ranges.iter().map(|record| record.id));
+        self.orphans.extend(ranges.iter().cloned());
     }
 
     /// The same, found by the identity of the first queue.

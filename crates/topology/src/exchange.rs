@@ -11,7 +11,9 @@ use super::delays;
 use super::duplicates::{self, Seen};
 use super::hash_ring::RABBITMQ_HASHING;
 use super::history::{self, History};
+use super::policies::SortedNames;
 use super::routing_table::RoutingTable;
+use super::shrink::shrink_if_sparse;
 use super::{Clock, ExchangeKind, Presence, RESERVED_PREFIX, Topology, equivalence, field_value, method};
 use crate::policy::Applied;
 
@@ -148,15 +150,18 @@ fn alternate_argument(arguments: &FieldTable) -> Option<(&'static str, &AMQPValu
 /// All exchanges, by name and by place.
 #[derive(Debug)]
 pub(super) struct Exchanges {
-    places: Vec<Option<Exchange>>,
+    /// Boxed, so that the place of a deleted exchange keeps only a pointer.
+    places: Vec<Option<Box<Exchange>>>,
     free: Vec<ExchangeId>,
     by_name: HashMap<Arc<str>, ExchangeId>,
+    pub(super) names: SortedNames,
 }
 
 impl Exchanges {
     /// The exchanges that every virtual host has from the start, all durable.
     pub(super) fn predeclared(clock: Clock) -> Self {
-        let mut all = Self { places: Vec::new(), free: Vec::new(), by_name: HashMap::new() };
+        let mut all =
+            Self { places: Vec::new(), free: Vec::new(), by_name: HashMap::new(), names: SortedNames::default() };
         for (name, kind) in [
             ("", ExchangeKind::Direct),
             ("amq.direct", ExchangeKind::Direct),
@@ -188,12 +193,15 @@ impl Exchanges {
             ExchangeId(u32::try_from(self.places.len() - 1).expect("fewer than 2^32 exchanges"))
         });
         self.by_name.insert(Arc::clone(&exchange.name), id);
-        self.places[id.0 as usize] = Some(exchange);
+        self.names.insert(&exchange.name);
+        self.places[id.0 as usize] = Some(Box::new(exchange));
     }
 
     fn remove(&mut self, id: ExchangeId) {
         let exchange = self.places[id.0 as usize].take().expect("a removed exchange exists");
         self.by_name.remove(&exchange.name);
+        shrink_if_sparse(&mut self.by_name);
+        self.names.remove(&exchange.name);
         self.free.push(id);
     }
 
@@ -213,12 +221,8 @@ impl Exchanges {
         self.places[id.0 as usize].is_some()
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Exchange> {
-        self.places.iter_mut().flatten()
-    }
-
     fn iter(&self) -> impl Iterator<Item = &Exchange> {
-        self.places.iter().flatten()
+        self.places.iter().filter_map(Option::as_deref)
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! Names that start with `x-` are no conditions, unless `x-match` is `all-with-x` or `any-with-x`. A condition of type
 //! void holds when the header is there. Numbers are equal by value whatever their type; strings, booleans and numbers are
-//! never equal to each other. Bindings are tried one after the other.
+//! never equal to each other.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,11 +13,14 @@ use amqp::{AMQPValue, FieldTable, Properties, RawTable, RawValue};
 use super::bindings::BindingId;
 use super::consistent_hash::HashProperty;
 use super::field_value;
+use super::header_index::{HeaderIndex, Key};
 use super::route::Found;
 use super::targets::{Target, Targets};
 
 /// The argument that says how many conditions must hold.
 const X_MATCH: &str = "x-match";
+/// Up to this many bindings are all evaluated, which is faster than hashing the headers of a message.
+const MAX_SCANNED: usize = 16;
 
 /// The value of a message's header, borrowed from wherever the headers are kept.
 #[derive(Clone, Debug)]
@@ -199,12 +202,15 @@ pub(super) fn check_arguments(arguments: &FieldTable) -> Result<(), String> {
 #[derive(Debug, Default)]
 pub(super) struct HeadersTable {
     bindings: BTreeMap<BindingId, HeadersBinding>,
+    index: HeaderIndex,
 }
 
 #[derive(Debug)]
 struct HeadersBinding {
     quantifier: Quantifier,
     conditions: Box<[(Box<[u8]>, AMQPValue)]>,
+    /// Its keys in the table's index.
+    keys: Box<[Key]>,
     /// One target; a set because that knows how to add it to what was found.
     targets: Targets,
 }
@@ -227,20 +233,27 @@ impl<'a> SortedHeaders<'a> {
 }
 
 impl HeadersBinding {
-    fn new(arguments: &FieldTable, target: &Target) -> Self {
+    fn new(arguments: &FieldTable, target: &Target, index: &HeaderIndex) -> Self {
         // Checked before the binding was made.
         let (quantifier, with_x) = x_match(arguments).unwrap_or((Quantifier::All, false));
-        let conditions = arguments
+        let conditions: Box<[(Box<[u8]>, AMQPValue)]> = arguments
             .into_iter()
             .filter(|(name, _)| name.as_str() != X_MATCH && (with_x || !name.as_str().starts_with("x-")))
             .map(|(name, value)| (name.as_str().as_bytes().into(), value.clone()))
             .collect();
+        let keys = conditions.iter().map(|(name, value)| index.key(name, &value.into()));
+        let keys = match quantifier {
+            // Any one condition is necessary for a match. The one that the fewest bindings share excludes the most.
+            Quantifier::All => [keys.min_by_key(|&key| index.count(key)).unwrap_or(HeaderIndex::EVERY_MESSAGE)].into(),
+            Quantifier::Any => keys.collect(),
+        };
         let mut targets = Targets::default();
         targets.add(target);
-        Self { quantifier, conditions, targets }
+        Self { quantifier, conditions, keys, targets }
     }
 
     fn matches(&self, headers: &SortedHeaders<'_>) -> bool {
+        crate::work::examine();
         let mut held = self
             .conditions
             .iter()
@@ -267,27 +280,34 @@ fn holds(condition: &AMQPValue, present: &HeaderValue<'_>) -> bool {
     }
 }
 
-/// Whether both are numbers, and the same one. No integer is rounded on the way.
-fn numbers_equal(a: &HeaderValue<'_>, b: &HeaderValue<'_>) -> bool {
-    let whole = |value: &HeaderValue<'_>| match value {
+/// Returns the value of a number without a fraction. No integer is rounded.
+pub(super) fn whole_number(value: &HeaderValue<'_>) -> Option<i128> {
+    match value {
         HeaderValue::Int(v) => Some(i128::from(*v)),
         HeaderValue::Timestamp(v) => Some(i128::from(*v)),
         HeaderValue::Float(v) if v.fract() == 0.0 => Some(*v as i128),
         _ => None,
-    };
+    }
+}
+
+/// Whether both are numbers, and the same one.
+fn numbers_equal(a: &HeaderValue<'_>, b: &HeaderValue<'_>) -> bool {
     match (a, b) {
         (HeaderValue::Float(a), HeaderValue::Float(b)) => a == b,
-        (a, b) => matches!((whole(a), whole(b)), (Some(a), Some(b)) if a == b),
+        (a, b) => matches!((whole_number(a), whole_number(b)), (Some(a), Some(b)) if a == b),
     }
 }
 
 impl HeadersTable {
     pub(super) fn add(&mut self, id: BindingId, arguments: &FieldTable, target: Target) {
-        self.bindings.insert(id, HeadersBinding::new(arguments, &target));
+        let binding = HeadersBinding::new(arguments, &target, &self.index);
+        binding.keys.iter().for_each(|&key| self.index.insert(key, id));
+        self.bindings.insert(id, binding);
     }
 
     pub(super) fn remove(&mut self, id: BindingId) {
-        self.bindings.remove(&id).expect("a binding that is removed is in the table");
+        let binding = self.bindings.remove(&id).expect("a binding that is removed is in the table");
+        binding.keys.iter().for_each(|&key| self.index.remove(key, id));
     }
 
     /// Adds the targets of all bindings that match; true when there is at least one.
@@ -298,14 +318,17 @@ impl HeadersTable {
         found.varies = true;
         let headers = SortedHeaders::new(headers);
         let mut any = false;
-        for binding in self.bindings.values() {
-            any |= binding.matches(&headers) && binding.targets.collect(found);
+        let evaluate = |binding: &HeadersBinding| any |= binding.matches(&headers) && binding.targets.collect(found);
+        if self.bindings.len() <= MAX_SCANNED {
+            self.bindings.values().for_each(evaluate);
+        } else {
+            self.index.candidates(&headers.0).iter().map(|id| &self.bindings[id]).for_each(evaluate);
         }
         any
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.bindings.is_empty()
+        self.bindings.is_empty() && self.index.is_empty()
     }
 }

@@ -29,6 +29,7 @@ mod exchange_state;
 mod field_value;
 mod happenings;
 mod hash_ring;
+mod header_index;
 mod headers;
 mod history;
 mod long_durations;
@@ -39,11 +40,14 @@ mod queue_record;
 mod queue_settings;
 mod route;
 mod routing_table;
+mod selection;
+mod shrink;
 mod stable_hash;
 mod targets;
 mod topic;
 mod unique_list;
 pub mod values;
+mod work;
 
 #[cfg(test)]
 mod tests;
@@ -52,6 +56,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use amqp::{Exception, MethodId, ReplyCode};
+use queue::QueueId;
 
 use self::bindings::Bindings;
 use self::delays::Delays;
@@ -77,9 +82,12 @@ pub use self::headers::{HeaderSource, HeaderValue, MessageHeaders, NoHeaders};
 pub use self::history::{History, Remembered};
 pub use self::long_durations::{long_duration_argument, long_duration_key};
 pub use self::placement::LeaderLocator;
+pub use self::policies::PolicyChange;
 pub use self::queue_record::{Declared, QueueDeclare, QueueKind, QueueRecord};
 pub use self::queue_settings::{DeadLetterStrategy, QueueSettings, StreamSettings};
 pub use self::route::{Duplicate, RouteSet};
+pub use self::selection::one_or_all;
+pub use self::shrink::shrink_if_sparse;
 
 /// Says how late it is, in milliseconds since 1970.
 pub type Clock = fn() -> u64;
@@ -134,6 +142,8 @@ pub struct Topology {
     delays: Delays,
     /// Queues of delayed exchanges that are gone, which were not asked for yet.
     orphans: Vec<Arc<QueueRecord>>,
+    /// Queues that were created or deleted since [`Topology::take_changed_queues`].
+    changed_queues: Vec<QueueId>,
     policies: Policies,
     operator_policies: Policies,
     happenings: Happenings,
@@ -160,6 +170,7 @@ impl Topology {
             used_up: Vec::new(),
             delays: Delays::default(),
             orphans: Vec::new(),
+            changed_queues: Vec::new(),
             policies: Policies::default(),
             operator_policies: Policies::default(),
             happenings: Happenings::default(),
@@ -184,6 +195,11 @@ impl Topology {
     /// is durable goes only by a change that is in the log, and the caller makes one of each.
     pub fn take_used_up(&mut self) -> Vec<Box<str>> {
         std::mem::take(&mut self.used_up)
+    }
+
+    /// Returns the queues that were created or deleted since the previous call, including those of delayed exchanges.
+    pub fn take_changed_queues(&mut self) -> Vec<QueueId> {
+        std::mem::take(&mut self.changed_queues)
     }
 
     fn changed(&mut self) {

@@ -1,27 +1,61 @@
-//! Policies of a virtual host, and what their changes do to the queues and exchanges that are there.
+//! Applies a policy change to the existing queues and exchanges of a virtual host.
+//!
+//! Only the names that the previous or the new pattern matches are affected. They are found by the pattern's literal prefix.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{Exchange, QueueKind, QueueRecord, QueueSettings, Topology};
-use crate::policy::{Applied, Author, Policy, Target};
+use super::{QueueKind, QueueRecord, QueueSettings, Topology};
+use crate::policy::{Applied, Author, Policies, Policy, Target};
 
-impl Topology {
-    /// Puts a policy in place of one of the same name. Returns the records of the queues for which others count now.
-    pub fn set_policy(&mut self, author: Author, policy: Policy) -> Vec<Arc<QueueRecord>> {
-        match author {
-            Author::User => self.policies.put(policy),
-            Author::Operator => self.operator_policies.put(policy),
-        }
-        self.apply_policies()
+/// The names of all queues or of all exchanges, in order.
+#[derive(Debug, Default)]
+pub(super) struct SortedNames(BTreeSet<Arc<str>>);
+
+impl SortedNames {
+    pub(super) fn insert(&mut self, name: &Arc<str>) {
+        self.0.insert(Arc::clone(name));
     }
 
-    /// Removes a policy, if there is one of this name. Returns the same as [`Topology::set_policy`].
-    pub fn clear_policy(&mut self, author: Author, name: &str) -> Vec<Arc<QueueRecord>> {
+    pub(super) fn remove(&mut self, name: &str) {
+        self.0.remove(name);
+    }
+
+    fn starting_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
+        let following = self.0.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        following.take_while(move |name| name.starts_with(prefix))
+    }
+}
+
+/// The effect of a policy change on existing queues.
+#[derive(Debug, Default)]
+pub struct PolicyChange {
+    /// The new records of the queues to which other policies apply now, oldest queue first.
+    pub queues: Vec<Arc<QueueRecord>>,
+    /// At least one of these queues has another consumer timeout.
+    pub changes_consumer_timeouts: bool,
+}
+
+impl Topology {
+    /// Adds a policy, or replaces the one of the same name.
+    pub fn set_policy(&mut self, author: Author, policy: Policy) -> PolicyChange {
+        let policy = Arc::new(policy);
+        let replaced = self.policies_of(author).put(Arc::clone(&policy));
+        self.reapply_policies(&Vec::from_iter(replaced.into_iter().chain([policy])))
+    }
+
+    /// Removes the policy of this name, if it exists.
+    pub fn clear_policy(&mut self, author: Author, name: &str) -> PolicyChange {
+        let removed = self.policies_of(author).remove(name);
+        self.reapply_policies(removed.as_slice())
+    }
+
+    fn policies_of(&mut self, author: Author) -> &mut Policies {
         match author {
-            Author::User => self.policies.remove(name),
-            Author::Operator => self.operator_policies.remove(name),
+            Author::User => &mut self.policies,
+            Author::Operator => &mut self.operator_policies,
         }
-        self.apply_policies()
     }
 
     pub(super) fn policies_for_queue(&self, kind: QueueKind, name: &str) -> Applied {
@@ -32,32 +66,41 @@ impl Topology {
         }
     }
 
-    /// Operators set bounds, and exchanges have nothing that could be bounded.
+    /// Operator policies do not apply to exchanges.
     pub(super) fn policies_for_exchange(&self, name: &str) -> Applied {
         Applied { policy: self.policies.find(Target::Exchange, name).cloned(), operator: None }
     }
 
-    fn apply_policies(&mut self) -> Vec<Arc<QueueRecord>> {
-        let mut changed = Vec::new();
-        for record in self.queues() {
+    /// Updates the queues and exchanges that match one of the added or removed policies.
+    fn reapply_policies(&mut self, changed: &[Arc<Policy>]) -> PolicyChange {
+        let (mut queues, mut exchanges) = (BTreeMap::new(), BTreeSet::new());
+        for policy in changed {
+            let records = self.queues.names.starting_with(policy.prefix()).filter_map(|name| self.queues.find(name));
+            let records = records.filter(|record| policy.matches(Target::Queue(record.kind), &record.name));
+            queues.extend(records.map(|record| (record.id, Arc::clone(record))));
+            let names = self.exchanges.names.starting_with(policy.prefix());
+            let names = names.filter(|name| policy.matches(Target::Exchange, name));
+            exchanges.extend(names.filter_map(|name| self.exchanges.find(name)));
+        }
+        let mut change = PolicyChange::default();
+        for record in queues.into_values() {
             let policies = self.policies_for_queue(record.kind, &record.name);
             if !policies.is_same(&record.policies) {
                 let settings = QueueSettings::new(record.kind, &record.arguments, &policies.definition());
-                changed.push(Arc::new(QueueRecord { policies, settings, ..QueueRecord::clone(record) }));
+                change.changes_consumer_timeouts |= settings.consumer_timeout_ms != record.settings.consumer_timeout_ms;
+                let record = Arc::new(QueueRecord { policies, settings, ..QueueRecord::clone(&record) });
+                self.queues.replace(&record);
+                change.queues.push(record);
             }
         }
-        changed.iter().for_each(|record| self.queues.replace(record));
-        let of_exchange = |exchange: &Exchange| self.policies_for_exchange(&exchange.name);
-        let found: Vec<Applied> = self.exchanges().map(of_exchange).collect();
-        let mut rerouted = false;
-        for (exchange, policies) in self.exchanges.iter_mut().zip(found) {
-            if !policies.is_same(&exchange.policies) {
-                rerouted |= exchange.set_policies(policies);
-            }
+        let mut is_rerouted = false;
+        for id in exchanges {
+            let policies = self.policies_for_exchange(&self.exchanges.get(id).name);
+            is_rerouted |= self.exchanges.get_mut(id).set_policies(policies);
         }
-        if rerouted || !changed.is_empty() {
+        if is_rerouted || !change.queues.is_empty() {
             self.changed();
         }
-        changed
+        change
     }
 }

@@ -11,6 +11,8 @@ use rustc_hash::FxHashMap;
 
 use super::arguments::{self, QUEUE_TYPE};
 use super::bindings::Destination;
+use super::policies::SortedNames;
+use super::shrink::shrink_if_sparse;
 use super::{ConnectionId, QueueSettings, RESERVED_PREFIX, Topology, equivalence, field_value, method};
 use crate::policy::Applied;
 
@@ -163,6 +165,7 @@ pub enum Declared {
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     by_name: HashMap<Arc<str>, Arc<QueueRecord>>,
+    pub(super) names: SortedNames,
     by_id: BTreeMap<QueueId, Arc<QueueRecord>>,
     by_owner: FxHashMap<ConnectionId, BTreeSet<QueueId>>,
 }
@@ -180,6 +183,7 @@ impl Queues {
         let before = self.by_id.insert(record.id, Arc::clone(record));
         assert!(before.is_none(), "the identity of a queue is never used twice");
         self.by_name.insert(Arc::clone(&record.name), Arc::clone(record));
+        self.names.insert(&record.name);
         if let Some(owner) = record.exclusive_owner {
             self.by_owner.entry(owner).or_default().insert(record.id);
         }
@@ -194,11 +198,14 @@ impl Queues {
     fn remove(&mut self, record: &QueueRecord) {
         self.by_id.remove(&record.id);
         self.by_name.remove(&record.name);
+        shrink_if_sparse(&mut self.by_name);
+        self.names.remove(&record.name);
         if let Some(owner) = record.exclusive_owner {
             let ids = self.by_owner.get_mut(&owner).expect("an exclusive queue is found by its owner");
             ids.remove(&record.id);
             if ids.is_empty() {
                 self.by_owner.remove(&owner);
+                shrink_if_sparse(&mut self.by_owner);
             }
         }
     }
@@ -313,6 +320,7 @@ impl Topology {
             delays: None,
         });
         self.queues.insert(&record);
+        self.changed_queues.push(id);
         self.note_queue(&record);
         self.changed();
         record
@@ -361,6 +369,7 @@ impl Topology {
         // While the record is there: a binding is taken apart by what it leads to.
         let used_up = self.remove_bindings_to(Destination::Queue(id));
         self.queues.remove(&record);
+        self.changed_queues.push(id);
         self.note_queue_gone(&record);
         self.drop_used_up(used_up);
         self.changed();

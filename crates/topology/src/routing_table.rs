@@ -13,6 +13,7 @@ use super::delays;
 use super::hash_ring::{HashRing, Hashing, RABBITMQ_HASHING};
 use super::headers::{HeaderSource, HeadersTable};
 use super::route::Found;
+use super::shrink::shrink_if_sparse;
 use super::targets::{Target, Targets};
 use super::topic::{TopicScratch, TopicTrie};
 
@@ -79,6 +80,7 @@ impl RoutingTable {
                 targets.remove(target);
                 if targets.is_empty() {
                     keys.remove(&binding.routing_key);
+                    shrink_if_sparse(keys);
                 }
             }
             Self::Fanout(targets) => targets.remove(target),

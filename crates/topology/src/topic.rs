@@ -10,10 +10,11 @@
 //! Words: the empty key and the empty pattern have none; otherwise there is one more than there are dots, and words may
 //! be empty (`a.` has two).
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::route::Found;
+use super::shrink::shrink_if_sparse;
 use super::targets::{Target, Targets};
 use super::unique_list::UniqueList;
 
@@ -46,7 +47,8 @@ pub(super) struct TopicTrie {
     /// By patterns that are plain text.
     exact: HashMap<Arc<str>, Targets>,
     nodes: Vec<Node>,
-    free: Vec<u32>,
+    /// Unused places in `nodes`. The lowest is used first, and the last place is never unused, so that `nodes` can shrink.
+    free: BTreeSet<u32>,
 }
 
 /// The end of a pattern, or of the beginning of one. Children are places in the trie.
@@ -85,6 +87,7 @@ impl Node {
             MANY_WORDS => self.many_words = None,
             word => {
                 self.words.remove(word);
+                shrink_if_sparse(&mut self.words);
             }
         }
     }
@@ -96,7 +99,7 @@ impl Node {
 
 impl Default for TopicTrie {
     fn default() -> Self {
-        Self { exact: HashMap::new(), nodes: vec![Node::default()], free: Vec::new() }
+        Self { exact: HashMap::new(), nodes: vec![Node::default()], free: BTreeSet::new() }
     }
 }
 
@@ -127,7 +130,7 @@ impl TopicTrie {
             at = match self.nodes[at as usize].child(word) {
                 Some(child) => child,
                 None => {
-                    let child = self.free.pop().unwrap_or_else(|| {
+                    let child = self.free.pop_first().unwrap_or_else(|| {
                         self.nodes.push(Node::default());
                         u32::try_from(self.nodes.len() - 1).expect("fewer than 2^32 words in all patterns")
                     });
@@ -147,6 +150,7 @@ impl TopicTrie {
             targets.remove(target);
             if targets.is_empty() {
                 self.exact.remove(pattern);
+                shrink_if_sparse(&mut self.exact);
             }
             return;
         }
@@ -162,11 +166,18 @@ impl TopicTrie {
         {
             // A map that once had many children gives its memory back.
             self.nodes[node as usize] = Node::default();
-            self.free.push(node);
+            self.free.insert(node);
             self.nodes[parent as usize].remove_child(word);
             path.pop();
         }
         self.find_bottlenecks(path.into_iter().map(|(node, _)| node).collect());
+        while self.free.last().is_some_and(|&last| last as usize + 1 == self.nodes.len()) {
+            self.free.pop_last();
+            self.nodes.pop();
+        }
+        if self.nodes.capacity() > 8 * self.nodes.len() {
+            self.nodes.shrink_to(2 * self.nodes.len());
+        }
     }
 
     /// Something below the last node of the path has changed.
@@ -254,6 +265,6 @@ impl TopicTrie {
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.exact.is_empty() && self.nodes[ROOT as usize].is_empty() && self.free.len() + 1 == self.nodes.len()
+        self.exact.is_empty() && self.nodes[ROOT as usize].is_empty() && self.nodes.len() == 1
     }
 }

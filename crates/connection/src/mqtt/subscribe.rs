@@ -220,8 +220,7 @@ impl Adapter<'_> {
         for (index, name) in names.iter().enumerate().filter(|_| exists) {
             let (binding, permission_key) = self.binding(name, filter, None)?;
             let topology = self.session.vhost().read();
-            let bindings = topology.find_queue(name).into_iter().flat_map(|queue| topology.bindings_to_queue(queue.id));
-            for old in bindings.filter(|old| *old.source == *binding.source && *old.routing_key == *binding.key) {
+            for old in topology.bindings_with_key(&binding.source, name, &binding.key) {
                 // Imported definitions have other integer types. Such a binding can be the same as the wanted one.
                 if wanted != Some((index, topology::values::object(old.arguments))) {
                     let old = BindingSpec { arguments: old.arguments.clone(), ..binding.clone() };
@@ -338,7 +337,14 @@ impl Adapter<'_> {
         }
         self.mqtt.subscriptions.set(&filter, options);
         match options.map(|options| (options, options.retain_handling)) {
-            Some((options, RetainHandling::Always)) => request.retained.push((filter, options)),
+            Some((options, RetainHandling::Always)) => {
+                if existed {
+                    // The retained messages of the filter start again.
+                    self.mqtt.outbound.remove_retained(&filter);
+                    request.retained.retain(|(other, _)| *other != filter);
+                }
+                request.retained.push((filter, options));
+            }
             Some((options, RetainHandling::IfNew)) if !existed => request.retained.push((filter, options)),
             Some(_) => {}
             None => self.mqtt.outbound.remove_retained(&filter),

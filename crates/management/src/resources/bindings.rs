@@ -16,19 +16,19 @@ const ORDER: &[&str] = &["vhost", "source", "type", "destination", "routing_key"
 /// The bindings of a virtual host, or of all.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
     call.selected_vhost()?;
-    select(call, |_| true)
+    select(call, None, None)
 }
 
 /// Those from an exchange.
 pub(crate) async fn from_exchange(call: &mut Call) -> Outcome {
     let name = call.exchange("exchange");
-    select(call, |binding| binding["source_name"] == name)
+    select(call, Some(name), None)
 }
 
 /// Those to an exchange.
 pub(crate) async fn to_exchange(call: &mut Call) -> Outcome {
     let name = call.exchange("exchange");
-    select(call, |binding| binding["destination_kind"] == "exchange" && binding["destination_name"] == name)
+    select(call, None, Some((DestinationKind::Exchange, name)))
 }
 
 /// Those to a queue. Every queue has one from the default exchange, also one that is not there.
@@ -37,25 +37,20 @@ pub(crate) async fn to_queue(call: &mut Call) -> Outcome {
     if call.admin.has_vhost(vhost) && !call.admin.has_queue(vhost, &name) {
         return Ok(Answer::List(Listing::new(vec![default_binding(vhost, &name)])));
     }
-    select(call, |binding| binding["destination_kind"] == "queue" && binding["destination_name"] == name.as_str())
+    select(call, None, Some((DestinationKind::Queue, &name)))
 }
 
 /// Those between an exchange and a queue, or another exchange.
 pub(crate) async fn between(call: &mut Call) -> Outcome {
-    let kind = if leads_to_queue(call)? { "queue" } else { "exchange" };
-    let (source, destination) = (call.exchange("source").to_owned(), call.exchange("destination").to_owned());
-    select(call, |binding| {
-        binding["source_name"] == source.as_str()
-            && binding["destination_kind"] == kind
-            && binding["destination_name"] == destination.as_str()
-    })
+    let kind = if leads_to_queue(call)? { DestinationKind::Queue } else { DestinationKind::Exchange };
+    select(call, Some(call.exchange("source")), Some((kind, call.exchange("destination"))))
 }
 
 /// Lists the matching bindings. As on RabbitMQ, a missing exchange or virtual host has none.
-fn select(call: &Call, is_meant: impl Fn(&Row) -> bool) -> Outcome {
+fn select(call: &Call, source: Option<&str>, destination: Option<(DestinationKind, &str)>) -> Outcome {
     let mut all = Vec::new();
     for vhost in call.vhosts().unwrap_or_default() {
-        let rows = call.admin.bindings(&vhost)?.into_iter().filter(|row| is_meant(row));
+        let rows = call.admin.select_bindings(&vhost, source, destination)?.into_iter();
         all.extend(rows.map(|row| binding(&vhost, &row)));
     }
     Ok(Answer::List(Listing::new(all).ordered_by(ORDER)))

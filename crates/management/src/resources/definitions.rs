@@ -50,7 +50,7 @@ fn add_queue_types(document: &mut Value) {
 
 /// What is in one virtual host, in such a form that it can be brought into any other.
 fn of_vhost(call: &Call, document: &Value, name: &str) -> Result<Value, Failure> {
-    let found = call.admin.vhosts().into_iter().find(|vhost| vhost["name"] == name).ok_or_else(Failure::not_found)?;
+    let found = call.admin.select_vhosts(Some(name)).pop().ok_or_else(Failure::not_found)?;
     let metadata = super::vhosts::metadata(call, &found);
     let mut of_vhost = json!({
         "rabbitmq_definition_format": "single_virtual_host",
@@ -62,7 +62,7 @@ fn of_vhost(call: &Call, document: &Value, name: &str) -> Result<Value, Failure>
     });
     for section in SECTIONS {
         let all: Vec<Value> = match section {
-            "parameters" => call.admin.all_parameters().into_iter().map(Value::Object).collect(),
+            "parameters" => call.admin.select_parameters(None, None, None).into_iter().map(Value::Object).collect(),
             _ => document[section].as_array().cloned().unwrap_or_default(),
         };
         let items = all.into_iter().filter(|item| item["vhost"] == name).filter_map(|item| match item {

@@ -28,7 +28,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 /// One exchange.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let (vhost, name) = (call.vhost()?, call.exchange("exchange").to_owned());
-    let found = call.admin.exchanges(&vhost)?.into_iter().find(|row| row["name"] == name);
+    let found = call.admin.select_exchanges(&vhost, Some(&name))?.pop();
     let mut found = found.ok_or_else(Failure::not_found)?;
     add_delayed_messages(call, &vhost, &mut found).await;
     let published = published(call).await;

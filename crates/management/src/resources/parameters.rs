@@ -1,9 +1,9 @@
 //! Policies and other runtime parameters.
 
-use admin::{AdminError, Row};
+use admin::AdminError;
 use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
-use topology::policy::{Author, OPERATOR_POLICY, POLICY};
+use topology::policy::{Author, OPERATOR_POLICY};
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
@@ -20,9 +20,8 @@ fn validation(error: AdminError) -> Failure {
 // ---- policies -----------------------------------------------------------------------------------------------------------
 
 fn select_policies(call: &Call, author: Author) -> Result<Vec<Value>, Failure> {
-    let vhosts = call.vhosts()?;
-    let is_meant = |row: &Row| vhosts.iter().any(|vhost| row["vhost"] == vhost.as_str());
-    Ok(call.admin.policies(author).into_iter().filter(is_meant).map(Value::Object).collect())
+    let of_vhost = |vhost: String| call.admin.select_policies(author, Some(&vhost), call.optional_part("name"));
+    Ok(call.vhosts()?.into_iter().flat_map(of_vhost).map(Value::Object).collect())
 }
 
 /// The policies of a virtual host, or of all.
@@ -37,9 +36,7 @@ pub(crate) async fn operator_policies(call: &mut Call) -> Outcome {
 
 fn find_policy(call: &Call, author: Author) -> Result<Value, Failure> {
     call.vhost()?;
-    let name = call.part("name");
-    let found = select_policies(call, author)?.into_iter().find(|policy| policy["name"] == name);
-    found.ok_or_else(Failure::not_found)
+    select_policies(call, author)?.pop().ok_or_else(Failure::not_found)
 }
 
 /// One policy.
@@ -66,8 +63,7 @@ async fn set_policy(call: &mut Call, author: Author) -> Outcome {
     let vhost = call.vhost()?;
     let fields = call.fields_with(&["pattern", "definition"])?;
     let name = call.part("name").to_owned();
-    let was_there =
-        call.admin.policies(author).iter().any(|row| row["vhost"] == vhost.as_str() && row["name"] == name.as_str());
+    let was_there = !call.admin.select_policies(author, Some(&vhost), Some(&name)).is_empty();
     // Others are no part of a policy, and clients send the virtual host and the name along.
     let known = ["pattern", "definition", "priority", "apply-to"];
     let policy: Map<String, Value> = fields.into_iter().filter(|(key, _)| known.contains(&key.as_str())).collect();
@@ -105,15 +101,9 @@ pub(crate) async fn delete_operator_policy(call: &mut Call) -> Outcome {
 // ---- parameters ---------------------------------------------------------------------------------------------------------
 
 fn select(call: &Call) -> Result<Vec<Value>, Failure> {
-    let vhosts = call.vhosts()?;
-    let is_meant = |row: &Row| {
-        let is_of_component = !call.has_part("component") || row["component"] == call.part("component");
-        is_of_component && vhosts.iter().any(|vhost| row["vhost"] == vhost.as_str())
-    };
-    // Policies are listed as parameters only if the path names their component.
-    let all =
-        if call.part("component") == POLICY { call.admin.policy_parameters() } else { call.admin.all_parameters() };
-    let rows = all.into_iter().filter(is_meant).map(|mut row| {
+    let (component, name) = (call.optional_part("component"), call.optional_part("name"));
+    let of_vhost = |vhost: String| call.admin.select_parameters(Some(&vhost), component, name);
+    let rows = call.vhosts()?.into_iter().flat_map(of_vhost).map(|mut row| {
         if row["value"] == json!({}) {
             // As RabbitMQ shows limits that were all taken away.
             row.insert("value".to_owned(), json!([]));
@@ -130,9 +120,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 
 /// One parameter.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
-    let name = call.part("name");
-    let found = select(call)?.into_iter().find(|parameter| parameter["name"] == name);
-    found.map(Answer::Object).ok_or_else(Failure::not_found)
+    select(call)?.pop().map(Answer::Object).ok_or_else(Failure::not_found)
 }
 
 /// Sets a parameter.
@@ -141,7 +129,7 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
     let fields = call.fields_with(&["value"])?;
     let (component, name) = (call.part("component").to_owned(), call.part("name").to_owned());
     check_restriction(call, component == OPERATOR_POLICY)?;
-    let was_there = select(call)?.iter().any(|parameter| parameter["name"] == name.as_str());
+    let was_there = !select(call)?.is_empty();
     call.admin
         .check_local_ends(call.user()?, call.peer, &vhost, &component, &fields["value"])
         .await
@@ -162,7 +150,7 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
 // ---- of no virtual host -------------------------------------------------------------------------------------------------
 
 fn global(call: &Call) -> Vec<Value> {
-    let mut all = call.admin.global_parameters();
+    let mut all = call.admin.select_global_parameters(call.optional_part("name"));
     if !all.iter().any(|parameter| parameter["name"] == "cluster_name") {
         let name = call.site.administration.node().cluster_name();
         all.extend(json!({"name": "cluster_name", "value": name}).as_object().cloned());

@@ -1,6 +1,5 @@
 //! What users may do in virtual hosts.
 
-use admin::Row;
 use serde_json::{Map, Value};
 
 use crate::call::{Answer, Call, Outcome, text};
@@ -9,11 +8,16 @@ use crate::listing::Listing;
 
 const ORDER: &[&str] = &["vhost", "user", "exchange"];
 
-/// Those of the virtual host and of the user in the path.
-fn select(call: &Call, rows: Vec<Row>) -> Vec<Value> {
-    let is_meant =
-        |row: &Row| ["vhost", "user"].into_iter().all(|name| !call.has_part(name) || row[name] == call.part(name));
-    rows.into_iter().filter(is_meant).map(Value::Object).collect()
+/// The permissions of the user and the virtual host in the path.
+fn select(call: &Call) -> Vec<Value> {
+    let rows = call.admin.select_permissions(call.optional_part("user"), call.optional_part("vhost"));
+    rows.into_iter().map(Value::Object).collect()
+}
+
+/// The topic permissions of the user and the virtual host in the path.
+fn select_topics(call: &Call) -> Vec<Value> {
+    let rows = call.admin.select_topic_permissions(call.optional_part("user"), call.optional_part("vhost"));
+    rows.into_iter().map(Value::Object).collect()
 }
 
 /// Checks that the virtual host and the user in the path exist.
@@ -30,13 +34,13 @@ fn check(call: &Call) -> Result<(), Failure> {
 /// The permissions of a virtual host, of a user, or all.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
     check(call)?;
-    Ok(Answer::List(Listing::new(select(call, call.admin.permissions())).ordered_by(ORDER)))
+    Ok(Answer::List(Listing::new(select(call)).ordered_by(ORDER)))
 }
 
 /// Those of a user in a virtual host.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     check(call)?;
-    select(call, call.admin.permissions()).pop().map(Answer::Object).ok_or_else(Failure::not_found)
+    select(call).pop().map(Answer::Object).ok_or_else(Failure::not_found)
 }
 
 fn patterns<const N: usize>(fields: &Map<String, Value>, names: [&str; N]) -> Result<[String; N], Failure> {
@@ -74,13 +78,13 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
 /// The permissions on routing keys of a virtual host, of a user, or all.
 pub(crate) async fn list_topics(call: &mut Call) -> Outcome {
     check(call)?;
-    Ok(Answer::List(Listing::new(select(call, call.admin.topic_permissions())).ordered_by(ORDER)))
+    Ok(Answer::List(Listing::new(select_topics(call)).ordered_by(ORDER)))
 }
 
 /// Those of a user in a virtual host, one for each exchange.
 pub(crate) async fn get_topics(call: &mut Call) -> Outcome {
     check(call)?;
-    let rows = select(call, call.admin.topic_permissions());
+    let rows = select_topics(call);
     if rows.is_empty() { Err(Failure::not_found()) } else { Ok(Answer::List(Listing::new(rows).ordered_by(ORDER))) }
 }
 
@@ -90,7 +94,7 @@ pub(crate) async fn put_topic(call: &mut Call) -> Outcome {
     let fields = call.fields_with(&["exchange", "write", "read"])?;
     let [exchange, write, read] = patterns(&fields, ["exchange", "write", "read"])?;
     let (vhost, user) = (call.part("vhost").to_owned(), call.part("user").to_owned());
-    let was_there = !select(call, call.admin.topic_permissions()).is_empty();
+    let was_there = !select_topics(call).is_empty();
     call.admin.set_topic_permissions(&vhost, &user, &exchange, [&write, &read]).await?;
     Ok(Answer::put(was_there))
 }
@@ -99,7 +103,7 @@ pub(crate) async fn put_topic(call: &mut Call) -> Outcome {
 pub(crate) async fn delete_topics(call: &mut Call) -> Outcome {
     check(call)?;
     let exchange = call.has_part("exchange").then(|| call.exchange("exchange").to_owned());
-    if select(call, call.admin.topic_permissions()).is_empty() {
+    if select_topics(call).is_empty() {
         return Err(Failure::not_found());
     }
     let (vhost, user) = (call.part("vhost").to_owned(), call.part("user").to_owned());

@@ -321,11 +321,12 @@ pub(crate) async fn lengths(call: &mut Call, vhost: &str) -> ([(&'static str, u6
 pub(crate) async fn of_user(call: &mut Call) -> Outcome {
     let user = call.part("user").to_owned();
     let connections = call.admin.connections().await;
-    let owned: Vec<&str> = connections.iter().filter(|row| row.user == user).map(|row| row.pid.as_str()).collect();
+    let owned: std::collections::HashSet<&str> =
+        connections.iter().filter(|row| row.user == user).map(|row| row.pid.as_str()).collect();
     let mut all = Vec::new();
     for vhost in call.vhosts()? {
         for row in call.admin.queues(&vhost, QUEUE_FIELDS).await? {
-            if row["owner_pid"].as_str().is_some_and(|pid| owned.contains(&pid)) {
+            if row["owner_pid"].as_str().is_some_and(|pid| owned.contains(pid)) {
                 all.push(queue(call, &vhost, row, &Details::default())?);
             }
         }

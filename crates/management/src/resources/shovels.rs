@@ -30,9 +30,8 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 /// What a shovel is to do.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
-    let is_meant =
-        |row: &Row| row["vhost"] == vhost.as_str() && row["component"] == SHOVEL && row["name"] == call.part("name");
-    let mut found = call.admin.parameters().into_iter().find(is_meant).ok_or_else(Failure::not_found)?;
+    let found = call.admin.select_parameters(Some(&vhost), Some(SHOVEL), Some(call.part("name"))).pop();
+    let mut found = found.ok_or_else(Failure::not_found)?;
     if let Some(value) = found.get_mut("value") {
         *value = without_passwords(value);
     }

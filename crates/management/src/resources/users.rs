@@ -24,16 +24,15 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 
 /// Those who can use no virtual host.
 pub(crate) async fn without_permissions(call: &mut Call) -> Outcome {
-    let permissions = call.admin.permissions();
     let mut users = users(call);
-    users.retain(|user| !permissions.iter().any(|permission| permission["user"] == user["name"]));
+    users.retain(|user| call.admin.select_permissions(user["name"].as_str(), None).is_empty());
     Ok(Answer::List(Listing::new(users).in_pages()))
 }
 
 /// One user.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let name = call.part("user");
-    let found = users(call).into_iter().find(|user| user["name"] == name);
+    let found = call.admin.select_user_records(Some(name)).pop().map(Value::Object);
     found.map(Answer::Object).ok_or_else(Failure::not_found)
 }
 
@@ -154,11 +153,8 @@ pub(crate) async fn limits(call: &mut Call) -> Outcome {
     if wanted.is_some_and(|name| !call.admin.has_user(name)) {
         return Err(Failure::not_found());
     }
-    let records = call.admin.user_records().into_iter();
-    let is_meant = |user: &Row| {
-        wanted.is_none_or(|name| user["name"] == name)
-            && user["limits"].as_object().is_some_and(|limits| !limits.is_empty())
-    };
+    let records = call.admin.select_user_records(wanted).into_iter();
+    let is_meant = |user: &Row| user["limits"].as_object().is_some_and(|limits| !limits.is_empty());
     let limits = records.filter(is_meant).map(|user| json!({"user": user["name"], "value": user["limits"]}));
     Ok(Answer::List(Listing::new(limits.collect()).ordered_by(&["user"])))
 }

@@ -1,6 +1,7 @@
 //! Virtual hosts and their limits.
 
 use admin::Row;
+use metadata::VHOST_LIMITS;
 use metadata::VhostInfo;
 use serde_json::{Map, Value, json};
 
@@ -13,7 +14,9 @@ use crate::samples::Kind;
 pub(crate) async fn list(call: &mut Call) -> Outcome {
     let visible = call.visible_vhosts()?;
     let mut rows = call.admin.vhosts();
-    rows.retain(|row| visible.iter().any(|name| row["name"] == name.as_str()));
+    rows.retain(|row| {
+        row["name"].as_str().is_some_and(|name| visible.binary_search_by(|it| it.as_str().cmp(name)).is_ok())
+    });
     let mut rows: Vec<Value> = rows.into_iter().map(|row| vhost(call, row)).collect();
     // Who names columns wants what is known at once.
     if !call.is_without_stats() && call.query.get("columns").is_none() {
@@ -51,7 +54,7 @@ pub(crate) fn metadata(call: &Call, row: &Row) -> Value {
 /// One virtual host, with what is in its queues.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let name = call.vhost()?;
-    let found = call.admin.vhosts().into_iter().find(|row| row["name"] == name.as_str());
+    let found = call.admin.select_vhosts(Some(&name)).pop();
     let mut shown = vhost(call, found.ok_or_else(Failure::not_found)?);
     if !call.is_without_stats() {
         let nodes = call.admin.node_figures().await;
@@ -202,13 +205,10 @@ pub(crate) async fn limits(call: &mut Call) -> Outcome {
     let selected = call.selected_vhost()?;
     let mut vhosts = call.visible_vhosts()?;
     vhosts.retain(|vhost| selected.as_ref().is_none_or(|selected| selected == vhost));
-    let parameters = call.admin.parameters();
-    let is_meant = |row: &Row| {
-        let is_listed = vhosts.iter().any(|vhost| row["vhost"] == vhost.as_str());
-        let is_empty = row["value"].as_object().is_none_or(Map::is_empty);
-        row["component"] == "vhost-limits" && is_listed && !(is_empty && call.has_part("vhost"))
-    };
-    let limits = parameters.iter().filter(|row| is_meant(row));
+    let parameters =
+        vhosts.iter().flat_map(|vhost| call.admin.select_parameters(Some(vhost), Some(VHOST_LIMITS), None));
+    let limits =
+        parameters.filter(|row| !(call.has_part("vhost") && row["value"].as_object().is_none_or(Map::is_empty)));
     let limits = limits.map(|row| json!({"vhost": row["vhost"], "value": row["value"]}));
     Ok(Answer::List(Listing::new(limits.collect())))
 }

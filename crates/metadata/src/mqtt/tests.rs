@@ -8,8 +8,8 @@ use super::*;
 use crate::events::{Cause, Events};
 use crate::{Applied, Change, Changes, ClusterOp, EncodedChange, Op, Vhost};
 
-fn vhost() -> Vhost {
-    Vhost::new("/", Events::new("node", "/"))
+fn vhost() -> std::sync::Arc<Vhost> {
+    Vhost::new("/", Events::new("node", "/"), std::sync::Arc::default())
 }
 
 fn apply_encoded(vhost: &Vhost, op: MqttOp) -> (Applied, Effects) {

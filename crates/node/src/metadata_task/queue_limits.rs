@@ -10,7 +10,7 @@ use metadata::{ClusterOp, Directory, Op};
 
 use crate::settings::Limits;
 
-/// Queues whose declares were proposed by this node and are not applied yet, by virtual host and name. Empty while nothing is limited.
+/// Queues whose declares were proposed by this node and are not applied yet, by virtual host and name. Only queues under a limit are listed.
 #[derive(Debug, Default)]
 pub(super) struct DeclaredQueues(BTreeSet<(Box<str>, Box<str>)>);
 
@@ -27,15 +27,13 @@ fn declared(op: &Op) -> Option<&str> {
 }
 
 impl DeclaredQueues {
-    /// Whether there is a limit that a declare could exceed.
-    pub(super) fn are_limited(directory: &Directory, limits: Limits) -> bool {
-        limits.queues.is_some() || directory.vhosts().iter().any(|vhost| vhost.limits().max_queues.is_some())
-    }
-
     /// Whether a change may be proposed: any but the declare of a queue for which there is no room.
     pub(super) fn admit(&mut self, directory: &Directory, limits: Limits, vhost: &str, op: &Op) -> bool {
         let Some(name) = declared(op) else { return true };
         let Some(found) = directory.vhost(vhost) else { return true };
+        if limits.queues.or(found.limits().max_queues).is_none() {
+            return true;
+        }
         let queue = (Box::from(vhost), Box::from(name));
         if self.0.contains(&queue) || found.read().find_queue(name).is_some() {
             return true;

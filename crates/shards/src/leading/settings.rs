@@ -20,8 +20,6 @@ pub(super) struct SettingsState {
     pub(super) delivers_early: bool,
     /// The shard must not serve clients in this turn.
     pub(super) is_stale: bool,
-    /// [`crate::Shards::settings_version`] when the settings were last read.
-    pub(super) version: u64,
     /// Receives the answer to a request for the lease.
     lease_request: Option<Arc<ConnectionHandle>>,
 }
@@ -40,13 +38,16 @@ impl SettingsState {
 impl Replica {
     /// Begins a turn of the leader: checks the lease, and applies policies that have changed.
     pub(crate) fn refresh_settings(&mut self) {
-        let Some(state) = self.leading.as_mut().map(|leading| &mut leading.settings) else { return };
+        let changed = &self.shards.changed_settings[self.durable_shard as usize];
+        let Some(state) = self.leading.as_mut().map(|leading| &mut leading.settings) else {
+            // A new leader reads the settings of all queues.
+            return drop(changed.take());
+        };
         let is_granted = state.lease_request.take_if(|handle| !handle.mailbox.is_empty()).is_some();
-        // Checked before the version: the lease covers the changes that were applied before it began.
+        // Checked before the changed queues: the lease covers the changes that were applied before it began.
         let mut is_current = is_granted || (state.removes_messages && self.cluster.is_up_to_date());
-        let version = self.shards.settings_version();
-        if std::mem::replace(&mut state.version, version) != version {
-            for (queue, settings) in self.shards.queues_of_shard(self.index).1 {
+        for queue in changed.take().into_iter().flatten() {
+            if let Some(settings) = self.shards.queue_settings(queue) {
                 state.note(&settings);
                 self.shard.reconfigure(queue, settings);
             }

@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crate::one_or_all;
+
 pub use password::{HashAlgorithm, Password, PasswordHash};
 pub use pattern::{MAX_PATTERN_BYTES, Pattern, PatternError};
 pub use permissions::{Access, Permission, Permissions, Resource, TopicPermissions};
@@ -151,6 +153,11 @@ impl AccessControl {
         self.users.values()
     }
 
+    /// One user, or all in the order of their names.
+    pub fn select_users(&self, name: Option<&str>) -> impl Iterator<Item = &Arc<User>> {
+        one_or_all(&self.users, name).map(|(_, user)| user)
+    }
+
     /// The user of that name.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&Arc<User>> {
@@ -204,8 +211,17 @@ impl AccessControl {
 
     /// All permissions as (user, virtual host, permissions), in the order of the names.
     pub fn all_permissions(&self) -> impl Iterator<Item = (&str, &str, &Arc<Permissions>)> {
-        self.permissions.iter().flat_map(|(user, of_user)| {
-            of_user.iter().map(move |(vhost, permissions)| (user.as_str(), vhost.as_str(), permissions))
+        self.select_permissions(None, None)
+    }
+
+    /// The permissions of one user or all users, in one virtual host or all.
+    pub fn select_permissions<'a>(
+        &'a self,
+        user: Option<&'a str>,
+        vhost: Option<&'a str>,
+    ) -> impl Iterator<Item = (&'a str, &'a str, &'a Arc<Permissions>)> {
+        one_or_all(&self.permissions, user).flat_map(move |(user, of_user)| {
+            one_or_all(of_user, vhost).map(move |(vhost, permissions)| (user.as_str(), vhost.as_str(), permissions))
         })
     }
 
@@ -250,8 +266,19 @@ impl AccessControl {
 
     /// All topic permissions as (user, virtual host, exchange, permissions), in the order of the names.
     pub fn all_topic_permissions(&self) -> impl Iterator<Item = (&str, &str, &str, &Arc<TopicPermissions>)> {
-        self.topic_permissions.iter().flat_map(|(user, of_user)| {
-            of_user.iter().map(move |((vhost, exchange), p)| (user.as_str(), vhost.as_str(), exchange.as_str(), p))
+        self.select_topic_permissions(None, None)
+    }
+
+    /// The topic permissions of one user or all users, in one virtual host or all.
+    pub fn select_topic_permissions<'a>(
+        &'a self,
+        user: Option<&'a str>,
+        vhost: Option<&'a str>,
+    ) -> impl Iterator<Item = (&'a str, &'a str, &'a str, &'a Arc<TopicPermissions>)> {
+        one_or_all(&self.topic_permissions, user).flat_map(move |(user, of_user)| {
+            (of_user.range((vhost.unwrap_or_default().to_owned(), String::new())..))
+                .take_while(move |((other, _), _)| vhost.is_none_or(|vhost| vhost == other))
+                .map(move |((vhost, exchange), p)| (user.as_str(), vhost.as_str(), exchange.as_str(), p))
         })
     }
 

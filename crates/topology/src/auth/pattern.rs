@@ -6,6 +6,8 @@
 use std::fmt;
 
 use regex::bytes::{Regex, RegexBuilder};
+use regex_syntax::ParserBuilder;
+use regex_syntax::hir::{HirKind, Look};
 
 /// Longest regular expression in bytes. Longer ones are a list that should have been a naming scheme.
 pub const MAX_PATTERN_BYTES: usize = 4096;
@@ -104,6 +106,23 @@ impl Pattern {
             Matcher::Regex(regex) => regex.is_match(name.as_bytes()),
             Matcher::Backtracking(regex) => regex.is_match(name).unwrap_or(false),
         }
+    }
+
+    /// Returns a text with which every matching name starts. It is empty unless the expression starts with `^` and a literal.
+    pub(crate) fn literal_prefix(&self) -> String {
+        let Matcher::Regex(regex) = &self.matcher else { return String::new() };
+        let parse = |unicode| {
+            let mut parser = ParserBuilder::new().unicode(unicode).utf8(false).nest_limit(MAX_NESTING).build();
+            parser.parse(regex.as_str()).ok()
+        };
+        if let Some(syntax) = parse(false).or_else(|| parse(true))
+            && let HirKind::Concat(parts) = syntax.kind()
+            && let [anchor, next, ..] = &parts[..]
+            && let (HirKind::Look(Look::Start), HirKind::Literal(literal)) = (anchor.kind(), next.kind())
+        {
+            return literal.0.utf8_chunks().next().map_or("", |chunk| chunk.valid()).to_owned();
+        }
+        String::new()
     }
 
     /// The expression as it was set.

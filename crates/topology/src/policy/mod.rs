@@ -8,6 +8,8 @@
 mod keys;
 mod merge;
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
@@ -86,6 +88,8 @@ pub(crate) enum Target {
 pub struct Policy {
     name: Box<str>,
     pattern: Pattern,
+    /// Every name that the pattern matches starts with this text.
+    prefix: Box<str>,
     apply_to: ApplyTo,
     priority: i64,
     definition: Map<String, Value>,
@@ -129,7 +133,7 @@ impl Policy {
             _ => return Err("no policy provided".to_owned()),
         };
         keys::check(&definition, author)?;
-        Ok(Self { name: name.into(), pattern, apply_to, priority, definition })
+        Ok(Self { name: name.into(), prefix: pattern.literal_prefix().into(), pattern, apply_to, priority, definition })
     }
 
     /// Its name.
@@ -161,32 +165,73 @@ impl Policy {
     pub fn definition(&self) -> &Map<String, Value> {
         &self.definition
     }
+
+    pub(crate) fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    pub(crate) fn matches(&self, target: Target, name: &str) -> bool {
+        crate::work::examine();
+        self.apply_to.covers(target) && self.pattern.matches(name)
+    }
+
+    fn rank(&self) -> Rank {
+        let has_no_effect = self.definition.keys().all(|key| keys::is_void(key));
+        Rank { priority: Reverse(self.priority), has_no_effect, name: self.name.clone() }
+    }
 }
 
 const FIELDS: [&str; 4] = ["pattern", "apply-to", "priority", "definition"];
 
-/// The policies of one author in a virtual host, those that count first in front. Among equal priorities those come last that say nothing here, such as one
-/// for mirrored queues; then the name decides, so that all nodes choose the same.
+/// Of the policies that match a name, the one with the lowest rank applies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    priority: Reverse<i64>,
+    /// A policy for mirrored queues, for example, must not hide another one of the same priority.
+    has_no_effect: bool,
+    /// Breaks ties, so that all nodes choose the same policy.
+    name: Box<str>,
+}
+
+/// The policies of one author in a virtual host.
+///
+/// Invariants: both maps hold the same policies; no prefix has an empty map.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Policies(Vec<Arc<Policy>>);
+pub(crate) struct Policies {
+    by_name: HashMap<Box<str>, Arc<Policy>>,
+    by_prefix: HashMap<Box<str>, BTreeMap<Rank, Arc<Policy>>>,
+}
 
 impl Policies {
-    pub(crate) fn put(&mut self, policy: Policy) {
-        self.remove(&policy.name);
-        let order = |policy: &Policy| {
-            let is_void = policy.definition.keys().all(|key| keys::is_void(key));
-            (std::cmp::Reverse(policy.priority), is_void, policy.name.clone())
-        };
-        let place = self.0.partition_point(|other| order(other) < order(&policy));
-        self.0.insert(place, Arc::new(policy));
+    /// Adds a policy, and returns the one of the same name that it replaces.
+    pub(crate) fn put(&mut self, policy: impl Into<Arc<Policy>>) -> Option<Arc<Policy>> {
+        let policy = policy.into();
+        let replaced = self.remove(&policy.name);
+        self.by_prefix.entry(policy.prefix.clone()).or_default().insert(policy.rank(), Arc::clone(&policy));
+        self.by_name.insert(policy.name.clone(), policy);
+        replaced
     }
 
-    pub(crate) fn remove(&mut self, name: &str) {
-        self.0.retain(|policy| &*policy.name != name);
+    pub(crate) fn remove(&mut self, name: &str) -> Option<Arc<Policy>> {
+        let policy = self.by_name.remove(name)?;
+        let ranked = self.by_prefix.get_mut(&policy.prefix).expect("every policy is indexed by its prefix");
+        ranked.remove(&policy.rank());
+        if ranked.is_empty() {
+            self.by_prefix.remove(&policy.prefix);
+        }
+        Some(policy)
     }
 
+    /// Returns the policy that applies to a name. Only the patterns whose prefix the name has are tried.
     pub(crate) fn find(&self, target: Target, name: &str) -> Option<&Arc<Policy>> {
-        self.0.iter().find(|policy| policy.apply_to.covers(target) && policy.pattern.matches(name))
+        if self.by_prefix.is_empty() {
+            return None;
+        }
+        (0..=name.len())
+            .filter_map(|length| self.by_prefix.get(name.get(..length)?))
+            .filter_map(|ranked| ranked.iter().find(|(_, policy)| policy.matches(target, name)))
+            .min_by_key(|&(rank, _)| rank)
+            .map(|(_, policy)| policy)
     }
 }
 

@@ -4,6 +4,7 @@
 mod bindings;
 mod delayed;
 mod exchanges;
+mod growth;
 mod model;
 mod queues;
 mod routing;
