@@ -31,6 +31,7 @@ pub mod web_server;
 pub mod web_socket;
 pub mod wire;
 pub mod wire10;
+pub mod workers;
 
 pub use bytes::Options;
 pub use directory::Directory;

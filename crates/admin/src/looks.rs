@@ -180,6 +180,12 @@ impl Admin {
         self.node.events().counts()
     }
 
+    /// The number of direct replies that this node has dropped.
+    #[must_use]
+    pub fn dropped_direct_replies(&self) -> u64 {
+        self.node.cluster().direct_replies().dropped()
+    }
+
     /// Whether other nodes have queues and connections, too.
     #[must_use]
     pub fn has_other_nodes(&self) -> bool {

@@ -7,8 +7,8 @@ use session::{Output, Session};
 
 use crate::protocol::{CLOSE_TIMEOUT, Phase, Protocol, Timeout, Wire};
 
-/// A client is not read while this many bytes of output wait for it. Deliveries have a lower limit of their own, so only replies,
-/// confirms and returns can reach this one.
+/// A client is not read while this many bytes of replies, confirms and returns wait for it, so that it cannot cause more of them.
+/// Deliveries do not count. They have a limit of their own, and a client may have to finish a publish before it reads them.
 const MAX_OUTBOX_BYTES: usize = 8 * 1024 * 1024;
 
 pub(crate) struct Connection<P> {
@@ -33,7 +33,7 @@ impl<P: Protocol> Connection<P> {
     pub(crate) fn wants_input(&self) -> bool {
         self.session.wants_input()
             && self.protocol.wants_input()
-            && (self.wire.outbox.len() < MAX_OUTBOX_BYTES || self.is_probing)
+            && (self.wire.outbox.len() < MAX_OUTBOX_BYTES + self.session.unwritten_cost() || self.is_probing)
     }
 
     /// Whether the socket is to be closed once the outbox is empty.
@@ -163,7 +163,7 @@ impl<P: Protocol> Connection<P> {
     pub(crate) fn written(&mut self, bytes: usize) {
         self.wire.outbox.advance(bytes);
         self.last_write = self.session.now();
-        self.session.written(bytes, self.wire.outbox.is_empty());
+        self.session.written(bytes, self.wire.outbox.len());
         self.take_outputs();
         self.wire.outbox.shrink();
     }

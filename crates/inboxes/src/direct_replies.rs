@@ -1,7 +1,12 @@
-//! Which channels take direct replies, by the secret part of their addresses. Clients of this node and of others put replies straight into their mailboxes.
+//! The channels that receive direct replies, by the secret part of their addresses. Responders put replies straight into their mailboxes.
+//!
+//! No queue holds these replies. When a requester's connection has a backlog, its responders are therefore paused until it has read
+//! some of it. Replies are dropped only if the requester has stalled, or if responders that cannot be paused exceed a hard limit.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use cluster::MemberId;
 use parking_lot::{Mutex, RwLock};
@@ -12,52 +17,78 @@ use crate::handle::{ConnectionHandle, Event};
 use crate::names;
 use crate::wire::NodeMessage;
 
-/// What the addresses begin with.
+/// The prefix of all addresses.
 pub const ADDRESS_PREFIX: &str = "amq.rabbitmq.reply-to.";
 
 /// 16 random bytes in base64.
 const KEY_BYTES: usize = 22;
 
-/// Replies on the way to one requester, in bytes with their overhead: what comes on top is dropped. A client that reads
-/// has far less waiting; one that does not must not fill the node's memory with the help of others.
-const WAITING_REPLIES_BYTES: usize = 16 * 1024 * 1024;
+/// The outstanding bytes of a connection at which replies are dropped although it reads. A responder is paused only after a reply, so
+/// many responders together can exceed a requester's backlog limit. Nodes of earlier releases do not pause responders at all.
+const MAX_OUTSTANDING_BYTES: usize = 256 * 1024 * 1024;
+/// The least time between two log lines about dropped replies.
+const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The secret part of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReplyKey(pub [u8; KEY_BYTES]);
 
 impl ReplyKey {
-    /// The key of an address. `None` for all that cannot be one.
+    /// The key of an address. `None` if the name is not an address.
     pub fn of_address(name: &str) -> Option<Self> {
         let key = name.strip_prefix(ADDRESS_PREFIX)?;
         Some(Self(key.as_bytes().try_into().ok()?))
     }
 }
 
-/// A channel that takes replies.
+/// A channel that receives direct replies.
 #[derive(Clone, Debug)]
 pub struct Requester {
     /// Its connection.
     pub connection: Arc<ConnectionHandle>,
-    /// Its number there.
+    /// Its number within the connection.
     pub channel: u16,
 }
 
-/// The node's requesters. The keys are made here, so no peer can choose them to make the map slow.
+/// A responder that waits for a requester to read its backlog. Dropping this resumes the responder.
+pub struct PausedResponder(Option<Box<dyn FnOnce() + Send + Sync>>);
+
+impl Drop for PausedResponder {
+    fn drop(&mut self) {
+        if let Some(resume) = self.0.take() {
+            resume();
+        }
+    }
+}
+
+impl fmt::Debug for PausedResponder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PausedResponder")
+    }
+}
+
+/// The node's requesters. The node generates the keys, so no peer can cause hash collisions.
 #[derive(Debug, Default)]
 pub struct DirectReplies {
     requesters: RwLock<FxHashMap<ReplyKey, Requester>>,
     questions: Mutex<Questions>,
+    drops: Mutex<Drops>,
 }
 
-/// Who waits for another node to say whether one of its requesters is there.
+#[derive(Debug, Default)]
+struct Drops {
+    total: u64,
+    logged_at: Option<Instant>,
+}
+
+/// The unanswered queries to other nodes.
 #[derive(Debug, Default)]
 struct Questions {
     next: u64,
     open: FxHashMap<u64, RequesterQuestion>,
 }
 
-/// A question to another node: whether one of its requesters is there.
+/// Asks another node whether one of its requesters exists. It answers when that requester does not pause its responders.
 #[derive(Debug)]
 pub struct RequesterQuestion {
     /// The node that is asked.
@@ -66,12 +97,12 @@ pub struct RequesterQuestion {
     pub key: ReplyKey,
     /// The connection that waits for the answer.
     pub reply_to: Arc<ConnectionHandle>,
-    /// What the answer is known by there.
+    /// The token of the answer's event.
     pub token: Token,
 }
 
 impl DirectReplies {
-    /// Makes an address for a requester. In a cluster it names `node`.
+    /// Creates an address for a requester. In a cluster it names `node`.
     pub fn register(self: &Arc<Self>, tag: Arc<str>, requester: Requester, node: Option<MemberId>) -> ReplyConsumer {
         let mut address = names::server_named(ADDRESS_PREFIX);
         if let Some(node) = node {
@@ -80,17 +111,17 @@ impl DirectReplies {
             address.replace_range(ADDRESS_PREFIX.len()..ADDRESS_PREFIX.len() + mark.len(), mark);
         }
         let address: Box<str> = address.into();
-        let key = ReplyKey::of_address(&address).expect("made-up names have 22 characters behind their prefix");
+        let key = ReplyKey::of_address(&address).expect("generated names have 22 characters behind their prefix");
         self.requesters.write().insert(key, requester);
         ReplyConsumer { tag, address, key, replies: Arc::clone(self) }
     }
 
-    /// Whether the requester with this key is still there.
+    /// Whether the requester with this key exists.
     pub fn is_live(&self, key: ReplyKey) -> bool {
         self.requesters.read().contains_key(&key)
     }
 
-    /// Notes that somebody waits for an answer of another node. Returns the number of the question.
+    /// Records a query to another node, and returns its number.
     pub fn ask(&self, question: RequesterQuestion) -> u64 {
         let mut questions = self.questions.lock();
         questions.next += 1;
@@ -99,11 +130,11 @@ impl DirectReplies {
         number
     }
 
-    /// Another node has answered, or cannot.
-    pub fn answered(&self, number: u64, is_there: bool) {
+    /// Another node has answered, or is unreachable.
+    pub fn answered(&self, number: u64, exists: bool) {
         let question = self.questions.lock().open.remove(&number);
         if let Some(RequesterQuestion { reply_to, token, .. }) = question {
-            let there = Reply::Counts(Counts {
+            let found = Reply::Counts(Counts {
                 ready: 0,
                 unacked: 0,
                 delayed: 0,
@@ -111,39 +142,69 @@ impl DirectReplies {
                 active: None,
                 is_waited_for: false,
             });
-            reply_to.mailbox.send(Event::Reply { token, reply: if is_there { there } else { Reply::Gone } });
+            reply_to.mailbox.send(Event::Reply { token, reply: if exists { found } else { Reply::Gone } });
         }
     }
 
-    /// What a node was asked and has not answered: numbers and notes.
+    /// The unanswered queries to a node, with their numbers.
     pub fn questions_to(&self, node: MemberId) -> Vec<(u64, NodeMessage)> {
         let questions = self.questions.lock();
         let to_node = questions.open.iter().filter(|(_, question)| question.node == node);
         to_node.map(|(&number, question)| (number, NodeMessage::IsRequester { number, key: question.key.0 })).collect()
     }
 
-    /// Whether a requester of this node has this key.
-    pub fn has(&self, key: [u8; KEY_BYTES]) -> bool {
-        self.is_live(ReplyKey(key))
+    /// Whether the responders of this requester must pause.
+    pub fn is_backlogged(&self, key: ReplyKey) -> bool {
+        self.requesters.read().get(&key).is_some_and(|it| it.connection.pauses_responders())
     }
 
-    /// A reply from a client of another node.
-    pub fn deliver_from_afar(&self, key: [u8; KEY_BYTES], message: &Message) {
-        self.deliver(ReplyKey(key), message);
-    }
-
-    /// Gives a reply to a requester. It is dropped if that is gone, or does not read.
-    pub fn deliver(&self, key: ReplyKey, message: &Message) {
-        let Some(Requester { connection, channel }) = self.requesters.read().get(&key).cloned() else { return };
-        if connection.reserve_reply(message) {
-            connection.mailbox.send(Event::DirectReply { channel, key, message: message.clone() });
-        } else {
-            tracing::debug!(
-                connection = connection.id.0,
-                channel,
-                "dropped a direct reply: the requester is not reading from its connection"
-            );
+    /// Calls `resume` as soon as the responders of this requester need not pause, on any thread.
+    pub fn when_ready(&self, key: ReplyKey, resume: impl FnOnce() + Send + Sync + 'static) {
+        let requester = self.requesters.read().get(&key).cloned();
+        match requester.filter(|it| it.connection.pauses_responders()) {
+            Some(it) => it.connection.mailbox.send(Event::ResponderPaused(PausedResponder(Some(Box::new(resume))))),
+            None => resume(),
         }
+    }
+
+    /// Sends a reply to a requester of this node. Returns `false` if the reply was dropped.
+    pub fn deliver(&self, key: ReplyKey, message: &Message) -> bool {
+        let Some(Requester { connection, channel }) = self.requesters.read().get(&key).cloned() else {
+            self.count_drop(None, "the requester no longer exists");
+            return false;
+        };
+        let (limit, reason) = match connection.is_stalled.load(Ordering::Relaxed) {
+            true => (
+                connection.backlog_limit.load(Ordering::Relaxed),
+                "the requester has stopped reading from its connection",
+            ),
+            false => (MAX_OUTSTANDING_BYTES, "the requester's backlog has reached its hard limit"),
+        };
+        if connection.outstanding.load(Ordering::Relaxed) >= limit {
+            self.count_drop(Some(&connection), reason);
+            return false;
+        }
+        connection.reserve(0, message.len());
+        connection.mailbox.send(Event::DirectReply { channel, key, message: message.clone() });
+        true
+    }
+
+    /// Counts a dropped reply, and logs it unless another one was logged recently.
+    #[cold]
+    pub fn count_drop(&self, requester: Option<&ConnectionHandle>, reason: &str) {
+        let mut drops = self.drops.lock();
+        drops.total += 1;
+        if drops.logged_at.is_none_or(|at| at.elapsed() >= DROP_LOG_INTERVAL) {
+            drops.logged_at = Some(Instant::now());
+            let connection =
+                requester.and_then(|handle| handle.info.get()).map(|info| tracing::field::display(info.peer));
+            tracing::warn!(connection, total = drops.total, "dropped a direct reply: {reason}");
+        }
+    }
+
+    /// The number of replies that this node has dropped since it started.
+    pub fn dropped(&self) -> u64 {
+        self.drops.lock().total
     }
 }
 
@@ -152,7 +213,7 @@ impl DirectReplies {
 pub struct ReplyConsumer {
     /// Its consumer tag.
     pub tag: Arc<str>,
-    /// What requests have as `reply-to`.
+    /// The `reply-to` property of its requests.
     pub address: Box<str>,
     /// The secret part of the address.
     pub key: ReplyKey,
@@ -166,13 +227,21 @@ impl Drop for ReplyConsumer {
 }
 
 impl ConnectionHandle {
-    /// Counts a reply as on its way to the client, as deliveries are. `false`: too much is already, the reply is to be dropped.
-    fn reserve_reply(&self, message: &Message) -> bool {
-        if self.outstanding.load(Ordering::Relaxed) >= WAITING_REPLIES_BYTES {
-            return false;
-        }
-        self.outstanding.fetch_add(message.len() + Self::DELIVERY_OVERHEAD, Ordering::Relaxed);
-        true
+    /// Sets the outstanding cost at which responders are paused.
+    pub fn set_backlog_limit(&self, cost: usize) {
+        self.backlog_limit.store(cost, Ordering::Relaxed);
+    }
+
+    /// Whether the connection has reached its backlog limit and is still expected to read.
+    pub fn pauses_responders(&self) -> bool {
+        self.outstanding.load(Ordering::Relaxed) >= self.backlog_limit.load(Ordering::Relaxed)
+            && !self.is_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the client has stopped reading its backlog.
+    #[inline]
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::Relaxed);
     }
 }
 
@@ -194,12 +263,25 @@ mod tests {
     }
 
     #[test]
-    fn a_requester_that_does_not_read_loses_replies_and_takes_no_more_memory() {
-        let connection = ConnectionHandle::new(ConnectionId(1));
-        let message = Message::from_parts(b"\x00\x01k", b"\x00\x00", &vec![0; 1024 * 1024]);
-        let taken = (0..100).filter(|_| connection.reserve_reply(&message)).count();
-        assert_eq!(taken, 16);
-        connection.written(2 * 1024 * 1024);
-        assert!(connection.reserve_reply(&message), "it reads again");
+    fn a_backlog_pauses_responders_and_is_bounded() {
+        const MIB: usize = 1024 * 1024;
+        let (replies, connection) = (Arc::new(DirectReplies::default()), ConnectionHandle::new(ConnectionId(1)));
+        let requester = Requester { connection: Arc::clone(&connection), channel: 1 };
+        connection.set_backlog_limit(16 * MIB);
+        let consumer = replies.register("t".into(), requester, None);
+        let message = Message::from_parts(b"\x00\x01k", b"\x00\x00", &vec![0; MIB]);
+        let accepted = |count| (0..count).filter(|_| replies.deliver(consumer.key, &message)).count();
+        assert_eq!(accepted(20), 20);
+
+        let (resumed, is_resumed) = std::sync::mpsc::channel();
+        replies.when_ready(consumer.key, move || resumed.send(()).expect("the test waits"));
+        assert!(replies.is_backlogged(consumer.key) && is_resumed.try_recv().is_err());
+        connection.mailbox.take(&mut Vec::new());
+        assert!(is_resumed.try_recv().is_ok());
+
+        connection.set_stalled(true);
+        assert_eq!((accepted(5), replies.is_backlogged(consumer.key)), (0, false));
+        connection.set_stalled(false);
+        assert_eq!((accepted(300), replies.dropped()), (236, 5 + 64));
     }
 }

@@ -1,4 +1,4 @@
-//! What others hold of a connection: shards put deliveries and answers in its mailbox, the broker tells it of alarms and of the end.
+//! The part of a connection that other tasks share: its mailbox, its delivery window and its counters.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -15,50 +15,55 @@ use tokio::sync::oneshot;
 use topology::ConnectionId;
 use topology::auth::{LoginError, User};
 
+use crate::delivery_window::Schedule;
 use crate::description::{ConnectionInfo, Description};
-use crate::direct_replies::ReplyKey;
+use crate::direct_replies::{PausedResponder, ReplyKey};
 
-/// What a connection can be told.
+/// An event for a connection.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the text of a variant says what its fields are")]
+#[expect(missing_docs, reason = "the documentation of a variant covers its fields")]
 pub enum Event {
     /// A message for a consumer.
     Deliver(Delivery),
     /// All ops of a batch took effect.
     BatchDone { shard: u32, number: u64 },
-    /// A queue is full and refused a publish of a batch; comes before its end.
+    /// A full queue rejected a publish of a batch. This precedes `BatchDone`.
     Rejected { shard: u32, number: u64, publish: u64 },
-    /// An answer to an op.
+    /// The reply to an op.
     Reply { token: Token, reply: Reply },
-    /// A change of something durable has taken effect, or was refused.
+    /// A metadata change was applied or refused.
     Metadata { token: Token, result: Result<Applied, Exception> },
-    /// The queue of a consumer is gone.
+    /// The queue of a consumer was deleted.
     Cancelled { consumer: u32 },
-    /// A consumer of a quorum queue is the single active one now, with so many messages ready for it, or is it no more.
+    /// A consumer of a quorum queue became the single active consumer, or stopped being it. `ready` messages wait for it.
     Activity { consumer: u32, is_active: bool, ready: u64 },
-    /// A reply for a channel that takes direct replies; its bytes count like a delivery's.
+    /// A direct reply for a channel. It counts as outstanding, like a delivery.
     DirectReply { channel: u16, key: ReplyKey, message: Message },
-    /// There is more to read for a consumer of a stream.
+    /// A responder waits until this connection's backlog of direct replies has shrunk.
+    ResponderPaused(PausedResponder),
+    /// A consumer was parked although the delivery window has room, so a wave is due.
+    WindowOpen,
+    /// A consumer's stream has more data.
     StreamReadable { consumer: u32 },
-    /// Some of it was read.
+    /// A background read of a stream has finished.
     StreamRead(Box<ReadAhead>),
-    /// An alarm was raised or cleared: look again.
+    /// A resource alarm was set or cleared.
     Alarm,
-    /// Other policies count for queues.
+    /// The policies of queues have changed.
     PoliciesChanged,
-    /// The node stops.
+    /// The node shuts down.
     Shutdown,
-    /// An operator wants it closed, with `320 CONNECTION_FORCED` and this text.
+    /// An operator closes the connection, with `320 CONNECTION_FORCED` and this text.
     Close(Arc<str>),
-    /// The backend that knows the user of this name has let it in, or not.
+    /// A backend has accepted or rejected the credentials of the named user.
     LoggedIn(Box<(String, Result<Arc<User>, LoginError>)>),
-    /// It has looked at the user's new secret. `None`: the old one does not expire.
+    /// The backend has checked the user's new secret. `None`: the old one does not expire.
     Renewed(Result<Option<Arc<User>>, LoginError>),
-    /// The user has no right any more on the queue of a consumer.
+    /// The user may no longer read from a consumer's queue.
     Forbidden { consumer: u32 },
-    /// It says what the user may do.
+    /// The backend has answered an authorization request.
     Answer(Box<(Question, Result<bool, Refusal>)>),
-    /// A listing wants to know what is open on it.
+    /// A listing requests the channels and consumers.
     Describe(oneshot::Sender<Description>),
 }
 
@@ -67,7 +72,7 @@ pub enum Event {
 pub struct ReadAhead {
     /// The consumer's number on its connection.
     pub consumer: u32,
-    /// Behind what was read.
+    /// The reader, positioned after the chunks.
     pub reader: Reader,
     /// First offsets and data.
     pub chunks: Vec<(u64, Bytes)>,
@@ -75,9 +80,9 @@ pub struct ReadAhead {
     pub end: Result<(), ReadError>,
 }
 
-/// The task of a connection, as a thread with time to spare sees it.
+/// Lets an idle thread run a turn of a connection's task.
 pub trait ServeNow: Send + Sync {
-    /// Takes events up to the socket, or leaves them in the mailbox of `handle`. Never waits.
+    /// Handles the events and writes the output, or leaves them in the mailbox of `handle`. Never waits.
     fn serve_now(&self, handle: &ConnectionHandle, events: &mut Vec<Event>);
 }
 
@@ -88,47 +93,46 @@ pub struct ConnectionHandle {
     pub id: ConnectionId,
     /// Bounded by what causes its events: deliveries by `outstanding`, the rest by the ops that the connection has in flight.
     pub mailbox: Mailbox<Event>,
-    /// Bytes of deliveries that were handed over and are not yet in the socket.
+    /// The cost of the deliveries that have left their queues and are not in the socket yet.
     pub outstanding: AtomicUsize,
-    /// A shard turned a consumer of this connection away: resume all when `outstanding` is low again.
-    pub parked: AtomicBool,
+    /// Shares the delivery window among the consumers.
+    pub(crate) schedule: Schedule,
+    /// The outstanding cost at which the responders of direct replies are paused.
+    pub(crate) backlog_limit: AtomicUsize,
+    /// The client has a backlog of direct replies and has stopped reading.
+    pub(crate) is_stalled: AtomicBool,
     /// Set when the connection is open.
     pub info: OnceLock<ConnectionInfo>,
-    /// The user in whose name it does things, if it has no socket.
+    /// The user on whose behalf a connection without a socket acts.
     pub acts_for: OnceLock<Box<str>>,
     /// Open channels.
     pub channels: AtomicU32,
-    /// What its channels did with messages.
+    /// The message counters of its channels.
     pub tally: Shown,
-    /// How large the messages are that were published on them.
+    /// The sizes of the messages that were published on them.
     pub sizes: ShownSizes,
-    /// Bytes that came from the client, and in how many pieces.
+    /// The bytes received from the client, and the number of reads.
     pub received: [AtomicU64; 2],
-    /// Bytes that went to it, and in how many pieces.
+    /// The bytes sent to the client, and the number of writes.
     pub sent: [AtomicU64; 2],
-    /// A limit forbids it, as other nodes said: it ends, and counts no more.
+    /// A cluster-wide connection limit has refused it. It closes, and no longer counts against the limit.
     pub is_refused: AtomicBool,
     /// The client is gone. Its exclusive queues are deleted, and its unanswered requests are not sent to another leader.
     pub is_released: AtomicBool,
-    /// What serves it, for who has the time to do that at once.
+    /// Its task, for [`serve_now`](Self::serve_now).
     pub task: OnceLock<Weak<dyn ServeNow>>,
 }
 
 impl ConnectionHandle {
-    /// From here on shards hold messages back. Half a megabyte keeps a socket busy for longer than a round over the shards takes.
-    pub const OUTSTANDING_HIGH: usize = 512 * 1024;
-    /// Below this the consumers are resumed.
-    pub const OUTSTANDING_LOW: usize = Self::OUTSTANDING_HIGH / 2;
-    /// What a delivery costs beside its bytes: its place in the mailbox and its frames.
-    pub const DELIVERY_OVERHEAD: usize = 160;
-
-    /// That of a connection which is not open yet.
+    /// The handle of a connection that is not open yet.
     pub fn new(id: ConnectionId) -> Arc<Self> {
         Arc::new(Self {
             id,
             mailbox: Mailbox::default(),
             outstanding: AtomicUsize::new(0),
-            parked: AtomicBool::new(false),
+            schedule: Schedule::default(),
+            backlog_limit: AtomicUsize::new(usize::MAX),
+            is_stalled: AtomicBool::new(false),
             info: OnceLock::new(),
             acts_for: OnceLock::new(),
             channels: AtomicU32::new(0),
@@ -142,60 +146,23 @@ impl ConnectionHandle {
         })
     }
 
-    /// Who is named for what is done over it.
+    /// The user that events and logs name for its operations.
     pub fn user(&self) -> &str {
         let of_client = self.info.get().map(|info| &*info.user);
         of_client.or_else(|| self.acts_for.get().map(AsRef::as_ref)).unwrap_or(COMMAND_LINE_USER)
     }
 
-    /// So many bytes came or went at once. One task counts.
+    /// Counts one read or write. Only the connection's task calls this.
     pub fn count_bytes([all, pieces]: &[AtomicU64; 2], bytes: usize) {
         all.store(all.load(Ordering::Relaxed) + bytes as u64, Ordering::Relaxed);
         pieces.store(pieces.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Counts `bytes` as on their way to the client, unless too much is already. The check after raising the flag closes the gap in
-    /// which the connection may have drained meanwhile and seen no flag.
-    #[inline]
-    pub fn reserve(&self, bytes: usize) -> bool {
-        let cost = bytes + Self::DELIVERY_OVERHEAD;
-        if self.outstanding.load(Ordering::Relaxed) >= Self::OUTSTANDING_HIGH {
-            self.parked.store(true, Ordering::SeqCst);
-            // The flag stays up: it may be another consumer's too, and a resume too many does no harm.
-            if self.outstanding.load(Ordering::SeqCst) >= Self::OUTSTANDING_LOW {
-                return false;
-            }
-        }
-        self.outstanding.fetch_add(cost, Ordering::Relaxed);
-        true
-    }
-
-    /// Tells the connection of these events at once, on this thread, if it is free for that. Else its task is told.
+    /// Handles the events on this thread if the connection's task is idle, and sends them to its mailbox otherwise.
     pub fn serve_now(&self, events: &mut Vec<Event>) {
         match self.task.get().and_then(Weak::upgrade) {
             Some(task) => task.serve_now(self, events),
             None => self.mailbox.send_all(events),
         }
-    }
-
-    /// `bytes` of deliveries are in the socket. Returns whether consumers are to be resumed.
-    pub fn written(&self, bytes: usize) -> bool {
-        let before = self.outstanding.fetch_sub(bytes, Ordering::SeqCst);
-        before - bytes < Self::OUTSTANDING_LOW && self.parked.swap(false, Ordering::SeqCst)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn consumers_are_resumed_once_when_the_socket_has_drained() {
-        let handle = ConnectionHandle::new(ConnectionId(1));
-        handle.outstanding.store(ConnectionHandle::OUTSTANDING_HIGH, Ordering::SeqCst);
-        handle.parked.store(true, Ordering::SeqCst);
-        assert!(!handle.written(10), "still above the low mark");
-        assert!(handle.written(ConnectionHandle::OUTSTANDING_LOW));
-        assert!(!handle.written(10));
     }
 }

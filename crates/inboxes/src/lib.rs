@@ -6,6 +6,7 @@
 
 mod connection_facts;
 mod connections;
+mod delivery_window;
 mod description;
 mod direct_replies;
 mod feature_level;
@@ -24,8 +25,11 @@ mod wire;
 
 pub use connection_facts::{address, of_closed_connection, of_connection};
 pub use connections::Connections;
+pub use delivery_window::Waiter;
 pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description, ProtocolKind, unmapped};
-pub use direct_replies::{ADDRESS_PREFIX, DirectReplies, ReplyConsumer, ReplyKey, Requester, RequesterQuestion};
+pub use direct_replies::{
+    ADDRESS_PREFIX, DirectReplies, PausedResponder, ReplyConsumer, ReplyKey, Requester, RequesterQuestion,
+};
 pub use feature_level::FeatureLevel;
 pub use handle::{ConnectionHandle, Event, ReadAhead, ServeNow};
 pub use limiter::{Limit, Limiter, Share};

@@ -23,7 +23,7 @@ pub(crate) struct Backpressure {
 impl Backpressure {
     #[inline]
     pub(crate) fn wants_input(&self, cx: &Context, publishing: &Publishing) -> bool {
-        !self.is_waiting() && !self.is_blocked && !self.is_backlogged(cx, publishing)
+        !self.is_waiting() && !self.is_blocked && !self.is_backlogged(cx, publishing) && !cx.responding.is_paused()
     }
 
     #[inline]

@@ -1,5 +1,6 @@
 //! The open channels of a session, and the request that each one waits for.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use amqp::{MethodId, ReplyCode};
@@ -94,6 +95,10 @@ struct Channel {
 pub(crate) struct Channels {
     open: FxHashMap<u16, Channel>,
     last_epoch: u32,
+    /// The channels that began to wait for the current turn. They may have been closed since.
+    awaiting_turn: BTreeSet<u16>,
+    /// The channels whose request is a topology change.
+    changing: BTreeSet<u16>,
 }
 
 impl Channels {
@@ -104,11 +109,13 @@ impl Channels {
     /// Opens a channel, or resets an open one. Late replies to its earlier requests are ignored.
     pub(crate) fn reset(&mut self, number: u16) {
         self.last_epoch = self.last_epoch.wrapping_add(1);
+        self.changing.remove(&number);
         self.open.insert(number, Channel { epoch: self.last_epoch, pending: None });
     }
 
     /// Returns whether the channel was open.
     pub(crate) fn remove(&mut self, number: u16) -> bool {
+        self.changing.remove(&number);
         self.open.remove(&number).is_some()
     }
 
@@ -135,6 +142,11 @@ impl Channels {
     /// Records the request of an idle channel. The token identifies the channel and its epoch.
     pub(crate) fn begin(&mut self, number: u16, pending: Pending) -> Token {
         let channel = self.open.get_mut(&number).expect("requests run on open channels");
+        match pending {
+            Pending::Turn(..) => _ = self.awaiting_turn.insert(number),
+            Pending::Change(_) | Pending::Bind(_) | Pending::DeleteQueue(..) => _ = self.changing.insert(number),
+            _ => {}
+        }
         channel.pending = Some(pending);
         Token(u64::from(channel.epoch) << 16 | u64::from(number))
     }
@@ -146,6 +158,7 @@ impl Channels {
     }
 
     pub(crate) fn finish(&mut self, number: u16) -> Option<Pending> {
+        self.changing.remove(&number);
         self.open.get_mut(&number)?.pending.take()
     }
 
@@ -157,15 +170,14 @@ impl Channels {
 
     /// Whether any channel waits for a topology change, such as the deletion of a queue.
     pub(crate) fn await_change(&self) -> bool {
-        self.open.values().any(|channel| {
-            matches!(channel.pending, Some(Pending::Change(_) | Pending::Bind(_) | Pending::DeleteQueue(..)))
-        })
+        !self.changing.is_empty()
     }
 
-    /// The channels that wait for a turn, with their epochs.
-    pub(crate) fn awaiting_turn(&self, turn: u64) -> impl Iterator<Item = (u16, u32)> {
-        let waits = move |channel: &Channel| matches!(channel.pending, Some(Pending::Turn(id, _)) if id == turn);
-        self.open.iter().filter(move |(_, channel)| waits(channel)).map(|(&number, channel)| (number, channel.epoch))
+    /// Takes the channels that wait for the current turn, with their epochs.
+    pub(crate) fn take_awaiting_turn(&mut self, turn: u64) -> impl Iterator<Item = (u16, u32)> {
+        let waits = move |channel: &&Channel| matches!(channel.pending, Some(Pending::Turn(id, _)) if id == turn);
+        let (numbers, open) = (std::mem::take(&mut self.awaiting_turn), &self.open);
+        numbers.into_iter().filter_map(move |number| Some((number, open.get(&number).filter(waits)?.epoch)))
     }
 }
 

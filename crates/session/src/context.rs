@@ -15,6 +15,7 @@ use shards::{Staging, Turns};
 use topology::QueueRecord;
 
 use crate::channels::{AfterTurn, Channels, Pending};
+use crate::direct_reply::Responding;
 use crate::error::{Refusal, Result, Wait};
 use crate::output::{Output, Reply};
 use crate::request::Options;
@@ -49,6 +50,7 @@ pub(crate) struct Context {
     pub(crate) channels: Channels,
     pub(crate) staging: Staging,
     pub(crate) turns: Turns,
+    pub(crate) responding: Responding,
     /// A client waits for the ops of this turn, so the shards log them without delay.
     pub(crate) is_urgent: bool,
     /// The message counters of all channels.
@@ -74,6 +76,7 @@ impl Context {
             vhost: None,
             channels: Channels::default(),
             turns: Turns::default(),
+            responding: Responding::default(),
             is_urgent: false,
             counters: Tally::default(),
             outputs: VecDeque::new(),
@@ -128,6 +131,11 @@ impl Context {
 
     pub(crate) fn reply(&mut self, channel: u16, reply: Reply) {
         self.emit(Output::Reply { channel, reply: Ok(reply) });
+    }
+
+    /// Counts a direct reply to this connection that was dropped.
+    pub(crate) fn count_dropped_reply(&self, reason: &str) {
+        self.node.cluster().direct_replies().count_drop(Some(&self.handle), reason);
     }
 
     // ---- the metadata lease -----------------------------------------------------------------------------------------

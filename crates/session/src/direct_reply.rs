@@ -6,22 +6,63 @@
 //!
 //! An address holds 128 random bits. In a cluster, the first 24 bits identify the node that created it. Only a declaration of the
 //! address checks whether a requester on another node still exists.
+//!
+//! A responder is not read while the requester of its last reply has a backlog. For requesters on other nodes, it regularly sends
+//! the query of a declaration, which their node answers only when the backlog has shrunk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use amqp::{MethodId, Properties, PropertiesBuilder, ReplyCode};
-use inboxes::{NodeMessage, ReplyKey, RequesterQuestion};
-use node::Node;
-use queue::Message;
+use inboxes::{Event, NodeMessage, ReplyKey, RequesterQuestion};
+use queue::{Message, Token};
 use shards::Record;
 
 use crate::channels::Pending;
 use crate::context::Context;
 use crate::error::{Refusal, Result};
-use crate::output::Reply;
+use crate::output::{Reply, delivery_cost};
+use crate::session::REQUESTER_READY;
 
 /// The pseudo-queue from which a requester consumes direct replies.
 pub const REPLY_TO_QUEUE: &str = "amq.rabbitmq.reply-to";
+
+/// The cost of the replies to other nodes after which a responder waits for one of these nodes. This bounds what it adds to their
+/// backlogs and to the inter-node connections, at one round trip per megabyte.
+const UNCHECKED_REPLY_BYTES: usize = 1024 * 1024;
+
+/// The flow control of a session's replies.
+#[derive(Debug, Default)]
+pub(crate) struct Responding {
+    /// The requesters that the input waits for.
+    awaited: u32,
+    /// The cost of the replies to other nodes since the last query, by requester.
+    unchecked: BTreeMap<ReplyKey, usize>,
+    /// The sum of `unchecked`.
+    unchecked_bytes: usize,
+}
+
+impl Responding {
+    #[inline]
+    pub(crate) fn is_paused(&self) -> bool {
+        self.awaited > 0
+    }
+
+    pub(crate) fn requester_is_ready(&mut self) {
+        self.awaited = self.awaited.saturating_sub(1);
+    }
+
+    /// Counts a reply to another node. When a query is due, returns the requester that has received the most since the last one.
+    fn count_remote(&mut self, key: ReplyKey, cost: usize) -> Option<ReplyKey> {
+        *self.unchecked.entry(key).or_default() += cost;
+        self.unchecked_bytes += cost;
+        if self.unchecked_bytes < UNCHECKED_REPLY_BYTES {
+            return None;
+        }
+        self.unchecked_bytes = 0;
+        std::mem::take(&mut self.unchecked).into_iter().max_by_key(|(_, cost)| *cost).map(|(key, _)| key)
+    }
+}
 
 /// Whether a message asks for a direct reply.
 #[inline]
@@ -54,37 +95,68 @@ pub(crate) fn address_request<'a>(record: &mut Record, address: impl FnOnce() ->
     Ok(())
 }
 
-/// Sends a message, given as envelope, properties and body, to requesters. Returns `false` if none of them exists.
-pub(crate) fn send(node: &Node, keys: &[ReplyKey], (envelope, properties, body): (&[u8], &[u8], &[u8])) -> bool {
-    let (cluster, replies) = (node.cluster(), node.cluster().direct_replies());
-    // For a requester on another node, only the reachability of that node is known.
-    if !keys.iter().any(|&key| replies.is_live(key) || cluster.may_have_requester(&key.0)) {
-        return false;
-    }
-    let message = Message::from_parts(envelope, properties, body);
+/// Sends a message, given as envelope, properties and body, to requesters. Returns `false` if it is known to reach none of them.
+pub(crate) fn send(cx: &mut Context, keys: &[ReplyKey], (envelope, properties, body): (&[u8], &[u8], &[u8])) -> bool {
+    let (mut message, mut is_sent) = (None, false);
     for &key in keys {
-        match replies.is_live(key) {
-            true => replies.deliver(key, &message),
-            false => cluster.pass_reply(key.0, &message),
+        let (cluster, replies) = (cx.node.cluster(), cx.node.cluster().direct_replies());
+        let is_local = replies.is_live(key);
+        // For a requester on another node, only the reachability of that node is known.
+        if !is_local && !cluster.may_have_requester(&key.0) {
+            continue;
+        }
+        let message = message.get_or_insert_with(|| Message::from_parts(envelope, properties, body));
+        if is_local {
+            is_sent |= replies.deliver(key, message);
+            if replies.is_backlogged(key) {
+                pause_for_local(cx, key);
+            }
+            continue;
+        }
+        cluster.pass_reply(key.0, message);
+        is_sent = true;
+        if let Some(key) = cx.responding.count_remote(key, delivery_cost(message)) {
+            cx.responding.awaited += 1;
+            query_remote(cx, key, REQUESTER_READY);
         }
     }
-    true
+    is_sent
 }
 
-/// Declares the pseudo-queue or an address. Clients do this to find out whether a requester still exists.
-pub(crate) fn declare(cx: &mut Context, channel: u16, name: &str) -> Result<(), Refusal> {
-    let (cluster, key) = (cx.node.cluster(), ReplyKey::of_address(name));
-    let is_local = name == REPLY_TO_QUEUE || key.is_some_and(|key| cluster.direct_replies().is_live(key));
-    let Some((key, node)) = key.filter(|_| !is_local).and_then(|key| Some((key, cluster.maker_of(&key.0)?))) else {
-        return declared(cx, channel, name, is_local);
+#[cold]
+fn pause_for_local(cx: &mut Context, key: ReplyKey) {
+    cx.responding.awaited += 1;
+    let responder = Arc::downgrade(&cx.handle);
+    cx.node.cluster().direct_replies().when_ready(key, move || {
+        if let Some(responder) = responder.upgrade() {
+            responder.mailbox.send(Event::Reply { token: REQUESTER_READY, reply: queue::Reply::Gone });
+        }
+    });
+}
+
+/// Asks the node of a requester whether it exists. A reply with this token always follows.
+fn query_remote(cx: &Context, key: ReplyKey, token: Token) {
+    let cluster = cx.node.cluster();
+    let Some(node) = cluster.maker_of(&key.0) else {
+        return cx.handle.mailbox.send(Event::Reply { token, reply: queue::Reply::Gone });
     };
-    let token = cx.channels.begin(channel, Pending::FindRequester(name.into()));
     let number = cluster.direct_replies().ask(RequesterQuestion { node, key, reply_to: Arc::clone(&cx.handle), token });
     cluster.tell(node, NodeMessage::IsRequester { number, key: key.0 }.encode());
     // If the inter-node connection was lost before the request was recorded, nothing else answers it.
     if !cluster.connected().contains(&node) {
         cluster.direct_replies().answered(number, false);
     }
+}
+
+/// Declares the pseudo-queue or an address. Clients do this to find out whether a requester still exists.
+pub(crate) fn declare(cx: &mut Context, channel: u16, name: &str) -> Result<(), Refusal> {
+    let (cluster, key) = (cx.node.cluster(), ReplyKey::of_address(name));
+    let is_local = name == REPLY_TO_QUEUE || key.is_some_and(|key| cluster.direct_replies().is_live(key));
+    let Some(key) = key.filter(|key| !is_local && cluster.may_have_requester(&key.0)) else {
+        return declared(cx, channel, name, is_local);
+    };
+    let token = cx.channels.begin(channel, Pending::FindRequester(name.into()));
+    query_remote(cx, key, token);
     Ok(())
 }
 

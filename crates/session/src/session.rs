@@ -12,7 +12,7 @@ use amqp10::filter::Filters;
 use inboxes::{ConnectionHandle, Description, Event, MetadataInput, ProtocolKind};
 use metadata::{Happened, Vhost};
 use node::Node;
-use queue::{Outcome, Token};
+use queue::{Message, Outcome, Token};
 use shards::Record;
 use tls::TlsSession;
 use topology::auth::{Permission, Resource, User};
@@ -25,7 +25,7 @@ use crate::context::{Context, in_background};
 use crate::declaring::{bindings, exchanges, queues};
 use crate::error::{Refusal, Result, Retry, Wait};
 use crate::login::{self, Login};
-use crate::output::{Output, Published, Reply};
+use crate::output::{Output, Published, Reply, delivery_cost};
 use crate::permissions::Permissions;
 use crate::publishing::{self, PublishRun, Publishing};
 use crate::request::{
@@ -38,6 +38,8 @@ use crate::{admission, authorization, direct_reply, trace};
 const QUEUE_NAMES_RELEASED: Token = Token(u64::MAX);
 const CAUGHT_UP: Token = Token(u64::MAX - 1);
 const ADMITTED: Token = Token(u64::MAX - 2);
+/// The token that ends a pause for the requester of a direct reply.
+pub(crate) const REQUESTER_READY: Token = Token(u64::MAX - 3);
 
 /// What a graceful close still waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -792,21 +794,31 @@ impl Session {
     /// Records that the adapter holds a delivery of this [cost](crate::delivery_cost) outside its output buffer, for example until the
     /// client's window opens. The delivery keeps counting against the connection's limit.
     pub fn defer_delivery(&mut self, cost: usize) {
-        *self.consuming.unwritten_bytes() -= cost;
+        self.consuming.defer(cost);
     }
 
     /// Records that deferred deliveries of this cost have been moved to the output buffer, or dropped.
     pub fn undefer_deliveries(&mut self, cost: usize) {
-        *self.consuming.unwritten_bytes() += cost;
+        self.consuming.undefer(cost);
     }
 
-    /// Records a write to the socket, which makes room for more deliveries. `is_drained` means that the output buffer is empty.
+    /// The [cost](crate::delivery_cost) of the deliveries and direct replies in the adapter's output buffer.
     #[inline]
-    pub fn written(&mut self, bytes: usize, is_drained: bool) {
+    pub fn unwritten_cost(&self) -> usize {
+        self.consuming.unwritten_cost()
+    }
+
+    /// Records a write to the socket, which makes room for more deliveries. `remaining` bytes are left in the output buffer.
+    #[inline]
+    pub fn written(&mut self, bytes: usize, remaining: usize) {
         ConnectionHandle::count_bytes(&self.cx.handle.sent, bytes);
-        let unwritten = self.consuming.unwritten_bytes();
-        let released = if is_drained { *unwritten } else { bytes.min(*unwritten) };
-        *unwritten -= released;
-        self.consuming.release_bytes(&mut self.cx, released);
+        self.consuming.written(&mut self.cx, bytes, remaining);
+    }
+
+    /// Records that the adapter cannot send a direct reply.
+    pub fn drop_direct_reply(&mut self, message: &Message, reason: &str) {
+        self.consuming.defer(delivery_cost(message));
+        self.cx.handle.release(delivery_cost(message));
+        self.cx.count_dropped_reply(reason);
     }
 }

@@ -6,16 +6,21 @@
 //! A channel's prefetch is shared by consumers whose queues can have different leaders. Each of them is offered all free places, so
 //! a channel with several consumers can still receive a surplus of one prefetch per consumer.
 
+use std::collections::{BTreeMap, VecDeque};
+
 use inboxes::{Limit, Share};
 use queue::ConsumerId;
-use rustc_hash::FxHashMap;
 
 /// The credit of a channel without a limit. Counts wrap around, so a credit must stay below half of their range.
 const MAX_CREDIT: u32 = 1 << 30;
 
 /// The limited consumers of this node that consume from one shard.
 #[derive(Default)]
-pub(crate) struct Credits(FxHashMap<ConsumerId, Consumer>);
+pub(crate) struct Credits {
+    consumers: BTreeMap<ConsumerId, Consumer>,
+    /// The consumers of closed connections, each with the number of the first batch after its connection's last one. These ascend.
+    closed: VecDeque<(u64, ConsumerId)>,
+}
 
 struct Consumer {
     limit: Limit,
@@ -23,38 +28,42 @@ struct Consumer {
     received: Option<u32>,
     /// The count up to which the leader was last allowed to deliver.
     granted: u32,
-    /// Set when the connection has closed: the number of the first batch after its last one.
-    closed_before: Option<u64>,
+    /// Its connection has closed.
+    is_closed: bool,
 }
 
 impl Credits {
     pub(crate) fn add(&mut self, consumer: ConsumerId, share: &Share) {
         // Deliveries without acknowledgement use no prefetch.
         if !(share.no_ack && matches!(share.limit, Limit::Channel(_))) {
-            self.0.insert(
+            self.consumers.insert(
                 consumer,
-                Consumer { limit: share.limit.clone(), received: None, granted: 0, closed_before: None },
+                Consumer { limit: share.limit.clone(), received: None, granted: 0, is_closed: false },
             );
         }
     }
 
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
-        self.0.remove(&consumer);
+        self.consumers.remove(&consumer);
     }
 
     /// A connection has closed, and all its batches precede `next_batch`. Its consumers have no credit from now on. They stay known
     /// while a batch of the connection is pending, because a new leader would otherwise deliver to them without a limit.
     pub(crate) fn close_connection(&mut self, connection: u64, next_batch: u64, first_pending: u64) {
-        for (_, consumer) in self.0.iter_mut().filter(|(id, _)| id.connection == connection) {
-            consumer.closed_before = Some(next_batch);
+        let [first, last] = [0, u32::MAX].map(|local| ConsumerId { connection, local });
+        for (&id, consumer) in self.consumers.range_mut(first..=last) {
+            consumer.is_closed = true;
+            self.closed.push_back((next_batch, id));
         }
-        self.0.retain(|_, consumer| consumer.closed_before.is_none_or(|batch| batch > first_pending));
+        while let Some((_, id)) = self.closed.pop_front_if(|(batch, _)| *batch <= first_pending) {
+            self.consumers.remove(&id);
+        }
     }
 
     /// A session begins, in which the leader counts from zero. Returns the consumers.
     pub(crate) fn begin_session(&mut self) -> Vec<ConsumerId> {
-        self.0.values_mut().for_each(|consumer| consumer.received = None);
-        self.0.keys().copied().collect()
+        self.consumers.values_mut().for_each(|consumer| consumer.received = None);
+        self.consumers.keys().copied().collect()
     }
 
     /// The leader has delivered a message in this session. Returns whether the caller must renew the credit.
@@ -62,7 +71,7 @@ impl Credits {
     /// A client renews the credit of a link itself. A channel resumes its consumers only after one has found it full.
     #[inline]
     pub(crate) fn count(&mut self, consumer: ConsumerId) -> bool {
-        let Some(Consumer { limit, received: Some(received), granted, .. }) = self.0.get_mut(&consumer) else {
+        let Some(Consumer { limit, received: Some(received), granted, .. }) = self.consumers.get_mut(&consumer) else {
             return false;
         };
         *received = received.wrapping_add(1);
@@ -70,13 +79,13 @@ impl Credits {
     }
 
     /// The limit to tell the leader, if the consumer has one. `waiting` deliveries have arrived and have not used credit yet.
-    pub(crate) fn limit(&mut self, consumer: ConsumerId, waiting: usize) -> Option<u32> {
-        let consumer = self.0.get_mut(&consumer)?;
+    pub(crate) fn limit(&mut self, id: ConsumerId, waiting: usize) -> Option<u32> {
+        let consumer = self.consumers.get_mut(&id)?;
         let waiting = u32::try_from(waiting).unwrap_or(u32::MAX);
         let left = match &consumer.limit {
-            _ if consumer.closed_before.is_some() => 0,
+            _ if consumer.is_closed => 0,
             Limit::Link(credit) => credit.left().saturating_sub(waiting),
-            Limit::Channel(limiter) => limiter.room_after(waiting).min(MAX_CREDIT),
+            Limit::Channel(limiter) => limiter.room_after(id.local, waiting).min(MAX_CREDIT),
         };
         consumer.granted = consumer.received.get_or_insert(0).wrapping_add(left);
         Some(consumer.granted)
@@ -112,9 +121,10 @@ mod tests {
         let share = Share { limit: Limit::Channel(Arc::clone(&limiter)), no_ack: false };
         credits.add(CONSUMER, &share);
         assert_eq!(credits.limit(CONSUMER, 0), Some(2));
-        assert_eq!([(); 2].map(|()| share.take() && credits.count(CONSUMER)), [false, true]);
+        assert_eq!([(); 2].map(|()| share.take(1) && credits.count(CONSUMER)), [false, true]);
         assert_eq!(credits.limit(CONSUMER, 0), Some(2));
-        assert!(limiter.give_back(1));
+        limiter.give_back(1);
+        assert_eq!(limiter.take_parked(0), Some(CONSUMER.local));
         assert_eq!(credits.limit(CONSUMER, 0), Some(3));
     }
 }

@@ -1,4 +1,4 @@
-//! The leader's side of a session with another node: whose clients use the queues here, and what they are told.
+//! The leader's side of its sessions with forwarders: their connections, their batches and the events for them.
 
 use std::collections::BTreeSet;
 
@@ -11,27 +11,27 @@ use rustc_hash::FxHashMap;
 use crate::shard_connections::ShardConnections;
 use crate::turns::fails_with_lost_queue;
 
-/// So many refusals are remembered of each forwarder: more than can be on their way, and a megabyte at most.
+/// The rejections that are remembered per forwarder. This is more than can be in flight, and takes at most a megabyte.
 const MAX_REFUSED: usize = 32 * 1024;
 
-/// What is known of another node's clients.
+/// The session with one forwarder.
 #[derive(Debug, Default)]
 struct ForwardingNode {
     session: u64,
-    /// It is to begin another session: nothing counts that is said in this one.
+    /// The session has ended. Requests are ignored until the forwarder begins a new one.
     is_over: bool,
-    /// The run of the node.
+    /// The incarnation of the node.
     run: u64,
-    /// Of that run, the last batch that was taken.
+    /// The last batch of that incarnation that was accepted.
     last: u64,
-    /// The last batch of this session. What is open beyond it is said again, before anything new is.
+    /// The last batch of this session. The forwarder repeats its later pending batches before it sends new ones.
     heard: u64,
     connections: BTreeSet<u64>,
-    /// Of the run, what was refused last: batch and publish. The news may be lost with a link, and the batch is then said again.
+    /// The latest rejections of the incarnation, as batch and publish. If their events are lost, the forwarder repeats the batch.
     refused: BTreeSet<(u64, u64)>,
-    /// What is to be said to it at the end of this turn.
+    /// The events of this turn.
     news: Vec<(u64, Event)>,
-    /// Batches that are done: said last, when all that came of them was said.
+    /// The completions of this turn's batches. They are sent after all other events.
     done: Vec<(u64, Event)>,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct ForwardedBatch {
 }
 
 impl ForwardedClients {
-    /// Says something to a connection of a forwarder, at the end of the turn.
+    /// Queues an event for a forwarder's connection until the next flush.
     pub(crate) fn tell(&mut self, forwarder: MemberId, connection: u64, event: Event) {
         if let Some(forwarder) = self.0.get_mut(&forwarder) {
             if let Event::Rejected { number, publish, .. } = event {
@@ -61,15 +61,15 @@ impl ForwardedClients {
         }
     }
 
-    /// Refuses a publish of a batch, also if its connection has not said anything in this session yet: it will say the batch again. The node's next
-    /// run numbers its batches anew, and hears nothing of it.
+    /// Rejects a publish, even if its batch has not been repeated in this session yet. A later incarnation of the node restarts its batch
+    /// numbers, and is not notified.
     pub(crate) fn refuse(&mut self, forwarder: MemberId, run: u64, batch: &Batch, publish: u64) {
         if self.0.get(&forwarder).is_some_and(|forwarder| forwarder.run == run) {
             self.tell(forwarder, batch.connection, Event::Rejected { shard: 0, number: batch.number, publish });
         }
     }
 
-    /// A batch that was carried out before is said again: what of it was refused is refused once more.
+    /// Repeats the rejections of a batch that the forwarder has repeated.
     pub(crate) fn refuse_again(&mut self, batch: &ForwardedBatch) {
         let Some(forwarder) = self.0.get_mut(&batch.from) else { return };
         let (connection, number) = (batch.batch.connection, batch.batch.number);
@@ -77,13 +77,13 @@ impl ForwardedClients {
         forwarder.news.extend(refused.map(|&(_, publish)| (connection, Event::Rejected { shard: 0, number, publish })));
     }
 
-    /// Whether a batch of an earlier session is still to come again in this one: its questions are answered then, and only once. What a node asked before
-    /// it died does not come again.
+    /// Whether a batch of an earlier session will be repeated in this one, and must be answered only then. The batches of an earlier
+    /// incarnation are never repeated.
     pub(crate) fn will_repeat(&self, forwarder: MemberId, run: u64, number: u64) -> bool {
         self.0.get(&forwarder).is_some_and(|forwarder| forwarder.run == run && forwarder.heard < number)
     }
 
-    /// Says, behind everything else of this turn, that a batch is done: to the run of the node that sent it, as the next one numbers its own anew.
+    /// Reports a batch as done, after the other events of this turn. Only the incarnation that sent it is notified.
     pub(crate) fn tell_done(&mut self, forwarder: MemberId, run: u64, connection: u64, number: u64) {
         let asked = |forwarder: &&mut ForwardingNode| forwarder.run == run && forwarder.heard >= number;
         if let Some(forwarder) = self.0.get_mut(&forwarder).filter(asked) {
@@ -91,7 +91,7 @@ impl ForwardedClients {
         }
     }
 
-    /// Sends what was gathered. `shard` is what the forwarders call it.
+    /// Sends the queued events. `shard` is the index by which the forwarders address this shard.
     pub(crate) fn flush(&mut self, cluster: &Cluster, shard: u32) {
         for (member, forwarder) in &mut self.0 {
             forwarder.news.append(&mut forwarder.done);
@@ -102,8 +102,7 @@ impl ForwardedClients {
         }
     }
 
-    /// There is a new link to a node. Something may have been lost with the old one, and what comes now must not overtake it: the node says all
-    /// again, in another session.
+    /// Ends the session of a node that has reconnected. Requests may have been lost, and later ones must not overtake them.
     pub(crate) fn await_hello(&mut self, member: MemberId) {
         if let Some(forwarder) = self.0.get_mut(&member) {
             forwarder.is_over = true;
@@ -114,14 +113,13 @@ impl ForwardedClients {
         self.0.is_empty()
     }
 
-    /// Refuses what is published to queues that are not there, if somebody wants to know: they may have gone with an earlier run of this node, and
-    /// nobody has the message.
-    pub(crate) fn refuse_lost(&mut self, batch: &ForwardedBatch, is_there: impl Fn(QueueId) -> bool) {
+    /// Rejects confirmed publishes whose queues do not exist. They may have been lost with an earlier incarnation of this node.
+    pub(crate) fn refuse_lost(&mut self, batch: &ForwardedBatch, exists: impl Fn(QueueId) -> bool) {
         let ForwardedBatch { from, batch, .. } = batch;
         for op in &batch.ops {
             if let Op::Enqueue(Enqueue { targets, publish, .. }) = op
                 && fails_with_lost_queue(*publish)
-                && !targets.as_slice().iter().any(|queue| is_there(*queue))
+                && !targets.as_slice().iter().any(|queue| exists(*queue))
             {
                 let (number, publish) = (batch.number, *publish);
                 self.tell(*from, batch.connection, Event::Rejected { shard: 0, number, publish });
@@ -129,7 +127,7 @@ impl ForwardedClients {
         }
     }
 
-    /// Whether a batch was taken before, and is said again because the answer may be lost.
+    /// Whether a batch was accepted before, and is repeated because its completion may have been lost.
     pub(crate) fn is_repeated(&mut self, batch: &ForwardedBatch) -> bool {
         let Some(forwarder) = self.0.get_mut(&batch.from) else { return false };
         let is_repeated = batch.batch.number <= forwarder.last;
@@ -138,7 +136,7 @@ impl ForwardedClients {
     }
 }
 
-/// Takes what a forwarder asks, as far as that does not depend on what kind of shard this is. Returns a batch that is to be carried out.
+/// Handles the part of a forwarder's request that is common to all kinds of shards. Returns a batch that the caller must apply.
 pub(crate) fn take(
     from: MemberId,
     session: u64,
@@ -151,7 +149,7 @@ pub(crate) fn take(
         tracing::debug!(?from, session, holdings = holdings.len(), "forwarding session opened by another node");
         let forwarder = peers.forwarders.0.entry(from).or_default();
         if forwarder.run == run && session < forwarder.session {
-            // It was on its way over a link that another has replaced.
+            // It was in flight on a connection that has been replaced.
             return None;
         }
         let (last, refused) = match forwarder.run == run {
@@ -177,15 +175,17 @@ pub(crate) fn take(
             peers.set_credit(consumer, limit);
         }
         for holding in holdings {
-            peers.consumes(holding.consumer, holding.queue);
+            if holding.spec.is_some() {
+                peers.set_remote_consumer(holding.consumer, Some(holding.queue));
+            }
             if !shard.adopt(&holding) && holding.spec.is_some() {
-                // Its queue went while nobody was told.
+                // Its queue was deleted between the sessions.
                 effects.push(Effect::CancelConsumer { consumer: holding.consumer });
             }
         }
         return None;
     }
-    // What is left of an earlier session was said again in this one.
+    // A late request of an earlier session is ignored, because the current session repeats it.
     let forwarder =
         peers.forwarders.0.get(&from).filter(|forwarder| forwarder.session == session && !forwarder.is_over)?;
     let run = forwarder.run;
@@ -196,8 +196,10 @@ pub(crate) fn take(
                 forwarder.heard = batch.number;
             }
             for op in &batch.ops {
-                if let Op::Attach { queue, consumer, .. } = op {
-                    peers.consumes(*consumer, *queue);
+                match *op {
+                    Op::Attach { queue, consumer, .. } => peers.set_remote_consumer(consumer, Some(queue)),
+                    Op::Detach { consumer, .. } => peers.set_remote_consumer(consumer, None),
+                    _ => {}
                 }
             }
             return Some(ForwardedBatch { from, run, batch });
@@ -212,17 +214,13 @@ pub(crate) fn take(
             }
             peers.unregister(connection);
         }
-        Request::Taken { connection, bytes } => {
-            for resume in peers.taken(connection, bytes) {
-                shard.execute(connection, resume, peers, effects);
-            }
-        }
+        Request::Taken { connection, bytes } => peers.taken(connection, bytes, shard, effects),
         Request::Hello { .. } => unreachable!("the request was handled above"),
     }
     None
 }
 
-/// A forwarder is gone for good, or its clients have another leader: what is out with them goes back.
+/// Forgets a forwarder that is down or has another leader, and requeues the deliveries of its clients.
 pub(crate) fn dismiss(from: MemberId, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
     suspend(from, shard, peers, effects);
     peers.forwarders.0.remove(&from);

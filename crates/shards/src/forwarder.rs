@@ -1,9 +1,9 @@
-//! The forwarder's side of a session with the leader of a shard: keeps what this node's clients asked and what they hold, so that the next leader can
-//! be told.
+//! The forwarder's side of a session with the leader of a shard. It keeps the requests and the unacknowledged deliveries of this node's
+//! clients, so that it can report them to the next leader.
 //!
-//! A batch is kept until it is done. When there is another leader, or the link was gone, everything is said again: first what is out
-//! with whom (also what is named by settlements that are not done: else it would be handed out before they come), then the batches,
-//! without the questions that were answered.
+//! A batch is kept until it is done. After a change of leader or a new inter-node connection, a new session begins. The forwarder first
+//! sends the holdings. They include the messages of pending settlements, which the leader would otherwise deliver again. It then repeats
+//! the batches, without the requests that were answered.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -13,42 +13,52 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::MemberId;
-use inboxes::{ConnectionHandle, Connections, Event, FeatureLevel, Limit, NodeMessage, Request, Share, encode_batch};
+use inboxes::{
+    ConnectionHandle, Connections, Event, FeatureLevel, Limit, NodeMessage, Request, Share, Waiter, encode_batch,
+};
 use queue::{
-    Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Sequence,
-    Token,
+    Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Token,
 };
 use replication::Cluster;
 use rustc_hash::FxHashMap;
 
 use crate::credits::Credits;
+use crate::sequence_set::SequenceSet;
 use crate::shard_connections::ShardConnections;
 
-/// The leader hears of bytes that a socket has taken when they are so many: it holds deliveries back at four times that.
+/// The least cost of deliveries that is reported to the leader as taken. It is well below what the leader needs to resume consumers.
 const TAKEN_BYTES: usize = ConnectionHandle::OUTSTANDING_HIGH / 8;
 
 /// A batch that is not done.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingBatch {
-    /// Its number within this node's run; the connection's own is in the batch.
+    /// Its number within this node's incarnation. The batch itself has the connection's number.
     pub(crate) number: u64,
     pub(crate) batch: Arc<Batch>,
 }
 
-/// What a consumer or holder has of a queue.
+/// The state of a consumer or holder in one queue.
 #[derive(Clone, Debug, Default)]
 struct Held {
     spec: Option<ConsumerSpec>,
-    /// Its place among all consumers of the queue.
+    /// Its position in the order in which consumers attached to the queue.
     arrival: u64,
-    sequences: BTreeSet<u64>,
+    sequences: SequenceSet,
 }
 
-/// A question that was not answered, if the answer says what somebody holds.
+/// The deliveries to a connection that were not reported to the leader as taken. The leader stops when they fill its window.
+#[derive(Clone, Copy, Debug, Default)]
+struct Unreported {
+    cost: usize,
+    /// The position of the last one in the connection's delivery window.
+    position: u64,
+}
+
+/// An unanswered request, with the details that are needed if its reply changes the holdings.
 #[derive(Clone, Copy, Debug)]
 enum Asked {
     Attach(ConsumerId, QueueId, ConsumerSpec),
-    /// Whether what is out with it goes back.
+    /// The flag says whether its deliveries are requeued.
     Detach(ConsumerId, QueueId, bool),
     Get(ConsumerId, QueueId, bool),
     Pick(ConsumerId, QueueId),
@@ -70,9 +80,9 @@ struct Probe {
 /// The forwarder of a shard.
 pub(crate) struct Forwarder {
     cluster: Arc<Cluster>,
-    /// What this node's connections call the shard.
+    /// The shard's index on this node.
     shard: u32,
-    /// What the leader calls it.
+    /// The shard's index on the leader.
     address: u32,
     leader: Option<MemberId>,
     session: u64,
@@ -83,16 +93,18 @@ pub(crate) struct Forwarder {
     /// No leader has seen batches from this number on.
     unseen: u64,
     kept: VecDeque<PendingBatch>,
-    /// By connection and token, with the number of the batch: a channel uses its token again for its next question.
+    /// By connection and token, with the number of the batch: a channel reuses its token for its next request.
     asked: FxHashMap<(u64, Token), (u64, Asked)>,
     held: BTreeMap<(ConsumerId, QueueId), Held>,
-    /// The leader was told that they are gone, and has not said that this is done. What still comes for them goes back there, and may be with others.
+    /// Consumers whose detachment was sent and is not done. The leader requeues their late deliveries, so these are not recorded as held.
     leaving: BTreeSet<(ConsumerId, QueueId)>,
-    /// Bytes that were taken and that the leader has not heard of.
-    taken: FxHashMap<u64, usize>,
-    /// Deliveries beyond the limit that a whole channel has.
+    /// By connection.
+    unreported: FxHashMap<u64, Unreported>,
+    /// The connections that have sent a resume in this turn, and so may have room in their window.
+    resumed: Vec<u64>,
+    /// Deliveries that exceed their consumer's link credit or shared prefetch, and wait for it.
     beyond: BTreeMap<ConsumerId, VecDeque<Delivery>>,
-    /// Who got one of these last.
+    /// The consumer that last received one of these.
     served: ConsumerId,
     credits: Credits,
 }
@@ -113,7 +125,8 @@ impl Forwarder {
             asked: FxHashMap::default(),
             held: BTreeMap::new(),
             leaving: BTreeSet::new(),
-            taken: FxHashMap::default(),
+            unreported: FxHashMap::default(),
+            resumed: Vec::new(),
             beyond: BTreeMap::new(),
             credits: Credits::default(),
             served: ConsumerId { connection: 0, local: 0 },
@@ -145,7 +158,7 @@ impl Forwarder {
         self.next
     }
 
-    /// Takes a batch in.
+    /// Keeps a batch until it is done.
     pub(crate) fn keep(&mut self, batch: Batch) {
         for op in &batch.ops {
             let asked = match op {
@@ -169,13 +182,13 @@ impl Forwarder {
         self.next += 1;
     }
 
-    /// Whether an op is still to be carried out: it is no question, or one without an answer.
+    /// Whether an op must still be applied: it has no reply, or its reply has not arrived.
     pub(crate) fn is_open(&self, number: u64, connection: u64, op: &Op) -> bool {
         let asked = |token| self.asked.get(&(connection, token)).is_some_and(|(asked, _)| *asked == number);
         token_of(op).is_none_or(asked)
     }
 
-    /// Questions of a batch were answered.
+    /// Records that these ops of a batch were answered.
     pub(crate) fn answered(&mut self, number: u64, connection: u64, ops: &[Op]) {
         for token in ops.iter().filter_map(token_of) {
             let key = (connection, token);
@@ -185,7 +198,7 @@ impl Forwarder {
         }
     }
 
-    /// A batch is done. Answers it, once.
+    /// Removes a batch that is done. Returns `None` if it was removed before.
     pub(crate) fn done(&mut self, number: u64) -> Option<Arc<Batch>> {
         let at = self.kept.binary_search_by_key(&number, |kept| kept.number).ok()?;
         let batch = self.kept.remove(at)?.batch;
@@ -203,7 +216,7 @@ impl Forwarder {
         Some(batch)
     }
 
-    /// A consumer is gone from its queue. Until then the next leader is told of it: a queue may go with it.
+    /// A consumer was detached. Until then it is reported to the next leader, because its end may delete an auto-delete queue.
     fn detached(&mut self, consumer: ConsumerId, queue: QueueId, requeue: bool) {
         self.credits.remove(consumer);
         if requeue {
@@ -219,14 +232,14 @@ impl Forwarder {
 
     // ---- sessions -----------------------------------------------------------------------------------------------------
 
-    /// Another node has the queues from now on, or the link to the leader is new: everything is said again.
+    /// Begins a new session, because the leader has changed or the connection to it is new.
     pub(crate) fn connect(&mut self, leader: Option<MemberId>, peers: &mut ShardConnections) {
         if let Some(probe) = self.probe.take() {
             self.deliver_settled(probe.withheld, peers);
         }
         self.leader = leader;
         (self.session, self.since) = (self.cluster.next_session(), self.cluster.now());
-        self.taken.clear();
+        self.unreported.clear();
         tracing::debug!(
             shard = self.address,
             ?leader,
@@ -267,30 +280,29 @@ impl Forwarder {
         });
     }
 
-    /// What is out with whom, as the next leader is to know it.
+    /// The consumers and their unacknowledged deliveries, for the next leader.
     pub(crate) fn holdings(&self) -> Vec<Holding> {
         let mut all = self.held.clone();
         for op in self.kept.iter().flat_map(|kept| &kept.batch.ops) {
-            // What goes back to the queue need not be claimed: it is as good as there.
+            // A requeued message is not claimed, so the next leader considers it ready.
             if let Op::Settle { queue, consumer, sequences, outcome: Outcome::Ack | Outcome::Discard } = op
                 && !sequences.is_empty()
             {
-                let claimed = sequences.iter().map(|sequence| sequence.0);
-                all.entry((*consumer, *queue)).or_default().sequences.extend(claimed);
+                all.entry((*consumer, *queue)).or_default().sequences.extend(sequences.iter());
             }
         }
         let holding = |((consumer, queue), Held { spec, arrival, sequences })| {
-            let held: Intervals = sequences.into_iter().map(Sequence).collect();
+            let held: Intervals = sequences.iter().collect();
             Holding { queue, consumer, spec, arrival, held }
         };
         all.into_iter().map(holding).collect()
     }
 
-    /// What went back to its queue is as good as there for the next leader, and somebody may have it by now, even the same consumer: that it went back
-    /// is not said again. Of a message that failed, the failure is not counted if the last leader had no time to log it.
+    /// Removes the requeues that a leader may have applied. Their messages may have been delivered again, even to the same consumer, so
+    /// they must not be repeated. A failed delivery is not counted if the last leader did not log it.
     fn forget_returns(&mut self) {
         let goes_back = |op: &Op| matches!(op, Op::Settle { outcome: Outcome::Requeue | Outcome::Fail, .. });
-        // What no leader has seen did not happen yet.
+        // A batch that no leader has seen has not requeued anything yet.
         let seen = self.kept.iter_mut().take_while(|kept| kept.number < self.unseen);
         for kept in seen.filter(|kept| kept.batch.ops.iter().any(goes_back)) {
             let Batch { connection, number, urgent, ref ops, ref buffers } = *kept.batch;
@@ -299,17 +311,18 @@ impl Forwarder {
         }
     }
 
-    /// This node led, and knows from the queues themselves what its clients hold. It has not looked at their batches from `unseen` on.
+    /// This node has stopped leading, and takes the holdings from its queues. It has not applied the batches from `unseen` on.
     pub(crate) fn take_over(&mut self, holdings: Vec<Holding>, unseen: u64) {
         self.unseen = self.unseen.max(unseen);
         let entry = |holding: Holding| {
-            let sequences = holding.held.iter().map(|sequence| sequence.0).collect();
+            let mut sequences = SequenceSet::default();
+            sequences.extend(holding.held.iter());
             ((holding.consumer, holding.queue), Held { spec: holding.spec, arrival: holding.arrival, sequences })
         };
         self.held = holdings.into_iter().map(entry).collect();
     }
 
-    /// This node leads from now on: the queues themselves know what its clients hold.
+    /// This node has become the leader. Returns the holdings, which its queues track from now on.
     pub(crate) fn hand_over(&mut self, peers: &ShardConnections) -> Vec<Holding> {
         self.forget_returns();
         self.withdraw_abandoned(peers);
@@ -321,7 +334,7 @@ impl Forwarder {
         holdings
     }
 
-    /// Sends what was taken in since.
+    /// Sends the batches from this number on. Returns the number of the next batch.
     pub(crate) fn send_from(&mut self, number: u64) -> u64 {
         if let Some(leader) = self.leader {
             for kept in self.kept_from(number) {
@@ -364,25 +377,25 @@ impl Forwarder {
         self.cluster.tell(leader, NodeMessage::ToLeader { shard, session, request }.encode());
     }
 
-    /// A connection is gone; its batches were taken in before.
+    /// A connection has ended. All its batches precede this call.
     pub(crate) fn end(&mut self, connection: u64) {
-        self.taken.remove(&connection);
+        self.unreported.remove(&connection);
         let first_pending = self.kept.front().map_or(self.next, |pending| pending.number);
         self.credits.close_connection(connection, self.next, first_pending);
-        self.beyond.retain(|consumer, _| consumer.connection != connection);
+        let [first, last] = [0, u32::MAX].map(|local| ConsumerId { connection, local });
+        self.beyond.extract_if(first..=last, |_, _| true).for_each(drop);
         if let Some(leader) = self.leader {
             self.say(leader, Request::Ended { connection });
         }
     }
 
-    /// Notes what a batch changes of what clients hold.
+    /// Applies a batch that is being sent to the holdings.
     fn track(&mut self, batch: &Batch) {
-        let mut resumed = false;
         for op in &batch.ops {
             match op {
                 Op::Settle { queue, consumer, sequences, .. } => {
                     if let Some(held) = self.held.get_mut(&(*consumer, *queue)) {
-                        sequences.iter().for_each(|sequence| _ = held.sequences.remove(&sequence.0));
+                        sequences.iter().for_each(|sequence| held.sequences.remove(sequence));
                         if held.spec.is_none() && held.sequences.is_empty() {
                             self.held.remove(&(*consumer, *queue));
                         }
@@ -402,16 +415,15 @@ impl Forwarder {
                         self.leaving.insert(*key);
                     }
                 }
-                Op::Resume { .. } => resumed = true,
+                Op::Resume { .. } if self.resumed.last() != Some(&batch.connection) => {
+                    self.resumed.push(batch.connection)
+                }
                 _ => {}
             }
         }
-        if resumed {
-            self.tell_taken(batch.connection);
-        }
     }
 
-    // ---- what the leader says ---------------------------------------------------------------------------------------------
+    // ---- events from the leader -------------------------------------------------------------------------------------------
 
     /// Returns the events that may take effect now. See [`Probe`].
     fn withhold_after_pause(&mut self, mut events: Vec<(u64, Event)>) -> Vec<(u64, Event)> {
@@ -429,7 +441,7 @@ impl Forwarder {
         self.probe.take_if(|_| is_answered).map(|probe| probe.withheld).unwrap_or_default()
     }
 
-    /// Passes on what the leader says to connections of this node.
+    /// Passes the leader's events on to the connections of this node.
     pub(crate) fn hear(
         &mut self,
         from: MemberId,
@@ -460,11 +472,13 @@ impl Forwarder {
                     }
                 }
                 Event::Reply { token, reply } => {
-                    // One that comes again was given before the leader changed.
+                    // A new leader may repeat a reply, which is ignored.
                     if let Some((_, asked)) = self.asked.remove(&(connection, token)) {
                         self.learn(asked, &reply);
-                        if let Asked::Detach(consumer, _, false) = asked {
-                            self.return_late(consumer, peers);
+                        match asked {
+                            Asked::Attach(..) => self.wait_for_new_consumer(connection, peers),
+                            Asked::Detach(consumer, _, false) => self.return_late(consumer, peers),
+                            _ => {}
                         }
                         peers.send(connection, Event::Reply { token, reply });
                     }
@@ -478,11 +492,12 @@ impl Forwarder {
                 }
                 Event::Cancelled { consumer } => {
                     let id = ConsumerId { connection, local: consumer };
-                    // What it holds stays with its channel.
-                    for (_, held) in self.held.range_mut((id, QueueId(0))..=(id, QueueId(u64::MAX))) {
+                    // Its unsettled deliveries stay with its channel.
+                    let ended = self.held.extract_if((id, QueueId(0))..=(id, QueueId(u64::MAX)), |_, held| {
                         held.spec = None;
-                    }
-                    self.held.retain(|(holder, _), held| *holder != id || !held.sequences.is_empty());
+                        held.sequences.is_empty()
+                    });
+                    ended.for_each(drop);
                     peers.send(connection, Event::Cancelled { consumer });
                 }
                 Event::Activity { .. } => peers.send(connection, event),
@@ -490,19 +505,19 @@ impl Forwarder {
             }
         }
         for connection in delivered {
-            self.look_at_socket(connection, peers);
+            self.report_taken(connection, peers);
         }
         if !renewals.is_empty() {
             self.keep_own(renewals);
         }
     }
 
-    /// Takes in a batch that belongs to no client.
+    /// Keeps a batch that belongs to no client.
     fn keep_own(&mut self, ops: Vec<Op>) {
         self.keep(Batch { connection: Connections::reserved_id(self.cluster.incarnation()), ops, ..Batch::default() });
     }
 
-    /// Of what the leader said in an earlier session, deliveries that need no acknowledgement count: they have left their queues, and do not come again.
+    /// Passes on the deliveries without acknowledgement among the events of an earlier session. They have left their queues and are not repeated.
     fn deliver_settled(&mut self, events: Vec<(u64, Event)>, peers: &mut ShardConnections) {
         for (_, event) in events {
             if let Event::Deliver(delivery) = event
@@ -514,7 +529,7 @@ impl Forwarder {
         }
     }
 
-    /// What an answer says of what somebody holds.
+    /// Applies a reply to the holdings.
     fn learn(&mut self, asked: Asked, reply: &Reply) {
         match (asked, reply) {
             (Asked::Attach(consumer, queue, spec), Reply::Attached { arrival }) => {
@@ -522,10 +537,10 @@ impl Forwarder {
                 (held.spec, held.arrival) = (Some(spec), *arrival);
             }
             (Asked::Get(holder, queue, false), Reply::Get(Some(got))) if !self.leaving.contains(&(holder, queue)) => {
-                self.held.entry((holder, queue)).or_default().sequences.insert(got.sequence.0);
+                self.held.entry((holder, queue)).or_default().sequences.insert(got.sequence);
             }
             (Asked::Pick(mover, queue), Reply::Picked(picked)) => {
-                self.held.entry((mover, queue)).or_default().sequences.extend(picked.iter().map(|sequence| sequence.0));
+                self.held.entry((mover, queue)).or_default().sequences.extend(picked.iter());
             }
             (Asked::Detach(consumer, queue, requeue), _) => self.detached(consumer, queue, requeue),
             _ => {}
@@ -538,14 +553,13 @@ impl Forwarder {
             && !self.leaving.contains(&(consumer, delivery.queue))
             && !held.spec.is_some_and(|spec| spec.no_ack)
         {
-            held.sequences.insert(delivery.sequence.0);
+            held.sequences.insert(delivery.sequence);
         }
-        let cost = delivery.message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
-        *self.taken.entry(connection).or_default() += cost;
-        if let Some(handle) = peers.local_handle(connection) {
-            handle.outstanding.fetch_add(cost, Ordering::Relaxed);
-        }
-        let is_beyond = self.beyond.contains_key(&consumer) || peers.share(consumer).is_some_and(|share| !share.take());
+        let unreported = self.unreported.entry(connection).or_default();
+        unreported.cost += delivery.message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
+        unreported.position = peers.reserve_forwarded(consumer, delivery.message.len());
+        let is_beyond = self.beyond.contains_key(&consumer)
+            || peers.share(consumer).is_some_and(|share| !share.take(consumer.local));
         if is_beyond {
             self.beyond.entry(consumer).or_default().push_back(delivery);
         } else {
@@ -570,21 +584,24 @@ impl Forwarder {
         let unseen = self.beyond.remove(&consumer)?;
         if let Some(handle) = peers.local_handle(consumer.connection) {
             let cost = unseen.iter().map(|it| it.message.len() + ConnectionHandle::DELIVERY_OVERHEAD).sum();
-            handle.outstanding.fetch_sub(cost, Ordering::SeqCst);
+            handle.release(cost);
         }
         let sequences = unseen.iter().map(|delivery| delivery.sequence).collect();
         Some(Op::Settle { queue: unseen.front()?.queue, consumer, outcome: Outcome::Requeue, sequences })
     }
 
-    /// A channel's limit leaves room again for what waited beyond it: its consumers get that in turn.
+    /// Ends a turn: uses the room that connections have made in their delivery windows and shared prefetches.
     pub(crate) fn go_on(&mut self, peers: &mut ShardConnections) {
+        while let Some(connection) = self.resumed.pop() {
+            self.report_taken(connection, peers);
+        }
         let mut is_going_on = !self.beyond.is_empty();
         while std::mem::take(&mut is_going_on) {
             let later = self.beyond.range((Bound::Excluded(self.served), Bound::Unbounded));
             let in_turn: Vec<ConsumerId> =
                 later.chain(self.beyond.range(..=self.served)).map(|(&consumer, _)| consumer).collect();
             for consumer in in_turn {
-                if peers.share(consumer).is_none_or(Share::take) {
+                if peers.share(consumer).is_none_or(|share| share.take(consumer.local)) {
                     self.pass_on(consumer, 1, peers);
                     (self.served, is_going_on) = (consumer, true);
                 }
@@ -603,27 +620,27 @@ impl Forwarder {
         }
     }
 
-    /// The leader holds deliveries back while too much of them is on its way: it is told of what the socket has taken, unless too much waits
-    /// here already. Then the connection says when it has drained, by resuming its consumers.
-    fn look_at_socket(&mut self, connection: u64, peers: &ShardConnections) {
-        if self.taken.get(&connection).is_none_or(|&taken| taken < TAKEN_BYTES) {
+    /// Lets the leader send more deliveries to a connection, if its window has room for the consumer of the last one. Otherwise the
+    /// shard waits in that consumer's place. The leader serves the connection's consumers evenly, so one position stands for all.
+    fn report_taken(&mut self, connection: u64, peers: &mut ShardConnections) {
+        let Some(&Unreported { cost, position }) = self.unreported.get(&connection).filter(|it| it.cost >= TAKEN_BYTES)
+        else {
             return;
+        };
+        if peers.local_handle(connection).is_some_and(|handle| !handle.has_room(position)) {
+            return peers.park(connection, Waiter::Shard(self.shard), position);
         }
-        if let Some(handle) = peers.local_handle(connection)
-            && handle.outstanding.load(Ordering::Relaxed) >= ConnectionHandle::OUTSTANDING_HIGH
-        {
-            handle.parked.store(true, Ordering::SeqCst);
-            // It may have drained just before the flag went up.
-            if handle.outstanding.load(Ordering::SeqCst) >= ConnectionHandle::OUTSTANDING_LOW {
-                return;
-            }
+        self.unreported.remove(&connection);
+        if let Some(leader) = self.leader {
+            self.say(leader, Request::Taken { connection, bytes: cost as u64 });
         }
-        self.tell_taken(connection);
     }
 
-    fn tell_taken(&mut self, connection: u64) {
-        if let (Some(bytes), Some(leader)) = (self.taken.remove(&connection), self.leader) {
-            self.say(leader, Request::Taken { connection, bytes: bytes as u64 });
+    /// A new consumer has received nothing yet, so the shard waits at its position instead of that of the last delivery.
+    fn wait_for_new_consumer(&mut self, connection: u64, peers: &mut ShardConnections) {
+        if let Some((unreported, handle)) = self.unreported.get_mut(&connection).zip(peers.local_handle(connection)) {
+            unreported.position = handle.position(0);
+            self.report_taken(connection, peers);
         }
     }
 
@@ -654,11 +671,12 @@ impl Forwarder {
         self.probe = None;
         self.leaving.clear();
         self.beyond.clear();
-        self.taken.clear();
+        self.unreported.clear();
     }
 }
 
-/// What is beyond a limit when its consumer ends goes back: nobody has seen it. But what needs no acknowledgement is not in its queue any more.
+/// Requeues the deliveries that wait beyond the limit of a consumer that the batch cancels. Those without acknowledgement have left their
+/// queue, so they are passed on instead.
 pub(crate) fn return_unseen(forwarder: &mut Forwarder, batch: &mut Batch, peers: &mut ShardConnections) {
     if forwarder.beyond.is_empty() {
         return;
@@ -679,7 +697,7 @@ pub(crate) fn return_unseen(forwarder: &mut Forwarder, batch: &mut Batch, peers:
     }
 }
 
-/// What an op's answer is known by.
+/// The token of an op's reply.
 fn token_of(op: &Op) -> Option<Token> {
     match op {
         Op::Declared { token, .. } | Op::Count { token, .. } | Op::Get { token, .. } | Op::Pick { token, .. } => {

@@ -40,6 +40,7 @@ pub mod replica_snapshot;
 mod routes;
 mod routing_keys;
 mod scrubber;
+mod sequence_set;
 mod shard_connections;
 mod shards;
 mod staging;

@@ -1,11 +1,11 @@
-//! The connections that a shard deals with: what is on its way to each, and whether it can take more.
+//! The connections that a shard serves: the events for each, and whether it can take more deliveries.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cluster::MemberId;
-use inboxes::{ConnectionHandle, Event, Limit, Share};
-use queue::{Admission, Chunk, ConsumerId, Effect, LoadedMessage, Op, QueueId, SpilledMessage};
+use inboxes::{ConnectionHandle, Event, Limit, Share, Waiter};
+use queue::{Admission, Chunk, ConsumerId, Effect, LoadedMessage, Op, QueueId, Shard, SpilledMessage};
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
 
@@ -13,7 +13,10 @@ use crate::disk::Disk;
 use crate::forwarded_clients::ForwardedClients;
 use crate::shards::Shards;
 
-/// The connections that a shard deals with.
+/// The window positions that a connection may keep beyond twice the number of its consumers. The surplus belongs to ended consumers.
+const SPARE_POSITIONS: usize = 16;
+
+/// The connections that a shard serves.
 pub(crate) struct ShardConnections {
     connections: FxHashMap<u64, Peer>,
     /// Connections that have something in `outgoing`, each once.
@@ -24,46 +27,72 @@ pub(crate) struct ShardConnections {
     pub(crate) forwarders: ForwardedClients,
     /// The last message that was admitted was for a consumer with a shared limit.
     is_shared: bool,
-    /// The task that makes this turn has time to take to the sockets what comes of it.
+    /// The thread that runs this turn also writes the resulting output to the sockets.
     pub(crate) is_inline: bool,
 }
 
 struct Peer {
     handle: Arc<ConnectionHandle>,
+    /// The events of this turn.
     outgoing: Vec<Event>,
-    /// Limits that consumers share with the others of their channels.
+    /// The link credit or shared prefetch of consumers.
     shares: FxHashMap<u32, Share>,
-    /// It is on another node.
-    away: Option<Box<Away>>,
+    /// By consumer, the position in the delivery window at which its last delivery ended. A missing entry counts as zero.
+    window_ends: FxHashMap<u32, u64>,
+    /// Set if the connection is on another node.
+    remote: Option<Box<Remote>>,
 }
 
-/// What is known of a connection on another node. Its handle here only counts what is on its way.
-struct Away {
+impl Peer {
+    fn new(handle: Arc<ConnectionHandle>, remote: Option<Box<Remote>>) -> Self {
+        Self { handle, outgoing: Vec::new(), shares: FxHashMap::default(), window_ends: FxHashMap::default(), remote }
+    }
+
+    /// The position of a consumer's next delivery.
+    #[inline]
+    fn position(&self, consumer: u32) -> u64 {
+        if self.handle.consumers() <= 1 {
+            return 0;
+        }
+        self.handle.position(self.window_ends.get(&consumer).copied().unwrap_or(0))
+    }
+
+    #[inline]
+    fn reserve(&mut self, consumer: u32, position: u64, bytes: usize) {
+        let (end, consumers) = (self.handle.reserve(position, bytes), self.handle.consumers());
+        if consumers > 1
+            && self.window_ends.insert(consumer, end).is_none()
+            && self.window_ends.len() > 2 * consumers + SPARE_POSITIONS
+        {
+            // The shard does not report which consumers have ended. The others lose their lead, which is harmless.
+            self.window_ends = FxHashMap::default();
+        }
+    }
+}
+
+/// A connection on another node. Its handle here is the window of the deliveries that its forwarder has not reported as taken.
+struct Remote {
     node: MemberId,
+    /// The queues of its consumers.
     consumers: FxHashMap<u32, QueueId>,
-    /// Consumers that were turned away since the last time they were resumed.
-    parked: Vec<u32>,
 }
 
 impl Admission for ShardConnections {
     #[inline]
     fn admit(&mut self, consumer: ConsumerId, bytes: usize) -> bool {
-        let Some(peer) = self.connections.get(&consumer.connection) else { return false };
+        let Some(peer) = self.connections.get_mut(&consumer.connection) else { return false };
+        let position = peer.position(consumer.local);
+        if !peer.handle.has_room(position) {
+            self.park(consumer.connection, Waiter::Consumer(consumer.local), position);
+            return false;
+        }
         let share = if peer.shares.is_empty() { None } else { peer.shares.get(&consumer.local) };
-        if share.is_some_and(|share| !share.take()) {
+        if share.is_some_and(|share| !share.take(consumer.local)) {
             return false;
         }
         self.is_shared = share.is_some_and(Share::is_shared);
-        if peer.handle.reserve(bytes) {
-            return true;
-        }
-        if let Some(share) = share {
-            share.give_back();
-        }
-        if let Some(away) = self.connections.get_mut(&consumer.connection).and_then(|peer| peer.away.as_mut()) {
-            away.parked.push(consumer.local);
-        }
-        false
+        peer.reserve(consumer.local, position, bytes);
+        true
     }
 
     fn is_others_turn(&self) -> bool {
@@ -96,64 +125,98 @@ impl ShardConnections {
     }
 
     pub(crate) fn register(&mut self, handle: Arc<ConnectionHandle>) {
-        let peer = Peer { handle, outgoing: Vec::new(), shares: FxHashMap::default(), away: None };
-        self.connections.insert(peer.handle.id.0, peer);
+        self.connections.insert(handle.id.0, Peer::new(handle, None));
     }
 
-    /// A connection on another node.
+    /// Registers a connection on another node.
     pub(crate) fn register_forwarded(&mut self, node: MemberId, connection: u64) {
-        let handle = ConnectionHandle::new(ConnectionId(connection));
-        let away = Some(Box::new(Away { node, consumers: FxHashMap::default(), parked: Vec::new() }));
-        let peer = Peer { handle, outgoing: Vec::new(), shares: FxHashMap::default(), away };
-        self.connections.insert(connection, peer);
+        let remote = Box::new(Remote { node, consumers: FxHashMap::default() });
+        self.connections.insert(connection, Peer::new(ConnectionHandle::new(ConnectionId(connection)), Some(remote)));
     }
 
-    /// This node has no forwarders any more: they have another host.
+    /// Removes all connections of other nodes, because this node no longer leads the shard.
     pub(crate) fn dismiss_forwarders(&mut self) {
         self.forwarders = ForwardedClients::default();
-        self.connections.retain(|_, peer| peer.away.is_none());
+        self.connections.retain(|_, peer| peer.remote.is_none());
     }
 
-    /// Whether a connection is there, on whatever node.
+    /// Whether a connection of any node is registered.
     pub(crate) fn has(&self, connection: u64) -> bool {
         self.connections.contains_key(&connection)
     }
 
     /// Whether a connection is one of this node.
     pub(crate) fn is_local(&self, connection: u64) -> bool {
-        self.connections.get(&connection).is_some_and(|peer| peer.away.is_none())
+        self.connections.get(&connection).is_some_and(|peer| peer.remote.is_none())
     }
 
     /// The handle of a connection of this node.
     pub(crate) fn local_handle(&self, connection: u64) -> Option<&Arc<ConnectionHandle>> {
-        self.connections.get(&connection).filter(|peer| peer.away.is_none()).map(|peer| &peer.handle)
+        self.connections.get(&connection).filter(|peer| peer.remote.is_none()).map(|peer| &peer.handle)
     }
 
-    /// What a consumer shares with the others of its channel.
+    /// A consumer's link credit or shared prefetch.
     pub(crate) fn share(&self, consumer: ConsumerId) -> Option<&Share> {
         self.connections.get(&consumer.connection)?.shares.get(&consumer.local)
     }
 
-    /// A consumer on another node, and its queue.
-    pub(crate) fn consumes(&mut self, consumer: ConsumerId, queue: QueueId) {
-        let peer = self.connections.get_mut(&consumer.connection);
-        if let Some(away) = peer.and_then(|peer| peer.away.as_mut()) {
-            away.consumers.insert(consumer.local, queue);
+    /// Records the queue of a consumer on another node, or with `None` that the consumer has ended.
+    pub(crate) fn set_remote_consumer(&mut self, consumer: ConsumerId, queue: Option<QueueId>) {
+        let Some(Peer { handle, remote: Some(remote), .. }) = self.connections.get_mut(&consumer.connection) else {
+            return;
+        };
+        match queue {
+            Some(queue) => remote.consumers.insert(consumer.local, queue),
+            None => remote.consumers.remove(&consumer.local),
+        };
+        // The extra one stands for its consumers in other shards. Positions are then counted even for a single consumer, as they are
+        // on the connection's node.
+        handle.set_consumers(remote.consumers.len() + 1, |local| remote.consumers.contains_key(&local));
+    }
+
+    /// Makes something wait for room in a connection's delivery window.
+    #[cold]
+    pub(crate) fn park(&mut self, connection: u64, waiter: Waiter, position: u64) {
+        let Some(peer) = self.connections.get(&connection) else { return };
+        if peer.handle.park(waiter, position) && peer.remote.is_none() {
+            self.send(connection, Event::WindowOpen);
         }
     }
 
-    /// A socket on another node has taken so many bytes. Returns what resumes the consumers that waited for that.
-    pub(crate) fn taken(&mut self, connection: u64, bytes: u64) -> Vec<Op> {
-        let Some(peer) = self.connections.get_mut(&connection) else { return Vec::new() };
-        // More than was counted is never taken, whatever somebody says.
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(peer.handle.outstanding.load(Ordering::Relaxed));
-        let Some(away) = peer.away.as_mut().filter(|_| peer.handle.written(bytes)) else { return Vec::new() };
-        let parked = std::mem::take(&mut away.parked);
-        let resume = |local: u32| {
-            let queue = *away.consumers.get(&local)?;
-            Some(Op::Resume { queue, consumer: ConsumerId { connection, local } })
-        };
-        parked.into_iter().filter_map(resume).collect()
+    /// Counts a delivery from a leader on another node, whether or not the window has room. Returns its position.
+    #[inline]
+    pub(crate) fn reserve_forwarded(&mut self, consumer: ConsumerId, bytes: usize) -> u64 {
+        let Some(peer) = self.connections.get_mut(&consumer.connection) else { return 0 };
+        let position = peer.position(consumer.local);
+        peer.reserve(consumer.local, position, bytes);
+        position
+    }
+
+    /// A forwarder reports that a connection has taken deliveries of this cost. Serves the consumers that waited for that.
+    ///
+    /// Afterwards, either enough is outstanding for another report to follow, or nothing waits and only a full window parks a consumer.
+    pub(crate) fn taken(&mut self, connection: u64, cost: u64, shard: &mut Shard, effects: &mut Vec<Effect>) {
+        let Some(Peer { handle, remote: Some(_), .. }) = self.connections.get(&connection) else { return };
+        let handle = Arc::clone(handle);
+        // The report is not trusted to stay within what is outstanding.
+        handle.release(usize::try_from(cost).unwrap_or(usize::MAX).min(handle.outstanding.load(Ordering::Relaxed)));
+        while handle.is_wave_due() {
+            for waiter in handle.take_wave() {
+                if let Waiter::Consumer(local) = waiter
+                    && let Some(Peer { remote: Some(remote), .. }) = self.connections.get(&connection)
+                    && let Some(&queue) = remote.consumers.get(&local)
+                {
+                    shard.execute(
+                        connection,
+                        Op::Resume { queue, consumer: ConsumerId { connection, local } },
+                        self,
+                        effects,
+                    );
+                }
+            }
+            shard.deliver(self, effects);
+        }
+        handle.clear_horizon_if_idle();
     }
 
     pub(crate) fn unregister(&mut self, connection: u64) {
@@ -168,7 +231,7 @@ impl ShardConnections {
 
     /// A consumer on another node takes this many deliveries in its node's session.
     pub(crate) fn set_credit(&mut self, consumer: ConsumerId, limit: u32) {
-        let Some(peer) = self.connections.get_mut(&consumer.connection).filter(|peer| peer.away.is_some()) else {
+        let Some(peer) = self.connections.get_mut(&consumer.connection).filter(|peer| peer.remote.is_some()) else {
             return;
         };
         let new_link = || Share { limit: Limit::Link(Arc::default()), no_ack: false };
@@ -179,12 +242,12 @@ impl ShardConnections {
 
     /// The node of a connection begins a session, in which the credit of its links is counted from zero.
     pub(crate) fn forget_credits(&mut self, connection: u64) {
-        if let Some(peer) = self.connections.get_mut(&connection).filter(|peer| peer.away.is_some()) {
+        if let Some(peer) = self.connections.get_mut(&connection).filter(|peer| peer.remote.is_some()) {
             peer.shares.clear();
         }
     }
 
-    /// Carries out effects; each connection gets all that is for it at once.
+    /// Turns effects into events, and sends each connection its events at once.
     pub(crate) fn dispatch(&mut self, shards: &Shards, shard: u32, effects: &mut Vec<Effect>) {
         for effect in effects.drain(..) {
             match effect {
@@ -202,13 +265,14 @@ impl ShardConnections {
                     if let Some(peer) = self.connections.get_mut(&consumer.connection) {
                         peer.shares.remove(&consumer.local);
                     }
+                    self.set_remote_consumer(consumer, None);
                     self.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
                 }
                 Effect::Activity { consumer: ConsumerId { connection, local }, is_active, ready } => {
-                    let away = self.connections.get(&connection).and_then(|peer| peer.away.as_ref());
-                    // Nodes of earlier releases do not know the news, which are for clients of AMQP 1.0.
-                    if away.is_none_or(|away| {
-                        shards.cluster().peer_supports(away.node, inboxes::FeatureLevel::ANNOTATIONS)
+                    let remote = self.connections.get(&connection).and_then(|peer| peer.remote.as_ref());
+                    // Nodes of earlier releases cannot decode this event. Only AMQP 1.0 clients need it.
+                    if remote.is_none_or(|remote| {
+                        shards.cluster().peer_supports(remote.node, inboxes::FeatureLevel::ANNOTATIONS)
                     }) {
                         self.send(connection, Event::Activity { consumer: local, is_active, ready });
                     }
@@ -220,12 +284,12 @@ impl ShardConnections {
         self.flush(shards, shard);
     }
 
-    /// Says something to a connection, at the end of the turn.
+    /// Queues an event for a connection until the next flush.
     #[inline]
     pub(crate) fn send(&mut self, connection: u64, event: Event) {
         let Some(peer) = self.connections.get_mut(&connection) else { return };
-        if let Some(away) = &peer.away {
-            return self.forwarders.tell(away.node, connection, event);
+        if let Some(remote) = &peer.remote {
+            return self.forwarders.tell(remote.node, connection, event);
         }
         if peer.outgoing.is_empty() {
             self.touched.push(connection);
@@ -233,7 +297,7 @@ impl ShardConnections {
         peer.outgoing.push(event);
     }
 
-    /// Hands over what was said.
+    /// Sends the queued events.
     pub(crate) fn flush(&mut self, shards: &Shards, shard: u32) {
         if !self.forwarders.is_empty() {
             self.forwarders.flush(shards.cluster(), shard);

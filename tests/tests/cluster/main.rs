@@ -5,6 +5,7 @@
 mod amqp10_links;
 mod catch_up_and_repair;
 mod damage_of_clusters;
+mod delivery_flow;
 mod erlang_cookie;
 mod exchanges_of_clusters;
 mod health;

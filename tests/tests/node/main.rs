@@ -26,6 +26,7 @@ mod dead_lettering;
 mod deduplication;
 mod definitions;
 mod delayed_messages;
+mod delivery_flow;
 mod early_delivery;
 mod errors;
 mod events;

@@ -33,13 +33,11 @@ impl Adapter<'_> {
     pub(super) fn direct_reply(&mut self, channel: u16, consumer_tag: &str, message: Message) {
         let has_credit =
             |handle: &u32| self.state.endpoints.get(&channel).is_some_and(|it| it.machine.credit(*handle) > 0);
-        if let Some(handle) = consumer_tag.parse().ok().filter(has_credit) {
-            let (tag, attempts) = (self.session.take_delivery_tag(channel), Attempts::default());
-            self.send(
-                handle,
-                &Delivered { channel, consumer: 0, tag, redelivered: false, attempts, message: &message },
-            );
-        }
+        let Some(handle) = consumer_tag.parse().ok().filter(has_credit) else {
+            return self.session.drop_direct_reply(&message, "the requester's link has no credit");
+        };
+        let (tag, attempts) = (self.session.take_delivery_tag(channel), Attempts::default());
+        self.send(handle, &Delivered { channel, consumer: 0, tag, redelivered: false, attempts, message: &message });
     }
 
     /// Sends a message over a link.

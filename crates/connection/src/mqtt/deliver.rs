@@ -366,7 +366,7 @@ impl Adapter<'_> {
             self.send_next_retained();
         }
         if std::mem::take(&mut self.mqtt.outbound.has_dropped) && self.wire.outbox.is_empty() {
-            self.session.written(0, true);
+            self.session.written(0, 0);
         }
     }
 

@@ -1,6 +1,6 @@
 //! A connection's subscriptions, and the deliveries that a cumulative acknowledgement covers.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use amqp::Name;
 use session::Tags;
@@ -56,8 +56,8 @@ pub(super) struct Subscription {
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
     by_tag: HashMap<Box<str>, Subscription>,
-    /// The unsettled deliveries of the subscriptions with cumulative acknowledgements, as consumer and delivery tag.
-    cumulative: BTreeSet<(u32, u64)>,
+    /// The unsettled deliveries of the subscriptions with cumulative acknowledgements, as ascending tags by consumer. No list is empty.
+    cumulative: BTreeMap<u32, VecDeque<u64>>,
 }
 
 impl Subscriptions {
@@ -78,7 +78,7 @@ impl Subscriptions {
     pub(super) fn delivered(&mut self, tag: &str, delivery: u64) -> AckMode {
         let Some(&Subscription { mode, consumer, .. }) = self.by_tag.get(tag) else { return AckMode::Auto };
         if let (AckMode::Client, Some(consumer)) = (mode, consumer) {
-            self.cumulative.insert((consumer, delivery));
+            self.cumulative.entry(consumer).or_default().push_back(delivery);
         }
         mode
     }
@@ -86,12 +86,18 @@ impl Subscriptions {
     /// Takes the deliveries that an acknowledgement of `delivery` settles, oldest first.
     pub(super) fn take_covered(&mut self, consumer: Option<u32>, delivery: u64) -> Vec<Tags> {
         let mut covered = Vec::new();
-        if let Some(consumer) = consumer.filter(|&consumer| self.cumulative.remove(&(consumer, delivery))) {
-            for (_, earlier) in self.cumulative.extract_if((consumer, 0)..(consumer, delivery), |_| true) {
+        if let Some(consumer) = consumer
+            && let Some(unsettled) = self.cumulative.get_mut(&consumer)
+            && let Ok(position) = unsettled.binary_search(&delivery)
+        {
+            for earlier in unsettled.drain(..=position).take(position) {
                 match covered.last_mut() {
                     Some(Tags::Range(_, last)) if *last + 1 == earlier => *last = earlier,
                     _ => covered.push(Tags::Range(earlier, earlier)),
                 }
+            }
+            if unsettled.is_empty() {
+                self.cumulative.remove(&consumer);
             }
         }
         covered.push(Tags::One(delivery));

@@ -231,6 +231,9 @@ async fn collect(site: &Site, form: &Form) -> Families {
         {
             families.add_whole(name.to_owned(), Kind::Counter, help, [(Vec::new(), number as f64)]);
         }
+        let (name, help) =
+            ("warrenmq_direct_replies_dropped_total", "Direct replies that did not reach their requester");
+        families.add_whole(name.to_owned(), Kind::Counter, help, [(Vec::new(), admin.dropped_direct_replies() as f64)]);
         let (name, help) = ("unreachable_cluster_peers_count", "Cluster nodes that this node is not connected to");
         families.add(name, Kind::Gauge, help, [(Vec::new(), admin.unreachable_nodes() as f64)]);
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use cluster::MemberId;
 use cluster::wire::{Class, PeerMessage, encode_user};
 use inboxes::MetadataInput;
-use inboxes::{FeatureLevel, MAX_NODES, NodeMessage, ShardInput, names};
+use inboxes::{FeatureLevel, MAX_NODES, NodeMessage, ReplyKey, ShardInput, names};
 use metadata::{NodeRecord, OwnerNode};
 use runtime::Mailbox;
 use storage::GroupId;
@@ -299,11 +299,20 @@ impl Cluster {
             NodeMessage::Answer { number, is_last, piece } => self.asked.answered(from, number, is_last, &piece),
             NodeMessage::Forgotten => self.dismissal_received(from),
             NodeMessage::IsRequester { number, key } => {
-                let is_there = self.inboxes.direct_replies.has(key);
-                self.tell(from, NodeMessage::RequesterIs { number, is_there }.encode());
+                let (replies, key) = (&self.inboxes.direct_replies, ReplyKey(key));
+                let answer = NodeMessage::RequesterIs { number, is_there: replies.is_live(key) }.encode();
+                // If the link is replaced in the meantime, the other node repeats its query.
+                let link = self.links.read().get(&from).map(Arc::downgrade);
+                replies.when_ready(key, move || {
+                    if let Some(link) = link.and_then(|link| link.upgrade()) {
+                        link.send(encode_user(answer, Class::User));
+                    }
+                });
             }
             NodeMessage::RequesterIs { number, is_there } => self.inboxes.direct_replies.answered(number, is_there),
-            NodeMessage::DirectReply { key, message } => self.inboxes.direct_replies.deliver_from_afar(key, &message),
+            NodeMessage::DirectReply { key, message } => {
+                _ = self.inboxes.direct_replies.deliver(ReplyKey(key), &message)
+            }
         }
         true
     }

@@ -1,6 +1,5 @@
 //! The consuming state of one channel, and its consumers.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,8 +27,6 @@ pub(super) struct Channel {
     pub(super) limiter: Option<Arc<Limiter>>,
     /// The consumer that was last resumed within the shared prefetch.
     pub(super) resumed_last: u32,
-    /// The consumers to resume next, while the shared prefetch has room.
-    pub(super) to_resume: VecDeque<u32>,
     /// The settlements of the open transaction. `None` if the channel is not transactional.
     pub(super) uncommitted: Option<Vec<(Outcome, Vec<Unacked>)>>,
     pub(super) reply_consumer: Option<Box<ReplyConsumer>>,
@@ -51,7 +48,6 @@ impl Channel {
             prefetch: 0,
             limiter: None,
             resumed_last: 0,
-            to_resume: VecDeque::new(),
             uncommitted: None,
             reply_consumer: None,
             holder: None,

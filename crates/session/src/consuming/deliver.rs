@@ -1,4 +1,4 @@
-//! Deliveries from queues, streams and direct replies, and resuming consumers that a limit has stopped.
+//! Deliveries from queues, streams and direct replies.
 
 use std::sync::Arc;
 
@@ -33,7 +33,8 @@ impl Consuming {
             return None;
         };
         let &Delivery { consumer: id, queue, sequence, redelivered, attempts, ref message } = delivery;
-        self.unwritten_bytes += delivery_cost(message);
+        self.unwritten_cost += delivery_cost(message);
+        self.wave = None;
         let &Consumer { channel: number, no_ack, shard, timeout, .. } = consumer;
         let channel = self.channels.get_mut(&number)?;
         let tag = channel.take_tag();
@@ -54,11 +55,11 @@ impl Consuming {
     /// Requeues a message that was in flight when the broker cancelled its consumer. If the consumer ended with its channel, the
     /// queue has requeued the message already and ignores this.
     #[cold]
-    fn requeue_orphan(&mut self, cx: &mut Context, delivery: &Delivery) {
+    fn requeue_orphan(&self, cx: &mut Context, delivery: &Delivery) {
         if let Some(record) = cx.queue_by_id(delivery.queue).filter(|_| !self.channels.is_empty()) {
             cx.staging.settle(record.shard, delivery.queue, delivery.consumer, Outcome::Requeue, delivery.sequence);
         }
-        self.release_bytes(cx, delivery_cost(&delivery.message));
+        cx.handle.release(delivery_cost(&delivery.message));
     }
 
     /// Handles a delivery that was in the mailbox while the process was paused. Another leader may have given the message to another
@@ -78,16 +79,17 @@ impl Consuming {
             self.resume(cx, delivery.consumer.local);
         }
         self.return_shared_prefetch(cx, number, 1);
-        self.release_bytes(cx, delivery_cost(&delivery.message));
+        cx.handle.release(delivery_cost(&delivery.message));
         None
     }
 
     pub(crate) fn direct_reply(&mut self, cx: &mut Context, channel: u16, key: ReplyKey, message: Message) {
         let consumer = self.channels.get(&channel).and_then(|channel| channel.reply_consumer.as_ref());
         let Some(consumer) = consumer.filter(|consumer| consumer.key == key) else {
-            return self.release_bytes(cx, delivery_cost(&message));
+            cx.count_dropped_reply("the requester no longer exists");
+            return cx.handle.release(delivery_cost(&message));
         };
-        self.unwritten_bytes += delivery_cost(&message);
+        self.unwritten_cost += delivery_cost(&message);
         cx.emit(Output::DirectReply { channel, consumer_tag: Arc::clone(&consumer.tag), message });
     }
 
@@ -207,77 +209,6 @@ impl Consuming {
         tracing::error!(connection = cx.log_name(), tag = &**tag, %error, "cannot read a stream; cancelled its consumer");
         self.detach(cx, number, true);
         self.cancel(number, None);
-    }
-
-    // ---- resuming ---------------------------------------------------------------------------------------------------
-
-    /// The cost of encoded deliveries that are not in the socket yet.
-    pub(crate) fn unwritten_bytes(&mut self) -> &mut usize {
-        &mut self.unwritten_bytes
-    }
-
-    /// Deliveries of this cost no longer count against the connection's limit.
-    #[inline]
-    pub(crate) fn release_bytes(&mut self, cx: &mut Context, bytes: usize) {
-        if bytes > 0 && cx.handle.written(bytes) {
-            self.resume_all(cx, None);
-        }
-    }
-
-    /// Resumes a consumer that has received credit.
-    pub(crate) fn resume(&self, cx: &mut Context, number: u32) {
-        let Some(consumer) = self.consumers.get(&number) else { return };
-        if consumer.stream.is_some() {
-            self.read_stream(cx, number);
-        }
-        cx.staging.op(consumer.shard, Op::Resume { queue: consumer.queue, consumer: cx.consumer_id(number) });
-    }
-
-    /// Resumes the consumers of one channel, or of all channels.
-    pub(super) fn resume_all(&self, cx: &mut Context, channel: Option<u16>) {
-        for (&number, consumer) in &self.consumers {
-            match consumer.stream {
-                _ if channel.is_some_and(|channel| channel != consumer.channel) => {}
-                Some(_) => self.read_stream(cx, number),
-                None => self.resume(cx, number),
-            }
-        }
-    }
-
-    /// Frees places in a channel's shared prefetch. Waiting consumers are resumed in round-robin order.
-    pub(super) fn return_shared_prefetch(&mut self, cx: &mut Context, number: u16, places: u32) {
-        let Ok(channel) = self.channel(number) else { return };
-        if channel.limiter.as_ref().is_some_and(|limiter| limiter.give_back(places) || !channel.to_resume.is_empty()) {
-            let mut consumers: Vec<u32> = channel.consumers.values().copied().collect();
-            consumers.sort_unstable();
-            let next = consumers.partition_point(|&consumer| consumer <= channel.resumed_last);
-            consumers.rotate_left(next);
-            channel.to_resume = consumers.into();
-            self.resume_next(cx, number);
-        }
-    }
-
-    /// Resumes one consumer per free place. Resuming all of them would always give the places to the fastest shard.
-    fn resume_next(&mut self, cx: &mut Context, number: u16) {
-        let Some(channel) = self.channels.get_mut(&number) else { return };
-        for _ in 0..channel.limiter.as_ref().map_or(u32::MAX, |limiter| limiter.room()) {
-            let Some(next) = channel.to_resume.pop_front() else { break };
-            channel.resumed_last = next;
-            if let Some(&Consumer { shard, queue, .. }) = self.consumers.get(&next) {
-                cx.staging.op(shard, Op::Resume { queue, consumer: cx.consumer_id(next) });
-            }
-        }
-        if !channel.to_resume.is_empty() && !self.resuming.contains(&number) {
-            self.resuming.push(number);
-        }
-    }
-
-    /// A shard has applied a batch. If the resumed consumers' queues were empty, the next consumers get the free places.
-    #[inline]
-    pub(crate) fn batch_done(&mut self, cx: &mut Context) {
-        if !self.resuming.is_empty() {
-            std::mem::take(&mut self.resuming).into_iter().for_each(|channel| self.resume_next(cx, channel));
-        }
     }
 }
 

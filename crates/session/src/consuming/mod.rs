@@ -2,6 +2,8 @@
 
 mod channel;
 mod deliver;
+mod responders;
+mod resume;
 mod settle;
 mod state;
 mod stream_reader;

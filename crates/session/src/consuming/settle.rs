@@ -20,44 +20,65 @@ impl Consuming {
         outcome: Outcome,
         added: Option<&AddedAnnotations>,
     ) -> Result<(), Refusal> {
-        let channel = self.channel(number)?;
-        let mut taken = Vec::new();
-        match tags {
-            Tags::Range(first, last) => taken = channel.unacked.take_range(first, last),
-            Tags::One(tag) | Tags::UpTo(tag) => {
-                if !channel.unacked.take(tag, tags == Tags::UpTo(tag), &mut taken) {
-                    let text = format!("unknown delivery tag {tag}");
-                    return Err(Refusal::new(ReplyCode::PreconditionFailed, text, MethodId::NONE));
-                }
+        let unacked = &mut self.channel(number)?.unacked;
+        let unknown =
+            |tag| Refusal::new(ReplyCode::PreconditionFailed, format!("unknown delivery tag {tag}"), MethodId::NONE);
+        let (first, last) = match tags {
+            Tags::One(tag) => {
+                let taken = unacked.take(tag).ok_or_else(|| unknown(tag))?;
+                return self.settle_taken(cx, number, &[taken], outcome, added);
             }
+            Tags::UpTo(0) => (0, u64::MAX),
+            Tags::UpTo(tag) if unacked.contains(tag) => (0, tag),
+            Tags::UpTo(tag) => return Err(unknown(tag)),
+            Tags::Range(first, last) => (first, last),
+        };
+        while let Some(mut taken) = self.channel(number)?.unacked.take_some(first, last) {
+            if outcome == Outcome::Ack {
+                // The order of acknowledgements is irrelevant, and consecutive ones of a consumer become a single op.
+                taken.sort_by_key(|delivery| delivery.consumer);
+            }
+            self.settle_taken(cx, number, &taken, outcome, added)?;
         }
+        Ok(())
+    }
+
+    #[inline]
+    fn settle_taken(
+        &mut self,
+        cx: &mut Context,
+        number: u16,
+        taken: &[Unacked],
+        outcome: Outcome,
+        added: Option<&AddedAnnotations>,
+    ) -> Result<(), Refusal> {
+        let channel = self.channel(number)?;
         if let Some(added) = added {
-            annotate(cx, &taken, added);
+            annotate(cx, taken, added);
         }
         if outcome == Outcome::Ack {
             taken.iter().for_each(|entry| channel.counters.of(entry.queue).count(Counted::Ack));
             cx.counters.add(Counted::Ack, taken.len() as u64);
         }
         match &mut channel.uncommitted {
-            Some(uncommitted) => uncommitted.push((outcome, taken)),
-            None => self.stage(cx, number, outcome, &taken),
+            Some(uncommitted) => uncommitted.push((outcome, taken.to_vec())),
+            None => self.stage(cx, number, outcome, taken),
         }
         Ok(())
     }
 
     /// Requeues all unsettled deliveries of a channel, also inside a transaction.
     pub(crate) fn recover(&mut self, cx: &mut Context, number: u16) -> Result<(), Refusal> {
-        let taken = self.channel(number)?.unacked.take_range(0, u64::MAX);
-        self.stage(cx, number, Outcome::Requeue, &taken);
+        while let Some(taken) = self.channel(number)?.unacked.take_some(0, u64::MAX) {
+            self.stage(cx, number, Outcome::Requeue, &taken);
+        }
         Ok(())
     }
 
     /// Returns the unsettled deliveries of one consumer to their queue, and forgets their tags.
     pub(crate) fn return_deliveries(&mut self, cx: &mut Context, number: u16, consumer: u32, outcome: Outcome) {
         let Ok(channel) = self.channel(number) else { return };
-        let unsettled = channel.unacked.return_all(consumer);
-        channel.unacked.forget(consumer);
-        stage_ops(cx, outcome, &unsettled);
+        channel.unacked.take_all(consumer).for_each(|delivery| stage_ops(cx, outcome, &[delivery]));
     }
 
     fn stage(&mut self, cx: &mut Context, number: u16, outcome: Outcome, settled: &[Unacked]) {

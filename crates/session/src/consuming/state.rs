@@ -10,7 +10,8 @@ use queue::{Op, QueueId};
 use rustc_hash::FxHashMap;
 
 use super::channel::{Channel, Consumer};
-use super::unacked::Unacked;
+use super::responders::Responders;
+use super::resume::Wave;
 use crate::channels::{Pending, not_open};
 use crate::context::Context;
 use crate::error::Refusal;
@@ -21,14 +22,17 @@ pub(crate) struct Consuming {
     pub(super) channels: FxHashMap<u16, Box<Channel>>,
     pub(super) consumers: FxHashMap<u32, Consumer>,
     last_consumer: u32,
-    /// The channels that have consumers to resume within their shared prefetch.
-    pub(super) resuming: Vec<u16>,
+    /// The channels that have resumed as many consumers as their shared prefetch had room for, and may have more parked ones.
+    pub(super) resuming: BTreeSet<u16>,
+    /// The last wave, until it has a result.
+    pub(super) wave: Option<Wave>,
+    pub(crate) responders: Responders,
     /// The consumers that the broker has cancelled and that the adapter does not know about yet.
     pub(super) cancelled: VecDeque<(u32, Option<Refusal>)>,
     /// The earliest time at which a delivery can time out.
     pub(super) next_timeout: Option<Instant>,
     /// The cost of the deliveries that the adapter has taken and not yet written to the socket.
-    pub(super) unwritten_bytes: usize,
+    pub(super) unwritten_cost: usize,
 }
 
 /// A consumer, or the holder of fetched messages, that is detached from its queue.
@@ -68,6 +72,7 @@ impl Consuming {
         let consumer = self.consumers.remove(&number)?;
         if let Some(channel) = self.channels.get_mut(&consumer.channel) {
             channel.consumers.remove(&consumer.tag);
+            channel.limiter.iter().for_each(|limiter| limiter.forget(number));
         }
         Some(consumer)
     }
@@ -78,20 +83,19 @@ impl Consuming {
         for &number in numbers {
             let Some(channel) = self.channels.get_mut(&number) else { continue };
             let (unacked, uncommitted) = (std::mem::take(&mut channel.unacked), channel.uncommitted.take());
-            let held = unacked.iter().chain(uncommitted.iter().flatten().flat_map(|(_, settled)| settled));
-            holders.extend(held.map(|&Unacked { shard, queue, consumer, .. }| Holder {
-                shard,
-                queue,
-                acknowledges: true,
-                consumer,
-            }));
+            let holder = |shard, queue, consumer| Holder { shard, queue, acknowledges: true, consumer };
+            holders.extend(unacked.sources().map(|it| holder(it.shard, it.queue, it.consumer)));
+            let settled = uncommitted.iter().flatten().flat_map(|(_, settled)| settled);
+            holders.extend(settled.map(|it| holder(it.shard, it.queue, it.consumer)));
             // A fetch whose reply is in flight holds its message too.
             if let Some(Pending::Get(get)) = cx.channels.pending(number)
                 && !get.no_ack
             {
-                holders.insert(Holder { shard: get.shard, queue: get.queue, acknowledges: true, consumer: get.holder });
+                holders.insert(holder(get.shard, get.queue, get.holder));
             }
-            channel.reply_consumer = None;
+            if channel.reply_consumer.take().is_some() {
+                self.responders.resume();
+            }
             channel.ended_consumers += channel.consumers.len();
             for (_, consumer) in channel.consumers.drain() {
                 let Some(ended) = self.consumers.remove(&consumer) else { continue };

@@ -12,7 +12,7 @@ use std::{fmt, io, vec};
 use amqp::{AMQPValue, FieldTable, MethodId, ReplyCode};
 use amqp10::filter::Filters;
 use bytes::Bytes;
-use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead};
+use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, Waiter};
 use queue::{Message, QueueId, Reply, Token};
 use runtime::{background, clock};
 use shards::convert;
@@ -56,13 +56,6 @@ impl Credit {
             Self::Granted(credit) => credit.take(),
         }
     }
-
-    fn give_back(&mut self) {
-        match self {
-            Self::Prefetch(left) => *left += 1,
-            Self::Granted(credit) => credit.give_back(),
-        }
-    }
 }
 
 /// How far a consumer is from its first delivery.
@@ -94,6 +87,8 @@ pub(super) struct StreamReader {
     batch: vec::IntoIter<Bytes>,
     /// A message that waits for credit or for room in the connection.
     next: Option<(u64, Message)>,
+    /// The position in the connection's delivery window at which its last delivery ended.
+    window_end: u64,
     signal: Arc<Signal>,
 }
 
@@ -165,6 +160,7 @@ impl StreamReader {
             chunk: Bytes::new(),
             batch: Vec::new().into_iter(),
             next: None,
+            window_end: 0,
             signal: Arc::new(Signal { handle: Arc::downgrade(&cx.handle), consumer }),
         })
     }
@@ -234,11 +230,18 @@ impl StreamReader {
             return Ok(None);
         }
         self.find_next()?;
-        let Some((_, message)) = self.next.as_ref().filter(|_| self.credit.take()) else { return Ok(None) };
-        if !handle.reserve(message.len()) {
-            self.credit.give_back();
+        let Some((_, message)) = &self.next else { return Ok(None) };
+        let position = handle.position(self.window_end);
+        if !handle.has_room(position) {
+            if handle.park(Waiter::Consumer(self.signal.consumer), position) {
+                handle.mailbox.send(Event::WindowOpen);
+            }
             return Ok(None);
         }
+        if !self.credit.take() {
+            return Ok(None);
+        }
+        self.window_end = handle.reserve(position, message.len());
         Ok(self.next.take())
     }
 

@@ -9,6 +9,7 @@ use topology::auth::{Permission, Resource};
 use topology::{QueueKind, integer, strip_crlf, type_name};
 
 use super::channel::Consumer;
+use super::responders::backlog_limit;
 use super::state::Consuming;
 use super::stream_reader::StreamReader;
 use super::timeouts::timeout_for;
@@ -38,10 +39,12 @@ impl Consuming {
         if let Some(limiter) = &channel.limiter {
             limiter.set_limit(limit);
         } else if limit != 0 {
-            channel.limiter = Some(Limiter::new(limit, channel.prefetched(channel.unacked.iter())));
+            let prefetched = channel.unacked.sources().filter(|source| Some(source.consumer) != channel.holder);
+            let used: usize = prefetched.map(|source| source.deliveries).sum();
+            channel.limiter = Some(Limiter::new(limit, u32::try_from(used).unwrap_or(u32::MAX)));
             self.channels[&number].consumers.values().for_each(|&consumer| self.share_limit(cx, consumer));
         }
-        self.resume_all(cx, Some(number));
+        self.channels[&number].consumers.values().for_each(|&consumer| self.unpark(cx, consumer));
         Ok(())
     }
 
@@ -131,8 +134,9 @@ impl Consuming {
         if channel.reply_consumer.is_some() {
             return Err(refused(ReplyCode::PreconditionFailed, "reply consumer already set"));
         }
-        let (cluster, requester) =
-            (cx.node.cluster(), Requester { connection: Arc::clone(&cx.handle), channel: number });
+        let requester = Requester { connection: Arc::clone(&cx.handle), channel: number };
+        cx.handle.set_backlog_limit(backlog_limit(cx));
+        let cluster = cx.node.cluster();
         let consumer = cluster.direct_replies().register(Arc::clone(&tag), requester, Some(cluster.me()));
         channel.reply_consumer = Some(Box::new(consumer));
         cx.reply(number, Reply::Subscribed { tag, consumer: None });
@@ -197,7 +201,7 @@ impl Consuming {
         let Some(consumer) = self.remove_consumer(number) else { return };
         consumer.announce(cx, false);
         if let Ok(channel) = self.channel(consumer.channel) {
-            channel.unacked.forget(number);
+            channel.unacked.take_all(number).for_each(drop);
         }
     }
 

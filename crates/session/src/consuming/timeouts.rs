@@ -10,9 +10,10 @@ use queue::{Outcome, QueueId};
 use rustc_hash::FxHashMap;
 use topology::{QueueKind, QueueRecord};
 
+use super::channel::Channel;
 use super::settle::stage_ops;
 use super::state::Consuming;
-use super::unacked::Unacked;
+use super::unacked::{Source, Unacked};
 use crate::context::Context;
 use crate::error::Refusal;
 use crate::output::Output;
@@ -66,7 +67,7 @@ impl Consuming {
             return;
         }
         for number in cx.channels.numbers() {
-            while let Some((late, timeout)) = self.find_expired(cx, number) {
+            for (late, timeout) in self.find_expired(cx, number) {
                 if !self.time_out(cx, number, late, timeout) {
                     break;
                 }
@@ -74,27 +75,32 @@ impl Consuming {
         }
     }
 
-    /// Finds a delivery of the channel that has timed out. If there is none, schedules the next check.
-    fn find_expired(&mut self, cx: &Context, number: u16) -> Option<(Unacked, Duration)> {
-        let mut timeouts: FxHashMap<(u32, QueueId), Option<Duration>> = FxHashMap::default();
-        let mut next = Duration::MAX;
-        for entry in self.channels.get(&number)?.unacked.iter().filter(|entry| !entry.is_returned()) {
+    /// Finds the oldest delivery of each consumer of the channel that has timed out, and schedules the next check.
+    fn find_expired(&mut self, cx: &Context, number: u16) -> Vec<(Unacked, Duration)> {
+        let Some(Channel { unacked, .. }) = self.channels.get(&number).map(Box::as_ref) else { return Vec::new() };
+        let with_timeout = |&Source { consumer, queue, .. }| {
             // A fetched message, or that of a cancelled consumer, has the queue's timeout.
-            let look_up = || match self.consumers.get(&entry.consumer) {
+            let timeout = match self.consumers.get(&consumer) {
                 Some(consumer) => consumer.timeout,
-                None => cx.queue_by_id(entry.queue).and_then(|record| timeout_for(cx, &record, None)),
+                None => cx.queue_by_id(queue).and_then(|record| timeout_for(cx, &record, None)),
             };
-            let Some(timeout) = *timeouts.entry((entry.consumer, entry.queue)).or_insert_with(look_up) else {
-                continue;
-            };
-            let due = Duration::from_millis(entry.at_ms).saturating_add(timeout);
-            if due <= Duration::from_millis(cx.now_ms) {
-                return Some((*entry, timeout));
+            Some(((consumer, queue), timeout?))
+        };
+        let mut unchecked: FxHashMap<(u32, QueueId), Duration> = unacked.sources().filter_map(with_timeout).collect();
+        let (mut expired, mut next) = (Vec::new(), Duration::MAX);
+        let mut deliveries = unacked.iter().filter(|entry| !entry.is_returned());
+        // The first delivery of a consumer is the first to time out.
+        while !unchecked.is_empty()
+            && let Some(entry) = deliveries.next()
+        {
+            let Some(timeout) = unchecked.remove(&(entry.consumer, entry.queue)) else { continue };
+            match Duration::from_millis(entry.at_ms).saturating_add(timeout) {
+                due if due <= Duration::from_millis(cx.now_ms) => expired.push((entry, timeout)),
+                due => next = next.min(due),
             }
-            next = next.min(due);
         }
         self.next_timeout = [self.next_timeout, cx.created_at.checked_add(next)].into_iter().flatten().min();
-        None
+        expired
     }
 
     /// Requeues all deliveries of the late consumer. Returns whether the channel continues.

@@ -186,7 +186,7 @@ impl Publishing {
             envelope_bytes: record.envelope_bytes,
             properties_bytes: record.properties_bytes,
         });
-        let is_replied = !replies.is_empty() && direct_reply::send(&cx.node, &replies, record.parts());
+        let is_replied = !replies.is_empty() && direct_reply::send(cx, &replies, record.parts());
         // A delayed message is routed when it is due, and cannot be returned then.
         let is_unroutable = route.shards.is_empty() && delayed.is_empty() && !is_replied;
         for HeldBack { route, record } in delayed {
@@ -280,7 +280,7 @@ impl Publishing {
             }
             let remembered = || Remembered { bytes: message.clone(), envelope_bytes, properties_bytes };
             destinations.route.remember(cx.node.shards(), cx.vhost().name(), remembered);
-            let is_replied = direct_reply::send(&cx.node, &destinations.replies, parts);
+            let is_replied = direct_reply::send(cx, &destinations.replies, parts);
             if current.shards.is_empty() {
                 if mandatory && !is_replied {
                     channel.unroutable(cx, number, parts, true);

@@ -9,7 +9,7 @@ use queue::{Delivery, Token};
 use shards::Turn;
 use topology::auth::{Access, Permission, Resource};
 
-use super::{ADMITTED, CAUGHT_UP, QUEUE_NAMES_RELEASED, SentTo, Session};
+use super::{ADMITTED, CAUGHT_UP, QUEUE_NAMES_RELEASED, REQUESTER_READY, SentTo, Session};
 use crate::authorization::denied;
 use crate::channels::{AfterTurn, Pending};
 use crate::context::Queued;
@@ -80,6 +80,7 @@ impl Session {
             Event::Deliver(_) => unreachable!("`event` handles deliveries"),
             Event::BatchDone { shard, number } => self.batch_done(shard, number),
             Event::Rejected { shard, number, publish } => cx.turns.refused(shard, number, publish),
+            Event::Reply { token: REQUESTER_READY, .. } => cx.responding.requester_is_ready(),
             Event::Reply { token, reply } => {
                 self.continue_request(token, |this, channel, pending| {
                     this.shard_replied(channel, pending, reply, was_paused)
@@ -95,6 +96,9 @@ impl Session {
             Event::StreamReadable { consumer } => self.consuming.read_stream(cx, consumer),
             Event::StreamRead(read) => self.consuming.stream_was_read(cx, *read),
             Event::DirectReply { channel, key, message } => self.consuming.direct_reply(cx, channel, key, message),
+            Event::ResponderPaused(responder) => self.consuming.responders.pause(cx, responder),
+            // The end of the turn resumes the consumers.
+            Event::WindowOpen => {}
             Event::Alarm => self.alarm_changed(),
             Event::PoliciesChanged => self.consuming.update_timeouts(cx),
             Event::Shutdown => {
@@ -248,11 +252,21 @@ impl Session {
     /// When [`tick`](Self::tick) is due.
     #[inline]
     pub fn next_tick(&self) -> Option<Instant> {
-        [self.consuming.next_timeout(), self.permissions.expires_at()].into_iter().flatten().min()
+        let consuming = &self.consuming;
+        [
+            consuming.next_timeout(),
+            consuming.next_wave(&self.cx),
+            consuming.responders.next_tick(),
+            self.permissions.expires_at(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
-    /// Handles an expired credential and consumer timeouts.
+    /// Handles an expired credential, consumer timeouts and a stalled requester. A [`flush`](Self::flush) must follow.
     pub fn tick(&mut self) {
+        self.consuming.responders.tick(&self.cx);
         let is_due = |at: Option<Instant>| self.cx.is_open() && at.is_some_and(|at| self.cx.now >= at);
         if is_due(self.permissions.expires_at()) {
             self.terminate(ErrorKind::InvalidCredential, "credential expired");
@@ -278,6 +292,7 @@ impl Session {
     /// Ends the turn: sends the staged ops to the shards. Outputs may follow.
     pub fn flush(&mut self) {
         let cx = &mut self.cx;
+        self.consuming.end_turn(cx);
         cx.handle.tally.show(&cx.counters);
         if cx.outputs.is_empty() {
             // An idle connection holds no buffer.
@@ -294,7 +309,7 @@ impl Session {
         });
         self.backpressure.block_if_backlogged(cx, &self.publishing);
         if std::mem::take(&mut cx.is_urgent) {
-            waiting.extend(cx.channels.awaiting_turn(cx.turns.current()));
+            waiting.extend(cx.channels.take_awaiting_turn(cx.turns.current()));
         }
         if (!batches.is_empty() || !waiting.is_empty())
             && let Some(turn) = cx.turns.end(batches, waiting)
@@ -316,6 +331,7 @@ impl Session {
     /// All batches of a turn are done.
     fn turn_done(&mut self, turn: &Turn) {
         self.publishing.turn_done(&mut self.cx, turn);
+        self.consuming.turn_done(turn.id);
         for &(channel, _) in &turn.waiting {
             let Some(&Pending::Turn(id, then)) = self.cx.channels.pending(channel) else { continue };
             if id != turn.id {

@@ -398,7 +398,7 @@ impl Client {
         events.into_iter().for_each(|event| self.handle_event(event, was_paused, now, checker));
         self.make_requests(now, checker);
         // The simulated socket accepts all deliveries at once.
-        self.connection.session.written(0, true);
+        self.connection.session.written(0, 0);
         self.connection.session.flush();
         self.receipt = None;
         self.take_outputs(None, now, checker);

@@ -1,0 +1,68 @@
+//! The responders that are paused because this connection has a backlog of direct replies.
+
+use std::time::{Duration, Instant};
+
+use inboxes::PausedResponder;
+
+use crate::context::Context;
+
+/// A requester whose socket takes nothing for this long is stalled: its responders continue, and their replies to it are dropped. A
+/// socket can take nothing until its client has read a megabyte, so a shorter time would mistake slow clients for stalled ones.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The bounds of [`backlog_limit`]. The lower one is the default size limit of a message.
+const MIN_BACKLOG_BYTES: usize = 16 * 1024 * 1024;
+const MAX_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
+/// The number of stalled requesters whose backlogs add up to the memory watermark.
+const BACKLOGS_PER_WATERMARK: u64 = 16;
+
+/// The outstanding bytes of a requester's connection at which its responders are paused.
+pub(super) fn backlog_limit(cx: &Context) -> usize {
+    let share = cx.node.settings().memory_high_watermark_bytes.bytes() / BACKLOGS_PER_WATERMARK;
+    usize::try_from(share).unwrap_or(usize::MAX).clamp(MIN_BACKLOG_BYTES, MAX_BACKLOG_BYTES)
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Responders {
+    paused: Vec<PausedResponder>,
+    /// Set exactly while `paused` has any.
+    stalls_at: Option<Instant>,
+}
+
+impl Responders {
+    pub(crate) fn pause(&mut self, cx: &Context, responder: PausedResponder) {
+        // The backlog may have drained while the event was in the mailbox.
+        if cx.is_open() && cx.handle.pauses_responders() {
+            self.paused.push(responder);
+            self.stalls_at.get_or_insert(cx.now + STALL_TIMEOUT);
+        }
+    }
+
+    pub(super) fn resume(&mut self) {
+        *self = Self::default();
+    }
+
+    /// The socket has taken deliveries.
+    #[inline]
+    pub(super) fn requester_has_read(&mut self, cx: &Context) {
+        cx.handle.set_stalled(false);
+        match &mut self.stalls_at {
+            Some(at) if cx.handle.pauses_responders() => *at = cx.now + STALL_TIMEOUT,
+            Some(_) => self.resume(),
+            None => {}
+        }
+    }
+
+    /// When [`Self::tick`] is due.
+    #[inline]
+    pub(crate) fn next_tick(&self) -> Option<Instant> {
+        self.stalls_at
+    }
+
+    pub(crate) fn tick(&mut self, cx: &Context) {
+        if self.stalls_at.is_some_and(|at| at <= cx.now) {
+            cx.handle.set_stalled(true);
+            self.resume();
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Flow control towards clients: progress with large deliveries, bounded output, fairness, and direct replies.
+
+use std::io::Write;
+use std::time::Duration;
+
+use amq_protocol::protocol::BasicProperties;
+use warrenmq_tests::bytes::publish_bytes;
+use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare};
+use warrenmq_tests::mqtt::{self, Connect, Publish};
+use warrenmq_tests::stomp::{self, Stomp};
+use warrenmq_tests::workers::{self, LARGE_BYTES, REPLY_BYTES, fill};
+use warrenmq_tests::{Http, Node, Wire, With};
+
+#[test]
+fn a_worker_publishes_while_a_large_delivery_waits_for_it() {
+    let node = Node::start();
+    workers::work_on_large_jobs(&node, &node);
+}
+
+#[test]
+fn a_stomp_worker_publishes_while_a_large_delivery_waits_for_it() {
+    let node = stomp::start("stomp.max_frame_size = 16777216\n");
+    fill(&node, "jobs", false, (4, LARGE_BYTES));
+    let mut worker = Stomp::open(&node);
+    worker.call("SUBSCRIBE", "id:jobs\ndestination:/amq/queue/jobs");
+    let headers = format!("destination:/topic/results\ncontent-length:{LARGE_BYTES}");
+    for _ in 0..4 {
+        let job = worker.message();
+        worker.send("SEND", &headers, &job.body).send("SEND", &headers, &job.body);
+    }
+    worker.disconnect();
+}
+
+#[test]
+fn an_mqtt_client_publishes_while_a_large_delivery_waits_for_it() {
+    let node = mqtt::start("");
+    let mut client = Connect::clean("echo").to(&node).subscribed("loop", 0);
+    let message = Publish::new("loop", vec![0; LARGE_BYTES], 0);
+    (0..4).for_each(|_| client.send_message(&message));
+    (0..4).for_each(|_| assert_eq!(client.receive().payload.len(), LARGE_BYTES));
+}
+
+#[test]
+fn a_client_that_never_reads_its_returns_is_not_read() {
+    let node = Node::start();
+    fill(&node, "jobs", false, (2, LARGE_BYTES));
+    let mut client = Wire::open(&node);
+    client.call(consume("jobs", "worker"));
+    let unroutable = publish("", "nowhere").with(|m| m.mandatory = true);
+    let message = publish_bytes(1, 131_072, unroutable, BasicProperties::default(), &[0; 100_000]);
+    let mut socket = client.socket();
+    socket.set_write_timeout(Some(Duration::from_secs(1))).expect("a TCP socket");
+    let written = (0..2000).take_while(|_| socket.write_all(&message).is_ok()).count();
+    assert!(written < 1000, "the node took {written} messages");
+}
+
+#[test]
+fn busy_queues_share_a_connection_fairly() {
+    let node = Node::start();
+    workers::consume_fairly(&[true, true, true, true, false, false, false].map(|durable| (&node, durable)), &node);
+}
+
+/// Offering each freed place to every consumer of the channel in turn would take hours.
+#[test]
+fn idle_consumers_do_not_delay_a_shared_prefetch() {
+    const MESSAGES: u64 = 20_000;
+    let node = Node::start();
+    fill(&node, "busy", false, (MESSAGES, 1));
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("idle"));
+    client.call(qos(1).with(|m| m.global = true));
+    for number in 0..30_000 {
+        client.send(consume("idle", &number.to_string()).with(|m| m.nowait = true));
+    }
+    client.call(consume("busy", "busy"));
+    for tag in 1..=MESSAGES {
+        assert_eq!(client.delivery().method.delivery_tag, tag);
+        client.send(ack(tag));
+    }
+}
+
+#[test]
+fn a_slow_requester_receives_all_direct_replies() {
+    let node = Node::start();
+    workers::reply_to_a_slow_requester(&node, &node);
+}
+
+#[test]
+fn direct_replies_to_a_stalled_requester_are_dropped_counted_and_logged() {
+    const REPLIES: usize = 200;
+    let node = Node::start_with("prometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n");
+    let (mut requester, mut responder, address) = workers::requester_and_responder(&node, &node);
+    workers::respond(&mut responder, &address, REPLIES);
+    let metrics = Http::told(&node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
+    let dropped = metrics.lines().find_map(|line| line.strip_prefix("warrenmq_direct_replies_dropped_total "));
+    let dropped: usize = dropped.expect("the metric").parse().expect("a count");
+    assert!(dropped > REPLIES / 2, "{dropped}");
+    assert_eq!(node.log().matches("dropped a direct reply: the requester has stopped reading").count(), 1);
+
+    (dropped..REPLIES).for_each(|_| assert_eq!(requester.delivery().body.len(), REPLY_BYTES));
+    responder.publish("", &address, "it reads again");
+    assert_eq!(requester.delivery().text(), "it reads again");
+}
