@@ -52,6 +52,8 @@ struct Unreported {
     cost: usize,
     /// The position of the last one in the connection's delivery window.
     position: u64,
+    /// A consumer has attached since the last report. It may have received nothing, so `position` does not stand for it.
+    has_new_consumer: bool,
 }
 
 /// An unanswered request, with the details that are needed if its reply changes the holdings.
@@ -476,7 +478,7 @@ impl Forwarder {
                     if let Some((_, asked)) = self.asked.remove(&(connection, token)) {
                         self.learn(asked, &reply);
                         match asked {
-                            Asked::Attach(..) => self.wait_for_new_consumer(connection, peers),
+                            Asked::Attach(..) => self.consumer_attached(connection, peers),
                             Asked::Detach(consumer, _, false) => self.return_late(consumer, peers),
                             _ => {}
                         }
@@ -623,12 +625,16 @@ impl Forwarder {
     /// Lets the leader send more deliveries to a connection, if its window has room for the consumer of the last one. Otherwise the
     /// shard waits in that consumer's place. The leader serves the connection's consumers evenly, so one position stands for all.
     fn report_taken(&mut self, connection: u64, peers: &mut ShardConnections) {
-        let Some(&Unreported { cost, position }) = self.unreported.get(&connection).filter(|it| it.cost >= TAKEN_BYTES)
+        let Some(&Unreported { cost, position, has_new_consumer }) =
+            self.unreported.get(&connection).filter(|it| it.cost >= TAKEN_BYTES)
         else {
             return;
         };
-        if peers.local_handle(connection).is_some_and(|handle| !handle.has_room(position)) {
-            return peers.park(connection, Waiter::Shard(self.shard), position);
+        if let Some(handle) = peers.local_handle(connection) {
+            let position = if has_new_consumer { handle.position(0) } else { position };
+            if !handle.has_room(position) {
+                return peers.park(connection, Waiter::Shard(self.shard), position);
+            }
         }
         self.unreported.remove(&connection);
         if let Some(leader) = self.leader {
@@ -636,10 +642,9 @@ impl Forwarder {
         }
     }
 
-    /// A new consumer has received nothing yet, so the shard waits at its position instead of that of the last delivery.
-    fn wait_for_new_consumer(&mut self, connection: u64, peers: &mut ShardConnections) {
-        if let Some((unreported, handle)) = self.unreported.get_mut(&connection).zip(peers.local_handle(connection)) {
-            unreported.position = handle.position(0);
+    fn consumer_attached(&mut self, connection: u64, peers: &mut ShardConnections) {
+        if peers.is_local(connection) {
+            self.unreported.entry(connection).or_default().has_new_consumer = true;
             self.report_taken(connection, peers);
         }
     }

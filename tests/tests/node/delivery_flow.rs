@@ -60,7 +60,7 @@ fn busy_queues_share_a_connection_fairly() {
     workers::consume_fairly(&[true, true, true, true, false, false, false].map(|durable| (&node, durable)), &node);
 }
 
-/// Offering each freed place to every consumer of the channel in turn would take hours.
+/// Offering each freed place to every consumer of the channel in turn would take 200 million round trips.
 #[test]
 fn idle_consumers_do_not_delay_a_shared_prefetch() {
     const MESSAGES: u64 = 20_000;
@@ -69,8 +69,8 @@ fn idle_consumers_do_not_delay_a_shared_prefetch() {
     let mut client = Wire::open(&node);
     client.call(queue_declare("idle"));
     client.call(qos(1).with(|m| m.global = true));
-    for number in 0..30_000 {
-        client.send(consume("idle", &number.to_string()).with(|m| m.nowait = true));
+    for number in 0..10_000 {
+        client.call(consume("idle", &number.to_string()));
     }
     client.call(consume("busy", "busy"));
     for tag in 1..=MESSAGES {
