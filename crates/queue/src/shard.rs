@@ -375,7 +375,7 @@ impl Shard {
             } else {
                 self.work.releases.extend(entry.machine.claims());
             }
-            if self.queues.len() * 4 < self.queues.capacity() {
+            if self.queues.capacity() > 8 * (self.queues.len() + 1) {
                 self.queues.shrink_to(self.queues.len() * 2);
             }
         }

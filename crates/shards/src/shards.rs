@@ -1,6 +1,6 @@
 //! All shards of a node: how they are numbered and reached, and what their tasks share.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use durable::Store;

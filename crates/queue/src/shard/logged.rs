@@ -315,6 +315,9 @@ impl Shard {
         if let Some(machine) = self.ended.as_mut().and_then(|ended| ended.remove(&queue)) {
             self.work.releases.extend(machine.claims());
         }
+        if let Some(ended) = self.ended.as_mut().filter(|ended| ended.capacity() > 8 * (ended.len() + 16)) {
+            ended.shrink_to(2 * ended.len());
+        }
     }
 
     /// Settles letters that the next log entry moves to other queues of the shard. Returns `false` if one was settled before.
