@@ -10,7 +10,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +45,8 @@ def free_ports(count: int) -> list[int]:
 
 
 class Node:
-    def __init__(self, binary: str, directory: Path, name: str, ports: list[int]) -> None:
+    def __init__(self, binary: str, directory: Path, name: str, ports: list[int], config: Sequence[str]) -> None:
+        self.config = config
         self.binary, self.directory, self.name = binary, directory, name
         self.amqp_port, self.mqtt_port, self.http_port, self.cluster_port = ports
         self.log = directory / f"{name}.log"
@@ -60,6 +61,7 @@ class Node:
             "prometheus.tcp = none",
             "stream.listeners.tcp = none",
             "channel_max = 0",
+            *self.config,
         ]
         arguments = ["--node-name", self.name, "--data-dir", str(self.directory / self.name)]
         if len(peers) > 1:
@@ -123,13 +125,15 @@ class Node:
 
 
 @contextlib.contextmanager
-def start_nodes(binary: str, count: int, parent: str | None, environment: dict[str, str]) -> Iterator[list[Node]]:
+def start_nodes(
+    binary: str, count: int, parent: str | None, environment: dict[str, str], config: Sequence[str] = ()
+) -> Iterator[list[Node]]:
     """Runs a new single node or cluster."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=parent, prefix="growth-")))
         (directory / "secret").write_text(os.urandom(16).hex())
         ports = free_ports(count * PORTS_PER_NODE)
-        nodes = [Node(binary, directory, f"n{number}", ports[number::count]) for number in range(count)]
+        nodes = [Node(binary, directory, f"n{number}", ports[number::count], config) for number in range(count)]
         for node in nodes:
             node.start(nodes, environment)
             stack.callback(node.stop)
