@@ -18,17 +18,13 @@ fn a_worker_publishes_while_a_large_delivery_waits_for_it() {
 }
 
 #[test]
-fn a_stomp_worker_publishes_while_a_large_delivery_waits_for_it() {
+fn a_stomp_client_publishes_while_a_large_delivery_waits_for_it() {
     let node = stomp::start("stomp.max_frame_size = 16777216\n");
-    fill(&node, "jobs", false, (4, LARGE_BYTES));
-    let mut worker = Stomp::open(&node);
-    worker.call("SUBSCRIBE", "id:jobs\ndestination:/amq/queue/jobs");
-    let headers = format!("destination:/topic/results\ncontent-length:{LARGE_BYTES}");
-    for _ in 0..4 {
-        let job = worker.message();
-        worker.send("SEND", &headers, &job.body).send("SEND", &headers, &job.body);
-    }
-    worker.disconnect();
+    let mut client = Stomp::open(&node);
+    client.call("SUBSCRIBE", "id:loop\ndestination:/topic/loop");
+    let (headers, body) = (format!("destination:/topic/loop\ncontent-length:{LARGE_BYTES}"), vec![0; LARGE_BYTES]);
+    (0..4).for_each(|_| _ = client.send("SEND", &headers, &body));
+    (0..4).for_each(|_| assert_eq!(client.message().body.len(), LARGE_BYTES));
 }
 
 #[test]
