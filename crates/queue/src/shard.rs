@@ -179,16 +179,19 @@ impl Shard {
         effects.push(Effect::BatchDone { connection, number });
     }
 
-    /// Ends all consumers of a connection and requeues its messages. It visits every queue, so it is only for a connection that
-    /// could not list what it held.
-    pub fn forget_connection(&mut self, connection: u64, effects: &mut Vec<Effect>) {
+    /// Ends all consumers of these connections and requeues their messages. It visits every queue, so it is only for connections
+    /// that could not list what they held.
+    pub fn forget_connections(&mut self, connections: &BTreeSet<u64>, effects: &mut Vec<Effect>) {
+        if connections.is_empty() {
+            return;
+        }
         let queues: Vec<QueueId> = self.queues.keys().copied().collect();
         for queue in queues {
             let Some(entry) = self.queues.get_mut(&queue) else { continue };
             let machine = &mut entry.machine;
             machine.set_now(self.work.now);
             let mut was_consumer = false;
-            let holders = machine.holders(|holder| holder == connection);
+            let holders = machine.holders(|connection| connections.contains(&connection));
             if holders.is_empty() {
                 continue;
             }
@@ -240,7 +243,7 @@ impl Shard {
             }
         };
         if let Op::Abandon = op {
-            return self.forget_connection(connection, effects);
+            return self.forget_connections(&[connection].into(), effects);
         }
         if let Op::Create { queue, settings } = op {
             let now = self.work.now;

@@ -160,10 +160,7 @@ pub(crate) fn take(
             std::mem::replace(forwarder, ForwardingNode { session, run, last, refused, ..ForwardingNode::default() })
                 .connections;
         let named: BTreeSet<u64> = holdings.iter().map(|holding| holding.consumer.connection).collect();
-        for &connection in before.difference(&named) {
-            shard.forget_connection(connection, effects);
-            peers.unregister(connection);
-        }
+        forget(&before.difference(&named).copied().collect(), shard, peers, effects);
         // Answers of this leader may have been lost.
         let known = before.intersection(&named).copied().collect();
         shard.forget_unnamed(&known, &holdings);
@@ -231,10 +228,12 @@ pub(crate) fn dismiss(from: MemberId, shard: &mut Shard, peers: &mut ShardConnec
 pub(crate) fn suspend(from: MemberId, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
     let Some(forwarder) = peers.forwarders.0.get_mut(&from) else { return };
     forwarder.is_over = true;
-    for connection in std::mem::take(&mut forwarder.connections) {
-        shard.forget_connection(connection, effects);
-        peers.unregister(connection);
-    }
+    forget(&std::mem::take(&mut forwarder.connections), shard, peers, effects);
+}
+
+fn forget(connections: &BTreeSet<u64>, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
+    shard.forget_connections(connections, effects);
+    connections.iter().for_each(|&connection| peers.unregister(connection));
 }
 
 fn register(peers: &mut ShardConnections, from: MemberId, connection: u64) {

@@ -311,7 +311,7 @@ impl Pair {
             Step::Forget { connection } => {
                 self.model.forget_connection(connection);
                 let mut effects = Vec::new();
-                self.shard.forget_connection(connection, &mut effects);
+                self.shard.forget_connections(&[connection].into(), &mut effects);
                 self.shard.deliver(&mut self.gate, &mut effects);
                 self.compare(effects, &HashMap::new());
             }

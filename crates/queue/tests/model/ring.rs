@@ -128,7 +128,7 @@ fn old_unacked_messages_are_settled_after_very_many_others() {
 fn a_lost_holders_old_messages_come_back_after_very_many_others() {
     let (mut story, old) = Story::with_old(15_000);
     let mut effects = Vec::new();
-    story.shard.forget_connection(SLOW.connection, &mut effects);
+    story.shard.forget_connections(&[SLOW.connection].into(), &mut effects);
     assert_eq!(effects, []);
     story.finds_ready(&old, 0);
 }
