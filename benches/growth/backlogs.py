@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from struct import pack
 
 import amqp_client as amqp
@@ -177,11 +178,11 @@ def pauses(options: argparse.Namespace) -> bool:
             policy = {"pattern": "^q$", "definition": {"message-ttl": 0}}
             operations: dict[str, Callable[[], object]] = {
                 "nothing": lambda: None,
-                "purge": lambda client=client: client.call(amqp.purge_queue("q")),
-                "delete": lambda client=client: client.call(amqp.delete_queue("q")),
-                "expire": lambda node=node, policy=policy: node.api("PUT", "policies/%2F/expire", policy),
-                "acknowledge": lambda client=client: client.send([amqp.ack(count, multiple=True)]),
-                "requeue": lambda client=client: client.send([nack_all(count, requeue=True)]),
+                "purge": partial(client.call, amqp.purge_queue("q")),
+                "delete": partial(client.call, amqp.delete_queue("q")),
+                "expire": partial(node.api, "PUT", "policies/%2F/expire", policy),
+                "acknowledge": partial(client.send, [amqp.ack(count, multiple=True)]),
+                "requeue": partial(client.send, [nack_all(count, requeue=True)]),
                 "disconnect": client.close,
             }
             print(f"  {name:16} {longest_confirm(node, operations[name]) * 1000:5.0f} ms", flush=True)

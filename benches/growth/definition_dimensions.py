@@ -303,7 +303,7 @@ def vhosts(run: Run, size: int) -> None:
     read_each(run, "vhosts/q0", "queues/q0/work")
     list_each(run, size, "vhosts", "queues", "exchanges", "permissions", "overview")
     run.admin.call(amqp.declare_queue("dead"))
-    arguments = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    arguments: amqp.Table = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
     run.admin.call(amqp.declare_queue("expiring", arguments))
     with run.step("dead-letter", PROBES):
         run.client().publish([message("expiring")] * PROBES, window=1)

@@ -37,7 +37,10 @@ fi
 
 case $language in
   shell) shellcheck "${files[@]}" ;;
-  python) ruff check --no-cache --isolated --select E,F,W,B --line-length 120 "${files[@]}" ;;
+  python)
+    ruff check --no-cache --isolated --select E,F,W,B --line-length 120 "${files[@]}"
+    mypy --strict --cache-dir /dev/null benches/growth
+    ;;
   go)
     gofmt -d "${files[@]}" | (! grep .)
     dirname "${files[@]}" | sort -u | while read -r directory; do (cd "$directory" && go vet .); done
