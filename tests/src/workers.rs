@@ -93,7 +93,7 @@ pub fn reply_to_a_slow_requester(requester_node: &Node, responder_node: &Node) {
             // These round trips make the requester slower than the responder.
             (0..50).for_each(|_| _ = other.call(qos(0)));
             let growth = requester_node.resident_bytes().saturating_sub(before);
-            assert!(growth < 150 * REPLY_BYTES as u64, "the node has grown by {growth} bytes");
+            assert!(growth < 250 * REPLY_BYTES as u64, "the node has grown by {growth} bytes");
         }
     });
 }

@@ -186,8 +186,8 @@ impl Reader {
                 }
                 let all = messages.iter_mut().flatten().map(|paged| &mut paged.message);
                 let (small, large): (Vec<_>, Vec<_>) = all.partition(|message| message.len() < COPY_BELOW_BYTES);
-                Message::detach_together(small, |buffer| memory.hold(buffer));
-                large.into_iter().for_each(|message| message.wrap(|bytes| memory.hold_shared(bytes)));
+                Message::detach_together(small, |buffer| memory.intern(buffer.into()));
+                large.into_iter().for_each(|message| message.wrap(|bytes| memory.intern(bytes)));
                 self.outage.is_over(self.group);
                 Some(messages)
             }
@@ -221,7 +221,7 @@ impl Reader {
         let page = |reference: &MessageRef| {
             let message = reference.resolve(std::slice::from_ref(&bytes))?;
             let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
-            Some(LoadedMessage { message, stamp })
+            Some(LoadedMessage { message, stamp, offset: chunk.offset + reference.start })
         };
         Ok(messages.iter().map(page).collect())
     }
@@ -263,7 +263,7 @@ impl Reader {
                 };
                 *slot = reference.resolve(&[message.body]).map(|message| {
                     let stamp = stamp_of(message.properties(), enqueued_at_ms);
-                    LoadedMessage { message, stamp }
+                    LoadedMessage { message, stamp, offset: 0 }
                 });
             }
         }

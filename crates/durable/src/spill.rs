@@ -1,16 +1,18 @@
 //! Temporary files for the evicted bodies of non-durable queues.
 //!
-//! The files are never synced, and they are deleted at startup. Their format is therefore private to one process. A chunk is its
-//! records followed by a CRC32C. A record is seven varints and the bytes of the message.
+//! The files are never synced, and they are deleted at startup. Their format is therefore private to one process.
+//!
+//! A chunk is the bytes of its messages, a record for each message, and a CRC32C of the records. A record has the stamp, position
+//! and checksum of its message. That position can be in an earlier chunk, so a message of many queues is written once.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use queue::{Chunk, LoadedMessage, MessageRef, Release, SpilledMessage, Stamp};
-use runtime::MessageMemory;
+use runtime::{MessageMemory, clock};
+use rustc_hash::FxHashMap;
 use storage::fs::File;
 use storage::{FileSystem, varint};
 
@@ -19,6 +21,8 @@ pub(crate) const SPILL: &str = "spill";
 /// A file takes no more chunks at this size. Compacting a file copies less than half of it in one turn.
 const FILE_BYTES: u64 = 16 << 20;
 const CRC_BYTES: usize = 4;
+/// No write is tried for this many milliseconds after a failure or a report of low disk space.
+const PAUSE_MS: u64 = 1000;
 
 /// Deletes the spill files of an earlier process.
 ///
@@ -37,7 +41,7 @@ pub struct Spill {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     shard: u32,
-    /// The chunks that have live messages, by ID.
+    /// The chunks that have live messages or are referenced, by ID.
     chunks: BTreeMap<u64, Extent>,
     /// The files that have such chunks, by number.
     files: BTreeMap<u64, FileUse>,
@@ -45,17 +49,48 @@ pub struct Spill {
     current: Option<(u64, Arc<dyn File>)>,
     /// Higher than every chunk ID and file number.
     next_id: u64,
+    /// The messages that the current eviction has written, by address, length and enqueue time. Two messages that were enqueued in the
+    /// same millisecond, and both outlived it, have the same address only if they are the same.
+    written: FxHashMap<(usize, usize, u64), Position>,
+    paused_until_ms: u64,
     /// The last write or read has failed. Only the first failure of a series is logged.
     is_failing: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+/// Where a chunk is, and who needs it.
+#[derive(Clone, Debug, Default)]
 struct Extent {
     file: u64,
     offset: u64,
     length: u64,
-    /// The messages that have not been released.
+    /// The sequence number of its first message.
+    first: u64,
+    /// The offset of the records within the chunk.
+    records: u64,
+    /// The messages that its queue has not released.
     live: u64,
+    /// The other chunks that its records refer to. Empty once `live` is zero.
+    sources: Vec<u64>,
+    /// The number of chunks that have it among their `sources`.
+    references: u64,
+}
+
+/// Where the bytes of a message are.
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    chunk: u64,
+    offset: u64,
+    crc: u32,
+}
+
+/// A decoded record.
+struct Record {
+    /// The message's sequence number less the chunk's first.
+    index: usize,
+    stamp: Stamp,
+    position: Position,
+    /// Its `start` is not set.
+    message: MessageRef,
 }
 
 #[derive(Debug, Default)]
@@ -70,57 +105,142 @@ struct FileUse {
 impl Spill {
     /// The spill files of a shard in a data directory. Nothing is created before the first write.
     pub fn new(fs: Arc<dyn FileSystem>, data_dir: &Path, shard: u32) -> Self {
-        let (dir, chunks, files) = (data_dir.join(SPILL), BTreeMap::new(), BTreeMap::new());
-        Self { fs, dir, shard, chunks, files, current: None, next_id: 0, is_failing: false }
+        Self {
+            fs,
+            dir: data_dir.join(SPILL),
+            shard,
+            chunks: BTreeMap::new(),
+            files: BTreeMap::new(),
+            current: None,
+            next_id: 0,
+            written: FxHashMap::default(),
+            paused_until_ms: 0,
+            is_failing: false,
+        }
     }
 
-    /// Writes messages as one chunk and returns its ID, or `None` if the write failed.
+    /// Stops writes for a moment.
+    pub fn pause(&mut self) {
+        self.paused_until_ms = clock::now_ms() + PAUSE_MS;
+    }
+
+    /// Whether writes are stopped.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.paused_until_ms > 0 && clock::now_ms() < self.paused_until_ms
+    }
+
+    /// Writes messages as one chunk and returns its ID, or `None` if the write failed. The messages must have been enqueued before
+    /// the current millisecond.
     pub fn write(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
-        let mut out = Vec::with_capacity(messages.iter().map(|it| it.message.len() + 32).sum());
-        let first = messages.first()?.sequence.0;
+        let (id, first) = (self.take_id(), messages.first()?.sequence.0);
+        let (mut out, mut records, mut sources) = (Vec::new(), Vec::new(), Vec::new());
         for SpilledMessage { sequence, message, stamp } in messages {
             let parts = [message.envelope(), message.properties(), message.body_bytes()];
+            let identity = (parts[0].as_ptr().addr(), message.len(), stamp.enqueued_at_ms);
+            let known = self.written.get(&identity).copied().filter(|it| self.chunks.contains_key(&it.chunk));
+            sources.extend(known.map(|position| position.chunk));
+            let Position { chunk, offset, crc } = known.unwrap_or_else(|| {
+                let offset = out.len();
+                parts.into_iter().for_each(|part| out.extend_from_slice(part));
+                let position = Position { chunk: id, offset: offset as u64, crc: crc32c::crc32c(&out[offset..]) };
+                self.written.insert(identity, position);
+                position
+            });
             let priority = stamp.priority.map_or(0, |priority| u64::from(priority) + 1);
-            let fields = [sequence.0 - first, stamp.enqueued_at_ms, stamp.ttl_ms.wrapping_add(1), priority];
-            fields.into_iter().chain(parts.map(|part| part.len() as u64)).for_each(|it| varint::put(&mut out, it));
-            parts.into_iter().for_each(|part| out.extend_from_slice(part));
+            let stamp = [stamp.enqueued_at_ms, stamp.ttl_ms.wrapping_add(1), priority];
+            let fields = [[sequence.0 - first, id - chunk, offset], stamp, parts.map(|part| part.len() as u64)];
+            fields.as_flattened().iter().for_each(|&field| varint::put(&mut records, field));
+            records.extend_from_slice(&crc.to_le_bytes());
         }
-        out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
-        let id = self.take_id();
-        let written = self.append(id, &out, messages.len() as u64);
-        self.report(written, "cannot write messages of non-durable queues to disk; they remain in memory").map(|()| id)
+        sources.sort_unstable();
+        sources.dedup();
+        sources.shrink_to_fit();
+        let extent =
+            Extent { first, records: out.len() as u64, live: messages.len() as u64, sources, ..Extent::default() };
+        out.extend_from_slice(&records);
+        out.extend_from_slice(&crc32c::crc32c(&records).to_le_bytes());
+        let written = self.append(id, &out, extent);
+        if self.report(written, "cannot write messages of non-durable queues to disk; they remain in memory").is_none()
+        {
+            self.pause();
+            return None;
+        }
+        self.chunks[&id].sources.clone().into_iter().for_each(|source| self.extent(source).references += 1);
+        Some(id)
+    }
+
+    /// Ends an eviction. Later writes do not refer to its messages.
+    pub fn end_eviction(&mut self) {
+        self.written = FxHashMap::default();
     }
 
     /// Reads a chunk as [`queue::Admission::read_chunk`] describes. Its buffer is counted in `memory`.
     pub fn read(&mut self, chunk: &Chunk, memory: &Arc<MessageMemory>) -> Option<Vec<Option<LoadedMessage>>> {
-        let read = match self.read_extent(self.chunks[&chunk.file]) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => read,
-        };
-        let bytes = self.report(read, "cannot read messages of non-durable queues; their delivery is delayed")?;
-        Some(decode(&memory.hold(bytes), chunk.count).unwrap_or_else(|| {
-            let file = self.path(self.chunks[&chunk.file].file);
-            tracing::error!(file = %file.display(), "spill file is corrupt or missing; messages of a non-durable queue are lost");
-            vec![None; chunk.count as usize]
-        }))
+        let read = self.read_messages(chunk, memory);
+        let messages = self.report(read, "cannot read messages of non-durable queues; their delivery is delayed")?;
+        let lost = (chunk.records() as usize).saturating_sub(messages.iter().flatten().count());
+        if lost > 0 {
+            tracing::error!(dir = %self.dir.display(), lost, "spill file is corrupt or missing; messages of a non-durable queue are lost");
+        }
+        Some(messages)
+    }
+
+    fn read_messages(&self, chunk: &Chunk, memory: &Arc<MessageMemory>) -> io::Result<Vec<Option<LoadedMessage>>> {
+        let (extent, mut bytes) = (&self.chunks[&chunk.file], Vec::new());
+        self.read_part(extent, extent.records, extent.length - extent.records, &mut bytes)?;
+        let mut records = decode(&bytes, chunk.file).unwrap_or_default();
+        // The queue can ask for a part of the chunk.
+        let skipped = (chunk.first - extent.first) as usize;
+        records.retain(|record| (skipped..skipped + chunk.count as usize).contains(&record.index));
+        let mut bytes = Vec::with_capacity(records.iter().map(|record| record.message.len as usize).sum());
+        let end =
+            |Record { position, message, .. }: &Record| (position.chunk, position.offset + u64::from(message.len));
+        for run in records.chunk_by(|a, b| end(a) == (b.position.chunk, b.position.offset)) {
+            let (Position { chunk, offset, .. }, (_, end)) = (run[0].position, end(&run[run.len() - 1]));
+            self.read_part(&self.chunks[&chunk], offset, end - offset, &mut bytes)?;
+        }
+        let (buffers, mut start, mut messages) = ([memory.intern(bytes.into())], 0, vec![None; chunk.count as usize]);
+        for Record { index, stamp, position, message } in records {
+            let is_intact = crc32c::crc32c(&buffers[0][start as usize..][..message.len as usize]) == position.crc;
+            let found = MessageRef { start, ..message }.resolve(&buffers).filter(|_| is_intact);
+            messages[index - skipped] = found.map(|message| LoadedMessage { message, stamp, offset: 0 });
+            start += message.len;
+        }
+        Ok(messages)
     }
 
     /// Frees the space of messages that have left their queues, and compacts one file if most of the space is unused.
     pub fn release(&mut self, releases: &[Release]) {
-        let mut has_freed = false;
+        let chunks_before = self.chunks.len();
         for release in releases {
-            let extent = self.chunks.get_mut(&release.file).expect("a chunk is kept until its last release");
+            let extent = self.extent(release.file);
             extent.live -= release.messages;
             if extent.live == 0 {
-                let extent = *extent;
-                self.chunks.remove(&release.file);
-                self.free(extent);
-                has_freed = true;
+                for source in std::mem::take(&mut extent.sources) {
+                    self.extent(source).references -= 1;
+                    self.drop_if_unused(source);
+                }
+                self.drop_if_unused(release.file);
             }
         }
-        if has_freed {
+        if self.chunks.len() < chunks_before && !self.is_paused() {
             let compacted = self.compact();
-            self.report(compacted, "cannot compact the spill files of non-durable queues");
+            if self.report(compacted, "cannot compact the spill files of non-durable queues").is_none() {
+                self.pause();
+            }
+        }
+    }
+
+    fn extent(&mut self, id: u64) -> &mut Extent {
+        self.chunks.get_mut(&id).expect("a chunk is kept while it is live or referenced")
+    }
+
+    fn drop_if_unused(&mut self, id: u64) {
+        let &mut Extent { live, references, file, length, .. } = self.extent(id);
+        if live + references == 0 {
+            self.chunks.remove(&id);
+            self.free(file, length);
         }
     }
 
@@ -133,15 +253,18 @@ impl Spill {
         let closed = self.files.iter().filter(|(number, _)| Some(**number) != current);
         let Some((&number, file)) = closed.max_by_key(|(_, file)| file.bytes - file.live_bytes) else { return Ok(()) };
         for id in file.chunks.clone() {
-            if let Some(&extent) = self.chunks.get(&id).filter(|extent| extent.file == number) {
-                self.append(id, &self.read_extent(extent)?, extent.live)?;
-                self.free(extent);
+            if let Some(extent) = self.chunks.get(&id).filter(|extent| extent.file == number).cloned() {
+                let mut bytes = Vec::new();
+                self.read_part(&extent, 0, extent.length, &mut bytes)?;
+                self.append(id, &bytes, extent)?;
+                self.free(number, bytes.len() as u64);
             }
         }
         Ok(())
     }
 
-    fn append(&mut self, id: u64, bytes: &[u8], live: u64) -> io::Result<()> {
+    /// Writes a chunk, and lists it as `extent` at its new place.
+    fn append(&mut self, id: u64, bytes: &[u8], extent: Extent) -> io::Result<()> {
         let (number, file) = match self.current.clone().filter(|(number, _)| self.files[number].bytes < FILE_BYTES) {
             Some(current) => current,
             None => {
@@ -161,24 +284,28 @@ impl Spill {
         let (length, used) = (bytes.len() as u64, self.files.get_mut(&number).expect("the current file is listed"));
         (used.bytes, used.live_bytes) = (offset + length, used.live_bytes + length);
         used.chunks.push(id);
-        self.chunks.insert(id, Extent { file: number, offset, length, live });
+        self.chunks.insert(id, Extent { file: number, offset, length, ..extent });
         Ok(())
     }
 
-    fn read_extent(&self, extent: Extent) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; extent.length as usize];
-        self.fs.open(&self.path(extent.file))?.read_at(&mut bytes, extent.offset)?;
-        Ok(bytes)
+    /// Appends a part of a chunk to `out`. Bytes that the file no longer has are zeros, which fail their checksums.
+    fn read_part(&self, extent: &Extent, offset: u64, length: u64, out: &mut Vec<u8>) -> io::Result<()> {
+        let start = out.len();
+        out.resize(start + length as usize, 0);
+        match self.fs.open(&self.path(extent.file)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            file => file?.read_at(&mut out[start..], extent.offset + offset).map(drop),
+        }
     }
 
-    /// Deletes the file of an extent if nothing else in it is live.
-    fn free(&mut self, extent: Extent) {
-        let used = self.files.get_mut(&extent.file).expect("a file with a live chunk is listed");
-        used.live_bytes -= extent.length;
+    /// Frees the space of a chunk, and deletes its file if nothing else in it is used.
+    fn free(&mut self, file: u64, length: u64) {
+        let used = self.files.get_mut(&file).expect("a file with a chunk is listed");
+        used.live_bytes -= length;
         if used.live_bytes == 0 {
-            self.files.remove(&extent.file);
-            self.current.take_if(|(number, _)| *number == extent.file);
-            let removed = self.fs.remove(&self.path(extent.file));
+            self.files.remove(&file);
+            self.current.take_if(|(number, _)| *number == file);
+            let removed = self.fs.remove(&self.path(file));
             self.report(removed, "cannot delete a spill file; it is deleted at the next start");
         }
     }
@@ -201,26 +328,36 @@ impl Spill {
     }
 }
 
-/// Returns `None` if the chunk is corrupt.
-fn decode(bytes: &Bytes, count: u32) -> Option<Vec<Option<LoadedMessage>>> {
-    let (records, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
-    if records.is_empty() || crc32c::crc32c(records) != u32::from_le_bytes(*crc) {
+/// Decodes the records of the chunk `id`. Returns `None` if they are corrupt.
+fn decode(bytes: &[u8], id: u64) -> Option<Vec<Record>> {
+    let (mut input, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
+    if crc32c::crc32c(input) != u32::from_le_bytes(*crc) {
         return None;
     }
-    let (mut input, mut messages) = (records, vec![None; count as usize]);
+    let mut records = Vec::new();
     while !input.is_empty() {
-        let (index, enqueued_at_ms) = (varint::take_as::<usize>(&mut input)?, varint::take(&mut input)?);
-        let ttl_ms = varint::take(&mut input)?.wrapping_sub(1);
-        let priority = varint::take(&mut input)?.checked_sub(1).and_then(|priority| u8::try_from(priority).ok());
-        let (envelope_bytes, properties_bytes) = (varint::take_as(&mut input)?, varint::take_as(&mut input)?);
-        let len = u32::from(envelope_bytes).checked_add(properties_bytes)?.checked_add(varint::take_as(&mut input)?)?;
-        let start = u32::try_from(records.len() - input.len()).ok()?;
-        input = input.get(len as usize..)?;
-        let reference = MessageRef { buffer: 0, start, len, envelope_bytes, properties_bytes };
-        let message = reference.resolve(std::slice::from_ref(bytes))?;
-        *messages.get_mut(index)? = Some(LoadedMessage { message, stamp: Stamp { enqueued_at_ms, ttl_ms, priority } });
+        let mut fields = [0; 9];
+        for field in &mut fields {
+            *field = varint::take(&mut input)?;
+        }
+        let [index, distance, offset, enqueued_at_ms, ttl_ms, priority, envelope, properties, body] = fields;
+        let crc;
+        (crc, input) = input.split_first_chunk::<CRC_BYTES>()?;
+        let priority = priority.checked_sub(1).and_then(|priority| u8::try_from(priority).ok());
+        records.push(Record {
+            index: usize::try_from(index).ok()?,
+            stamp: Stamp { enqueued_at_ms, ttl_ms: ttl_ms.wrapping_sub(1), priority },
+            position: Position { chunk: id.checked_sub(distance)?, offset, crc: u32::from_le_bytes(*crc) },
+            message: MessageRef {
+                buffer: 0,
+                start: 0,
+                len: u32::try_from(envelope.checked_add(properties)?.checked_add(body)?).ok()?,
+                envelope_bytes: u16::try_from(envelope).ok()?,
+                properties_bytes: u32::try_from(properties).ok()?,
+            },
+        });
     }
-    Some(messages)
+    Some(records)
 }
 
 #[cfg(test)]
@@ -231,8 +368,13 @@ mod tests {
     use super::*;
 
     fn write(spill: &mut Spill, body: &[u8], stamp: Stamp) -> Chunk {
-        let message = Message::from_parts(b"\0\x01q", b"\0\0", body);
-        let messages = [7, 9].map(|number| SpilledMessage { sequence: Sequence(number), message: &message, stamp });
+        let chunk = write_shared(spill, &Message::from_parts(b"\0\x01q", b"\0\0", body), stamp);
+        spill.end_eviction();
+        chunk
+    }
+
+    fn write_shared(spill: &mut Spill, message: &Message, stamp: Stamp) -> Chunk {
+        let messages = [7, 9].map(|number| SpilledMessage { sequence: Sequence(number), message, stamp });
         Chunk { first: 7, count: 3, file: spill.write(&messages).expect("the disk has room"), ..Chunk::default() }
     }
 
@@ -255,9 +397,34 @@ mod tests {
             let read: Vec<_> =
                 read.iter().map(|it| it.as_ref().map(|it| (it.message.body_bytes(), it.stamp))).collect();
             assert_eq!(read, [Some((&b"body"[..], stamp)), None, Some((&b"body"[..], stamp))]);
+            let last = spill.read(&Chunk { first: 9, count: 1, ..chunk }, &Arc::default()).unwrap();
+            assert!(matches!(last[..], [Some(_)]));
             release(&mut spill, &chunk, 1);
             assert_eq!(disk_bytes(dir.path()), 0);
         }
+    }
+
+    #[test]
+    fn a_message_of_many_queues_is_written_once_and_stays_until_the_last_one_releases_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spill = Spill::new(Arc::new(DiskFs), dir.path(), 0);
+        let message = Message::from_parts(b"\0\0", b"\0\0", &[7; 100_000]);
+        let chunks: Vec<_> = (0..100).map(|_| write_shared(&mut spill, &message, Stamp::default())).collect();
+        assert!(disk_bytes(dir.path()) < 210_000, "{}", disk_bytes(dir.path()));
+        for chunk in &chunks {
+            assert_eq!(spill.read(chunk, &Arc::default()).unwrap()[2].as_ref().unwrap().message, message);
+            release(&mut spill, chunk, 2);
+        }
+        assert_eq!(disk_bytes(dir.path()), 0);
+    }
+
+    #[test]
+    fn a_failed_write_pauses_further_writes() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut spill = Spill::new(Arc::new(DiskFs), file.path(), 0);
+        let (message, stamp) = (&Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default());
+        assert_eq!(spill.write(&[SpilledMessage { sequence: Sequence(0), message, stamp }]), None);
+        assert!(spill.paused_until_ms > 0);
     }
 
     #[test]
@@ -276,7 +443,7 @@ mod tests {
     #[test]
     fn corrupt_truncated_and_deleted_files_lose_their_messages_without_a_panic() {
         let damages: [fn(&Path); 3] = [
-            |path| DiskFs.open(path).unwrap().write_at(&[IoSlice::new(b"?")], 12).unwrap(),
+            |path| DiskFs.open(path).unwrap().write_at(&[IoSlice::new(b"?")], 20).unwrap(),
             |path| DiskFs.open(path).unwrap().truncate(0).unwrap(),
             |path| remove_spill_files(&DiskFs, path.ancestors().nth(2).unwrap()).unwrap(),
         ];

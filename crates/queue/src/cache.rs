@@ -48,7 +48,7 @@ impl Machine {
 
     /// The number of unsettled messages whose body is only on disk.
     pub(crate) fn uncached(&self) -> u64 {
-        self.unindexed.count + (self.slots.len() - self.bodies.len()) as u64
+        self.unindexed.count() + (self.slots.len() - self.bodies.len()) as u64
     }
 
     // ---- loading ----------------------------------------------------------------------------------------------------
@@ -58,6 +58,9 @@ impl Machine {
     #[cold]
     pub(crate) fn load<A: Admission>(&mut self, wanted: Sequence, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         let chunk = self.locations.find(wanted.0).expect("an uncached message has a location");
+        if self.is_scattered(wanted, &chunk) {
+            return self.load_alone(wanted, chunk, cx);
+        }
         let messages = self.read(&chunk, cx)?;
         let Some((_, loaded)) = messages.iter().find(|(sequence, _)| *sequence == wanted) else { return Ok(()) };
         let by_deadline = self.settings.order() == Order::Deadline;
@@ -107,8 +110,8 @@ impl Machine {
             self.need_upkeep();
         }
         let Some(&slot) = self.slots.get(sequence.0) else {
-            // A run from before the leader change was counted with an estimate, which must be subtracted as it was added.
-            let is_estimate = sequence < self.begun.0 && matches!(chunk.kind, ChunkKind::Run { .. });
+            // The size of a run can be an estimate, which must be subtracted as it was added.
+            let is_estimate = self.unindexed.is_estimated(sequence.0) && matches!(chunk.kind, ChunkKind::Run { .. });
             let counted =
                 if is_estimate { chunk.share(chunk.body_bytes, sequence.0, sequence.0) } else { bytes.into() };
             return self.add_slot(sequence, Slot::new(stamp, bytes), counted);
@@ -132,7 +135,7 @@ impl Machine {
     /// The slot of an unsettled message. An unindexed message gets an estimated one, so that its state can change without a read.
     pub(crate) fn ensure_slot(&mut self, sequence: Sequence) -> Option<Slot> {
         if self.slots.get(sequence.0).is_none() && self.ready.normal.contains(sequence.0) {
-            let average = self.unindexed.bytes / self.unindexed.count;
+            let average = self.unindexed.average(sequence.0);
             self.add_slot(sequence, Slot::estimated(u32::try_from(average).unwrap_or(u32::MAX)), average);
         }
         self.slots.get(sequence.0).copied()
@@ -140,7 +143,7 @@ impl Machine {
 
     /// Indexes a message in the state that the log has recorded for it. `counted` is its part of the unindexed bytes.
     fn add_slot(&mut self, sequence: Sequence, slot: Slot, counted: u64) {
-        self.unindexed.subtract(1, counted);
+        self.unindexed.subtract(sequence.0, 1, counted);
         self.slots.insert(sequence.0, slot);
         let leaving = self.returns.leaving(sequence);
         if leaving.is_none() && self.key_of(sequence, &slot).lane == self.ready.normal_lane() {
@@ -164,8 +167,13 @@ impl Machine {
         cx: &mut Context<'_, A>,
     ) -> Result<Option<u64>, Pause> {
         let (mut from, mut oldest, mut old) = (0, None, Vec::new());
+        let mut last = u64::MAX;
+        if self.stored_below < self.next.0 && !cx.host.can_spill() {
+            let Some(last_stored) = self.stored_below.checked_sub(1) else { return Ok(Some(before_ms)) };
+            (last, oldest) = (last_stored, Some(before_ms));
+        }
         loop {
-            for (number, body) in self.bodies.range(from, u64::MAX) {
+            for (number, body) in self.bodies.range(from, last) {
                 from = number + 1;
                 if body.cached_at_ms >= before_ms {
                     oldest = Some(body.cached_at_ms.min(oldest.unwrap_or(u64::MAX)));
@@ -204,8 +212,9 @@ impl Machine {
         // The expiry timer needs the stamp of the head.
         if is_plain && self.ready.normal.first() != Some(sequence.0) {
             self.slots.remove(sequence.0);
+            self.upkeep.iter_mut().for_each(|upkeep| _ = upkeep.hints.remove(sequence.0));
             self.ready_bytes -= u64::from(slot.body_bytes);
-            self.unindexed.add(1, slot.body_bytes.into());
+            self.unindexed.add(sequence.0, 1, slot.body_bytes.into());
         }
     }
 

@@ -45,6 +45,11 @@ impl Letters {
         (self.in_flight.is_empty() && !self.waiting.is_empty()).then_some(self.paused_until_ms)
     }
 
+    /// The next waiting letters.
+    pub(crate) fn upcoming(&self, count: usize) -> Vec<u64> {
+        self.waiting.iter().take(count).map(|waiting| waiting.sequence.0).collect()
+    }
+
     fn next_to_send(&self, now: u64) -> Option<Waiting> {
         let has_room = self.in_flight.len() < LETTERS_IN_FLIGHT && self.in_flight_bytes < LETTER_BYTES_IN_FLIGHT;
         self.waiting.front().copied().filter(|_| has_room && now >= self.paused_until_ms)

@@ -217,6 +217,10 @@ impl Machine {
         if matches!(outcome, Outcome::Requeue | Outcome::Fail) && sequences.count() > REQUEUE_AT_ONCE {
             return self.requeue_later(consumer, sequences, outcome);
         }
+        // The order of acknowledgements has no effect, and slots are visited faster in their own.
+        let is_scattered = outcome == Outcome::Ack && sequences.runs().len() as u64 > REQUEUE_AT_ONCE;
+        let sorted = is_scattered.then(|| sequences.sorted());
+        let sequences = sorted.as_ref().unwrap_or(sequences);
         let count = self.settle_held(consumer, sequences, outcome);
         if consumer.is_mover() {
             return self.settle_moved(sequences, outcome);

@@ -74,7 +74,7 @@ impl Machine {
 
     /// The body bytes of the ready messages.
     pub(crate) fn ready_body_bytes(&self) -> u64 {
-        self.ready_bytes.saturating_add(self.unindexed.bytes)
+        self.ready_bytes.saturating_add(self.unindexed.bytes())
     }
 
     /// Whether the queue rejects a new message with a body of this size.
@@ -97,6 +97,9 @@ impl Machine {
     /// Removes expired messages, and then the head while the queue is too long.
     pub(crate) fn enforce_limits<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         self.expire(true, cx)?;
+        if self.settings.rule(|limits| limits.max_length_bytes).is_some_and(|max| self.ready_body_bytes() > max / 2) {
+            self.measure(cx)?;
+        }
         if !self.must_drop_head() {
             return Ok(());
         }

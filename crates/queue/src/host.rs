@@ -1,6 +1,8 @@
 //! What a queue needs from the task that runs it: flow control, disk access, and a bound on the length of a turn.
 
-use crate::{Chunk, ConsumerId, Message, QueueId, Release, Sequence, Stamp};
+use bytes::Bytes;
+
+use crate::{Chunk, ConsumerId, Message, Place, QueueId, Release, Sequence, Stamp};
 
 /// Long work stops after this many milliseconds and continues in the next turn, so that other queues are served.
 const SLICE_MS: u64 = 10;
@@ -16,6 +18,8 @@ pub struct LoadedMessage {
     pub message: Message,
     /// Its enqueue time, TTL and priority.
     pub stamp: Stamp,
+    /// Where it begins in its log file; 0 in other files.
+    pub offset: u32,
 }
 
 /// A message of a non-durable queue that is about to be written to disk.
@@ -45,6 +49,16 @@ pub trait Admission {
     /// Returns `None` if the disk is temporarily unreadable; the queue then retries.
     fn read_chunk(&mut self, _queue: QueueId, _chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
         None
+    }
+
+    /// Reads bytes of a log file without verifying them. After `None`, the queue reads their chunk instead.
+    fn read_unchecked(&mut self, _place: Place, _length: u32) -> Option<Bytes> {
+        None
+    }
+
+    /// Whether [`Admission::spill`] is worth calling.
+    fn can_spill(&self) -> bool {
+        true
     }
 
     /// Writes messages of a non-durable queue, in sequence order, to temporary storage. Returns the [`Chunk::file`] by which

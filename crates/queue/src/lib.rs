@@ -41,11 +41,13 @@ mod ready;
 mod reservation;
 mod returns;
 mod role_change;
+mod scattered;
 mod settings;
 mod shard;
 mod slot;
 mod storage;
 mod tally;
+mod unindexed;
 mod upkeep;
 mod usage;
 

@@ -25,6 +25,8 @@ pub(crate) struct Locations {
     page_bytes: usize,
     /// The newest chunks, at most `PAGE_CHUNKS`. They follow the pages, and the first one has a live message.
     recent: VecDeque<Chunk>,
+    /// The packed chunk that the last removal has found. Scattered removals then unpack it once.
+    found: Option<Chunk>,
     totals: Totals,
 }
 
@@ -185,15 +187,25 @@ impl Locations {
             if self.recent.front().is_some_and(|chunk| chunk.first <= from) {
                 let overlapping = self.recent.iter().skip_while(|chunk| chunk.end() <= from);
                 overlapping.take_while(|chunk| chunk.first <= to).for_each(release);
+            } else if let Some(chunk) = self.found.filter(|chunk| chunk.first <= from && to < chunk.end()) {
+                release(&chunk);
+                if !self.is_live(&chunk) {
+                    self.drop_dead_pages(from, to);
+                }
             } else {
                 let overlapping = chunks_from(&self.pages, &self.recent, from).take_while(|chunk| chunk.first <= to);
-                overlapping.for_each(|chunk| release(&chunk));
+                let last = overlapping.inspect(release).last();
+                self.found = last.filter(|last| self.is_packed(last));
                 self.drop_dead_pages(from, to);
             }
             while self.recent.front().is_some_and(|chunk| !self.is_live(chunk)) {
                 self.recent.pop_front();
             }
         }
+    }
+
+    fn is_packed(&self, chunk: &Chunk) -> bool {
+        self.recent.front().is_none_or(|recent| chunk.first < recent.first)
     }
 
     fn drop_dead_pages(&mut self, from: u64, to: u64) {
@@ -213,6 +225,7 @@ impl Locations {
         alive: &mut FxHashMap<u64, u64>,
     ) -> Vec<(u64, u64)> {
         self.pack_recent();
+        self.found = None;
         let old: Vec<_> = self.pages.extract_if(.., |_, page| may_match(page, from)).collect();
         self.page_bytes -= old.iter().map(|(_, page)| page.memory_bytes()).sum::<usize>();
         let (mut chunks, mut moved, mut lost): (Vec<Chunk>, Vec<bool>, _) = Default::default();

@@ -10,10 +10,15 @@ use crate::ready::Ready;
 use crate::reservation::{Reservation, Reserved};
 use crate::returns::Returns;
 use crate::slot::{Slot, State};
+use crate::unindexed::Unindexed;
 use crate::upkeep::Upkeep;
 use crate::{
     Annotations, Chunk, Counts, Intervals, Message, QueueId, Reason, Release, Return, Sequence, Settings, Stamp, Tally,
 };
+
+/// A journal sorts its removals if they have more intervals than this. Adjacent ones then merge, which makes them cheaper to log and
+/// to apply.
+const SORT_REMOVALS_ABOVE: usize = 256;
 
 /// The changes of a durable queue that are not in the log yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,26 +101,6 @@ pub struct Machine {
     pub(crate) head_timestamp: Option<(Sequence, Option<u64>)>,
 }
 
-/// The size of the unindexed messages.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Unindexed {
-    pub(crate) count: u64,
-    /// Their body bytes. It can be an estimate after a leader change or compaction, and is zero when `count` is.
-    pub(crate) bytes: u64,
-}
-
-impl Unindexed {
-    #[inline]
-    pub(crate) fn add(&mut self, count: u64, bytes: u64) {
-        (self.count, self.bytes) = (self.count + count, self.bytes.saturating_add(bytes));
-    }
-
-    pub(crate) fn subtract(&mut self, count: u64, bytes: u64) {
-        self.count -= count;
-        self.bytes = if self.count == 0 { 0 } else { self.bytes.saturating_sub(bytes) };
-    }
-}
-
 impl Machine {
     /// An empty queue.
     #[must_use]
@@ -177,6 +162,9 @@ impl Machine {
 
     /// Takes the changes that are to be logged.
     pub fn take_journal(&mut self) -> Journal {
+        if self.journal.removed.runs().len() > SORT_REMOVALS_ABOVE {
+            self.journal.removed = self.journal.removed.sorted();
+        }
         std::mem::take(&mut self.journal)
     }
 
@@ -212,7 +200,7 @@ impl Machine {
         now: u64,
     ) {
         let has_own_lane = self.settings.limits.is_some() && self.settings.lane_of(&stamp) != self.ready.normal_lane();
-        let is_cached = (may_cache && (has_own_lane || self.unindexed.count == 0))
+        let is_cached = (may_cache && (has_own_lane || self.unindexed.count() == 0))
             || (self.ready.len() == 0 && self.consumers.next().is_some());
         let needs_index = has_own_lane || self.settings.rule(|limits| limits.unique).is_some();
         // A scan in progress indexes the message in its order.
@@ -237,7 +225,7 @@ impl Machine {
         self.tally.published += u64::from(chunk.count);
         let end = self.next.0 + u64::from(chunk.count);
         self.ready.normal.insert(self.next.0, end - 1);
-        self.unindexed.add(chunk.count.into(), chunk.body_bytes.into());
+        self.unindexed.add(self.next.0, chunk.count.into(), chunk.body_bytes.into());
         self.next = Sequence(end);
     }
 
@@ -312,7 +300,10 @@ impl Machine {
             self.returns.forget_within(sequence.0, sequence.0);
         }
         self.slots.remove(sequence.0);
-        self.release_key(sequence);
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.hints.remove(sequence.0);
+            self.release_key(sequence);
+        }
         self.uncache(sequence)
     }
 
@@ -336,8 +327,7 @@ impl Machine {
             from = number + 1;
         }
         while let Some((from, to)) = self.ready.normal.remove_first_within(first, last) {
-            let (count, average) = (to - from + 1, self.unindexed.bytes / self.unindexed.count);
-            self.unindexed.subtract(count, count * average);
+            self.unindexed.subtract_unread(from, to);
             self.release_keys_within(from, to);
         }
         self.returns.forget_within(first, last);
@@ -361,6 +351,7 @@ impl Machine {
         });
         (self.ready, self.ready_bytes, self.unindexed) = (Ready::new(&self.settings), 0, Unindexed::default());
         self.cancel_retries();
+        self.upkeep.iter_mut().for_each(|upkeep| upkeep.hints = SequenceMap::default());
         for &(first, last) in purged.sorted().runs() {
             self.release_keys_within(first, last);
             if !self.settings.durable {

@@ -1,10 +1,11 @@
 //! Taking selected messages of a queue for an operation that moves them elsewhere ([`Op::Pick`](crate::Op::Pick)).
 //!
 //! A *mover* holds its messages as a channel holds those of a `basic.get`, but no client has seen them. They therefore return to their
-//! position without the redelivered flag and without a failure. Picking reads nothing from disk, and it is not logged.
+//! position without the redelivered flag and without a failure. Picking is not logged.
 
+use crate::host::{Context, Pause};
 use crate::slot::State;
-use crate::{ConsumerId, Intervals, Machine, Outcome};
+use crate::{Admission, ConsumerId, Intervals, Machine, Outcome};
 
 impl ConsumerId {
     const MOVER: u32 = u32::MAX;
@@ -23,6 +24,21 @@ impl ConsumerId {
 }
 
 impl Machine {
+    /// Reads the unindexed ones of these messages if the queue has a limit in bytes, so that picking them keeps its size exact.
+    pub(crate) fn load_to_pick<A: Admission>(
+        &mut self,
+        sequences: &Intervals,
+        cx: &mut Context<'_, A>,
+    ) -> Result<(), Pause> {
+        let has_limit = self.settings.rule(|limits| limits.max_length_bytes).is_some();
+        for sequence in sequences.iter().take_while(|_| has_limit) {
+            if self.slots.get(sequence.0).is_none() && self.contains(sequence) {
+                self.load(sequence, cx)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Gives the ready ones of these messages to a mover, wherever they are in the queue, and returns them.
     pub fn pick(&mut self, mover: ConsumerId, sequences: &Intervals) -> Intervals {
         let mut picked = Intervals::default();

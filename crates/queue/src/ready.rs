@@ -124,6 +124,19 @@ impl Ready {
         self.head_from(RETURNED).map(|(_, sequence)| sequence)
     }
 
+    /// The first messages of a lane. In deadline order, they continue with the later lanes.
+    pub(crate) fn upcoming(&self, lane: u64, count: usize) -> Vec<u64> {
+        let of_intervals =
+            |set: &IntervalSet| set.intervals().flat_map(|(first, last)| first..=last).take(count).collect();
+        let of_pairs = |set: &SortedSet<(u64, u64)>| set.iter().take(count).map(|(_, number)| number).collect();
+        match self.others.as_deref().filter(|_| lane != self.normal_lane) {
+            None => of_intervals(&self.normal),
+            Some(others) if lane == RETURNED => of_pairs(&others.returned),
+            Some(others) if lane < DENSE_LANES => others.dense.get(lane as usize).map(of_intervals).unwrap_or_default(),
+            Some(others) => of_pairs(&others.sparse),
+        }
+    }
+
     /// The first message in this lane or a higher one, and its lane.
     pub(crate) fn head_from(&self, lane: u64) -> Option<(u64, Sequence)> {
         let normal = self.normal.first().filter(|_| lane <= self.normal_lane).map(|first| (self.normal_lane, first));

@@ -39,6 +39,8 @@ pub struct Shard {
     cached_bodies: u64,
     /// A lower bound of the times at which the cached bodies were cached.
     oldest_cached_ms: Option<u64>,
+    /// The cutoff of an eviction that has not finished.
+    evicting_before_ms: Option<u64>,
     /// Deleted queues whose deletion is not in the log yet. `None` if deleted queues are dropped at once.
     ended: Option<FxHashMap<QueueId, Machine>>,
     /// See [`Shard::set_restoring`].
@@ -322,7 +324,11 @@ impl Shard {
                 self.mark(queue);
             }
             Op::Pick { mover, sequences, .. } => {
+                let result = machine.load_to_pick(&sequences, &mut cx);
                 answer(token, Reply::Picked(machine.pick(mover, &sequences)), effects);
+                if let Err(pause) = result {
+                    self.pause(queue, pause);
+                }
                 self.mark(queue);
             }
             Op::Attach { consumer, spec, .. } => {

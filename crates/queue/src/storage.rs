@@ -2,7 +2,7 @@
 
 use rustc_hash::FxHashMap;
 
-use crate::machine::Unindexed;
+use crate::unindexed::Unindexed;
 use crate::{Chunk, Machine, Place, QueueId, Release, Sequence, Settings};
 
 impl Machine {
@@ -35,7 +35,7 @@ impl Machine {
     /// Makes all stored messages ready and unindexed. The queue must have no ready message and no slot.
     pub(crate) fn make_stored_ready(&mut self) {
         self.ready.normal = self.locations.live().clone();
-        self.unindexed = Unindexed { count: self.ready.len(), bytes: self.locations.body_bytes() };
+        self.unindexed = Unindexed::estimated(self.next, self.ready.len(), self.locations.body_bytes());
     }
 
     /// The chunks that have live messages, in order. A settled message is live until its removal is applied.

@@ -82,7 +82,9 @@ impl Machine {
             + self.bodies.memory_bytes()
             + self.ready.memory_bytes()
             + self.returns.memory_bytes()
-            + upkeep.map_or(0, |upkeep| upkeep.delayed.memory_bytes() + upkeep.keys.memory_bytes());
+            + upkeep.map_or(0, |upkeep| {
+                upkeep.delayed.memory_bytes() + upkeep.keys.memory_bytes() + upkeep.hints.memory_bytes()
+            });
         let remembered = self.head_timestamp.filter(|(sequence, _)| Some(*sequence) == self.oldest());
         Figures {
             counts: self.counts(),

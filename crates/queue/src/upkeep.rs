@@ -2,11 +2,12 @@
 //!
 //! A queue without an [`Upkeep`] pays one check of an empty pointer per turn.
 
-use crate::collections::SortedSet;
+use crate::collections::{SequenceMap, SortedSet};
 use crate::dead_letters::Letters;
 use crate::duplicates::Keys;
 use crate::preparation::Preparation;
 use crate::returns::RetryTimer;
+use crate::scattered::Hint;
 use crate::{Machine, Order, Sequence, Settings};
 
 #[derive(Debug, Default)]
@@ -27,6 +28,8 @@ pub(crate) struct Upkeep {
     /// Messages that were dropped at their delivery limit and have not been reported.
     pub(crate) given_up: u64,
     pub(crate) keys: Keys,
+    /// Only messages with a slot have one.
+    pub(crate) hints: SequenceMap<Hint>,
     pub(crate) preparation: Preparation,
 }
 

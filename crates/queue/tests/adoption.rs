@@ -20,6 +20,7 @@ impl Admission for Disk {
         let paged = |sequence: u64| LoadedMessage {
             message: Message::from_parts(b"\0\0", b"\0\0", &sequence.to_le_bytes()),
             stamp: Stamp::default(),
+            offset: 0,
         };
         Some((chunk.first..chunk.end()).map(|sequence| Some(paged(sequence))).collect())
     }

@@ -2,9 +2,10 @@
 
 use std::cell::Cell;
 
+use bytes::Bytes;
 use warrenmq_queue::{
-    Admission, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, Effect, Figures, Holding, Intervals,
-    LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Priorities, QueueId,
+    Admission, Chunk, ChunkKind, CommittedMessage, ConsumerId, ConsumerSpec, Effect, Figures, Holding, Intervals,
+    LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Place, Priorities, QueueId,
     QueueLimits, Retry, RetryOf, Sequence, Settings, Shard, Stamp,
 };
 
@@ -19,6 +20,8 @@ struct Host {
     body_bytes: usize,
     has_priorities: bool,
     lost: Option<u64>,
+    /// Unchecked reads return the wrong bytes.
+    has_moved: bool,
     reads: u64,
     clock_ms: Cell<u64>,
 }
@@ -31,6 +34,7 @@ impl Host {
         LoadedMessage {
             message: Message::from_parts(b"\0\0", b"\0\0", &body),
             stamp: Stamp { priority, ..Stamp::default() },
+            offset: number as u32,
         }
     }
 }
@@ -47,6 +51,11 @@ impl Admission for Host {
                 .map(|number| (self.lost != Some(number)).then(|| self.message(number)))
                 .collect(),
         )
+    }
+
+    fn read_unchecked(&mut self, place: Place, _: u32) -> Option<Bytes> {
+        let message = self.message(u64::from(place.offset) + u64::from(self.has_moved)).message;
+        Some([message.envelope(), message.properties(), message.body_bytes()].concat().into())
     }
 
     fn clock_ms(&self) -> u64 {
@@ -66,8 +75,10 @@ impl Leader {
         let settings = Settings { durable: true, limits: Some(Box::new(limits)), ..Settings::default() };
         let mut machine = Machine::new(QUEUE, settings);
         for entry in 0..messages as u32 / per_entry {
-            let (body_bytes, marks) = (per_entry * 8, Marks { timed: false, ranked: host.has_priorities });
-            let chunk = Chunk { count: per_entry, bytes: per_entry * 12, body_bytes, marks, ..Chunk::default() };
+            let (body_bytes, marks) =
+                (per_entry * host.body_bytes.max(8) as u32, Marks { timed: false, ranked: host.has_priorities });
+            let chunk =
+                Chunk { count: per_entry, bytes: body_bytes + per_entry * 4, body_bytes, marks, ..Chunk::default() };
             machine.enqueue_stored(Chunk { file: 1, offset: entry * 64, length: 50, ..chunk });
         }
         let mut shard = Shard::new();
@@ -102,10 +113,7 @@ impl Leader {
         let (mut turns, mut delivered) = (0, Vec::new());
         while turns == 0 || self.shard.next_timer().is_some_and(|timer| timer <= self.now) {
             turns += 1;
-            delivered.extend(self.turn().into_iter().filter_map(|effect| match effect {
-                Effect::Deliver(delivery) => Some(delivery.sequence.0),
-                _ => None,
-            }));
+            delivered.extend(self.turn().iter().filter_map(delivered_number));
         }
         (turns, delivered)
     }
@@ -125,7 +133,7 @@ impl Leader {
     /// Whether a message for another queue is delivered in the next turn.
     fn serves_other_queue(&mut self) -> bool {
         self.consume(OTHER, 0);
-        let LoadedMessage { message, stamp } = self.host.message(0);
+        let LoadedMessage { message, stamp, .. } = self.host.message(0);
         let (targets, chunk) = (&[OTHER], Chunk { count: 1, bytes: 12, file: 2, ..Chunk::default() });
         let committed =
             CommittedMessage { targets, message, stamp, chunk, may_cache: true, may_deliver: true, origin: (0, 0, 0) };
@@ -133,6 +141,11 @@ impl Leader {
         self.shard.enqueue_logged(committed, &mut self.host, &mut Vec::new());
         self.turn().iter().any(|effect| matches!(effect, Effect::Deliver(delivery) if delivery.queue == OTHER))
     }
+}
+
+fn delivered_number(effect: &Effect) -> Option<u64> {
+    let Effect::Deliver(delivery) = effect else { return None };
+    delivery.message.body_bytes().first_chunk().map(|it| u64::from_le_bytes(*it))
 }
 
 fn all_messages() -> Intervals {
@@ -240,4 +253,41 @@ fn a_lost_message_is_skipped_and_its_space_waits_for_a_snapshot() {
     leader.consume(QUEUE, 0);
     assert_eq!(leader.finish().1, [0, 2, 3]);
     assert_eq!(leader.shard.take_releases().iter().map(|it| (it.messages, it.lost)).collect::<Vec<_>>(), [(1, true)]);
+}
+
+#[test]
+fn messages_that_were_requeued_in_random_order_are_read_one_by_one() {
+    for has_moved in [false, true] {
+        let limits = QueueLimits { tracks_returns: true, ..QueueLimits::default() };
+        let mut leader = Leader::new(limits, Host { body_bytes: 1000, has_moved, ..Host::default() }, 2000, 100);
+        leader.consume(QUEUE, 0);
+        leader.finish();
+        leader.bytes_per_message();
+        let order: Vec<u64> = (0..2000).map(|index| index * 777 % 2000).collect();
+        leader.shard.settle(QUEUE, WORKER, &order.iter().copied().map(Sequence).collect(), Outcome::Requeue);
+        leader.host.reads = 0;
+        let mut delivered = Vec::new();
+        while delivered.len() < order.len() {
+            delivered.extend(leader.turn().iter().filter_map(delivered_number));
+            leader.bytes_per_message();
+        }
+        assert_eq!(delivered, order, "a wrong hint must not deliver another message");
+        assert!(has_moved || leader.host.reads <= 21, "{} reads of 20 chunks", leader.host.reads);
+    }
+}
+
+#[test]
+fn a_limit_in_bytes_drops_nothing_because_of_an_estimate() {
+    // The run has 100 bodies of 8 bytes, but its size is known only with the record headers.
+    let kind = ChunkKind::Run { records: 100 };
+    let run = Chunk { kind, count: 100, bytes: 5000, body_bytes: 5000, file: 1, ..Chunk::default() };
+    for (max_bytes, ready) in [(720, 90), (719, 89)] {
+        let limits = QueueLimits { max_length_bytes: Some(max_bytes), ..QueueLimits::default() };
+        let settings = Settings { durable: true, limits: Some(Box::new(limits)), ..Settings::default() };
+        let mut leader = Leader { shard: Shard::new(), host: Host::default(), now: 1 };
+        leader.shard.restore(QUEUE, Machine::restore(QUEUE, settings, Sequence(0), Sequence(0), [run], &[(5, 14)]));
+        leader.shard.begin(1, 1, true);
+        leader.finish();
+        assert_eq!((leader.figures().counts.ready, leader.figures().ready_bytes), (ready, ready * 8));
+    }
 }

@@ -42,7 +42,11 @@ impl Admission for Gate {
             return None;
         }
         let messages = self.disk[&chunk.offset].iter().skip(chunk.skip as usize).take(chunk.count as usize);
-        Some(messages.map(|(message, stamp)| Some(LoadedMessage { message: message.clone(), stamp: *stamp })).collect())
+        Some(
+            messages
+                .map(|(message, stamp)| Some(LoadedMessage { message: message.clone(), stamp: *stamp, offset: 0 }))
+                .collect(),
+        )
     }
 }
 

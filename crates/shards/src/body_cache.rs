@@ -4,7 +4,7 @@
 //! cutoff time, and every shard evicts the bodies that it cached before that time.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use inboxes::ShardInput;
@@ -38,6 +38,8 @@ pub struct BodyCache {
     /// Indexed by shard.
     shards: Vec<ShardUsage>,
     is_over_budget: Notify,
+    /// This node's disk alarm is set, so spilling would take the space that the log needs.
+    is_disk_short: AtomicBool,
 }
 
 /// What a shard reported at the end of its last turn. Only that shard writes it.
@@ -60,6 +62,7 @@ impl BodyCache {
             cutoff_ms: AtomicU64::new(0),
             shards: (0..shards).map(usage).collect(),
             is_over_budget: Notify::new(),
+            is_disk_short: AtomicBool::new(false),
         }
     }
 
@@ -69,6 +72,15 @@ impl BodyCache {
         if self.must_evict() {
             self.is_over_budget.notify_one();
         }
+    }
+
+    /// Reports the state of this node's disk alarm.
+    pub fn set_disk_short(&self, is_short: bool) {
+        self.is_disk_short.store(is_short, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_disk_short(&self) -> bool {
+        self.is_disk_short.load(Ordering::Relaxed)
     }
 
     fn used_bytes(&self) -> u64 {

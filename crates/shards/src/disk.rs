@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use durable::{Reader, Spill};
-use queue::{Chunk, LoadedMessage, QueueId, SpilledMessage};
+use queue::{Chunk, LoadedMessage, Place, QueueId, SpilledMessage};
 use runtime::MessageMemory;
+use storage::FileId;
 
 /// The storage of a shard. Each variant counts the buffers that it reads.
 pub(crate) enum Disk {
@@ -23,6 +25,20 @@ impl Disk {
             Self::Spill(spill, memory) => spill.read(chunk, memory),
             Self::Remote => None,
         }
+    }
+
+    pub(crate) fn read_unchecked(&self, place: Place, length: u32) -> Option<Bytes> {
+        let Self::Log(reader, memory) = self else { return None };
+        let end = u64::from(place.offset) + u64::from(length);
+        reader
+            .log()
+            .read_unchecked(FileId::from_raw(place.file), place.offset, end)
+            .ok()
+            .map(|bytes| memory.hold(bytes))
+    }
+
+    pub(crate) fn can_spill(&self) -> bool {
+        matches!(self, Self::Spill(spill, _) if !spill.is_paused())
     }
 
     pub(crate) fn spill(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {

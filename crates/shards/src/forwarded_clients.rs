@@ -253,7 +253,8 @@ mod tests {
     fn what_a_full_queue_refused_is_refused_again_when_the_news_was_lost() {
         let from = MemberId::from_raw(7).expect("not zero");
         let hello = |session| (session, Request::Hello { run: 1, holdings: Vec::new(), credits: Vec::new() });
-        let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
+        let (mut shard, mut peers, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::disk::Disk::Remote), Vec::new());
         let mut says = |peers: &mut ShardConnections, (session, request)| {
             take(from, session, request, &mut shard, peers, &mut effects)
         };
@@ -274,7 +275,8 @@ mod tests {
     #[test]
     fn a_batch_is_recognized_when_its_node_returns_from_a_partition() {
         let from = MemberId::from_raw(7).expect("not zero");
-        let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
+        let (mut shard, mut peers, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::disk::Disk::Remote), Vec::new());
         // The third session belongs to a new run of the node, which numbers its batches from the start.
         for (session, run, is_repeated) in [(1, 1, false), (2, 1, true), (3, 2, false)] {
             let hello = Request::Hello { run, holdings: Vec::new(), credits: Vec::new() };
@@ -290,7 +292,8 @@ mod tests {
     #[test]
     fn what_a_node_asked_before_it_died_is_neither_awaited_nor_said_to_be_done() {
         let from = MemberId::from_raw(7).expect("not zero");
-        let (mut shard, mut peers, mut effects) = (Shard::new(), ShardConnections::new(None), Vec::new());
+        let (mut shard, mut peers, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::disk::Disk::Remote), Vec::new());
         for run in [1, 2] {
             let hello = Request::Hello { run, holdings: Vec::new(), credits: Vec::new() };
             assert!(take(from, 1, hello, &mut shard, &mut peers, &mut effects).is_none());

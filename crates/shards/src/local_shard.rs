@@ -116,8 +116,15 @@ impl LocalShard {
         inbox.take(&mut inputs);
         let taken = inputs.len();
         self.turn(shards, &mut inputs);
+        if let Disk::Spill(spill, _) = &mut self.peers.disk
+            && shards.body_cache().is_disk_short()
+        {
+            spill.pause();
+        }
         if shards.body_cache().evict(&mut self.shard, &mut self.peers) {
             inbox.send(ShardInput::Retry);
+        } else if let Disk::Spill(spill, _) = &mut self.peers.disk {
+            spill.end_eviction();
         }
         self.report_usage(shards);
         self.inputs = inputs;

@@ -103,6 +103,14 @@ impl Admission for ShardConnections {
         self.disk.read(queue, chunk)
     }
 
+    fn read_unchecked(&mut self, place: queue::Place, length: u32) -> Option<bytes::Bytes> {
+        self.disk.read_unchecked(place, length)
+    }
+
+    fn can_spill(&self) -> bool {
+        self.disk.can_spill()
+    }
+
     fn spill(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
         self.disk.spill(messages)
     }

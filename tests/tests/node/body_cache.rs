@@ -4,7 +4,8 @@ use std::fs;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warrenmq_tests::methods::{ack, consume, nack, publish, queue_declare, queue_delete, table, text};
+use warrenmq_tests::bytes::{method_bytes, publish_bytes};
+use warrenmq_tests::methods::{ack, consume, nack, publish, queue_bind, queue_declare, queue_delete, table, text};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 const SMALL_BUDGET: &str = "body_budget.absolute = 1MB\n";
@@ -89,6 +90,28 @@ fn messages_with_priorities_are_evicted_and_keep_their_order() {
 }
 
 #[test]
+fn small_evicted_messages_are_dead_lettered_in_the_random_order_of_their_rejection() {
+    const COUNT: u64 = 3000;
+    let in_segments = "message_log.file_size = 1MiB\nmessage_log.budget = 0\n";
+    for (durable, config) in [(true, ""), (true, in_segments), (false, "")] {
+        let node = Node::start_with(&format!("body_budget.absolute = 0\n{config}"));
+        let mut c = Wire::open(&node);
+        let arguments = table([("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text("letters"))]);
+        c.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (durable, arguments)));
+        c.call(queue_declare("letters"));
+        let message = |number| publish_bytes(1, 131_072, publish("", "q"), plain(0), &body(number)[..1000]);
+        c.send_bytes(&(0..COUNT).flat_map(message).collect::<Vec<u8>>());
+        c.call(consume("q", "worker"));
+        (0..COUNT).for_each(|_| _ = c.delivery());
+        eventually("all bodies are evicted", || figure(&node, "message_bytes_ram") == 0);
+        let order = || (0..COUNT).map(|index| index * 1009 % COUNT);
+        c.send_bytes(&order().flat_map(|number| method_bytes(1, nack(number + 1, false))).collect::<Vec<u8>>());
+        c.call(consume("letters", "reader").with(|m| m.no_ack = true));
+        order().for_each(|number| assert!(c.delivery().body == body(number)[..1000], "message {number}"));
+    }
+}
+
+#[test]
 fn messages_that_wait_for_a_retry_are_evicted() {
     let node = Node::start_with(SMALL_BUDGET);
     let arguments = table([
@@ -148,6 +171,38 @@ fn spill_files_are_deleted_with_their_queue_and_at_startup() {
     node.kill();
     node.restart();
     assert_eq!(spilled_bytes(&node), 0);
+}
+
+#[test]
+fn a_fan_out_to_stalled_subscribers_is_not_spilled_once_per_queue() {
+    const QUEUES: u64 = 100;
+    let node = Node::start_with(SMALL_BUDGET);
+    let mut c = Wire::open(&node);
+    for queue in (1..QUEUES).map(|number| format!("q{number}")).chain(["q".to_owned()]) {
+        c.call(queue_declare(&queue));
+        c.call(queue_bind(&queue, "amq.fanout", ""));
+    }
+    (0..50).for_each(|number| _ = c.publish("amq.fanout", "", body(number)));
+    c.has_ready("q", 50);
+    await_eviction(&node);
+    let shards = std::thread::available_parallelism().map_or(1, usize::from) as u64;
+    assert!(spilled_bytes(&node) < (shards + 1) * 50 * BODY_BYTES as u64, "{}", spilled_bytes(&node));
+    c.call(consume("q", "worker").with(|m| m.no_ack = true));
+    receives(&mut c, 0..50, false);
+}
+
+#[test]
+fn nothing_is_spilled_during_a_disk_alarm_but_spilled_messages_are_still_evicted() {
+    let node = Node::start_with("body_budget.absolute = 12MB\n");
+    let mut c = backlog(&node, false, FieldTable::default(), plain);
+    let cached = || figure(&node, "message_bytes_ram");
+    eventually("a part of the backlog is spilled", || cached() < 10_500_000);
+    node.ctl_ok(&["set_disk_free_limit", "1PB"]);
+    let before = spilled_bytes(&node);
+    c.call(consume("q", "worker"));
+    receives(&mut c, 0..MESSAGES, false);
+    eventually("the delivered bodies are evicted again", || cached() < 10_500_000);
+    assert_eq!(spilled_bytes(&node), before);
 }
 
 #[test]

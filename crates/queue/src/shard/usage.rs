@@ -26,10 +26,10 @@ impl Shard {
     }
 
     /// Evicts the bodies that were cached before a time, for at most one time slice. Non-durable queues spill theirs first. Returns
-    /// whether it has finished.
+    /// whether it has finished. An unfinished eviction continues with its own cutoff, so that it reaches every queue.
     pub fn evict<A: Admission>(&mut self, before_ms: u64, host: &mut A) -> bool {
         self.work.slice = Slice::default();
-        let mut oldest = None;
+        let (before_ms, mut oldest) = (*self.evicting_before_ms.get_or_insert(before_ms), None);
         for entry in self.queues.values_mut().filter(|entry| !entry.machine.bodies.is_empty()) {
             let (machine, mut cx) = entry.with_context(&mut self.work, 0, host);
             let result = machine.evict(before_ms, &mut cx);
@@ -37,7 +37,7 @@ impl Shard {
             let Ok(oldest_of_queue) = result else { return false };
             oldest = oldest.into_iter().chain(oldest_of_queue).min();
         }
-        self.oldest_cached_ms = oldest;
+        (self.oldest_cached_ms, self.evicting_before_ms) = (oldest, None);
         true
     }
 

@@ -13,8 +13,9 @@ pub(crate) struct Spill {
 
 impl Spill {
     pub(crate) fn write(&mut self, messages: &[SpilledMessage<'_>]) -> u64 {
-        let record =
-            |it: &SpilledMessage<'_>| (it.sequence.0, LoadedMessage { message: it.message.clone(), stamp: it.stamp });
+        let record = |it: &SpilledMessage<'_>| {
+            (it.sequence.0, LoadedMessage { message: it.message.clone(), stamp: it.stamp, offset: 0 })
+        };
         self.next_id += 1;
         self.chunks.insert(self.next_id, (messages.iter().map(record).collect(), messages.len() as u64));
         self.next_id

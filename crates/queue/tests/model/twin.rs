@@ -141,7 +141,8 @@ impl Admission for Disk {
     }
 
     fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
-        let page = |(message, stamp): &(Message, Stamp)| LoadedMessage { message: message.clone(), stamp: *stamp };
+        let page =
+            |(message, stamp): &(Message, Stamp)| LoadedMessage { message: message.clone(), stamp: *stamp, offset: 0 };
         Some(match chunk.kind {
             ChunkKind::Entry => {
                 let Entry::Messages(messages) = &self.log[chunk.offset as usize] else { panic!("{chunk:?} has none") };
@@ -443,7 +444,7 @@ fn consumer(local: u32) -> ConsumerId {
 
 /// Settings under which both are alike in every detail.
 fn common(settings: Settings) -> Settings {
-    // How many bytes of bodies are on disk only is an estimate, and unused queues go.
+    // Byte limits have their own test, and unused queues are deleted.
     let mut limits =
         settings.limits.map(|limits| Box::new(QueueLimits { max_length_bytes: None, expires_ms: None, ..*limits }));
     if let Some(limits) = limits.as_deref_mut().filter(|limits| limits.order != Order::Arrival) {
@@ -555,6 +556,8 @@ impl Pair {
         assert_eq!(returns[1], returns[0], "messages of which it is known that they came back");
         let counts = self.sides.each_ref().map(|side| side.shard.queue(QUEUE).expect("it is there").counts());
         assert_eq!(counts[1], counts[0]);
+        let bytes = self.sides.each_mut().map(|side| side.machine().figures().ready_bytes);
+        assert_eq!(bytes[1], bytes[0], "the size of the ready messages");
     }
 }
 

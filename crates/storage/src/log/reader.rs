@@ -68,8 +68,11 @@ impl Log {
         })
     }
 
-    /// Bytes from an offset of a file on, past the cache and unchecked: for what was read and checked a moment ago.
-    pub(crate) fn read_unchecked(&self, file: FileId, offset: u32, end: u64) -> Result<Vec<u8>, StorageError> {
+    /// Bytes from an offset of a file on, past the cache and unchecked: for bytes that the caller has checked before or checks itself.
+    ///
+    /// # Errors
+    /// The file is gone or unreadable.
+    pub fn read_unchecked(&self, file: FileId, offset: u32, end: u64) -> Result<Vec<u8>, StorageError> {
         let FileKind::Log(number) = file.kind() else {
             return Err(StorageError::Gone { what: format!("{file:?}, which is not a log file,") });
         };
