@@ -19,6 +19,10 @@ const CHECK_INTERVAL_NEAR: Duration = Duration::from_millis(20);
 const MEMORY_NEAR_PERCENT: u64 = 75;
 /// The alarm ends when memory use is below this share (in percent) of the limit: not at the limit itself, or it would flutter.
 const MEMORY_ALARM_END_PERCENT: u64 = 95;
+/// The allocator is purged when more than this share of the limit (in percent) is resident.
+const PURGE_FROM_PERCENT: u64 = 60;
+/// It is purged again when memory has grown by this fraction of the limit. Purged pages cost page faults when they are reused.
+const PURGE_STEPS: u64 = 10;
 /// What a node tells others that it is short of; they block publishers, too.
 const MEMORY_SHORT: u8 = 1;
 const DISK_SHORT: u8 = 2;
@@ -58,6 +62,8 @@ pub struct Alarms {
     reserved_bytes: Arc<AtomicU64>,
     /// How much more may be reserved before memory use is measured again.
     headroom_bytes: AtomicU64,
+    /// The lowest resident memory since the allocator was last purged.
+    purged_bytes: AtomicU64,
 }
 
 /// Memory that is about to be allocated. It counts against the watermark until this value is dropped.
@@ -89,6 +95,7 @@ impl Alarms {
             announced: Mutex::new([false; 2]),
             reserved_bytes: Arc::default(),
             headroom_bytes: AtomicU64::new(0),
+            purged_bytes: AtomicU64::new(0),
         }
     }
 
@@ -140,11 +147,28 @@ impl Alarms {
         Reservation { bytes, total: Arc::clone(&self.reserved_bytes) }
     }
 
+    /// Measures resident memory. The allocator keeps freed pages for some seconds, and eviction frees many. They are returned to the
+    /// system before they can raise the alarm.
+    fn resident_bytes(&self, limit: u64) -> u64 {
+        let measure = || runtime::memory::resident_bytes().unwrap_or(0);
+        let (resident, step) = (measure(), limit / PURGE_STEPS);
+        let lowest = self.purged_bytes.fetch_min(resident, Ordering::Relaxed).min(resident);
+        let threshold = (lowest + step).max(limit / 100 * PURGE_FROM_PERCENT);
+        // Below the limit, a purge precedes the alarm however little memory has grown.
+        if resident <= if lowest < limit { threshold.min(limit) } else { threshold } {
+            return resident;
+        }
+        runtime::memory::purge_allocator();
+        let resident = measure();
+        self.purged_bytes.store(resident, Ordering::Relaxed);
+        resident
+    }
+
     /// Sets or clears the memory alarm. Returns whether this node is short of memory, and whether it is near the watermark.
     fn check_memory(&self) -> (bool, bool) {
         let mut is_above = self.is_above_watermark.lock();
         let limit = self.settings.memory_high_watermark_bytes.bytes();
-        let allocated = runtime::memory::resident_bytes().unwrap_or(0).max(self.shards.memory().bytes());
+        let allocated = self.resident_bytes(limit).max(self.shards.memory().bytes());
         let used = allocated + self.reserved_bytes.load(Ordering::Relaxed);
         self.headroom_bytes.store(limit.saturating_sub(used), Ordering::Relaxed);
         if used > limit {
@@ -164,6 +188,7 @@ impl Alarms {
         self.shards.body_cache().set_budget(self.settings.body_budget());
         let (memory_is_short, is_near) = self.check_memory();
         let disk_is_short = self.check_disk();
+        self.shards.body_cache().set_disk_short(disk_is_short);
         let others = self.shards.cluster().alarms_of_others();
         let disk_hangs = self.check_answers(others);
         for ((known, now), source) in announced.iter_mut().zip([memory_is_short, disk_is_short]).zip(["memory", "disk"])

@@ -1,6 +1,22 @@
 //! How much memory the node may use and how much it uses: the figures behind the memory alarm.
 
+use std::sync::OnceLock;
+
 pub use platform::{mapped_bytes, resident_bytes, total_memory_bytes as total_bytes};
+
+static PURGE: OnceLock<fn()> = OnceLock::new();
+
+/// Registers the function that makes the program's allocator return its free pages to the system. The first call applies.
+pub fn set_allocator_purge(purge: fn()) {
+    PURGE.get_or_init(|| purge);
+}
+
+/// Makes the allocator return its free pages to the system, if the program has registered how.
+pub fn purge_allocator() {
+    if let Some(purge) = PURGE.get() {
+        purge();
+    }
+}
 
 /// How much memory may be in use before publishers are blocked.
 #[derive(Clone, Copy, Debug, PartialEq)]
