@@ -82,6 +82,26 @@ fn a_slow_requester_receives_all_direct_replies() {
 }
 
 #[test]
+fn a_slow_requester_does_not_hold_up_its_responder_until_it_has_caught_up() {
+    const REPLIES: usize = 55;
+    let node = Node::start_with("vm_memory_high_watermark.absolute = 256MiB\n");
+    let (mut requester, mut responder, address) = workers::requester_and_responder(&node, &node);
+    let mut idle = Wire::open(&node);
+    let mut received = 0;
+    std::thread::scope(|scope| {
+        let responding = scope.spawn(|| workers::respond(&mut responder, &address, REPLIES));
+        while !responding.is_finished() {
+            requester.delivery();
+            received += 1;
+            // This paces the requester.
+            idle.stays_silent(std::time::Duration::from_millis(500));
+        }
+    });
+    assert!(received < REPLIES / 2, "the responder waited for {received} replies to be read");
+    (received..REPLIES).for_each(|_| assert_eq!(requester.delivery().body.len(), REPLY_BYTES));
+}
+
+#[test]
 fn direct_replies_to_a_stalled_requester_are_dropped_counted_and_logged() {
     const REPLIES: usize = 200;
     let node = Node::start_with("prometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n");

@@ -1,14 +1,20 @@
 //! The responders that are paused because this connection has a backlog of direct replies.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use inboxes::PausedResponder;
+use inboxes::{ConnectionHandle, PausedResponder};
 
 use crate::context::Context;
 
 /// A requester whose socket takes nothing for this long is stalled: its responders continue, and their replies to it are dropped. A
 /// socket can take nothing until its client has read a megabyte, so a shorter time would mistake slow clients for stalled ones.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A requester that reads, but is still behind after this time, gets the extended limit. Its responders also serve other clients.
+const EXTEND_AFTER: Duration = Duration::from_secs(1);
+/// The extended limit is four times the [`backlog_limit`], and at most this.
+const MAX_EXTENDED_BYTES: usize = 128 * 1024 * 1024;
 
 /// The bounds of [`backlog_limit`]. The lower one is the default size limit of a message.
 const MIN_BACKLOG_BYTES: usize = 16 * 1024 * 1024;
@@ -27,6 +33,8 @@ pub(crate) struct Responders {
     paused: Vec<PausedResponder>,
     /// Set exactly while `paused` has any.
     stalls_at: Option<Instant>,
+    /// When a responder was first paused since the backlog was last drained.
+    behind_since: Option<Instant>,
 }
 
 impl Responders {
@@ -35,21 +43,35 @@ impl Responders {
         if cx.is_open() && cx.handle.pauses_responders() {
             self.paused.push(responder);
             self.stalls_at.get_or_insert(cx.now + STALL_TIMEOUT);
+            self.behind_since.get_or_insert(cx.now);
         }
     }
 
     pub(super) fn resume(&mut self) {
-        *self = Self::default();
+        (self.paused, self.stalls_at) = (Vec::new(), None);
     }
 
     /// The socket has taken deliveries.
     #[inline]
     pub(super) fn requester_has_read(&mut self, cx: &Context) {
         cx.handle.set_stalled(false);
+        if let Some(since) = self.behind_since {
+            self.adjust_limit(cx, since);
+        }
         match &mut self.stalls_at {
             Some(at) if cx.handle.pauses_responders() => *at = cx.now + STALL_TIMEOUT,
             Some(_) => self.resume(),
             None => {}
+        }
+    }
+
+    #[cold]
+    fn adjust_limit(&mut self, cx: &Context, behind_since: Instant) {
+        if cx.handle.outstanding.load(Ordering::Relaxed) < ConnectionHandle::OUTSTANDING_HIGH {
+            self.behind_since = None;
+            cx.handle.set_backlog_limit(backlog_limit(cx));
+        } else if cx.now >= behind_since + EXTEND_AFTER {
+            cx.handle.set_backlog_limit((4 * backlog_limit(cx)).min(MAX_EXTENDED_BYTES));
         }
     }
 
