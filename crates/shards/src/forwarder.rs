@@ -102,9 +102,10 @@ pub(crate) struct Forwarder {
     leaving: BTreeSet<(ConsumerId, QueueId)>,
     /// By connection.
     unreported: FxHashMap<u64, Unreported>,
-    /// The connections that have sent a resume in this turn, and so may have room in their window.
+    /// The connections for which a withheld report may have become possible in this turn.
     resumed: Vec<u64>,
-    /// Deliveries that exceed their consumer's link credit or shared prefetch, and wait for it.
+    /// Deliveries that exceed their consumer's link credit or shared prefetch, and wait for it. They are not part of the connection's
+    /// delivery window, which its other channels need. The credit that the leader enforces bounds them.
     beyond: BTreeMap<ConsumerId, VecDeque<Delivery>>,
     /// The consumer that last received one of these.
     served: ConsumerId,
@@ -325,7 +326,18 @@ impl Forwarder {
     }
 
     /// This node has become the leader. Returns the holdings, which its queues track from now on.
-    pub(crate) fn hand_over(&mut self, peers: &ShardConnections) -> Vec<Holding> {
+    pub(crate) fn hand_over(&mut self, peers: &mut ShardConnections) -> Vec<Holding> {
+        // A leader does not serve `beyond`. Unclaimed messages become ready, and those without acknowledgement have left their queue.
+        while let Some((&consumer, _)) = self.beyond.first_key_value() {
+            if peers.share(consumer).is_some_and(|share| share.no_ack) {
+                self.pass_on(consumer, usize::MAX, peers);
+            }
+            for delivery in self.remove_beyond(consumer).into_iter().flatten() {
+                if let Some(held) = self.held.get_mut(&(consumer, delivery.queue)) {
+                    held.sequences.remove(delivery.sequence);
+                }
+            }
+        }
         self.forget_returns();
         self.withdraw_abandoned(peers);
         let holdings = self.holdings();
@@ -408,7 +420,7 @@ impl Forwarder {
                         held.sequences.clear();
                     }
                     self.leaving.insert((*consumer, *queue));
-                    self.beyond.remove(consumer);
+                    self.remove_beyond(*consumer);
                 }
                 Op::Abandon => {
                     let of_connection = |(key, _): &(&(ConsumerId, QueueId), _)| key.0.connection == batch.connection;
@@ -486,10 +498,12 @@ impl Forwarder {
                     }
                 }
                 Event::Deliver(delivery) => {
-                    if self.credits.count(delivery.consumer) {
-                        renewals.push(Op::Resume { queue: delivery.queue, consumer: delivery.consumer });
+                    let (queue, consumer) = (delivery.queue, delivery.consumer);
+                    let is_credit_used = self.credits.count(consumer);
+                    // The first surplus delivery withdraws the rest of the credit, which other consumers have used.
+                    if self.deliver(delivery, peers) || is_credit_used {
+                        renewals.push(Op::Resume { queue, consumer });
                     }
-                    self.deliver(delivery, peers);
                     delivered.insert(connection);
                 }
                 Event::Cancelled { consumer } => {
@@ -549,7 +563,8 @@ impl Forwarder {
         }
     }
 
-    fn deliver(&mut self, delivery: Delivery, peers: &mut ShardConnections) {
+    /// Returns whether this is the consumer's first delivery that waits beyond its limit.
+    fn deliver(&mut self, delivery: Delivery, peers: &mut ShardConnections) -> bool {
         let (consumer, connection) = (delivery.consumer, delivery.consumer.connection);
         if let Some(held) = self.held.get_mut(&(consumer, delivery.queue))
             && !self.leaving.contains(&(consumer, delivery.queue))
@@ -559,14 +574,19 @@ impl Forwarder {
         }
         let unreported = self.unreported.entry(connection).or_default();
         unreported.cost += delivery.message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
-        unreported.position = peers.reserve_forwarded(consumer, delivery.message.len());
-        let is_beyond = self.beyond.contains_key(&consumer)
-            || peers.share(consumer).is_some_and(|share| !share.take(consumer.local));
-        if is_beyond {
-            self.beyond.entry(consumer).or_default().push_back(delivery);
+        if let Some(waiting) = self.beyond.get_mut(&consumer) {
+            waiting.push_back(delivery);
+        } else if peers.share(consumer).is_some_and(|share| !share.take(consumer.local)) {
+            self.beyond.insert(consumer, VecDeque::from([delivery]));
+            return true;
         } else {
-            peers.send(connection, Event::Deliver(delivery));
+            unreported.position = peers.deliver_forwarded(delivery);
         }
+        false
+    }
+
+    fn remove_beyond(&mut self, consumer: ConsumerId) -> Option<VecDeque<Delivery>> {
+        self.beyond.remove(&consumer).inspect(|_| self.resumed.push(consumer.connection))
     }
 
     /// Returns deliveries that were in flight when their consumer was cancelled and that exceeded its limit.
@@ -576,27 +596,20 @@ impl Forwarder {
         // A link releases what arrives before its detach is answered. Messages without acknowledgement have left their queue.
         if peers.share(consumer).is_some_and(|share| share.no_ack || matches!(share.limit, Limit::Link(_))) {
             self.pass_on(consumer, usize::MAX, peers);
-        } else if let Some(requeue) = self.requeue_beyond(consumer, peers) {
+        } else if let Some(requeue) = self.requeue_beyond(consumer) {
             self.keep_own(vec![requeue]);
         }
     }
 
     /// Removes the deliveries that wait beyond a consumer's limit, and returns the operation that requeues them.
-    fn requeue_beyond(&mut self, consumer: ConsumerId, peers: &ShardConnections) -> Option<Op> {
-        let unseen = self.beyond.remove(&consumer)?;
-        if let Some(handle) = peers.local_handle(consumer.connection) {
-            let cost = unseen.iter().map(|it| it.message.len() + ConnectionHandle::DELIVERY_OVERHEAD).sum();
-            handle.release(cost);
-        }
+    fn requeue_beyond(&mut self, consumer: ConsumerId) -> Option<Op> {
+        let unseen = self.remove_beyond(consumer)?;
         let sequences = unseen.iter().map(|delivery| delivery.sequence).collect();
         Some(Op::Settle { queue: unseen.front()?.queue, consumer, outcome: Outcome::Requeue, sequences })
     }
 
     /// Ends a turn: uses the room that connections have made in their delivery windows and shared prefetches.
     pub(crate) fn go_on(&mut self, peers: &mut ShardConnections) {
-        while let Some(connection) = self.resumed.pop() {
-            self.report_taken(connection, peers);
-        }
         let mut is_going_on = !self.beyond.is_empty();
         while std::mem::take(&mut is_going_on) {
             let later = self.beyond.range((Bound::Excluded(self.served), Bound::Unbounded));
@@ -609,16 +622,19 @@ impl Forwarder {
                 }
             }
         }
+        while let Some(connection) = self.resumed.pop() {
+            self.report_taken(connection, peers);
+        }
     }
 
     /// Passes deliveries on that waited beyond a limit.
     fn pass_on(&mut self, consumer: ConsumerId, count: usize, peers: &mut ShardConnections) {
         let Some(waiting) = self.beyond.get_mut(&consumer) else { return };
         for delivery in waiting.drain(..count.min(waiting.len())) {
-            peers.send(consumer.connection, Event::Deliver(delivery));
+            peers.deliver_forwarded(delivery);
         }
         if waiting.is_empty() {
-            self.beyond.remove(&consumer);
+            self.remove_beyond(consumer);
         }
     }
 
@@ -630,6 +646,13 @@ impl Forwarder {
         else {
             return;
         };
+        // A leader of an earlier release enforces no credit, so only its window bounds the surplus deliveries.
+        let [first, last] = [0, u32::MAX].map(|local| ConsumerId { connection, local });
+        if self.beyond.range(first..=last).next().is_some()
+            && self.leader.is_some_and(|leader| !self.cluster.peer_supports(leader, FeatureLevel::NEGOTIATED))
+        {
+            return;
+        }
         if let Some(handle) = peers.local_handle(connection) {
             let position = if has_new_consumer { handle.position(0) } else { position };
             if !handle.has_room(position) {
@@ -693,7 +716,7 @@ pub(crate) fn return_unseen(forwarder: &mut Forwarder, batch: &mut Batch, peers:
         {
             forwarder.pass_on(*consumer, usize::MAX, peers);
         } else if let Op::Detach { consumer, requeue: false, .. } = &batch.ops[at]
-            && let Some(requeue) = forwarder.requeue_beyond(*consumer, peers)
+            && let Some(requeue) = forwarder.requeue_beyond(*consumer)
         {
             batch.ops.insert(at, requeue);
             at += 1;

@@ -238,7 +238,7 @@ impl Replica {
         self.shard.end_deleted(&mut self.effects);
         let after_start = !std::mem::replace(&mut self.knows_a_leader, true);
         self.shard.begin(clock::now_ms(), self.up_since_ms, after_start);
-        for holding in self.forwarder.hand_over(&self.peers) {
+        for holding in self.forwarder.hand_over(&mut self.peers) {
             if !self.shard.adopt(&holding) && holding.spec.is_some() {
                 self.effects.push(Effect::CancelConsumer { consumer: holding.consumer });
             }

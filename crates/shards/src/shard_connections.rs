@@ -191,12 +191,14 @@ impl ShardConnections {
         }
     }
 
-    /// Counts a delivery from a leader on another node, whether or not the window has room. Returns its position.
+    /// Passes on a delivery from a leader on another node, whether or not the window has room. Returns its position.
     #[inline]
-    pub(crate) fn reserve_forwarded(&mut self, consumer: ConsumerId, bytes: usize) -> u64 {
+    pub(crate) fn deliver_forwarded(&mut self, delivery: queue::Delivery) -> u64 {
+        let consumer = delivery.consumer;
         let Some(peer) = self.connections.get_mut(&consumer.connection) else { return 0 };
         let position = peer.position(consumer.local);
-        peer.reserve(consumer.local, position, bytes);
+        peer.reserve(consumer.local, position, delivery.message.len());
+        self.send(consumer.connection, Event::Deliver(delivery));
         position
     }
 

@@ -26,6 +26,7 @@ mod placement;
 mod queues_of_clusters;
 mod races;
 mod recovery;
+mod shared_prefetch;
 mod shovels_of_clusters;
 mod stale_decisions;
 mod stomp;

@@ -1,0 +1,61 @@
+//! A channel's shared prefetch with queues on another node. Each consumer is offered the free places, so surplus deliveries wait on
+//! the client's node.
+
+use amq_protocol::protocol::confirm;
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::methods::{ack, consume, qos, queue_bind, queue_declare};
+use warrenmq_tests::{Node, Wire, With};
+
+const QUEUES: usize = 12;
+/// The surplus of one such message per queue exceeds a connection's delivery window.
+const BODY_BYTES: usize = 100_000;
+
+/// Declares queues that are led by the node of `admin`. Returns a client of `node` that holds one message on channel 1, while the
+/// other messages are surplus deliveries.
+fn worker_with_surplus(admin: &mut Wire, node: &Node, name: &str) -> Wire {
+    let queues: Vec<String> = (0..QUEUES).map(|number| format!("{name}-{number}")).collect();
+    let mut worker = Wire::open(node);
+    worker.call(qos(1).with(|m| m.global = true));
+    for queue in &queues {
+        admin.call(queue_declare(queue).with(|m| m.durable = true));
+        admin.call(queue_bind(queue, "amq.direct", name));
+        worker.call(consume(queue, queue));
+    }
+    admin.publish("amq.direct", name, vec![0; BODY_BYTES]);
+    worker.delivery();
+    worker
+}
+
+#[test]
+fn surplus_deliveries_do_not_stop_the_other_channels() {
+    let cluster = Cluster::start();
+    let mut admin = Wire::open(cluster.node(0));
+    admin.call(queue_declare("other").with(|m| m.durable = true));
+    for (name, is_closed) in [("open", false), ("closed", true)] {
+        let mut worker = worker_with_surplus(&mut admin, cluster.node(1), name);
+        if is_closed {
+            worker.close_channel();
+        }
+        worker.open_channel(2).on(2).call(consume("other", "other").with(|m| m.no_ack = true));
+        (0..20).for_each(|_| _ = admin.publish("", "other", vec![0; BODY_BYTES]));
+        (0..20).for_each(|_| assert_eq!(worker.delivery().method.consumer_tag.as_str(), "other"));
+        worker.close();
+    }
+}
+
+#[test]
+fn surplus_deliveries_arrive_after_the_clients_node_has_become_the_leader() {
+    let mut cluster = Cluster::start();
+    let mut admin = Wire::open(cluster.node(0));
+    // Either node can win the election.
+    let workers = [1, 2].map(|node| worker_with_surplus(&mut admin, cluster.node(node), &format!("node{node}")));
+    // These confirms follow the earlier publishes, so those are replicated.
+    admin.call(confirm::Select::default());
+    admin.publish("", "node1-0", "last").publish("", "node2-0", "last").all_confirmed(1..=2);
+    cluster.kill(0);
+    for (mut worker, queue) in workers.into_iter().zip(["node1-0", "node2-0"]) {
+        // The reply comes from the new leader.
+        worker.ready(queue);
+        (1..=QUEUES as u64).for_each(|tag| _ = worker.send(ack(tag)).delivery());
+    }
+}
