@@ -7,12 +7,16 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::host::{Context, Pause};
 use crate::slot::State;
-use crate::{Admission, Effect, Intervals, Letter, Machine, Reason, Sequence};
+use crate::{Admission, Effect, Intervals, Letter, Machine, Message, Reason, Sequence};
 
 /// The most letters of one queue that are in flight. Messages that expire or overflow beyond this wait, undelivered, for their turn.
 pub const LETTERS_IN_FLIGHT: usize = 1000;
 /// No further letter of a queue is sent while this many bytes are in flight. The bodies of those letters cannot be evicted.
 pub const LETTER_BYTES_IN_FLIGHT: usize = 8 << 20;
+/// A smaller message shares its buffer with others. As a letter in flight, it would keep all of them in memory.
+const COPY_BELOW_BYTES: usize = 64 * 1024;
+/// A letter is not copied if this many letters are as near to it as twice this number, because they use much of their buffer.
+const DENSE_LETTERS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Letters {
@@ -48,6 +52,14 @@ impl Letters {
     /// The next waiting letters.
     pub(crate) fn upcoming(&self, count: usize) -> Vec<u64> {
         self.waiting.iter().take(count).map(|waiting| waiting.sequence.0).collect()
+    }
+
+    /// Whether the next letter is one of many consecutive messages that leave.
+    fn is_dense_at(&self, number: u64) -> bool {
+        let distance = 2 * DENSE_LETTERS as u64;
+        let waiting = self.waiting.iter().take(DENSE_LETTERS).filter(|it| it.sequence.0.abs_diff(number) < distance);
+        let sent = self.in_flight.range(number.saturating_sub(distance)..number).take(DENSE_LETTERS);
+        waiting.count() + sent.count() >= DENSE_LETTERS
     }
 
     fn next_to_send(&self, now: u64) -> Option<Waiting> {
@@ -104,8 +116,11 @@ impl Machine {
                     self.load(sequence, cx)?;
                     continue;
                 };
-                let message = self.annotated(sequence, message).unwrap_or_else(|| message.clone());
+                let mut message = self.annotated(sequence, message).unwrap_or_else(|| message.clone());
                 let letters = &mut self.need_upkeep().letters;
+                if message.len() < COPY_BELOW_BYTES && !letters.is_dense_at(sequence.0) {
+                    Message::detach_together(vec![&mut message], Into::into);
+                }
                 letters.in_flight.insert(sequence.0, message.len());
                 letters.in_flight_bytes += message.len();
                 effects.push(Effect::DeadLetter(Box::new(Letter {

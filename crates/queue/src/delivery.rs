@@ -6,7 +6,7 @@ use crate::host::{Context, Pause};
 use crate::slot::State;
 use crate::{
     Admission, ConsumerId, ConsumerSpec, ConsumerStrategy, Delivery, Effect, GetReply, Intervals, Machine, Message,
-    Outcome, Reason, Sequence,
+    Order, Outcome, Reason, Sequence,
 };
 
 /// A holder's messages are requeued at once up to this number. More are requeued in steps, before the next delivery.
@@ -58,14 +58,16 @@ impl Machine {
         if !requeue {
             return was_consumer;
         }
-        let held = self.holders.messages(consumer, &self.slots);
-        if self.holders.count(consumer) > REQUEUE_AT_ONCE {
+        let mut held = self.holders.messages(consumer, &self.slots);
+        let is_large = self.holders.count(consumer) > REQUEUE_AT_ONCE;
+        // The returned lane gets them in the order of their delivery. For a large number, that is worth a sort only if lanes decide it.
+        if self.settings.tracks_returns() && !(is_large && self.settings.order() == Order::Arrival) {
+            let mut sorted: Vec<Sequence> = held.iter().collect();
+            sorted.sort_by_cached_key(|&it| self.slots.get(it.0).map(|slot| self.key_of(it, slot)));
+            held = sorted.into_iter().collect();
+        }
+        if is_large {
             self.requeue_later(consumer, &held, Outcome::Fail);
-        } else if self.settings.tracks_returns() {
-            // The returned lane gets them in the order of their delivery.
-            let mut held: Vec<Sequence> = held.iter().collect();
-            held.sort_by_cached_key(|&it| self.slots.get(it.0).map(|slot| self.key_of(it, slot)));
-            self.settle_held(consumer, &held.into_iter().collect(), Outcome::Fail);
         } else {
             self.settle_held(consumer, &held, Outcome::Fail);
         }

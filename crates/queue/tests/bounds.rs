@@ -291,3 +291,46 @@ fn a_limit_in_bytes_drops_nothing_because_of_an_estimate() {
         assert_eq!((leader.figures().counts.ready, leader.figures().ready_bytes), (ready, ready * 8));
     }
 }
+
+#[test]
+fn a_ttl_of_zero_does_not_expire_what_a_waiting_consumer_gets_in_a_later_time_slice() {
+    let limits = QueueLimits { message_ttl_ms: Some(0), ..QueueLimits::default() };
+    let mut leader = Leader::new(limits, Host::default(), 0, 1);
+    leader.consume(QUEUE, 0);
+    leader.finish();
+    for number in 0..2000 {
+        let LoadedMessage { message, stamp, .. } = leader.host.message(number.into());
+        let (targets, chunk) = (&[QUEUE], Chunk { count: 1, bytes: 12, body_bytes: 8, file: 2, ..Chunk::default() });
+        let chunk = Chunk { offset: number * 64, length: 50, ..chunk };
+        let committed =
+            CommittedMessage { targets, message, stamp, chunk, may_cache: false, may_deliver: true, origin: (0, 0, 0) };
+        leader.shard.enqueue_logged(committed, &mut leader.host, &mut Vec::new());
+    }
+    let (turns, delivered) = leader.finish();
+    assert_eq!((delivered.len(), turns > 1), (2000, true));
+}
+
+#[test]
+fn a_large_requeue_keeps_the_order_of_priorities() {
+    let (limits, host) = with_priorities();
+    let mut leader = Leader::new(QueueLimits { tracks_returns: true, ..limits }, host, 40_000, 100);
+    leader.consume(QUEUE, 0);
+    let first = leader.finish().1;
+    leader.execute(Op::Detach { queue: QUEUE, consumer: WORKER, requeue: true, token: None });
+    leader.consume(QUEUE, 0);
+    assert!(first.len() == 40_000 && leader.finish().1 == first);
+}
+
+#[test]
+fn an_isolated_dead_letter_does_not_keep_the_buffer_of_its_neighbours() {
+    let limits = QueueLimits { dead_letters: true, ..QueueLimits::default() };
+    let mut leader = Leader::new(limits, Host::default(), 100, 100);
+    leader.consume(QUEUE, 1);
+    let delivery = leader.turn().into_iter().find_map(|it| if let Effect::Deliver(it) = it { Some(it) } else { None });
+    let cached = delivery.unwrap().message;
+    leader.shard.settle(QUEUE, WORKER, &Intervals::one(Sequence(0)), Outcome::Discard);
+    let letter = leader.turn().into_iter().find_map(|it| if let Effect::DeadLetter(it) = it { Some(it) } else { None });
+    let letter = letter.unwrap().message;
+    assert_eq!(letter.body_bytes(), cached.body_bytes());
+    assert_ne!(letter.body_bytes().as_ptr(), cached.body_bytes().as_ptr());
+}

@@ -190,7 +190,8 @@ impl Shard {
         }
         machine.release_spilled(cx.releases);
         let is_finished = machine.has_upkeep() && result != Ok(true) && !machine.awaits_log();
-        if is_finished {
+        // Messages stay fresh while only the end of the time slice keeps them from a waiting consumer.
+        if is_finished && !(result == Err(Pause::SliceOver) && machine.consumers.next().is_some()) {
             machine.end_turn();
         }
         let deadline = (is_finished && result.is_ok()).then(|| machine.deadline());
