@@ -1,5 +1,6 @@
 //! Decisions and requests that a network partition or a pause has made obsolete must not take effect.
 
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use amq_protocol::protocol::{basic, confirm, queue};
@@ -144,4 +145,24 @@ fn a_command_that_timed_out_on_a_paused_node_is_not_carried_out() {
     // The node accepts this command after the first one, and answers it after a write to the log.
     node.ctl_ok(&["add_vhost", "later"]);
     assert_eq!(c.ready("orders"), 10);
+}
+
+#[test]
+fn a_listing_on_a_node_that_was_paused_has_the_changes_that_it_missed() {
+    let cluster = Cluster::start();
+    for number in 0..3 {
+        let (paused, other) = (cluster.node(number), cluster.node((number + 1) % 3));
+        let name = format!("added-{number}");
+        let listing = paused.freeze_while(|| {
+            other.ctl_ok(&["add_vhost", &name]);
+            let mut command = Command::new(warrenmq_tests::node::binary());
+            command.args(["ctl", "list_vhosts", "--data-dir"]).arg(paused.data_dir());
+            let listing = command.stdout(Stdio::piped()).spawn().expect("the client starts");
+            // This gives the client the time to send its request.
+            other.ctl_ok(&["set_vhost_tags", &name, "tag"]);
+            listing
+        });
+        let listing = String::from_utf8(listing.wait_with_output().expect("the client ends").stdout).expect("text");
+        assert!(listing.lines().any(|line| line == name), "{listing}");
+    }
 }

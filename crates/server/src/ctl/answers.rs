@@ -1,5 +1,7 @@
 //! What a node answers to each command.
 
+use std::time::Duration;
+
 use broker::admin::{Admin, AdminError, LEADER_FIELDS, REPLICA_FIELDS, Row, to_row};
 use broker::auth::{HashAlgorithm, Password, Tag};
 use broker::metadata::VhostInfo;
@@ -7,6 +9,10 @@ use serde_json::{Map, Value, json};
 
 use super::{columns, message_answers, node_answers, policy_answers, protocol_answers, shovel_answers, stream_answers};
 use crate::node::App;
+
+/// How long a listing waits for the changes that were made through other nodes. It covers an election. After that, the node lists
+/// what it has, because an operator also needs listings without a quorum.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request, as it came.
 #[derive(Debug, Default)]
@@ -116,6 +122,9 @@ impl Request {
 /// # Errors
 /// What the client is told.
 pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Result<Answer, Refusal> {
+    if request.command.starts_with("list_") || matches!(&*request.command, "export_definitions" | "authenticate_user") {
+        app.broker.node().catch_up(CATCH_UP_TIMEOUT).await;
+    }
     match request.command.as_str() {
         "add_user" | "delete_user" | "change_password" | "clear_password" | "authenticate_user" | "set_user_tags"
         | "list_users" | "set_user_limits" | "clear_user_limits" | "list_user_limits" => {
