@@ -74,7 +74,11 @@ impl Losses {
     pub(crate) fn pass_over(&mut self, shard: &mut Shard, stored: &StoredEntry, left: &Bytes) {
         let Some(messages) = messages_of(left) else {
             if self.sure_below.is_none() {
-                tracing::error!(entry = %stored.index, "write-ahead log entry is unreadable; messages that were acknowledged after it may be redelivered");
+                tracing::error!(
+                    entry = %stored.index,
+                    "write-ahead log entry is unreadable; any messages in it are lost and cannot be counted, and messages \
+                     that were acknowledged after it may be redelivered"
+                );
                 self.sure_below =
                     Some(shard.queues().map(|(queue, machine)| (queue, machine.next_sequence().0)).collect());
             }

@@ -353,7 +353,7 @@ const FRAME_MESSAGES: u64 = 500;
 
 /// A data directory of three log files, with this damage to one of them: a node that accepts it, and how many messages are missing in its one queue.
 #[track_caller]
-fn accepted(file: usize, damage: Damage) -> (Node, u64, PathBuf) {
+fn accepted(file: usize, damage: impl FnOnce(&[u8]) -> Damage) -> (Node, u64, PathBuf) {
     let mut node = Node::start_with("message_log.file_size = 4MiB\n");
     let mut c = Wire::open(&node);
     c.call(queue_declare("orders").with(|m| m.durable = true));
@@ -368,7 +368,7 @@ fn accepted(file: usize, damage: Damage) -> (Node, u64, PathBuf) {
     assert!(node.wait().success());
     let files = files_in(&node.data_dir());
     let path = node.data_dir().join(of_kind(&files, "log/0").nth(file).expect("three files"));
-    spoil(&path, damage);
+    spoil(&path, damage(&fs::read(&path).expect("a log file")));
     let arguments = vec!["--accept-damage".into()];
     let config = node.setup().clone();
     node.restart_as(Setup { arguments, ..config.clone() }).expect("it accepts the damage");
@@ -392,7 +392,12 @@ fn accepted(file: usize, damage: Damage) -> (Node, u64, PathBuf) {
 /// It cost half of all messages: all that came later.
 #[test]
 fn a_flipped_bit_in_the_log_costs_its_frame_and_the_log_names_queue_and_number() {
-    let (node, missing, path) = accepted(1, Damage::Flipped(2_000_000));
+    // The flip must hit a body. If it hits the list of an entry's messages, they cannot be counted.
+    let in_a_body = |file: &[u8]| {
+        let zeros = file[2_000_000..].windows(100).position(|bytes| bytes == [b'0'; 100]);
+        Damage::Flipped(2_000_000 + zeros.expect("a body") as u64 + 50)
+    };
+    let (node, missing, path) = accepted(1, in_a_body);
     assert!((1..=FRAME_MESSAGES).contains(&missing), "{missing} messages are missing");
     let log = node.log();
     let said = log.lines().find(|line| line.contains("messages were lost to corruption"));
@@ -405,7 +410,7 @@ fn a_flipped_bit_in_the_log_costs_its_frame_and_the_log_names_queue_and_number()
 #[test]
 fn a_missing_log_file_costs_what_was_in_it() {
     for file in [0, 1] {
-        let (_node, missing, _) = accepted(file, Damage::Removed);
+        let (_node, missing, _) = accepted(file, |_| Damage::Removed);
         assert!((1..=6000).contains(&missing), "file {file}: {missing} messages are missing");
     }
 }
