@@ -235,6 +235,12 @@ impl Node {
         limits::resident_bytes(self.process.id())
     }
 
+    /// The bytes that the broker's process has read with system calls, or `None` on a system that does not report them.
+    pub fn read_bytes(&self) -> Option<u64> {
+        let counters = std::fs::read_to_string(format!("/proc/{}/io", self.pid())).ok()?;
+        counters.lines().find_map(|line| line.strip_prefix("rchar: "))?.parse().ok()
+    }
+
     /// Sends SIGTERM, the orderly stop.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);

@@ -267,8 +267,13 @@ pub fn decode_committed(committed: &Committed) -> Option<Decoded> {
     if tail.is_empty() { decode(payload) } else { decode_after(payload.len(), tail) }
 }
 
+/// The length of the ops of an entry, including their length field, given at least the last four bytes of the entry.
+pub(crate) fn tail_bytes(end_of_entry: &[u8]) -> Option<u32> {
+    u32::from_le_bytes(*end_of_entry.last_chunk()?).checked_add(LENGTH_BYTES as u32)
+}
+
 /// The same of an entry in two pieces: so many bytes of messages, and what follows them.
-fn decode_after(messages_bytes: usize, payload: &Bytes) -> Option<Decoded> {
+pub(crate) fn decode_after(messages_bytes: usize, payload: &Bytes) -> Option<Decoded> {
     let end = payload.len().checked_sub(LENGTH_BYTES)?;
     let length = u32::from_le_bytes(payload[end..].try_into().ok()?) as usize;
     let start = end.checked_sub(length)?;

@@ -12,6 +12,7 @@ mod aside;
 mod capture;
 pub mod catch_up;
 pub mod entry;
+mod entry_reading;
 #[doc(hidden)]
 pub mod fuzzing;
 mod looking;

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use queue::{Chunk, ChunkKind, Message, QueueId, Stamp};
 use storage::{GroupId, QueueKey, StorageError};
 
-use crate::reader::{location, messages_of, split};
+use crate::entry_reading::read_messages;
+use crate::reader::split;
 use crate::repair::repaired;
 use crate::stamps::stamp_of;
 use crate::store::Store;
@@ -24,12 +25,10 @@ pub fn read_to_look(
     if let ChunkKind::Run { .. } = chunk.kind {
         return read_run(store, group, queue, chunk);
     }
-    let bytes = store.log().read(location(chunk))?;
-    let references = messages_of(queue, chunk, &bytes).unwrap_or_default();
-    let found = (chunk.first..).zip(references).filter_map(|(sequence, reference)| {
-        let message = reference.resolve(std::slice::from_ref(&bytes))?;
+    let messages = read_messages(store.log(), queue, chunk)?.unwrap_or_default();
+    let found = (chunk.first..).zip(messages).map(|(sequence, (message, _))| {
         let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
-        Some((sequence, repaired(queue, &message).unwrap_or(message), stamp))
+        (sequence, repaired(queue, &message).unwrap_or(message), stamp)
     });
     Ok(found.collect())
 }

@@ -7,7 +7,6 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use queue::{Chunk, ChunkKind, Machine, Marks, Place, QueueId, Release, Shard};
 use runtime::background;
 use rustc_hash::FxHashMap;
@@ -16,6 +15,7 @@ use storage::{
     Survivors,
 };
 
+use crate::entry_reading::{location, read_references};
 use crate::reader::{self, Reader};
 use crate::stored::Stored;
 
@@ -272,13 +272,9 @@ fn survivors(reader: &Reader, listed: &[Listed]) -> Result<Survivors, StorageErr
     parts.sort_unstable_by_key(|(_, part)| (part.chunk.file, part.chunk.offset));
     let mut survivors = Survivors::default();
     for (queue, &Part { chunk, ref alive, starts_run }) in parts {
-        let entry = reader::location(&chunk);
-        let bytes = match chunk.kind {
-            ChunkKind::Entry => reader.log().read(entry),
-            ChunkKind::Message { .. } | ChunkKind::Run { .. } => Ok(Bytes::new()),
-        };
-        let messages = match bytes {
-            Ok(bytes) => reader::messages_of(queue, &chunk, &bytes),
+        let entry = location(&chunk);
+        let messages = match read_references(reader.log(), queue, &chunk) {
+            Ok(messages) => messages,
             Err(error @ StorageError::Damaged(_)) if !reader.is_replicated() => {
                 tracing::error!(?queue, ?chunk, %error, "stored messages are corrupt and were lost during compaction");
                 None

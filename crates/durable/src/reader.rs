@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use queue::{Chunk, ChunkKind, LoadedMessage, Message, MessageRef, QueueId, Release};
 use runtime::MessageMemory;
-use storage::{FileId, FileKind, GroupId, HEAD_BYTES, Location, Log, QueueKey, Segments, StorageError};
+use storage::{FileId, FileKind, GroupId, HEAD_BYTES, Log, QueueKey, Segments, StorageError};
 
-use crate::entry::{self, LogOp};
+use crate::entry_reading::read_messages;
 use crate::repair::repaired;
 use crate::stamps::stamp_of;
 
@@ -206,24 +205,21 @@ impl Reader {
     /// The system refuses to read.
     fn read_entry(&self, queue: QueueId, chunk: &Chunk) -> Result<Vec<Option<LoadedMessage>>, StorageError> {
         let lost = || Ok(vec![None; chunk.count as usize]);
-        let bytes = match self.log.read(location(chunk)) {
-            Ok(bytes) => bytes,
+        let messages = match read_messages(&self.log, queue, chunk) {
+            Ok(Some(messages)) => messages,
+            Ok(None) if self.is_replicated() => return Err(self.incomplete(chunk)),
+            Ok(None) => return lost(),
             Err(error) if error.is_refusal() || self.is_replicated() => return Err(error),
             Err(error) => {
                 self.report(queue, chunk, &error);
                 return lost();
             }
         };
-        let Some(messages) = messages_of(queue, chunk, &bytes) else {
-            return if self.is_replicated() { Err(self.incomplete(chunk)) } else { lost() };
-        };
-
-        let page = |reference: &MessageRef| {
-            let message = reference.resolve(std::slice::from_ref(&bytes))?;
+        let loaded = |(message, offset): (Message, u32)| {
             let stamp = stamp_of(message.properties(), chunk.enqueued_at_ms);
-            Some(LoadedMessage { message, stamp, offset: chunk.offset + reference.start })
+            Some(LoadedMessage { message, stamp, offset })
         };
-        Ok(messages.iter().map(page).collect())
+        Ok(messages.into_iter().map(loaded).collect())
     }
 
     /// # Errors
@@ -289,38 +285,6 @@ impl Reader {
         };
         StorageError::damaged(path, chunk.offset.into(), "it has fewer messages than the queue expects")
     }
-}
-
-/// Where a chunk of the log lies.
-pub(crate) fn location(chunk: &Chunk) -> Location {
-    Location { file: FileId::from_raw(chunk.file), offset: chunk.offset, length: chunk.length }
-}
-
-/// The messages of a chunk of the log within its bytes, in order. `None`, and an error is logged: it is not what the queue has of it.
-pub(crate) fn messages_of(queue: QueueId, chunk: &Chunk, bytes: &Bytes) -> Option<Vec<MessageRef>> {
-    if let ChunkKind::Message { envelope_bytes, properties_bytes } = chunk.kind {
-        return Some(vec![MessageRef { buffer: 0, start: 0, len: chunk.length, envelope_bytes, properties_bytes }]);
-    }
-    let Some(decoded) = entry::decode(bytes) else {
-        tracing::error!(?queue, ?chunk, "write-ahead log entry is corrupt; its messages are lost on this node");
-        return None;
-    };
-    let (skip, count) = (chunk.skip as usize, chunk.count as usize);
-    let of_queue = decoded.ops.into_iter().filter_map(|op| match op {
-        LogOp::Enqueue { targets, message, .. } if targets.as_slice().contains(&queue) => Some(message),
-        _ => None,
-    });
-    let messages: Vec<MessageRef> = of_queue.skip(skip).take(count).collect();
-    if messages.len() < count {
-        tracing::error!(
-            ?queue,
-            ?chunk,
-            found = messages.len(),
-            "write-ahead log entry has fewer messages than the queue expects"
-        );
-        return None;
-    }
-    Some(messages)
 }
 
 /// Set in the length of the envelope in a head that has the time. Envelopes are at most 512 bytes.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use queue::{Chunk, ChunkKind, Machine, Marks, QueueId, Shard};
 use storage::{FileId, FileKind, NewMessage, QueueKey, StorageError};
 
+use crate::entry_reading::read_messages;
 use crate::reader::{self, Reader};
 
 /// Consecutive sequence numbers of one queue. Lists of spans are sorted and disjoint.
@@ -188,14 +189,13 @@ impl Reader {
                 }
                 .map(|found| found.into_iter().map(|message| record(message.sequence, message.body)).collect())
             }
-            _ => self.log().read(reader::location(chunk)).map(|bytes| {
-                let messages = (chunk.first..).zip(reader::messages_of(queue, chunk, &bytes).unwrap_or_default());
-                let with_head = |(sequence, message): (u64, queue::MessageRef)| {
-                    let head = reader::head(message.envelope_bytes, message.properties_bytes, chunk.enqueued_at_ms);
-                    let body = bytes.get(message.start as usize..)?.get(..message.len as usize)?;
-                    Some(record(sequence, [&head, body].concat().into()))
+            _ => read_messages(self.log(), queue, chunk).map(|messages| {
+                let with_head = |(sequence, (message, _)): (u64, (queue::Message, u32))| {
+                    let (envelope, properties) = (message.envelope(), message.properties());
+                    let head = reader::head(envelope.len() as u16, properties.len() as u32, chunk.enqueued_at_ms);
+                    record(sequence, [&head, envelope, properties, message.body_bytes()].concat().into())
                 };
-                messages.filter_map(with_head).collect()
+                (chunk.first..).zip(messages.unwrap_or_default()).map(with_head).collect()
             }),
         };
         read.or_else(|error| match error {

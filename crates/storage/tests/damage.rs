@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use common::{Events, Model, append, small_options, submission};
 use warrenmq_storage::{
-    Damage, DiskFs, FileNumber, FileSystem, GroupId, Index, Interval, LogOptions, Operation, QueueKey, SimFs,
+    Damage, DiskFs, FileKind, FileNumber, FileSystem, GroupId, Index, Interval, LogOptions, Operation, QueueKey, SimFs,
     StorageError, Store, StoreOptions, StoreRecovered, Survivor, Term, Writer, log::frame::FrameHeader,
 };
 
@@ -561,4 +561,27 @@ fn a_node_keeps_its_log_when_it_joins_a_cluster() {
     assert_eq!(store.identity.cluster, [5; 16]);
     assert_eq!(store.log.entries(GROUP, Index(1), 100).unwrap()[0].payload, "before");
     assert_eq!(store.log.oldest_file(), FileNumber(1));
+}
+
+#[test]
+fn a_small_read_detects_corruption_that_follows_the_verification_of_its_chunk() {
+    let (fs, events) = (SimFs::new(1), Events::new());
+    let options = StoreOptions {
+        log: LogOptions { cache_bytes: 0, frame_bytes: 16 << 10, ..small_options() },
+        ..StoreOptions::default()
+    };
+    let (store, mut writer, _) = Store::open(Arc::new(fs.clone()), Path::new("data"), options, events.clone()).unwrap();
+    let payload: Bytes = (0..15_000_u32).map(|number| (number % 251) as u8).collect();
+    store.log.submit(submission(GROUP.0, 1, vec![append(1, 1, payload.clone())]));
+    writer.turn();
+    let Some(common::Event::Written { placed, .. }) = events.take().pop() else { panic!("the write failed") };
+    let entry = placed[0].1;
+    for start in (0..=14_900).step_by(100) {
+        assert_eq!(store.log.read(entry.slice(start, 100)).unwrap(), payload[start as usize..][..100]);
+    }
+
+    let FileKind::Log(file) = entry.file.kind() else { panic!("not in the log") };
+    assert!(fs.damage(&store.log.path_of(file), u64::from(entry.offset) + 14_950, 1));
+    assert_eq!(store.log.read(entry.slice(0, 100)).unwrap(), payload[..100], "other blocks are not read");
+    assert!(matches!(store.log.read(entry.slice(14_900, 100)), Err(StorageError::Damaged(_))));
 }

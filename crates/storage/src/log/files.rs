@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use crate::{
     fs::File,
     log::{
+        block_sums::BlockSums,
         header::{FileHeader, HEADER_BYTES},
         index::GroupIndex,
     },
@@ -29,6 +30,7 @@ pub(crate) struct LogFile {
     pub(crate) end: u32,
     /// Starts of the pieces in which the file is read: frames at least the size of a chunk apart.
     chunks: Vec<u32>,
+    pub(crate) block_sums: BlockSums,
     /// The last entry of each group in this file.
     last_of_group: BTreeMap<GroupId, Index>,
     /// Bytes that queues still need, as they reported them. A message counts once for each of its queues.
@@ -79,6 +81,7 @@ impl LogFile {
             header,
             end: HEADER_BYTES,
             chunks: vec![HEADER_BYTES],
+            block_sums: BlockSums::default(),
             last_of_group: BTreeMap::new(),
             live: AtomicU64::new(0),
             sharing: Mutex::default(),

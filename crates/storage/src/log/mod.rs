@@ -17,6 +17,7 @@ mod accepted;
 mod activity;
 pub(crate) mod aside;
 mod at_disk;
+mod block_sums;
 mod builder;
 mod device;
 mod direct;

@@ -13,9 +13,10 @@ use bytes::Bytes;
 
 use super::{
     Log, Shared,
+    block_sums::ChunkSums,
     files::LogFile,
     frame::{Frame, FrameFault, FrameHeader},
-    header::HEADER_BYTES,
+    header::{FileHeader, HEADER_BYTES},
     index::FramePlace,
     record::{EntryRecord, Record},
     spoilt::{self, Spoilt},
@@ -50,6 +51,24 @@ const ENTRIES_PATIENCE: Duration = Duration::from_secs(10);
 /// What an entry that is lost counts for, in bytes, when many are read at once.
 const LOST_ENTRY_BYTES: u64 = size_of::<StoredEntry>() as u64;
 
+/// A read of less than one in this many bytes of a chunk uses [block checksums](super::block_sums) if the chunk has left the cache.
+const SMALL_READ_SHARE: u32 = 4;
+
+/// The chunk that contains a range.
+enum Found {
+    Cached(Chunk),
+    OnDisk(StoredChunk),
+}
+
+/// A chunk that is not in the cache.
+struct StoredChunk {
+    header: FileHeader,
+    start: u32,
+    end: u32,
+    /// Its block checksums, if they cover the range.
+    sums: Option<ChunkSums>,
+}
+
 impl Log {
     /// The bytes at a place in the log. They keep the chunk they lie in in memory: copy what is kept long.
     ///
@@ -59,7 +78,28 @@ impl Log {
         let FileKind::Log(number) = location.file.kind() else {
             return Err(StorageError::Gone { what: format!("{:?}, which is not a log file,", location.file) });
         };
-        let chunk = self.shared.chunk(number, location.offset, location.end())?;
+        let chunk = match self.shared.find_chunk(number, location.offset, location.end())? {
+            Found::Cached(chunk) => chunk,
+            Found::OnDisk(stored) if location.length >= (stored.end - stored.start) / SMALL_READ_SHARE => {
+                self.shared.load(number, &stored)?
+            }
+            Found::OnDisk(stored) => {
+                if let Some(sums) = &stored.sums {
+                    let read = sums.read(&*self.shared.open(number)?, location.offset, location.length);
+                    // After a failure, the whole chunk shows what is corrupt.
+                    if let Ok(Some(bytes)) = read {
+                        return Ok(bytes);
+                    }
+                }
+                let chunk = self.shared.load(number, &stored)?;
+                if let Some(sums) = ChunkSums::of(&chunk)
+                    && let Some(file) = self.shared.state.read().files.get(&number)
+                {
+                    file.block_sums.insert(sums);
+                }
+                chunk
+            }
+        };
         if let Some(spoilt) = chunk.spoilt_at(location.offset.into(), location.end()) {
             return Err(self.shared.damaged(number, spoilt));
         }
@@ -316,25 +356,36 @@ impl Shared {
 
     /// The checked chunk that holds an offset, reaching at least to `end`.
     fn chunk(&self, number: FileNumber, offset: u32, end: u64) -> Result<Chunk, StorageError> {
-        let (header, start, chunk_end) = {
-            let state = self.state.read();
-            let Some(listed) = state.files.get(&number) else { return Err(self.gone(number)) };
-            let Some((start, chunk_end)) = listed.chunk(offset).filter(|&(_, chunk_end)| end <= u64::from(chunk_end))
-            else {
-                return Err(StorageError::Gone { what: format!("offset {offset} in log file {number}") });
-            };
-            if let Some(chunk) = self.cache.lock().get(FileId::log(number), start, end) {
-                return Ok(chunk);
-            }
-            (listed.header.clone(), start, chunk_end)
+        match self.find_chunk(number, offset, end)? {
+            Found::Cached(chunk) => Ok(chunk),
+            Found::OnDisk(stored) => self.load(number, &stored),
+        }
+    }
+
+    fn find_chunk(&self, number: FileNumber, offset: u32, end: u64) -> Result<Found, StorageError> {
+        let state = self.state.read();
+        let Some(listed) = state.files.get(&number) else { return Err(self.gone(number)) };
+        let Some((start, chunk_end)) = listed.chunk(offset).filter(|&(_, chunk_end)| end <= u64::from(chunk_end))
+        else {
+            return Err(StorageError::Gone { what: format!("offset {offset} in log file {number}") });
         };
+        if let Some(chunk) = self.cache.lock().get(FileId::log(number), start, end) {
+            return Ok(Found::Cached(chunk));
+        }
+        let (header, sums) = (listed.header.clone(), listed.block_sums.get(start, end));
+        Ok(Found::OnDisk(StoredChunk { header, start, end: chunk_end, sums }))
+    }
+
+    /// Reads, verifies and caches a chunk.
+    fn load(&self, number: FileNumber, stored: &StoredChunk) -> Result<Chunk, StorageError> {
+        let &StoredChunk { ref header, start, end: chunk_end, .. } = stored;
         let (file, path) = (self.open(number)?, self.path(number));
         let bytes = read_up_to(&*file, u64::from(start), (chunk_end - start) as usize)
             .map_err(StorageError::io("read", &path))?;
         let (mut at, mut spoilt) = (0, Vec::new());
         while at < (chunk_end - start) as usize {
             let checked = Frame::decode(bytes.get(at..).unwrap_or_default())
-                .and_then(|frame| if frame.header.is_of(&header) { Ok(frame) } else { Err(FrameFault::NotAFrame) });
+                .and_then(|frame| if frame.header.is_of(header) { Ok(frame) } else { Err(FrameFault::NotAFrame) });
             match checked {
                 Ok(frame) => at += frame.header.frame_length() as usize,
                 // It may have been recycled under our hands.
@@ -345,7 +396,7 @@ impl Shared {
                     spoilt.push(Spoilt { from, to: chunk_end, frame: from, fault });
                     break;
                 }
-                Err(fault) => at += spoilt::inspect(&bytes[at..], &header, start + at as u32, fault, &mut spoilt),
+                Err(fault) => at += spoilt::inspect(&bytes[at..], header, start + at as u32, fault, &mut spoilt),
             }
         }
         let chunk = Chunk { start, bytes: Bytes::from(bytes), spoilt: spoilt.into() };
