@@ -68,6 +68,8 @@ pub(crate) enum AfterTurn {
     Commit,
     Close,
     Release,
+    /// The next step of a large settlement, when the adapter repeats its request.
+    Settle,
 }
 
 impl Pending {

@@ -126,7 +126,7 @@ impl From<LimitError> for Refusal {
 pub enum Error {
     /// The request is refused.
     Refused(Refusal),
-    /// The request changed nothing and cannot run yet. Pass this to [`Session::wait`](crate::Session::wait), and repeat the request
+    /// The request cannot run or continue yet, and is safe to repeat. Pass this to [`Session::wait`](crate::Session::wait), and repeat the request
     /// after [`Output::Resumed`](crate::Output::Resumed).
     Retry(Retry),
 }

@@ -12,7 +12,7 @@
 //! 4. [`Session::flush`], and [`Session::written`] after each write to the socket.
 //! 5. [`Session::tick`], if it is due.
 //!
-//! A request never blocks. It succeeds, is refused with an [`ErrorKind`], or fails with [`Error::Retry`] before it has changed anything.
+//! A request never blocks. It succeeds, is refused with an [`ErrorKind`], or fails with [`Error::Retry`] and is then safe to repeat.
 //!
 //! [`Client`] drives a session for callers that can await each reply. [`log_in`], [`decide`] and [`authorize`] serve callers that need
 //! no session.

@@ -734,6 +734,15 @@ impl Session {
         self.consuming.settle(&mut self.cx, channel, tags, outcome, None)
     }
 
+    /// Settles the deliveries up to `tag`, or all of them if it is zero. There is no reply. Very many are settled in steps, so that
+    /// they do not delay other queues: each step but the last fails with a retry.
+    pub fn settle_up_to(&mut self, channel: u16, tag: u64, outcome: Outcome) -> Result {
+        if !self.consuming.settle_step(&mut self.cx, channel, tag, outcome)? {
+            self.cx.await_turn(channel, AfterTurn::Settle);
+        }
+        self.check_no_reply_pending(channel)
+    }
+
     /// Adds annotations to messages and settles their deliveries. There is no reply.
     pub fn settle_annotated(
         &mut self,

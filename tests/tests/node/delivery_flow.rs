@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::BasicProperties;
 use warrenmq_tests::bytes::publish_bytes;
-use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare};
+use warrenmq_tests::methods::{ack, channel_close, consume, publish, qos, queue_declare};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::workers::{self, LARGE_BYTES, REPLY_BYTES, fill};
@@ -72,6 +72,26 @@ fn idle_consumers_do_not_delay_a_shared_prefetch() {
     for tag in 1..=MESSAGES {
         assert_eq!(client.delivery().method.delivery_tag, tag);
         client.send(ack(tag));
+    }
+}
+
+/// Such an acknowledgement is applied in steps, and each step makes room for more deliveries.
+#[test]
+fn a_large_acknowledgement_covers_only_the_deliveries_before_it() {
+    const PREFETCH: u16 = 60_000;
+    const HELD: u64 = PREFETCH as u64;
+    const MORE: u32 = 1000;
+    for (durable, tag) in [(true, 0), (false, 0), (true, HELD)] {
+        let node = Node::start();
+        fill(&node, "jobs", durable, (HELD + u64::from(MORE), 1));
+        let mut worker = Wire::open(&node);
+        worker.call(qos(PREFETCH));
+        worker.call(consume("jobs", "worker"));
+        (0..HELD).for_each(|_| _ = worker.delivery());
+        worker.send(ack(tag).with(|m| m.multiple = true));
+        (0..MORE).for_each(|_| _ = worker.delivery());
+        worker.call(channel_close());
+        Wire::open(&node).has_ready("jobs", MORE);
     }
 }
 

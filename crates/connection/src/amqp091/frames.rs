@@ -106,8 +106,14 @@ impl Adapter<'_> {
             }
             Method::Other(_, class) => return self.other_method(number, id, class, payload),
         };
-        let settled = self.session.settle(number, if multiple { Tags::UpTo(tag) } else { Tags::One(tag) }, outcome);
-        settled.map_err(|refusal| Exception { method: id, ..refusal.exception().clone() }.into())
+        let settled = match multiple {
+            true => self.session.settle_up_to(number, tag, outcome),
+            false => self.session.settle(number, Tags::One(tag), outcome).map_err(session::Error::from),
+        };
+        settled.map_err(|error| match error {
+            session::Error::Refused(refusal) => Exception { method: id, ..refusal.exception().clone() }.into(),
+            retry => retry.into(),
+        })
     }
 
     #[cold]

@@ -29,6 +29,8 @@ pub(super) struct Channel {
     pub(super) resumed_last: u32,
     /// The settlements of the open transaction. `None` if the channel is not transactional.
     pub(super) uncommitted: Option<Vec<(Outcome, Vec<Unacked>)>>,
+    /// The last tag of a cumulative settlement that has steps left.
+    pub(super) settling_up_to: Option<u64>,
     pub(super) reply_consumer: Option<Box<ReplyConsumer>>,
     /// The consumer number under which the channel holds fetched messages.
     pub(super) holder: Option<u32>,
@@ -49,6 +51,7 @@ impl Channel {
             limiter: None,
             resumed_last: 0,
             uncommitted: None,
+            settling_up_to: None,
             reply_consumer: None,
             holder: None,
             counters: Breakdown::new(cx.node.settings().counts_by_exchange_and_queue),

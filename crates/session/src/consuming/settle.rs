@@ -10,6 +10,9 @@ use crate::context::Context;
 use crate::error::Refusal;
 use crate::request::{AddedAnnotations, Tags};
 
+/// The most deliveries that one step of a cumulative settlement removes. A shard applies and logs them in a few milliseconds.
+const SETTLEMENT_STEP: u64 = 16 * 1024;
+
 impl Consuming {
     #[inline]
     pub(crate) fn settle(
@@ -41,6 +44,33 @@ impl Consuming {
             self.settle_taken(cx, number, &taken, outcome, added)?;
         }
         Ok(())
+    }
+
+    /// Settles the oldest of the deliveries up to `tag`; zero means all. Returns whether none is left. If some are, the channel's next
+    /// request must be the same call.
+    pub(crate) fn settle_step(
+        &mut self,
+        cx: &mut Context,
+        number: u16,
+        tag: u64,
+        outcome: Outcome,
+    ) -> Result<bool, Refusal> {
+        let channel = self.channel(number)?;
+        // Requeued messages must all return before the next delivery, so their queue does that in steps.
+        let has_steps = channel.unacked.len() as u64 > SETTLEMENT_STEP
+            && matches!(outcome, Outcome::Ack | Outcome::Discard)
+            && channel.uncommitted.is_none();
+        let last = match channel.settling_up_to.take() {
+            Some(last) => last,
+            // Deliveries that arrive between the steps are not covered.
+            None if has_steps && tag == 0 => channel.next_tag - 1,
+            None if has_steps && channel.unacked.contains(tag) => tag,
+            None => return self.settle(cx, number, Tags::UpTo(tag), outcome, None).map(|()| true),
+        };
+        let oldest = channel.unacked.iter().next().filter(|_| has_steps);
+        let end = oldest.map_or(last, |oldest| last.min(oldest.tag + SETTLEMENT_STEP - 1));
+        channel.settling_up_to = (end < last).then_some(last);
+        self.settle(cx, number, Tags::Range(0, end), outcome, None).map(|()| end == last)
     }
 
     #[inline]

@@ -339,6 +339,7 @@ impl Session {
             }
             self.cx.channels.finish(channel);
             let reply = match then {
+                AfterTurn::Settle => continue,
                 AfterTurn::Release => Ok(Reply::ChannelReleased),
                 AfterTurn::Close => {
                     self.remove_channel(channel);
