@@ -116,6 +116,14 @@ impl Share {
         }
     }
 
+    /// Like [`Share::take`], but uses nothing.
+    pub fn has_room(&self, consumer: u32) -> bool {
+        match &self.limit {
+            Limit::Channel(limiter) => limiter.take(consumer, 0),
+            Limit::Link(credit) => credit.left() > 0,
+        }
+    }
+
     /// Whether other consumers wait for the same places.
     pub fn is_shared(&self) -> bool {
         matches!(&self.limit, Limit::Channel(limiter) if limiter.is_limited())

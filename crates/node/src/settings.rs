@@ -232,6 +232,8 @@ impl Default for Settings {
 
 /// The default body budget is this fraction of the memory high watermark. The rest is for indexes, connections and messages in flight.
 const WATERMARKS_PER_BODY_BUDGET: u64 = 6;
+/// A configured budget is reduced to this fraction of the watermark. Otherwise evictable bodies could keep the memory alarm set.
+const MIN_WATERMARKS_PER_BODY_BUDGET: u64 = 2;
 /// The default body budget is at most this large: half a second of messages at full speed. A larger backlog is drained from disk as
 /// fast as from memory.
 const MAX_DEFAULT_BODY_BUDGET_BYTES: u64 = 256 << 20;
@@ -239,8 +241,9 @@ const MAX_DEFAULT_BODY_BUDGET_BYTES: u64 = 256 << 20;
 impl Settings {
     /// The memory for cached message bodies under the current watermark.
     pub(crate) fn body_budget(&self) -> u64 {
-        let share = self.memory_high_watermark_bytes.bytes() / WATERMARKS_PER_BODY_BUDGET;
-        self.body_budget_bytes.unwrap_or(share.min(MAX_DEFAULT_BODY_BUDGET_BYTES))
+        let watermark = self.memory_high_watermark_bytes.bytes();
+        let default = (watermark / WATERMARKS_PER_BODY_BUDGET).min(MAX_DEFAULT_BODY_BUDGET_BYTES);
+        self.body_budget_bytes.unwrap_or(default).min(watermark / MIN_WATERMARKS_PER_BODY_BUDGET)
     }
 
     /// A directory with nothing in it yet.

@@ -27,6 +27,34 @@ pub(crate) struct Body {
     cached_at_ms: u64,
 }
 
+/// Adapts the number of messages per read to how many are used before their eviction. Few are, if many queues take turns under a
+/// small budget.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadAhead {
+    /// The numbers that the last read covered are `first..first + count`.
+    first: u64,
+    count: u32,
+    /// The most numbers that it could have covered.
+    limit: u32,
+}
+
+impl Default for ReadAhead {
+    fn default() -> Self {
+        Self { first: 0, count: 0, limit: u32::MAX }
+    }
+}
+
+impl ReadAhead {
+    /// The state after a read that begins at `wanted`, in a chunk that ends at `end`.
+    fn next(self, wanted: u64, end: u64) -> Self {
+        let limit = match wanted.checked_sub(self.first).filter(|&used| used < self.count.into()) {
+            Some(used) => (used as u32).max(1),
+            None => self.limit.saturating_mul(2),
+        };
+        Self { first: wanted, count: (end - wanted).min(limit.into()) as u32, limit }
+    }
+}
+
 impl Machine {
     #[inline]
     pub(crate) fn cache(&mut self, sequence: Sequence, message: Message, now: u64) {
@@ -53,15 +81,24 @@ impl Machine {
 
     // ---- loading ----------------------------------------------------------------------------------------------------
 
-    /// Reads the chunk of a message whose body is not cached. Afterwards the message is cached, or it is lost and gone.
-    /// Neighbours that will be needed soon are cached too.
+    /// Reads a message whose body is not cached. Afterwards the message is cached, or it is lost and gone. Neighbours in its chunk
+    /// that will be needed soon are cached too.
     #[cold]
     pub(crate) fn load<A: Admission>(&mut self, wanted: Sequence, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         let chunk = self.locations.find(wanted.0).expect("an uncached message has a location");
         if self.is_scattered(wanted, &chunk) {
             return self.load_alone(wanted, chunk, cx);
         }
-        let messages = self.read(&chunk, cx)?;
+        let ahead = self.read_ahead.next(wanted.0, chunk.end());
+        let part = if ahead.limit >= chunk.count {
+            chunk
+        } else {
+            let end = wanted.0 + u64::from(ahead.count);
+            let live: u64 = self.locations.live().within(wanted.0, end - 1).map(|(first, last)| last - first + 1).sum();
+            chunk.part(wanted.0, end, live as u32)
+        };
+        let messages = self.read(&part, cx)?;
+        self.read_ahead = ahead;
         let Some((_, loaded)) = messages.iter().find(|(sequence, _)| *sequence == wanted) else { return Ok(()) };
         let by_deadline = self.settings.order() == Order::Deadline;
         let horizon = self.settings.lane_of(&loaded.stamp).max(if by_deadline { cx.now + READ_AHEAD_MS } else { 0 });

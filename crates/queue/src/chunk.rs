@@ -111,6 +111,19 @@ impl Chunk {
         }
     }
 
+    /// The messages `first..end` of the chunk, for a read. A run must have at least `records` of them, which is not zero.
+    pub(crate) fn part(&self, first: u64, end: u64, records: u32) -> Self {
+        let count = (end - first) as u32;
+        let (kind, records) = match self.kind {
+            ChunkKind::Run { .. } => (ChunkKind::Run { records }, records),
+            kind => (kind, count),
+        };
+        let scale =
+            |total: u32| (u64::from(total) * u64::from(records)).div_ceil(self.records().max(records).into()) as u32;
+        let skip = if kind == ChunkKind::Entry { self.skip.saturating_add((first - self.first) as u32) } else { 0 };
+        Self { kind, first, skip, count, bytes: scale(self.bytes), body_bytes: scale(self.body_bytes), ..*self }
+    }
+
     /// Appends a later run of the same segment, unless the result would be too large. No live message may be between the
     /// two. Returns whether the run was appended.
     pub fn absorb(&mut self, next: &Self) -> bool {

@@ -49,6 +49,11 @@ impl Letters {
         (self.in_flight.is_empty() && !self.waiting.is_empty()).then_some(self.paused_until_ms)
     }
 
+    /// The waiting letters and those in flight. Some of them may have been settled.
+    pub(crate) fn sequences(&self) -> impl Iterator<Item = Sequence> + '_ {
+        self.waiting.iter().map(|waiting| waiting.sequence).chain(self.in_flight.keys().copied().map(Sequence))
+    }
+
     /// The next waiting letters.
     pub(crate) fn upcoming(&self, count: usize) -> Vec<u64> {
         self.waiting.iter().take(count).map(|waiting| waiting.sequence.0).collect()

@@ -112,7 +112,11 @@ impl Machine {
             }
             let Some(message) = self.cached(sequence) else {
                 self.reserve_ahead();
-                self.load(sequence, cx)?;
+                if cx.host.has_room(self.consumers.get(turn).id) {
+                    self.load(sequence, cx)?;
+                } else {
+                    self.consumers.park(turn);
+                }
                 continue;
             };
             if !self.reservation.covers(sequence) {

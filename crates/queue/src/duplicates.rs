@@ -5,7 +5,7 @@
 
 use crate::collections::{SequenceMap, SortedSet};
 use crate::slot::State;
-use crate::{Machine, Message, Sequence};
+use crate::{Intervals, Machine, Message, Sequence};
 
 /// A collision-resistant digest of a deduplication key.
 pub type KeyDigest = [u8; 16];
@@ -32,6 +32,16 @@ pub(crate) struct Keys {
 impl Keys {
     pub(crate) fn memory_bytes(&self) -> usize {
         self.digests.memory_bytes() + self.by_message.memory_bytes()
+    }
+
+    /// Releases the keys of all messages but these, which are sorted. Returns the old tables.
+    pub(crate) fn keep_only(&mut self, kept: &Intervals) -> Self {
+        let old = std::mem::take(self);
+        for (number, &digest) in kept.runs().iter().flat_map(|&(first, last)| old.by_message.range(first, last)) {
+            self.digests.insert(digest);
+            self.by_message.insert(number, digest);
+        }
+        old
     }
 }
 

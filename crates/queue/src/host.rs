@@ -39,6 +39,11 @@ pub trait Admission {
     /// is resumed. The messages of a slow reader therefore wait in the queue, not in front of its socket.
     fn admit(&mut self, consumer: ConsumerId, bytes: usize) -> bool;
 
+    /// Like [`Admission::admit`], but counts no message. It precedes a read, so that no body is loaded only to be evicted again.
+    fn has_room(&mut self, _consumer: ConsumerId) -> bool {
+        true
+    }
+
     /// Whether other queues have their turn after the message that was just admitted, because their consumers share a limit
     /// with its consumer.
     fn is_others_turn(&self) -> bool {
@@ -134,8 +139,12 @@ impl<A: Admission> Context<'_, A> {
         self.spend(DISK_UNITS)?;
         let messages = self.host.read_chunk(queue, chunk);
         *self.is_unreadable = messages.is_none();
+        let units = chunk.records().saturating_add(chunk.bytes / 1024);
         // A large chunk makes the next call of `spend` read the clock.
-        self.slice.units += chunk.records().saturating_add(chunk.bytes / 1024).min(UNITS_PER_CHECK);
+        self.slice.units += units.min(UNITS_PER_CHECK);
+        if self.slice.is_over {
+            self.allowance = self.allowance.saturating_sub(units);
+        }
         messages.ok_or(Pause::Unreadable)
     }
 }

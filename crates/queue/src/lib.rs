@@ -37,6 +37,7 @@ mod message;
 mod op;
 mod picking;
 mod preparation;
+mod purge;
 mod ready;
 mod reservation;
 mod returns;
@@ -67,6 +68,7 @@ pub use message::{Message, MessageRef, Stamp};
 pub use op::{
     Batch, ConsumerId, Counts, Delivery, Effect, Enqueue, GetReply, Letter, Op, Outcome, Reason, Reply, Targets, Token,
 };
+pub use purge::Garbage;
 pub use reservation::Reserved;
 pub use returns::{Attempts, Return, Returned};
 pub use role_change::FailoverTimeouts;

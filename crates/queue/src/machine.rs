@@ -1,6 +1,6 @@
 //! The state of one queue, and how messages enter and leave it.
 
-use crate::cache::Body;
+use crate::cache::{Body, ReadAhead};
 use crate::collections::SequenceMap;
 use crate::consumers::Consumers;
 use crate::early::Early;
@@ -73,6 +73,7 @@ pub struct Machine {
     pub(crate) bodies: SequenceMap<Body>,
     /// The total length of the bodies in `bodies`.
     pub(crate) cached_bytes: u64,
+    pub(crate) read_ahead: ReadAhead,
     /// The unindexed messages, and the slots in the state `Ready`.
     pub(crate) ready: Ready,
     /// The body bytes of the slots in the state `Ready`.
@@ -114,6 +115,7 @@ impl Machine {
             slots: SequenceMap::default(),
             bodies: SequenceMap::default(),
             cached_bytes: 0,
+            read_ahead: ReadAhead::default(),
             ready: Ready::new(&settings),
             ready_bytes: 0,
             unindexed: Unindexed::default(),
@@ -331,36 +333,6 @@ impl Machine {
             self.release_keys_within(from, to);
         }
         self.returns.forget_within(first, last);
-    }
-
-    /// Settles all ready and delayed messages.
-    pub fn purge(&mut self) {
-        let mut purged = Intervals::default();
-        self.ready.normal.intervals().for_each(|(first, last)| purged.push_run(first, last));
-        self.slots.retain(|number, slot| {
-            let is_purged = matches!(slot.state, State::Ready | State::Delayed);
-            if is_purged {
-                purged.push(Sequence(number));
-            }
-            !is_purged
-        });
-        self.bodies.retain(|number, body| {
-            let stays = self.slots.get(number).is_some();
-            self.cached_bytes -= if stays { 0 } else { body.message.body_len() as u64 };
-            stays
-        });
-        (self.ready, self.ready_bytes, self.unindexed) = (Ready::new(&self.settings), 0, Unindexed::default());
-        self.cancel_retries();
-        self.upkeep.iter_mut().for_each(|upkeep| upkeep.hints = SequenceMap::default());
-        for &(first, last) in purged.sorted().runs() {
-            self.release_keys_within(first, last);
-            if !self.settings.durable {
-                self.returns.forget_within(first, last);
-            }
-            if first < self.stored_below {
-                self.journal.removed.push_run(first, last.min(self.stored_below - 1));
-            }
-        }
     }
 
     /// Applies the removals of a non-durable queue, which wait for no log.

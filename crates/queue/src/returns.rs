@@ -6,7 +6,7 @@
 use crate::annotations::AnnotatedMessages;
 use crate::collections::SequenceMap;
 use crate::host::{Context, Pause};
-use crate::slot::{Slot, State};
+use crate::slot::{Slot, State, U48};
 use crate::{Admission, Intervals, Machine, Reason, Sequence};
 
 /// How often a message was returned.
@@ -40,27 +40,38 @@ pub struct Returned {
     pub until_ms: u64,
 }
 
-/// A [`Returned`] in 16 bytes. A delayed message gets a new turn when it is retried, so only one of the two is stored.
+/// A packed [`Returned`]. A delayed message gets a new turn when it is retried, so only one of the two is stored.
 #[derive(Clone, Copy, Debug, Default)]
 struct Record {
-    attempts: Attempts,
-    /// The retry time with the `DELAYED` bit, or else the turn.
-    position: u64,
+    acquired: [u8; 4],
+    failed: [u8; 4],
+    /// The retry time if `is_delayed`, else the turn.
+    position: U48,
+    is_delayed: bool,
 }
 
-const DELAYED: u64 = 1 << 63;
+/// Delayed messages stay within their memory target only if a record has this size.
+const _: () = assert!(size_of::<Option<Record>>() == 15);
 
 impl From<Returned> for Record {
     fn from(Returned { attempts, turn, until_ms }: Returned) -> Self {
-        let position = if until_ms > 0 { until_ms.min(!DELAYED) | DELAYED } else { turn.min(!DELAYED) };
-        Self { attempts, position }
+        let is_delayed = until_ms > 0;
+        let position = U48::new(if is_delayed { until_ms } else { turn });
+        Self { acquired: attempts.acquired.to_le_bytes(), failed: attempts.failed.to_le_bytes(), position, is_delayed }
     }
 }
 
 impl From<Record> for Returned {
-    fn from(Record { attempts, position }: Record) -> Self {
-        let (turn, until_ms) = if position & DELAYED == 0 { (position, 0) } else { (0, position & !DELAYED) };
-        Self { attempts, turn, until_ms }
+    fn from(record: Record) -> Self {
+        let position = record.position.get();
+        let (turn, until_ms) = if record.is_delayed { (0, position) } else { (position, 0) };
+        Self { attempts: record.attempts(), turn, until_ms }
+    }
+}
+
+impl Record {
+    fn attempts(&self) -> Attempts {
+        Attempts { acquired: u32::from_le_bytes(self.acquired), failed: u32::from_le_bytes(self.failed) }
     }
 }
 
@@ -128,7 +139,7 @@ impl Returns {
     fn attempts(&self, sequence: Sequence) -> Attempts {
         let Some(records) = &self.0 else { return Attempts::default() };
         let untracked = || Attempts { acquired: 0, failed: records.failures.get(sequence.0).copied().unwrap_or(0) };
-        records.returned.get(sequence.0).map_or_else(untracked, |record| record.attempts)
+        records.returned.get(sequence.0).map_or_else(untracked, Record::attempts)
     }
 
     /// The first message from this number on that is returned or leaving.
@@ -322,12 +333,6 @@ impl Machine {
     pub(crate) fn cancel_retry(&mut self, sequence: Sequence) {
         if let (Some(returned), Some(upkeep)) = (self.returns.get(sequence), &mut self.upkeep) {
             upkeep.delayed.remove(RetryTimer::new(returned.until_ms, sequence));
-        }
-    }
-
-    pub(crate) fn cancel_retries(&mut self) {
-        if let Some(upkeep) = &mut self.upkeep {
-            upkeep.delayed = Default::default();
         }
     }
 }

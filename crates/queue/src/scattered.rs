@@ -51,8 +51,7 @@ impl Machine {
         cx: &mut Context<'_, A>,
     ) -> Result<(), Pause> {
         if let ChunkKind::Run { .. } = chunk.kind {
-            let (kind, bytes) = (ChunkKind::Run { records: 1 }, chunk.bytes / chunk.records());
-            chunk = Chunk { kind, first: wanted.0, count: 1, bytes, ..chunk };
+            chunk = chunk.part(wanted.0, wanted.0 + 1, 1);
         } else if let Some(message) = self.read_hinted(wanted, chunk.file, cx)? {
             self.cache(wanted, message, cx.now);
             return Ok(());

@@ -9,7 +9,9 @@ use rustc_hash::FxHashMap;
 use self::service::OP_ALLOWANCE;
 use crate::early::Aliases;
 use crate::host::{Context, Slice};
-use crate::{Admission, Batch, Effect, Enqueue, FailoverTimeouts, Machine, Op, QueueId, Release, Reply, Stamp, Token};
+use crate::{
+    Admission, Batch, Effect, Enqueue, FailoverTimeouts, Garbage, Machine, Op, QueueId, Release, Reply, Stamp, Token,
+};
 
 mod logged;
 mod service;
@@ -19,6 +21,9 @@ pub use logged::{CommittedMessage, Taken};
 
 /// The allowance of work that an op needs to be finished before it takes effect.
 const UNLIMITED: u32 = u32::MAX;
+
+/// The remains of a purged or deleted queue are freed within the turn if it had at most this many indexed messages.
+const FREE_AT_ONCE: usize = 16 * 1024;
 
 /// The queues of a shard.
 #[derive(Debug, Default)]
@@ -57,6 +62,17 @@ struct Work {
     slice: Slice,
     /// Disk space that is no longer needed and has not been reported.
     releases: Vec<Release>,
+    /// See [`Shard::take_garbage`].
+    garbage: Vec<Garbage>,
+}
+
+impl Work {
+    /// Frees the remains of a queue that had this many indexed messages, or leaves that to the shard's task.
+    fn free(&mut self, messages: usize, remains: Garbage) {
+        if messages > FREE_AT_ONCE {
+            self.garbage.push(remains);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -94,7 +110,7 @@ impl Entry {
     #[inline]
     fn with_context<'a, A>(
         &'a mut self,
-        Work { now, slice, releases }: &'a mut Work,
+        Work { now, slice, releases, .. }: &'a mut Work,
         allowance: u32,
         host: &'a mut A,
     ) -> (&'a mut Machine, Context<'a, A>) {
@@ -299,11 +315,12 @@ impl Shard {
                 // It reads nothing, so it cannot pause.
                 let _ = machine.prepare_states(&mut cx);
                 let messages = machine.counts().ready + machine.delayed();
-                machine.purge();
+                let (indexed, remains) = (machine.slots.len(), machine.purge());
                 if machine.purge_letters() {
                     effects.push(Effect::PurgeLetters { queue });
                 }
                 answer(token, Reply::Purged(messages), effects);
+                self.work.free(indexed, remains);
                 self.mark(queue);
             }
             Op::Get { holder, no_ack, .. } => {
@@ -379,10 +396,12 @@ impl Shard {
             }
             self.cached_bodies -= entry.counted_bodies;
             if let Some(ended) = &mut self.ended {
-                (entry.machine.bodies, entry.machine.cached_bytes) = Default::default();
+                entry.machine.cached_bytes = 0;
+                self.work.free(entry.machine.bodies.len(), Box::new(std::mem::take(&mut entry.machine.bodies)));
                 ended.insert(queue, entry.machine);
             } else {
                 self.work.releases.extend(entry.machine.claims());
+                self.work.free(entry.machine.slots.len(), Box::new(entry.machine));
             }
             if self.queues.capacity() > 8 * (self.queues.len() + 1) {
                 self.queues.shrink_to(self.queues.len() * 2);

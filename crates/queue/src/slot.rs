@@ -3,8 +3,8 @@
 use crate::Stamp;
 use crate::holders::HolderIndex;
 
-/// The largest time that a slot stores. It is more than 8,000 years.
-const MAX_MS: u64 = (1 << 48) - 1;
+/// In milliseconds, this is more than 8,000 years.
+const U48_MAX: u64 = (1 << 48) - 1;
 
 /// The state of a message that is not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,23 +19,23 @@ pub(crate) enum State {
     Leaving,
 }
 
-/// Milliseconds in six bytes.
-#[derive(Clone, Copy, Debug)]
-struct Millis([u8; 6]);
+/// A time or a counter in six bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct U48([u8; 6]);
 
-impl Millis {
+impl U48 {
     #[inline]
-    fn new(ms: u64) -> Self {
-        let [a, b, c, d, e, f, ..] = ms.min(MAX_MS).to_le_bytes();
+    pub(crate) fn new(value: u64) -> Self {
+        let [a, b, c, d, e, f, ..] = value.min(U48_MAX).to_le_bytes();
         Self([a, b, c, d, e, f])
     }
 
     /// The largest value stands for `u64::MAX`.
     #[inline]
-    fn get(self) -> u64 {
+    pub(crate) fn get(self) -> u64 {
         let [a, b, c, d, e, f] = self.0;
-        let ms = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
-        if ms == MAX_MS { u64::MAX } else { ms }
+        let value = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
+        if value == U48_MAX { u64::MAX } else { value }
     }
 }
 
@@ -47,8 +47,8 @@ pub(crate) struct Slot {
     pub(crate) holder: HolderIndex,
     /// The length of the body.
     pub(crate) body_bytes: u32,
-    enqueued_at: Millis,
-    ttl: Millis,
+    enqueued_at: U48,
+    ttl: U48,
     priority: u8,
     flags: u8,
 }
@@ -68,8 +68,8 @@ impl Slot {
             state: State::Ready,
             holder: HolderIndex::default(),
             body_bytes,
-            enqueued_at: Millis::new(stamp.enqueued_at_ms),
-            ttl: Millis::new(stamp.ttl_ms),
+            enqueued_at: U48::new(stamp.enqueued_at_ms),
+            ttl: U48::new(stamp.ttl_ms),
             priority: stamp.priority.unwrap_or(0),
             flags: if stamp.priority.is_some() { HAS_PRIORITY } else { 0 },
         }

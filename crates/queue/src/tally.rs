@@ -121,8 +121,8 @@ impl Machine {
             Some(message) => timestamp_of(message),
             None => {
                 let chunk = self.locations.find(head.0).expect("an uncached message has a location");
-                let records = cx.read(self.id, &chunk)?;
-                let record = records.get((head.0 - chunk.first) as usize).and_then(Option::as_ref);
+                let records = cx.read(self.id, &chunk.part(head.0, head.0 + 1, 1))?;
+                let record = records.first().and_then(Option::as_ref);
                 record.and_then(|loaded| timestamp_of(&loaded.message))
             }
         };

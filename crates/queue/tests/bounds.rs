@@ -6,7 +6,7 @@ use bytes::Bytes;
 use warrenmq_queue::{
     Admission, Chunk, ChunkKind, CommittedMessage, ConsumerId, ConsumerSpec, Effect, Figures, Holding, Intervals,
     LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Place, Priorities, QueueId,
-    QueueLimits, Retry, RetryOf, Sequence, Settings, Shard, Stamp,
+    QueueLimits, Retry, RetryOf, Sequence, Settings, Shard, Stamp, Token,
 };
 
 const QUEUE: QueueId = QueueId(1);
@@ -20,9 +20,14 @@ struct Host {
     body_bytes: usize,
     has_priorities: bool,
     lost: Option<u64>,
+    /// This message has the highest priority and a TTL of one millisecond.
+    expiring: Option<u64>,
     /// Unchecked reads return the wrong bytes.
     has_moved: bool,
     reads: u64,
+    read_messages: u64,
+    /// How many more deliveries are admitted, if that is limited.
+    window: Option<u64>,
     clock_ms: Cell<u64>,
 }
 
@@ -31,9 +36,10 @@ impl Host {
         let mut body = number.to_le_bytes().to_vec();
         body.resize(self.body_bytes.max(8), 0);
         let priority = self.has_priorities.then_some((number * 7 % 10) as u8);
+        let expiring = Stamp { enqueued_at_ms: 1, ttl_ms: 1, priority: Some(9) };
         LoadedMessage {
             message: Message::from_parts(b"\0\0", b"\0\0", &body),
-            stamp: Stamp { priority, ..Stamp::default() },
+            stamp: if self.expiring == Some(number) { expiring } else { Stamp { priority, ..Stamp::default() } },
             offset: number as u32,
         }
     }
@@ -41,11 +47,18 @@ impl Host {
 
 impl Admission for Host {
     fn admit(&mut self, _: ConsumerId, _: usize) -> bool {
-        true
+        let has_room = self.has_room(WORKER);
+        self.window = self.window.map(|left| left.saturating_sub(1));
+        has_room
+    }
+
+    fn has_room(&mut self, _: ConsumerId) -> bool {
+        self.window != Some(0)
     }
 
     fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
         self.reads += 1;
+        self.read_messages += u64::from(chunk.count);
         Some(
             (chunk.first..chunk.end())
                 .map(|number| (self.lost != Some(number)).then(|| self.message(number)))
@@ -192,6 +205,31 @@ fn a_new_leader_scans_priorities_in_steps_and_keeps_no_bodies() {
 }
 
 #[test]
+fn a_get_during_the_scan_reads_few_large_chunks_per_turn() {
+    let (limits, host) = with_priorities();
+    let mut leader = Leader::new(limits, host, MESSAGES, 5000);
+    leader.turn();
+    let (get, before) = (Op::Get { queue: QUEUE, token: Token(1), holder: WORKER, no_ack: true }, leader.host.reads);
+    assert!(leader.shard.must_wait(&get, &mut leader.host, &mut Vec::new()));
+    assert!(leader.host.reads - before <= 2, "{} chunks", leader.host.reads - before);
+}
+
+#[test]
+fn a_large_purge_keeps_held_messages_and_leaves_the_freeing_to_the_task() {
+    let (limits, host) = with_priorities();
+    let mut leader = Leader::new(limits, host, MESSAGES, 500);
+    leader.consume(QUEUE, 10);
+    let (_, held) = leader.finish();
+    leader.execute(Op::Purge { queue: QUEUE, token: None });
+    assert_eq!(leader.shard.take_garbage().len(), 1);
+    let mut removed = Intervals::default();
+    leader.shard.take_journals(|_, journal| removed = journal.removed);
+    assert!(removed.iter().map(|sequence| sequence.0).eq((0..MESSAGES).filter(|number| !held.contains(number))));
+    leader.shard.settle(QUEUE, WORKER, &held.iter().copied().map(Sequence).collect(), Outcome::Requeue);
+    assert_eq!(leader.finish().1, held);
+}
+
+#[test]
 fn a_backlog_expires_in_steps() {
     let limits = QueueLimits { message_ttl_ms: Some(0), ..QueueLimits::default() };
     let mut leader = Leader::new(limits, Host::default(), MESSAGES, 100);
@@ -274,6 +312,39 @@ fn messages_that_were_requeued_in_random_order_are_read_one_by_one() {
         assert_eq!(delivered, order, "a wrong hint must not deliver another message");
         assert!(has_moved || leader.host.reads <= 21, "{} reads of 20 chunks", leader.host.reads);
     }
+}
+
+#[test]
+fn a_queue_whose_bodies_are_evicted_between_its_turns_reads_each_message_about_once() {
+    for (per_entry, per_turn) in [(1, 1), (500, 3), (500, 100)] {
+        let mut leader =
+            Leader::new(QueueLimits::default(), Host { window: Some(0), ..Host::default() }, 3000, per_entry);
+        leader.consume(QUEUE, 0);
+        let mut delivered = leader.finish().1;
+        assert_eq!(leader.host.reads, 0, "nothing is read for a consumer without room");
+        while delivered.len() < 3000 {
+            leader.host.window = Some(per_turn);
+            leader.execute(Op::Resume { queue: QUEUE, consumer: WORKER });
+            delivered.extend(leader.finish().1);
+            while !leader.shard.evict(leader.now + 1, &mut leader.host) {}
+        }
+        assert!(delivered.into_iter().eq(0..3000));
+        assert!(leader.host.read_messages < 3 * 3000, "{} with {per_turn} per turn", leader.host.read_messages);
+    }
+}
+
+#[test]
+fn a_message_that_expires_during_the_scan_is_not_delivered() {
+    let (limits, host) = with_priorities();
+    let mut leader = Leader::new(limits, host, MESSAGES, 500);
+    leader.consume(QUEUE, 0);
+    leader.host.expiring = Some(MESSAGES);
+    let LoadedMessage { message, stamp, .. } = leader.host.message(MESSAGES);
+    let (targets, chunk) = (&[QUEUE], Chunk { count: 1, bytes: 12, file: 2, marks: stamp.into(), ..Chunk::default() });
+    let committed =
+        CommittedMessage { targets, message, stamp, chunk, may_cache: true, may_deliver: true, origin: (0, 0, 0) };
+    leader.shard.enqueue_logged(committed, &mut leader.host, &mut Vec::new());
+    assert_eq!(leader.finish().1.len() as u64, MESSAGES);
 }
 
 #[test]

@@ -16,4 +16,4 @@ pub mod simulated;
 pub use abort_on_panic::AbortOnPanic;
 pub use budget::MessageMemory;
 pub use failure::Failure;
-pub use mailbox::{Mailbox, YieldPolicy};
+pub use mailbox::{Mailbox, TurnLoad, YieldPolicy};

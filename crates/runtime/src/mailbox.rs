@@ -128,6 +128,16 @@ impl<T> Inner<T> {
     }
 }
 
+/// What a receiver has done in a turn.
+#[derive(Clone, Copy, Debug)]
+pub struct TurnLoad {
+    /// The items that it took from its mailbox.
+    pub items: usize,
+    /// It has used up its time slice, and will continue without a new item. The tasks that it has woken wait on its thread until it
+    /// yields.
+    pub has_more_work: bool,
+}
+
 /// When a receiver lets others run between two turns.
 ///
 /// Under load it should: what they send meanwhile is then one large next turn, where each would otherwise wake the receiver for a turn of its
@@ -145,9 +155,9 @@ impl YieldPolicy {
     /// So many turns are between two trials: few enough to notice load within a millisecond of it.
     const TRY_EVERY: u32 = 16;
 
-    /// After a turn that had so many items.
-    pub async fn pause<T>(&mut self, mailbox: &Mailbox<T>, items: usize) {
-        if self.should_pause(mailbox, items) {
+    /// Yields after a turn if that is useful.
+    pub async fn pause<T>(&mut self, mailbox: &Mailbox<T>, load: TurnLoad) {
+        if self.should_pause(mailbox, load.items) || load.has_more_work {
             tokio::task::yield_now().await;
         }
     }
@@ -166,6 +176,16 @@ impl YieldPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_receiver_with_more_work_lets_the_tasks_run_that_it_has_woken() {
+        let (mailbox, mut policy) = (Mailbox::<u32>::default(), YieldPolicy::default());
+        let other = tokio::spawn(async {});
+        policy.pause(&mailbox, TurnLoad { items: 1, has_more_work: false }).await;
+        assert!(!other.is_finished());
+        policy.pause(&mailbox, TurnLoad { items: 1, has_more_work: true }).await;
+        assert!(other.is_finished());
+    }
 
     #[test]
     fn a_receiver_pauses_for_as_long_as_that_brings_items_together() {

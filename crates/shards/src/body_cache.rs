@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use inboxes::ShardInput;
 use queue::{Admission, Shard};
-use runtime::{MessageMemory, clock};
+use runtime::{MessageMemory, background, clock};
 use tokio::sync::Notify;
 
 use crate::shards::Shards;
@@ -103,8 +103,12 @@ impl BodyCache {
         shard.oldest_cached_ms().is_some_and(|oldest_ms| oldest_ms < cutoff_ms) && !shard.evict(cutoff_ms, host)
     }
 
-    /// Publishes what a shard has cached, at the end of its turn.
-    pub(crate) fn report(&self, index: u32, shard: &Shard) {
+    /// Publishes what a shard has cached, at the end of its turn, and frees its garbage.
+    pub(crate) fn report(&self, index: u32, shard: &mut Shard) {
+        let garbage = shard.take_garbage();
+        if !garbage.is_empty() {
+            background::run(move || drop(garbage));
+        }
         let (usage, bodies) = (&self.shards[index as usize], shard.cached_bodies());
         usage.oldest_ms.store(shard.oldest_cached_ms().filter(|_| bodies > 0).unwrap_or(u64::MAX), Ordering::Relaxed);
         let before = usage.bodies.load(Ordering::Relaxed);

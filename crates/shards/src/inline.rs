@@ -50,8 +50,8 @@ async fn run(shared: Arc<SharedReplica>) {
     loop {
         let deadline_ms = replica.lock().task_sleeps();
         work_or_time(&inbox, &mut timer, deadline_ms).await;
-        let taken = replica.lock().take_turn();
-        yield_policy.pause(&inbox, taken).await;
+        let load = replica.lock().take_turn();
+        yield_policy.pause(&inbox, load).await;
     }
 }
 

@@ -10,7 +10,7 @@ use inboxes::work_or_time;
 use inboxes::{Request, ShardInput};
 use queue::{Batch, Effect, Look, Op, QueueId, Seen, Sequence, Shard};
 use replication::LogHost;
-use runtime::{AbortOnPanic, Mailbox, MessageMemory, YieldPolicy, clock};
+use runtime::{AbortOnPanic, Mailbox, MessageMemory, TurnLoad, YieldPolicy, clock};
 use topology::ConnectionId;
 
 use crate::disk::Disk;
@@ -48,8 +48,8 @@ pub async fn run_local_shard(shards: Arc<Shards>, index: u32) {
     loop {
         let deadline_ms = shards.local_shard(index).lock().task_sleeps();
         work_or_time(&inbox, &mut timer, deadline_ms).await;
-        let taken = shards.local_shard(index).lock().take_turn(&shards, &inbox);
-        yield_policy.pause(&inbox, taken).await;
+        let load = shards.local_shard(index).lock().take_turn(&shards, &inbox);
+        yield_policy.pause(&inbox, load).await;
     }
 }
 
@@ -110,8 +110,8 @@ impl LocalShard {
         self.task_sleeps_until
     }
 
-    /// Applies all that waits in the inbox, and answers how much that was.
-    fn take_turn(&mut self, shards: &Shards, inbox: &Mailbox<ShardInput>) -> usize {
+    /// Applies all that waits in the inbox.
+    fn take_turn(&mut self, shards: &Shards, inbox: &Mailbox<ShardInput>) -> TurnLoad {
         let mut inputs = std::mem::take(&mut self.inputs);
         inbox.take(&mut inputs);
         let taken = inputs.len();
@@ -128,7 +128,7 @@ impl LocalShard {
         }
         self.report_usage(shards);
         self.inputs = inputs;
-        taken
+        TurnLoad { items: taken, has_more_work: self.shard.has_unfinished_work() }
     }
 
     /// A turn for one batch, on behalf of the task.
@@ -242,7 +242,7 @@ impl LocalShard {
         if let Disk::Spill(spill, _) = &mut self.peers.disk {
             spill.release(&self.shard.take_releases());
         }
-        shards.body_cache().report(self.index, &self.shard);
+        shards.body_cache().report(self.index, &mut self.shard);
     }
 
     fn dispatch(&mut self, shards: &Shards) {

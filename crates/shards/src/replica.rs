@@ -10,7 +10,7 @@ use durable::{
 use inboxes::ShardInput;
 use queue::{Batch, CommittedMessage, Effect, Journal, Machine, Message, QueueId, Release, Shard, Targets};
 use replication::Cluster;
-use runtime::{Mailbox, background, clock};
+use runtime::{Mailbox, TurnLoad, background, clock};
 use storage::{FileKind, GroupId, Index, Log};
 use tokio::sync::oneshot;
 
@@ -151,14 +151,14 @@ impl Replica {
         Arc::clone(&self.inbox)
     }
 
-    /// Does all that waits in the inbox, and answers how much that was.
-    pub(crate) fn take_turn(&mut self) -> usize {
+    /// Applies all that waits in the inbox.
+    pub(crate) fn take_turn(&mut self) -> TurnLoad {
         let mut inputs = Vec::new();
         self.inbox.take(&mut inputs);
         let taken = inputs.len();
         self.shard.set_now(clock::now_ms());
         self.turn(&mut inputs);
-        taken
+        TurnLoad { items: taken, has_more_work: self.shard.has_unfinished_work() }
     }
 
     /// Has the task take a turn.
@@ -512,7 +512,7 @@ impl Replica {
     // ---- accounts -----------------------------------------------------------------------------------------------------
 
     pub(crate) fn report_usage(&mut self) {
-        self.shards.body_cache().report(self.index, &self.shard);
+        self.shards.body_cache().report(self.index, &mut self.shard);
         let lost = self.reader.release(self.shard.take_releases());
         if !lost.is_empty() {
             self.saving.moved.push((lost, Guard::default()));

@@ -95,6 +95,16 @@ impl Admission for ShardConnections {
         true
     }
 
+    fn has_room(&mut self, consumer: ConsumerId) -> bool {
+        let Some(peer) = self.connections.get(&consumer.connection) else { return false };
+        let position = peer.position(consumer.local);
+        if !peer.handle.has_room(position) {
+            self.park(consumer.connection, Waiter::Consumer(consumer.local), position);
+            return false;
+        }
+        peer.shares.get(&consumer.local).is_none_or(|share| share.has_room(consumer.local))
+    }
+
     fn is_others_turn(&self) -> bool {
         self.is_shared
     }

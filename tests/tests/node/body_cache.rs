@@ -78,6 +78,15 @@ fn unacknowledged_and_requeued_messages_are_evicted_and_redelivered_intact() {
 }
 
 #[test]
+fn a_lower_watermark_also_reduces_a_configured_budget() {
+    let node = Node::start_with("body_budget.absolute = 256MiB\n");
+    backlog(&node, true, FieldTable::default(), plain);
+    assert_eq!(figure(&node, "message_bytes_ram"), MESSAGES * BODY_BYTES as u64);
+    node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", "2MB"]);
+    await_eviction(&node);
+}
+
+#[test]
 fn messages_with_priorities_are_evicted_and_keep_their_order() {
     for durable in [true, false] {
         let node = Node::start_with(SMALL_BUDGET);
@@ -109,6 +118,27 @@ fn small_evicted_messages_are_dead_lettered_in_the_random_order_of_their_rejecti
         c.call(consume("letters", "reader").with(|m| m.no_ack = true));
         order().for_each(|number| assert!(c.delivery().body == body(number)[..1000], "message {number}"));
     }
+}
+
+#[test]
+fn queues_that_were_published_to_alternately_do_not_each_read_the_whole_log() {
+    const QUEUES: u64 = 120;
+    const EACH: u64 = 100;
+    const BYTES: usize = 4000;
+    let node = Node::start_with(SMALL_BUDGET);
+    let mut c = Wire::open(&node);
+    (0..QUEUES).for_each(|queue| _ = c.call(queue_declare(&format!("q{queue}")).with(|m| m.durable = true)));
+    c.call(confirm::Select::default());
+    let text = |number: u64| format!("{number:0BYTES$}");
+    (0..QUEUES * EACH).for_each(|number| _ = c.publish("", &format!("q{}", number % QUEUES), text(number)));
+    c.all_confirmed(1..=QUEUES * EACH);
+    let Some(before) = node.read_bytes() else { return eprintln!("SKIPPED: the system does not count read bytes") };
+    for queue in 0..QUEUES {
+        c.call(consume(&format!("q{queue}"), &queue.to_string()).with(|m| m.no_ack = true));
+        (0..EACH).for_each(|index| assert_eq!(c.delivery().text(), text(index * QUEUES + queue)));
+    }
+    let read = node.read_bytes().expect("the counter") - before;
+    assert!(read < 10 * QUEUES * EACH * BYTES as u64, "{read} bytes were read");
 }
 
 #[test]

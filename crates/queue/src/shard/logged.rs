@@ -314,6 +314,7 @@ impl Shard {
         self.ended = kept;
         if let Some(machine) = self.ended.as_mut().and_then(|ended| ended.remove(&queue)) {
             self.work.releases.extend(machine.claims());
+            self.work.free(machine.slots.len(), Box::new(machine));
         }
         if let Some(ended) = self.ended.as_mut().filter(|ended| ended.capacity() > 8 * (ended.len() + 16)) {
             ended.shrink_to(2 * ended.len());

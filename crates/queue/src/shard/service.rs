@@ -110,10 +110,16 @@ impl Shard {
         }
     }
 
+    /// Whether a queue has work left that did not fit into the time slice.
+    #[must_use]
+    pub fn has_unfinished_work(&self) -> bool {
+        !self.paused.is_empty()
+    }
+
     /// When the shard needs its next turn if no op arrives.
     #[must_use]
     pub fn next_timer(&self) -> Option<u64> {
-        if !self.paused.is_empty() {
+        if self.has_unfinished_work() {
             return Some(self.work.now);
         }
         self.timers.first().map(|&(deadline, _)| deadline)
@@ -190,8 +196,10 @@ impl Shard {
         }
         machine.release_spilled(cx.releases);
         let is_finished = machine.has_upkeep() && result != Ok(true) && !machine.awaits_log();
-        // Messages stay fresh while only the end of the time slice keeps them from a waiting consumer.
-        if is_finished && !(result == Err(Pause::SliceOver) && machine.consumers.next().is_some()) {
+        // Messages stay fresh while only the end of the time slice keeps them from a waiting consumer. A scan can take seconds.
+        let is_delivering =
+            result == Err(Pause::SliceOver) && machine.is_prepared() && machine.consumers.next().is_some();
+        if is_finished && !is_delivering {
             machine.end_turn();
         }
         let deadline = (is_finished && result.is_ok()).then(|| machine.deadline());

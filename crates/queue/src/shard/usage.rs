@@ -2,7 +2,7 @@
 
 use super::Shard;
 use crate::host::{Pause, Slice};
-use crate::{Admission, Figures, Message, QueueId, Release};
+use crate::{Admission, Figures, Garbage, Message, QueueId, Release};
 
 /// The time slices that one call of [`Shard::figures`] may spend on reading the oldest messages of its queues.
 const FIGURE_SLICES: u32 = 3;
@@ -11,6 +11,11 @@ impl Shard {
     /// Takes the disk space that queues have released since the last call.
     pub fn take_releases(&mut self) -> Vec<Release> {
         std::mem::take(&mut self.work.releases)
+    }
+
+    /// Takes the remains of large purged or deleted queues. The caller should free them on another thread.
+    pub fn take_garbage(&mut self) -> Vec<Garbage> {
+        std::mem::take(&mut self.work.garbage)
     }
 
     /// The number of cached bodies. A message counts once for each of its queues.

@@ -59,6 +59,10 @@ impl Admission for Gate {
         }
     }
 
+    fn has_room(&mut self, consumer: ConsumerId) -> bool {
+        self.allowances.get(&consumer) != Some(&0)
+    }
+
     fn read_chunk(&mut self, _: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
         Some(self.spill.read(chunk))
     }
