@@ -17,7 +17,7 @@ use amqp::{Properties, PropertiesBuilder};
 use inboxes::MetadataInput;
 use inboxes::{ConnectionHandle, Event, Freshness, ReplyTo};
 use metadata::Vhost;
-use queue::{Intervals, Letter, Op, QueueId, Reason, Token};
+use queue::{Intervals, Letter, Message, Op, QueueId, Reason, Token};
 use runtime::{Mailbox, clock};
 use rustc_hash::{FxHashMap, FxHashSet};
 use shards::{DeadLetterInput, PendingDeadLetter, Route, Shards, Turns, sender_selected, split_envelope, without_bcc};
@@ -35,6 +35,8 @@ const TURN_LETTERS: usize = 256;
 const IN_FLIGHT_BYTES: usize = 16 * 1024 * 1024;
 /// How long a letter waits that nobody took, with the strategy `at-least-once`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A smaller message can share its buffer with others. While it waits for a retry, it would keep all of them in memory.
+const COPY_BELOW_BYTES: usize = 512 * 1024;
 
 /// A letter on its way.
 #[derive(Debug)]
@@ -176,7 +178,7 @@ impl DeadLetterPublisher {
             let earlier = is_removed.then(|| self.shards.last_dead_lettering(queue)).flatten();
             let reached = self.publish(&vhost, earlier.as_ref().unwrap_or(&record), &due, name);
             if reached == Reached::Nobody && insists {
-                self.again.push_back((Instant::now() + RETRY_INTERVAL, due));
+                self.retry_later(due);
             } else {
                 let is_moved = reached == Reached::NextRange;
                 let kind = record.delays.is_none().then_some(record.kind);
@@ -193,6 +195,13 @@ impl DeadLetterPublisher {
         if self.turns.end(batches, Vec::new()).is_some() {
             self.arrived(turn, &FxHashSet::default());
         }
+    }
+
+    fn retry_later(&mut self, mut due: PendingDeadLetter) {
+        if due.letter.message.len() < COPY_BELOW_BYTES {
+            Message::detach_together(vec![&mut due.letter.message], Into::into);
+        }
+        self.again.push_back((Instant::now() + RETRY_INTERVAL, due));
     }
 
     /// Stages a letter for its targets.
@@ -283,7 +292,7 @@ impl DeadLetterPublisher {
             if insists && is_refused {
                 due.accepted_by
                     .extend(targets.iter().filter(|(_, name)| !refused.contains(name)).map(|(queue, _)| queue));
-                self.again.push_back((Instant::now() + RETRY_INTERVAL, due));
+                self.retry_later(due);
             } else if !is_moved {
                 if let Some(kind) = kind {
                     self.counts.count(kind, insists, due.letter.reason);

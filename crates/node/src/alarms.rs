@@ -189,6 +189,7 @@ impl Alarms {
         let (memory_is_short, is_near) = self.check_memory();
         let disk_is_short = self.check_disk();
         self.shards.body_cache().set_disk_short(disk_is_short);
+        self.shards.body_cache().set_exhausted(self.memory_alarm.load(Ordering::Relaxed) && self.is_disk_short());
         let others = self.shards.cluster().alarms_of_others();
         let disk_hangs = self.check_answers(others);
         for ((known, now), source) in announced.iter_mut().zip([memory_is_short, disk_is_short]).zip(["memory", "disk"])

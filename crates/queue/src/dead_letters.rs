@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::host::{Context, Pause};
 use crate::slot::State;
-use crate::{Admission, Effect, Intervals, Letter, Machine, Message, Reason, Sequence};
+use crate::{Admission, Effect, Intervals, Letter, Machine, Reason, Sequence};
 
 /// The most letters of one queue that are in flight. Messages that expire or overflow beyond this wait, undelivered, for their turn.
 pub const LETTERS_IN_FLIGHT: usize = 1000;
-/// No further letter of a queue is sent while this many bytes are in flight. The bodies of those letters cannot be evicted.
-pub const LETTER_BYTES_IN_FLIGHT: usize = 8 << 20;
-/// A smaller message shares its buffer with others. As a letter in flight, it would keep all of them in memory.
-const COPY_BELOW_BYTES: usize = 64 * 1024;
-/// A letter is not copied if this many letters are as near to it as twice this number, because they use much of their buffer.
-const DENSE_LETTERS: usize = 8;
+/// No further letter is sent while the queues of a shard have this many bytes in flight. The bodies of those letters cannot be evicted.
+pub const LETTER_BYTES_IN_FLIGHT: usize = 2 << 20;
+/// A queue with fewer bytes in flight may exceed that limit, so that a queue whose target is missing does not stop the others.
+const GUARANTEED_BYTES: usize = 16 * 1024;
+/// How long a queue waits when its host accepts no letters, in milliseconds.
+const REFUSED_PAUSE_MS: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(crate) struct Letters {
@@ -59,16 +59,9 @@ impl Letters {
         self.waiting.iter().take(count).map(|waiting| waiting.sequence.0).collect()
     }
 
-    /// Whether the next letter is one of many consecutive messages that leave.
-    fn is_dense_at(&self, number: u64) -> bool {
-        let distance = 2 * DENSE_LETTERS as u64;
-        let waiting = self.waiting.iter().take(DENSE_LETTERS).filter(|it| it.sequence.0.abs_diff(number) < distance);
-        let sent = self.in_flight.range(number.saturating_sub(distance)..number).take(DENSE_LETTERS);
-        waiting.count() + sent.count() >= DENSE_LETTERS
-    }
-
-    fn next_to_send(&self, now: u64) -> Option<Waiting> {
-        let has_room = self.in_flight.len() < LETTERS_IN_FLIGHT && self.in_flight_bytes < LETTER_BYTES_IN_FLIGHT;
+    fn next_to_send(&self, now: u64, bytes_of_shard: usize) -> Option<Waiting> {
+        let has_room = self.in_flight.len() < LETTERS_IN_FLIGHT
+            && (bytes_of_shard < LETTER_BYTES_IN_FLIGHT || self.in_flight_bytes < GUARANTEED_BYTES);
         self.waiting.front().copied().filter(|_| has_room && now >= self.paused_until_ms)
     }
 }
@@ -77,6 +70,18 @@ impl Machine {
     /// The number of letters that are in flight or wait for that.
     pub(crate) fn letters(&self) -> u64 {
         self.upkeep.as_ref().map_or(0, |upkeep| upkeep.letters.len() as u64)
+    }
+
+    /// The length of the letters in flight.
+    pub(crate) fn letter_bytes(&self) -> usize {
+        self.upkeep.as_ref().map_or(0, |upkeep| upkeep.letters.in_flight_bytes)
+    }
+
+    /// Stops counting the letters in flight, because the queue is deleted. Returns their length.
+    pub(crate) fn take_letter_bytes(&mut self) -> usize {
+        let Some(upkeep) = &mut self.upkeep else { return 0 };
+        upkeep.letters.in_flight.values_mut().for_each(|length| *length = 0);
+        std::mem::take(&mut upkeep.letters.in_flight_bytes)
     }
 
     /// Whether there is room to expire or drop another message.
@@ -115,19 +120,23 @@ impl Machine {
         if upkeep.given_up > 0 {
             effects.push(Effect::GivenUp { queue: self.id, messages: std::mem::take(&mut upkeep.given_up) });
         }
-        while let Some(Waiting { sequence, reason, is_purged }) = self.need_upkeep().letters.next_to_send(cx.now) {
+        while let Some(Waiting { sequence, reason, is_purged }) =
+            self.need_upkeep().letters.next_to_send(cx.now, *cx.letter_bytes)
+        {
+            if self.settings.durable && !cx.host.accepts_stored_letters() {
+                self.need_upkeep().letters.paused_until_ms = cx.now + REFUSED_PAUSE_MS;
+                break;
+            }
             if self.slots.get(sequence.0).is_some_and(|slot| slot.state == State::Leaving) {
                 let Some(message) = self.cached(sequence) else {
                     self.load(sequence, cx)?;
                     continue;
                 };
-                let mut message = self.annotated(sequence, message).unwrap_or_else(|| message.clone());
+                let message = self.annotated(sequence, message).unwrap_or_else(|| message.clone());
                 let letters = &mut self.need_upkeep().letters;
-                if message.len() < COPY_BELOW_BYTES && !letters.is_dense_at(sequence.0) {
-                    Message::detach_together(vec![&mut message], Into::into);
-                }
                 letters.in_flight.insert(sequence.0, message.len());
                 letters.in_flight_bytes += message.len();
+                *cx.letter_bytes += message.len();
                 effects.push(Effect::DeadLetter(Box::new(Letter {
                     queue: self.id,
                     sequence,

@@ -61,6 +61,11 @@ pub trait Admission {
         None
     }
 
+    /// Whether durable queues may send dead letters. That can move messages from the disk into the memory of a non-durable queue.
+    fn accepts_stored_letters(&self) -> bool {
+        true
+    }
+
     /// Whether [`Admission::spill`] is worth calling.
     fn can_spill(&self) -> bool {
         true
@@ -103,6 +108,8 @@ pub(crate) struct Context<'a, A> {
     /// Collects the disk space that queues no longer need.
     pub(crate) releases: &'a mut Vec<Release>,
     pub(crate) slice: &'a mut Slice,
+    /// The length of the letters in flight of all queues of the shard.
+    pub(crate) letter_bytes: &'a mut usize,
     /// Units that may be spent although the slice is over.
     pub(crate) allowance: u32,
     /// The time of the turn in milliseconds since the Unix epoch.

@@ -62,6 +62,8 @@ struct Work {
     slice: Slice,
     /// Disk space that is no longer needed and has not been reported.
     releases: Vec<Release>,
+    /// The sum of [`Machine::letter_bytes`] over the queues that are not deleted.
+    letter_bytes: usize,
     /// See [`Shard::take_garbage`].
     garbage: Vec<Garbage>,
 }
@@ -110,12 +112,12 @@ impl Entry {
     #[inline]
     fn with_context<'a, A>(
         &'a mut self,
-        Work { now, slice, releases, .. }: &'a mut Work,
+        Work { now, slice, releases, letter_bytes, .. }: &'a mut Work,
         allowance: u32,
         host: &'a mut A,
     ) -> (&'a mut Machine, Context<'a, A>) {
         let is_unreadable = &mut self.is_unreadable;
-        (&mut self.machine, Context { host, releases, slice, allowance, now: *now, is_unreadable })
+        (&mut self.machine, Context { host, releases, slice, letter_bytes, allowance, now: *now, is_unreadable })
     }
 
     /// Whether the queue rejects a message with a body of this size, after it has delivered what it can.
@@ -308,7 +310,9 @@ impl Shard {
                 self.mark(queue);
             }
             Op::DeadLetterDone { sequences, .. } => {
+                let before = machine.letter_bytes();
                 machine.posted(&sequences);
+                *cx.letter_bytes -= before - machine.letter_bytes();
                 self.mark(queue);
             }
             Op::Purge { .. } => {
@@ -395,6 +399,7 @@ impl Shard {
                 self.timers.remove(&(deadline, queue));
             }
             self.cached_bodies -= entry.counted_bodies;
+            self.work.letter_bytes -= entry.machine.take_letter_bytes();
             if let Some(ended) = &mut self.ended {
                 entry.machine.cached_bytes = 0;
                 self.work.free(entry.machine.bodies.len(), Box::new(std::mem::take(&mut entry.machine.bodies)));

@@ -91,7 +91,7 @@ impl Machine {
             tally: self.tally,
             ready_bytes: self.ready_body_bytes(),
             unacked_bytes: self.unacked_bytes,
-            memory_bytes: index_bytes as u64 + self.cached_bytes,
+            memory_bytes: (index_bytes + self.letter_bytes()) as u64 + self.cached_bytes,
             on_disk: self.uncached(),
             bodies_in_memory: self.cached_bytes,
             head_timestamp: remembered.and_then(|(_, timestamp)| timestamp),

@@ -393,15 +393,31 @@ fn a_large_requeue_keeps_the_order_of_priorities() {
 }
 
 #[test]
-fn an_isolated_dead_letter_does_not_keep_the_buffer_of_its_neighbours() {
-    let limits = QueueLimits { dead_letters: true, ..QueueLimits::default() };
-    let mut leader = Leader::new(limits, Host::default(), 100, 100);
-    leader.consume(QUEUE, 1);
-    let delivery = leader.turn().into_iter().find_map(|it| if let Effect::Deliver(it) = it { Some(it) } else { None });
-    let cached = delivery.unwrap().message;
-    leader.shard.settle(QUEUE, WORKER, &Intervals::one(Sequence(0)), Outcome::Discard);
-    let letter = leader.turn().into_iter().find_map(|it| if let Effect::DeadLetter(it) = it { Some(it) } else { None });
-    let letter = letter.unwrap().message;
-    assert_eq!(letter.body_bytes(), cached.body_bytes());
-    assert_ne!(letter.body_bytes().as_ptr(), cached.body_bytes().as_ptr());
+fn queues_whose_letters_are_not_confirmed_share_one_limit_and_do_not_stop_the_others() {
+    const QUEUES: u64 = 40;
+    const BYTES: u32 = 10_000;
+    let limits = QueueLimits { message_ttl_ms: Some(0), dead_letters: true, ..QueueLimits::default() };
+    let settings = Settings { durable: true, limits: Some(Box::new(limits)), ..Settings::default() };
+    let mut leader =
+        Leader { shard: Shard::new(), host: Host { body_bytes: BYTES as usize, ..Host::default() }, now: 1 };
+    for queue in (0..QUEUES).map(QueueId) {
+        let mut machine = Machine::new(queue, settings.clone());
+        machine.enqueue_stored(Chunk { count: 300, bytes: 300 * BYTES, body_bytes: 300 * BYTES, ..Chunk::default() });
+        leader.shard.restore(queue, machine);
+    }
+    leader.shard.begin(1, 1, true);
+    let send = |leader: &mut Leader| -> Vec<QueueId> {
+        let effects = (0..100).flat_map(|_| leader.turn());
+        effects.filter_map(|it| if let Effect::DeadLetter(letter) = it { Some(letter.queue) } else { None }).collect()
+    };
+    let letters = send(&mut leader);
+    assert!((0..QUEUES).all(|queue| letters.contains(&QueueId(queue))));
+    assert!(letters.len() * (BYTES as usize) < 2 * LETTER_BYTES_IN_FLIGHT, "{} letters", letters.len());
+
+    let last = *letters.last().unwrap();
+    for queue in (0..QUEUES).map(QueueId).filter(|&queue| queue != last) {
+        leader.execute(Op::Delete { queue, token: None, if_unused: false, if_empty: false });
+    }
+    let effects = leader.execute(Op::DeadLetterDone { queue: last, sequences: Intervals::one(Sequence(0)) });
+    assert!(effects.len() + send(&mut leader).len() > 150, "deleted queues no longer count");
 }

@@ -40,6 +40,7 @@ pub struct BodyCache {
     is_over_budget: Notify,
     /// This node's disk alarm is set, so spilling would take the space that the log needs.
     is_disk_short: AtomicBool,
+    is_exhausted: AtomicBool,
 }
 
 /// What a shard reported at the end of its last turn. Only that shard writes it.
@@ -63,6 +64,7 @@ impl BodyCache {
             shards: (0..shards).map(usage).collect(),
             is_over_budget: Notify::new(),
             is_disk_short: AtomicBool::new(false),
+            is_exhausted: AtomicBool::new(false),
         }
     }
 
@@ -77,6 +79,16 @@ impl BodyCache {
     /// Reports the state of this node's disk alarm.
     pub fn set_disk_short(&self, is_short: bool) {
         self.is_disk_short.store(is_short, Ordering::Relaxed);
+    }
+
+    /// Sets [`Self::is_exhausted`].
+    pub fn set_exhausted(&self, is_exhausted: bool) {
+        self.is_exhausted.store(is_exhausted, Ordering::Relaxed);
+    }
+
+    /// Whether the cluster has both a memory and a disk alarm, so that a non-durable queue may have no place for more messages.
+    pub fn is_exhausted(&self) -> bool {
+        self.is_exhausted.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_disk_short(&self) -> bool {

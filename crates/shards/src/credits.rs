@@ -4,15 +4,22 @@
 //! consumers would starve, and pre-settled messages would be lost when the link closes.
 //!
 //! A channel's prefetch is shared by consumers whose queues can have different leaders. Each of them is offered all free places, so
-//! a channel with several consumers can still receive a surplus of one prefetch per consumer.
+//! a channel with several consumers can still receive a surplus. The forwarder withdraws their credit when that grows large.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use inboxes::{Limit, Share};
+use inboxes::{Limit, Limiter, Share};
 use queue::ConsumerId;
 
 /// The credit of a channel without a limit. Counts wrap around, so a credit must stay below half of their range.
 const MAX_CREDIT: u32 = 1 << 30;
+
+/// All consumer IDs of a connection.
+pub(crate) fn of_connection(connection: u64) -> RangeInclusive<ConsumerId> {
+    ConsumerId { connection, local: 0 }..=ConsumerId { connection, local: u32::MAX }
+}
 
 /// The limited consumers of this node that consume from one shard.
 #[derive(Default)]
@@ -50,8 +57,7 @@ impl Credits {
     /// A connection has closed, and all its batches precede `next_batch`. Its consumers have no credit from now on. They stay known
     /// while a batch of the connection is pending, because a new leader would otherwise deliver to them without a limit.
     pub(crate) fn close_connection(&mut self, connection: u64, next_batch: u64, first_pending: u64) {
-        let [first, last] = [0, u32::MAX].map(|local| ConsumerId { connection, local });
-        for (&id, consumer) in self.consumers.range_mut(first..=last) {
+        for (&id, consumer) in self.consumers.range_mut(of_connection(connection)) {
             consumer.is_closed = true;
             self.closed.push_back((next_batch, id));
         }
@@ -78,6 +84,27 @@ impl Credits {
         received == granted && matches!(limit, Limit::Channel(_))
     }
 
+    /// The prefetch that a consumer shares with the others of its channel.
+    pub(crate) fn limiter(&self, consumer: ConsumerId) -> Option<&Arc<Limiter>> {
+        match &self.consumers.get(&consumer)?.limit {
+            Limit::Channel(limiter) => Some(limiter),
+            Limit::Link(_) => None,
+        }
+    }
+
+    /// Whether a consumer has a share in this prefetch.
+    pub(crate) fn shares(&self, consumer: ConsumerId, limiter: &Arc<Limiter>) -> bool {
+        self.limiter(consumer).is_some_and(|other| Arc::ptr_eq(other, limiter))
+    }
+
+    /// The consumers that share a prefetch with `consumer` and have unused credit.
+    pub(crate) fn with_credit_beside(&self, consumer: ConsumerId) -> Vec<ConsumerId> {
+        let Some(limiter) = self.limiter(consumer) else { return Vec::new() };
+        let has_credit = |other: &Consumer| other.received.is_some_and(|received| received != other.granted);
+        let others = self.consumers.range(of_connection(consumer.connection));
+        others.filter(|&(&id, other)| has_credit(other) && self.shares(id, limiter)).map(|(&id, _)| id).collect()
+    }
+
     /// The limit to tell the leader, if the consumer has one. `waiting` deliveries have arrived and have not used credit yet.
     pub(crate) fn limit(&mut self, id: ConsumerId, waiting: usize) -> Option<u32> {
         let consumer = self.consumers.get_mut(&id)?;
@@ -94,9 +121,7 @@ impl Credits {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use inboxes::{Limiter, LinkCredit};
+    use inboxes::LinkCredit;
 
     use super::*;
 

@@ -22,12 +22,15 @@ use queue::{
 use replication::Cluster;
 use rustc_hash::FxHashMap;
 
-use crate::credits::Credits;
+use crate::credits::{Credits, of_connection};
 use crate::sequence_set::SequenceSet;
 use crate::shard_connections::ShardConnections;
 
 /// The least cost of deliveries that is reported to the leader as taken. It is well below what the leader needs to resume consumers.
 const TAKEN_BYTES: usize = ConnectionHandle::OUTSTANDING_HIGH / 8;
+/// After each such amount of surplus deliveries, the consumers of the channel that caused the last one lose their unused credit. That
+/// takes a message to the leader for each of them, which a small surplus is not worth.
+const WITHDRAWAL_BYTES: usize = ConnectionHandle::OUTSTANDING_HIGH;
 
 /// A batch that is not done.
 #[derive(Clone, Debug)]
@@ -107,6 +110,8 @@ pub(crate) struct Forwarder {
     /// Deliveries that exceed their consumer's link credit or shared prefetch, and wait for it. They are not part of the connection's
     /// delivery window, which its other channels need. The credit that the leader enforces bounds them.
     beyond: BTreeMap<ConsumerId, VecDeque<Delivery>>,
+    /// The length of the deliveries that were added to `beyond` since the last withdrawal, or since it was empty.
+    surplus_bytes: usize,
     /// The consumer that last received one of these.
     served: ConsumerId,
     credits: Credits,
@@ -131,6 +136,7 @@ impl Forwarder {
             unreported: FxHashMap::default(),
             resumed: Vec::new(),
             beyond: BTreeMap::new(),
+            surplus_bytes: 0,
             credits: Credits::default(),
             served: ConsumerId { connection: 0, local: 0 },
         }
@@ -382,7 +388,15 @@ impl Forwarder {
 
     /// The credit to tell the leader, if the consumer has a limit and the leader enforces credit.
     fn credit_limit(&mut self, leader: MemberId, consumer: ConsumerId) -> Option<u32> {
-        let waiting = self.beyond.get(&consumer).map_or(0, VecDeque::len);
+        let waiting = match self.credits.limiter(consumer) {
+            // The surplus of all its consumers takes the channel's free places first.
+            Some(limiter) => (self.beyond.range(of_connection(consumer.connection)))
+                .filter(|&(&other, _)| self.credits.shares(other, limiter))
+                .flat_map(|(_, deliveries)| deliveries)
+                .take(limiter.room() as usize)
+                .count(),
+            None => self.beyond.get(&consumer).map_or(0, VecDeque::len),
+        };
         self.cluster.peer_supports(leader, FeatureLevel::NEGOTIATED).then(|| self.credits.limit(consumer, waiting))?
     }
 
@@ -396,8 +410,7 @@ impl Forwarder {
         self.unreported.remove(&connection);
         let first_pending = self.kept.front().map_or(self.next, |pending| pending.number);
         self.credits.close_connection(connection, self.next, first_pending);
-        let [first, last] = [0, u32::MAX].map(|local| ConsumerId { connection, local });
-        self.beyond.extract_if(first..=last, |_, _| true).for_each(drop);
+        self.beyond.extract_if(of_connection(connection), |_, _| true).for_each(drop);
         if let Some(leader) = self.leader {
             self.say(leader, Request::Ended { connection });
         }
@@ -504,6 +517,10 @@ impl Forwarder {
                     if self.deliver(delivery, peers) || is_credit_used {
                         renewals.push(Op::Resume { queue, consumer });
                     }
+                    if self.surplus_bytes >= WITHDRAWAL_BYTES {
+                        self.surplus_bytes = 0;
+                        renewals.extend(self.withdraw_credit(consumer));
+                    }
                     delivered.insert(connection);
                 }
                 Event::Cancelled { consumer } => {
@@ -526,6 +543,14 @@ impl Forwarder {
         if !renewals.is_empty() {
             self.keep_own(renewals);
         }
+    }
+
+    /// The ops that renew the credit of the consumers that share a full prefetch with `consumer`, which takes their credit away.
+    fn withdraw_credit(&self, consumer: ConsumerId) -> impl Iterator<Item = Op> + '_ {
+        self.credits.with_credit_beside(consumer).into_iter().filter_map(|consumer| {
+            let (&(_, queue), _) = self.held.range((consumer, QueueId(0))..=(consumer, QueueId(u64::MAX))).next()?;
+            Some(Op::Resume { queue, consumer })
+        })
     }
 
     /// Keeps a batch that belongs to no client.
@@ -574,15 +599,14 @@ impl Forwarder {
         }
         let unreported = self.unreported.entry(connection).or_default();
         unreported.cost += delivery.message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
-        if let Some(waiting) = self.beyond.get_mut(&consumer) {
-            waiting.push_back(delivery);
-        } else if peers.share(consumer).is_some_and(|share| !share.take(consumer.local)) {
-            self.beyond.insert(consumer, VecDeque::from([delivery]));
-            return true;
-        } else {
+        let is_first = !self.beyond.contains_key(&consumer);
+        if is_first && peers.share(consumer).is_none_or(|share| share.take(consumer.local)) {
             unreported.position = peers.deliver_forwarded(delivery);
+            return false;
         }
-        false
+        self.surplus_bytes = delivery.message.len() + if self.beyond.is_empty() { 0 } else { self.surplus_bytes };
+        self.beyond.entry(consumer).or_default().push_back(delivery);
+        is_first
     }
 
     fn remove_beyond(&mut self, consumer: ConsumerId) -> Option<VecDeque<Delivery>> {
@@ -647,8 +671,7 @@ impl Forwarder {
             return;
         };
         // A leader of an earlier release enforces no credit, so only its window bounds the surplus deliveries.
-        let [first, last] = [0, u32::MAX].map(|local| ConsumerId { connection, local });
-        if self.beyond.range(first..=last).next().is_some()
+        if self.beyond.range(of_connection(connection)).next().is_some()
             && self.leader.is_some_and(|leader| !self.cluster.peer_supports(leader, FeatureLevel::NEGOTIATED))
         {
             return;

@@ -168,6 +168,7 @@ impl Replica {
 
     pub(crate) fn turn(&mut self, inputs: &mut Vec<ShardInput>) {
         let mut flushed = Vec::new();
+        self.peers.is_cache_exhausted = self.shards.body_cache().is_exhausted();
         self.refresh_settings();
         for input in inputs.drain(..) {
             self.take(input, &mut flushed);

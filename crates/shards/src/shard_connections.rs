@@ -29,6 +29,8 @@ pub(crate) struct ShardConnections {
     is_shared: bool,
     /// The thread that runs this turn also writes the resulting output to the sockets.
     pub(crate) is_inline: bool,
+    /// See [`BodyCache::is_exhausted`](crate::BodyCache::is_exhausted).
+    pub(crate) is_cache_exhausted: bool,
 }
 
 struct Peer {
@@ -117,6 +119,10 @@ impl Admission for ShardConnections {
         self.disk.read_unchecked(place, length)
     }
 
+    fn accepts_stored_letters(&self) -> bool {
+        !self.is_cache_exhausted
+    }
+
     fn can_spill(&self) -> bool {
         self.disk.can_spill()
     }
@@ -139,6 +145,7 @@ impl ShardConnections {
             forwarders: ForwardedClients::default(),
             is_shared: false,
             is_inline: false,
+            is_cache_exhausted: false,
         }
     }
 

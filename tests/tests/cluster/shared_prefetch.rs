@@ -4,7 +4,7 @@
 use amq_protocol::protocol::confirm;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{ack, consume, qos, queue_bind, queue_declare};
-use warrenmq_tests::{Node, Wire, With};
+use warrenmq_tests::{Node, Wire, With, eventually};
 
 const QUEUES: usize = 12;
 /// The surplus of one such message per queue exceeds a connection's delivery window.
@@ -58,4 +58,33 @@ fn surplus_deliveries_arrive_after_the_clients_node_has_become_the_leader() {
         worker.ready(queue);
         (1..=QUEUES as u64).for_each(|tag| _ = worker.send(ack(tag)).delivery());
     }
+}
+
+#[test]
+fn a_full_channel_does_not_fetch_a_large_message_from_each_of_its_queues() {
+    const MANY: usize = 150;
+    const LARGE_BYTES: usize = 1_000_000;
+    let cluster = Cluster::start();
+    let (mut admin, mut worker) = (Wire::open(cluster.node(0)), Wire::open(cluster.node(1)));
+    worker.call(qos(1).with(|m| m.global = true));
+    for queue in (0..MANY).map(|number| format!("q{number}")) {
+        admin.call(queue_declare(&queue).with(|m| m.durable = true));
+        admin.call(queue_bind(&queue, "amq.fanout", ""));
+        worker.call(consume(&queue, &queue));
+    }
+    admin.call(confirm::Select::default());
+    admin.publish("amq.fanout", "", vec![0; LARGE_BYTES]).all_confirmed(1..=1);
+    worker.delivery();
+    let fetched = || {
+        let counts = cluster.node(0).ctl_ok(&["list_queues", "messages_unacknowledged", "--silent"]);
+        counts.lines().filter(|&count| count == "1").count()
+    };
+    let mut earlier = [0; 10];
+    eventually("the leader stops delivering", || {
+        earlier.rotate_left(1);
+        earlier[9] = fetched();
+        earlier[0] > 0 && earlier[0] == earlier[9]
+    });
+    assert!(earlier[9] < MANY / 2, "{} messages were fetched", earlier[9]);
+    (1..MANY as u64).for_each(|tag| _ = worker.send(ack(tag)).delivery());
 }

@@ -246,3 +246,48 @@ fn the_default_budget_follows_the_watermark() {
     c.call(consume("q", "worker").with(|m| m.no_ack = true));
     receives(&mut c, 0..MESSAGES, false);
 }
+
+#[test]
+fn a_durable_queue_sends_no_dead_letters_while_they_could_neither_stay_in_memory_nor_be_spilled() {
+    let node = Node::start();
+    let arguments = table([("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text("letters"))]);
+    let mut c = backlog(&node, true, arguments, plain);
+    c.call(queue_declare("letters"));
+    c.call(consume("q", "worker"));
+    receives(&mut c, 0..MESSAGES, false);
+    node.ctl_ok(&["set_disk_free_limit", "1PB"]);
+    node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
+    c.send(nack(MESSAGES, false).with(|m| m.multiple = true));
+    eventually("the messages are rejected", || figure(&node, "messages_unacknowledged") == 0);
+    assert_eq!((figure(&node, "messages"), c.ready("letters")), (MESSAGES, 0));
+    node.ctl_ok(&["set_disk_free_limit", "1MB"]);
+    c.call(consume("letters", "reader").with(|m| m.no_ack = true));
+    receives(&mut c, 0..MESSAGES, false);
+}
+
+#[test]
+fn a_dead_letter_that_waits_for_its_target_does_not_keep_the_buffer_of_its_neighbours() {
+    const COUNT: u64 = 20_000;
+    let node = Node::start_with("body_budget.absolute = 0\n");
+    let mut c = Wire::open(&node);
+    let arguments = table([
+        ("x-queue-type", text("quorum")),
+        ("x-overflow", text("reject-publish")),
+        ("x-dead-letter-strategy", text("at-least-once")),
+        ("x-dead-letter-exchange", text("missing")),
+    ]);
+    c.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    let message = publish_bytes(1, 131_072, publish("", "q"), plain(0), &[0; 1000]);
+    c.send_bytes(&message.repeat(COUNT as usize));
+    c.call(consume("q", "worker"));
+    for tag in 1..=COUNT {
+        c.delivery();
+        _ = if tag % 200 < 8 { c.send(nack(tag, false)) } else { c.send(ack(tag)) };
+    }
+    let buffers = || {
+        let report = node.ctl_ok(&["memory_breakdown", "--formatter", "json"]);
+        let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
+        report["binary"].as_u64().expect("the size of the message buffers")
+    };
+    eventually("only the letters remain", || figure(&node, "messages") == COUNT / 25 && buffers() < FEW_BYTES);
+}

@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use super::{Entry, OP_ALLOWANCE, Shard};
+use super::{Entry, OP_ALLOWANCE, Shard, Work};
 use crate::early::Aliases;
 use crate::{
     Admission, Annotations, Batch, Chunk, ConsumerId, Effect, FailoverTimeouts, Intervals, Journal, Machine, Message,
@@ -243,7 +243,7 @@ impl Shard {
             (entry.dirty, entry.is_paused, entry.is_unreadable) = (false, false, false);
             (entry.timer, entry.counted_bodies) = (None, 0);
         }
-        *self = Self { queues, work, ..Self::default() };
+        *self = Self { queues, work: Work { letter_bytes: 0, ..work }, ..Self::default() };
     }
 
     /// Sets the timeouts that [`Shard::begin`] applies.
