@@ -154,8 +154,8 @@ impl Alarms {
         let (resident, step) = (measure(), limit / PURGE_STEPS);
         let lowest = self.purged_bytes.fetch_min(resident, Ordering::Relaxed).min(resident);
         let threshold = (lowest + step).max(limit / 100 * PURGE_FROM_PERCENT);
-        // Below the limit, a purge precedes the alarm however little memory has grown.
-        if resident <= if lowest < limit { threshold.min(limit) } else { threshold } {
+        // Freed pages must neither raise nor prolong the alarm, however little memory has grown.
+        if resident <= threshold.min(limit / 100 * MEMORY_ALARM_END_PERCENT) {
             return resident;
         }
         runtime::memory::purge_allocator();

@@ -287,7 +287,7 @@ fn a_dead_letter_that_waits_for_its_target_does_not_keep_the_buffer_of_its_neigh
     let buffers = || {
         let report = node.ctl_ok(&["memory_breakdown", "--formatter", "json"]);
         let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
-        report["binary"].as_u64().expect("the size of the message buffers")
+        report["binary"]["bytes"].as_u64().expect("the size of the message buffers")
     };
     eventually("only the letters remain", || figure(&node, "messages") == COUNT / 25 && buffers() < FEW_BYTES);
 }
