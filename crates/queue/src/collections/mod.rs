@@ -1,5 +1,6 @@
 //! Containers whose memory per element stays small with millions of messages.
 
+mod block_deque;
 mod interval_set;
 mod sequence_map;
 mod sorted_set;

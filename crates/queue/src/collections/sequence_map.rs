@@ -5,14 +5,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::block_deque::BlockDeque;
+
 /// A ring of at most this length may have any number of holes.
 const SHORT_RING: usize = 256;
-/// The longest ring. It bounds the unused capacity, and the time that a reallocation takes.
-const MAX_RING: usize = 64 * 1024;
-/// The ring is padded over a gap of at most this many numbers. A larger gap starts a new ring.
+/// A longer ring may have only a few holes, because they would exceed the memory per message that the manual states.
+const LONG_RING: usize = 64 * 1024;
+/// The longest ring. It bounds the time that it takes to move the whole ring to the pages.
+const MAX_RING: usize = 2 * 1024 * 1024;
+/// The ring is padded over a gap of at most this many numbers, or an eighth of a long ring. A larger gap starts a new ring.
 const MAX_GAP: u64 = 8;
-/// A ring with more capacity than this releases what it does not use.
-const KEEP_CAPACITY: usize = 4096;
 /// The numbers that one page covers.
 const PAGE_LEN: u64 = 64;
 
@@ -48,7 +50,7 @@ pub(crate) struct SequenceMap<T> {
     /// The number of `ring[0]`. All numbers in `pages` are lower.
     base: u64,
     /// Its first element is not a hole.
-    ring: VecDeque<Option<T>>,
+    ring: BlockDeque<Option<T>>,
     /// The number of holes in `ring`.
     holes: usize,
     pages: BTreeMap<u64, Page<T>>,
@@ -58,7 +60,7 @@ pub(crate) struct SequenceMap<T> {
 
 impl<T> Default for SequenceMap<T> {
     fn default() -> Self {
-        Self { base: 0, ring: VecDeque::new(), holes: 0, pages: BTreeMap::new(), paged: 0 }
+        Self { base: 0, ring: BlockDeque::default(), holes: 0, pages: BTreeMap::new(), paged: 0 }
     }
 }
 
@@ -140,7 +142,8 @@ impl<T> SequenceMap<T> {
             }
         } else {
             let end = self.base + self.ring.len() as u64;
-            let kept = if number - end > MAX_GAP { 0 } else { MAX_RING - PAGE_LEN as usize };
+            let max_gap = if self.ring.len() > LONG_RING { self.ring.len() as u64 / 8 } else { MAX_GAP };
+            let kept = if number - end > max_gap { 0 } else { MAX_RING - PAGE_LEN as usize };
             self.page_out_while(|map| map.ring.len() > kept);
         }
         if self.ring.is_empty() {
@@ -173,7 +176,7 @@ impl<T> SequenceMap<T> {
         }
         let value = self.ring.pop_front()?;
         self.base += 1;
-        if self.holes > 0 || self.ring.is_empty() {
+        if self.holes > 0 {
             self.drop_leading_holes();
         }
         value
@@ -234,32 +237,32 @@ impl<T> SequenceMap<T> {
         });
         let clamp = |number: u64| self.index(number.max(self.base)).min(self.ring.len());
         let (start, end) = (clamp(first), clamp(last.saturating_add(1)));
-        let ring = (self.base + start as u64..).zip(self.ring.range(start..end.max(start)));
+        let ring = (self.base + start as u64..self.base + end as u64).zip(self.ring.iter_from(start));
         let ring = ring.filter_map(|(number, entry)| Some((number, entry.as_ref()?)));
         paged.take_while(move |&(number, _)| number <= last).chain(ring)
     }
 
     /// Releases the unused capacity of the ring.
     pub(crate) fn shrink(&mut self) {
-        if self.ring.len() * 4 < self.ring.capacity() {
-            self.ring.shrink_to(self.ring.len() * 2);
-        }
+        self.ring.shrink();
     }
 
     fn drop_leading_holes(&mut self) {
-        while self.holes > 0 && self.ring.front().is_some_and(Option::is_none) {
+        while self.holes > 0 && self.ring.get(0).is_some_and(Option::is_none) {
             self.ring.pop_front();
             (self.base, self.holes) = (self.base + 1, self.holes - 1);
         }
-        if self.ring.capacity() > KEEP_CAPACITY && self.ring.len() < SHORT_RING {
-            self.ring.shrink_to(KEEP_CAPACITY / 4);
-        }
     }
 
-    /// Moves the old end of a ring that is mostly holes to the pages. An entry moves at most once.
+    /// Moves the old end of a ring with too many holes to the pages, that of a long ring in steps. An entry moves at most once.
     #[inline]
     fn thin(&mut self) {
-        if self.ring.len() > SHORT_RING && self.holes * 4 > self.ring.len() * 3 {
+        if self.ring.len() > LONG_RING {
+            if self.holes * 4 > self.ring.len() {
+                let kept = self.ring.len() - PAGE_LEN as usize;
+                self.page_out_while(|map| map.ring.len() > kept);
+            }
+        } else if self.ring.len() > SHORT_RING && self.holes * 4 > self.ring.len() * 3 {
             self.page_out_while(|map| map.ring.len() > SHORT_RING && map.holes * 2 > map.ring.len());
         }
     }
@@ -325,10 +328,22 @@ mod tests {
     }
 
     #[test]
-    fn a_long_backlog_moves_to_pages() {
+    fn a_long_ring_takes_gaps_and_sheds_holes() {
+        let numbers = || (0..200_000).chain(210_000..300_000);
         let mut map = SequenceMap::default();
-        (0..200_000).for_each(|number| map.insert(number, number));
-        assert!(map.ring.capacity() <= MAX_RING);
-        assert!((0..200_000).all(|number| map.remove(number) == Some(number)) && map.is_empty());
+        numbers().for_each(|number| map.insert(number, number));
+        assert_eq!(map.paged, 0);
+        assert!(numbers().filter(|number| number % 3 > 0).all(|number| map.remove(number) == Some(number)));
+        assert!(map.ring.len() <= LONG_RING, "{}", map.ring.len());
+        let kept = numbers().filter(|number| number % 3 == 0);
+        assert!(map.iter().map(|(number, &value)| (number, value)).eq(kept.map(|number| (number, number))));
+    }
+
+    #[test]
+    fn the_oldest_entries_of_the_longest_ring_move_to_pages() {
+        let (mut map, count) = (SequenceMap::default(), MAX_RING as u64 + 1000);
+        (0..count).for_each(|number| map.insert(number, number));
+        assert!(map.ring.len() <= MAX_RING);
+        assert!((0..count).all(|number| map.remove(number) == Some(number)) && map.is_empty());
     }
 }
