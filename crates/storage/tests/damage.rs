@@ -13,8 +13,9 @@ use std::{
 use bytes::Bytes;
 use common::{Events, Model, append, small_options, submission};
 use warrenmq_storage::{
-    Damage, DiskFs, FileKind, FileNumber, FileSystem, GroupId, Index, Interval, LogOptions, Operation, QueueKey, SimFs,
-    StorageError, Store, StoreOptions, StoreRecovered, Survivor, Term, Writer, log::frame::FrameHeader,
+    Damage, DiskFs, FileKind, FileNumber, FileSystem, GroupId, Index, Interval, LogOptions, NewMessage, Operation,
+    QueueKey, SimFault, SimFs, StorageError, Store, StoreOptions, StoreRecovered, Survivor, Term, Writer,
+    log::frame::FrameHeader,
 };
 
 const GROUP: GroupId = GroupId(1);
@@ -584,4 +585,14 @@ fn a_small_read_detects_corruption_that_follows_the_verification_of_its_chunk() 
     assert!(fs.damage(&store.log.path_of(file), u64::from(entry.offset) + 14_950, 1));
     assert_eq!(store.log.read(entry.slice(0, 100)).unwrap(), payload[..100], "other blocks are not read");
     assert!(matches!(store.log.read(entry.slice(14_900, 100)), Err(StorageError::Damaged(_))));
+}
+
+#[test]
+fn a_segment_whose_sync_fails_leaves_no_file() {
+    let fs = SimFs::new(1);
+    let (store, ..) = open(Arc::new(fs.clone()), Path::new("data")).unwrap();
+    fs.fail_after(SimFault::Sync, 0);
+    let message = NewMessage { queue: QueueKey(1), sequence: 0, body: "body".into(), starts_run: false };
+    assert!(store.segments.store(GROUP, &[message]).is_err());
+    assert_eq!(fs.list(Path::new("data/segments")).unwrap(), []);
 }

@@ -123,9 +123,6 @@ impl<'a> Output<'a> {
 impl Drop for Output<'_> {
     /// After an error: what was written is superfluous.
     fn drop(&mut self) {
-        if let Some(current) = self.current.take() {
-            current.discard();
-        }
         for number in self.finished.drain(..) {
             if let Err(error) = self.shared.delete(number) {
                 tracing::warn!(%error, "cannot delete an unused segment");

@@ -1,6 +1,10 @@
 //! Writes messages, sorted, into segment files.
 
-use std::{io::IoSlice, path::Path, sync::Arc};
+use std::{
+    io::IoSlice,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use super::{
     format::{SEGMENT_HEADER_BYTES, SEGMENT_RECORD_BYTES, SegmentHeader, SegmentIndex, SegmentRecord},
@@ -16,7 +20,7 @@ use crate::{
 /// Written at once.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// A segment in the making: `N.new` until it is finished.
+/// A segment that is being written, as `N.new`. Its file is removed unless [`Self::finish`] succeeds.
 pub(super) struct SegmentWriter<'a> {
     fs: &'a dyn FileSystem,
     dir: &'a Path,
@@ -33,6 +37,15 @@ pub(super) struct SegmentWriter<'a> {
     pending: Vec<Reference>,
     pending_queue: QueueKey,
     counter: ReferenceCounter,
+    /// The current name of the file, until the segment is durable.
+    incomplete: Option<PathBuf>,
+}
+
+impl Drop for SegmentWriter<'_> {
+    fn drop(&mut self) {
+        // If this fails, the next start removes a file that has not been renamed.
+        self.incomplete.iter().for_each(|path| _ = self.fs.remove(path));
+    }
 }
 
 impl<'a> SegmentWriter<'a> {
@@ -44,7 +57,7 @@ impl<'a> SegmentWriter<'a> {
         group: GroupId,
     ) -> Result<SegmentWriter<'a>, StorageError> {
         let path = unfinished(dir, number);
-        let file = fs.create(&path).map_err(StorageError::io("create", path))?;
+        let file = fs.create(&path).map_err(StorageError::io("create", &path))?;
         let buffer = vec![0; SEGMENT_HEADER_BYTES];
         let (index, pending, counter) = Default::default();
         Ok(SegmentWriter {
@@ -61,6 +74,7 @@ impl<'a> SegmentWriter<'a> {
             pending,
             pending_queue: QueueKey(0),
             counter,
+            incomplete: Some(path),
         })
     }
 
@@ -152,14 +166,11 @@ impl<'a> SegmentWriter<'a> {
         self.file.sync().map_err(StorageError::io("sync", &aside))?;
         let path = segment_path(self.dir, self.number);
         self.fs.rename(&aside, &path).map_err(StorageError::io("rename", &aside))?;
+        // Left behind, it would replace segments at the next start, although the rest of its output is deleted.
+        self.incomplete = Some(path);
         self.fs.sync_dir(self.dir).map_err(StorageError::io("sync", self.dir))?;
-        Ok((self.flushed, self.index))
-    }
-
-    /// Removes what was written.
-    pub(super) fn discard(self) {
-        // Best effort: opening the store removes it, too.
-        let _ = self.fs.remove(&unfinished(self.dir, self.number));
+        self.incomplete = None;
+        Ok((self.flushed, std::mem::take(&mut self.index)))
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
@@ -172,6 +183,6 @@ impl<'a> SegmentWriter<'a> {
     }
 }
 
-fn unfinished(dir: &Path, number: SegmentNumber) -> std::path::PathBuf {
+fn unfinished(dir: &Path, number: SegmentNumber) -> PathBuf {
     segment_path(dir, number).with_extension("new")
 }
