@@ -348,6 +348,51 @@ fn damaged_log_files_are_refused_or_reported() {
     }
 }
 
+#[test]
+fn a_log_whose_tail_is_zeroed_is_refused_after_a_graceful_stop_and_after_a_crash() {
+    for is_graceful in [true, false] {
+        let mut node = Node::start();
+        let mut c = Wire::open(&node);
+        c.call(queue_declare("orders").with(|m| m.durable = true));
+        c.call(confirm::Select::default());
+        (1..=20).for_each(|number| _ = c.publish("", "orders", text("orders", number)).all_confirmed(number..=number));
+        let path = node.data_dir().join("log/00000000000000000001.log");
+        let lost = text("orders", 10).into_bytes();
+        let mut head = vec![0; 1 << 20];
+        File::open(&path).and_then(|log| log.read_exact_at(&mut head, 0)).expect("a log file");
+        let offset = head.windows(lost.len()).position(|bytes| bytes == lost).expect("a message") as u64;
+        if is_graceful {
+            node.terminate();
+            assert!(node.wait().success());
+        } else {
+            let recorded =
+                || Some(u32::from_le_bytes(*fs::read(path.with_file_name("end")).ok()?.get(24..)?.first_chunk()?));
+            eventually("the end is recorded", || recorded().is_some_and(|end| u64::from(end) > offset));
+            node.kill();
+        }
+        spoil(&path, Damage::Zeroed(offset, 1 << 20));
+        let setup = node.setup().clone();
+        let refusal = node.restart_as(setup.clone()).expect_err("confirmed messages are missing");
+        assert!(refusal.reason().contains("--accept-damage"), "{}", refusal.reason());
+        node.restart_as(Setup { arguments: vec!["--accept-damage".into()], ..setup.clone() }).expect("it is accepted");
+        node.restart_as(setup).expect("it need not be accepted again");
+        Wire::open(&node).has_ready("orders", 9);
+    }
+}
+
+#[test]
+fn a_lost_file_of_the_metrics_history_is_not_reported_as_a_corrupt_configuration() {
+    let mut node = Node::start_with(warrenmq_tests::http::WITH_API);
+    let conf = node.data_dir().join("history/conf");
+    eventually("the history exists", || fs::metadata(&conf).is_ok_and(|conf| conf.len() > 0));
+    node.kill();
+    spoil(&conf, Damage::Cut(0));
+    node.restart();
+    node.terminate();
+    assert!(node.wait().success());
+    assert!(!node.log().contains("corrupt configuration"), "{}", node.log());
+}
+
 /// All that a client has published in one go may be in one frame of the log, and hardly more.
 const FRAME_MESSAGES: u64 = 500;
 

@@ -27,6 +27,7 @@ mod maintenance;
 mod overlap;
 mod pool;
 mod reader;
+mod recorded_end;
 mod recovery;
 mod scan;
 mod scrub;

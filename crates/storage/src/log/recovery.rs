@@ -3,7 +3,8 @@
 //! The rules, for a frame that is bad or absent where one is expected:
 //! - in a file that has a successor: the successor's header says where the file ended when it was complete and synced, so
 //!   anything bad before that is *damage*;
-//! - in the newest file, if a frame further on says that this place was synced when it was written: *damage*;
+//! - in the newest file, if a frame further on says that this place was synced when it was written, or if the
+//!   [recorded end](super::recorded_end) is further on: *damage*;
 //! - in the newest file otherwise: the *end of the log*. If there are traces of a frame there (its header, frames behind it
 //!   that prove nothing, bytes in a part of the file that was never written before) it was a torn tail, and is cut off
 //!   with a warning. Nothing of it was ever reported as written.
@@ -36,6 +37,7 @@ use super::{
     index::{FramePlace, GroupIndex},
     pool::Pool,
     record::Record,
+    recorded_end::RecordedEnd,
     scan::{PartlyGood, Scan},
     writer::{CurrentFile, salt, start_file},
 };
@@ -89,6 +91,7 @@ pub(super) fn open(
     let pool = Pool::open(fs.clone(), dir, options.clone())?;
     let mut recovery = Recovery::new(&*fs, dir, identity, &options)?;
     recovery.read_all()?;
+    recovery.check_newest_file()?;
     let end = recovery.finish(&pool)?;
     let Recovery { state, recovered, accepted, .. } = recovery;
     if let Some(torn) = &recovered.torn {
@@ -145,6 +148,7 @@ struct Recovery<'a> {
     superfluous: Vec<FileNumber>,
     /// Damage that was accepted, now or before.
     accepted: Accepted,
+    recorded_end: Option<RecordedEnd>,
     /// Something before this place is lost: groups may go on with a later entry than the next one.
     has_lost: bool,
     /// The newest file is damaged, or the one behind it is missing: nothing more is written there.
@@ -175,6 +179,7 @@ impl<'a> Recovery<'a> {
             recovered: Recovered::default(),
             superfluous: Vec::new(),
             accepted: accepted::load(fs, dir)?,
+            recorded_end: RecordedEnd::load(fs, dir, &identity),
             has_lost: false,
             ends_in_damage: false,
         })
@@ -209,6 +214,15 @@ impl<'a> Recovery<'a> {
         }
         self.superfluous.extend(headers.keys().filter(|&&number| number < self.state.oldest));
         Ok(())
+    }
+
+    /// Notices that the newest files are missing, even if the seal of the file before them is lost too.
+    fn check_newest_file(&mut self) -> Result<(), StorageError> {
+        let Some(RecordedEnd { file, .. }) = self.recorded_end.filter(|end| end.file > self.highest) else {
+            return Ok(());
+        };
+        (self.highest, self.ends_in_damage) = (file, true);
+        self.damage(file, 0, "the newest log file is missing".into())
     }
 
     fn read_header(&self, number: FileNumber) -> Result<Header, StorageError> {
@@ -320,6 +334,7 @@ impl<'a> Recovery<'a> {
             let end = successor.map(|successor| successor.previous_end);
             let is_damage = match end {
                 Some(end) => offset < end,
+                None if self.recorded_end.is_some_and(|end| end.file == number && offset < end.offset) => true,
                 None if is_newest => scan.traces(offset, self.next_frame, self.session)?.synced_beyond,
                 // The header that would say where it ends is missing or damaged, too.
                 None => scan.next_frame(offset, self.next_frame, self.session, None)?.is_some(),

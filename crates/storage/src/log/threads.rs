@@ -1,11 +1,16 @@
 //! The two threads of a log in the product. The simulator has none: it calls `turn` and `maintain` itself.
 
-use std::{io, thread, time::Duration};
+use std::{
+    io, thread,
+    time::{Duration, Instant},
+};
 
 use super::{Log, Writer};
 
 /// While the disk is full, maintenance looks for space so often.
 const FULL_RETRY: Duration = Duration::from_millis(500);
+/// How often the end of the log is recorded. After a crash, the loss of a tail that is younger than this goes unnoticed.
+const RECORD_END_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The running threads; closing waits for everything submitted before to be written.
 pub struct LogThreads {
@@ -44,6 +49,9 @@ impl LogThreads {
     }
 
     fn end(&mut self) {
+        if self.threads.is_empty() {
+            return;
+        }
         self.log.close();
         // A completion runs on the writer thread and can drop the last owner of the log. A thread cannot join itself.
         let current = thread::current().id();
@@ -52,6 +60,7 @@ impl LogThreads {
                 tracing::error!("internal error: a write-ahead log thread panicked");
             }
         }
+        self.log.record_end(&mut None, true);
     }
 }
 
@@ -71,22 +80,26 @@ impl Log {
     }
 
     fn run_maintenance(&self) {
+        let (mut recorded, mut record_at) = (None, Instant::now());
         loop {
             if let Err(error) = self.maintain() {
                 // The log itself goes on: its files are as they were, and the next occasion tries again.
                 tracing::error!(%error, "write-ahead log maintenance failed");
             }
-            let mut wanted = self.shared.maintenance.lock();
-            while !*wanted {
-                let full = self.shared.pool.is_full();
-                if full {
-                    self.shared.wake_maintenance.wait_for(&mut wanted, FULL_RETRY);
+            loop {
+                if Instant::now() >= record_at {
+                    self.record_end(&mut recorded, false);
+                    record_at = Instant::now() + RECORD_END_INTERVAL;
+                }
+                let (mut wanted, is_full) = (self.shared.maintenance.lock(), self.shared.pool.is_full());
+                if !*wanted {
+                    let until = if is_full { Instant::now() + FULL_RETRY } else { record_at };
+                    self.shared.wake_maintenance.wait_until(&mut wanted, until);
+                }
+                if std::mem::take(&mut *wanted) || is_full {
                     break;
                 }
-                self.shared.wake_maintenance.wait(&mut wanted);
             }
-            *wanted = false;
-            drop(wanted);
             if self.shared.inbox.lock().closed {
                 return;
             }
