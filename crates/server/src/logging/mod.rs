@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use broker::Broker;
+use tracing_log::{AsLog as _, LogTracer};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer, Registry, reload};
 
 use self::escape::{JsonEvent, TextFields};
@@ -59,7 +59,10 @@ pub(crate) fn start(config: &LogConfig) -> anyhow::Result<()> {
     if let Some(output) = config.exchange {
         layers.push(layer(output, exchange::Exchange(output.format), false, &mut levels));
     }
-    Registry::default().with(layers).try_init().context("cannot start logging")?;
+    tracing::subscriber::set_global_default(Registry::default().with(layers)).context("cannot start logging")?;
+    // The lines of sled do not say that they are about the metrics history. Its errors are logged where they are returned.
+    let other_libraries = LogTracer::builder().ignore_crate("sled").with_max_level(LevelFilter::current().as_log());
+    other_libraries.init().context("cannot start logging")?;
     let _ = OUTPUTS.set(Outputs { console, file, levels });
     log_panics(config.console.is_some_and(|output| output.level != LogLevel::None));
     broker::before_abort(flush);
