@@ -13,6 +13,9 @@ use tokio::sync::mpsc;
 
 /// How long the others may take to do without a node that leaves: each group has to give its vote to somebody else first.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(20);
+/// How long a node that is about to leave waits for its connections to the other nodes. It has only just started.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node with its protocols and its administration.
 #[derive(Debug)]
@@ -92,14 +95,38 @@ impl Broker {
             let marked = durable::mark_leaving(&self.settings().data_dir, is_leaving);
             marked.map_err(|error| AdminError::Unavailable(format!("{}: {error}", self.settings().data_dir.display())))
         };
+        // A removal that is committed cannot be undone, and would take effect whenever enough nodes return.
+        if !durable::is_leaving(&self.settings().data_dir) {
+            let has_majority = async {
+                while !self.has_majority_without_this_node() {
+                    tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
+                }
+            };
+            let reason = "the other running nodes would not be a majority without this one, so nothing was changed";
+            tokio::time::timeout(CONNECT_TIMEOUT, has_majority)
+                .await
+                .map_err(|_| AdminError::Unavailable(reason.into()))?;
+        }
         mark(true)?;
         if let Err(error) = self.admin().forget(cluster.me()).await {
             mark(false)?;
             return Err(error);
         }
         let left = tokio::time::timeout(LEAVE_PATIENCE, cluster.dismissed()).await;
-        let needed = "this node's data is still being replicated to the other nodes. Try again later";
+        let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other nodes. \
+                      Run reset again later";
         left.map(drop).map_err(|_| AdminError::Unavailable(needed.to_owned()))
+    }
+
+    /// Whether most of the other voters of every Raft group are connected.
+    fn has_majority_without_this_node(&self) -> bool {
+        let cluster = self.node.cluster();
+        let connected = cluster.connected();
+        let groups = (0..self.settings().durable_shards).map(durable::shard_group).chain([durable::METADATA]);
+        groups.filter_map(|group| cluster.view(group)).all(|view| {
+            let others = || view.configuration.voters.iter().filter(|&&voter| voter != cluster.me());
+            others().count() == 0 || 2 * others().filter(|voter| connected.contains(voter)).count() > others().count()
+        })
     }
 
     /// Stops shovels, closes all client connections and waits until they are gone, at most `patience`.

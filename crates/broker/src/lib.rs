@@ -8,7 +8,9 @@ mod broker;
 pub use broker::{Broker, join_cluster};
 pub use cluster::{MAX_MEMBERS, MemberId};
 pub use connection::{Acceptor, ListenerProtocol, Pipe, StompSettings, Transport};
-pub use durable::{FoundMessage, HISTORY, erase, has_grown, is_leaving, is_unused, mark_grown, read_aside, retire};
+pub use durable::{
+    FoundMessage, HISTORY, dismissal, erase, has_grown, is_leaving, is_unused, mark_grown, read_aside, retire,
+};
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::{AlarmResource, IntegritySettings};
 pub use node::{

@@ -41,6 +41,6 @@ pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
 pub use spill::{Spill, remove_spill_files};
 pub use stamps::{stamp_of, timestamp_of};
 pub use store::{
-    HISTORY, LAST_BACKUP, METADATA, Store, erase, for_each_entry, has_grown, is_leaving, is_unused, mark_grown,
-    mark_leaving, open_snapshots, retire, shard_group,
+    HISTORY, LAST_BACKUP, METADATA, Store, dismissal, erase, for_each_entry, forget_dismissal, has_grown, is_leaving,
+    is_unused, mark_grown, mark_leaving, open_snapshots, retire, shard_group,
 };

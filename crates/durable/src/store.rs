@@ -1,6 +1,6 @@
 //! The node's log as the broker uses it: one directory, one log, a group for the metadata and one for each durable shard.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -17,6 +17,8 @@ use crate::rejoin::{self, COMMITTED, PENDING_REPAIR, PendingRepair, QUARANTINE_P
 
 /// How much of the log is read at once.
 const READ_BYTES: u64 = 8 * 1024 * 1024;
+/// The most text that is read from the record of a dismissal. A reason has a few hundred bytes.
+const MAX_REASON_BYTES: u64 = 4096;
 
 /// The group of the metadata.
 pub const METADATA: GroupId = GroupId(0);
@@ -194,6 +196,15 @@ impl Store {
         }
     }
 
+    /// Records that the cluster has dismissed this node. See [`dismissal`].
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn record_dismissal(&self, reason: &str) -> Result<(), StorageError> {
+        let path = self.dir.join(DISMISSED);
+        self.write_to_shorten(|| crate::snapshot::store_at(&*self.fs, &self.dir, &path, reason.as_bytes()))
+    }
+
     /// Whether the node is to start without what is lost.
     pub fn accepts_damage(&self) -> bool {
         self.accept_damage
@@ -268,12 +279,13 @@ pub const HISTORY: &str = "history";
 const DIRECTORIES: [&str; 4] = ["log", "snapshots", "segments", STREAMS];
 /// Where the segments of streams are.
 const STREAMS: &str = "streams";
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "shard-",
     "replica-",
     "incoming-",
     "identity",
     LEAVING,
+    DISMISSED,
     GROWN,
     LAST_BACKUP,
     COMMITTED,
@@ -284,6 +296,8 @@ const FILES: [&str; 10] = [
 pub const LAST_BACKUP: &str = "last-backup";
 /// Is there while the node leaves its cluster, until its data directory is empty.
 const LEAVING: &str = "leaving";
+/// Exists once the cluster has told the node that it is no longer a member. It contains the reason as text.
+const DISMISSED: &str = "dismissed";
 /// Is there when a node that was alone has become one of a cluster, whose secret is the one that the node made by itself.
 const GROWN: &str = "grown";
 /// Is there while a data directory is being emptied. A start that finds it goes on with that.
@@ -300,6 +314,24 @@ pub fn is_leaving(dir: &Path) -> bool {
 /// Notes in a data directory whether its node is leaving its cluster. Fails if the directory cannot be written.
 pub fn mark_leaving(dir: &Path, is_leaving: bool) -> std::io::Result<()> {
     mark(dir, LEAVING, is_leaving)
+}
+
+/// Why the node of a data directory must not start, if its cluster has dismissed it.
+#[must_use]
+pub fn dismissal(dir: &Path) -> Option<String> {
+    let path = dir.join(DISMISSED);
+    let mut reason = Vec::new();
+    // The file counts even if its text is unreadable.
+    let _ = std::fs::File::open(&path).map(|file| file.take(MAX_REASON_BYTES).read_to_end(&mut reason));
+    path.exists().then(|| format!("{} (recorded in {})", String::from_utf8_lossy(&reason), path.display()))
+}
+
+/// Deletes the record of a dismissal, if there is one.
+///
+/// # Errors
+/// The directory cannot be written.
+pub fn forget_dismissal(dir: &Path) -> std::io::Result<()> {
+    if dir.join(DISMISSED).exists() { mark(dir, DISMISSED, false) } else { Ok(()) }
 }
 
 /// Whether a node that nobody gave a secret is in a cluster all the same: others have joined it, or it has joined them.

@@ -125,16 +125,21 @@ impl Node {
         &self.counters
     }
 
-    /// Returns, with the reason, when the other nodes say that this one is not in their cluster any more. It has to stop then.
+    /// Returns the reason when another node reports that this one is no longer a member. The node must then stop. The reason is
+    /// stored, because dismissed nodes can be a majority of their old configuration when they restart.
     pub async fn dismissed(&self) -> String {
         let (this, other) = (&self.settings.node_name, self.cluster.dismissed().await);
-        if self.cluster.is_excluded_by_recovery() {
-            return crate::recovery::exclusion_message(this, &other);
+        let reason = match self.cluster.is_excluded_by_recovery() {
+            true => crate::recovery::exclusion_message(this, &other),
+            false => format!(
+                "Node {this} thinks it's clustered with node {other}, but {other} disagrees: this node was removed from \
+                 the cluster. Start it with an empty data directory to rejoin as a new node"
+            ),
+        };
+        if let Err(error) = self.shards.store().record_dismissal(&reason) {
+            tracing::error!(%error, "cannot record that this node is no longer a cluster member");
         }
-        format!(
-            "Node {this} thinks it's clustered with node {other}, but {other} disagrees: this node was removed from \
-             the cluster. Start it with an empty data directory to rejoin as a new node"
-        )
+        reason
     }
 
     /// For how long the node has run.

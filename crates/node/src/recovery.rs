@@ -14,7 +14,7 @@ use metadata::{Change, ClusterOp};
 use replication::{ClusterSettings, StartError, StoredFormation};
 use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
 
-use crate::metadata_task::state::stored_nodes;
+use crate::metadata_task::state::{nodes_in_snapshot, stored_nodes};
 use crate::start::log_options;
 use crate::{Node, Settings};
 
@@ -84,6 +84,19 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups })
 }
 
+/// What a stopped node with corrupt data still knows: its cluster's ID, and addresses of other nodes. Either can be missing.
+#[must_use]
+pub fn known_peers(settings: &Settings) -> (Option<[u8; 16]>, Vec<String>) {
+    let dir = &settings.data_dir;
+    let Ok((snapshots, _lock)) = durable::open_snapshots(dir) else { return (None, Vec::new()) };
+    let me = storage::Identity::load(&DiskFs, dir).ok().flatten().map(|identity| MemberId::of(identity.node).raw());
+    let others = nodes_in_snapshot(&snapshots).unwrap_or_default().into_iter().filter(|(id, _)| Some(*id) != me);
+    let formation = stored_formation(settings, snapshots).ok();
+    let contacts = formation.iter().flat_map(StoredFormation::contacts).map(|(_, address)| address);
+    let addresses = others.map(|(_, node)| node.address).chain(contacts).map(String::from).collect();
+    (formation.as_ref().map(StoredFormation::cluster_id), addresses)
+}
+
 /// Fails on a corrupt segment. The store of a cluster member would quarantine it and rely on the other nodes.
 fn check_segments(settings: &Settings) -> Result<(), StorageError> {
     let dir = &settings.data_dir;
@@ -118,6 +131,7 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
         // The next start would complete the interrupted reset and erase the data.
         durable::mark_leaving(dir, false).map_err(StorageError::io("write to", dir))?;
     }
+    durable::forget_dismissal(dir).map_err(StorageError::io("write to", dir))?;
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| StartError::Links(error.to_string()))?;
     Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)

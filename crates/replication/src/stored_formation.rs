@@ -223,7 +223,7 @@ impl StoredFormation {
     }
 
     /// Nodes that are known from the time when this one joined the cluster.
-    pub(crate) fn contacts(&self) -> Contacts {
+    pub fn contacts(&self) -> Contacts {
         match &*self.state.lock() {
             State::Forming(_) | State::Recovered { .. } => Vec::new(),
             State::Member { contacts, .. } => contacts.clone(),

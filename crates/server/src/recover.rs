@@ -4,12 +4,16 @@ use std::fmt::Write as _;
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use broker::recovery::{self, GroupCopy, LocalCopy};
 use broker::{MemberId, Settings, StartError};
 use clap::Args;
 use time::OffsetDateTime;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::cli::ServerArgs;
 use crate::config::{self, Environment};
@@ -17,6 +21,8 @@ use crate::{erlang_cookie, node_settings, supervisor};
 
 /// The most input that is read as the answer to the confirmation prompt.
 const MAX_ANSWER_BYTES: u64 = 64;
+/// A node that accepts no connection within this time counts as not running.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CONSEQUENCES: &str = "\
 Recovery keeps all data of this node and removes all other members.
@@ -52,20 +58,34 @@ pub(crate) struct RecoverArgs {
 /// # Errors
 /// The node is running or has no data, the cluster needs no recovery, or the operator did not confirm.
 pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
-    let (settings, peer_addresses) = load_settings(args)?;
+    let (settings, mut addresses) = load_settings(args)?;
     let mut out = std::io::stdout();
     writeln!(out, "Data directory: {}\n", settings.data_dir.display())?;
     match recovery::inspect(&settings).map_err(StartError::of_replica) {
         Ok(copy) => {
-            let running = probe(&settings, &copy, peer_addresses);
-            writeln!(out, "{}", report(&copy, running.as_deref()))?;
-            check(&copy, running.as_deref().unwrap_or_default())?;
+            let others = copy.members.iter().filter(|member| member.id != copy.me);
+            addresses.extend(others.map(|member| member.address.clone()));
+            let peers = probe(&settings, Some(copy.cluster), addresses)?;
+            writeln!(out, "{}", report(&copy, peers.running()))?;
+            peers.check_identified()?;
+            check(&copy, peers.running().unwrap_or_default())?;
         }
-        Err(StartError::Replica(corruption)) => writeln!(
-            out,
-            "The data is corrupt, so its age is unknown: {corruption}\n\
-             After the recovery, start the node once with --accept-damage. It then logs what is lost.\n"
-        )?,
+        Err(StartError::Replica(corruption)) => {
+            writeln!(
+                out,
+                "The data is corrupt, so its age is unknown: {corruption}\n\
+                 After the recovery, start the node once with --accept-damage. It then logs what is lost.\n"
+            )?;
+            let (cluster, stored) = recovery::known_peers(&settings);
+            addresses.extend(stored);
+            let peers = probe(&settings, cluster, addresses)?;
+            peers.check_identified()?;
+            ensure!(
+                peers.running().is_none_or(<[_]>::is_empty),
+                "other members of the cluster are running. If they are a majority, start this node, and it repairs itself from them. \
+                 Otherwise recover one of them, or stop them first"
+            );
+        }
         Err(error) => {
             return Err(error).context("cannot open the data directory; if the node is running, stop it first");
         }
@@ -130,16 +150,52 @@ fn check_user(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The other members that are running. `None` if that cannot be checked, because the cluster's secret is not available.
-fn probe(settings: &Settings, copy: &LocalCopy, mut addresses: Vec<String>) -> Option<Vec<MemberId>> {
-    addresses.extend(copy.members.iter().filter(|member| member.id != copy.me).map(|member| member.address.clone()));
+/// What answers at the addresses of the other nodes.
+enum Peers {
+    /// These members of the cluster are running.
+    Identified(Vec<MemberId>),
+    /// These addresses accept connections. The cluster's secret or its ID is not available to identify them.
+    Unidentified(Vec<String>),
+}
+
+impl Peers {
+    fn running(&self) -> Option<&[MemberId]> {
+        if let Self::Identified(members) = self { Some(members) } else { None }
+    }
+
+    /// Refuses the recovery if a node runs that could be part of a healthy majority.
+    fn check_identified(&self) -> anyhow::Result<()> {
+        match self {
+            Self::Unidentified(addresses) if !addresses.is_empty() => bail!(
+                "cannot check whether the cluster still has a majority, and nodes are running at {}. Pass the cluster's secret with \
+                 --cluster-secret-file, or stop those nodes first",
+                addresses.join(", ").escape_debug()
+            ),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn probe(settings: &Settings, cluster: Option<[u8; 16]>, mut addresses: Vec<String>) -> anyhow::Result<Peers> {
     addresses.sort_unstable();
     addresses.dedup();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let running = runtime.block_on(broker::running_nodes(settings.cluster.as_ref()?, copy.cluster, addresses));
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")?;
+    let peers = runtime.block_on(async {
+        if let Some((own, cluster)) = settings.cluster.as_ref().zip(cluster)
+            && let Ok(running) = broker::running_nodes(own, cluster, addresses.clone()).await
+        {
+            return Peers::Identified(running);
+        }
+        let mut attempts = JoinSet::new();
+        for address in addresses {
+            attempts.spawn(timeout(CONNECT_TIMEOUT, async { TcpStream::connect(&address).await.map(|_| address) }));
+        }
+        Peers::Unidentified(attempts.join_all().await.into_iter().flatten().flatten().collect())
+    });
     // A name lookup may still be blocked.
     runtime.shutdown_background();
-    running.ok()
+    Ok(peers)
 }
 
 /// Refuses a recovery that is impossible or unnecessary.

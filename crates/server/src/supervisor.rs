@@ -33,6 +33,8 @@ pub(crate) use former_cluster::remove_marker;
 const NO_PHASE: &str = "the broker's state is unavailable";
 /// How long blocking work, such as writing a snapshot, may continue after its broker has stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the node tries to create its control socket, for example on a full disk.
+const SOCKET_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The most repairs in one start: the identity, the Raft state, and one more in case the disk corrupts new data.
 const MAX_REPAIRS: usize = 3;
 
@@ -183,13 +185,20 @@ impl Supervisor {
         let mut phase = self.phase.subscribe();
         let is_claimed = |phase: &Phase| !matches!(phase, Phase::Stopped | Phase::Beginning);
         phase.wait_for(is_claimed).await.context(NO_PHASE)?;
-        match Control::bind(&self.config.data_dir) {
-            Ok(control) => _ = tokio::spawn(control.serve(Arc::clone(self))),
-            // The node serves clients without it.
-            Err(error) => {
-                tracing::error!(%error, "cannot create the control socket; `warrenmq ctl` cannot reach this node")
-            }
+        let (supervisor, mut bound) = (Arc::clone(self), Control::bind(&self.config.data_dir));
+        if let Err(error) = &bound {
+            tracing::error!(%error, "cannot create the control socket; `warrenmq ctl` cannot reach this node until a retry succeeds");
         }
+        // The node serves clients without it.
+        tokio::spawn(async move {
+            loop {
+                if let Ok(control) = bound {
+                    return control.serve(supervisor).await;
+                }
+                tokio::time::sleep(SOCKET_RETRY_INTERVAL).await;
+                bound = Control::bind(&supervisor.config.data_dir);
+            }
+        });
         Ok(())
     }
 
@@ -320,6 +329,9 @@ impl Supervisor {
     }
 
     async fn start_once(&self) -> anyhow::Result<Done> {
+        if let Some(reason) = broker::dismissal(&self.config.data_dir) {
+            anyhow::bail!(reason);
+        }
         let done = self.launch().await;
         let mut phase = self.phase.subscribe();
         let is_decided = |phase: &Phase| matches!(phase, Phase::Serving(_) | Phase::Stopped);

@@ -1,5 +1,6 @@
 //! `warrenmq recover`, and what happens to the other members afterwards. `tests/docs` runs the runbook itself.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -69,6 +70,53 @@ fn recovery_is_refused_unless_it_is_needed_and_confirmed() {
     // None of these commands has changed the node.
     cluster.start_missing();
     cluster.is_whole();
+}
+
+#[test]
+fn a_healthy_majority_is_noticed_without_the_secret_and_with_corrupt_data() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 10);
+    cluster.is_whole();
+    cluster.stop(0);
+    let dir = data_dir(&cluster, 0).to_owned();
+    let without_secret = Command::new(binary()).args(["recover", "--yes", "--data-dir"]).arg(&dir).output().unwrap();
+    let said = String::from_utf8(without_secret.stderr).expect("UTF-8");
+    assert_refused((without_secret.status.success(), said), "--cluster-secret-file");
+
+    let log = std::fs::File::options().write(true).open(dir.join("log/00000000000000000001.log")).expect("a log file");
+    log.write_all_at(&[0; 64], 4096).expect("the first frame is overwritten");
+    assert_refused(recover(&cluster, &dir, &["--yes"]), "other members of the cluster are running");
+    cluster.kill(1);
+    cluster.kill(2);
+    assert!(recover(&cluster, &dir, &["--dry-run"]).0);
+}
+
+#[test]
+fn a_dismissed_member_does_not_start_while_the_survivor_is_down() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    assert!(Node::try_start(cluster.setup(1).clone()).is_err());
+    cluster.kill(0);
+    let refusal = Node::try_start(cluster.setup(1).clone()).err().expect("it remembers the dismissal");
+    assert!(refusal.reason().contains("the cluster was recovered from node a"), "{}", refusal.reason());
+}
+
+#[test]
+fn a_reset_that_would_leave_no_majority_has_no_later_effect() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 10);
+    cluster.is_whole();
+    cluster.kill(2);
+    cluster.node(1).ctl_ok(&["stop_app"]);
+    let (code, said) = cluster.node(1).ctl_fails(&["reset"]);
+    assert!(code == 69 && said.contains("nothing was changed"), "{code} {said}");
+    cluster.node(1).ctl_ok(&["start_app"]);
+    cluster.start_missing();
+    cluster.is_whole();
+    Wire::open(cluster.node(1)).has_ready("orders", 10);
 }
 
 #[test]

@@ -200,3 +200,14 @@ fn clients_cannot_take_the_descriptors_that_the_log_needs() {
     drop(others);
     eventually("others to be let in again", || Wire::try_open(node.addr()).is_some());
 }
+
+#[test]
+fn the_control_socket_appears_when_it_can_be_created() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let obstacle = directory.path().join(".ctl");
+    std::fs::write(&obstacle, "").expect("a file");
+    let node = Node::start_as(warrenmq_tests::Setup::on(directory.path()));
+    assert!(!node.ctl(&["list_queues"]).status.success());
+    std::fs::remove_file(obstacle).expect("the file is removed");
+    warrenmq_tests::eventually("the CLI reaches the node", || node.ctl(&["list_queues"]).status.success());
+}

@@ -120,8 +120,7 @@ pub(super) fn shard_of_owner(shards: &Shards, owner: &OwnerNode, queue: QueueId)
 /// # Errors
 /// The snapshot or the log cannot be read.
 pub(crate) fn stored_nodes(store: &Store) -> Result<BTreeMap<u64, NodeRecord>, StorageError> {
-    let snapshot = store.snapshots().load(NAME)?;
-    let mut nodes = snapshot.and_then(|it| Some(decode_header(&it.contents)?.0.nodes)).unwrap_or_default();
+    let mut nodes = nodes_in_snapshot(store.snapshots())?;
     let Some(status) = store.log().status(METADATA) else { return Ok(nodes) };
     durable::for_each_entry(store.log(), METADATA, status.compacted.0, status.last, |entry| {
         let items = Items::new(&entry.payload).ok().filter(|_| entry.tag == cluster::PROPOSED_TAG);
@@ -135,6 +134,14 @@ pub(crate) fn stored_nodes(store: &Store) -> Result<BTreeMap<u64, NodeRecord>, S
         Ok::<(), StorageError>(())
     })?;
     Ok(nodes)
+}
+
+/// The nodes in a stopped node's snapshot of the metadata.
+///
+/// # Errors
+/// The snapshot cannot be read.
+pub(crate) fn nodes_in_snapshot(snapshots: &storage::Snapshots) -> Result<BTreeMap<u64, NodeRecord>, StorageError> {
+    Ok(snapshots.load(NAME)?.and_then(|it| Some(decode_header(&it.contents)?.0.nodes)).unwrap_or_default())
 }
 
 /// Decodes the part of a snapshot that precedes the directory, and returns the rest.

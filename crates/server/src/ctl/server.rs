@@ -113,16 +113,16 @@ impl Control {
     /// The system's.
     pub(crate) fn bind(data_dir: &Path) -> io::Result<Self> {
         let path = SocketPath::of(data_dir)?;
-        // Made where nobody else can reach it, and seen only when its mode is right.
+        // The socket is created where no other user can reach it, and is moved when its mode is set. The directory is kept, because
+        // creating one fails on a full disk.
         let directory = path.unfinished();
         let unfinished: PathBuf = directory.join("s");
         let _ = std::fs::remove_file(&unfinished);
-        let _ = std::fs::remove_dir(&directory);
-        std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700))?;
         let listener = UnixListener::bind(&unfinished)?;
         std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
         std::fs::rename(&unfinished, path.socket())?;
-        std::fs::remove_dir(&directory)?;
         let file = file_id(&path.socket());
         Ok(Self { listener, path, file })
     }
