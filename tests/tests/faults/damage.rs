@@ -373,7 +373,7 @@ fn a_log_whose_tail_is_zeroed_is_refused_after_a_graceful_stop_and_after_a_crash
         spoil(&path, Damage::Zeroed(offset, 1 << 20));
         let setup = node.setup().clone();
         let refusal = node.restart_as(setup.clone()).expect_err("confirmed messages are missing");
-        assert!(refusal.reason().contains("--accept-damage"), "{}", refusal.reason());
+        assert!(refusal.reason().contains("is corrupt at offset"), "{}", refusal.reason());
         node.restart_as(Setup { arguments: vec!["--accept-damage".into()], ..setup.clone() }).expect("it is accepted");
         node.restart_as(setup).expect("it need not be accepted again");
         Wire::open(&node).has_ready("orders", 9);

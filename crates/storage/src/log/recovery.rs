@@ -209,7 +209,11 @@ impl<'a> Recovery<'a> {
         }
         if let Some((group, _)) = self.state.groups.iter().find(|(_, log)| !log.is_complete()) {
             let lost = format!("entries of Raft group {group} before this file are missing");
-            self.damage(if before.0 > 0 { before } else { chain[0] }, 0, lost)?;
+            let missing = if before.0 > 0 { before } else { chain[0] };
+            // A loss that was accepted at an earlier file is found again after the following files have left the log.
+            if !self.accepted.iter().any(|&(file, offset)| file <= missing && offset == 0) {
+                self.damage(missing, 0, lost)?;
+            }
             self.state.groups.values_mut().filter(|log| !log.is_complete()).for_each(GroupIndex::lose_beginning);
         }
         self.superfluous.extend(headers.keys().filter(|&&number| number < self.state.oldest));
