@@ -525,6 +525,11 @@ impl Forwarder {
                 }
                 Event::Cancelled { consumer } => {
                     let id = ConsumerId { connection, local: consumer };
+                    // Its surplus must not take places in the channel's prefetch, because the connection would drop it.
+                    if self.credits.limiter(id).is_some() {
+                        self.return_late(id, peers);
+                    }
+                    self.credits.remove(id);
                     // Its unsettled deliveries stay with its channel.
                     let ended = self.held.extract_if((id, QueueId(0))..=(id, QueueId(u64::MAX)), |_, held| {
                         held.spec = None;

@@ -1,9 +1,9 @@
 //! A channel's shared prefetch with queues on another node. Each consumer is offered the free places, so surplus deliveries wait on
 //! the client's node.
 
-use amq_protocol::protocol::confirm;
+use amq_protocol::protocol::{basic, confirm};
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{ack, consume, qos, queue_bind, queue_declare};
+use warrenmq_tests::methods::{ack, consume, qos, queue_bind, queue_declare, queue_delete};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 const QUEUES: usize = 12;
@@ -87,4 +87,19 @@ fn a_full_channel_does_not_fetch_a_large_message_from_each_of_its_queues() {
     });
     assert!(earlier[9] < MANY / 2, "{} messages were fetched", earlier[9]);
     (1..MANY as u64).for_each(|tag| _ = worker.send(ack(tag)).delivery());
+}
+
+#[test]
+fn the_surplus_of_a_deleted_queue_takes_no_place_in_the_prefetch() {
+    let cluster = Cluster::start();
+    let mut admin = Wire::open(cluster.node(0));
+    let mut worker = worker_with_surplus(&mut admin, cluster.node(1), "deleted");
+    admin.call(queue_declare("kept").with(|m| m.durable = true));
+    worker.call(consume("kept", "kept"));
+    for number in 0..QUEUES {
+        admin.call(queue_delete(&format!("deleted-{number}")));
+        worker.expect::<basic::Cancel>();
+    }
+    (0..3).for_each(|_| _ = admin.publish("", "kept", "job"));
+    (1..=3).for_each(|tag| assert_eq!(worker.send(ack(tag)).delivery().text(), "job"));
 }

@@ -55,7 +55,10 @@ impl Consuming {
     /// Requeues a message that was in flight when the broker cancelled its consumer. If the consumer ended with its channel, the
     /// queue has requeued the message already and ignores this.
     #[cold]
-    fn requeue_orphan(&self, cx: &mut Context, delivery: &Delivery) {
+    fn requeue_orphan(&mut self, cx: &mut Context, delivery: &Delivery) {
+        if let Some(&channel) = self.timed_out.get(&delivery.consumer.local) {
+            self.return_shared_prefetch(cx, channel, 1);
+        }
         if let Some(record) = cx.queue_by_id(delivery.queue).filter(|_| !self.channels.is_empty()) {
             cx.staging.settle(record.shard, delivery.queue, delivery.consumer, Outcome::Requeue, delivery.sequence);
         }

@@ -29,6 +29,8 @@ pub(crate) struct Consuming {
     pub(crate) responders: Responders,
     /// The consumers that the broker has cancelled and that the adapter does not know about yet.
     pub(super) cancelled: VecDeque<(u32, Option<Refusal>)>,
+    /// The consumers with a shared prefetch that a timeout has cancelled, with their channels. Their deliveries in flight hold places.
+    pub(super) timed_out: FxHashMap<u32, u16>,
     /// The earliest time at which a delivery can time out.
     pub(super) next_timeout: Option<Instant>,
     /// The cost of the deliveries that the adapter has taken and not yet written to the socket.
@@ -80,6 +82,7 @@ impl Consuming {
     /// Ends the consumers of these channels and requeues their unsettled deliveries, in order. Returns whether any op was staged.
     pub(crate) fn release(&mut self, cx: &mut Context, numbers: &[u16]) -> bool {
         let mut holders = BTreeSet::new();
+        self.timed_out.retain(|_, channel| !numbers.contains(channel));
         for &number in numbers {
             let Some(channel) = self.channels.get_mut(&number) else { continue };
             let (unacked, uncommitted) = (std::mem::take(&mut channel.unacked), channel.uncommitted.take());
