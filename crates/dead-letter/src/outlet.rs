@@ -86,7 +86,10 @@ impl Outlet {
         }
         let targets: Vec<Arc<QueueRecord>> = found.iter().filter(|target| !barred(target)).cloned().collect();
         if targets.is_empty() && delayed.is_empty() {
-            tracing::debug!(exchange, "dropped a dead-lettered message: dead-letter cycle detected");
+            tracing::debug!(
+                exchange,
+                "no target of a dead-lettered message is eligible, for example because of a cycle"
+            );
             return Reached::Dropped;
         }
         let histories = Route::found(&self.routes, version);

@@ -1,27 +1,25 @@
-//! Dead letters: publishes what leaves queues to their dead-letter exchanges, and tells the queues when it has arrived.
+//! Publishes the messages that leave queues to their dead-letter exchanges, and reports the results to those queues.
 //!
-//! One task of the node does so for all queues. To shards it is a connection like others: it hands them batches, and a batch is done when
-//! its messages are where a publisher would have its confirm. Only then the letter leaves its queue, so none is lost on the way: after
-//! a crash it is still in its queue, and may arrive twice. How a letter's history is written is in [`death`].
+//! One task serves all queues of the node. Shards treat it as a connection: it sends them batches, and a batch is done when a
+//! publisher would get its confirm. Only then does the letter leave its queue, so a crash can duplicate it but cannot lose it.
+//! [`death`] writes a letter's history.
 //!
-//! With the strategy `at-least-once` a letter that reaches no queue, or one that refuses it, stays and is tried again; else it is dropped,
-//! as with RabbitMQ. Until then it counts among the messages of its queue; a purge ends that.
+//! With the strategy `at-least-once`, a letter that reaches no queue or is rejected goes back to its queue for a retry. Otherwise it is
+//! dropped, as in RabbitMQ. With either strategy, a letter also goes back while a non-durable target has no space for it.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use amqp::{Properties, PropertiesBuilder};
-use inboxes::MetadataInput;
-use inboxes::{ConnectionHandle, Event, Freshness, ReplyTo};
+use inboxes::{ConnectionHandle, Event, Freshness, MetadataInput, ReplyTo, ShardInput};
 use metadata::Vhost;
-use queue::{Intervals, Letter, Message, Op, QueueId, Reason, Token};
+use queue::{FailedLetter, Intervals, Letter, Op, QueueId, Reason, Token};
 use runtime::{Mailbox, clock};
 use rustc_hash::{FxHashMap, FxHashSet};
-use shards::{DeadLetterInput, PendingDeadLetter, Route, Shards, Turns, sender_selected, split_envelope, without_bcc};
-use tokio::time::Instant;
+use shards::{PendingDeadLetter, Route, Shards, Turns, sender_selected, split_envelope, without_bcc};
 use topology::{ConnectionId, DeadLetterStrategy, Kept, QueueKind, QueueRecord};
 
 use crate::counts::DeadLetterCounts;
@@ -33,10 +31,6 @@ use crate::outlet::{Outgoing, Outlet, Reached};
 const TURN_LETTERS: usize = 256;
 /// Bytes that are on their way to targets at a time. Beyond that letters wait in their queues' memory.
 const IN_FLIGHT_BYTES: usize = 16 * 1024 * 1024;
-/// How long a letter waits that nobody took, with the strategy `at-least-once`.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A smaller message can share its buffer with others. While it waits for a retry, it would keep all of them in memory.
-const COPY_BELOW_BYTES: usize = 512 * 1024;
 
 /// A letter on its way.
 #[derive(Debug)]
@@ -44,13 +38,15 @@ struct Sent {
     /// The type of the queue that a dead letter leaves.
     kind: Option<QueueKind>,
     due: PendingDeadLetter,
-    /// It comes back if it is refused.
-    insists: bool,
+    /// It is retried if a target rejects it.
+    is_at_least_once: bool,
+    /// It is retried because it was not sent to all of its targets.
+    is_incomplete: bool,
     /// Its queue knows: it went on to another one of the same shard.
     is_moved: bool,
     /// By which deduplicating exchanges on its way know it.
     keys: Vec<Kept>,
-    /// Its target queues, each with the name under which it reports a rejection. Empty unless the letter insists.
+    /// Its target queues, each with the name under which it reports a rejection. Empty if it cannot be retried.
     targets: Vec<(QueueId, u64)>,
 }
 
@@ -59,7 +55,7 @@ pub struct DeadLetterPublisher {
     shards: Arc<Shards>,
     counts: Arc<DeadLetterCounts>,
     handle: Arc<ConnectionHandle>,
-    inbox: Arc<Mailbox<DeadLetterInput>>,
+    inbox: Arc<Mailbox<PendingDeadLetter>>,
     waiting: VecDeque<PendingDeadLetter>,
     outlet: Outlet,
     turns: Turns,
@@ -68,8 +64,6 @@ pub struct DeadLetterPublisher {
     in_flight_bytes: usize,
     /// Whether this node knows of the queues that others have declared: letters wait until then, or they might be dropped for want of one.
     freshness: Freshness,
-    /// In the order of their times.
-    again: VecDeque<(Instant, PendingDeadLetter)>,
 }
 
 impl DeadLetterPublisher {
@@ -87,7 +81,6 @@ impl DeadLetterPublisher {
             sent: FxHashMap::default(),
             in_flight_bytes: 0,
             freshness: Freshness::Open,
-            again: VecDeque::new(),
         }
     }
 
@@ -95,25 +88,10 @@ impl DeadLetterPublisher {
     pub async fn run(mut self) {
         let (mut letters, mut events) = (Vec::new(), Vec::new());
         loop {
-            let retry = self.again.front().map(|(when, _)| *when);
-            tokio::select! {
-                biased;
-                () = wait(&self.inbox, &self.handle, &mut letters, &mut events) => {}
-                () = tokio::time::sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
-            }
-            for mail in letters.drain(..) {
-                match mail {
-                    DeadLetterInput::Due(due) => self.waiting.push_back(due),
-                    DeadLetterInput::Purged(queue) => self.purge(queue),
-                }
-            }
+            wait(&self.inbox, &self.handle, &mut letters, &mut events).await;
+            self.waiting.extend(letters.drain(..));
             for event in events.drain(..) {
                 self.event(event);
-            }
-            let now = Instant::now();
-            while let Some((_, due)) = self.again.pop_front_if(|(when, _)| *when <= now) {
-                // If another node leads the queue by now, that one has the letter, too.
-                self.waiting.extend(Some(due).filter(|due| self.shards.has_queues_of(due.shard)));
             }
             if !self.waiting.is_empty() && self.in_flight_bytes < IN_FLIGHT_BYTES && self.knows_targets() {
                 while !self.waiting.is_empty() && self.in_flight_bytes < IN_FLIGHT_BYTES {
@@ -156,7 +134,8 @@ impl DeadLetterPublisher {
         let turn = self.turns.current();
         let mut sent = Vec::new();
         let mut vhosts: FxHashMap<QueueId, Option<Arc<Vhost>>> = FxHashMap::default();
-        let mut bytes = 0;
+        let (shards, mut bytes) = (Arc::clone(&self.shards), 0);
+        let is_exhausted = shards.body_cache().is_exhausted();
         while sent.len() < TURN_LETTERS
             && bytes < IN_FLIGHT_BYTES
             && let Some(due) = self.waiting.pop_front()
@@ -170,21 +149,24 @@ impl DeadLetterPublisher {
             let vhost = vhosts.entry(queue).or_insert_with(|| self.shards.directory().vhost_of(queue)).clone();
             let Some(vhost) = vhost else { continue };
             let Some(record) = vhost.read().find_queue_by_id(queue).cloned() else { continue };
-            let insists =
-                record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce) && !due.letter.is_purged;
+            let is_at_least_once = record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce);
             let name = sent.len() as u64 + 1;
-            self.outlet.name_each_target(insists);
+            self.outlet.name_each_target(is_at_least_once || is_exhausted);
             let is_removed = record.delays.is_none() && record.settings.dead_letter_exchange.is_none();
             let earlier = is_removed.then(|| self.shards.last_dead_lettering(queue)).flatten();
-            let reached = self.publish(&vhost, earlier.as_ref().unwrap_or(&record), &due, name);
-            if reached == Reached::Nobody && insists {
-                self.retry_later(due);
-            } else {
-                let is_moved = reached == Reached::NextRange;
-                let kind = record.delays.is_none().then_some(record.kind);
-                let (keys, targets) = (std::mem::take(&mut self.outlet.keys), self.outlet.take_targets());
-                sent.push(Sent { kind, due, insists, is_moved, keys, targets });
-            }
+            let is_postponed = Cell::new(false);
+            let is_skipped = |target: &QueueRecord| {
+                let is_accepted = due.letter.accepted_by.contains(&target.id);
+                let must_wait = !is_accepted && is_exhausted && !shards.is_durable(target.shard);
+                is_postponed.set(is_postponed.get() || must_wait);
+                is_accepted || must_wait
+            };
+            let reached = self.publish(&vhost, earlier.as_ref().unwrap_or(&record), &due.letter, &is_skipped, name);
+            let is_incomplete = is_postponed.get() || (reached == Reached::Nobody && is_at_least_once);
+            let is_moved = reached == Reached::NextRange;
+            let kind = record.delays.is_none().then_some(record.kind);
+            let (keys, targets) = (std::mem::take(&mut self.outlet.keys), self.outlet.take_targets());
+            sent.push(Sent { kind, due, is_at_least_once, is_incomplete, is_moved, keys, targets });
         }
         self.sent.insert(turn, sent);
         let mut batches = Vec::new();
@@ -197,18 +179,17 @@ impl DeadLetterPublisher {
         }
     }
 
-    fn retry_later(&mut self, mut due: PendingDeadLetter) {
-        if due.letter.message.len() < COPY_BELOW_BYTES {
-            Message::detach_together(vec![&mut due.letter.message], Into::into);
-        }
-        self.again.push_back((Instant::now() + RETRY_INTERVAL, due));
-    }
-
-    /// Stages a letter for its targets.
-    fn publish(&mut self, vhost: &Vhost, record: &QueueRecord, due: &PendingDeadLetter, name: u64) -> Reached {
-        let letter = &due.letter;
+    /// Stages a letter for those of its targets that are not skipped.
+    fn publish(
+        &mut self,
+        vhost: &Vhost,
+        record: &QueueRecord,
+        letter: &Letter,
+        is_skipped: &dyn Fn(&QueueRecord) -> bool,
+        name: u64,
+    ) -> Reached {
         if record.delays.is_some() {
-            return self.release(vhost, record, letter, name);
+            return self.release(vhost, record, letter, is_skipped, name);
         }
         let Some(exchange) = record.settings.dead_letter_exchange.as_deref() else { return Reached::Dropped };
         let key = record.settings.dead_letter_routing_key.as_deref();
@@ -222,14 +203,21 @@ impl DeadLetterPublisher {
         let properties = Properties::from_raw_trusted(&dead.properties);
         let is_barred = |target: &QueueRecord| {
             let is_cycle = letter.reason != Reason::Rejected && death::is_cycle(&dead.properties, &target.name);
-            is_cycle || due.accepted_by.contains(&target.id)
+            is_cycle || is_skipped(target)
         };
         let message = Outgoing { envelope: &envelope, properties, body: letter.message.body_bytes() };
         self.outlet.send(vhost, exchange, &keys, message, &is_barred, name)
     }
 
     /// A message that a delayed exchange held back goes on: to the queue where it waits on, or, when it is due, where the exchange has it go.
-    fn release(&mut self, vhost: &Vhost, record: &QueueRecord, letter: &Letter, name: u64) -> Reached {
+    fn release(
+        &mut self,
+        vhost: &Vhost,
+        record: &QueueRecord,
+        letter: &Letter,
+        is_skipped: &dyn Fn(&QueueRecord) -> bool,
+        name: u64,
+    ) -> Reached {
         let Some(delayed) = DelayedMessage::open(&letter.message) else {
             tracing::error!(exchange = &*record.name, "delayed message is corrupt; dropped the message");
             return Reached::Dropped;
@@ -259,46 +247,32 @@ impl DeadLetterPublisher {
             shown = marked.build();
         }
         let message = Outgoing { envelope, properties: Properties::from_raw_trusted(&shown), body: delayed.body };
-        self.outlet.send(vhost, &record.name, &keys, message, &|_| false, name)
-    }
-
-    /// The letters of a queue that nobody has taken go, and none that is on its way is tried again.
-    fn purge(&mut self, queue: QueueId) {
-        self.waiting.iter_mut().filter(|due| due.letter.queue == queue).for_each(|due| due.letter.is_purged = true);
-        let of_queue = |sent: &&mut Sent| sent.due.letter.queue == queue;
-        self.sent.values_mut().flatten().filter(of_queue).for_each(|sent| sent.insists = false);
-        let mut purged = FxHashMap::<u32, Intervals>::default();
-        self.again.retain(|(_, due)| {
-            let stays = due.letter.queue != queue;
-            if !stays {
-                purged.entry(due.shard).or_default().push(due.letter.sequence);
-            }
-            stays
-        });
-        for (shard, sequences) in purged {
-            self.shards.send_ops(shard, vec![Op::DeadLetterDone { queue, sequences }]);
-        }
+        self.outlet.send(vhost, &record.name, &keys, message, is_skipped, name)
     }
 
     /// All that was published in a turn is where it was to go, or was refused.
     fn arrived(&mut self, turn: u64, refused: &FxHashSet<u64>) {
         let mut done: BTreeMap<(u32, QueueId), Intervals> = BTreeMap::new();
-        for (name, Sent { kind, mut due, insists, is_moved, keys, targets }) in
-            (1..).zip(self.sent.remove(&turn).unwrap_or_default())
-        {
+        let mut failed: BTreeMap<u32, Vec<FailedLetter>> = BTreeMap::new();
+        for (name, sent) in (1..).zip(self.sent.remove(&turn).unwrap_or_default()) {
+            let Sent { kind, due, is_at_least_once, is_incomplete, is_moved, keys, targets } = sent;
+            let Letter { queue, sequence, reason, mut accepted_by, .. } = due.letter;
             let is_refused = refused.contains(&name) || targets.iter().any(|(_, name)| refused.contains(name));
-            let vhost = if keys.is_empty() { None } else { self.shards.directory().vhost_of(due.letter.queue) };
-            self.outlet.look_after_keys(keys, vhost.as_deref(), is_refused);
-            if insists && is_refused {
-                due.accepted_by
-                    .extend(targets.iter().filter(|(_, name)| !refused.contains(name)).map(|(queue, _)| queue));
-                self.retry_later(due);
+            let vhost = if keys.is_empty() { None } else { self.shards.directory().vhost_of(queue) };
+            self.outlet.look_after_keys(keys, vhost.as_deref(), is_refused || is_incomplete);
+            if is_incomplete || (is_at_least_once && is_refused) {
+                let is_final = |name: &u64| !is_at_least_once || !refused.contains(name);
+                accepted_by.extend(targets.iter().filter(|(_, name)| is_final(name)).map(|(target, _)| target));
+                failed.entry(due.shard).or_default().push(FailedLetter { queue, sequence, accepted_by });
             } else if !is_moved {
                 if let Some(kind) = kind {
-                    self.counts.count(kind, insists, due.letter.reason);
+                    self.counts.count(kind, is_at_least_once, reason);
                 }
-                done.entry((due.shard, due.letter.queue)).or_default().push(due.letter.sequence);
+                done.entry((due.shard, queue)).or_default().push(sequence);
             }
+        }
+        for (shard, letters) in failed {
+            self.shards.shard(shard).send(ShardInput::FailedLetters(letters));
         }
         for ((shard, queue), sequences) in done {
             self.shards.send_ops(shard, vec![Op::DeadLetterDone { queue, sequences }]);
@@ -308,9 +282,9 @@ impl DeadLetterPublisher {
 
 /// Takes letters and events as soon as there are some of either.
 async fn wait(
-    inbox: &Mailbox<DeadLetterInput>,
+    inbox: &Mailbox<PendingDeadLetter>,
     handle: &ConnectionHandle,
-    letters: &mut Vec<DeadLetterInput>,
+    letters: &mut Vec<PendingDeadLetter>,
     events: &mut Vec<Event>,
 ) {
     poll_fn(|context| {

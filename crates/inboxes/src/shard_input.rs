@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cluster::MemberId;
 use durable::{Files, Guard, Moved};
-use queue::{Batch, ConsumerId, Figures, Look, Op, QueueId, Sequence};
+use queue::{Batch, ConsumerId, FailedLetter, Figures, Look, Op, QueueId, Sequence};
 use runtime::{Mailbox, clock};
 use storage::{Placed, StorageError};
 
@@ -49,6 +49,8 @@ pub enum ShardInput {
     Link { member: MemberId, is_up: bool },
     /// A node has been away for so long that its clients are taken for gone.
     ForwarderLost(MemberId),
+    /// Dead letters that this node's shard has sent, and must send again later.
+    FailedLetters(Vec<FailedLetter>),
     /// The transient queues of a node were deleted from the metadata.
     OwnerGone,
     /// Tell the numbers of the queues that are decided about here: of these, or of all.

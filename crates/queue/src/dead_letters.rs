@@ -1,31 +1,45 @@
 //! Messages that leave a queue for its dead-letter exchange.
 //!
 //! Such a message, a *letter*, stays in the state `Leaving` until its target queues have it. A durable queue logs that state, so
-//! the next leader sends the letter again with the same reason.
+//! the next leader sends the letter again with the same reason. A letter is *waiting*, *in flight*, or *parked* until a retry. Only
+//! a letter in flight keeps its body in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::host::{Context, Pause};
 use crate::slot::State;
-use crate::{Admission, Effect, Intervals, Letter, Machine, Reason, Sequence};
+use crate::{Admission, Effect, Intervals, Letter, Machine, QueueId, Reason, Sequence};
 
-/// The most letters of one queue that are in flight. Messages that expire or overflow beyond this wait, undelivered, for their turn.
+/// The most letters of one queue that are in flight or parked. Messages that expire or overflow beyond this wait, undelivered, for
+/// their turn.
 pub const LETTERS_IN_FLIGHT: usize = 1000;
-/// No further letter is sent while the queues of a shard have this many bytes in flight. The bodies of those letters cannot be evicted.
+/// No further letter is sent while the queues of a shard have this many bytes in flight.
 pub const LETTER_BYTES_IN_FLIGHT: usize = 2 << 20;
-/// A queue with fewer bytes in flight may exceed that limit, so that a queue whose target is missing does not stop the others.
+/// A queue with fewer bytes in flight may exceed that limit. A queue that has to wait therefore expects a result, which wakes it.
 const GUARANTEED_BYTES: usize = 16 * 1024;
-/// How long a queue waits when its host accepts no letters, in milliseconds.
-const REFUSED_PAUSE_MS: u64 = 500;
+/// No further letter of a queue is sent while this many bytes are parked. Each retry may have to read them from disk.
+const MAX_PARKED_BYTES: usize = 8 << 20;
+/// The shortest delay before a retry, in milliseconds.
+const RETRY_DELAY_MS: u64 = 1000;
+/// The delay grows by a millisecond for this many parked bytes, so a missing target costs about one MiB of reads per second.
+const RETRY_BYTES_PER_MS: usize = 1024;
 
+/// Each slot in the state `Leaving` is in `waiting`, `in_flight` or `parked`. These can also list settled messages.
 #[derive(Debug, Default)]
 pub(crate) struct Letters {
-    /// Letters that have not been sent. Only rejected messages make it longer than [`LETTERS_IN_FLIGHT`].
-    waiting: VecDeque<Waiting>,
-    /// The length of each letter that has been sent and not confirmed, by sequence number.
-    in_flight: BTreeMap<u64, usize>,
+    /// In the order in which they are to be sent.
+    waiting: VecDeque<Unsent>,
+    /// The letters that were sent and have no result, with their lengths, by sequence number.
+    in_flight: BTreeMap<u64, (Unsent, usize)>,
     /// The sum of those lengths.
     in_flight_bytes: usize,
+    /// In the order of their failure.
+    parked: Vec<Unsent>,
+    parked_bytes: usize,
+    /// When the first of them was parked, in milliseconds since the Unix epoch.
+    parked_at_ms: u64,
+    /// The target queues that have accepted a letter which others have rejected, while it is parked or waiting.
+    accepted_by: BTreeMap<u64, Vec<QueueId>>,
     /// The body bytes of the slots in the state `Leaving`.
     pub(crate) body_bytes: u64,
     /// No letter is sent before this time in milliseconds since the Unix epoch.
@@ -33,25 +47,37 @@ pub(crate) struct Letters {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct Unsent {
     sequence: Sequence,
     reason: Reason,
+    /// The queue was purged, so the letter is dropped instead of parked.
     is_purged: bool,
 }
 
 impl Letters {
     fn len(&self) -> usize {
-        self.waiting.len() + self.in_flight.len()
+        self.waiting.len() + self.in_flight.len() + self.parked.len()
     }
 
-    /// When sending resumes, if no confirmation will wake the queue.
+    fn has_room(&self) -> bool {
+        self.in_flight.len() + self.parked.len() < LETTERS_IN_FLIGHT && self.parked_bytes < MAX_PARKED_BYTES
+    }
+
+    fn retry_at(&self) -> Option<u64> {
+        let delay_ms = RETRY_DELAY_MS + (self.parked_bytes.min(MAX_PARKED_BYTES) / RETRY_BYTES_PER_MS) as u64;
+        (!self.parked.is_empty()).then(|| self.parked_at_ms + delay_ms)
+    }
+
+    /// When sending resumes, unless a result wakes the queue earlier.
     pub(crate) fn resume_at(&self) -> Option<u64> {
-        (self.in_flight.is_empty() && !self.waiting.is_empty()).then_some(self.paused_until_ms)
+        let is_paused = self.in_flight.is_empty() && !self.waiting.is_empty() && self.has_room();
+        is_paused.then_some(self.paused_until_ms).into_iter().chain(self.retry_at()).min()
     }
 
-    /// The waiting letters and those in flight. Some of them may have been settled.
+    /// All letters. Some of them may have been settled.
     pub(crate) fn sequences(&self) -> impl Iterator<Item = Sequence> + '_ {
-        self.waiting.iter().map(|waiting| waiting.sequence).chain(self.in_flight.keys().copied().map(Sequence))
+        let in_flight = self.in_flight.values().map(|(letter, _)| letter);
+        self.waiting.iter().chain(in_flight).chain(&self.parked).map(|letter| letter.sequence)
     }
 
     /// The next waiting letters.
@@ -59,15 +85,23 @@ impl Letters {
         self.waiting.iter().take(count).map(|waiting| waiting.sequence.0).collect()
     }
 
-    fn next_to_send(&self, now: u64, bytes_of_shard: usize) -> Option<Waiting> {
-        let has_room = self.in_flight.len() < LETTERS_IN_FLIGHT
-            && (bytes_of_shard < LETTER_BYTES_IN_FLIGHT || self.in_flight_bytes < GUARANTEED_BYTES);
-        self.waiting.front().copied().filter(|_| has_room && now >= self.paused_until_ms)
+    fn next_to_send(&self, now: u64, bytes_of_shard: usize) -> Option<Unsent> {
+        let is_within_limit = bytes_of_shard < LETTER_BYTES_IN_FLIGHT || self.in_flight_bytes < GUARANTEED_BYTES;
+        self.waiting.front().copied().filter(|_| self.has_room() && is_within_limit && now >= self.paused_until_ms)
+    }
+
+    fn take_in_flight(&mut self, sequence: Sequence) -> Option<(Unsent, usize)> {
+        self.in_flight.remove(&sequence.0).inspect(|(_, length)| self.in_flight_bytes -= length)
+    }
+
+    fn take_parked(&mut self) -> Vec<Unsent> {
+        self.parked_bytes = 0;
+        std::mem::take(&mut self.parked)
     }
 }
 
 impl Machine {
-    /// The number of letters that are in flight or wait for that.
+    /// The number of letters.
     pub(crate) fn letters(&self) -> u64 {
         self.upkeep.as_ref().map_or(0, |upkeep| upkeep.letters.len() as u64)
     }
@@ -80,13 +114,15 @@ impl Machine {
     /// Stops counting the letters in flight, because the queue is deleted. Returns their length.
     pub(crate) fn take_letter_bytes(&mut self) -> usize {
         let Some(upkeep) = &mut self.upkeep else { return 0 };
-        upkeep.letters.in_flight.values_mut().for_each(|length| *length = 0);
+        upkeep.letters.in_flight.values_mut().for_each(|(_, length)| *length = 0);
         std::mem::take(&mut upkeep.letters.in_flight_bytes)
     }
 
-    /// Whether there is room to expire or drop another message.
+    /// Whether another message may expire or be dropped now. While letters are parked, no room can be expected soon, and the
+    /// messages behind the expired ones must remain deliverable.
     pub(crate) fn may_dispose(&self) -> bool {
-        !self.settings.dead_letters() || self.letters() < LETTERS_IN_FLIGHT as u64
+        let has_room = |letters: &Letters| letters.len() < LETTERS_IN_FLIGHT || !letters.parked.is_empty();
+        !self.settings.dead_letters() || self.upkeep.as_ref().is_none_or(|upkeep| has_room(&upkeep.letters))
     }
 
     /// Dead-letters an unlinked message, or discards it if the queue has no dead-letter exchange.
@@ -107,10 +143,10 @@ impl Machine {
         self.release_key(sequence);
         let letters = &mut self.need_upkeep().letters;
         letters.body_bytes += body_bytes;
-        letters.waiting.push_back(Waiting { sequence, reason, is_purged: false });
+        letters.waiting.push_back(Unsent { sequence, reason, is_purged: false });
     }
 
-    /// Sends waiting letters while there is room, and reports the messages that were dropped at their delivery limit.
+    /// Sends letters while there is room, and reports the messages that were dropped at their delivery limit.
     pub(crate) fn post<A: Admission>(
         &mut self,
         cx: &mut Context<'_, A>,
@@ -120,56 +156,72 @@ impl Machine {
         if upkeep.given_up > 0 {
             effects.push(Effect::GivenUp { queue: self.id, messages: std::mem::take(&mut upkeep.given_up) });
         }
-        while let Some(Waiting { sequence, reason, is_purged }) =
-            self.need_upkeep().letters.next_to_send(cx.now, *cx.letter_bytes)
-        {
-            if self.settings.durable && !cx.host.accepts_stored_letters() {
-                self.need_upkeep().letters.paused_until_ms = cx.now + REFUSED_PAUSE_MS;
-                break;
+        let letters = &mut upkeep.letters;
+        if letters.retry_at().is_some_and(|at| at <= cx.now) {
+            letters.take_parked().into_iter().rev().for_each(|letter| letters.waiting.push_front(letter));
+        }
+        while let Some(next) = self.need_upkeep().letters.next_to_send(cx.now, *cx.letter_bytes) {
+            let Unsent { sequence, reason, .. } = next;
+            let is_leaving = self.slots.get(sequence.0).is_some_and(|slot| slot.state == State::Leaving);
+            let cached = self.cached(sequence).filter(|_| is_leaving);
+            if is_leaving && cached.is_none() {
+                self.load(sequence, cx)?;
+                continue;
             }
-            if self.slots.get(sequence.0).is_some_and(|slot| slot.state == State::Leaving) {
-                let Some(message) = self.cached(sequence) else {
-                    self.load(sequence, cx)?;
-                    continue;
-                };
-                let message = self.annotated(sequence, message).unwrap_or_else(|| message.clone());
-                let letters = &mut self.need_upkeep().letters;
-                letters.in_flight.insert(sequence.0, message.len());
+            let message = cached.map(|message| self.annotated(sequence, message).unwrap_or_else(|| message.clone()));
+            let (queue, letters) = (self.id, &mut self.need_upkeep().letters);
+            let accepted_by = letters.accepted_by.remove(&sequence.0).unwrap_or_default();
+            if let Some(message) = message {
+                letters.in_flight.insert(sequence.0, (next, message.len()));
                 letters.in_flight_bytes += message.len();
                 *cx.letter_bytes += message.len();
-                effects.push(Effect::DeadLetter(Box::new(Letter {
-                    queue: self.id,
-                    sequence,
-                    reason,
-                    is_purged,
-                    message,
-                })));
+                effects.push(Effect::DeadLetter(Box::new(Letter { queue, sequence, reason, accepted_by, message })));
             }
-            let waiting = &mut self.need_upkeep().letters.waiting;
-            waiting.pop_front();
-            if waiting.is_empty() {
-                waiting.shrink_to(LETTERS_IN_FLIGHT);
+            letters.waiting.pop_front();
+            if letters.waiting.is_empty() {
+                letters.waiting.shrink_to(LETTERS_IN_FLIGHT);
             }
         }
         Ok(())
     }
 
-    /// Marks the waiting letters as purged, so that they are not retried. Returns whether others are in flight.
-    pub(crate) fn purge_letters(&mut self) -> bool {
-        let Some(upkeep) = &mut self.upkeep else { return false };
-        upkeep.letters.waiting.iter_mut().for_each(|waiting| waiting.is_purged = true);
-        !upkeep.letters.in_flight.is_empty()
+    /// Parks a letter in flight that not all of its targets have accepted.
+    pub(crate) fn park_letter(&mut self, sequence: Sequence, accepted_by: Vec<QueueId>, now: u64) {
+        let Some(letters) = self.upkeep.as_mut().map(|upkeep| &mut upkeep.letters) else { return };
+        let Some((letter, length)) = letters.take_in_flight(sequence) else { return };
+        if letter.is_purged {
+            return self.remove_letter(sequence);
+        }
+        if letters.parked.is_empty() {
+            letters.parked_at_ms = now;
+        }
+        letters.parked.push(letter);
+        letters.parked_bytes += length;
+        if !accepted_by.is_empty() {
+            letters.accepted_by.insert(sequence.0, accepted_by);
+        }
+    }
+
+    /// Drops the parked letters. The others get one attempt.
+    pub(crate) fn purge_letters(&mut self) {
+        let Some(letters) = self.upkeep.as_mut().map(|upkeep| &mut upkeep.letters) else { return };
+        let in_flight = letters.in_flight.values_mut().map(|(letter, _)| letter);
+        letters.waiting.iter_mut().chain(in_flight).for_each(|letter| letter.is_purged = true);
+        letters.take_parked().into_iter().for_each(|letter| self.remove_letter(letter.sequence));
     }
 
     /// Removes letters that their target queues have confirmed.
     pub(crate) fn posted(&mut self, sequences: &Intervals) {
-        for sequence in sequences.iter() {
-            if let Some(Letters { in_flight, in_flight_bytes, .. }) = self.upkeep.as_mut().map(|it| &mut it.letters) {
-                *in_flight_bytes -= in_flight.remove(&sequence.0).unwrap_or(0);
-            }
-            if self.take_letter(sequence) {
-                self.log_removal(sequence);
-            }
+        sequences.iter().for_each(|sequence| self.remove_letter(sequence));
+    }
+
+    fn remove_letter(&mut self, sequence: Sequence) {
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.letters.take_in_flight(sequence);
+            upkeep.letters.accepted_by.remove(&sequence.0);
+        }
+        if self.take_letter(sequence) {
+            self.log_removal(sequence);
         }
     }
 

@@ -61,11 +61,6 @@ pub trait Admission {
         None
     }
 
-    /// Whether durable queues may send dead letters. That can move messages from the disk into the memory of a non-durable queue.
-    fn accepts_stored_letters(&self) -> bool {
-        true
-    }
-
     /// Whether [`Admission::spill`] is worth calling.
     fn can_spill(&self) -> bool {
         true

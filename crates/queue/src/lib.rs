@@ -66,7 +66,8 @@ pub use look::{Lifetimes, Look, Outline, Seen, Sight, Standing};
 pub use machine::{Journal, Machine};
 pub use message::{Message, MessageRef, Stamp};
 pub use op::{
-    Batch, ConsumerId, Counts, Delivery, Effect, Enqueue, GetReply, Letter, Op, Outcome, Reason, Reply, Targets, Token,
+    Batch, ConsumerId, Counts, Delivery, Effect, Enqueue, FailedLetter, GetReply, Letter, Op, Outcome, Reason, Reply,
+    Targets, Token,
 };
 pub use purge::Garbage;
 pub use reservation::Reserved;

@@ -97,10 +97,21 @@ pub struct Letter {
     pub sequence: Sequence,
     /// Why.
     pub reason: Reason,
-    /// The queue was purged: nobody tries again if nobody takes it.
-    pub is_purged: bool,
+    /// The queues that accepted it in earlier attempts.
+    pub accepted_by: Vec<QueueId>,
     /// The message.
     pub message: Message,
+}
+
+/// A letter that its queue is to send again later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailedLetter {
+    /// The queue it leaves.
+    pub queue: QueueId,
+    /// Its place there.
+    pub sequence: Sequence,
+    /// The queues that have accepted it so far.
+    pub accepted_by: Vec<QueueId>,
 }
 
 /// One thing asked of a shard.
@@ -380,11 +391,6 @@ pub enum Effect {
     },
     /// Publish a message to its queue's dead-letter exchange, and say so with [`Op::DeadLetterDone`].
     DeadLetter(Box<Letter>),
-    /// The dead letters of a queue that are on their way were purged: those that nobody takes go.
-    PurgeLetters {
-        /// The queue.
-        queue: QueueId,
-    },
     /// Messages failed too often and are gone, because the queue has no dead-letter exchange.
     GivenUp {
         /// The queue.

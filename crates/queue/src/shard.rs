@@ -10,7 +10,8 @@ use self::service::OP_ALLOWANCE;
 use crate::early::Aliases;
 use crate::host::{Context, Slice};
 use crate::{
-    Admission, Batch, Effect, Enqueue, FailoverTimeouts, Garbage, Machine, Op, QueueId, Release, Reply, Stamp, Token,
+    Admission, Batch, Effect, Enqueue, FailedLetter, FailoverTimeouts, Garbage, Machine, Op, QueueId, Release, Reply,
+    Stamp, Token,
 };
 
 mod logged;
@@ -199,6 +200,18 @@ impl Shard {
         effects.push(Effect::BatchDone { connection, number });
     }
 
+    /// Takes back letters in flight for a later retry.
+    pub fn park_letters(&mut self, letters: Vec<FailedLetter>) {
+        for FailedLetter { queue, sequence, accepted_by } in letters {
+            let Some(Entry { machine, .. }) = self.queues.get_mut(&queue) else { continue };
+            let before = machine.letter_bytes();
+            machine.park_letter(sequence, accepted_by, self.work.now);
+            self.work.letter_bytes -= before - machine.letter_bytes();
+            // That also logs the removal of a purged letter.
+            self.mark(queue);
+        }
+    }
+
     /// Ends all consumers of these connections and requeues their messages. It visits every queue, so it is only for connections
     /// that could not list what they held.
     pub fn forget_connections(&mut self, connections: &BTreeSet<u64>, effects: &mut Vec<Effect>) {
@@ -320,9 +333,7 @@ impl Shard {
                 let _ = machine.prepare_states(&mut cx);
                 let messages = machine.counts().ready + machine.delayed();
                 let (indexed, remains) = (machine.slots.len(), machine.purge());
-                if machine.purge_letters() {
-                    effects.push(Effect::PurgeLetters { queue });
-                }
+                machine.purge_letters();
                 answer(token, Reply::Purged(messages), effects);
                 self.work.free(indexed, remains);
                 self.mark(queue);

@@ -4,9 +4,9 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use warrenmq_queue::{
-    Admission, Chunk, ChunkKind, CommittedMessage, ConsumerId, ConsumerSpec, Effect, Figures, Holding, Intervals,
-    LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Place, Priorities, QueueId,
-    QueueLimits, Retry, RetryOf, Sequence, Settings, Shard, Stamp, Token,
+    Admission, Chunk, ChunkKind, CommittedMessage, ConsumerId, ConsumerSpec, Effect, FailedLetter, Figures, Holding,
+    Intervals, LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Place, Priorities,
+    QueueId, QueueLimits, Retry, RetryOf, Sequence, Settings, Shard, Stamp, Token,
 };
 
 const QUEUE: QueueId = QueueId(1);
@@ -22,6 +22,8 @@ struct Host {
     lost: Option<u64>,
     /// This message has the highest priority and a TTL of one millisecond.
     expiring: Option<u64>,
+    /// This message was enqueued too late to expire.
+    fresh: Option<u64>,
     /// Unchecked reads return the wrong bytes.
     has_moved: bool,
     reads: u64,
@@ -36,10 +38,15 @@ impl Host {
         let mut body = number.to_le_bytes().to_vec();
         body.resize(self.body_bytes.max(8), 0);
         let priority = self.has_priorities.then_some((number * 7 % 10) as u8);
+        let enqueued_at_ms = if self.fresh == Some(number) { u32::MAX.into() } else { 0 };
         let expiring = Stamp { enqueued_at_ms: 1, ttl_ms: 1, priority: Some(9) };
         LoadedMessage {
             message: Message::from_parts(b"\0\0", b"\0\0", &body),
-            stamp: if self.expiring == Some(number) { expiring } else { Stamp { priority, ..Stamp::default() } },
+            stamp: if self.expiring == Some(number) {
+                expiring
+            } else {
+                Stamp { priority, enqueued_at_ms, ..Stamp::default() }
+            },
             offset: number as u32,
         }
     }
@@ -420,4 +427,41 @@ fn queues_whose_letters_are_not_confirmed_share_one_limit_and_do_not_stop_the_ot
     }
     let effects = leader.execute(Op::DeadLetterDone { queue: last, sequences: Intervals::one(Sequence(0)) });
     assert!(effects.len() + send(&mut leader).len() > 150, "deleted queues no longer count");
+}
+
+#[test]
+fn parked_letters_hold_no_memory_do_not_stop_deliveries_and_are_retried() {
+    const EXPIRED: u64 = 3000;
+    let limits = QueueLimits { message_ttl_ms: Some(100), dead_letters: true, ..QueueLimits::default() };
+    let mut leader =
+        Leader::new(limits, Host { body_bytes: 4000, fresh: Some(EXPIRED), ..Host::default() }, EXPIRED, 100);
+    let LoadedMessage { message, stamp, .. } = leader.host.message(EXPIRED);
+    let (targets, chunk) = (&[QUEUE], Chunk { count: 1, bytes: 4004, body_bytes: 4000, file: 2, ..Chunk::default() });
+    let committed =
+        CommittedMessage { targets, message, stamp, chunk, may_cache: true, may_deliver: true, origin: (0, 0, 0) };
+    leader.shard.enqueue_logged(committed, &mut leader.host, &mut Vec::new());
+    leader.consume(QUEUE, 0);
+    leader.now = 200;
+    // Fails every letter. Returns the letters and the deliveries.
+    let fail_all = |leader: &mut Leader| {
+        let (mut letters, mut delivered) = (Vec::new(), Vec::new());
+        for _ in 0..200 {
+            for effect in leader.turn() {
+                delivered.extend(delivered_number(&effect));
+                let Effect::DeadLetter(letter) = effect else { continue };
+                letters.push((letter.sequence.0, letter.accepted_by));
+                let failed = FailedLetter { queue: QUEUE, sequence: letter.sequence, accepted_by: vec![OTHER] };
+                leader.shard.park_letters(vec![failed]);
+            }
+        }
+        (letters, delivered)
+    };
+    assert_eq!(fail_all(&mut leader).1, [EXPIRED]);
+    leader.bytes_per_message();
+    assert!(leader.figures().memory_bytes < 200 * EXPIRED);
+
+    leader.now = leader.shard.next_timer().expect("a retry is scheduled");
+    assert!(fail_all(&mut leader).0.into_iter().eq((0..1000).map(|number| (number, vec![OTHER]))));
+    leader.execute(Op::Purge { queue: QUEUE, token: None });
+    assert_eq!((fail_all(&mut leader).0.len(), leader.figures().dead_letters), (2000, 0));
 }

@@ -156,7 +156,6 @@ fn show(effects: &[Effect]) -> Vec<String> {
             Effect::Rejected { publish, .. } => format!("rejected {publish}"),
             Effect::DeadLetter(letter) => format!("{:?}>{}", letter.reason, body(&letter.message, false)),
             Effect::GivenUp { messages, .. } => format!("gave up {messages}"),
-            Effect::PurgeLetters { .. } => "letters are purged".to_owned(),
             Effect::BatchDone { .. } => "done".to_owned(),
         })
         .collect()

@@ -1,6 +1,6 @@
-//! What shards tell the publisher of dead letters.
+//! What shards send to the publisher of dead letters.
 
-use queue::{Letter, QueueId};
+use queue::Letter;
 
 /// A letter, and the shard that its queue is on.
 #[derive(Debug)]
@@ -9,15 +9,4 @@ pub struct PendingDeadLetter {
     pub shard: u32,
     /// The letter.
     pub letter: Letter,
-    /// Queues that accepted it in earlier attempts.
-    pub accepted_by: Vec<QueueId>,
-}
-
-/// What the task is told.
-#[derive(Debug)]
-pub enum DeadLetterInput {
-    /// A message leaves a queue.
-    Due(PendingDeadLetter),
-    /// A queue was purged: of its letters none is tried again.
-    Purged(QueueId),
 }

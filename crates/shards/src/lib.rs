@@ -58,7 +58,7 @@ pub use capture::PinnedFiles;
 pub use inline::start_replica;
 pub use integrity::{Corruption, Integrity, IntegrityCounts, IntegritySettings, start_integrity_tasks};
 pub use keeper::LogKeeper;
-pub use letters::{DeadLetterInput, PendingDeadLetter};
+pub use letters::PendingDeadLetter;
 pub use local_shard::run_local_shard;
 pub use places::Place;
 pub use remote_transient_queues::RemoteTransientQueues;

@@ -163,6 +163,7 @@ impl LocalShard {
                     self.dispatch(shards);
                     self.peers.unregister(connection);
                 }
+                ShardInput::FailedLetters(letters) => self.shard.park_letters(letters),
                 ShardInput::Limit(consumer, share) => self.peers.limit(consumer, share),
                 ShardInput::Written(_)
                 | ShardInput::Failed(_)

@@ -168,7 +168,6 @@ impl Replica {
 
     pub(crate) fn turn(&mut self, inputs: &mut Vec<ShardInput>) {
         let mut flushed = Vec::new();
-        self.peers.is_cache_exhausted = self.shards.body_cache().is_exhausted();
         self.refresh_settings();
         for input in inputs.drain(..) {
             self.take(input, &mut flushed);
@@ -272,7 +271,9 @@ impl Replica {
                 self.send_pieces();
                 self.lead_if_ready();
             }
-            ShardInput::OwnerGone => {}
+            // A former leader has no letters in flight, and ignores them.
+            ShardInput::FailedLetters(letters) if self.leading.is_some() => self.shard.park_letters(letters),
+            ShardInput::FailedLetters(_) | ShardInput::OwnerGone => {}
         }
     }
 

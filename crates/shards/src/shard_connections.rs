@@ -29,8 +29,6 @@ pub(crate) struct ShardConnections {
     is_shared: bool,
     /// The thread that runs this turn also writes the resulting output to the sockets.
     pub(crate) is_inline: bool,
-    /// See [`BodyCache::is_exhausted`](crate::BodyCache::is_exhausted).
-    pub(crate) is_cache_exhausted: bool,
 }
 
 struct Peer {
@@ -119,10 +117,6 @@ impl Admission for ShardConnections {
         self.disk.read_unchecked(place, length)
     }
 
-    fn accepts_stored_letters(&self) -> bool {
-        !self.is_cache_exhausted
-    }
-
     fn can_spill(&self) -> bool {
         self.disk.can_spill()
     }
@@ -145,7 +139,6 @@ impl ShardConnections {
             forwarders: ForwardedClients::default(),
             is_shared: false,
             is_inline: false,
-            is_cache_exhausted: false,
         }
     }
 
@@ -286,7 +279,6 @@ impl ShardConnections {
                     self.send(connection, Event::Rejected { shard, number, publish });
                 }
                 Effect::DeadLetter(letter) => shards.emit_dead_letter(shard, *letter),
-                Effect::PurgeLetters { queue } => shards.purge_letters(queue),
                 Effect::Reply { connection, token, reply } => self.send(connection, Event::Reply { token, reply }),
                 Effect::CancelConsumer { consumer } => {
                     if let Some(peer) = self.connections.get_mut(&consumer.connection) {

@@ -17,7 +17,7 @@ use topology::QueueRecord;
 use crate::body_cache::BodyCache;
 use crate::inline::SharedReplica;
 use crate::integrity::{Integrity, IntegritySettings};
-use crate::letters::{DeadLetterInput, PendingDeadLetter};
+use crate::letters::PendingDeadLetter;
 use crate::local_shard::LocalShard;
 use crate::queue_settings::ChangedSettings;
 
@@ -51,7 +51,7 @@ pub struct Shards {
     /// The shards of queues in memory.
     local_shards: Vec<Mutex<LocalShard>>,
     /// Bounded by what each queue may have on its way.
-    letters: Arc<Mailbox<DeadLetterInput>>,
+    letters: Arc<Mailbox<PendingDeadLetter>>,
     stream_users: StreamUsers,
     /// Durable queues that were declared or changed in the metadata's past; `None` once the node has reached the present.
     pub(crate) withheld: Mutex<Option<FxHashSet<QueueId>>>,
@@ -201,18 +201,13 @@ impl Shards {
     }
 
     /// The line of dead letters.
-    pub fn letters(&self) -> Arc<Mailbox<DeadLetterInput>> {
+    pub fn letters(&self) -> Arc<Mailbox<PendingDeadLetter>> {
         Arc::clone(&self.letters)
     }
 
     /// A message leaves a queue of this shard as a dead letter.
     pub(crate) fn emit_dead_letter(&self, shard: u32, letter: Letter) {
-        self.letters.send(DeadLetterInput::Due(PendingDeadLetter { shard, letter, accepted_by: Vec::new() }));
-    }
-
-    /// A queue was purged: of its letters those go that nobody takes.
-    pub(crate) fn purge_letters(&self, queue: QueueId) {
-        self.letters.send(DeadLetterInput::Purged(queue));
+        self.letters.send(PendingDeadLetter { shard, letter });
     }
 
     /// Messages of a queue failed too often and are gone: an operator who looks for them shall find out why.

@@ -248,21 +248,26 @@ fn the_default_budget_follows_the_watermark() {
 }
 
 #[test]
-fn a_durable_queue_sends_no_dead_letters_while_they_could_neither_stay_in_memory_nor_be_spilled() {
-    let node = Node::start();
-    let arguments = table([("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text("letters"))]);
-    let mut c = backlog(&node, true, arguments, plain);
-    c.call(queue_declare("letters"));
-    c.call(consume("q", "worker"));
-    receives(&mut c, 0..MESSAGES, false);
-    node.ctl_ok(&["set_disk_free_limit", "1PB"]);
-    node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
-    c.send(nack(MESSAGES, false).with(|m| m.multiple = true));
-    eventually("the messages are rejected", || figure(&node, "messages_unacknowledged") == 0);
-    assert_eq!((figure(&node, "messages"), c.ready("letters")), (MESSAGES, 0));
-    node.ctl_ok(&["set_disk_free_limit", "1MB"]);
-    c.call(consume("letters", "reader").with(|m| m.no_ack = true));
-    receives(&mut c, 0..MESSAGES, false);
+fn only_non_durable_queues_get_no_dead_letters_while_they_could_neither_keep_nor_spill_them() {
+    for durable in [true, false] {
+        let node = Node::start();
+        let mut c = backlog(&node, durable, table([("x-dead-letter-exchange", text("amq.fanout"))]), plain);
+        for (queue, durable) in [("transient", false), ("durable", true)] {
+            c.call(queue_declare(queue).with(|m| m.durable = durable));
+            c.call(queue_bind(queue, "amq.fanout", ""));
+        }
+        c.call(consume("q", "worker"));
+        receives(&mut c, 0..MESSAGES, false);
+        node.ctl_ok(&["set_disk_free_limit", "1PB"]);
+        node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
+        c.send(nack(5, false).with(|m| m.multiple = true));
+        c.has_ready("durable", 5);
+        assert_eq!((figure(&node, "messages"), c.ready("transient")), (MESSAGES, 0));
+        node.ctl_ok(&["set_disk_free_limit", "1MB"]);
+        c.has_ready("transient", 5);
+        eventually("the letters have left", || figure(&node, "messages") == MESSAGES - 5);
+        assert_eq!(c.ready("durable"), 5);
+    }
 }
 
 #[test]

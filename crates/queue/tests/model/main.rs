@@ -497,7 +497,7 @@ impl Pair {
                 }
                 Effect::GivenUp { queue, messages } => (queue, Seen::GivenUp(messages)),
                 Effect::QueueGone { queue } => (queue, Seen::QueueGone),
-                Effect::PurgeLetters { .. } | Effect::Activity { .. } => continue,
+                Effect::Activity { .. } => continue,
                 Effect::BatchDone { .. } | Effect::Rejected { .. } => unreachable!("looked at by the caller"),
             };
             seen.entry(queue).or_default().push(what);

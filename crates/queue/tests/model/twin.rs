@@ -293,11 +293,7 @@ impl Side {
                 self.letters.insert((number_of(&letter.message), letter.reason));
                 return Some(letter.sequence);
             }
-            Effect::Rejected { .. }
-            | Effect::BatchDone { .. }
-            | Effect::Activity { .. }
-            | Effect::GivenUp { .. }
-            | Effect::PurgeLetters { .. } => {}
+            Effect::Rejected { .. } | Effect::BatchDone { .. } | Effect::Activity { .. } | Effect::GivenUp { .. } => {}
             Effect::CancelConsumer { .. } | Effect::QueueGone { .. } => panic!("the queue is never deleted"),
         }
         None
