@@ -30,7 +30,7 @@ pub(crate) struct Credits {
 }
 
 struct Consumer {
-    limit: Limit,
+    share: Share,
     /// Deliveries since the leader was first told the credit in this session; `None` before that. Wraps around.
     received: Option<u32>,
     /// The count up to which the leader was last allowed to deliver.
@@ -41,13 +41,8 @@ struct Consumer {
 
 impl Credits {
     pub(crate) fn add(&mut self, consumer: ConsumerId, share: &Share) {
-        // Deliveries without acknowledgement use no prefetch.
-        if !(share.no_ack && matches!(share.limit, Limit::Channel(_))) {
-            self.consumers.insert(
-                consumer,
-                Consumer { limit: share.limit.clone(), received: None, granted: 0, is_closed: false },
-            );
-        }
+        self.consumers
+            .insert(consumer, Consumer { share: share.clone(), received: None, granted: 0, is_closed: false });
     }
 
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
@@ -77,16 +72,16 @@ impl Credits {
     /// A client renews the credit of a link itself. A channel resumes its consumers only after one has found it full.
     #[inline]
     pub(crate) fn count(&mut self, consumer: ConsumerId) -> bool {
-        let Some(Consumer { limit, received: Some(received), granted, .. }) = self.consumers.get_mut(&consumer) else {
+        let Some(Consumer { share, received: Some(received), granted, .. }) = self.consumers.get_mut(&consumer) else {
             return false;
         };
         *received = received.wrapping_add(1);
-        received == granted && matches!(limit, Limit::Channel(_))
+        received == granted && matches!(share.limit, Limit::Channel(_))
     }
 
     /// The prefetch that a consumer shares with the others of its channel.
     pub(crate) fn limiter(&self, consumer: ConsumerId) -> Option<&Arc<Limiter>> {
-        match &self.consumers.get(&consumer)?.limit {
+        match &self.consumers.get(&consumer)?.share.limit {
             Limit::Channel(limiter) => Some(limiter),
             Limit::Link(_) => None,
         }
@@ -109,10 +104,14 @@ impl Credits {
     pub(crate) fn limit(&mut self, id: ConsumerId, waiting: usize) -> Option<u32> {
         let consumer = self.consumers.get_mut(&id)?;
         let waiting = u32::try_from(waiting).unwrap_or(u32::MAX);
-        let left = match &consumer.limit {
+        let left = match &consumer.share.limit {
             _ if consumer.is_closed => 0,
             Limit::Link(credit) => credit.left().saturating_sub(waiting),
-            Limit::Channel(limiter) => limiter.room_after(id.local, waiting).min(MAX_CREDIT),
+            Limit::Channel(limiter) => match limiter.room_after(id.local, waiting) {
+                // Deliveries without acknowledgement need a free place, but do not take it.
+                1.. if consumer.share.no_ack => MAX_CREDIT,
+                room => room.min(MAX_CREDIT),
+            },
         };
         consumer.granted = consumer.received.get_or_insert(0).wrapping_add(left);
         Some(consumer.granted)

@@ -593,7 +593,7 @@ impl Forwarder {
         }
     }
 
-    /// Returns whether this is the consumer's first delivery that waits beyond its limit.
+    /// Returns whether the consumer's remaining credit must be withdrawn, because its limit has been reached.
     fn deliver(&mut self, delivery: Delivery, peers: &mut ShardConnections) -> bool {
         let (consumer, connection) = (delivery.consumer, delivery.consumer.connection);
         if let Some(held) = self.held.get_mut(&(consumer, delivery.queue))
@@ -604,10 +604,12 @@ impl Forwarder {
         }
         let unreported = self.unreported.entry(connection).or_default();
         unreported.cost += delivery.message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
-        let is_first = !self.beyond.contains_key(&consumer);
-        if is_first && peers.share(consumer).is_none_or(|share| share.take(consumer.local)) {
+        let (is_first, share) = (!self.beyond.contains_key(&consumer), peers.share(consumer));
+        let is_within_limit = is_first && share.is_none_or(|share| share.take(consumer.local));
+        // A message without acknowledgement has left its queue. If it waited for a place in the prefetch, it could be lost.
+        if is_within_limit || share.is_some_and(|share| share.no_ack && matches!(share.limit, Limit::Channel(_))) {
             unreported.position = peers.deliver_forwarded(delivery);
-            return false;
+            return !is_within_limit;
         }
         self.surplus_bytes = delivery.message.len() + if self.beyond.is_empty() { 0 } else { self.surplus_bytes };
         self.beyond.entry(consumer).or_default().push_back(delivery);

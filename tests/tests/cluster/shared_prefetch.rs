@@ -103,3 +103,28 @@ fn the_surplus_of_a_deleted_queue_takes_no_place_in_the_prefetch() {
     (0..3).for_each(|_| _ = admin.publish("", "kept", "job"));
     (1..=3).for_each(|tag| assert_eq!(worker.send(ack(tag)).delivery().text(), "job"));
 }
+
+#[test]
+fn a_full_channel_neither_drains_nor_loses_the_queue_of_a_consumer_without_acknowledgements() {
+    const EVENTS: u64 = 200;
+    let cluster = Cluster::start();
+    let mut admin = Wire::open(cluster.node(0));
+    for queue in ["jobs", "events"] {
+        admin.call(queue_declare(queue).with(|m| m.durable = true));
+    }
+    let mut worker = Wire::open(cluster.node(1));
+    worker.call(qos(1).with(|m| m.global = true));
+    // This consumer gets its credit while the channel has room.
+    worker.call(consume("events", "events").with(|m| m.no_ack = true));
+    worker.call(consume("jobs", "jobs"));
+    admin.call(confirm::Select::default());
+    admin.publish("", "jobs", "job").all_confirmed(1..=1);
+    worker.delivery();
+    (0..EVENTS).for_each(|_| _ = admin.publish("", "events", vec![0; BODY_BYTES]));
+    admin.all_confirmed(2..=EVENTS + 1);
+    // The messages that were in flight arrive although the channel is full.
+    worker.delivery();
+    assert!(u64::from(admin.ready("events")) > EVENTS / 2);
+    worker.send(ack(1));
+    (1..EVENTS).for_each(|_| assert_eq!(worker.delivery().method.consumer_tag.as_str(), "events"));
+}
