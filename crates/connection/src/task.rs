@@ -237,7 +237,10 @@ impl<P: Protocol> ConnectionTask<P> {
                     Poll::Pending => break,
                 }
             }
+            let wanted_input = self.connection.wants_input();
             self.connection.flush();
+            // A turn that sends nothing to a shard ends at once, so no event follows for the input that waited for it.
+            progress |= !wanted_input && self.connection.wants_input();
             match self.write(context) {
                 Ok(written) => progress |= written,
                 Err(error) => {

@@ -199,3 +199,16 @@ fn a_stream_that_cannot_open_its_file_goes_on_when_it_can() {
     let message = read(&node, "s", 10, [("x-stream-offset", text("first"))]).delivery();
     assert_eq!((offset(&message), message.text()), (0, "first"));
 }
+
+/// Such an acknowledgement is applied in steps, none of which involves a shard.
+#[test]
+fn a_large_cumulative_acknowledgement_does_not_stop_the_connection() {
+    const COUNT: u64 = 60_000;
+    let node = Node::start();
+    Wire::open(&node).call(stream("s", []));
+    fill(&node, "s", 0..COUNT);
+    let mut c = read(&node, "s", u16::MAX, [("x-stream-offset", text("first"))]);
+    (0..COUNT).for_each(|_| _ = c.delivery());
+    c.send(ack(COUNT).with(|m| m.multiple = true));
+    c.call(qos(1));
+}
