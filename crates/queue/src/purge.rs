@@ -1,25 +1,47 @@
-//! Purging a queue in a time that does not depend on the number of purged messages.
+//! Purging a queue. If few messages stay, its time does not depend on the number of purged ones.
 
 use std::mem;
 
 use crate::ready::Ready;
 use crate::slot::State;
 use crate::unindexed::Unindexed;
-use crate::{Intervals, Machine};
+use crate::{Intervals, Machine, Sequence};
+
+/// The most held and leaving messages that a purge moves to new tables. Moving one costs ten times as much as visiting it.
+const MAX_MOVED: u64 = 64 * 1024;
 
 /// Data that no queue uses any more. Freeing it takes time in proportion to its size.
 pub type Garbage = Box<dyn std::fmt::Debug + Send + Sync>;
 
 impl Machine {
-    /// Settles all ready and delayed messages. The others move to new tables, and the old tables are returned.
+    /// Settles all ready and delayed messages. Returns the tables that are no longer used.
     pub fn purge(&mut self) -> Garbage {
         if self.ready.len() + self.delayed() == 0 {
             return Box::new(());
         }
+        let (purged, tables) =
+            if self.unacked + self.letters() <= MAX_MOVED { self.move_remaining() } else { self.remove_in_place() };
+        let ready = mem::replace(&mut self.ready, Ready::new(&self.settings));
+        (self.ready_bytes, self.unindexed) = (0, Unindexed::default());
+        let upkeep = self.upkeep.as_mut().map(|upkeep| (mem::take(&mut upkeep.delayed), mem::take(&mut upkeep.hints)));
+        for &(first, last) in purged.runs() {
+            self.release_keys_within(first, last);
+            if !self.settings.durable {
+                self.returns.forget_within(first, last);
+            }
+            // Messages that were settled before may be listed again, which has no effect.
+            for (first, last) in self.locations.live().within(first, last) {
+                self.journal.removed.push_run(first, last);
+            }
+        }
+        Box::new((tables, ready, upkeep))
+    }
+
+    /// Moves the held and leaving messages to new tables. Returns all other numbers, and the old tables.
+    fn move_remaining(&mut self) -> (Intervals, Garbage) {
         let kept = self.held_and_leaving();
         let (slots, mut bodies) = (mem::take(&mut self.slots), mem::take(&mut self.bodies));
-        let ready = mem::replace(&mut self.ready, Ready::new(&self.settings));
-        (self.cached_bytes, self.ready_bytes, self.unindexed) = (0, 0, Unindexed::default());
+        self.cached_bytes = 0;
         for sequence in kept.iter() {
             self.slots.insert(sequence.0, *slots.get(sequence.0).expect("held and leaving messages have slots"));
             if let Some(body) = bodies.remove(sequence.0) {
@@ -27,22 +49,31 @@ impl Machine {
                 self.bodies.insert(sequence.0, body);
             }
         }
-        let upkeep = self
-            .upkeep
-            .as_mut()
-            .map(|upkeep| (mem::take(&mut upkeep.delayed), mem::take(&mut upkeep.hints), upkeep.keys.keep_only(&kept)));
+        let keys = self.upkeep.as_mut().map(|upkeep| upkeep.keys.keep_only(&kept));
         let starts = [0].into_iter().chain(kept.runs().iter().map(|&(_, last)| last + 1));
         let ends = kept.runs().iter().map(|&(first, _)| first).chain([self.next.0]);
-        for (first, end) in starts.zip(ends).filter(|(first, end)| first < end) {
-            if !self.settings.durable {
-                self.returns.forget_within(first, end - 1);
+        let mut others = Intervals::default();
+        starts.zip(ends).filter(|(first, end)| first < end).for_each(|(first, end)| others.push_run(first, end - 1));
+        (others, Box::new((slots, bodies, keys)))
+    }
+
+    /// Removes the slots and bodies of the ready and delayed messages. Returns these messages.
+    fn remove_in_place(&mut self) -> (Intervals, Garbage) {
+        let mut purged = Intervals::default();
+        self.ready.normal.intervals().for_each(|(first, last)| purged.push_run(first, last));
+        self.slots.retain(|number, slot| {
+            let is_purged = matches!(slot.state, State::Ready | State::Delayed);
+            if is_purged {
+                purged.push(Sequence(number));
             }
-            // Messages that were settled before may be listed again, which has no effect.
-            for (first, last) in self.locations.live().within(first, end - 1) {
-                self.journal.removed.push_run(first, last);
-            }
-        }
-        Box::new((slots, bodies, ready, upkeep))
+            !is_purged
+        });
+        self.bodies.retain(|number, body| {
+            let stays = self.slots.get(number).is_some();
+            self.cached_bytes -= if stays { 0 } else { body.message.body_len() as u64 };
+            stays
+        });
+        (purged.sorted(), Box::new(()))
     }
 
     /// The messages that a purge leaves in the queue, sorted.

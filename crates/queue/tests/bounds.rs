@@ -1,6 +1,7 @@
 //! The memory of a queue and the length of a turn are bounded, whatever the size of a backlog.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use warrenmq_queue::{
@@ -222,18 +223,21 @@ fn a_get_during_the_scan_reads_few_large_chunks_per_turn() {
 }
 
 #[test]
-fn a_large_purge_keeps_held_messages_and_leaves_the_freeing_to_the_task() {
-    let (limits, host) = with_priorities();
-    let mut leader = Leader::new(limits, host, MESSAGES, 500);
-    leader.consume(QUEUE, 10);
-    let (_, held) = leader.finish();
-    leader.execute(Op::Purge { queue: QUEUE, token: None });
-    assert_eq!(leader.shard.take_garbage().len(), 1);
-    let mut removed = Intervals::default();
-    leader.shard.take_journals(|_, journal| removed = journal.removed);
-    assert!(removed.iter().map(|sequence| sequence.0).eq((0..MESSAGES).filter(|number| !held.contains(number))));
-    leader.shard.settle(QUEUE, WORKER, &held.iter().copied().map(Sequence).collect(), Outcome::Requeue);
-    assert_eq!(leader.finish().1, held);
+fn a_large_purge_keeps_few_or_many_held_messages_and_leaves_the_freeing_to_the_task() {
+    for prefetch in [10, 70_000] {
+        let (limits, host) = with_priorities();
+        let mut leader = Leader::new(limits, host, MESSAGES, 500);
+        leader.consume(QUEUE, prefetch);
+        let (_, held) = leader.finish();
+        leader.execute(Op::Purge { queue: QUEUE, token: None });
+        assert_eq!(leader.shard.take_garbage().len(), 1);
+        let mut removed = Intervals::default();
+        leader.shard.take_journals(|_, journal| removed = journal.removed);
+        let kept: BTreeSet<u64> = held.iter().copied().collect();
+        assert!(removed.iter().map(|sequence| sequence.0).eq((0..MESSAGES).filter(|number| !kept.contains(number))));
+        leader.shard.settle(QUEUE, WORKER, &held.iter().copied().map(Sequence).collect(), Outcome::Requeue);
+        assert_eq!(leader.finish().1, held);
+    }
 }
 
 #[test]

@@ -79,6 +79,10 @@ impl<T> BlockDeque<T> {
         self.front = self.rest.pop_front().expect("elements remain").into();
     }
 
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.front.iter_mut().chain(self.rest.iter_mut().flatten())
+    }
+
     /// The elements from an index on.
     pub(super) fn iter_from(&self, index: usize) -> impl Iterator<Item = &T> {
         let in_rest = index.saturating_sub(self.front.len());

@@ -242,6 +242,29 @@ impl<T> SequenceMap<T> {
         paged.take_while(move |&(number, _)| number <= last).chain(ring)
     }
 
+    /// Keeps the entries for which `keep` returns true. Visits them in order.
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(u64, &T) -> bool) {
+        self.pages.retain(|&number, page| {
+            let mut numbers = numbers(number, page.present);
+            page.values.retain(|value| {
+                let number = numbers.next().expect("each value has a bit");
+                let is_kept = keep(number, value);
+                page.present &= !(u64::from(!is_kept) << (number % PAGE_LEN));
+                self.paged -= usize::from(!is_kept);
+                is_kept
+            });
+            if page.present != 0 {
+                page.values.shrink_to_fit();
+            }
+            page.present != 0
+        });
+        for (number, entry) in (self.base..).zip(self.ring.iter_mut()) {
+            self.holes += usize::from(entry.take_if(|value| !keep(number, value)).is_some());
+        }
+        self.drop_leading_holes();
+        self.thin();
+    }
+
     /// Releases the unused capacity of the ring.
     pub(crate) fn shrink(&mut self) {
         self.ring.shrink();
@@ -296,7 +319,11 @@ mod tests {
             for (step, (choice, distance)) in steps.into_iter().enumerate() {
                 let old = next - distance;
                 match choice {
-                    0..3 => {
+                    0 => {
+                        map.retain(|number, _| number % 7 == distance % 7);
+                        tree.retain(|number, _| number % 7 == distance % 7);
+                    }
+                    1..3 => {
                         map.remove_within(old, old + 90);
                         tree.retain(|number, _| !(old..=old + 90).contains(number));
                     }
