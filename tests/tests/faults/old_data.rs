@@ -294,6 +294,22 @@ fn segments_with_shared_bodies_are_read() {
     }
 }
 
+#[test]
+fn the_recorded_end_of_the_log_is_read() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let [intact, zeroed] = ["intact", "zeroed"].map(|name| directory.path().join(name));
+    [&intact, &zeroed].into_iter().for_each(|data| unpack("recorded-end", "alone", data));
+    Wire::open(&Node::start_as(Setup::on(&intact))).has_ready("orders", 5);
+
+    let path = zeroed.join("log/00000000000000000001.log");
+    let mut log = fs::read(&path).expect("a log file");
+    let offset = log.windows(7).position(|bytes| bytes == b"order 3").expect("a message");
+    log[offset..].fill(0);
+    fs::write(path, log).expect("the log is overwritten");
+    let refusal = Node::try_start(Setup::on(&zeroed)).err().expect("confirmed messages are missing");
+    assert!(refusal.reason().contains("is corrupt at offset"), "{}", refusal.reason());
+}
+
 /// The sessions `early` and `late` have the same state. That of the first is in the metadata snapshot, and that of the second in the log.
 #[test]
 fn mqtt_sessions_wills_and_retained_messages_are_restored() {
