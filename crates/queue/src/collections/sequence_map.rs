@@ -11,6 +11,8 @@ use super::block_deque::BlockDeque;
 const SHORT_RING: usize = 256;
 /// A longer ring may have only a few holes, because they would exceed the memory per message that the manual states.
 const LONG_RING: usize = 64 * 1024;
+/// How many numbers a change moves to the pages while a long ring has too many holes. More would concentrate that work in one turn.
+const THINNING_STEP: usize = 8;
 /// The longest ring. It bounds the time that it takes to move the whole ring to the pages.
 const MAX_RING: usize = 2 * 1024 * 1024;
 /// The ring is padded over a gap of at most this many numbers, or an eighth of a long ring. A larger gap starts a new ring.
@@ -282,7 +284,7 @@ impl<T> SequenceMap<T> {
     fn thin(&mut self) {
         if self.ring.len() > LONG_RING {
             if self.holes * 4 > self.ring.len() {
-                let kept = self.ring.len() - PAGE_LEN as usize;
+                let kept = self.ring.len() - THINNING_STEP;
                 self.page_out_while(|map| map.ring.len() > kept);
             }
         } else if self.ring.len() > SHORT_RING && self.holes * 4 > self.ring.len() * 3 {

@@ -18,6 +18,9 @@ impl Replica {
             *is_urgent |= journal.is_urgent();
             journals.push((queue, journal));
         });
+        // The removals of several time slices would be applied in one turn.
+        leading.is_urgent |=
+            self.shard.has_unfinished_work() && !leading.journals.is_empty() && !self.shards.is_log_full();
         let settles = !leading.settling.is_empty();
         let is_delivered = |queue: &QueueId| self.shard.queue(*queue).is_some_and(Machine::has_delivered_proposed);
         if !leading.entry.deferred.iter().all(is_delivered) {
