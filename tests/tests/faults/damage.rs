@@ -355,7 +355,7 @@ fn a_log_whose_tail_is_zeroed_is_refused_after_a_graceful_stop_and_after_a_crash
         let mut c = Wire::open(&node);
         c.call(queue_declare("orders").with(|m| m.durable = true));
         c.call(confirm::Select::default());
-        (1..=20).for_each(|number| _ = c.publish("", "orders", text("orders", number)).all_confirmed(number..=number));
+        (1..=20).for_each(|number| c.publish("", "orders", text("orders", number)).all_confirmed(number..=number));
         let path = node.data_dir().join("log/00000000000000000001.log");
         let lost = text("orders", 10).into_bytes();
         let mut head = vec![0; 1 << 20];
