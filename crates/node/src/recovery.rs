@@ -14,7 +14,7 @@ use metadata::{Change, ClusterOp};
 use replication::{ClusterSettings, StartError, StoredFormation};
 use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
 
-use crate::metadata_task::state::{nodes_in_snapshot, stored_nodes};
+use crate::metadata_task::state::{salvaged_nodes, stored_nodes};
 use crate::start::log_options;
 use crate::{Node, Settings};
 
@@ -90,11 +90,11 @@ pub fn known_peers(settings: &Settings) -> (Option<[u8; 16]>, Vec<String>) {
     let dir = &settings.data_dir;
     let Ok((snapshots, _lock)) = durable::open_snapshots(dir) else { return (None, Vec::new()) };
     let me = storage::Identity::load(&DiskFs, dir).ok().flatten().map(|identity| MemberId::of(identity.node).raw());
-    let others = nodes_in_snapshot(&snapshots).unwrap_or_default().into_iter().filter(|(id, _)| Some(*id) != me);
+    let others = salvaged_nodes(&snapshots, dir).into_iter().filter(|(id, _)| Some(*id) != me);
     let formation = stored_formation(settings, snapshots).ok();
     let contacts = formation.iter().flat_map(StoredFormation::contacts).map(|(_, address)| address);
     let addresses = others.map(|(_, node)| node.address).chain(contacts).map(String::from).collect();
-    (formation.as_ref().map(StoredFormation::cluster_id), addresses)
+    (formation.filter(|it| !it.is_forming()).map(|it| it.cluster_id()), addresses)
 }
 
 /// Fails on a corrupt segment. The store of a cluster member would quarantine it and rely on the other nodes.

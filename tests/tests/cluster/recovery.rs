@@ -79,13 +79,17 @@ fn a_healthy_majority_is_noticed_without_the_secret_and_with_corrupt_data() {
     cluster.is_whole();
     cluster.stop(0);
     let dir = data_dir(&cluster, 0).to_owned();
-    let without_secret = Command::new(binary()).args(["recover", "--yes", "--data-dir"]).arg(&dir).output().unwrap();
-    let said = String::from_utf8(without_secret.stderr).expect("UTF-8");
-    assert_refused((without_secret.status.success(), said), "--cluster-secret-file");
+    let without_configuration = || {
+        let output = Command::new(binary()).args(["recover", "--yes", "--data-dir"]).arg(&dir).output().unwrap();
+        (output.status.success(), String::from_utf8(output.stderr).expect("UTF-8"))
+    };
+    assert_refused(without_configuration(), "--cluster-secret-file");
 
     let log = std::fs::File::options().write(true).open(dir.join("log/00000000000000000001.log")).expect("a log file");
     log.write_all_at(&[0; 64], 4096).expect("the first frame is overwritten");
     assert_refused(recover(&cluster, &dir, &["--yes"]), "other members of the cluster are running");
+    // Only the log has the addresses now.
+    assert_refused(without_configuration(), "--cluster-secret-file");
     cluster.kill(1);
     cluster.kill(2);
     assert!(recover(&cluster, &dir, &["--dry-run"]).0);

@@ -1,6 +1,7 @@
 //! What all nodes of a cluster have alike, in memory and on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -10,7 +11,7 @@ use metadata::{ClusterOp, Directory, Input as Fields, NodeRecord, Op, OwnerNode,
 use queue::QueueId;
 use rustc_hash::FxHashMap;
 use shards::Shards;
-use storage::{Index, Snapshots, StorageError};
+use storage::{Index, Snapshots, StorageError, aside};
 use topology::QueueRecord;
 
 use super::items::Items;
@@ -123,24 +124,41 @@ pub(crate) fn stored_nodes(store: &Store) -> Result<BTreeMap<u64, NodeRecord>, S
     let mut nodes = nodes_in_snapshot(store.snapshots())?;
     let Some(status) = store.log().status(METADATA) else { return Ok(nodes) };
     durable::for_each_entry(store.log(), METADATA, status.compacted.0, status.last, |entry| {
-        let items = Items::new(&entry.payload).ok().filter(|_| entry.tag == cluster::PROPOSED_TAG);
-        for (.., change) in items.into_iter().flatten().flatten() {
-            if let Op::Cluster(op) = change.op
-                && let ClusterOp::AddNode { member, node } = *op
-            {
-                nodes.insert(member, node);
-            }
+        if entry.tag == cluster::PROPOSED_TAG {
+            add_nodes(&entry.payload, &mut nodes);
         }
         Ok::<(), StorageError>(())
     })?;
     Ok(nodes)
 }
 
-/// The nodes in a stopped node's snapshot of the metadata.
-///
-/// # Errors
-/// The snapshot cannot be read.
-pub(crate) fn nodes_in_snapshot(snapshots: &storage::Snapshots) -> Result<BTreeMap<u64, NodeRecord>, StorageError> {
+/// The nodes that the intact parts of a corrupt data directory name. It reads all log files, and changes nothing.
+pub(crate) fn salvaged_nodes(snapshots: &Snapshots, data_dir: &Path) -> BTreeMap<u64, NodeRecord> {
+    let mut nodes = nodes_in_snapshot(snapshots).unwrap_or_default();
+    let files = std::fs::read_dir(data_dir.join("log")).into_iter().flatten().flatten().map(|file| file.path());
+    for path in files.filter(|path| path.extension().is_some_and(|it| it == "log")).collect::<BTreeSet<_>>() {
+        // An unreadable file names no node.
+        let _ = aside::read(&path, &mut |found| {
+            if let (aside::Content::Entry { group: METADATA, payload, .. }, false) = (found.content, found.is_damaged) {
+                add_nodes(&payload, &mut nodes);
+            }
+        });
+    }
+    nodes
+}
+
+/// Adds the nodes that a log entry admits.
+fn add_nodes(payload: &[u8], nodes: &mut BTreeMap<u64, NodeRecord>) {
+    for (.., change) in Items::new(payload).into_iter().flatten().flatten() {
+        if let Op::Cluster(op) = change.op
+            && let ClusterOp::AddNode { member, node } = *op
+        {
+            nodes.insert(member, node);
+        }
+    }
+}
+
+fn nodes_in_snapshot(snapshots: &Snapshots) -> Result<BTreeMap<u64, NodeRecord>, StorageError> {
     Ok(snapshots.load(NAME)?.and_then(|it| Some(decode_header(&it.contents)?.0.nodes)).unwrap_or_default())
 }
 
