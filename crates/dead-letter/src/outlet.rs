@@ -13,6 +13,8 @@ use crate::delayed_message::{self, HeldBack};
 
 /// The name of a target has its place in the route above this bit, and the name of the message below.
 const TARGET_SHIFT: u32 = 16;
+/// Stands for all delayed exchanges among a message's targets. No queue has this ID.
+const DELAYED_EXCHANGES: QueueId = QueueId(0);
 
 /// A message that is to be routed.
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +50,10 @@ pub struct Outlet {
     pub keys: Vec<Kept>,
     /// The queues of the last message and their names, if each queue reports its rejection separately.
     targets: Option<Vec<(QueueId, u64)>>,
+    /// The delayed exchanges have accepted the next message in an earlier attempt.
+    skips_delayed: bool,
+    /// An earlier attempt has added the next message to the recent history exchanges on its route.
+    skips_histories: bool,
 }
 
 impl Outlet {
@@ -58,6 +64,8 @@ impl Outlet {
             routes: RouteSet::near(shards.first_remote_shard()),
             keys: Vec::new(),
             targets: None,
+            skips_delayed: false,
+            skips_histories: false,
             shards: Arc::clone(shards),
         }
     }
@@ -84,6 +92,7 @@ impl Outlet {
         if found.is_empty() && delayed.is_empty() {
             return Reached::Nobody;
         }
+        let delayed = if self.skips_delayed { Vec::new() } else { delayed };
         let targets: Vec<Arc<QueueRecord>> = found.iter().filter(|target| !barred(target)).cloned().collect();
         if targets.is_empty() && delayed.is_empty() {
             tracing::debug!(
@@ -94,6 +103,9 @@ impl Outlet {
         }
         let histories = Route::found(&self.routes, version);
         self.keys = self.routes.take_claims().into_iter().map(Claim::keep).collect();
+        if let Some(named) = self.targets.as_mut().filter(|_| !delayed.is_empty()) {
+            named.push((DELAYED_EXCHANGES, name));
+        }
         for HeldBack { route, record } in delayed {
             self.stage(&route, record, name);
         }
@@ -102,11 +114,13 @@ impl Outlet {
             envelope_bytes: u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes"),
             properties_bytes: u32::try_from(properties.raw().len()).expect("headers are smaller than 4 GiB"),
         };
-        histories.remember(&self.shards, vhost.name(), || Remembered {
-            bytes: self.shards.memory().hold(record.bytes.clone()),
-            envelope_bytes: record.envelope_bytes,
-            properties_bytes: record.properties_bytes,
-        });
+        if !self.skips_histories {
+            histories.remember(&self.shards, vhost.name(), || Remembered {
+                bytes: self.shards.memory().hold(record.bytes.clone()),
+                envelope_bytes: record.envelope_bytes,
+                properties_bytes: record.properties_bytes,
+            });
+        }
         let Some(named) = &mut self.targets else {
             self.stage(&Route::to(&targets), record, name);
             return Reached::Somebody;
@@ -123,7 +137,10 @@ impl Outlet {
     }
 
     /// Sets whether each queue reports its rejection of the next message under a name of its own, so that a retry can skip the others.
-    pub(crate) fn name_each_target(&mut self, is_wanted: bool) {
+    /// `accepted_by` has the targets that accepted it before.
+    pub(crate) fn name_each_target(&mut self, is_wanted: bool, accepted_by: &[QueueId]) {
+        self.skips_histories = !accepted_by.is_empty();
+        self.skips_delayed = accepted_by.contains(&DELAYED_EXCHANGES);
         self.targets = is_wanted.then(Vec::new);
     }
 

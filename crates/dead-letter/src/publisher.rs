@@ -151,7 +151,7 @@ impl DeadLetterPublisher {
             let Some(record) = vhost.read().find_queue_by_id(queue).cloned() else { continue };
             let is_at_least_once = record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce);
             let name = sent.len() as u64 + 1;
-            self.outlet.name_each_target(is_at_least_once || is_exhausted);
+            self.outlet.name_each_target(is_at_least_once || is_exhausted, &due.letter.accepted_by);
             let is_removed = record.delays.is_none() && record.settings.dead_letter_exchange.is_none();
             let earlier = is_removed.then(|| self.shards.last_dead_lettering(queue)).flatten();
             let is_postponed = Cell::new(false);

@@ -17,12 +17,12 @@ pub const LETTERS_IN_FLIGHT: usize = 1000;
 pub const LETTER_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// A queue with fewer bytes in flight may exceed that limit. A queue that has to wait therefore expects a result, which wakes it.
 const GUARANTEED_BYTES: usize = 16 * 1024;
-/// No further letter of a queue is sent while this many bytes are parked. Each retry may have to read them from disk.
-const MAX_PARKED_BYTES: usize = 8 << 20;
 /// The shortest delay before a retry, in milliseconds.
 const RETRY_DELAY_MS: u64 = 1000;
 /// The delay grows by a millisecond for this many parked bytes, so a missing target costs about one MiB of reads per second.
 const RETRY_BYTES_PER_MS: usize = 1024;
+/// The longest delay. RabbitMQ always waits this long.
+const MAX_RETRY_DELAY_MS: u64 = 180_000;
 
 /// Each slot in the state `Leaving` is in `waiting`, `in_flight` or `parked`. These can also list settled messages.
 #[derive(Debug, Default)]
@@ -38,6 +38,8 @@ pub(crate) struct Letters {
     parked_bytes: usize,
     /// When the first of them was parked, in milliseconds since the Unix epoch.
     parked_at_ms: u64,
+    /// A letter has failed, and none has arrived since the last retry began.
+    is_stalled: bool,
     /// The target queues that have accepted a letter which others have rejected, while it is parked or waiting.
     accepted_by: BTreeMap<u64, Vec<QueueId>>,
     /// The body bytes of the slots in the state `Leaving`.
@@ -60,11 +62,11 @@ impl Letters {
     }
 
     fn has_room(&self) -> bool {
-        self.in_flight.len() + self.parked.len() < LETTERS_IN_FLIGHT && self.parked_bytes < MAX_PARKED_BYTES
+        self.in_flight.len() + self.parked.len() < LETTERS_IN_FLIGHT
     }
 
     fn retry_at(&self) -> Option<u64> {
-        let delay_ms = RETRY_DELAY_MS + (self.parked_bytes.min(MAX_PARKED_BYTES) / RETRY_BYTES_PER_MS) as u64;
+        let delay_ms = (RETRY_DELAY_MS + (self.parked_bytes / RETRY_BYTES_PER_MS) as u64).min(MAX_RETRY_DELAY_MS);
         (!self.parked.is_empty()).then(|| self.parked_at_ms + delay_ms)
     }
 
@@ -118,11 +120,17 @@ impl Machine {
         std::mem::take(&mut upkeep.letters.in_flight_bytes)
     }
 
-    /// Whether another message may expire or be dropped now. While letters are parked, no room can be expected soon, and the
-    /// messages behind the expired ones must remain deliverable.
+    /// The number and the body bytes of the letters, if they wait for their target. The queue must then treat them as its backlog.
+    pub(crate) fn stalled_letters(&self) -> (u64, u64) {
+        let letters = self.upkeep.as_ref().map(|upkeep| &upkeep.letters).filter(|letters| letters.is_stalled);
+        letters.map_or((0, 0), |letters| (letters.len() as u64, letters.body_bytes))
+    }
+
+    /// Whether another message may expire or be dropped now. A consumer does not wait for room that stalled letters would have to make.
     pub(crate) fn may_dispose(&self) -> bool {
-        let has_room = |letters: &Letters| letters.len() < LETTERS_IN_FLIGHT || !letters.parked.is_empty();
-        !self.settings.dead_letters() || self.upkeep.as_ref().is_none_or(|upkeep| has_room(&upkeep.letters))
+        !self.settings.dead_letters()
+            || self.letters() < LETTERS_IN_FLIGHT as u64
+            || (self.stalled_letters().0 > 0 && self.consumers.next().is_some())
     }
 
     /// Dead-letters an unlinked message, or discards it if the queue has no dead-letter exchange.
@@ -195,6 +203,7 @@ impl Machine {
         if letters.parked.is_empty() {
             letters.parked_at_ms = now;
         }
+        letters.is_stalled = true;
         letters.parked.push(letter);
         letters.parked_bytes += length;
         if !accepted_by.is_empty() {
@@ -202,17 +211,25 @@ impl Machine {
         }
     }
 
-    /// Drops the parked letters. The others get one attempt.
+    /// Drops the stalled letters. Those in flight, and those of a queue whose target accepts them, get one attempt.
     pub(crate) fn purge_letters(&mut self) {
         let Some(letters) = self.upkeep.as_mut().map(|upkeep| &mut upkeep.letters) else { return };
         let in_flight = letters.in_flight.values_mut().map(|(letter, _)| letter);
         letters.waiting.iter_mut().chain(in_flight).for_each(|letter| letter.is_purged = true);
-        letters.take_parked().into_iter().for_each(|letter| self.remove_letter(letter.sequence));
+        let waiting = if std::mem::take(&mut letters.is_stalled) {
+            std::mem::take(&mut letters.waiting)
+        } else {
+            VecDeque::new()
+        };
+        letters.take_parked().into_iter().chain(waiting).for_each(|letter| self.remove_letter(letter.sequence));
     }
 
     /// Removes letters that their target queues have confirmed.
     pub(crate) fn posted(&mut self, sequences: &Intervals) {
         sequences.iter().for_each(|sequence| self.remove_letter(sequence));
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.letters.is_stalled = !upkeep.letters.parked.is_empty();
+        }
     }
 
     fn remove_letter(&mut self, sequence: Sequence) {

@@ -6,7 +6,7 @@
 use crate::host::{Context, Pause};
 use crate::ready::RETURNED;
 use crate::slot::Slot;
-use crate::{Admission, Chunk, Machine, Message, Overflow, Reason, Sequence, Stamp};
+use crate::{Admission, Chunk, LETTERS_IN_FLIGHT, Machine, Message, Overflow, Reason, Sequence, Stamp};
 
 impl Machine {
     /// When an indexed message expires.
@@ -85,7 +85,13 @@ impl Machine {
         }
         let (ready, due_out) = (self.ready.len(), self.due_out());
         let ready_bytes = if due_out == ready { 0 } else { self.ready_body_bytes() };
-        self.exceeds_limits(ready - due_out + 1, ready_bytes.saturating_add(body_bytes))
+        // Stalled letters beyond their usual number would otherwise grow without a limit.
+        let (letters, letter_bytes) =
+            Some(self.stalled_letters()).filter(|it| it.0 > LETTERS_IN_FLIGHT as u64).unwrap_or_default();
+        self.exceeds_limits(
+            ready - due_out + letters + 1,
+            ready_bytes.saturating_add(letter_bytes).saturating_add(body_bytes),
+        )
     }
 
     fn must_drop_head(&self) -> bool {

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use warrenmq_queue::{
     Admission, Chunk, ChunkKind, CommittedMessage, ConsumerId, ConsumerSpec, Effect, FailedLetter, Figures, Holding,
-    Intervals, LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Place, Priorities,
-    QueueId, QueueLimits, Retry, RetryOf, Sequence, Settings, Shard, Stamp, Token,
+    Intervals, LETTER_BYTES_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, Op, Order, Outcome, Overflow, Place,
+    Priorities, QueueId, QueueLimits, Reply, Retry, RetryOf, Sequence, Settings, Shard, Stamp, Token,
 };
 
 const QUEUE: QueueId = QueueId(1);
@@ -437,8 +437,9 @@ fn queues_whose_letters_are_not_confirmed_share_one_limit_and_do_not_stop_the_ot
 fn parked_letters_hold_no_memory_do_not_stop_deliveries_and_are_retried() {
     const EXPIRED: u64 = 3000;
     let limits = QueueLimits { message_ttl_ms: Some(100), dead_letters: true, ..QueueLimits::default() };
+    let limits = QueueLimits { max_length: Some(EXPIRED + 1), overflow: Overflow::RejectPublish, ..limits };
     let mut leader =
-        Leader::new(limits, Host { body_bytes: 4000, fresh: Some(EXPIRED), ..Host::default() }, EXPIRED, 100);
+        Leader::new(limits, Host { body_bytes: 10_000, fresh: Some(EXPIRED), ..Host::default() }, EXPIRED, 100);
     let LoadedMessage { message, stamp, .. } = leader.host.message(EXPIRED);
     let (targets, chunk) = (&[QUEUE], Chunk { count: 1, bytes: 4004, body_bytes: 4000, file: 2, ..Chunk::default() });
     let committed =
@@ -466,6 +467,18 @@ fn parked_letters_hold_no_memory_do_not_stop_deliveries_and_are_retried() {
 
     leader.now = leader.shard.next_timer().expect("a retry is scheduled");
     assert!(fail_all(&mut leader).0.into_iter().eq((0..1000).map(|number| (number, vec![OTHER]))));
+
+    let delete = Op::Delete { queue: QUEUE, token: Some(Token(1)), if_unused: false, if_empty: true };
+    assert!(matches!(leader.execute(delete)[..], [Effect::Reply { reply: Reply::NotEmpty, .. }]));
+    leader.execute(Op::Detach { queue: QUEUE, consumer: WORKER, requeue: false, token: None });
+    let is_refused = [1, 2, 3].map(|file| {
+        let LoadedMessage { message, stamp, .. } = leader.host.message(EXPIRED);
+        let chunk = Chunk { file: 2 + file, ..chunk };
+        let committed =
+            CommittedMessage { targets, message, stamp, chunk, may_cache: true, may_deliver: false, origin: (0, 0, 0) };
+        leader.shard.enqueue_logged(committed, &mut leader.host, &mut Vec::new()).refused
+    });
+    assert!(is_refused[2], "the letters count towards the length limit");
     leader.execute(Op::Purge { queue: QUEUE, token: None });
-    assert_eq!((fail_all(&mut leader).0.len(), leader.figures().dead_letters), (2000, 0));
+    assert_eq!((fail_all(&mut leader).0.len(), leader.figures().dead_letters), (0, 0));
 }

@@ -5,7 +5,9 @@ use std::fs;
 use amq_protocol::protocol::{BasicProperties, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::bytes::{method_bytes, publish_bytes};
-use warrenmq_tests::methods::{ack, consume, nack, publish, queue_bind, queue_declare, queue_delete, table, text};
+use warrenmq_tests::methods::{
+    ack, consume, exchange_bind, exchange_declare, nack, publish, queue_bind, queue_declare, queue_delete, table, text,
+};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 const SMALL_BUDGET: &str = "body_budget.absolute = 1MB\n";
@@ -251,7 +253,13 @@ fn the_default_budget_follows_the_watermark() {
 fn only_non_durable_queues_get_no_dead_letters_while_they_could_neither_keep_nor_spill_them() {
     for durable in [true, false] {
         let node = Node::start();
-        let mut c = backlog(&node, durable, table([("x-dead-letter-exchange", text("amq.fanout"))]), plain);
+        let delayed = |_| plain(0).with_headers(table([("x-delay", AMQPValue::LongInt(1))]));
+        let mut c = backlog(&node, durable, table([("x-dead-letter-exchange", text("amq.fanout"))]), delayed);
+        let arguments = table([("x-delayed-type", text("fanout"))]);
+        c.call(exchange_declare("later", "x-delayed-message").with(|m| (m.durable, m.arguments) = (true, arguments)));
+        c.call(exchange_bind("later", "amq.fanout", ""));
+        c.call(queue_declare("delayed").with(|m| m.durable = true));
+        c.call(queue_bind("delayed", "later", ""));
         for (queue, durable) in [("transient", false), ("durable", true)] {
             c.call(queue_declare(queue).with(|m| m.durable = durable));
             c.call(queue_bind(queue, "amq.fanout", ""));
@@ -266,6 +274,13 @@ fn only_non_durable_queues_get_no_dead_letters_while_they_could_neither_keep_nor
         node.ctl_ok(&["set_disk_free_limit", "1MB"]);
         c.has_ready("transient", 5);
         eventually("the letters have left", || figure(&node, "messages") == MESSAGES - 5);
+        c.call(queue_declare("last").with(|m| m.durable = true));
+        c.call(queue_bind("last", "later", ""));
+        node.ctl_ok(&["set_vm_memory_high_watermark", "0.6"]);
+        // This message follows all copies through the delayed exchange.
+        c.publish_with(publish("later", ""), delayed(0), "last").all_confirmed(MESSAGES + 1..=MESSAGES + 1);
+        eventually("the last message arrives", || c.ready("last") > 0);
+        c.has_ready("delayed", 6);
         assert_eq!(c.ready("durable"), 5);
     }
 }
