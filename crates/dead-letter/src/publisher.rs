@@ -149,11 +149,11 @@ impl DeadLetterPublisher {
             let vhost = vhosts.entry(queue).or_insert_with(|| self.shards.directory().vhost_of(queue)).clone();
             let Some(vhost) = vhost else { continue };
             let Some(record) = vhost.read().find_queue_by_id(queue).cloned() else { continue };
+            let is_removed = record.delays.is_none() && record.settings.dead_letter_exchange.is_none();
+            let record = is_removed.then(|| self.shards.last_dead_lettering(queue)).flatten().unwrap_or(record);
             let is_at_least_once = record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce);
             let name = sent.len() as u64 + 1;
             self.outlet.name_each_target(is_at_least_once || is_exhausted, &due.letter.accepted_by);
-            let is_removed = record.delays.is_none() && record.settings.dead_letter_exchange.is_none();
-            let earlier = is_removed.then(|| self.shards.last_dead_lettering(queue)).flatten();
             let is_postponed = Cell::new(false);
             let is_skipped = |target: &QueueRecord| {
                 let is_accepted = due.letter.accepted_by.contains(&target.id);
@@ -161,7 +161,7 @@ impl DeadLetterPublisher {
                 is_postponed.set(is_postponed.get() || must_wait);
                 is_accepted || must_wait
             };
-            let reached = self.publish(&vhost, earlier.as_ref().unwrap_or(&record), &due.letter, &is_skipped, name);
+            let reached = self.publish(&vhost, &record, &due.letter, &is_skipped, name);
             let is_incomplete = is_postponed.get() || (reached == Reached::Nobody && is_at_least_once);
             let is_moved = reached == Reached::NextRange;
             let kind = record.delays.is_none().then_some(record.kind);

@@ -28,6 +28,27 @@ fn dead_letters_arrive_although_their_policy_is_cleared_meanwhile() {
 }
 
 #[test]
+fn dead_letters_that_wait_for_a_full_target_are_kept_when_their_policy_is_cleared() {
+    const MESSAGES: u32 = 5;
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    c.call(durable("work").with(|m| m.arguments = table([("x-queue-type", text("quorum"))])));
+    let one_message = table([("x-max-length", AMQPValue::LongInt(1)), ("x-overflow", text("reject-publish"))]);
+    c.call(durable("dead").with(|m| m.arguments = one_message));
+    (0..MESSAGES).for_each(|number| _ = c.publish("", "work", number.to_string()));
+    c.has_ready("work", MESSAGES);
+    let policy = r#"{"message-ttl":1,"dead-letter-exchange":"","dead-letter-routing-key":"dead",
+        "dead-letter-strategy":"at-least-once","overflow":"reject-publish"}"#;
+    node.ctl_ok(&["set_policy", "short", "^work$", policy]);
+    c.has_ready("work", 0);
+    node.ctl_ok(&["clear_policy", "short"]);
+    for number in 0..MESSAGES {
+        c.has_ready("dead", 1);
+        assert_eq!(c.take_text("dead"), Some(number.to_string()));
+    }
+}
+
+#[test]
 fn a_dead_letter_that_one_target_rejects_reaches_the_others_once() {
     let node = Node::start();
     let mut c = Wire::open(&node);
