@@ -7,8 +7,10 @@ use crate::slot::State;
 use crate::unindexed::Unindexed;
 use crate::{Intervals, Machine, Sequence};
 
-/// The most held and leaving messages that a purge moves to new tables. Moving one costs ten times as much as visiting it.
+/// A purge moves the held and leaving messages to new tables if they are at most this many, or a small share of the indexed ones.
+/// Moving one costs several times as much as visiting it.
 const MAX_MOVED: u64 = 64 * 1024;
+const MOVED_SHARE: u64 = 5;
 
 /// Data that no queue uses any more. Freeing it takes time in proportion to its size.
 pub type Garbage = Box<dyn std::fmt::Debug + Send + Sync>;
@@ -19,8 +21,12 @@ impl Machine {
         if self.ready.len() + self.delayed() == 0 {
             return Box::new(());
         }
-        let (purged, tables) =
-            if self.unacked + self.letters() <= MAX_MOVED { self.move_remaining() } else { self.remove_in_place() };
+        let (purged, tables) = if self.unacked + self.letters() <= MAX_MOVED.max(self.slots.len() as u64 / MOVED_SHARE)
+        {
+            self.move_remaining()
+        } else {
+            self.remove_in_place()
+        };
         let ready = mem::replace(&mut self.ready, Ready::new(&self.settings));
         (self.ready_bytes, self.unindexed) = (0, Unindexed::default());
         let upkeep = self.upkeep.as_mut().map(|upkeep| (mem::take(&mut upkeep.delayed), mem::take(&mut upkeep.hints)));
