@@ -346,7 +346,11 @@ impl<'a> Recovery<'a> {
             if !is_damage {
                 break;
             }
-            let lost = format!("synced frame {} is missing or failed verification", self.next_frame);
+            let mut lost = format!("synced frame {} is missing or failed verification", self.next_frame);
+            let size = file.size().map_err(StorageError::io("read", path))?;
+            if size < u64::from(header.capacity) {
+                lost += &format!("; the file is truncated to {size} bytes");
+            }
             self.damage(number, offset, lost)?;
             self.ends_in_damage |= is_newest;
             if let Some(found) = scan.frame_with_bad_payloads(offset, Some((self.next_frame, self.session)))? {
