@@ -57,8 +57,9 @@ fn standstill(written: &AtomicU64) -> u64 {
 #[test]
 fn reader_who_stops_blocks_publishers_not_the_broker() {
     let _alone = alone();
-    // With a budget above the watermark, the backlog is not spilled and raises the alarm.
-    let node = Node::start_with("vm_memory_high_watermark.absolute = 200MB\nbody_budget.absolute = 10GB\n");
+    let node = Node::start_with("vm_memory_high_watermark.absolute = 200MB\n");
+    // A file in the place of the spill directory keeps the backlog in memory, where it raises the alarm.
+    std::fs::write(node.data_dir().join("spill"), "").expect("a file");
 
     // Work that is to go on meanwhile: 500 small messages for a consumer on a connection of its own.
     let mut other = Wire::open(&node);
