@@ -182,7 +182,8 @@ impl Machine {
     fn add_slot(&mut self, sequence: Sequence, slot: Slot, counted: u64) {
         self.unindexed.subtract(sequence.0, 1, counted);
         self.slots.insert(sequence.0, slot);
-        let leaving = self.returns.leaving(sequence);
+        // A letter stays in the queue if a policy has removed the dead letter exchange, because the log does not name its target.
+        let leaving = self.returns.leaving(sequence).filter(|_| self.settings.dead_letters());
         if leaving.is_none() && self.key_of(sequence, &slot).lane == self.ready.normal_lane() {
             self.ready_bytes += u64::from(slot.body_bytes);
             return;

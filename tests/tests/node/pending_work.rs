@@ -49,6 +49,32 @@ fn dead_letters_that_wait_for_a_full_target_are_kept_when_their_policy_is_cleare
 }
 
 #[test]
+fn dead_letters_whose_policy_is_cleared_are_ready_again_after_a_restart() {
+    const MESSAGES: u32 = 5;
+    let mut node = Node::start();
+    let mut c = Wire::open(&node);
+    c.call(durable("work").with(|m| m.arguments = table([("x-queue-type", text("quorum"))])));
+    (0..MESSAGES).for_each(|number| _ = c.publish("", "work", number.to_string()));
+    c.has_ready("work", MESSAGES);
+    let policy = r#"{"message-ttl":1,"dead-letter-exchange":"","dead-letter-routing-key":"missing",
+        "dead-letter-strategy":"at-least-once","overflow":"reject-publish"}"#;
+    node.ctl_ok(&["set_policy", "short", "^work$", policy]);
+    c.has_ready("work", 0);
+    node.ctl_ok(&["clear_policy", "short"]);
+    // The confirm shows that the log has recorded the earlier messages as dead letters.
+    c.call(confirm::Select::default());
+    c.publish("", "work", MESSAGES.to_string());
+    let _: basic::Ack = c.expect();
+
+    // The second restart shows that the first has not logged a removal.
+    node.restart();
+    Wire::open(&node).has_ready("work", MESSAGES + 1);
+    node.restart();
+    let mut c = Wire::open(&node);
+    (0..=MESSAGES).for_each(|number| assert_eq!(c.take_text("work"), Some(number.to_string())));
+}
+
+#[test]
 fn a_dead_letter_that_one_target_rejects_reaches_the_others_once() {
     let node = Node::start();
     let mut c = Wire::open(&node);
