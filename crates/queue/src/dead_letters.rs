@@ -1,8 +1,8 @@
 //! Messages that leave a queue for its dead-letter exchange.
 //!
 //! Such a message, a *letter*, stays in the state `Leaving` until its target queues have it. A durable queue logs that state, so
-//! the next leader sends the letter again with the same reason. A letter is *waiting*, *in flight*, or *parked* until a retry. Only
-//! a letter in flight keeps its body in memory.
+//! the next leader sends the letter again with the same reason. A letter is *waiting*, *in flight*, or *parked* until a retry. The
+//! body of a letter can be evicted unless the letter is in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,7 +21,7 @@ const GUARANTEED_BYTES: usize = 16 * 1024;
 const RETRY_DELAY_MS: u64 = 1000;
 /// The delay grows by a millisecond for this many parked bytes, so a missing target costs about one MiB of reads per second.
 const RETRY_BYTES_PER_MS: usize = 1024;
-/// The longest delay. RabbitMQ always waits this long.
+/// The longest delay, which bounds the wait after a target has recovered.
 const MAX_RETRY_DELAY_MS: u64 = 180_000;
 
 /// Each slot in the state `Leaving` is in `waiting`, `in_flight` or `parked`. These can also list settled messages.
@@ -38,7 +38,7 @@ pub(crate) struct Letters {
     parked_bytes: usize,
     /// When the first of them was parked, in milliseconds since the Unix epoch.
     parked_at_ms: u64,
-    /// A letter has failed, and none has arrived since the last retry began.
+    /// Set when a letter fails. Cleared by a purge, or when a letter arrives while none is parked. Not replicated.
     is_stalled: bool,
     /// The target queues that have accepted a letter which others have rejected, while it is parked or waiting.
     accepted_by: BTreeMap<u64, Vec<QueueId>>,
@@ -54,6 +54,8 @@ struct Unsent {
     reason: Reason,
     /// The queue was purged, so the letter is dropped instead of parked.
     is_purged: bool,
+    /// An earlier attempt has failed, or an earlier leader has logged the letter.
+    is_retry: bool,
 }
 
 impl Letters {
@@ -126,6 +128,16 @@ impl Machine {
         letters.map_or((0, 0), |letters| (letters.len() as u64, letters.body_bytes))
     }
 
+    /// Whether a letter needs another attempt. Such a queue is not empty.
+    pub(crate) fn has_letters_to_retry(&self) -> bool {
+        let Some(Letters { waiting, in_flight, parked, .. }) = self.upkeep.as_ref().map(|upkeep| &upkeep.letters)
+        else {
+            return false;
+        };
+        let in_flight = in_flight.values().map(|(letter, _)| letter);
+        parked.iter().chain(in_flight).chain(waiting).any(|letter| letter.is_retry && !letter.is_purged)
+    }
+
     /// Whether another message may expire or be dropped now. A consumer does not wait for room that stalled letters would have to make.
     pub(crate) fn may_dispose(&self) -> bool {
         !self.settings.dead_letters()
@@ -138,7 +150,8 @@ impl Machine {
         if !self.settings.dead_letters() {
             return drop(self.discard(sequence));
         }
-        if self.settings.durable && self.returns.leaving(sequence).is_none() {
+        let is_retry = self.returns.leaving(sequence).is_some();
+        if self.settings.durable && !is_retry {
             self.returns.note_leaving(sequence, reason);
             match self.journal.leaving.last_mut() {
                 Some((last, sequences)) if *last == reason => sequences.push(sequence),
@@ -151,7 +164,7 @@ impl Machine {
         self.release_key(sequence);
         let letters = &mut self.need_upkeep().letters;
         letters.body_bytes += body_bytes;
-        letters.waiting.push_back(Unsent { sequence, reason, is_purged: false });
+        letters.waiting.push_back(Unsent { sequence, reason, is_purged: false, is_retry });
     }
 
     /// Sends letters while there is room, and reports the messages that were dropped at their delivery limit.
@@ -204,7 +217,7 @@ impl Machine {
             letters.parked_at_ms = now;
         }
         letters.is_stalled = true;
-        letters.parked.push(letter);
+        letters.parked.push(Unsent { is_retry: true, ..letter });
         letters.parked_bytes += length;
         if !accepted_by.is_empty() {
             letters.accepted_by.insert(sequence.0, accepted_by);

@@ -50,7 +50,7 @@ struct Record {
     is_delayed: bool,
 }
 
-/// Delayed messages stay within their memory target only if a record has this size.
+/// Each delayed message has a record, so a larger one raises the memory use of a retry backlog.
 const _: () = assert!(size_of::<Option<Record>>() == 15);
 
 impl From<Returned> for Record {

@@ -389,7 +389,7 @@ impl Shard {
                 let (counts, delayed) = (machine.counts(), machine.delayed());
                 if if_unused && counts.consumers > 0 {
                     answer(token, Reply::InUse, effects);
-                } else if if_empty && counts.ready + delayed + machine.stalled_letters().0 > 0 {
+                } else if if_empty && (counts.ready + delayed > 0 || machine.has_letters_to_retry()) {
                     answer(token, Reply::NotEmpty, effects);
                 } else {
                     let consumers: Vec<_> = machine.consumers().collect();

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use amq_protocol::protocol::{basic, confirm, queue};
+use amq_protocol::protocol::{basic, channel, confirm, queue};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{queue_bind, queue_declare, queue_delete, queue_purge};
@@ -165,4 +165,23 @@ fn a_listing_on_a_node_that_was_paused_has_the_changes_that_it_missed() {
         let listing = String::from_utf8(listing.wait_with_output().expect("the client ends").stdout).expect("text");
         assert!(listing.lines().any(|line| line == name), "{listing}");
     }
+}
+
+#[test]
+fn a_new_leader_does_not_delete_a_queue_as_empty_while_its_dead_letters_wait() {
+    let mut cluster = Cluster::start();
+    declare_on(cluster.node(0), "orders");
+    let policy = r#"{"message-ttl":1,"dead-letter-exchange":"","dead-letter-routing-key":"missing",
+        "dead-letter-strategy":"at-least-once","overflow":"reject-publish"}"#;
+    let mut publisher = confirming(cluster.node(0));
+    fill(&mut publisher, "orders", 5);
+    cluster.node(0).ctl_ok(&["set_policy", "short", "^orders$", policy]);
+    publisher.has_ready("orders", 0);
+    // The confirm shows that the log has recorded the earlier messages as dead letters.
+    fill(&mut confirming(cluster.node(0)), "orders", 1);
+    let mut cleaner = Wire::open(cluster.node(1));
+    cluster.kill(0);
+    cleaner.has_ready("orders", 0);
+    cleaner.send(queue_delete("orders").with(|m| m.if_empty = true));
+    assert_eq!(cleaner.expect::<channel::Close>().reply_code, 406);
 }
