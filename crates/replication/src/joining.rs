@@ -143,7 +143,7 @@ pub fn member_among_peers(own: &ClusterSettings, own_ids: &[Id]) -> Result<Optio
 /// The nodes of a cluster that run at these addresses.
 ///
 /// # Errors
-/// The secret or the certificates cannot be used.
+/// The secret or the certificates cannot be used, or a running node does not accept them.
 pub async fn running_nodes(
     own: &ClusterSettings,
     cluster: Id,
@@ -154,15 +154,23 @@ pub async fn running_nodes(
     for address in addresses {
         let (credentials, local) = (credentials.clone(), stranger(own)?);
         probes.spawn(timeout(HANDSHAKE_PATIENCE, async move {
-            let socket = TcpStream::connect(address).await.ok()?;
+            let socket = TcpStream::connect(address).await?;
             let me = MemberId::of(local.node);
-            let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await.ok()?;
+            let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
             let member = MemberId::of(established.node);
-            let (announced, _) = read_introduction(&mut reader, established, me).await.ok()??;
-            (announced == cluster).then_some(member)
+            let introduction = read_introduction(&mut reader, established, me).await?;
+            Ok(introduction.filter(|(announced, _)| *announced == cluster).map(|_| member))
         }));
     }
-    Ok(probes.join_all().await.into_iter().flatten().flatten().collect())
+    let mut running = Vec::new();
+    for answer in probes.join_all().await.into_iter().flatten() {
+        match answer {
+            Ok(member) => running.extend(member),
+            Err(NoLink::Io(_) | NoLink::Refused(HandshakeError::Protocol(_))) => {}
+            Err(refusal) => return Err(StartError::Links(refusal.to_string())),
+        }
+    }
+    Ok(running)
 }
 
 /// Asks a node which cluster it is in, and for the addresses of the nodes that it knows. `has_hung_up`: it was there, and did not answer.

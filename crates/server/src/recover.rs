@@ -154,7 +154,7 @@ fn check_user(dir: &Path) -> anyhow::Result<()> {
 enum Peers {
     /// These members of the cluster are running.
     Identified(Vec<MemberId>),
-    /// These addresses accept connections. The cluster's secret or its ID is not available to identify them.
+    /// These addresses accept connections. They cannot be identified without the cluster's secret and ID.
     Unidentified(Vec<String>),
 }
 
@@ -220,7 +220,7 @@ fn report(copy: &LocalCopy, running: Option<&[MemberId]>) -> String {
             _ if member.id == copy.me => "this node",
             Some(running) if running.contains(&member.id) => "running; it may have newer data",
             Some(_) => "not reachable",
-            None => "not checked, because the cluster's secret is not available",
+            None => "not checked, because the cluster's secret is missing or was rejected",
         };
         let _ = writeln!(text, "{:width$}  {state}", member.name.escape_debug().to_string());
     }

@@ -1,5 +1,6 @@
 //! `warrenmq recover`, and what happens to the other members afterwards. `tests/docs` runs the runbook itself.
 
+use std::io::Read as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -23,6 +24,20 @@ fn fill(node: &Node, queue: &str, kind: &str, count: u64) {
 
 fn data_dir(cluster: &Cluster, number: usize) -> &Path {
     cluster.setup(number).data_dir.as_deref().expect("each node has its own")
+}
+
+/// Waits until the first node's log has the address of the second. A new cluster may omit an address until that node reconnects.
+#[track_caller]
+fn await_recorded_address(cluster: &mut Cluster) {
+    cluster.stop(1);
+    cluster.start_one(1);
+    cluster.is_whole();
+    eventually("the log has the address", || {
+        let log = std::fs::File::open(data_dir(cluster, 0).join("log/00000000000000000001.log")).expect("a log file");
+        let mut bytes = Vec::new();
+        log.take(4 << 20).read_to_end(&mut bytes).expect("the log is readable");
+        String::from_utf8_lossy(&bytes).contains(cluster.address(1))
+    });
 }
 
 /// Runs `warrenmq recover` without input. Returns whether it succeeded, and its output.
@@ -77,6 +92,7 @@ fn a_healthy_majority_is_noticed_without_the_secret_and_with_corrupt_data() {
     let mut cluster = Cluster::start();
     fill(cluster.node(0), "orders", "quorum", 10);
     cluster.is_whole();
+    await_recorded_address(&mut cluster);
     cluster.stop(0);
     let dir = data_dir(&cluster, 0).to_owned();
     let without_configuration = || {
@@ -93,6 +109,21 @@ fn a_healthy_majority_is_noticed_without_the_secret_and_with_corrupt_data() {
     cluster.kill(1);
     cluster.kill(2);
     assert!(recover(&cluster, &dir, &["--dry-run"]).0);
+}
+
+#[test]
+fn a_healthy_majority_is_noticed_with_a_wrong_secret() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    await_recorded_address(&mut cluster);
+    cluster.stop(0);
+    let secret = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&secret, "the-secret-of-another-cluster-0123456789").expect("a secret");
+    let mut command = Command::new(binary());
+    command.args(["recover", "--yes", "--data-dir"]).arg(data_dir(&cluster, 0));
+    let output = command.arg("--cluster-secret-file").arg(secret.path()).output().expect("the binary runs");
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
+    assert_refused((output.status.success(), said), "nodes are running at");
 }
 
 #[test]
