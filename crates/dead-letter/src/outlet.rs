@@ -27,15 +27,15 @@ pub struct Outgoing<'a> {
     pub body: &'a [u8],
 }
 
-/// Whom a message is on its way to.
+/// The result of routing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reached {
     /// At least one queue.
-    Somebody,
+    Queues,
     /// The queue where it is held back from now on.
     NextRange,
-    /// No queue, for now.
-    Nobody,
+    /// No queue matches. A retry can succeed.
+    NoQueue,
     /// No queue, for good.
     Dropped,
 }
@@ -90,7 +90,7 @@ impl Outlet {
         let found = self.routes.as_slice();
         let delayed = delayed_message::held_back(&self.routes, envelope, properties, body);
         if found.is_empty() && delayed.is_empty() {
-            return Reached::Nobody;
+            return Reached::NoQueue;
         }
         let delayed = if self.skips_delayed { Vec::new() } else { delayed };
         let targets: Vec<Arc<QueueRecord>> = found.iter().filter(|target| !barred(target)).cloned().collect();
@@ -123,7 +123,7 @@ impl Outlet {
         }
         let Some(named) = &mut self.targets else {
             self.stage(&Route::to(&targets), record, name);
-            return Reached::Somebody;
+            return Reached::Queues;
         };
         let Record { bytes, envelope_bytes, properties_bytes } = record;
         let message = self.shards.memory().hold(bytes);
@@ -133,7 +133,7 @@ impl Outlet {
             let route = Route::to(std::slice::from_ref(target));
             self.staging.enqueue_shared(&route, &message, envelope_bytes, properties_bytes, name);
         }
-        Reached::Somebody
+        Reached::Queues
     }
 
     /// Sets whether each queue reports its rejection of the next message under a name of its own, so that a retry can skip the others.

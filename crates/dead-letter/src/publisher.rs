@@ -50,6 +50,19 @@ struct Sent {
     targets: Vec<(QueueId, u64)>,
 }
 
+/// One attempt to publish a letter.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    vhost: &'a Vhost,
+    /// The queue that the letter leaves.
+    record: &'a QueueRecord,
+    letter: &'a Letter,
+    /// Whether this attempt omits a target.
+    is_skipped: &'a dyn Fn(&QueueRecord) -> bool,
+    /// Identifies the letter in a rejection.
+    name: u64,
+}
+
 /// The task.
 pub struct DeadLetterPublisher {
     shards: Arc<Shards>,
@@ -161,8 +174,10 @@ impl DeadLetterPublisher {
                 is_postponed.set(is_postponed.get() || must_wait);
                 is_accepted || must_wait
             };
-            let reached = self.publish(&vhost, &record, &due.letter, &is_skipped, name);
-            let is_incomplete = is_postponed.get() || (reached == Reached::Nobody && is_at_least_once);
+            let attempt =
+                Attempt { vhost: &vhost, record: &record, letter: &due.letter, is_skipped: &is_skipped, name };
+            let reached = if record.delays.is_some() { self.release(attempt) } else { self.publish(attempt) };
+            let is_incomplete = is_postponed.get() || (reached == Reached::NoQueue && is_at_least_once);
             let is_moved = reached == Reached::NextRange;
             let kind = record.delays.is_none().then_some(record.kind);
             let (keys, targets) = (std::mem::take(&mut self.outlet.keys), self.outlet.take_targets());
@@ -180,17 +195,8 @@ impl DeadLetterPublisher {
     }
 
     /// Stages a letter for those of its targets that are not skipped.
-    fn publish(
-        &mut self,
-        vhost: &Vhost,
-        record: &QueueRecord,
-        letter: &Letter,
-        is_skipped: &dyn Fn(&QueueRecord) -> bool,
-        name: u64,
-    ) -> Reached {
-        if record.delays.is_some() {
-            return self.release(vhost, record, letter, is_skipped, name);
-        }
+    fn publish(&mut self, attempt: Attempt<'_>) -> Reached {
+        let Attempt { vhost, record, letter, is_skipped, name } = attempt;
         let Some(exchange) = record.settings.dead_letter_exchange.as_deref() else { return Reached::Dropped };
         let key = record.settings.dead_letter_routing_key.as_deref();
         let dead = death::dead(&letter.message, &record.name, letter.reason, key, clock::now_ms() / 1000);
@@ -210,14 +216,8 @@ impl DeadLetterPublisher {
     }
 
     /// A message that a delayed exchange held back goes on: to the queue where it waits on, or, when it is due, where the exchange has it go.
-    fn release(
-        &mut self,
-        vhost: &Vhost,
-        record: &QueueRecord,
-        letter: &Letter,
-        is_skipped: &dyn Fn(&QueueRecord) -> bool,
-        name: u64,
-    ) -> Reached {
+    fn release(&mut self, attempt: Attempt<'_>) -> Reached {
+        let Attempt { vhost, record, letter, is_skipped, name } = attempt;
         let Some(delayed) = DelayedMessage::open(&letter.message) else {
             tracing::error!(exchange = &*record.name, "delayed message is corrupt; dropped the message");
             return Reached::Dropped;

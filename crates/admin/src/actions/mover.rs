@@ -119,7 +119,7 @@ impl Mover {
         let mut outcomes = vec![Ok(()); parcels.len()];
         let mut keys: Vec<Vec<Kept>> = Vec::with_capacity(parcels.len());
         for (name, (parcel, outcome)) in (1..).zip(parcels.iter().zip(&mut outcomes)) {
-            if self.send(vhost, parcel, name) != Reached::Somebody {
+            if self.send(vhost, parcel, name) != Reached::Queues {
                 *outcome = Err("the message is unroutable: no binding matches its routing key");
             }
             keys.push(std::mem::take(&mut self.outlet.keys));
@@ -181,7 +181,7 @@ impl Mover {
                         .expect("the message's size was validated when it was published"),
                 };
                 self.outlet.stage(&Route::to(std::slice::from_ref(record)), staged, name);
-                Reached::Somebody
+                Reached::Queues
             }
         }
     }
