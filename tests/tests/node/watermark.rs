@@ -30,10 +30,9 @@ fn no_message_is_accepted_once_the_watermark_command_has_returned() {
 #[test]
 fn a_wide_fan_out_stays_below_one_and_a_half_times_the_watermark() {
     const WATERMARK_BYTES: u64 = 300_000_000;
-    // Eviction would only postpone the alarm.
-    let node = Node::start_with(&format!(
-        "vm_memory_high_watermark.absolute = {WATERMARK_BYTES}\nbody_budget.absolute = 10GB\n"
-    ));
+    let node = Node::start_with(&format!("vm_memory_high_watermark.absolute = {WATERMARK_BYTES}\n"));
+    // Eviction would only postpone the alarm. A file in the place of the spill directory prevents it.
+    std::fs::write(node.data_dir().join("spill"), "").expect("a file");
     let mut owner = Wire::open(&node);
     for number in 0..1000 {
         let queue = format!("wide-{number}");
