@@ -44,6 +44,12 @@ impl Group {
             return;
         }
         if self.configuration().is_joint() {
+            // An outgoing voter can be elected. It hands over first, which spares the group an election timeout.
+            let is_outgoing = !self.configuration().voters.contains(&self.me);
+            if is_outgoing && let Some(transferee) = self.transferee(&is_reachable) {
+                self.transfer(transferee);
+                return;
+            }
             // Fails only if the moment is not good: the next tick tries again.
             let _ = self.change_members(&ConfigurationChange::default());
             return;

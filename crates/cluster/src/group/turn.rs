@@ -219,6 +219,11 @@ impl Group {
             Err(error) => tracing::warn!(group = %self.id, %error, "Raft membership change was not applied"),
         }
         self.raft.mut_store().hard.configured_at = index;
+        if self.is_leader() && !self.raft.raft.promotable() {
+            // The `raft` crate lets a leader outlast its vote, and panics when the next write of a removed leader completes.
+            let term = self.term();
+            self.raft.raft.become_follower(term, raft::INVALID_ID);
+        }
         self.after_raft();
         out.events.push(Event::Members(self.configuration().clone()));
         let operations = vec![self.hard_state()];

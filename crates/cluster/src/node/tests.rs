@@ -422,3 +422,35 @@ fn a_follower_releases_applied_entries_when_no_election_can_need_them() {
     assert!(first_cached_after(3) <= 2);
     assert_eq!(first_cached_after(7), 4);
 }
+
+impl Lied {
+    /// Both peers acknowledge the leader's log up to `index`.
+    fn hear_acknowledgements(&mut self, index: Index) {
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgAppendResponse);
+        (message.term, message.index) = (self.node.view(GROUP).unwrap().term.0, index.0);
+        for peer in [2, 3] {
+            let mut batch = RaftBatch::new(Class::Control);
+            batch.add(GROUP, &message);
+            self.node.receive(MemberId::of([peer; 16]), &batch.finish().unwrap().to_bytes(), self.now).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_leader_that_is_removed_steps_down_before_its_next_write_completes() {
+    let mut leader = Lied::new(1);
+    leader.elect();
+    let me = leader.node.me();
+    let removal = ConfigurationChange(vec![crate::MemberChange::Remove(me)]);
+    let last = leader.node.change_members(GROUP, &removal).unwrap().index;
+    leader.node.turn(leader.now);
+    leader.write();
+    leader.node.propose(GROUP, Bytes::from_static(b"in flight")).unwrap();
+    leader.hear_acknowledgements(last);
+    leader.node.turn(leader.now);
+    leader.write();
+    let view = leader.node.view(GROUP).unwrap();
+    assert!(!view.configuration.contains(me), "{view:?}");
+    assert_eq!((view.leading, view.leader), (false, None));
+}
