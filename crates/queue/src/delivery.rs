@@ -54,10 +54,13 @@ impl Machine {
 
     /// Ends a consumer, and requeues what a consumer or holder has if `requeue` is set. Returns whether it was a consumer.
     pub fn detach(&mut self, consumer: ConsumerId, requeue: bool) -> bool {
+        self.detach_with(consumer, requeue.then_some(Outcome::Fail))
+    }
+
+    /// Like [`Machine::detach`], with the outcome of the requeued deliveries.
+    pub(crate) fn detach_with(&mut self, consumer: ConsumerId, requeue: Option<Outcome>) -> bool {
         let was_consumer = self.consumers.remove(consumer).is_some();
-        if !requeue {
-            return was_consumer;
-        }
+        let Some(outcome) = requeue else { return was_consumer };
         let mut held = self.holders.messages(consumer, &self.slots);
         let is_large = self.holders.count(consumer) > REQUEUE_AT_ONCE;
         // The returned lane gets them in the order of their delivery. For a large number, that is worth a sort only if lanes decide it.
@@ -67,9 +70,9 @@ impl Machine {
             held = sorted.into_iter().collect();
         }
         if is_large {
-            self.requeue_later(consumer, &held, Outcome::Fail);
+            self.requeue_later(consumer, &held, outcome);
         } else {
-            self.settle_held(consumer, &held, Outcome::Fail);
+            self.settle_held(consumer, &held, outcome);
         }
         self.return_early(consumer, |_| false);
         was_consumer

@@ -72,10 +72,26 @@ pub trait Admission {
         None
     }
 
+    /// Why a connection releases its consumers and deliveries.
+    fn departure(&self, _connection: u64) -> Departure {
+        Departure::Client
+    }
+
     /// A monotonic time in milliseconds that also advances within a turn. With a constant time, turns are unbounded.
     fn clock_ms(&self) -> u64 {
         0
     }
+}
+
+/// Why a connection releases its consumers and deliveries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Departure {
+    /// The client has closed its channel, or has failed. Its deliveries count as failed.
+    Client,
+    /// The client's node stops or is drained. The client can reconnect to another node.
+    OtherNodeStops,
+    /// This node stops or is drained, and no other node has taken the queue over. The client cannot reconnect yet.
+    ThisNodeStops,
 }
 
 /// Why a queue has left work undone.

@@ -60,7 +60,7 @@ pub use dead_letters::{DRAIN_TIMEOUT_MS, LETTER_BYTES_IN_FLIGHT, LETTERS_IN_FLIG
 pub use delivery::AttachRefused;
 pub use duplicates::{KeyDigest, KeyOf};
 pub use early::Origin;
-pub use host::{Admission, LoadedMessage, SpilledMessage};
+pub use host::{Admission, Departure, LoadedMessage, SpilledMessage};
 pub use intervals::Intervals;
 pub use look::{Lifetimes, Look, Outline, Seen, Sight, Standing};
 pub use machine::{Journal, Machine};

@@ -10,8 +10,8 @@ use self::service::OP_ALLOWANCE;
 use crate::early::Aliases;
 use crate::host::{Context, Slice};
 use crate::{
-    Admission, Batch, Effect, Enqueue, FailedLetter, FailoverTimeouts, Garbage, Machine, Message, Op, QueueId, Release,
-    Reply, Stamp, Token,
+    Admission, Batch, Departure, Effect, Enqueue, FailedLetter, FailoverTimeouts, Garbage, Machine, Message, Op,
+    Outcome, QueueId, Release, Reply, Stamp, Token,
 };
 
 mod logged;
@@ -334,6 +334,10 @@ impl Shard {
             let Op::DeadLetterDone { .. } = op else { return answer(token, Reply::Gone, effects) };
             entry.machine.extend_drain(now);
         }
+        let departure = match op {
+            Op::Detach { requeue: true, .. } => admission.departure(connection),
+            _ => Departure::Client,
+        };
         let (machine, mut cx) = entry.with_context(&mut self.work, UNLIMITED, admission);
         if machine.settings().durable {
             self.journaled.push(queue);
@@ -398,11 +402,17 @@ impl Shard {
                 self.mark(queue);
             }
             Op::Detach { consumer, requeue, .. } => {
-                let was_consumer = machine.detach(consumer, requeue);
+                let outcome = if departure == Departure::Client { Outcome::Fail } else { Outcome::Requeue };
+                let was_consumer = machine.detach_with(consumer, requeue.then_some(outcome));
                 machine.used(latest);
-                if was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0 {
+                let is_unused = was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0;
+                if is_unused && (departure == Departure::Client || !machine.settings().durable) {
                     self.auto_delete(queue, effects);
                 } else {
+                    // Without this record, the queue is deleted unless a consumer returns within the failover timeout.
+                    if is_unused && departure == Departure::ThisNodeStops {
+                        machine.log_use(latest);
+                    }
                     self.mark(queue);
                 }
                 answer(token, Reply::Detached, effects);

@@ -112,7 +112,10 @@ impl Replica {
         Self {
             inbox: shards.shard_inbox(index as usize),
             forwarder: Forwarder::new(Arc::clone(&cluster), index, index),
-            peers: ShardConnections::new(Disk::Log(reader.clone(), Arc::clone(shards.memory()))),
+            peers: ShardConnections::of_durable_shard(
+                Disk::Log(reader.clone(), Arc::clone(shards.memory())),
+                Arc::clone(&cluster),
+            ),
             transfers: Transfers::new(&log, group, staged),
             replay_end: log.status(group).map_or(0, |status| status.last.0),
             is_moving: false,

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 
 use cluster::MemberId;
 use inboxes::{ConnectionHandle, Event, Limit, Share, Waiter};
-use queue::{Admission, Chunk, ConsumerId, Effect, LoadedMessage, Op, QueueId, Shard, SpilledMessage};
+use queue::{Admission, Chunk, ConsumerId, Departure, Effect, LoadedMessage, Op, QueueId, Shard, SpilledMessage};
+use replication::Cluster;
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
 
@@ -29,6 +30,8 @@ pub(crate) struct ShardConnections {
     is_shared: bool,
     /// The thread that runs this turn also writes the resulting output to the sockets.
     pub(crate) is_inline: bool,
+    /// Reports which nodes are stopping. Only a durable shard has it, because only its queues outlive a node.
+    cluster: Option<Arc<Cluster>>,
 }
 
 struct Peer {
@@ -125,6 +128,17 @@ impl Admission for ShardConnections {
         self.disk.spill(messages)
     }
 
+    fn departure(&self, connection: u64) -> Departure {
+        let Some((cluster, peer)) = self.cluster.as_ref().zip(self.connections.get(&connection)) else {
+            return Departure::Client;
+        };
+        match &peer.remote {
+            Some(remote) if cluster.is_draining(remote.node) => Departure::OtherNodeStops,
+            None if cluster.is_draining(cluster.me()) => Departure::ThisNodeStops,
+            _ => Departure::Client,
+        }
+    }
+
     fn clock_ms(&self) -> u64 {
         runtime::clock::now_ms()
     }
@@ -139,7 +153,12 @@ impl ShardConnections {
             forwarders: ForwardedClients::default(),
             is_shared: false,
             is_inline: false,
+            cluster: None,
         }
+    }
+
+    pub(crate) fn of_durable_shard(disk: Disk, cluster: Arc<Cluster>) -> Self {
+        Self { cluster: Some(cluster), ..Self::new(disk) }
     }
 
     pub(crate) fn register(&mut self, handle: Arc<ConnectionHandle>) {

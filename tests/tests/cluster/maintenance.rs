@@ -3,8 +3,9 @@
 use std::net::TcpStream;
 use std::os::unix::fs::symlink;
 
+use amq_protocol::types::AMQPValue;
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{consume, queue_declare};
+use warrenmq_tests::methods::{consume, queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
@@ -57,6 +58,55 @@ fn a_drained_node_leads_nothing_and_serves_nobody_until_it_is_revived() {
     eventually("it is missed", || tool(node, "rabbitmq-queues", &["check_if_node_is_quorum_critical"]).0 == 69);
     let (code, said) = tool(node, "rabbitmq-upgrade", &["await_online_quorum_plus_one", "-t", "0.1"]);
     assert!(code == 69 && said.contains("time is up, no quorum + 1 online replicas came online"), "{said}");
+}
+
+/// Connects a consumer that holds the only message of an auto-delete queue, and of a queue that allows no failed delivery.
+fn hold_messages(node: &Node) -> Wire {
+    let mut client = Wire::open(node);
+    let no_retries = table([("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongInt(0))]);
+    client.call(queue_declare("auto").with(|m| (m.durable, m.auto_delete) = (true, true)));
+    client.call(queue_declare("limited").with(|m| (m.durable, m.arguments) = (true, no_retries)));
+    for queue in ["auto", "limited"] {
+        client.call(consume(queue, queue));
+        client.publish("", queue, "kept").delivery();
+    }
+    client
+}
+
+/// Receives both messages again, and then ends the last consumer as a client does.
+fn assert_messages_return(node: &Node) {
+    let mut client = Wire::open(node);
+    for queue in ["auto", "limited"] {
+        client.call(consume(queue, queue));
+        assert_eq!(client.delivery().text(), "kept");
+    }
+    client.close();
+    eventually("the queue is deleted", || !node.ctl_ok(&["list_queues", "name"]).contains("auto"));
+}
+
+#[test]
+fn a_graceful_restart_of_a_single_node_removes_no_message_of_a_consumer() {
+    let mut node = Node::start();
+    let mut client = hold_messages(&node);
+    node.terminate();
+    client.connection_close();
+    drop(client);
+    assert!(node.wait().success());
+    node.restart();
+    assert_messages_return(&node);
+}
+
+#[test]
+fn the_consumers_of_a_drained_node_get_their_messages_on_another_node() {
+    let cluster = Cluster::start();
+    cluster.is_whole();
+    let mut client = hold_messages(cluster.node(0));
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.node(0).ctl_ok(&["drain"]));
+        client.connection_close();
+        drop(client);
+        assert_messages_return(cluster.node(1));
+    });
 }
 
 #[test]

@@ -16,6 +16,11 @@ impl Cluster {
         self.formation.founders()
     }
 
+    /// Whether a member is stopping gracefully, or is in maintenance mode.
+    pub fn is_draining(&self, member: MemberId) -> bool {
+        self.node.read().as_ref().is_some_and(|node| node.is_draining(member))
+    }
+
     /// Whether this node has neither created nor joined a cluster yet.
     pub fn is_forming(&self) -> bool {
         self.formation.is_forming()
@@ -150,7 +155,7 @@ impl Cluster {
                 member,
                 name: node.name.to_string(),
                 is_running,
-                is_draining: self.node.read().as_ref().is_some_and(|node| node.is_draining(member)),
+                is_draining: self.is_draining(member),
                 leads: groups.iter().skip(1).filter(|(view, _)| is_running && view.leader == Some(member)).count(),
                 has_assigned_roles: groups.iter().all(|(view, voters)| has_its_part(view, voters, member)),
             })
