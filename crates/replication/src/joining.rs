@@ -3,6 +3,7 @@
 //!
 //! What was in the data directory goes when the answer is there. A crash in between leaves an empty one: a node that has not joined.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,12 +12,13 @@ use cluster::formation::{Announcement, Id, Standing};
 use cluster::link::{Established, HandshakeError, Inbox, Local, Role};
 use cluster::wire::PeerMessage;
 use durable::{erase, open_snapshots};
-use inboxes::NodeMessage;
+use inboxes::{MAX_NODES, NodeMessage};
 use storage::StorageError;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
 use crate::link::{Credentials, HANDSHAKE_PATIENCE, NoLink, Reader};
+use crate::quorum_check::is_unlisted;
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
 use crate::stored_formation::{Contacts, store_joined};
@@ -156,9 +158,11 @@ pub struct RunningNode {
     pub name: String,
     /// It has received the cluster's metadata. Older releases do not report that.
     pub has_data: bool,
+    /// The given members that it does not list. Older releases do not report them.
+    pub unlisted: Vec<MemberId>,
 }
 
-/// The nodes of a cluster that run at these addresses.
+/// The nodes of a cluster that run at these addresses, or at the addresses that those nodes report. Each is asked about `members`.
 ///
 /// # Errors
 /// The secret or the certificates cannot be used, or a running node does not accept them.
@@ -166,35 +170,53 @@ pub async fn running_nodes(
     own: &ClusterSettings,
     cluster: Id,
     addresses: Vec<String>,
+    members: &[MemberId],
 ) -> Result<Vec<RunningNode>, StartError> {
     let credentials = Credentials::load(own)?;
+    let (mut probed, mut running) = (BTreeSet::new(), Vec::<RunningNode>::new());
     let mut probes = tokio::task::JoinSet::new();
-    for address in addresses {
-        let (credentials, local) = (credentials.clone(), stranger(own)?);
-        probes.spawn(timeout(HANDSHAKE_PATIENCE, async move {
-            let socket = credentials.connect(&address).await?;
-            let me = MemberId::of(local.node);
-            let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
-            let (id, name) = (MemberId::of(established.node), established.name.clone());
-            let introduction = read_introduction(&mut reader, established, me).await?;
-            Ok(introduction.filter(|introduction| introduction.cluster == cluster).map(|it| RunningNode {
-                id,
-                name,
-                has_data: it.has_data,
-            }))
-        }));
-    }
-    let mut running = Vec::new();
-    for answer in probes.join_all().await.into_iter().flatten() {
-        match answer {
-            Ok(member) => running.extend(member),
+    let (mut unprobed, max_addresses) = (addresses.clone(), addresses.len() + MAX_NODES);
+    loop {
+        for address in unprobed.drain(..) {
+            if !address.is_empty() && probed.len() < max_addresses && probed.insert(address.clone()) {
+                let probe = probe(credentials.clone(), stranger(own)?, address.clone(), cluster);
+                probes.spawn(async move { (address, timeout(HANDSHAKE_PATIENCE, probe).await) });
+            }
+        }
+        let Some(joined) = probes.join_next().await else { return Ok(running) };
+        let (address, result) = joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        match result {
+            // A node can have several addresses.
+            Ok(Ok(Some((mut node, contacts)))) if running.iter().all(|known| known.id != node.id) => {
+                unprobed.extend(contacts.into_iter().map(|(_, address)| address.into()));
+                for &member in members {
+                    if is_unlisted(credentials.clone(), stranger(own)?, address.clone(), member).await {
+                        node.unlisted.push(member);
+                    }
+                }
+                running.push(node);
+            }
             // A proxy can accept and close a connection for a node that is down. Any other reply comes from a running process, such as
             // a node with other TLS settings.
-            Err(NoLink::Io(error)) if error.kind() != std::io::ErrorKind::InvalidData => {}
-            Err(refusal) => return Err(StartError::Links(refusal.to_string())),
+            Ok(Err(NoLink::Io(error))) if error.kind() != std::io::ErrorKind::InvalidData => {}
+            Ok(Err(refusal)) => return Err(StartError::Links(refusal.to_string())),
+            Ok(Ok(_)) | Err(_) => {}
         }
     }
-    Ok(running)
+}
+
+/// The node at `address` with the addresses that it knows, if it belongs to `cluster`.
+async fn probe(
+    credentials: Credentials,
+    local: Local,
+    address: String,
+    cluster: Id,
+) -> Result<Option<(RunningNode, Contacts)>, NoLink> {
+    let (socket, me) = (credentials.connect(&address).await?, MemberId::of(local.node));
+    let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
+    let (id, name) = (MemberId::of(established.node), established.name.clone());
+    let introduction = read_introduction(&mut reader, established, me).await?.filter(|it| it.cluster == cluster);
+    Ok(introduction.map(|it| (RunningNode { id, name, has_data: it.has_data, unlisted: Vec::new() }, it.contacts)))
 }
 
 /// Asks a node which cluster it is in, and for the addresses of the nodes that it knows. `has_hung_up`: it was there, and did not answer.

@@ -85,6 +85,7 @@ struct Response {
     cluster: Id,
     contacts: Contacts,
     histories: Vec<(u64, RunHistory)>,
+    is_member: bool,
     groups: Vec<u32>,
 }
 
@@ -137,7 +138,8 @@ impl QuorumCheck {
                 let request = request(credentials.clone(), local.clone(), address.to_string(), self.member);
                 requests.spawn(timeout(HANDSHAKE_PATIENCE, request));
             }
-            let responses = requests.join_all().await.into_iter().flatten().flatten().collect();
+            let responses = requests.join_all().await.into_iter().flatten().flatten();
+            let responses = responses.filter(|response| response.is_member).collect();
             match self.evaluate(responses, durable_shards) {
                 Err(QuorumError::NoPeer | QuorumError::NoQuorum) if limit.is_none_or(|it| started.elapsed() < it) => {}
                 result => return result,
@@ -178,7 +180,13 @@ impl QuorumCheck {
     }
 }
 
-/// Asks one node. Returns `None` if it is unreachable, runs an earlier release, or does not list `member`.
+/// Whether the node at `address` responds that `member` does not belong to its cluster.
+pub(crate) async fn is_unlisted(credentials: Credentials, local: Local, address: String, member: MemberId) -> bool {
+    let response = timeout(HANDSHAKE_PATIENCE, request(credentials, local, address, member)).await;
+    matches!(response, Ok(Some(Response { is_member: false, .. })))
+}
+
+/// Asks one node. Returns `None` if it is unreachable, or runs an earlier release.
 async fn request(credentials: Credentials, local: Local, address: String, member: MemberId) -> Option<Response> {
     let (socket, own_id) = (credentials.connect(&address).await.ok()?, local.node);
     let (mut reader, writer, established) = credentials.open(socket, Role::Connector, local).await.ok()?;
@@ -199,9 +207,10 @@ async fn request(credentials: Credentials, local: Local, address: String, member
                     Ok(NodeMessage::Nodes(sent)) => contacts = sent,
                     Ok(NodeMessage::Formation(sent)) => cluster = StoredFormation::announced_cluster(&sent),
                     Ok(NodeMessage::Answer { piece, .. }) => {
-                        let (groups, _) = piece.strip_prefix(&[QUORUM_QUESTION, 1])?.as_chunks();
-                        let groups = groups.iter().copied().map(u32::from_le_bytes).collect();
-                        return Some(Response { sender, cluster: cluster?, contacts, histories, groups });
+                        let (is_member, groups) = piece.strip_prefix(&[QUORUM_QUESTION])?.split_first()?;
+                        let groups = groups.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
+                        let is_member = *is_member == 1;
+                        return Some(Response { sender, cluster: cluster?, contacts, histories, is_member, groups });
                     }
                     _ => {}
                 }

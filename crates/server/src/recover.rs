@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use broker::recovery::{self, GroupCopy, LocalCopy};
+use broker::recovery::{self, GroupCopy, LocalCopy, Member};
 use broker::{RunningNode, Settings, StartError};
 use clap::Args;
 use time::OffsetDateTime;
@@ -45,6 +45,9 @@ pub(crate) struct RecoverArgs {
     /// The cluster's secret, if it is not in the configuration; used to check whether other members are running
     #[arg(long, value_name = "FILE")]
     cluster_secret_file: Option<PathBuf>,
+    /// The cluster's members, if they are not in the configuration; used to check whether they are running
+    #[arg(long, value_name = "NAME=ADDR:PORT,...", value_delimiter = ',', value_parser = config::parse_peer)]
+    peers: Vec<(String, String)>,
     /// Print the report and change nothing
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
@@ -64,11 +67,16 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     match recovery::inspect(&settings).map_err(StartError::of_replica) {
         Ok(copy) => {
             let others = copy.members.iter().filter(|member| member.id != copy.me);
+            let has_list = !addresses.is_empty();
             addresses.extend(others.map(|member| member.address.clone()));
-            let peers = probe(&settings, Some(copy.cluster), addresses)?;
+            let peers = probe(&settings, Some(copy.cluster), addresses, &copy.members)?;
             writeln!(out, "{}", report(&copy, peers.running()))?;
             peers.check_identified()?;
-            check(&copy, peers.running().unwrap_or_default())?;
+            let running = peers.running().unwrap_or_default();
+            check(&copy, running)?;
+            if !has_list {
+                check_addresses(&copy, running)?;
+            }
         }
         Err(StartError::Replica(corruption)) => {
             writeln!(
@@ -78,7 +86,7 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
             )?;
             let (cluster, stored) = recovery::known_peers(&settings);
             addresses.extend(stored);
-            let peers = probe(&settings, cluster, addresses)?;
+            let peers = probe(&settings, cluster, addresses, &[])?;
             peers.check_identified()?;
             ensure!(
                 peers.running().is_none_or(<[_]>::is_empty),
@@ -134,10 +142,10 @@ fn load_settings(args: &RecoverArgs) -> anyhow::Result<(Settings, Vec<String>)> 
     config.cluster.secret_file =
         secret.or_else(|| erlang_cookie::good_secret_file(&environment, dir)).or_else(own_secret);
     // The list may name this node differently, because the server's --node-name is not known here.
-    let peers = std::mem::take(&mut config.cluster.peers);
+    let peers = std::mem::take(&mut config.cluster.peers).into_iter().chain(args.peers.iter().cloned());
     // Accepting corruption changes the log, which must not happen before the confirmation.
     config.accept_damage = false;
-    Ok((node_settings::settings(&config)?, peers.into_iter().map(|(_, address)| address).collect()))
+    Ok((node_settings::settings(&config)?, peers.map(|(_, address)| address).collect()))
 }
 
 /// The node could not read files that root creates in its data directory.
@@ -176,14 +184,20 @@ impl Peers {
     }
 }
 
-fn probe(settings: &Settings, cluster: Option<[u8; 16]>, mut addresses: Vec<String>) -> anyhow::Result<Peers> {
+fn probe(
+    settings: &Settings,
+    cluster: Option<[u8; 16]>,
+    mut addresses: Vec<String>,
+    members: &[Member],
+) -> anyhow::Result<Peers> {
+    let members: Vec<_> = members.iter().map(|member| member.id).collect();
     addresses.sort_unstable();
     addresses.dedup();
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")?;
     let peers = runtime.block_on(async {
         if let Some((own, cluster)) = settings.cluster.as_ref().zip(cluster)
-            && let Ok(running) = broker::running_nodes(own, cluster, addresses.clone()).await
+            && let Ok(running) = broker::running_nodes(own, cluster, addresses.clone(), &members).await
         {
             return Peers::Identified(running);
         }
@@ -211,12 +225,37 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
             newer.name.escape_debug()
         );
     }
+    // The majority check below is valid only if the member list of this copy is current.
+    for node in running.iter().filter(|node| node.has_data) {
+        if let Some(removed) = copy.members.iter().find(|member| node.unlisted.contains(&member.id)) {
+            bail!(
+                "this copy is outdated: the running node {} does not list {} as a member. If the running nodes are a majority, start \
+                 this node with an empty data directory. Otherwise recover one of them, or stop them first",
+                node.name.escape_debug(),
+                removed.name.escape_debug()
+            );
+        }
+    }
     let has_majority =
         |group: &GroupCopy| group.configuration.quorum(|id| id == copy.me || running.iter().any(|node| node.id == id));
     ensure!(
         !copy.groups.iter().all(has_majority),
         "no recovery is needed: this node and the running members are a majority. Start this node, and remove lost members with \
          `warrenmq ctl forget_cluster_node`"
+    );
+    Ok(())
+}
+
+/// Refuses a recovery if a member could be running at an address that this node has not stored.
+fn check_addresses(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
+    let is_accounted_for = |id| {
+        let has_address = copy.members.iter().any(|member| member.id == id && !member.address.is_empty());
+        id == copy.me || has_address || running.iter().any(|node| node.id == id)
+    };
+    ensure!(
+        copy.groups.iter().flat_map(|group| group.configuration.members()).all(is_accounted_for),
+        "cannot check whether the cluster still has a majority, because this node has not stored the addresses of all members. Pass \
+         them with --peers"
     );
     Ok(())
 }

@@ -159,6 +159,26 @@ fn a_healthy_majority_is_noticed_if_it_has_joined_since_the_copy_was_made() {
 }
 
 #[test]
+fn a_removed_member_cannot_be_recovered_while_its_former_cluster_runs() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    let (founder, fourth) = (cluster.address(0).to_owned(), cluster.start_single("d@localhost"));
+    for words in [&["stop_app"][..], &["join_cluster", &founder], &["start_app"]] {
+        cluster.node(fourth).ctl_ok(words);
+    }
+    eventually("it has all data", || cluster.status(fourth).matches("has all data").count() == 4);
+    // The copy of the fourth node lists four members, so two of them are no majority.
+    for (number, name) in [(fourth, "d@localhost"), (2, NAMES[2])] {
+        cluster.stop(number);
+        eventually("the node is removed", || cluster.node(0).ctl(&["forget_cluster_node", name]).status.success());
+    }
+    cluster.stop(1);
+    assert_refused(recover(&cluster, data_dir(&cluster, fourth), &["--yes"]), "does not list");
+    cluster.stop(0);
+    assert!(recover(&cluster, data_dir(&cluster, fourth), &["--dry-run"]).0);
+}
+
+#[test]
 fn a_dismissed_member_does_not_start_while_the_survivor_is_down() {
     let mut cluster = Cluster::start();
     cluster.is_whole();
