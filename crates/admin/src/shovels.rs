@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use serde_json::Value;
-use shovel::{SHOVEL, UPSTREAM, UPSTREAM_SET};
+use shovel::{SHOVEL, STOPPED, UPSTREAM, UPSTREAM_SET};
 use topology::auth::{Access, Tag, User};
 
 use crate::request::Request;
@@ -52,6 +52,13 @@ impl Admin {
 
     /// Stops a link and starts it again, on whatever node it runs. Returns whether there is one.
     pub async fn restart_federation_link(&mut self, id: &str) -> bool {
+        let links = self.federation_links().await;
+        if let Some(link) = links.iter().find(|link| link["id"] == id)
+            && let Some((vhost, upstream)) = link["vhost"].as_str().zip(link["upstream"].as_str())
+            && let Some(is_started) = self.start_if_stopped(vhost, UPSTREAM, upstream).await
+        {
+            return is_started;
+        }
         self.restart_own_link(id) || self.any_other(&Request::RestartFederationLink { id: id.into() }).await
     }
 
@@ -72,8 +79,18 @@ impl Admin {
 
     /// Stops a shovel and starts it again, on whatever node it runs. Returns whether there is one.
     pub async fn restart_shovel(&mut self, vhost: &str, name: &str) -> bool {
+        if let Some(is_started) = self.start_if_stopped(vhost, SHOVEL, name).await {
+            return is_started;
+        }
         self.restart_own_shovel(vhost, name)
             || self.any_other(&Request::RestartShovel { vhost: vhost.into(), name: name.into() }).await
+    }
+
+    /// Removes [`STOPPED`] from a shovel or an upstream, and returns whether that succeeded. `None`: it is not stopped.
+    async fn start_if_stopped(&mut self, vhost: &str, component: &str, name: &str) -> Option<bool> {
+        let mut value = self.node.directory().parameters().get(vhost, component, name)?.clone();
+        value.as_object_mut()?.remove(STOPPED).filter(|is_stopped| *is_stopped == true)?;
+        Some(self.set_parameter(vhost, component, name, &value).await.is_ok())
     }
 
     pub(crate) fn restart_own_shovel(&self, vhost: &str, name: &str) -> bool {

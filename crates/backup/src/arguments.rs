@@ -80,7 +80,10 @@ pub struct RestoreArgs {
     /// Also import the messages that `salvage` marked as damaged
     #[arg(long)]
     pub(crate) include_damaged: bool,
-    /// Leave out shovels and federation upstreams, so that the node takes no messages from other brokers
+    /// Restore shovels and federation links stopped, so that the node takes no messages from other brokers
+    #[arg(long, conflicts_with = "no_links")]
+    pub(crate) stop_links: bool,
+    /// Leave out shovels and federation upstreams
     #[arg(long)]
     pub(crate) no_links: bool,
     /// Leave out users and permissions, so that no access returns that was revoked after the backup

@@ -218,7 +218,16 @@ pub fn split_off_links(document: &mut Value) -> Value {
     json!({"parameters": links})
 }
 
-/// Describes the shovels and federation upstreams whose URIs name a host.
+/// Marks the shovels and federation upstreams as stopped.
+pub(crate) fn stop_links(document: &mut Value) {
+    let links = document["parameters"].as_array_mut().into_iter().flatten().filter(|item| is_link(item));
+    // The value of an upstream set is an array. Its links stop with their upstreams.
+    for value in links.filter_map(|link| link["value"].as_object_mut()) {
+        value.insert("stopped".into(), true.into());
+    }
+}
+
+/// Describes the shovels and federation upstreams that are not stopped, and whose URIs name a host.
 pub(crate) fn remote_links(document: &Value) -> impl Iterator<Item = String> {
     let has_host = |uri: &str| {
         let authority = uri.split_once("://").and_then(|(_, rest)| rest.split(['/', '?']).next());
@@ -227,7 +236,7 @@ pub(crate) fn remote_links(document: &Value) -> impl Iterator<Item = String> {
     let is_remote = move |link: &&Value| {
         let uris = ["src-uri", "dest-uri", "uri"].map(|key| &link["value"][key]);
         let mut uris = uris.into_iter().flat_map(|uri| uri.as_array().map_or(std::slice::from_ref(uri), Vec::as_slice));
-        is_link(link) && uris.any(|uri| uri.as_str().is_some_and(has_host))
+        is_link(link) && link["value"]["stopped"] != true && uris.any(|uri| uri.as_str().is_some_and(has_host))
     };
     let describe = |link: &Value| format!("{} ({})", text(link, "component"), key_of(link, &["name", "vhost"]));
     items(document, "parameters").iter().filter(is_remote).map(describe)

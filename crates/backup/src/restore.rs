@@ -10,7 +10,9 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::arguments::{Connect, RestoreArgs};
-use crate::definitions::{items, remote_links, remove_users, select_queues, select_vhosts, split_off_links};
+use crate::definitions::{
+    items, remote_links, remove_users, select_queues, select_vhosts, split_off_links, stop_links,
+};
 use crate::frame::{Header, Kind, Reader, Writer};
 use crate::json_lines::JsonLines;
 use crate::manifest::{Manifest, QueueEntry, QueueKind, Ranges};
@@ -95,6 +97,9 @@ fn restore_backup(args: &RestoreArgs, connect: Connect, backup: &Backup) -> anyh
     if args.no_links {
         split_off_links(&mut manifest.definitions);
     }
+    if args.stop_links {
+        stop_links(&mut manifest.definitions);
+    }
     if args.no_users {
         remove_users(&mut manifest.definitions);
     }
@@ -103,7 +108,7 @@ fn restore_backup(args: &RestoreArgs, connect: Connect, backup: &Backup) -> anyh
     }
     for link in remote_links(&manifest.definitions) {
         report(&format!(
-            "warning: {link} connects to another broker, and can take its messages; --no-links leaves it out"
+            "warning: {link} connects to another broker, and can take its messages; --stop-links restores it stopped"
         ));
     }
     manifest.describe_missing().for_each(|sentence| report(&format!("warning: {sentence}")));

@@ -24,8 +24,11 @@ const PROTOCOLS: &[&str] = &["amqp091", "amqp10", "local"];
 
 /// RabbitMQ's lower bound for `src-delete-after-duration`. It gives a shovel time to move messages.
 const MIN_LIFETIME: Duration = Duration::from_secs(60);
+/// The key that keeps a shovel, or the links of an upstream, from connecting.
+pub const STOPPED: &str = "stopped";
 /// The keys that earlier releases reject.
-const RELAXED_KEYS: [&str; 4] = ["internal", "internal_owner", "src-consumer-name", "src-delete-after-duration"];
+const RELAXED_KEYS: [&str; 5] =
+    [STOPPED, "internal", "internal_owner", "src-consumer-name", "src-delete-after-duration"];
 
 const OWNER_KEYS: &[Key] = &[
     needed("name", Kind::Text),
@@ -34,6 +37,7 @@ const OWNER_KEYS: &[Key] = &[
 ];
 
 const KEYS: &[Key] = &[
+    key(STOPPED, Kind::Flag),
     key("internal", Kind::Flag),
     key("internal_owner", Kind::Object(OWNER_KEYS)),
     key("reconnect-delay", Kind::Number),

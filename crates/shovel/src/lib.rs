@@ -31,7 +31,7 @@ mod window;
 
 pub use amqp::client::Mechanism;
 pub use client::client_properties;
-pub use definition::{SHOVEL, StaticShovel, check_shovel, local_ends, relaxed_key, without_passwords};
+pub use definition::{SHOVEL, STOPPED, StaticShovel, check_shovel, local_ends, relaxed_key, without_passwords};
 pub use error::Error;
 pub use federation::{UPSTREAM, UPSTREAM_SET, check_upstream, upstreams};
 pub use host::{Assigned, Binding, Connecting, Host, Job, Link, LinkKind, LocalStream, Network, Stream};

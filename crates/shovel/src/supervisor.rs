@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::definition::{Definition, texts};
+use crate::definition::{Definition, STOPPED, texts};
 use crate::error::Error;
 use crate::federation::{self, Upstream};
 use crate::host::{Assigned, Host, Job, Link};
@@ -78,6 +78,17 @@ fn name_there(link: &Link) -> &str {
     link.value.get(link.kind.word()).and_then(Value::as_str).unwrap_or(&link.name)
 }
 
+/// The status of a shovel or link that its definition keeps from connecting.
+fn stop_reason(job: &Job) -> Option<&'static str> {
+    match job {
+        Job::Shovel(value) if value[STOPPED] == true => Some("stopped by its definition; restart_shovel starts it"),
+        Job::Link(link) if link.value[STOPPED] == true => {
+            Some("stopped by its upstream's definition; restart_federation_link starts it")
+        }
+        _ => None,
+    }
+}
+
 impl Shovels {
     /// None runs yet.
     #[must_use]
@@ -124,6 +135,10 @@ impl Shovels {
                 && timeout(STOP_PATIENCE, &mut before).await.is_err()
             {
                 before.abort();
+            }
+            // A stopped link has declared nothing. What its upstream has can belong to another cluster, and must not be deleted.
+            if let Some(reason) = stop_reason(&job) {
+                return of_task.set(State::Terminated(reason.to_owned()));
             }
             keep_running(&host, &key, &job, &of_task, &mut stopped).await;
             if let (Job::Link(link), true) = (&job, ends_for_good.load(Relaxed))

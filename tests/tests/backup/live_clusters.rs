@@ -9,7 +9,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{consume, exchange_declare, queue_bind, queue_declare, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
-use warrenmq_tests::{Node, Wire, With as _};
+use warrenmq_tests::{Node, Wire, With as _, eventually};
 
 use crate::{assert_holds, backup, body, command, declare, fails, fill, publish_all, restore, succeeds, verified};
 
@@ -111,6 +111,34 @@ fn links_to_other_brokers_are_named_and_can_be_left_out() {
     assert!(warnings.contains("shovel (name 'remote'") && !warnings.contains("'local'"), "{warnings}");
     succeeds(restore(&target, &path, &["--no-links"]));
     assert!(!target.ctl_ok(&["list_parameters"]).contains("shovel"));
+}
+
+#[test]
+fn stopped_links_take_no_messages_until_they_are_restarted() {
+    let (partner, (mut source, path), mut target) = (Node::start(), backed_up(&[]), Node::start());
+    let uri = format!("amqp://guest:guest@{}", partner.addr());
+    let shovel = format!(r#"{{"src-uri": "{uri}", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "a"}}"#);
+    source.ctl_ok(&["set_parameter", "shovel", "s", &shovel]);
+    source.ctl_ok(&["set_parameter", "federation-upstream", "u", &format!(r#"{{"uri": "{uri}"}}"#)]);
+    source.ctl_ok(&["set_policy", "p", "^amq.fanout$", r#"{"federation-upstream": "u"}"#]);
+    let both = |node: &Node, state: &str| {
+        ["shovel_status", "federation_status"].iter().all(|command| node.ctl_ok(&[command]).contains(state))
+    };
+    eventually("the links run", || both(&source, "running"));
+    succeeds(backup(&source, &path, &[]));
+    source.kill();
+    fill(&partner, "a", 0..3, 0);
+
+    assert!(!succeeds(restore(&target, &path, &["--stop-links"])).contains("warning"));
+    target.restart();
+    eventually("the links are stopped", || both(&target, "stopped by its"));
+    assert_eq!(Wire::open(&partner).ready("a"), 3);
+    let links: serde_json::Value =
+        serde_json::from_str(&target.ctl_ok(&["federation_status", "--formatter", "json"])).expect("JSON");
+    target.ctl_ok(&["restart_federation_link", links[0]["id"].as_str().expect("an ID")]);
+    target.ctl_ok(&["restart_shovel", "s"]);
+    eventually("the links run", || both(&target, "running"));
+    Wire::open(&target).has_ready("a", 3);
 }
 
 /// Checks a node that was restored from the backup of the next test.

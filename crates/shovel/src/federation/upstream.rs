@@ -11,7 +11,7 @@ use topology::auth::Pattern;
 use topology::policy::term;
 
 use crate::check::{Key, Kind, check, key, needed};
-use crate::definition::{AckMode, RECONNECT_DELAY_S, seconds, texts};
+use crate::definition::{AckMode, RECONNECT_DELAY_S, STOPPED, seconds, texts};
 use crate::host::Link;
 use crate::uri::Uri;
 
@@ -25,8 +25,10 @@ const ALL: &str = "all";
 /// Messages that may be on their way, unless an upstream says otherwise.
 const PREFETCH: u16 = 1000;
 
+/// A set can override all but the first two.
 const KEYS: &[Key] = &[
     needed("uri", Kind::Uris),
+    key(STOPPED, Kind::Flag),
     key("exchange", Kind::Name),
     key("queue", Kind::Name),
     key("consumer-tag", Kind::Name),
@@ -54,7 +56,7 @@ pub fn check_upstream(component: &str, name: &str, value: &Value) -> Result<(), 
         (UPSTREAM, Value::Object(fields)) => check(name, KEYS, fields),
         (UPSTREAM_SET, Value::Array(items)) => {
             let mut keys = vec![needed("upstream", Kind::Text)];
-            keys.extend(&KEYS[1..]);
+            keys.extend(&KEYS[2..]);
             items
                 .iter()
                 .flat_map(|item| {
