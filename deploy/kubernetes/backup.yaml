@@ -63,9 +63,9 @@ spec:
                     status=0
                     warrenmq backup --node "$node" --to unverified.wmqbackup || status=$?
                     case $status in
-                      0) prefix=warrenmq keep=$KEEP ;;
+                      0) prefix=warrenmq ;;
                       # It lacks corrupt messages, which another node may have, or a restore is unfinished.
-                      3) prefix=incomplete keep=1 ;;
+                      3) prefix=incomplete ;;
                       *) continue ;;
                     esac
                     warrenmq backup verify --json unverified.wmqbackup > contents.json
@@ -75,8 +75,13 @@ spec:
                     mv unverified.wmqbackup "$prefix-`date -u +%Y%m%dT%H%M%SZ`-$cluster.wmqbackup"
                     sync .
                     result=$status
-                    printf '%s\n' "$prefix"-*-"$cluster".wmqbackup | head -n "-$keep" | xargs -r rm --
-                    [ $status != 0 ] || break
+                    if [ $status = 0 ]; then
+                      printf '%s\n' warrenmq-*-"$cluster".wmqbackup | head -n "-$KEEP" | xargs -r rm --
+                      rm -f incomplete-*-"$cluster".wmqbackup
+                      break
+                    fi
+                    # The oldest one stays, because corruption can spread. So does the newest of each node.
+                    printf '%s\n' incomplete-*-"$cluster".wmqbackup | tail -n +2 | head -n -3 | xargs -r rm --
                   done
                   exit $result
               securityContext:
@@ -100,5 +105,5 @@ spec:
   accessModes: [ReadWriteOnce]
   resources:
     requests:
-      # Must hold KEEP + 2 full backups.
+      # Must hold KEEP + 5 full backups.
       storage: 50Gi
