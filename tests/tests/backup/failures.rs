@@ -130,6 +130,9 @@ fn interrupt_and_repeat(options: &[&str]) {
     let is_reported = || target.ctl_ok(&["problems"]).contains("may lack messages of its backup");
     eventually("the interruption is reported", is_reported);
     assert_eq!(backup(&target, &scheduled, &[]).status.code(), Some(3));
+    eventually("the backup does not count as complete", || {
+        target.ctl_ok(&["problems"]).contains("last backup has failed")
+    });
     assert_eq!(verified(&scheduled)["messages"], 0, "the previous backup is unchanged");
     assert_eq!(verified(&scheduled.join("incomplete"))["messages"], partial);
     fill(&target, "q", 1000..1001, BYTES);

@@ -97,11 +97,16 @@ pub(super) fn send(
     let Stored { bytes } = requests.json(Kind::Control).context(disconnected)?;
     let (backup, missing) =
         (LastBackup { created_ms: manifest.created_ms, bytes }, output.missing.values().map(|it| it.count()).sum());
-    status::record_stored(node, backup, missing);
-    if missing > 0 {
+    if manifest.has_unfinished_restore {
+        let error = "a restore was running or interrupted, so the backup can lack messages";
+        tracing::warn!(error, bytes, "backup is incomplete");
+        status::record_failure(node, error);
+    } else if missing > 0 {
         tracing::warn!(missing, bytes, "backup is incomplete: it omits corrupt messages");
+        status::record_stored(node, backup, missing);
     } else {
         tracing::info!(messages = manifest.messages(), bytes, "backup completed");
+        status::record_stored(node, backup, missing);
         backup.store(node.store().dir()).context("cannot record the backup in the data directory")?;
     }
     Ok(Writer::new(socket).json(Kind::Control, &Report::default())?)

@@ -24,7 +24,7 @@ const MAX_LISTED_CONFLICTS: usize = 10;
 pub(super) struct Replaced<'a> {
     /// These keep their definitions and bindings, so they route throughout.
     purged: Vec<(&'a QueueEntry, Arc<QueueRecord>)>,
-    /// These are declared again, because they have consumers or another definition, or are streams.
+    /// These are declared again, because they have consumers, another definition or an unknown part of a restore, or are streams.
     deleted: Vec<&'a QueueEntry>,
 }
 
@@ -143,16 +143,20 @@ impl Admin {
             };
             let resume_from = progress.filter(is_continued).and_then(|progress| progress.next);
             let is_in_use = counts.consumers > 0 && plan.if_exists == IfExists::Skip;
+            // Batches of a restore on an unreachable node can still arrive. A queue that is declared again rejects them.
+            let has_unknown_progress = incomplete.get(&record.id.0).is_some_and(|progress| progress.next.is_none());
+            let needs_new_id = has_unknown_progress && plan.if_exists == IfExists::Replace;
             match plan.if_exists {
                 _ if let Some(next) = resume_from => {
                     report.notes.push(format!("completing {entry} after an interrupted restore"));
                     report.resume_from.insert(entry.id, next);
                 }
-                _ if is_compatible && messages == 0 && !is_in_use => {}
+                _ if is_compatible && messages == 0 && !is_in_use && !needs_new_id => {}
                 IfExists::Replace if record.exclusive_owner.is_none() => {
                     report.notes.push(format!("replacing {entry}, which {state}"));
                     let is_idle = counts.consumers == 0 && counts.ready == messages && !record.id.is_stream();
-                    if record.delays.is_some() || is_compatible && is_idle && current.get(&key) == wanted.get(&key) {
+                    let is_unchanged = is_compatible && current.get(&key) == wanted.get(&key);
+                    if record.delays.is_some() || is_unchanged && is_idle && !needs_new_id {
                         replaced.purged.push((entry, record));
                     } else {
                         let definition =

@@ -9,7 +9,7 @@ use backup::protocol::{IfExists, Report, RestorePlan};
 use queue::Overflow;
 use serde_json::Value;
 use topology::policy::{Author, OPERATOR_POLICY, Policy};
-use topology::{QueueRecord, Topology};
+use topology::{DestinationKind, QueueRecord, Topology};
 
 use crate::Admin;
 
@@ -34,14 +34,13 @@ fn removing_policy(section: &str, item: &Value) -> Option<Policy> {
 
 /// The auto-delete exchanges that the deletion of a queue can delete.
 fn dependent_exchanges(topology: &Topology, queue: &QueueRecord) -> BTreeSet<String> {
-    let auto_delete = || topology.exchanges().filter(|exchange| exchange.auto_delete).map(|exchange| &*exchange.name);
     let is_auto_delete = |name: &&str| topology.find_exchange(name).is_some_and(|exchange| exchange.auto_delete);
     let sources = topology.bindings_to_queue(queue.id).map(|binding| binding.source).filter(is_auto_delete);
     let (mut found, mut unvisited) = (BTreeSet::new(), Vec::from_iter(sources));
     while let Some(name) = unvisited.pop() {
         if found.insert(name.to_owned()) {
-            let leads_here = |source: &&str| topology.bindings_from(source).any(|binding| binding.destination == name);
-            unvisited.extend(auto_delete().filter(leads_here));
+            let bindings = topology.bindings_to(DestinationKind::Exchange, name);
+            unvisited.extend(bindings.map(|binding| binding.source).filter(is_auto_delete));
         }
     }
     found
