@@ -360,9 +360,12 @@ impl ReplicatedMetadata {
                     }
                 }
                 if self.state.nodes.is_empty() {
+                    // Each node corrects its own address later. Until then, `warrenmq recover` needs the configured one.
+                    let (mut addresses, own) = (self.cluster.neighbours(), self.cluster.own_record());
+                    addresses.insert(own.name, own.address);
                     for (member, name) in self.cluster.founders() {
-                        // They say themselves where they are reached.
-                        let node = NodeRecord { name: name.into(), address: Box::default() };
+                        let address = addresses.remove(name.as_str()).unwrap_or_default();
+                        let node = NodeRecord { name: name.into(), address };
                         self.keep(&of_nobody(ClusterOp::AddNode { member: member.raw(), node }), None);
                     }
                 }
