@@ -22,6 +22,8 @@ const DRAIN_PATIENCE: Duration = Duration::from_secs(10);
 const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
 /// Until then it is looked at so often.
 const ELECTION_POLL: Duration = Duration::from_millis(50);
+/// How long the removal of a node waits for the Raft groups. That takes longer only if a new voter is down or has to catch up.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The reason that clients are given, in RabbitMQ's words.
 const MAINTENANCE: &str = "Node was put into maintenance mode";
 /// Queues that are named when a node must not stop: people need to know some, not all.
@@ -131,7 +133,21 @@ impl Admin {
             let reason = crate::NotReady::ShardWithoutQuorum;
             return Err(AdminError::Unavailable(format!("node {name} was not removed, because {reason}")));
         }
-        self.forget(member).await
+        self.forget(member).await?;
+        // A group that still counts the node as a voter loses its majority if the operator stops the next node.
+        let (cluster, deadline) = (self.node.cluster(), Instant::now() + REMOVAL_TIMEOUT);
+        let has_vote = |view: GroupView| view.configuration.is_joint() || view.configuration.voters.contains(&member);
+        while self.groups().filter_map(|group| cluster.view(group)).any(has_vote) {
+            if Instant::now() >= deadline {
+                tracing::warn!(
+                    node = name,
+                    "removed node is still a voter of some shards; run check_if_node_is_quorum_critical before you stop another node"
+                );
+                break;
+            }
+            tokio::time::sleep(ELECTION_POLL).await;
+        }
+        Ok(())
     }
 
     /// Takes a node out of the cluster.

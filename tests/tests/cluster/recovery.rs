@@ -158,8 +158,8 @@ fn a_healthy_majority_is_noticed_if_it_has_joined_since_the_copy_was_made() {
     assert_refused(recover(&cluster, &copy, &["--yes"]), "this copy is outdated");
 }
 
-#[test]
-fn a_removed_member_cannot_be_recovered_while_its_former_cluster_runs() {
+/// A cluster of four nodes, and the number of the fourth.
+fn start_four_nodes() -> (Cluster, usize) {
     let mut cluster = Cluster::start();
     cluster.is_whole();
     let (founder, fourth) = (cluster.address(0).to_owned(), cluster.start_single("d@localhost"));
@@ -167,6 +167,21 @@ fn a_removed_member_cannot_be_recovered_while_its_former_cluster_runs() {
         cluster.node(fourth).ctl_ok(words);
     }
     eventually("it has all data", || cluster.status(fourth).matches("has all data").count() == 4);
+    (cluster, fourth)
+}
+
+#[test]
+fn a_cluster_survives_a_failure_directly_after_the_removal_of_a_voter() {
+    let (mut cluster, fourth) = start_four_nodes();
+    cluster.stop(fourth);
+    eventually("the node is removed", || cluster.node(0).ctl(&["forget_cluster_node", "d@localhost"]).status.success());
+    cluster.kill(2);
+    (0..24).for_each(|number| fill(cluster.node(0), &format!("queue-{number}"), "quorum", 1));
+}
+
+#[test]
+fn a_removed_member_cannot_be_recovered_while_its_former_cluster_runs() {
+    let (mut cluster, fourth) = start_four_nodes();
     // The copy of the fourth node lists four members, so two of them are no majority.
     for (number, name) in [(fourth, "d@localhost"), (2, NAMES[2])] {
         cluster.stop(number);
