@@ -410,7 +410,9 @@ impl Shard {
                     self.auto_delete(queue, effects);
                 } else {
                     // Without this record, the queue is deleted unless a consumer returns within the failover timeout.
-                    if is_unused && departure == Departure::ThisNodeStops {
+                    let counts = machine.counts();
+                    let has_messages = counts.ready + counts.unacked + counts.delayed > 0;
+                    if is_unused && (departure == Departure::ThisNodeStops || has_messages) {
                         machine.log_use(latest);
                     }
                     self.mark(queue);

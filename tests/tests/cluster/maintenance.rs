@@ -101,10 +101,14 @@ fn the_consumers_of_a_drained_node_get_their_messages_on_another_node() {
     let cluster = Cluster::start();
     cluster.is_whole();
     let mut client = hold_messages(cluster.node(0));
+    client.call(queue_declare("empty").with(|m| (m.durable, m.auto_delete) = (true, true)));
+    client.call(consume("empty", "empty"));
     std::thread::scope(|scope| {
         scope.spawn(|| cluster.node(0).ctl_ok(&["drain"]));
         client.connection_close();
         drop(client);
+        // The queue with a message outlasts the timeout that deletes an empty one.
+        eventually("the queue is deleted", || !cluster.node(1).ctl_ok(&["list_queues", "name"]).contains("empty"));
         assert_messages_return(cluster.node(1));
     });
 }
