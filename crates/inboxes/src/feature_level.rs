@@ -31,6 +31,8 @@ impl FeatureLevel {
     /// RabbitMQ accepts and lower levels reject, the attempts in [`queue::Op::Restore`], and the retained cursors and alias bindings
     /// of MQTT sessions.
     pub const RELAXED_VALIDATION: Self = Self(9);
+    /// Message groups, delivery rates, paused and updated queues, actions on delayed messages, and storage limits.
+    pub const WORK_QUEUES: Self = Self(10);
     /// The level of this build.
-    pub const CURRENT: Self = Self::RELAXED_VALIDATION;
+    pub const CURRENT: Self = Self::WORK_QUEUES;
 }
