@@ -105,7 +105,8 @@ impl Machine {
         for (sequence, loaded) in messages {
             let is_held = || self.slots.get(sequence.0).is_some_and(|slot| slot.state == State::Held);
             let is_needed = sequence == wanted || (self.settings.lane_of(&loaded.stamp) <= horizon && !is_held());
-            if is_needed && self.cached(sequence).is_none() {
+            let is_far_back = || sequence != wanted && self.groups().is_some_and(|it| it.is_far_back(sequence));
+            if is_needed && !is_far_back() && self.cached(sequence).is_none() {
                 self.index(sequence, &loaded, &chunk);
                 if self.contains(sequence) {
                     self.cache(sequence, loaded.message, cx.now);

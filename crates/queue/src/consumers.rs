@@ -97,6 +97,18 @@ impl Consumers {
         Self { consumer_strategy, ..Self::default() }
     }
 
+    /// Changes the strategy. The consumers keep their arrivals and their unacknowledged deliveries.
+    pub(crate) fn set_strategy(&mut self, consumer_strategy: ConsumerStrategy) {
+        let old = std::mem::replace(self, Self::new(consumer_strategy));
+        for consumer in old.in_order() {
+            self.take_over(consumer.id, consumer.spec, consumer.arrival);
+            self.hold(consumer.id, consumer.unacked);
+            if consumer.is_parked {
+                self.park(self.index[&consumer.id]);
+            }
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.index.len()
     }

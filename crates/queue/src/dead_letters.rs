@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::groups::Progress;
 use crate::host::{Context, Pause};
 use crate::slot::State;
 use crate::upkeep::Upkeep;
@@ -188,6 +189,11 @@ impl Machine {
 
     /// Dead-letters an unlinked message, or discards it if the queue has no dead-letter exchange.
     pub(crate) fn dispose(&mut self, sequence: Sequence, reason: Reason) {
+        // A crash cannot make an expired message deliverable, so its group does not wait for the commit. If it did, a group whose
+        // messages expire continuously would never deliver.
+        if reason == Reason::Expired {
+            self.leave_groups(sequence.0, sequence.0);
+        }
         if self.settings.dead_letters() { self.add_letter(sequence, reason) } else { drop(self.discard(sequence)) }
     }
 
@@ -205,6 +211,7 @@ impl Machine {
         slot.state = State::Leaving;
         let body_bytes = u64::from(slot.body_bytes);
         self.release_key(sequence);
+        self.update_group(sequence, Progress::Withdrawn);
         let letters = &mut self.need_upkeep().letters;
         letters.body_bytes += body_bytes;
         letters.waiting.push_back(Unsent { sequence, reason, is_purged: false, is_retry });

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::groups::Progress;
 use crate::host::{Context, Pause};
 use crate::slot::State;
 use crate::{
@@ -102,12 +103,12 @@ impl Machine {
     ) -> Result<bool, Pause> {
         let mut is_others_turn = false;
         while !is_others_turn
-            && let Some(sequence) = self.ready.head()
+            && let Some(sequence) = self.next_delivery()
             && let Some(turn) = self.consumers.next()
         {
             if self.upkeep.is_some() && self.is_stale(sequence) {
                 self.expire(false, cx)?;
-                if self.ready.head() == Some(sequence) {
+                if self.next_delivery() == Some(sequence) {
                     // It waits until there is room for more dead letters.
                     break;
                 }
@@ -156,13 +157,15 @@ impl Machine {
     /// Does what must precede a `basic.get`: afterwards, the head is cached or cannot be delivered.
     pub(crate) fn load_head<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         self.prepare(cx)?;
+        self.prepare_groups(cx)?;
         loop {
             self.upkeep.iter_mut().for_each(|upkeep| upkeep.letters.is_getting = true);
             let expired = self.expire(false, cx);
             self.upkeep.iter_mut().for_each(|upkeep| upkeep.letters.is_getting = false);
             expired?;
-            match self.ready.head() {
+            match self.next_delivery() {
                 Some(head) if self.cached(head).is_none() => self.load(head, cx)?,
+                None if self.is_indexing_groups() && !self.is_throttled() => self.advance_frontier(true, cx)?,
                 _ => return Ok(()),
             }
         }
@@ -171,8 +174,7 @@ impl Machine {
     /// Takes the next message for `holder`, which is not a consumer. Returns `None` if the head is not cached or not reserved.
     pub fn get(&mut self, holder: ConsumerId, no_ack: bool) -> Option<GetReply> {
         let head = self
-            .ready
-            .head()
+            .next_delivery()
             .filter(|&head| self.reservation.covers(head) && !self.is_stale(head) && !self.is_scanning());
         let Some((sequence, message)) = head.and_then(|head| Some((head, self.cached(head)?))) else {
             self.tally.got_nothing += 1;
@@ -195,6 +197,9 @@ impl Machine {
         self.ready_bytes -= u64::from(slot.body_bytes);
         self.ready.remove(key, sequence);
         self.delivered_below = self.delivered_below.max(Sequence(sequence.0 + 1));
+        if self.dispatcher.is_some() {
+            self.count_dispatched();
+        }
         let message = if no_ack {
             self.discard(sequence)
         } else {
@@ -207,6 +212,7 @@ impl Machine {
     /// Gives an unlinked message to a holder.
     #[inline]
     pub(crate) fn hold(&mut self, sequence: Sequence, holder: ConsumerId) {
+        self.update_group(sequence, if holder.is_mover() { Progress::Withdrawn } else { Progress::Unacked });
         let holder = self.holders.add(holder, sequence);
         let slot = self.slot_mut(sequence);
         (slot.state, slot.holder) = (State::Held, holder);
@@ -289,5 +295,6 @@ impl Machine {
         let slot = *slot;
         self.ready_bytes += u64::from(slot.body_bytes);
         self.ready.insert(self.key_of(sequence, &slot), sequence);
+        self.update_group(sequence, Progress::Ready);
     }
 }

@@ -65,12 +65,14 @@ pub(crate) struct Early {
 }
 
 impl Settings {
-    /// Priorities, deduplication and delayed retries decide about a message by others that may not be committed yet.
+    /// Priorities, groups, deduplication and delayed retries decide about a message by others that may not be committed yet.
     fn allows_early_delivery(&self, default: bool) -> bool {
         let is_plain = |limits: &crate::QueueLimits| {
             limits.order == Order::Arrival && limits.unique.is_none() && !limits.tracks_returns
         };
-        self.deliver_before_sync.unwrap_or(default) && self.limits.as_deref().is_none_or(is_plain)
+        self.deliver_before_sync.unwrap_or(default)
+            && self.limits.as_deref().is_none_or(is_plain)
+            && self.dispatch().is_none()
     }
 }
 
@@ -94,6 +96,7 @@ impl Machine {
     pub(crate) fn can_deliver_early(&self) -> bool {
         self.early.as_ref().is_some_and(|early| early.delivered < early.proposed.len())
             && self.consumers.next().is_some()
+            && self.dispatcher.is_none()
     }
 
     /// Whether consumers have received all proposed messages, and have returned none.

@@ -1,8 +1,9 @@
 //! Message TTLs and length limits.
 //!
 //! The queue's leader decides, and logs the results as removals, so followers need no clock. Messages expire only at the head of
-//! their lane.
+//! their lane or message group.
 
+use crate::groups::{Groups, Progress};
 use crate::host::{Context, Pause};
 use crate::ready::RETURNED;
 use crate::slot::Slot;
@@ -27,8 +28,7 @@ impl Machine {
     }
 
     fn is_due(&self, sequence: Sequence) -> bool {
-        let now = self.upkeep.as_ref().map_or(0, |upkeep| upkeep.now);
-        self.deadline_of(sequence).is_some_and(|deadline| deadline <= now)
+        self.deadline_of(sequence).is_some_and(|deadline| deadline <= self.now())
     }
 
     fn lacks_stamp(&self, sequence: Sequence) -> bool {
@@ -71,6 +71,24 @@ impl Machine {
                 lane = found.checked_add(1);
             }
         }
+        self.expire_in_groups(fresh_too, cx)
+    }
+
+    /// Removes the next delivery while it has expired. With `fresh_too`, it also removes the expired heads of the other groups.
+    fn expire_in_groups<A: Admission>(&mut self, fresh_too: bool, cx: &mut Context<'_, A>) -> Result<(), Pause> {
+        while let Some(groups) = self.groups().filter(|_| self.may_dispose()) {
+            let timed = groups.next_expiry().filter(|&(at, _)| fresh_too && at <= self.now()).map(|(_, head)| head);
+            let Some(head) = timed.or_else(|| groups.next().filter(|&next| self.is_stale(next))) else { break };
+            cx.spend(1)?;
+            if self.lacks_stamp(head) {
+                self.load(head, cx)?;
+            } else if self.is_due(head) {
+                self.unlink(head);
+                self.dispose(head, Reason::Expired);
+            } else if let (deadline, Some(groups)) = (self.deadline_of(head), self.groups_mut()) {
+                groups.postpone_expiry(deadline.unwrap_or(u64::MAX));
+            }
+        }
         Ok(())
     }
 
@@ -78,7 +96,8 @@ impl Machine {
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let first = self.ready.head_from(RETURNED).filter(|_| self.may_dispose());
         let heads = std::iter::successors(first, |&(lane, _)| self.ready.head_from(self.lane_after(lane)?));
-        heads.filter_map(|(_, head)| self.deadline_of(head)).min()
+        let of_groups = first.and(self.groups()).and_then(Groups::next_expiry).map(|(at, _)| at);
+        heads.filter_map(|(_, head)| self.deadline_of(head)).chain(of_groups.filter(|&at| at < u64::MAX)).min()
     }
 
     // ---- length -----------------------------------------------------------------------------------------------------
@@ -118,13 +137,20 @@ impl Machine {
             && self.may_dispose()
     }
 
+    /// Whether a consumer may be waiting for the removal of dropped messages, which block their groups. Further drops wait too,
+    /// because a group that overflows continuously would otherwise never deliver.
+    fn awaits_dropped(&self) -> bool {
+        let is_pending = |groups: &Groups| groups.last_dropped.is_some_and(|dropped| groups.contains(dropped));
+        self.groups().is_some_and(is_pending) && self.consumers.next().is_some() && self.stalled_letters().0 == 0
+    }
+
     /// Removes expired messages, and then the head while the queue is too long.
     pub(crate) fn enforce_limits<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         self.expire(true, cx)?;
         if self.settings.rule(|limits| limits.max_length_bytes).is_some_and(|max| self.ready_body_bytes() > max / 2) {
             self.measure(cx)?;
         }
-        if !self.must_drop_head() {
+        if !self.must_drop_head() || self.awaits_dropped() {
             return Ok(());
         }
         while self.must_drop_head()
@@ -138,6 +164,9 @@ impl Machine {
             let reason = if self.is_due(head) { Reason::Expired } else { Reason::MaxLen };
             self.unlink(head);
             self.dispose(head, reason);
+            if let Some(groups) = self.groups_mut() {
+                groups.last_dropped = Some(head);
+            }
         }
         self.expire(true, cx)
     }
@@ -155,6 +184,7 @@ impl Machine {
             None => {}
         }
         let sequence = self.take_sequence();
+        self.group_new(sequence, &message, stamp, Progress::Withdrawn);
         if !is_dead_lettered {
             return self.log_removal(sequence);
         }

@@ -3,7 +3,9 @@
 use crate::cache::{Body, ReadAhead};
 use crate::collections::SequenceMap;
 use crate::consumers::Consumers;
+use crate::dispatch::Dispatcher;
 use crate::early::Early;
+use crate::groups::Progress;
 use crate::holders::Holders;
 use crate::locations::Locations;
 use crate::ready::Ready;
@@ -35,6 +37,8 @@ pub struct Journal {
     pub used_until_ms: Option<u64>,
     /// The new range of messages that may be delivered.
     pub reserved: Option<Reserved>,
+    /// A message group waits for one of the removals. This flag is not logged.
+    pub is_awaited: bool,
 }
 
 impl Journal {
@@ -46,7 +50,7 @@ impl Journal {
     /// Whether a consumer waits for it.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
-        self.reserved.is_some_and(|reserved| reserved.is_urgent)
+        self.is_awaited || self.reserved.is_some_and(|reserved| reserved.is_urgent)
     }
 }
 
@@ -90,6 +94,8 @@ pub struct Machine {
     pub(crate) returns: Returns,
     /// Exists once the queue has needed more than delivery. Most queues never do.
     pub(crate) upkeep: Option<Box<Upkeep>>,
+    /// Exists exactly if the settings have a pause, a rate or groups. The queue then has an `upkeep`.
+    pub(crate) dispatcher: Option<Box<Dispatcher>>,
     pub(crate) reservation: Reservation,
     /// In a non-durable queue, only `removed` is used. It lists spilled messages until the end of the turn.
     pub(crate) journal: Journal,
@@ -106,7 +112,7 @@ impl Machine {
     /// An empty queue.
     #[must_use]
     pub fn new(id: QueueId, settings: Settings) -> Self {
-        Self {
+        let mut machine = Self {
             id,
             next: Sequence(0),
             locations: Locations::default(),
@@ -126,6 +132,7 @@ impl Machine {
             consumers: Consumers::new(settings.consumer_strategy),
             returns: Returns::default(),
             upkeep: settings.need_upkeep().then(Box::default),
+            dispatcher: None,
             reservation: Reservation::new(&settings),
             journal: Journal::default(),
             begun: (Sequence(0), 0),
@@ -133,7 +140,9 @@ impl Machine {
             tally: Tally::default(),
             head_timestamp: None,
             settings,
-        }
+        };
+        machine.configure_dispatch();
+        machine
     }
 
     /// The queue's settings.
@@ -167,6 +176,7 @@ impl Machine {
         if self.journal.removed.runs().len() > SORT_REMOVALS_ABOVE {
             self.journal.removed = self.journal.removed.sorted();
         }
+        self.journal.is_awaited = self.groups().is_some_and(|groups| groups.awaits(&self.journal.removed));
         std::mem::take(&mut self.journal)
     }
 
@@ -181,8 +191,14 @@ impl Machine {
         self.tally.published += 1;
         let sequence = self.take_sequence();
         let slot = Slot::new(stamp, body_bytes(&message));
-        if self.settings.limits.is_some() && !self.claim_key(sequence, &message) {
-            return self.log_removal(sequence);
+        if self.settings.limits.is_some() {
+            if !self.claim_key(sequence, &message) {
+                if self.settings.durable {
+                    self.group_new(sequence, &message, stamp, Progress::Withdrawn);
+                }
+                return self.log_removal(sequence);
+            }
+            self.group_new(sequence, &message, stamp, Progress::Ready);
         }
         self.ready.insert(self.key_of(sequence, &slot), sequence);
         self.ready_bytes += u64::from(slot.body_bytes);
@@ -190,8 +206,8 @@ impl Machine {
         self.cache(sequence, message, now);
     }
 
-    /// Appends a committed message to a durable queue. Its body is cached if `may_cache` and no message on disk precedes it,
-    /// or if a consumer waits for it.
+    /// Appends a committed message to a durable queue. Its body is cached if `may_cache` and no backlog on disk precedes it
+    /// in its lane or group, or if a consumer waits for it.
     #[inline]
     pub(crate) fn enqueue_committed(
         &mut self,
@@ -204,7 +220,8 @@ impl Machine {
         let has_own_lane = self.settings.limits.is_some() && self.settings.lane_of(&stamp) != self.ready.normal_lane();
         let is_cached = (may_cache && (has_own_lane || self.unindexed.count() == 0))
             || (self.ready.len() == 0 && self.consumers.next().is_some());
-        let needs_index = has_own_lane || self.settings.rule(|limits| limits.unique).is_some();
+        let needs_index =
+            has_own_lane || self.settings.rule(|limits| limits.unique).is_some() || self.groups().is_some();
         // A scan in progress indexes the message in its order.
         if (!is_cached && !needs_index) || self.is_scanning() {
             return self.enqueue_stored(chunk);
@@ -212,7 +229,8 @@ impl Machine {
         let sequence = self.next;
         self.store(chunk);
         self.enqueue(message, stamp, now);
-        if !is_cached {
+        let is_near = || self.groups().is_some_and(|it| it.contains(sequence) && !it.is_far_back(sequence));
+        if !(is_cached || (may_cache && is_near())) {
             self.evict_one(sequence);
         }
     }
@@ -305,6 +323,11 @@ impl Machine {
         if let Some(upkeep) = &mut self.upkeep {
             upkeep.hints.remove(sequence.0);
             self.release_key(sequence);
+            if self.settings.durable {
+                self.update_group(sequence, Progress::Withdrawn);
+            } else {
+                self.leave_groups(sequence.0, sequence.0);
+            }
         }
         self.uncache(sequence)
     }
@@ -322,6 +345,7 @@ impl Machine {
 
     /// Removes everything of the messages `first..=last` except for their locations.
     pub(crate) fn forget_within(&mut self, first: u64, last: u64) {
+        self.leave_groups(first, last);
         let mut from = first;
         while let Some(number) = self.slots.first_within(from, last) {
             self.unlink(Sequence(number));

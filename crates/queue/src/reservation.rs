@@ -181,12 +181,13 @@ impl Machine {
 
     /// How many of the ready messages go to consumers as soon as the log says that they may.
     pub(crate) fn due_out(&self) -> u64 {
-        if self.awaits_log() { self.consumers.room(MAX_AHEAD).min(self.ready.len()) } else { 0 }
+        let most = if self.dispatcher.is_some() { 1 } else { MAX_AHEAD };
+        if self.awaits_log() { self.consumers.room(most).min(self.ready.len()) } else { 0 }
     }
 
     /// Whether the next message may not be handed out yet. Then the log is asked for it.
     pub(crate) fn must_wait(&mut self) -> bool {
-        match self.ready.head() {
+        match self.next_delivery() {
             Some(next) if !self.reservation.covers(next) && !self.is_stale(next) => {
                 self.await_log(next);
                 true

@@ -5,6 +5,7 @@
 
 use crate::annotations::AnnotatedMessages;
 use crate::collections::SequenceMap;
+use crate::groups::Progress;
 use crate::host::{Context, Pause};
 use crate::slot::{Slot, State, U48};
 use crate::{Admission, Intervals, Machine, Reason, Sequence};
@@ -324,6 +325,7 @@ impl Machine {
             0 => self.make_ready(sequence),
             until_ms => {
                 self.slot_mut(sequence).state = State::Delayed;
+                self.update_group(sequence, Progress::Pending);
                 self.need_upkeep().delayed.insert(RetryTimer::new(until_ms, sequence));
             }
         }

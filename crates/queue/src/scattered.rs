@@ -37,6 +37,8 @@ impl Machine {
         let Some(slot) = self.slots.get(wanted.0).filter(|slot| !slot.is_estimated()) else { return false };
         let upcoming = match &self.upkeep {
             Some(upkeep) if slot.state == State::Leaving => upkeep.letters.upcoming(LOOK_AHEAD),
+            // The lanes do not show the delivery order of groups.
+            _ if self.groups().is_some() => return false,
             _ => self.ready.upcoming(self.key_of(wanted, slot).lane, LOOK_AHEAD),
         };
         let near = upcoming.iter().filter(|number| (chunk.first..chunk.end()).contains(number)).count();

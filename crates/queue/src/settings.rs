@@ -1,6 +1,6 @@
 //! How a queue behaves: what it was declared with and what policies add.
 
-use crate::{Attempts, KeyOf};
+use crate::{Attempts, Dispatch, KeyOf};
 
 /// How a queue behaves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,6 +48,8 @@ pub struct QueueLimits {
     pub retry: Option<Retry>,
     /// Of messages with the same key only one is there at a time.
     pub unique: Option<KeyOf>,
+    /// The pause, the delivery rate and the message groups.
+    pub dispatch: Dispatch,
 }
 
 /// Which message of a queue goes first.
@@ -136,7 +138,14 @@ impl Settings {
     }
 
     pub(crate) fn order(&self) -> Order {
-        self.limits.as_deref().map_or(Order::Arrival, |limits| limits.order)
+        let ungrouped = self.limits.as_deref().filter(|limits| limits.dispatch.grouping.is_none());
+        ungrouped.map_or(Order::Arrival, |limits| limits.order)
+    }
+
+    /// Returns `None` if the queue delivers whenever a consumer has room.
+    pub(crate) fn dispatch(&self) -> Option<&Dispatch> {
+        let dispatch = &self.limits.as_deref()?.dispatch;
+        (dispatch.is_paused || dispatch.rate.is_some() || dispatch.grouping.is_some()).then_some(dispatch)
     }
 
     pub(crate) fn dead_letters(&self) -> bool {
@@ -167,6 +176,6 @@ impl Settings {
                 || limits.retry.is_some()
                 || limits.unique.is_some()
         };
-        is_remembered_to_be_used || self.limits.as_deref().is_some_and(needs)
+        is_remembered_to_be_used || self.dispatch().is_some() || self.limits.as_deref().is_some_and(needs)
     }
 }

@@ -1,5 +1,6 @@
 //! The statistics of a queue.
 
+use crate::groups::Groups;
 use crate::host::{Context, Pause};
 use crate::slot::State;
 use crate::{Admission, Counts, Machine, Message, Sequence};
@@ -55,6 +56,8 @@ pub struct Figures {
     pub dead_letter_bytes: u64,
     /// Ready messages that were requeued. Only queues that track returns report it.
     pub requeued: u64,
+    /// The message groups that have messages.
+    pub message_groups: u64,
 }
 
 impl Tally {
@@ -82,6 +85,7 @@ impl Machine {
             + self.bodies.memory_bytes()
             + self.ready.memory_bytes()
             + self.returns.memory_bytes()
+            + self.groups().map_or(0, Groups::memory_bytes)
             + upkeep.map_or(0, |upkeep| {
                 upkeep.delayed.memory_bytes() + upkeep.keys.memory_bytes() + upkeep.hints.memory_bytes()
             });
@@ -98,6 +102,7 @@ impl Machine {
             dead_letters: self.letters(),
             dead_letter_bytes: upkeep.map_or(0, |upkeep| upkeep.letters.body_bytes),
             requeued: self.ready.returned_len(),
+            message_groups: self.groups().map_or(0, Groups::count),
         }
     }
 

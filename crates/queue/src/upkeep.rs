@@ -46,6 +46,11 @@ impl Machine {
         self.upkeep.get_or_insert_with(|| Box::new(Upkeep { fresh_from, ..Upkeep::default() }))
     }
 
+    /// The time of this turn; 0 without an upkeep.
+    pub(crate) fn now(&self) -> u64 {
+        self.upkeep.as_ref().map_or(0, |upkeep| upkeep.now)
+    }
+
     /// Sets the time of this turn.
     #[inline]
     pub(crate) fn set_now(&mut self, now: u64) {
@@ -72,6 +77,10 @@ impl Machine {
         if indexing(&previous) != indexing(&self.settings) {
             self.reorder();
         }
+        if previous.consumer_strategy != self.settings.consumer_strategy {
+            self.consumers.set_strategy(self.settings.consumer_strategy);
+        }
+        self.configure_dispatch();
         if self.settings.need_upkeep() {
             self.need_upkeep();
         }
@@ -85,9 +94,16 @@ impl Machine {
     pub(crate) fn deadline(&self) -> Option<u64> {
         let Upkeep { letters, now, .. } = &**self.upkeep.as_ref()?;
         let deletion = letters.deletion_due_ms.filter(|due| due > now);
-        [self.abandoned_at(), self.next_retry(), letters.resume_at(), self.next_expiry(), deletion]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.abandoned_at(),
+            self.next_retry(),
+            letters.resume_at(),
+            self.next_expiry(),
+            self.next_dispatch(),
+            deletion,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 }

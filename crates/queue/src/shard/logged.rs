@@ -40,7 +40,9 @@ pub struct Taken {
 impl Shard {
     /// Whether a turn for these queues and the pending ones reads nothing from disk and continues no long work.
     pub fn is_in_memory(&self, queues: impl Iterator<Item = QueueId>) -> bool {
-        let is_cached = |entry: &Entry| entry.machine.uncached() == 0 && entry.machine.is_prepared();
+        let is_cached = |Entry { machine, .. }: &Entry| {
+            machine.uncached() == 0 && machine.is_prepared() && !machine.is_indexing_groups()
+        };
         self.paused.is_empty()
             && self.dirty.iter().copied().chain(queues).all(|queue| self.queues.get(&queue).is_none_or(is_cached))
     }

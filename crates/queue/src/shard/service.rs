@@ -42,13 +42,19 @@ impl Machine {
     ) -> Result<bool, Pause> {
         self.prepare(cx)?;
         self.retry_due(cx)?;
+        self.prepare_groups(cx)?;
+        let indexed = self.advance_frontier(false, cx);
+        if indexed.is_err() {
+            // The groups below the frontier are served while the scan continues.
+            cx.allowance = OP_ALLOWANCE;
+        }
         self.expire(false, cx)?;
         // Messages that consumers can take are neither expired nor beyond the length limit.
         let is_others_turn = self.pump_all(aliases, cx, effects)?;
         if !is_others_turn && !self.awaits_log() {
             self.enforce_limits(cx)?;
         }
-        Ok(is_others_turn)
+        indexed.map(|()| is_others_turn)
     }
 
     /// Whether the queue rejects this message, after it has delivered what it can.
@@ -213,8 +219,10 @@ impl Shard {
         machine.release_spilled(cx.releases);
         let is_finished = machine.has_upkeep() && result != Ok(true) && !machine.awaits_log();
         // Messages stay fresh while only the end of the time slice keeps them from a waiting consumer. A scan can take seconds.
-        let is_delivering =
-            result == Err(Pause::SliceOver) && machine.is_prepared() && machine.consumers.next().is_some();
+        let is_delivering = result == Err(Pause::SliceOver)
+            && machine.is_prepared()
+            && !machine.is_indexing_groups()
+            && machine.consumers.next().is_some();
         if is_finished && !is_delivering {
             machine.end_turn();
         }
