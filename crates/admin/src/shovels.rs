@@ -51,15 +51,15 @@ impl Admin {
     }
 
     /// Stops a link and starts it again, on whatever node it runs. Returns whether there is one.
-    pub async fn restart_federation_link(&mut self, id: &str) -> bool {
+    pub async fn restart_federation_link(&mut self, id: &str) -> Result<bool, AdminError> {
         let links = self.federation_links().await;
         if let Some(link) = links.iter().find(|link| link["id"] == id)
             && let Some((vhost, upstream)) = link["vhost"].as_str().zip(link["upstream"].as_str())
-            && let Some(is_started) = self.start_if_stopped(vhost, UPSTREAM, upstream).await
+            && self.start_if_stopped(vhost, UPSTREAM, upstream).await?
         {
-            return is_started;
+            return Ok(true);
         }
-        self.restart_own_link(id) || self.any_other(&Request::RestartFederationLink { id: id.into() }).await
+        Ok(self.restart_own_link(id) || self.any_other(&Request::RestartFederationLink { id: id.into() }).await)
     }
 
     pub(crate) fn restart_own_link(&self, id: &str) -> bool {
@@ -78,19 +78,20 @@ impl Admin {
     }
 
     /// Stops a shovel and starts it again, on whatever node it runs. Returns whether there is one.
-    pub async fn restart_shovel(&mut self, vhost: &str, name: &str) -> bool {
-        if let Some(is_started) = self.start_if_stopped(vhost, SHOVEL, name).await {
-            return is_started;
-        }
-        self.restart_own_shovel(vhost, name)
-            || self.any_other(&Request::RestartShovel { vhost: vhost.into(), name: name.into() }).await
+    pub async fn restart_shovel(&mut self, vhost: &str, name: &str) -> Result<bool, AdminError> {
+        Ok(self.start_if_stopped(vhost, SHOVEL, name).await?
+            || self.restart_own_shovel(vhost, name)
+            || self.any_other(&Request::RestartShovel { vhost: vhost.into(), name: name.into() }).await)
     }
 
-    /// Removes [`STOPPED`] from a shovel or an upstream, and returns whether that succeeded. `None`: it is not stopped.
-    async fn start_if_stopped(&mut self, vhost: &str, component: &str, name: &str) -> Option<bool> {
-        let mut value = self.node.directory().parameters().get(vhost, component, name)?.clone();
-        value.as_object_mut()?.remove(STOPPED).filter(|is_stopped| *is_stopped == true)?;
-        Some(self.set_parameter(vhost, component, name, &value).await.is_ok())
+    /// Removes [`STOPPED`] from a shovel or an upstream. Returns whether it was stopped.
+    async fn start_if_stopped(&mut self, vhost: &str, component: &str, name: &str) -> Result<bool, AdminError> {
+        let mut value = self.node.directory().parameters().get(vhost, component, name).cloned().unwrap_or_default();
+        let was_stopped = value.as_object_mut().and_then(|fields| fields.remove(STOPPED)) == Some(Value::Bool(true));
+        if was_stopped {
+            self.set_parameter(vhost, component, name, &value).await?;
+        }
+        Ok(was_stopped)
     }
 
     pub(crate) fn restart_own_shovel(&self, vhost: &str, name: &str) -> bool {

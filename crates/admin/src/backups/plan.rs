@@ -11,10 +11,12 @@ use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
 use queue::{Counts, Op, Reply};
 use serde_json::Value;
+use shovel::STOPPED;
 use topology::QueueRecord;
 
 use super::record::{Incomplete, Progress};
 use crate::Admin;
+use crate::parameters::check_relaxed;
 
 /// The most conflicts that an error names.
 const MAX_LISTED_CONFLICTS: usize = 10;
@@ -75,6 +77,9 @@ impl Admin {
         if let Some(node) = self.node.cluster().member_below(FeatureLevel::RESTORE) {
             anyhow::bail!("node {node} runs a release that cannot restore backups, or has not connected yet");
         }
+        let parameters = items(&plan.manifest.definitions, "parameters");
+        let has_stopped_link = parameters.iter().any(|parameter| parameter["value"][STOPPED] == true);
+        check_relaxed(&self.node, has_stopped_link.then_some(STOPPED))?;
         let largest = plan.largest_block;
         ensure!(
             u64::from(largest) <= self.max_block_bytes(),

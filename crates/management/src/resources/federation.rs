@@ -24,7 +24,7 @@ pub(crate) async fn restart(call: &mut Call) -> Outcome {
     let (vhost, id) = (call.vhost()?, call.part("id").to_owned());
     // The permission was checked for the virtual host in the path, so the link has to be in it.
     let is_meant = |link: &Row| link["id"] == id.as_str() && link["vhost"] == vhost.as_str();
-    match call.admin.federation_links().await.iter().any(is_meant) && call.admin.restart_federation_link(&id).await {
+    match call.admin.federation_links().await.iter().any(is_meant) && call.admin.restart_federation_link(&id).await? {
         true => Ok(Answer::Done),
         false => Err(Failure::not_found()),
     }

@@ -50,7 +50,7 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
 /// Stops a shovel and starts it again.
 pub(crate) async fn restart(call: &mut Call) -> Outcome {
     let (vhost, name) = (call.vhost()?, call.part("name").to_owned());
-    match call.admin.restart_shovel(&vhost, &name).await {
+    match call.admin.restart_shovel(&vhost, &name).await? {
         true => Ok(Answer::Done),
         false => Err(Failure::not_found()),
     }

@@ -67,13 +67,13 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
         }
         "restart_federation_link" => {
             let id = request.argument(0)?;
-            if !admin.restart_federation_link(id).await {
+            if !admin.restart_federation_link(id).await? {
                 return Err(Refusal { kind: "not_found", text: "Link with the given ID was not found".to_owned() });
             }
         }
         "restart_shovel" => {
             let name = request.argument(0)?;
-            if !admin.restart_shovel(vhost, name).await {
+            if !admin.restart_shovel(vhost, name).await? {
                 let text = format!(
                     "Shovel with the given name was not found on the target node and / or virtual host '{vhost}'"
                 );
