@@ -1,6 +1,7 @@
 //! `warrenmq recover`: makes a stopped node the only member of its cluster. [`broker::recovery`] has the mechanism.
 
 use std::fmt::Write as _;
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -67,16 +68,14 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     match recovery::inspect(&settings).map_err(StartError::of_replica) {
         Ok(copy) => {
             let others = copy.members.iter().filter(|member| member.id != copy.me);
-            let has_list = !addresses.is_empty();
+            let listed = addresses.iter().collect::<BTreeSet<_>>().len();
             addresses.extend(others.map(|member| member.address.clone()));
             let peers = probe(&settings, Some(copy.cluster), addresses, &copy.members)?;
             writeln!(out, "{}", report(&copy, peers.running()))?;
             peers.check_identified()?;
             let running = peers.running().unwrap_or_default();
             check(&copy, running)?;
-            if !has_list {
-                check_addresses(&copy, running)?;
-            }
+            check_addresses(&copy, running, listed)?;
         }
         Err(StartError::Replica(corruption)) => {
             writeln!(
@@ -246,16 +245,18 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Refuses a recovery if a member could be running at an address that this node has not stored.
-fn check_addresses(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
+/// Refuses a recovery if a member could be running at an address that this node has not stored. `listed` is the number of
+/// addresses that the operator has given. Their names need not equal the members' names, so only a list of all members counts.
+fn check_addresses(copy: &LocalCopy, running: &[RunningNode], listed: usize) -> anyhow::Result<()> {
     let is_accounted_for = |id| {
         let has_address = copy.members.iter().any(|member| member.id == id && !member.address.is_empty());
         id == copy.me || has_address || running.iter().any(|node| node.id == id)
     };
+    let members: BTreeSet<_> = copy.groups.iter().flat_map(|group| group.configuration.members()).collect();
     ensure!(
-        copy.groups.iter().flat_map(|group| group.configuration.members()).all(is_accounted_for),
+        listed >= members.len() || members.into_iter().all(is_accounted_for),
         "cannot check whether the cluster still has a majority, because this node has not stored the addresses of all members. Pass \
-         them with --peers"
+         all of them, including its own, with --peers"
     );
     Ok(())
 }
@@ -297,4 +298,19 @@ fn format_time(unix_ms: u64) -> Option<String> {
     let time = OffsetDateTime::from_unix_timestamp(i64::try_from(unix_ms / 1000).ok()?).ok()?;
     let (hour, minute, second) = time.to_hms();
     Some(format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date()))
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::{Configuration, MemberId};
+
+    use super::*;
+
+    #[test]
+    fn a_partial_node_list_does_not_account_for_members_without_an_address() {
+        let ids = [1, 2, 3].map(|raw| MemberId::from_raw(raw).expect("it is not zero"));
+        let group = GroupCopy { configuration: Configuration::of_voters(ids), last_index: 1, last_write_ms: None };
+        let copy = LocalCopy { cluster: [0; 16], me: ids[0], members: Vec::new(), groups: vec![group] };
+        assert_eq!([0, 2, 3].map(|listed| check_addresses(&copy, &[], listed).is_ok()), [false, false, true]);
+    }
 }
