@@ -1,4 +1,7 @@
-"""Submits tasks: submit.py square NUMBER... | countdown SECONDS | eta SECONDS | retry | chord | priorities"""
+"""Submits tasks.
+
+submit.py square NUMBER... | countdown SECONDS | eta SECONDS | retry | chord | priorities | tenant NAME COUNT
+"""
 
 import sys
 from datetime import datetime, timedelta, timezone
@@ -24,5 +27,8 @@ match sys.argv[1:]:
     case ["priorities"]:
         for label, priority in [("low", 1), ("high", 9), ("medium", 5)]:
             report.apply_async((label,), priority=priority)
+    case ["tenant", tenant, count]:
+        for _ in range(int(count)):
+            report.apply_async((tenant,), headers={"tenant": tenant})
     case _:
         sys.exit(__doc__)

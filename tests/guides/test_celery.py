@@ -90,3 +90,16 @@ def test_all_tasks_run_after_the_node_of_the_worker_fails(
     assert batch.finish() == ["1 4 9 16 25 36"]
     assert delayed.finish() == ["9"]
     disposable.wait_for_queue(application.queue, messages=0, consumers=1)
+
+
+def test_a_policy_lets_a_small_tenant_overtake_a_backlog(
+    vhost: VirtualHost, programs: Programs, tmp_path: Path
+) -> None:
+    application = Application("classic", vhost, programs, tmp_path)
+    for arguments in ("tenant large 20", "tenant small 1"):
+        application.submit(arguments).finish()
+    definition = '{"message-group-by": "header:tenant", "message-group-concurrency": 4}'
+    vhost.ctl("set_policy", "--apply-to", "queues", "fair", r"^tasks\.", definition)
+    worker = application.start_worker(concurrency=1)
+    worker.wait_for("report: small")
+    assert re.findall(r"report: (\w+)", worker.output())[:2] == ["large", "small"]
