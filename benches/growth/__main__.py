@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import client_dimensions  # noqa: F401
 import definition_dimensions  # noqa: F401
+import group_dimensions  # noqa: F401
 import message_dimensions  # noqa: F401
 import mqtt_dimensions  # noqa: F401
 from measurement import DIMENSIONS, Cost, Dimension, Run, StepAborted
