@@ -10,8 +10,8 @@ use std::sync::Arc;
 use amqp::{AMQPValue, FieldTable, Name};
 use inboxes::{ConnectionHandle, Event, MetadataInput, ReplyTo};
 use metadata::{AdminOp, Change};
-use queue::Token;
-use session::{Confirm, DeclareMode, DeleteQueueSpec, Output, PublishOptions, QueueSpec, Reply, new_record};
+use queue::{Outcome, Token};
+use session::{Confirm, DeclareMode, DeleteQueueSpec, Output, PublishOptions, QueueSpec, Reply, Tags, new_record};
 use storage::SimRng;
 use topology::policy::POLICY;
 
@@ -43,6 +43,12 @@ pub(super) enum Step {
     Declare(Side),
     /// Declares the queue with [`LONG_TTL_MS`].
     DeclareWithTtl(Side),
+    /// Declares the queue so that all messages form one group.
+    DeclareGrouped(Side),
+    /// Gets a message if one is eligible, and checks that it is the newest one so far or its successor.
+    Get(Side),
+    /// Settles the message of the last successful get on this side.
+    Settle(Side, Outcome),
     Publish(Side),
     Purge(Side),
     /// Does not wait for the reply.
@@ -87,6 +93,24 @@ const LIFTED_LIMIT: &[Step] =
 /// A message does not expire long before its TTL.
 const LONG_TTL: &[Step] = &[Step::DeclareWithTtl(0), Step::Publish(1), Step::Claim(FILLED)];
 
+/// A message is not delivered after a later one of its group.
+const ORDERED_GROUP: &[Step] = &[
+    Step::DeclareGrouped(0),
+    Step::Publish(1),
+    Step::Get(0),
+    Step::Pause,
+    Step::Get(1),
+    Step::Settle(0, Outcome::Requeue),
+    Step::Get(0),
+    Step::Settle(0, Outcome::Ack),
+    Step::Get(1),
+    Step::Pause,
+    Step::Get(1),
+    Step::Settle(1, Outcome::Ack),
+    Step::Pause,
+    Step::Get(0),
+];
+
 /// What the current step waits for.
 #[derive(Debug)]
 enum Wait {
@@ -107,6 +131,10 @@ pub(super) struct Round {
     steps: Vec<Step>,
     connections: [Connection; 2],
     wait: Wait,
+    /// The delivery tag that each side has yet to settle.
+    unsettled: [Option<u64>; 2],
+    /// The position of the newest message that a get has returned.
+    newest: u8,
 }
 
 /// The final number of messages that each queue must have.
@@ -116,6 +144,7 @@ impl Step {
     fn side(&self) -> Option<Side> {
         match *self {
             Self::Pause | Self::Claim(_) => None,
+            Self::DeclareGrouped(side) | Self::Get(side) | Self::Settle(side, _) => Some(side),
             Self::Declare(side) | Self::Publish(side) | Self::Purge(side) | Self::DeleteIfEmpty(side) => Some(side),
             Self::DeclareWithTtl(side) | Self::Count(side, _) | Self::SetLimit(side) | Self::ClearLimit(side) => {
                 Some(side)
@@ -138,13 +167,13 @@ impl Round {
             }))
         };
         let (connections, steps) = ([open(hosts[0])?, open(hosts[1])?], script.iter().rev().cloned().collect());
-        Some(Self { queue, steps, connections, wait: Wait::Until(0) })
+        Some(Self { queue, steps, connections, wait: Wait::Until(0), unsettled: [None; 2], newest: 0 })
     }
 
     /// Starts a random script through random hosts.
     pub(super) fn random(world: &mut World, queue: usize) -> Option<Self> {
         let hosts = [(); 2].map(|()| world.rng.below(world.hosts.len() as u64) as usize);
-        let script = [CONDITIONAL_DELETE, PURGE, LIFTED_LIMIT, LONG_TTL][world.rng.below(4) as usize];
+        let script = [CONDITIONAL_DELETE, PURGE, LIFTED_LIMIT, LONG_TTL, ORDERED_GROUP][world.rng.below(5) as usize];
         Self::start(world, hosts, queue, script)
     }
 
@@ -226,7 +255,7 @@ impl Round {
     fn request(&mut self, step: &Step, side: Side, rng: &mut SimRng) -> session::Result<Option<Wait>> {
         let (session, name) = (&mut self.connections[side].session, Name::new(&name(self.queue))?);
         match step {
-            Step::Declare(_) | Step::DeclareWithTtl(_) => {
+            Step::Declare(_) | Step::DeclareWithTtl(_) | Step::DeclareGrouped(_) => {
                 let mut arguments = FieldTable::default();
                 // The default prefers shards that the client's node leads. Half of the queues may have a remote leader.
                 if self.queue.is_multiple_of(2) {
@@ -235,11 +264,22 @@ impl Round {
                 if matches!(step, Step::DeclareWithTtl(_)) {
                     arguments.insert("x-message-ttl".into(), AMQPValue::LongInt(LONG_TTL_MS));
                 }
+                if matches!(step, Step::DeclareGrouped(_)) {
+                    arguments.insert("x-message-group-by".into(), AMQPValue::LongString("routing_key".into()));
+                }
                 session.declare_queue(CHANNEL, QueueSpec { name, durable: true, arguments, ..QueueSpec::default() })?;
             }
             Step::Count(..) => {
                 session
                     .declare_queue(CHANNEL, QueueSpec { name, mode: DeclareMode::Passive, ..QueueSpec::default() })?;
+            }
+            Step::Get(_) => session.get(CHANNEL, &name, false)?,
+            &Step::Settle(_, outcome) => {
+                if let Some(tag) = self.unsettled[side] {
+                    session.settle(CHANNEL, Tags::One(tag), outcome)?;
+                }
+                self.unsettled[side] = None;
+                return Ok(None);
             }
             Step::Purge(_) => session.purge_queue(CHANNEL, &name)?,
             Step::DeleteIfEmpty(_) => {
@@ -247,9 +287,10 @@ impl Round {
                 return Ok(None);
             }
             Step::Publish(_) => {
-                let (body, mut last) = (vec![0; if rng.one_in(3) { LARGE_BYTES } else { 10 }], 0);
+                let (mut body, mut last) = (vec![0; if rng.one_in(3) { LARGE_BYTES } else { 10 }], 0);
                 // Only the first publish can be retried, because the session checks the lease once per input.
-                for _ in 0..MESSAGES {
+                for position in 0..MESSAGES {
+                    body[0] = position as u8;
                     let mut record = new_record("", &name, NO_PROPERTIES, &body)?;
                     last = session.publish(CHANNEL, &mut record, PublishOptions::default())?.number;
                 }
@@ -281,6 +322,12 @@ impl Round {
         while let Some(output) = self.connections[side].session.next_output() {
             match (output, &self.wait) {
                 (Output::Reply { channel: UNAWAITED_CHANNEL, .. } | Output::Resumed, _) => {}
+                (Output::Reply { reply: Ok(Reply::Got(Some(got))), .. }, Wait::Reply) => {
+                    let (position, newest) = (got.delivery.message.body_bytes()[0], self.newest);
+                    assert!((newest..=newest + 1).contains(&position), "a group delivered {position} after {newest}");
+                    (self.newest, self.unsettled[side]) = (position, Some(got.delivery.tag));
+                    self.finish_step(0);
+                }
                 (Output::Reply { reply, .. }, Wait::Reply) => {
                     if let (Reply::QueueDeclared { messages, .. }, Some(Step::Count(_, range))) =
                         (reply.ok()?, self.steps.last())

@@ -15,6 +15,7 @@ mod queues;
 mod round;
 mod stomp;
 mod streams;
+mod work_queues;
 
 pub(super) use markers::Markers;
 
@@ -37,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A name and the script of one round.
 type Scenario = (&'static str, fn(&mut Round<'_>));
 
-const SCENARIOS: [Scenario; 16] = [
+const SCENARIOS: [Scenario; 19] = [
     ("conditional-delete", queues::conditional_delete),
     ("timed-out-command", queues::timed_out_command),
     ("purge", queues::purge),
@@ -45,6 +46,9 @@ const SCENARIOS: [Scenario; 16] = [
     ("dead-letter-policy", queues::dead_letter_policy),
     ("long-ttl", queues::long_ttl),
     ("deduplicated-retry", queues::deduplicated_retry),
+    ("ordered-group", work_queues::ordered_group),
+    ("paused-queue", work_queues::paused_queue),
+    ("updated-queue", work_queues::updated_queue),
     ("transaction", queues::transaction),
     ("exclusive-consumer", queues::exclusive_consumer),
     ("exclusive-queue", queues::exclusive_queue),
