@@ -225,7 +225,7 @@ impl Admin {
     }
 
     /// The other node that decides about a shard's queues; `None`: this one, or nobody.
-    fn host_of(&self, shard: u32) -> Option<MemberId> {
+    pub(crate) fn host_of(&self, shard: u32) -> Option<MemberId> {
         let cluster = self.node.cluster();
         if self.node.shards().is_elsewhere(shard) {
             return cluster

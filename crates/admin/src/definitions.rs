@@ -7,6 +7,7 @@
 mod export;
 mod extensions;
 mod import;
+mod queue_state;
 
 /// Longest document that is read, in bytes: 100,000 queues with a binding each take half of it.
 pub const MAX_DEFINITIONS_BYTES: usize = 64 * 1024 * 1024;

@@ -154,6 +154,9 @@ impl Admin {
             Request::Progress => self.own_progress(),
             Request::Figures => json!([self.own_figures()]),
             Request::QueueFigures(selection) => self.tell_queue_figures(selection).await,
+            Request::MessageGroups { queue, count } => {
+                json!(self.respond_as_leader(queue::QueueId(queue), count).await)
+            }
             Request::Published => self.own_published(&self.own_clients().await),
             Request::Problems => self.answer_problems().await,
             Request::Trace { vhost, on } => {

@@ -309,6 +309,7 @@ mod tests {
             dead_letters: 20,
             dead_letter_bytes: 21,
             requeued: 22,
+            message_groups: 0,
         };
         assert_eq!(encode_queue((QueueId(0), figures)), Vec::from_iter(0..23));
         assert_eq!(decode_queue((0..30).collect()), Some((QueueId(0), figures)), "a later release");

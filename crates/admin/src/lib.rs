@@ -46,6 +46,7 @@ mod streams;
 mod traffic;
 mod users;
 mod vhosts;
+mod work_queues;
 
 use std::sync::Arc;
 
@@ -96,6 +97,7 @@ pub use stream_pages::{StreamPage, Stretch, StretchEnd};
 pub use streams::{STREAM_CONSUMER_FIELDS, STREAM_COPY_FIELDS, STREAM_PUBLISHER_FIELDS, SuperStream};
 pub use traffic::{OwnChannel, OwnConnection, OwnExchange, OwnRoute, OwnWork};
 pub use vhosts::VHOST_FIELDS;
+pub use work_queues::{DEFAULT_LISTED_GROUPS, MessageGroup, MessageGroups};
 
 /// An item of a listing: fields by their names.
 pub type Row = Map<String, Value>;

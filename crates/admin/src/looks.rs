@@ -78,6 +78,7 @@ fn only_counts(counts: Counts) -> Figures {
         dead_letters: 0,
         dead_letter_bytes: 0,
         requeued: 0,
+        message_groups: 0,
     }
 }
 

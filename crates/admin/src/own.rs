@@ -22,6 +22,8 @@ pub struct OwnQueue {
     pub kind: QueueKind,
     /// It survives a restart.
     pub durable: bool,
+    /// It delivers no messages.
+    pub is_paused: bool,
     /// The group of replicas that it is in, as [`Admin::own_replicas`] has it, if it is in one.
     pub group: Option<u32>,
     /// Messages, consumers, and what happened so far.
@@ -55,8 +57,8 @@ impl Admin {
                     let group = record.shard.checked_sub(first_durable).filter(|_| record.durable);
                     let group = group.map(|durable_shard| shard_group(durable_shard).0);
                     let segments = self.node.shards().stream_status(record.id).map_or(0, |stream| stream.segments);
-                    let (kind, durable) = (record.kind, record.durable);
-                    queues.push(OwnQueue { vhost, name, kind, durable, group, figures, segments });
+                    let (kind, durable, is_paused) = (record.kind, record.durable, record.is_paused);
+                    queues.push(OwnQueue { vhost, name, kind, durable, is_paused, group, figures, segments });
                 }
             }
         }

@@ -228,6 +228,9 @@ pub(crate) fn set_parameter(node: &Node, component: &str, name: &str, value: &Va
         if let Some(key) = topology::long_duration_key(policy.definition()) {
             node.cluster().check_long_duration(key).map_err(AdminError::Invalid)?;
         }
+        if let Some(key) = policy.definition().keys().find(|key| topology::is_dispatch_key(key)) {
+            node.cluster().require_level(inboxes::FeatureLevel::WORK_QUEUES, key).map_err(AdminError::Invalid)?;
+        }
         check_relaxed(node, policy.relaxed_setting())?;
         return checked(component, name, &value);
     } else if component == VHOST_LIMITS {

@@ -66,6 +66,7 @@ pub const QUEUE_FIELDS: &[&str] = &[
     "messages_dlx",
     "message_bytes_dlx",
     "messages_ready_returned",
+    "paused",
 ];
 /// The fields of [`Admin::exchanges`].
 pub const EXCHANGE_FIELDS: &[&str] = &["name", "type", "durable", "auto_delete", "internal", "arguments", "policy"];
@@ -279,6 +280,7 @@ impl Admin {
             "durable" => (record.durable || is_of_mqtt).into(),
             "auto_delete" => record.auto_delete.into(),
             "exclusive" => record.exclusive_owner.is_some().into(),
+            "paused" => record.is_paused.into(),
             "arguments" => values::triples(&record.arguments),
             "policy" => policy(&record.policies.policy),
             "operator_policy" => policy(&record.policies.operator),

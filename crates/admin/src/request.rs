@@ -22,6 +22,7 @@ pub(crate) enum Request {
     Progress,
     Figures,
     QueueFigures(QueueSelection),
+    MessageGroups { queue: u64, count: usize },
     Published,
     Problems,
     Trace { vhost: String, on: bool },

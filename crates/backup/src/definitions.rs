@@ -21,6 +21,10 @@ const SECTIONS: [(&str, &str, &[&str]); 9] = [
 pub const MQTT_SESSIONS: &str = "mqtt_sessions";
 /// The field with an item's arguments as an AMQP table in base64. It is present if JSON does not preserve them.
 pub const ENCODED_ARGUMENTS: &str = "encoded_arguments";
+/// The field that is `true` for a paused queue.
+pub const PAUSED: &str = "paused";
+/// The field with the arguments that a queue had before its last update.
+pub const PREVIOUS_ARGUMENTS: &str = "previous_arguments";
 
 /// The items of a section.
 #[must_use]

@@ -57,6 +57,8 @@ pub enum ShardInput {
     Survey(Option<Arc<[QueueId]>>, tokio::sync::oneshot::Sender<Vec<(QueueId, Figures)>>),
     /// Tell what messages a queue has from a sequence on, if it is decided about here.
     Look(QueueId, Sequence, tokio::sync::oneshot::Sender<Option<Look>>),
+    /// Lists up to this many message groups of a queue. Only its leader responds, after it has applied all changed settings.
+    MessageGroups(QueueId, usize, tokio::sync::oneshot::Sender<Option<queue::GroupListing>>),
     /// To a durable shard: see whether the log takes submissions again.
     Retry,
     /// To a durable shard: tell when all that came before is in the log's hands.

@@ -78,6 +78,8 @@ pub(crate) enum Scope {
     /// Access and the permissions of the equivalent AMQP operation. [`Call::client`] refuses an administrator without access. It is called
     /// after the lookup of the object, so that a missing object is a 404 as on RabbitMQ.
     Client,
+    /// Access and the configure permission on the queue in the path.
+    Configure,
     /// Access and the read permission on the queue in the path.
     Read,
 }
@@ -92,7 +94,16 @@ impl Scope {
             Self::Managed => "access, or the administrator tag",
             Self::Permitted => "access",
             Self::Client => "as for the AMQP operation",
+            Self::Configure => "configure on the queue",
             Self::Read => "read on the queue",
+        }
+    }
+
+    fn queue_permission(self) -> Option<Permission> {
+        match self {
+            Self::Configure => Some(Permission::Configure),
+            Self::Read => Some(Permission::Read),
+            _ => None,
         }
     }
 
@@ -109,7 +120,7 @@ impl Scope {
             Self::Filtered => return Ok(admin.accessible_vhosts(user, admin.vhost_names(), call.peer).await),
             Self::Visible => is_monitor(user),
             Self::Managed | Self::Client => is_administrator(user),
-            Self::Permitted | Self::Read => false,
+            Self::Permitted | Self::Configure | Self::Read => false,
         };
         // A missing virtual host is refused here, because it could be created while the request body arrives.
         if let Err(missing) = call.vhost() {
@@ -117,17 +128,17 @@ impl Scope {
         }
         let accessible = admin.accessible_vhosts(user, vec![vhost.to_owned()], call.peer).await;
         if accessible.is_empty() && !is_exempt {
-            let is_known = self == Self::Read && is_administrator(user);
+            let is_known = self.queue_permission().is_some() && is_administrator(user);
             return Err(if is_known {
                 Failure::not_authorised("Access refused.")
             } else {
                 Failure::missing("Not Found")
             });
         }
-        if self == Self::Read {
-            let read = Access::Resource(Resource::Queue(call.part("queue")), Permission::Read);
+        if let Some(permission) = self.queue_permission() {
+            let access = Access::Resource(Resource::Queue(call.part("queue")), permission);
             admin
-                .authorize(user, vhost, read)
+                .authorize(user, vhost, access)
                 .await
                 .map_err(|refusal| Failure::not_authorised(refusal.exception().reply_text()))?;
         }

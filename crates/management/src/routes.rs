@@ -227,8 +227,12 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
     "/queues/{vhost}/{queue}" {
         GET Management Managed queues::get,
         PUT Management Client queues::put,
+        PATCH Management Configure work_queues::update,
         DELETE Management Client queues::delete,
     }
+    "/queues/{vhost}/{queue}/pause" { PUT Management Configure work_queues::pause }
+    "/queues/{vhost}/{queue}/resume" { PUT Management Configure work_queues::resume }
+    "/queues/{vhost}/{queue}/groups" { GET Management Read work_queues::groups }
     "/queues/{vhost}/{queue}/bindings" { GET Management Managed bindings::to_queue }
     "/queues/{vhost}/{queue}/contents" { DELETE Management Client messages::purge }
     "/queues/{vhost}/{queue}/messages" { GET Management Read browse::list }

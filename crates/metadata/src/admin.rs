@@ -113,6 +113,15 @@ pub fn apply(directory: &Directory, vhost: &str, op: &AdminOp) -> Result<(Applie
         AdminOp::ClearParameter { component, name } => {
             clear_parameter(directory, vhost, component, name, &mut side_effects)
         }
+        AdminOp::SetQueuePaused { name, is_paused } => {
+            side_effects.policy = find_vhost(directory, vhost)?.replay(|it| it.set_queue_paused(name, *is_paused))?;
+            !side_effects.policy.queues.is_empty()
+        }
+        AdminOp::UpdateQueue { name, arguments, previous } => {
+            side_effects.policy =
+                find_vhost(directory, vhost)?.replay(|it| it.update_queue(name, arguments, previous))?;
+            !side_effects.policy.queues.is_empty()
+        }
     };
     Ok((if changed { Applied::Changed } else { Applied::Unchanged }, side_effects))
 }

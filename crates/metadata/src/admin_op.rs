@@ -15,9 +15,13 @@
 //! | 23 | clear topic permissions | user, flags (1 of one exchange), exchange |
 //! | 24 | set parameter | component, name, JSON |
 //! | 25 | clear parameter | component, name |
+//! | 26 | pause or resume queue | name, flags (1 paused) |
+//! | 27 | update queue | name, arguments, previous arguments |
 //!
 //! Texts have four bytes of length in front; tags are four bytes of number, then texts.
 
+use amqp::FieldTable;
+use amqp::table::encode_table;
 use bytes::BytesMut;
 use topology::auth::{HashAlgorithm, Password, PasswordHash, Tag};
 
@@ -26,6 +30,7 @@ use crate::op::{Input, OpError, flag};
 const PROTECTED: u8 = 1;
 const HAS_QUEUE_TYPE: u8 = 2;
 const OF_ONE_EXCHANGE: u8 = 1;
+const PAUSED: u8 = 1;
 
 /// Lowest kind of these changes.
 pub(crate) const FIRST_KIND: u8 = 16;
@@ -46,7 +51,7 @@ pub struct VhostInfo {
     pub protected: bool,
 }
 
-/// A change of who may do what, of a virtual host as a whole, or of a runtime parameter.
+/// A change of who may do what, of a virtual host as a whole, of a runtime parameter, or of the settings of a queue.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AdminOp {
     /// Makes the virtual host, or replaces what is known of it.
@@ -117,6 +122,22 @@ pub enum AdminOp {
         /// Its name.
         name: Box<str>,
     },
+    /// Pauses or resumes a queue. It requires `FeatureLevel::WORK_QUEUES`.
+    SetQueuePaused {
+        /// The name of the queue.
+        name: Box<str>,
+        /// The new state.
+        is_paused: bool,
+    },
+    /// See [`topology::Topology::update_queue`]. It requires `FeatureLevel::WORK_QUEUES`.
+    UpdateQueue {
+        /// The name of the queue.
+        name: Box<str>,
+        /// All arguments after the update.
+        arguments: FieldTable,
+        /// All arguments before the update.
+        previous: FieldTable,
+    },
 }
 
 impl AdminOp {
@@ -129,6 +150,7 @@ impl AdminOp {
                 | Self::ClearPermissions { .. }
                 | Self::ClearTopicPermissions { .. }
                 | Self::ClearParameter { .. }
+                | Self::SetQueuePaused { is_paused: false, .. }
         )
     }
 
@@ -145,6 +167,8 @@ impl AdminOp {
                 Self::ClearTopicPermissions { .. } => 7,
                 Self::SetParameter { .. } => 8,
                 Self::ClearParameter { .. } => 9,
+                Self::SetQueuePaused { .. } => 10,
+                Self::UpdateQueue { .. } => 11,
             }
     }
 
@@ -176,6 +200,15 @@ impl AdminOp {
             }
             Self::SetParameter { component, name, value } => put_texts(&[component, name, value], out),
             Self::ClearParameter { component, name } => put_texts(&[component, name], out),
+            Self::SetQueuePaused { name, is_paused } => {
+                put_text(name, out);
+                out.extend_from_slice(&[flag(*is_paused, PAUSED)]);
+            }
+            Self::UpdateQueue { name, arguments, previous } => {
+                put_text(name, out);
+                encode_table(arguments, out);
+                encode_table(previous, out);
+            }
         }
     }
 
@@ -228,6 +261,8 @@ impl AdminOp {
             }
             8 => Self::SetParameter { component: input.text()?, name: input.text()?, value: input.text()? },
             9 => Self::ClearParameter { component: input.text()?, name: input.text()? },
+            10 => Self::SetQueuePaused { name: input.text()?, is_paused: input.flags(PAUSED)? != 0 },
+            11 => Self::UpdateQueue { name: input.text()?, arguments: input.table()?, previous: input.table()? },
             _ => return Err(OpError::Unknown { what: "change type", value: kind }),
         })
     }

@@ -84,6 +84,18 @@ impl Before {
                     tell("user.tags.set", json!({"name": name, "tags": tags}));
                 }
             }
+            AdminOp::SetQueuePaused { name, is_paused } => {
+                tell(
+                    if *is_paused { "queue.paused" } else { "queue.resumed" },
+                    json!({"name": &**name, "vhost": vhost}),
+                );
+            }
+            AdminOp::UpdateQueue { name, arguments, previous } => {
+                let [arguments, previous] = [arguments, previous].map(topology::argument_terms);
+                let facts =
+                    json!({"name": &**name, "vhost": vhost, "arguments": arguments, "previous_arguments": previous});
+                tell("queue.updated", facts);
+            }
             AdminOp::DeleteUser { name } => tell("user.deleted", json!({"name": &**name})),
             AdminOp::SetPermissions { user, configure, write, read } => {
                 let facts = json!({

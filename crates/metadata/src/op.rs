@@ -244,9 +244,11 @@ impl Op {
                 ClusterOp::DeclareQueue { declare, .. } => Some(&declare.arguments),
                 _ => None,
             },
-            Self::DeleteExchange { .. } | Self::DeleteQueue { .. } | Self::DeclareDelays { .. } | Self::Admin(_) => {
-                None
-            }
+            Self::Admin(op) => match &**op {
+                AdminOp::UpdateQueue { arguments, .. } => Some(arguments),
+                _ => None,
+            },
+            Self::DeleteExchange { .. } | Self::DeleteQueue { .. } | Self::DeclareDelays { .. } => None,
         }
     }
 
@@ -502,7 +504,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    fn table(&mut self) -> Result<FieldTable, OpError> {
+    pub(crate) fn table(&mut self) -> Result<FieldTable, OpError> {
         let length = u32::from_be_bytes(self.array()?);
         let entries = self.take(length as usize)?;
         check_entries(entries)?;

@@ -14,7 +14,7 @@ use queue::QueueId;
 use rustc_hash::FxHashMap;
 use storage::Index;
 use topology::auth::Permission;
-use topology::{BindingView, DestinationKind, Topology};
+use topology::{BindingView, DestinationKind, QueueRecord, Topology};
 
 use crate::admin_op::{AdminOp, VhostInfo};
 use crate::cluster_op::{ClusterOp, OwnerNode};
@@ -95,6 +95,7 @@ impl Builder {
                 auto_delete: queue.auto_delete,
                 arguments: queue.arguments.clone(),
             }));
+            changes_since_declaration(queue).for_each(&mut put);
         }
         for binding in topology.durable_bindings() {
             put(match binding.destination_kind {
@@ -129,6 +130,7 @@ impl Builder {
                     arguments: queue.arguments.clone(),
                 };
                 put(ClusterOp::DeclareQueue { declare, home: *home, owner: queue.exclusive_owner }.into());
+                changes_since_declaration(queue).for_each(&mut put);
             }
             // Those of durable things are there already: to make one again changes nothing.
             for binding in topology.bindings() {
@@ -153,6 +155,14 @@ impl Builder {
     pub fn finish(self) -> Bytes {
         self.out.freeze()
     }
+}
+
+/// The changes that follow the declaration of a queue with its current arguments.
+fn changes_since_declaration(queue: &QueueRecord) -> impl Iterator<Item = Op> {
+    let name = || Box::from(&*queue.name);
+    let update = |previous| AdminOp::UpdateQueue { name: name(), arguments: queue.arguments.clone(), previous };
+    let pause = queue.is_paused.then(|| AdminOp::SetQueuePaused { name: name(), is_paused: true });
+    queue.previous_arguments.clone().map(update).into_iter().chain(pause).map(Op::from)
 }
 
 fn copy(binding: BindingView<'_>) -> Binding {

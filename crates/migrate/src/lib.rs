@@ -14,6 +14,7 @@ mod apply;
 mod baseline;
 mod changes;
 mod definitions;
+mod extensions;
 mod hash_order;
 mod listing;
 mod migration;

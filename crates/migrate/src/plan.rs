@@ -88,6 +88,7 @@ impl Plan<'_> {
         let messages =
             held.iter().map(|(key, reason)| format!("{} in {key}: {reason}", many(source.messages(key), "message")));
         write_list(&mut out, "Cannot be migrated", definitions.chain(messages));
+        write_list(&mut out, "Settings that RabbitMQ lacks, which are omitted", self.survey.omitted.lines());
         write_list(&mut out, "Not migrated, or different afterwards", self.notes(&rules, size));
         if !self.clients.is_empty() {
             let _ = writeln!(

@@ -1,5 +1,6 @@
 //! Finds the queues whose messages the target would drop, and the policy changes that would drop messages that it already has.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::changes::{Changes, Problems};
@@ -36,7 +37,11 @@ struct DeadLetterRoute {
 
 /// The rules for every queue of the source. `target` is what the target has, or is expected to have.
 pub(crate) fn rules(survey: &Survey, target: &Definitions) -> BTreeMap<Key, Rules> {
-    let brokers = [Settings::new(&survey.source.definitions), Settings::new(target)];
+    let mut source = Cow::Borrowed(&survey.source.definitions);
+    for (key, item) in survey.omitted.objects.iter() {
+        source.to_mut().0.insert(key.clone(), item.clone());
+    }
+    let brokers = [Settings::new(&source), Settings::new(target)];
     let mut routes: BTreeMap<(Key, Option<String>), DeadLetterRoute> = BTreeMap::new();
     let mut all = BTreeMap::new();
     for (key, item) in survey.source.definitions.section(Section::Queues) {
@@ -56,6 +61,9 @@ pub(crate) fn rules(survey: &Survey, target: &Definitions) -> BTreeMap<Key, Rule
                 .any(|it| it.value["arguments"]["x-single-active-consumer"] == true),
             ..Rules::default()
         };
+        if survey.paused_queues.contains(key) {
+            rules.hold = Some("the queue is paused on the source; run resume_queue there".to_owned());
+        }
         if let Some(name) = &settings[0].dead_letter_exchange {
             let start = (
                 Key::new(Section::Exchanges, &[&key.parts[0], name]),

@@ -8,6 +8,7 @@ use shovel::{ENTRY_EXCHANGE_PREFIX, Inspector};
 
 use crate::api::ApiError;
 use crate::definitions::{Definitions, Key, Section};
+use crate::extensions::{Omitted, paused_queues};
 use crate::listing::{self, Listing, is_selected};
 use crate::side::{CONNECTION_NAME, Side, Sockets};
 
@@ -90,12 +91,20 @@ pub(crate) struct Survey {
     pub(crate) client_queues: BTreeSet<Key>,
     /// The bindings to these queues.
     pub(crate) client_bindings: Definitions,
+    /// The source queues that are paused.
+    pub(crate) paused_queues: BTreeSet<Key>,
+    /// The settings of the source that the target lacks. They are not in `source`.
+    pub(crate) omitted: Omitted,
 }
 
 impl Survey {
     pub(crate) async fn take(network: &Sockets, [from, to]: &[Side; 2], vhosts: &[String]) -> anyhow::Result<Self> {
         let (source, target) = tokio::try_join!(Inventory::take(from, vhosts), Inventory::take(to, vhosts))?;
         let mut survey = Self { source, target, ..Self::default() };
+        survey.paused_queues = paused_queues(&survey.source.definitions);
+        if !to.facts.is_warren {
+            survey.omitted = Omitted::take(&mut survey.source.definitions, &survey.target.definitions);
+        }
         survey.find_exclusive_queues(from).await.context(from.name)?;
         survey.find_auto_delete_queues(network, from, vhosts).await.context(from.name)?;
         let Self { source, client_queues, client_bindings, .. } = &mut survey;

@@ -248,6 +248,7 @@ impl ReplicatedMetadata {
             self.release_log_files();
             self.reconcile_members();
             self.update_placement();
+            self.shards.enable_dispatch_after_upgrade();
             self.close_mqtt_without_leader(now);
         }
         self.look_after_leases();

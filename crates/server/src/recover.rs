@@ -1,7 +1,7 @@
 //! `warrenmq recover`: makes a stopped node the only member of its cluster. [`broker::recovery`] has the mechanism.
 
-use std::fmt::Write as _;
 use std::collections::BTreeSet;
+use std::fmt::Write as _;
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -131,7 +131,7 @@ impl Leading {
             settled: VecDeque::new(),
             withheld: FxHashMap::default(),
             has_unlogged_replies: false,
-            settings: SettingsGate::new(index),
+            settings: SettingsGate::for_new_leader(index),
         }
     }
 
@@ -535,10 +535,11 @@ impl Replica {
             // It may have been made by an earlier leader, before this one heard of it.
             Some(_) => self.configure_queue(queue, settings),
             None => {
+                let settings = self.shards.queue_settings(queue).unwrap_or_else(|| settings.clone());
                 let create = Op::Create { queue, settings: settings.clone() };
                 self.shard.execute(0, create, &mut self.peers, &mut self.effects);
                 if let Some(leading) = &mut self.leading {
-                    leading.settings.note(settings);
+                    leading.settings.note(&settings);
                     leading.entry.create_queue(queue);
                 }
             }

@@ -195,6 +195,11 @@ impl LocalShard {
                     _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of, &mut self.peers));
                 }
                 ShardInput::Look(queue, from, answer) => _ = answer.send(self.look(queue, from)),
+                ShardInput::MessageGroups(queue, count, answer) => {
+                    if let Some(machine) = self.shard.queue(queue) {
+                        let _ = answer.send(machine.message_groups(count));
+                    }
+                }
                 ShardInput::ForwarderLost(member) => {
                     forwarded_clients::suspend(member, &mut self.shard, &mut self.peers, &mut self.effects);
                 }

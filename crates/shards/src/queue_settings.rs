@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use amqp::{Exception, FieldTable, MethodId, ReplyCode};
+use inboxes::FeatureLevel;
 use metadata::Vhost;
 use parking_lot::Mutex;
-use queue::{Op, QueueId, Settings};
+use queue::{Dispatch, Op, QueueId, Settings};
 use topology::QueueRecord;
 
 use crate::shards::Shards;
@@ -51,7 +52,9 @@ impl Shards {
         let cluster = self.cluster();
         let long = topology::long_duration_argument(arguments).map_or(Ok(()), |it| cluster.check_long_duration(it));
         let relaxed = || topology::relaxed_argument(arguments).map_or(Ok(()), |it| cluster.check_relaxed_value(it));
-        long.and_then(|()| relaxed()).map_err(|reason| {
+        let dispatch = topology::DISPATCH_ARGUMENTS.into_iter().find(|name| arguments.contains_key(name));
+        let dispatch = dispatch.map_or(Ok(()), |name| cluster.require_level(FeatureLevel::WORK_QUEUES, name));
+        long.and_then(|()| relaxed()).and(dispatch).map_err(|reason| {
             let text = format!("cannot declare queue '{name}': {reason}");
             Exception::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE)
         })
@@ -60,12 +63,16 @@ impl Shards {
     /// A queue was declared. Called under the topology's lock: ops of clients that find the record come behind this one.
     pub fn queue_created(&self, vhost: &Arc<Vhost>, record: &Arc<QueueRecord>) {
         self.remember_dead_lettering(vhost, record);
+        if has_groups_or_rate(&record.settings.limits.dispatch) {
+            // Another node may have created the queue already, and the inter-node protocol does not carry these settings.
+            self.mark_settings_changed(record);
+        }
         if !self.withholds(record) {
             self.send_ops(record.shard, vec![create(record)]);
         }
     }
 
-    /// A policy changed what counts for a queue.
+    /// A policy, a pause or an update changed the settings of a queue.
     pub fn queue_settings_changed(&self, record: &Arc<QueueRecord>) {
         if let Some(vhost) = self.directory().vhost_of(record.id) {
             self.remember_dead_lettering(&vhost, record);
@@ -119,7 +126,40 @@ impl Shards {
         let _whole = self.metadata_install.read();
         // Read first, so that a queue that is declared in between is not taken for deleted.
         let applied = self.directory().metadata_applied();
-        (applied, self.directory().queues_of_shard(shard))
+        let queues = self.directory().queues_of_shard(shard).into_iter();
+        (applied, queues.map(|(queue, settings)| (queue, self.supported(settings))).collect())
+    }
+
+    /// Removes message groups and rates during an upgrade, so that a queue behaves the same under every leader. An earlier release
+    /// has stored their arguments.
+    ///
+    /// A member of unknown level does not count, because a joining node must not suspend the order of a group.
+    fn supported(&self, mut settings: Settings) -> Settings {
+        if let Some(limits) = settings.limits.as_deref_mut()
+            && has_groups_or_rate(&limits.dispatch)
+            && self.cluster().has_member_known_below(FeatureLevel::WORK_QUEUES)
+        {
+            (limits.dispatch.grouping, limits.dispatch.rate) = (None, None);
+            self.dispatch_awaits_upgrade.store(true, Ordering::Release);
+        }
+        settings
+    }
+
+    /// Applies stored message groups and rates once the last member has been upgraded. It is called periodically.
+    pub fn enable_dispatch_after_upgrade(&self) {
+        if !self.cluster().has_member_known_below(FeatureLevel::WORK_QUEUES)
+            && self.dispatch_awaits_upgrade.swap(false, Ordering::AcqRel)
+        {
+            for vhost in self.directory().vhosts() {
+                vhost.read().queues().for_each(|record| self.mark_settings_changed(record));
+            }
+            self.wake_for_lease();
+        }
+    }
+
+    /// Whether this node has applied the declaration of a durable queue. The queue may have been deleted since.
+    pub(crate) fn knows_declaration(&self, queue: QueueId) -> bool {
+        metadata::index_of(queue) <= self.directory().metadata_applied() || self.queue_settings(queue).is_some()
     }
 
     /// Runs `install`, which replaces the metadata by another node's snapshot, and passes the result on to the shards.
@@ -141,6 +181,8 @@ impl Shards {
                 }
             }
         }
+        // A leader may wait for the declaration of a queue that the snapshot no longer has.
+        self.wake_replicas();
     }
 
     /// The metadata has all that was declared before this node started: shards hear what has come of it, and may lead.
@@ -160,13 +202,17 @@ impl Shards {
     /// How a queue behaves by this node's metadata; `None` if it is not there yet, or not any more.
     pub(crate) fn queue_settings(&self, queue: QueueId) -> Option<Settings> {
         let _whole = self.metadata_install.read();
-        self.directory().queue_record(queue).map(|record| record.machine_settings())
+        self.directory().queue_record(queue).map(|record| self.supported(record.machine_settings()))
     }
 
     /// Whether news of a queue waits for [`Self::metadata_known`].
     fn withholds(&self, record: &QueueRecord) -> bool {
         self.is_durable(record.shard) && self.withheld.lock().as_mut().map(|all| all.insert(record.id)).is_some()
     }
+}
+
+fn has_groups_or_rate(dispatch: &Dispatch) -> bool {
+    dispatch.grouping.is_some() || dispatch.rate.is_some()
 }
 
 fn create(record: &QueueRecord) -> Op {

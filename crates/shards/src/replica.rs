@@ -261,6 +261,11 @@ impl Replica {
                     let _ = answer.send(self.shard.look(queue, from));
                 }
             }
+            ShardInput::MessageGroups(queue, count, answer) => {
+                if let Some(machine) = self.shard.queue(queue).filter(|_| self.may_serve()) {
+                    let _ = answer.send(machine.message_groups(count));
+                }
+            }
             ShardInput::ForwarderLost(_) if self.leading.is_some() => self.take_forwarded(input),
             // These are of what came from another node: entries of the group itself are reported by the core.
             ShardInput::Written(placed) => self.incoming_written(&placed),

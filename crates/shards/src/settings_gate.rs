@@ -29,6 +29,11 @@ impl SettingsGate {
         Self { index, ..Self::default() }
     }
 
+    /// A gate that is closed until the node has had the lease once. A new leader could otherwise miss a pause or a group policy.
+    pub(crate) fn for_new_leader(index: u32) -> Self {
+        Self { is_current: Some(false), ..Self::new(index) }
+    }
+
     /// Records that a queue has these settings.
     pub(crate) fn note(&mut self, settings: &Settings) {
         self.delivers_early |= settings.deliver_before_sync == Some(true);
@@ -77,7 +82,8 @@ impl SettingsGate {
         !self.is_closed()
     }
 
-    fn apply_changes(&mut self, shards: &Shards, shard: &mut Shard) {
+    /// Applies the settings that have changed in this node's metadata.
+    pub(crate) fn apply_changes(&mut self, shards: &Shards, shard: &mut Shard) {
         for queue in shards.take_changed_settings(self.index).into_iter().flatten() {
             if let Some(settings) = shards.queue_settings(queue) {
                 self.note(&settings);

@@ -58,6 +58,8 @@ pub struct Shards {
     pub(crate) metadata_install: RwLock<()>,
     /// For each in-memory and durable shard, the queues whose settings changed since its last turn.
     pub(crate) changed_settings: Box<[ChangedSettings]>,
+    /// A queue runs without its message groups or rate, because a member does not support them.
+    pub(crate) dispatch_awaits_upgrade: AtomicBool,
     /// For each queue, its last record that had a dead letter exchange.
     pub(crate) dead_letter_sources: Mutex<crate::dead_letter_sources::DeadLetterSources>,
     /// A stream has begun a segment.
@@ -109,6 +111,7 @@ impl Shards {
             withheld: Mutex::new(Some(FxHashSet::default())),
             metadata_install: RwLock::default(),
             changed_settings: (0..own_shards).map(|_| ChangedSettings::default()).collect(),
+            dispatch_awaits_upgrade: AtomicBool::new(false),
             dead_letter_sources: Mutex::default(),
             retention_is_due: tokio::sync::Notify::new(),
             memory,

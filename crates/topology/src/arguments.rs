@@ -10,6 +10,7 @@ use amqp::{Exception, FieldTable, ReplyCode};
 use queue::{KeyOf, Order, Priorities};
 
 use super::argument_checks::{self as check, Check, Reason};
+use super::dispatch::{self, Syntax};
 use super::policy::{Merge, PolicyKey, Rule, operators, users};
 use super::queue_settings::{DeadLetterStrategy, Given, QueueSettings, overflow, retry_of};
 use super::{QueueDeclare, QueueKind, duplicates, field_value, method};
@@ -17,6 +18,7 @@ use super::{QueueDeclare, QueueKind, duplicates, field_value, method};
 /// The argument that names the queue's type.
 pub(super) const QUEUE_TYPE: &str = "x-queue-type";
 pub(super) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
+pub(super) const DEDUPLICATION: &str = "x-message-deduplication";
 /// The size of a stream's segments.
 pub(super) const SEGMENT_BYTES: &str = "x-stream-max-segment-size-bytes";
 /// The size of the filters in front of its chunks.
@@ -274,8 +276,45 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
         policy: Some(operators(Rule::Flag("deliver-before-sync value. Must be true or false"), Merge::PolicyFirst)),
         set: |to, value| to.deliver_before_sync = Some(value.is_true()),
     },
+    // This row precedes the two that modify its grouping.
     QueueArgument {
-        name: "x-message-deduplication",
+        name: dispatch::GROUP_BY,
+        places: [LAST, LAST, NO],
+        check: |value, _| Syntax::GroupBy.check(value),
+        policy: Some(operators(Rule::Dispatch(Syntax::GroupBy), Merge::ArgumentFirst)),
+        set: |to, value| to.limits.dispatch.grouping = dispatch::grouping(value),
+    },
+    QueueArgument {
+        name: dispatch::GROUP_CONCURRENCY,
+        places: [LAST, LAST, NO],
+        check: |value, _| Syntax::Concurrency.check(value),
+        policy: Some(operators(Rule::Dispatch(Syntax::Concurrency), Merge::LowerLimit)),
+        set: |to, value| {
+            if let Some(grouping) = &mut to.limits.dispatch.grouping {
+                grouping.concurrency = value.count().map(|limit| u32::try_from(limit).unwrap_or(u32::MAX));
+            }
+        },
+    },
+    QueueArgument {
+        name: dispatch::GROUP_RATE,
+        places: [LAST, LAST, NO],
+        check: |value, _| Syntax::Rate.check(value),
+        policy: Some(operators(Rule::Dispatch(Syntax::Rate), Merge::LowerRate)),
+        set: |to, value| {
+            if let Some(grouping) = &mut to.limits.dispatch.grouping {
+                grouping.rate = dispatch::rate(value);
+            }
+        },
+    },
+    QueueArgument {
+        name: dispatch::DELIVERY_RATE,
+        places: [LAST, LAST, NO],
+        check: |value, _| Syntax::Rate.check(value),
+        policy: Some(operators(Rule::Dispatch(Syntax::Rate), Merge::LowerRate)),
+        set: |to, value| to.limits.dispatch.rate = dispatch::rate(value),
+    },
+    QueueArgument {
+        name: DEDUPLICATION,
         // Queues of all types take it, and none compares it.
         places: [NO, NO, NO],
         check: check::any,
@@ -292,6 +331,14 @@ pub(super) static ARGUMENTS: &[QueueArgument] = &[
 ];
 
 impl QueueArgument {
+    /// The value that a queue with these arguments declares.
+    pub(super) fn declared<'a>(&self, arguments: &'a FieldTable) -> Option<Given<'a>> {
+        match self.policy {
+            Some(PolicyKey { rule: Rule::Dispatch(syntax), .. }) => syntax.declared(self.name, arguments),
+            _ => arguments.inner().get(self.name).map(Given::from),
+        }
+    }
+
     fn place(&self, kind: QueueKind) -> u8 {
         self.places[kind as usize]
     }

@@ -115,6 +115,8 @@ impl Topology {
                 exclusive_owner: None,
                 auto_delete: false,
                 arguments: FieldTable::default(),
+                previous_arguments: None,
+                is_paused: false,
                 kind: QueueKind::Classic,
                 shard,
                 policies: Applied::default(),

@@ -7,6 +7,7 @@ use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
 
 use super::argument_checks::age_ms;
 use super::arguments::{MAX_AGE, QUEUE_TYPE};
+use super::dispatch::{DISPATCH_ARGUMENTS, GROUP_BY, GROUP_CONCURRENCY};
 use super::exchange::ALTERNATE_EXCHANGE;
 use super::{
     Exchange, ExchangeDeclare, ExchangeKind, QueueDeclare, QueueKind, QueueRecord, arguments, field_value, method,
@@ -32,14 +33,18 @@ pub(super) fn check_queue(current: &QueueRecord, d: &QueueDeclare<'_>, label: &s
     let at = Place { label, method: method::QUEUE_DECLARE };
     at.check_property("durable", d.is_durable(), current.durable)?;
     at.check_property("auto_delete", d.auto_delete, current.auto_delete)?;
-    for name in arguments::compared(current.kind) {
-        // A classic queue is one whether its declare says so or nothing.
-        if *name == QUEUE_TYPE && QueueKind::of(d.arguments) == Some(current.kind) {
-            continue;
-        }
-        at.check_argument(name, d.arguments, &current.arguments)?;
+    if matching_previous_kind(current, d.arguments).is_some_and(|kind| QueueKind::of(d.arguments) == Some(kind)) {
+        return Ok(());
     }
-    Ok(())
+    // A classic queue is one whether its declare says so or nothing.
+    let skips_type = QueueKind::of(d.arguments) == Some(current.kind);
+    at.check_arguments(current.kind, skips_type, d.arguments, &current.arguments)
+}
+
+/// The type that a queue had before its last update, if the other arguments of that time match.
+pub(super) fn matching_previous_kind(current: &QueueRecord, received: &FieldTable) -> Option<QueueKind> {
+    let (previous, at) = (current.previous_arguments.as_ref()?, Place { label: "", method: method::QUEUE_DECLARE });
+    QueueKind::of(previous).filter(|kind| at.check_arguments(*kind, true, received, previous).is_ok())
 }
 
 /// The arguments that a relaxed redeclaration compares.
@@ -56,7 +61,14 @@ const RELAXED_ARGUMENTS: [&str; 7] = [
 /// Compares the declaration of a classic queue with an existing quorum queue. The type and the flags may differ.
 pub(super) fn check_relaxed(current: &QueueRecord, d: &QueueDeclare<'_>, label: &str) -> Result<(), Exception> {
     let at = Place { label, method: method::QUEUE_DECLARE };
-    RELAXED_ARGUMENTS.iter().try_for_each(|name| at.check_argument(name, d.arguments, &current.arguments))
+    let check = |arguments: &FieldTable| {
+        let mut names = RELAXED_ARGUMENTS.iter().chain(&DISPATCH_ARGUMENTS);
+        names.try_for_each(|name| at.check_argument(name, d.arguments, arguments))
+    };
+    if current.previous_arguments.as_ref().is_some_and(|previous| check(previous).is_ok()) {
+        return Ok(());
+    }
+    check(&current.arguments)
 }
 
 /// What is compared, for the texts.
@@ -79,7 +91,26 @@ impl Place<'_> {
         Err(self.differs(name, &format!("'{received}'"), &format!("'{current}'")))
     }
 
+    /// Compares the arguments that queues of this type have.
+    fn check_arguments(
+        &self,
+        kind: QueueKind,
+        skips_type: bool,
+        received: &FieldTable,
+        current: &FieldTable,
+    ) -> Result<(), Exception> {
+        let mut names = arguments::compared(kind).iter().filter(|name| !(skips_type && **name == QUEUE_TYPE));
+        names.try_for_each(|name| self.check_argument(name, received, current))
+    }
+
     fn check_argument(&self, name: &str, received: &FieldTable, current: &FieldTable) -> Result<(), Exception> {
+        let has_default_concurrency = |arguments: &FieldTable| match arguments.inner().get(name) {
+            Some(value) => field_value::integer(value) == Some(1),
+            None => arguments.contains_key(GROUP_BY),
+        };
+        if name == GROUP_CONCURRENCY && has_default_concurrency(received) && has_default_concurrency(current) {
+            return Ok(());
+        }
         let (received, current) = (received.inner().get(name), current.inner().get(name));
         match (received, current) {
             (None, None) => Ok(()),
@@ -91,7 +122,7 @@ impl Place<'_> {
 }
 
 /// Equal by value: integers of any width, floats of either, strings and byte arrays. An integer is no float.
-fn equal(a: &AMQPValue, b: &AMQPValue) -> bool {
+pub(super) fn equal(a: &AMQPValue, b: &AMQPValue) -> bool {
     let number = |value: &AMQPValue| match value {
         AMQPValue::Timestamp(seconds) => Some(i128::from(*seconds)),
         other => field_value::integer(other).map(i128::from),

@@ -28,10 +28,10 @@ impl SortedNames {
     }
 }
 
-/// The effect of a policy change on existing queues.
+/// The effect of a policy change, a pause or an update on existing queues.
 #[derive(Debug, Default)]
 pub struct PolicyChange {
-    /// The new records of the queues to which other policies apply now, oldest queue first.
+    /// The new records of the changed queues, oldest queue first.
     pub queues: Vec<Arc<QueueRecord>>,
     /// At least one of these queues has another consumer timeout.
     pub changes_consumer_timeouts: bool,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use amqp::{Exception, FieldTable, MethodId, ReplyCode};
 use queue::{ConsumerStrategy, QueueId, QueueLimits, Settings};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::arguments::{self, QUEUE_TYPE};
 use super::bindings::Destination;
@@ -110,8 +110,12 @@ pub struct QueueRecord {
     pub exclusive_owner: Option<ConnectionId>,
     /// Goes with its last consumer.
     pub auto_delete: bool,
-    /// Its arguments, as they came.
+    /// Its arguments, as declared or last updated.
     pub arguments: FieldTable,
+    /// Its arguments before the last update. A declaration can match either set.
+    pub previous_arguments: Option<FieldTable>,
+    /// It delivers no messages.
+    pub is_paused: bool,
     /// Its type.
     pub kind: QueueKind,
     /// The shard that it lives on.
@@ -129,15 +133,22 @@ impl QueueRecord {
     #[must_use]
     pub fn machine_settings(&self) -> Settings {
         // What bounds a stream is not the queue's affair.
-        let none = QueueLimits::default();
-        let limits = if self.kind == QueueKind::Stream { &none } else { &self.settings.limits };
+        let mut limits =
+            if self.kind == QueueKind::Stream { QueueLimits::default() } else { self.settings.limits.clone() };
+        limits.dispatch.is_paused = self.is_paused;
         Settings {
             auto_delete: self.auto_delete,
             consumer_strategy: self.consumer_strategy(),
             durable: self.durable,
             deliver_before_sync: self.settings.deliver_before_sync,
-            limits: (*limits != QueueLimits::default()).then(|| Box::new(limits.clone())),
+            limits: (limits != QueueLimits::default()).then(|| Box::new(limits)),
         }
+    }
+
+    /// The type that a redeclaration without `x-queue-type` means if a default type is configured.
+    #[must_use]
+    pub fn implied_kind(&self, arguments: &FieldTable) -> QueueKind {
+        equivalence::matching_previous_kind(self, arguments).unwrap_or(self.kind)
     }
 
     /// With a single active consumer priorities decide in quorum queues only, as with RabbitMQ.
@@ -168,6 +179,8 @@ pub(super) struct Queues {
     pub(super) names: SortedNames,
     by_id: BTreeMap<QueueId, Arc<QueueRecord>>,
     by_owner: FxHashMap<ConnectionId, BTreeSet<QueueId>>,
+    /// Queues whose overflow behaviour has changed. Routes depend on it, and routing tables keep the record that was bound.
+    changed_overflow: FxHashSet<QueueId>,
 }
 
 impl Queues {
@@ -191,12 +204,26 @@ impl Queues {
 
     /// Puts another record of the same queue in the place of the one there.
     pub(super) fn replace(&mut self, record: &Arc<QueueRecord>) {
-        self.by_id.insert(record.id, Arc::clone(record));
+        let replaced = self.by_id.insert(record.id, Arc::clone(record));
+        if replaced.is_some_and(|replaced| replaced.settings.overflow != record.settings.overflow) {
+            self.changed_overflow.insert(record.id);
+        }
         self.by_name.insert(Arc::clone(&record.name), Arc::clone(record));
+    }
+
+    /// Replaces the records from routing tables that are too old for a route.
+    #[inline]
+    pub(super) fn refresh(&self, routed: &mut [Arc<QueueRecord>]) {
+        if !self.changed_overflow.is_empty() {
+            for record in routed.iter_mut().filter(|record| self.changed_overflow.contains(&record.id)) {
+                *record = Arc::clone(self.get(record.id));
+            }
+        }
     }
 
     fn remove(&mut self, record: &QueueRecord) {
         self.by_id.remove(&record.id);
+        self.changed_overflow.remove(&record.id);
         self.by_name.remove(&record.name);
         shrink_if_sparse(&mut self.by_name);
         self.names.remove(&record.name);
@@ -313,6 +340,8 @@ impl Topology {
             exclusive_owner: d.owner(),
             auto_delete: d.auto_delete,
             arguments: d.arguments.clone(),
+            previous_arguments: None,
+            is_paused: false,
             kind,
             shard,
             policies,
@@ -342,7 +371,7 @@ impl Topology {
         Some(Arc::new(QueueRecord { arguments, settings, ..QueueRecord::clone(record) }))
     }
 
-    /// Stores a record from [`Self::with_queue_expiry`].
+    /// Stores a changed record of an existing queue.
     pub fn replace_queue(&mut self, record: &Arc<QueueRecord>) {
         self.queues.replace(record);
         self.changed();

@@ -84,7 +84,7 @@ impl QueueSettings {
         // Most queues have neither.
         if !arguments.inner().is_empty() || !definition.is_empty() {
             for argument in ARGUMENTS {
-                let own = arguments.inner().get(argument.name).map(Given::from);
+                let own = argument.declared(arguments);
                 let value = match argument.policy {
                     Some(key) => {
                         let policy = argument.name.strip_prefix("x-").and_then(|name| definition.get(name));

@@ -256,6 +256,7 @@ impl Topology {
                 found.exchanges.insert(&id);
             }
         }
+        self.queues.refresh(found.queues.as_mut_slice());
     }
 
     /// The default exchange: the key is the queue's name.

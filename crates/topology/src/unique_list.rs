@@ -52,6 +52,11 @@ impl<T: Keyed + Clone> UniqueList<T> {
         true
     }
 
+    /// The caller must not change the keys of the items.
+    pub(super) fn as_mut_slice(&mut self) -> &mut [T] {
+        &mut self.items
+    }
+
     /// Whether the item is there.
     pub(super) fn contains(&self, item: &T) -> bool {
         let key = item.key();

@@ -350,7 +350,8 @@ impl Admin {
             true => Op::DeclareQueue(declare),
             false => ClusterOp::DeclareQueue { declare, home: cluster.home(), owner: None }.into(),
         };
-        Ok(vec![Step::Change(Change { vhost: vhost_name.into(), op })])
+        let ops = std::iter::once(op).chain(self.queue_state_changes(item, &request)?.into_iter().map(Op::from));
+        Ok(ops.map(|op| Step::Change(Change { vhost: vhost_name.into(), op })).collect())
     }
 
     /// Checks that a queue could be imported if its name were free.

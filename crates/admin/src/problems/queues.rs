@@ -31,6 +31,7 @@ impl Admin {
                 let Some(&figures) = figures.get(&record.id) else { continue };
                 let about = About { vhost: vhost.name(), record, figures };
                 problems.extend(about.full());
+                problems.extend(record.is_paused.then(|| about.paused()));
                 problems.extend(about.missing_exchange(&topology));
                 let (ready, published) = (figures.counts.ready, figures.tally.published);
                 // A stream has its messages for each reader that comes.
@@ -147,6 +148,17 @@ impl About<'_> {
             ),
         );
         Problem { since_ms, ..problem }
+    }
+
+    fn paused(&self) -> Problem {
+        let (name, ready) = (&self.record.name, self.figures.counts.ready);
+        self.problem(
+            "queue_paused",
+            Severity::Note,
+            format!("Queue '{name}' is paused"),
+            format!("The queue accepts messages but delivers none. It has {ready} ready messages"),
+            format!("Resume it: rabbitmqctl resume_queue {}", arguments(self.vhost, name)),
+        )
     }
 
     /// It holds as many messages as it may.

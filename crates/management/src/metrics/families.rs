@@ -116,6 +116,13 @@ impl Families {
         }
     }
 
+    /// Omits the prefix from the metrics that `add` adds.
+    pub(super) fn without_prefix(&mut self, add: impl FnOnce(&mut Self)) {
+        let prefix = std::mem::take(&mut self.prefix);
+        add(self);
+        self.prefix = prefix;
+    }
+
     /// Declares the metrics that `add` adds, but omits their samples, because the values are unknown.
     pub(super) fn add_without_samples(&mut self, add: impl FnOnce(&mut Self)) {
         let first = self.all.len();

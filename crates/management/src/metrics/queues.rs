@@ -43,6 +43,12 @@ const OF_QUEUE: &[MetricOf<OwnQueue>] = metrics_of! {
     DELIVERY Counter "queue_messages_acked_total" "Messages acknowledged by consumers" |queue| queue.figures.tally.acknowledged as f64;
 };
 
+/// The metrics that RabbitMQ lacks. Their names are the same on every endpoint.
+const OF_WORK_QUEUE: &[MetricOf<OwnQueue>] = metrics_of! {
+    METRICS Gauge "warrenmq_queue_paused" "Paused queues" |queue| f64::from(u8::from(queue.is_paused));
+    METRICS Gauge "warrenmq_queue_message_groups" "Message groups that have messages" |queue| queue.figures.message_groups as f64;
+};
+
 /// Whatever happens to a message, each as one: it tells which queue has the most to do.
 fn work(queue: &OwnQueue) -> u64 {
     let tally = &queue.figures.tally;
@@ -77,7 +83,9 @@ fn labels(queue: &OwnQueue) -> Labels<'_> {
 
 /// Adds the numbers of queues, as one sum or each with its name.
 pub(super) fn add(families: &mut Families, queues: &[OwnQueue], is_aggregated: bool, is_wanted: &dyn Fn(&str) -> bool) {
-    families.add_all(OF_QUEUE, queues, &Shown { is_aggregated, labels, is_wanted });
+    let shown = Shown { is_aggregated, labels, is_wanted };
+    families.add_all(OF_QUEUE, queues, &shown);
+    families.without_prefix(|families| families.add_all(OF_WORK_QUEUE, queues, &shown));
     // In two groups.
     if is_wanted(CONSUMERS) || is_wanted(METRICS) {
         let (name, help) = ("queue_consumers", "Consumers on queues");

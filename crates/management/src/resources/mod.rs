@@ -24,3 +24,4 @@ pub(crate) mod shovels;
 pub(crate) mod streams;
 pub(crate) mod users;
 pub(crate) mod vhosts;
+pub(crate) mod work_queues;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use backup::definitions::{PAUSED, PREVIOUS_ARGUMENTS};
 use backup::{Manifest, RetainedMessage};
 use durable::{METADATA, Store};
 use metadata::mqtt::{MqttOp, Retained};
@@ -191,6 +192,20 @@ impl Additions {
                 self.set_parameter(vhost, component, name, serde_json::from_str(value).ok());
             }
             AdminOp::ClearParameter { component, name } => self.set_parameter(vhost, component, name, None),
+            AdminOp::SetQueuePaused { name, is_paused } => {
+                self.set_queue_field(vhost, name, PAUSED, (*is_paused).into())
+            }
+            AdminOp::UpdateQueue { name, arguments, previous } => {
+                self.set_queue_field(vhost, name, "arguments", values::object(arguments));
+                self.set_queue_field(vhost, name, PREVIOUS_ARGUMENTS, values::object(previous));
+            }
+        }
+    }
+
+    /// Changes a queue that these entries declared. A restore does not change the definition of an existing queue.
+    fn set_queue_field(&mut self, vhost: &str, name: &str, field: &str, value: Value) {
+        if let Some(item) = self.definitions.get_mut(&("queues", vhost.to_owned(), vec![name.to_owned()])) {
+            item[field] = value;
         }
     }
 

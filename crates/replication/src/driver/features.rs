@@ -66,6 +66,15 @@ impl Cluster {
         Err(format!("node {node} runs a release that rejects this value of '{setting}', or has not connected yet"))
     }
 
+    /// Checks that every member has the level that a feature requires.
+    ///
+    /// # Errors
+    /// The reason, with the name of a node that must be upgraded first.
+    pub fn require_level(&self, level: FeatureLevel, feature: &str) -> Result<(), String> {
+        let Some(node) = self.member_below(level) else { return Ok(()) };
+        Err(format!("node {node} runs a release that does not support {feature}, or has not connected yet"))
+    }
+
     /// The name of a connected node below [`FeatureLevel::STREAMS`]. It cannot decode AMQP 1.0 messages or [`queue::Op::Pick`].
     pub fn earlier_node(&self) -> Option<Box<str>> {
         if self.all_support(FeatureLevel::STREAMS) {

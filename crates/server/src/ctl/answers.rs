@@ -175,6 +175,9 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         | "list_bindings"
         | "purge_queue"
         | "delete_queue" => queues(&mut admin, request).await,
+        "pause_queue" | "resume_queue" | "update_queue" | "list_message_groups" => {
+            super::work_queue_answers::answer(&mut admin, request).await
+        }
         "list_connections"
         | "list_channels"
         | "list_consumers"

@@ -58,6 +58,7 @@ mod tools;
 mod transfer;
 mod waiting;
 mod waits;
+mod work_queue_answers;
 
 use std::process::ExitCode;
 

@@ -45,10 +45,11 @@ impl Consuming {
         }
     }
 
-    /// Applies changed policies to the existing consumers.
+    /// Applies changed policies and queue updates to the existing consumers.
     pub(crate) fn update_timeouts(&mut self, cx: &Context) {
         for consumer in self.consumers.values_mut() {
             if let Some(record) = cx.queue_by_id(consumer.queue) {
+                consumer.queue_kind = record.kind;
                 consumer.timeout = timeout_for(cx, &record, consumer.own_timeout_ms);
             }
         }

@@ -68,7 +68,8 @@ fn add_default_type(cx: &Context, spec: &mut QueueSpec) {
     let info = cx.vhost().info();
     let of_vhost = info.as_deref().and_then(|info| info.default_queue_type.as_deref());
     let Some(default) = of_vhost.or(cx.node.settings().default_queue_type.map(QueueKind::name)) else { return };
-    let existing = cx.vhost().read().find_queue(&strip_crlf(&spec.name)).map(|record| record.kind.name());
+    let existing =
+        cx.vhost().read().find_queue(&strip_crlf(&spec.name)).map(|record| record.implied_kind(&spec.arguments).name());
     spec.arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(existing.unwrap_or(default).into()));
 }
 

@@ -1,7 +1,7 @@
 //! Where the leader of a durable shard consults its [`SettingsGate`](crate::settings_gate::SettingsGate).
 
 use inboxes::{Request, ShardInput};
-use queue::Batch;
+use queue::{Batch, Op};
 
 use crate::replica::Replica;
 
@@ -28,10 +28,26 @@ impl Replica {
         self.leading.as_mut().is_some_and(|it| it.settings.admits(&batch.ops, &self.shards, &mut self.shard))
     }
 
-    /// The same for a forwarder's request or its loss. The end of a forwarder's connections counts against delivery limits.
+    /// Whether this node's metadata has the queues that a forwarded batch starts to consume from. Until then, a queue has the settings
+    /// that the forwarder sent, which lack message groups and rates.
+    fn knows_consumed_queues(&mut self, batch: &Batch) -> bool {
+        let is_known = batch.ops.iter().all(|op| match op {
+            Op::Attach { queue, .. } | Op::Get { queue, .. } => self.shards.knows_declaration(*queue),
+            _ => true,
+        });
+        // The declaration may have been applied during this turn.
+        if let Some(leading) = &mut self.leading {
+            leading.settings.apply_changes(&self.shards, &mut self.shard);
+        }
+        is_known
+    }
+
+    /// Whether the settings allow a forwarder's request or its loss. The end of a forwarder's connections counts against delivery limits.
     pub(super) fn admits_forwarded(&mut self, input: &ShardInput) -> bool {
         let from = match input {
-            ShardInput::Forwarded { request: Request::Batch(batch), .. } => return self.admits(batch),
+            ShardInput::Forwarded { request: Request::Batch(batch), .. } => {
+                return self.knows_consumed_queues(batch) && self.admits(batch);
+            }
             ShardInput::Forwarded { from, request: Request::Hello { .. }, .. } | ShardInput::ForwarderLost(from) => {
                 *from
             }

@@ -5,6 +5,7 @@ use serde_json::{Map, Value};
 
 use super::{Author, Merge};
 use crate::auth::MAX_PATTERN_BYTES;
+use crate::dispatch::Syntax;
 use crate::{QueueKind, arguments};
 
 /// What a key's value may be, and how RabbitMQ calls it when it is not.
@@ -22,6 +23,8 @@ pub(crate) enum Rule {
     OneOf(&'static [&'static str], &'static str),
     /// A number above zero and a unit, as `7D`.
     Age(&'static str),
+    /// A setting of message groups or a delivery rate.
+    Dispatch(Syntax),
     /// Anything: of a feature that is gone (mirrored classic queues).
     Any,
 }
@@ -155,6 +158,7 @@ fn refusal(rule: Rule, value: &Value) -> Option<&'static str> {
         Rule::Text(what) => (value.as_str().is_some_and(|text| text.len() <= u8::MAX.into()), what),
         Rule::Pattern(what) => (value.as_str().is_some_and(|text| text.len() <= MAX_PATTERN_BYTES), what),
         Rule::OneOf(words, what) => (value.as_str().is_some_and(|word| words.contains(&word)), what),
+        Rule::Dispatch(syntax) => (syntax.accepts(value.into()), syntax.description()),
         Rule::Age(what) => (value.as_str().is_some_and(is_age), what),
     };
     (!fits).then_some(what)

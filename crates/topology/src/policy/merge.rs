@@ -13,6 +13,8 @@ pub(crate) enum Merge {
     Lower,
     /// The lowest number, where -1 is no limit.
     LowerLimit,
+    /// The lowest rate.
+    LowerRate,
     /// Of the two policies the higher number, and of that and the argument the lower.
     HigherOfPolicies,
     /// The argument, or else the operator's value, or else the policy's.
@@ -27,6 +29,7 @@ impl Merge {
         match (self, own, policy) {
             (Self::ArgumentFirst, ..) => own.or(policy),
             (Self::PolicyFirst, ..) => policy.or(own),
+            (Self::LowerRate, ..) => own.into_iter().chain(policy).max_by_key(|rate| interval_ns(*rate)),
             // What is no number limits nothing.
             (Self::LowerLimit, Some(own), Some(policy)) => {
                 let limit = |value: Given<'_>| value.number().unwrap_or(-1);
@@ -46,12 +49,17 @@ impl Merge {
             (Some(number), Some(limit)) => match self {
                 Self::LowerLimit => lower_limit(number, limit),
                 Self::HigherOfPolicies => number.max(limit),
-                Self::Lower | Self::ArgumentFirst | Self::PolicyFirst => number.min(limit),
+                Self::Lower | Self::LowerRate | Self::ArgumentFirst | Self::PolicyFirst => number.min(limit),
             }
             .into(),
+            _ if self == Self::LowerRate && interval_ns(value.into()) > interval_ns(bound.into()) => value.clone(),
             _ => bound.clone(),
         }
     }
+}
+
+fn interval_ns(rate: Given<'_>) -> Option<u64> {
+    crate::dispatch::rate(rate).map(queue::Rate::interval_ns)
 }
 
 /// A negative limit means unlimited, so any other limit is lower.

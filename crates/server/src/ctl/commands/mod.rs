@@ -9,6 +9,7 @@ mod policies;
 mod queues;
 mod shovels;
 mod streams;
+mod work_queues;
 
 pub(super) use messages::has_trial;
 
@@ -103,6 +104,7 @@ pub(super) fn sections(tool: Tool) -> impl Iterator<Item = &'static Section> {
             people::SECTIONS,
             policies::SECTIONS,
             queues::SECTIONS,
+            work_queues::SECTIONS,
             messages::SECTIONS,
             shovels::SECTIONS,
             streams::SECTIONS,
@@ -110,7 +112,7 @@ pub(super) fn sections(tool: Tool) -> impl Iterator<Item = &'static Section> {
             checks::SECTIONS,
         ][..],
         Tool::Diagnostics => &[checks::SECTIONS, nodes::SECTIONS, queues::SECTIONS],
-        Tool::Queues => &[queues::SECTIONS, messages::SECTIONS],
+        Tool::Queues => &[queues::SECTIONS, work_queues::SECTIONS, messages::SECTIONS],
         Tool::Streams => &[streams::SECTIONS, queues::SECTIONS],
         Tool::Plugins => &[plugins::SECTIONS],
         Tool::Upgrade => &[nodes::SECTIONS],
