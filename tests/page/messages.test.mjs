@@ -66,6 +66,25 @@ async function closeDialog() {
   await page.tab.waitForSelector('dialog', { hidden: true });
 }
 
+test('a queue is paused and updated, and its page lists the message groups', async () => {
+  await declare('jobs', { 'x-message-group-by': 'header:tenant', 'x-max-length': 100 });
+  await publish('jobs', 'first', { headers: { tenant: '<b>acme</b>' } });
+  await publish('jobs', 'second');
+  await page.go('#/queues/%2F/jobs');
+  for (const text of ['2 groups by header:tenant', '<b>acme</b>', 'no key']) await page.sees(text);
+  await page.click('Pause deliveries');
+  await page.sees('paused', '.head');
+  await page.picture('work-queue');
+  await page.click('Resume deliveries');
+  await page.sees('Pause deliveries');
+  await page.click('Update …');
+  await page.click('Remove x-max-length');
+  await page.click('Update queue');
+  const names = async () => Object.keys((await broker.api('GET', 'queues/%2F/jobs')).arguments).join();
+  await until('the length limit is removed', async () => (await names()) === 'x-message-group-by,x-queue-type');
+  await page.tab.waitForSelector('dialog', { hidden: true });
+});
+
 test('a_download_has_all_messages_of_several_pages', async () => {
   await declare('many');
   for (let batch = 0; batch < 21; batch += 1) await Promise.all(Array.from({ length: 50 }, (_, n) => publish('many', `${batch}.${n}`)));

@@ -33,6 +33,7 @@ pub mod web_server;
 pub mod web_socket;
 pub mod wire;
 pub mod wire10;
+pub mod work_queues;
 pub mod workers;
 
 pub use bytes::Options;

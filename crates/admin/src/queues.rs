@@ -325,7 +325,10 @@ impl Admin {
         let queue = record.id;
         let purge = move |token: Token| Op::Purge { queue, token: Some(token) };
         match self.link.ask([(record.shard, purge)]).await.pop().flatten() {
-            Some(Reply::Purged(messages)) => Ok(messages),
+            Some(Reply::Purged(messages)) => {
+                self.node.events().queue_purged(vhost, name, self.link.user(), messages);
+                Ok(messages)
+            }
             Some(_) => Err(no_queue(vhost, name)),
             None => Err(AdminError::Unavailable("timed out waiting for the queue's leader".to_owned())),
         }

@@ -117,6 +117,7 @@ const SOURCES: &[(&str, &str)] = embedded! {
     "table.js"
     "take.js"
     "uris.js"
+    "work_queue.js"
 };
 
 static FILES: LazyLock<Files> = LazyLock::new(|| {

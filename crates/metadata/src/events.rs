@@ -172,6 +172,13 @@ impl Events {
         });
     }
 
+    /// Publishes the event `queue.purged`.
+    pub fn queue_purged(&self, vhost: &str, name: &str, user: &str, messages: u64) {
+        self.tell("queue.purged", || {
+            serde_json::json!({"name": name, "vhost": vhost, "messages": messages, "user_who_performed_action": user})
+        });
+    }
+
     /// A line was logged.
     pub fn tell_log(&self, level: &str, content_type: &str, line: Vec<u8>) {
         let mut headers = FieldTable::default();

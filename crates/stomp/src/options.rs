@@ -6,13 +6,22 @@ use crate::destination::Destination;
 use crate::frame::{Frame, Rejection};
 
 /// The headers that become queue arguments with text values.
-const TEXT_ARGUMENTS: [&str; 4] = ["x-dead-letter-exchange", "x-dead-letter-routing-key", "x-max-age", "x-queue-type"];
+const TEXT_ARGUMENTS: [&str; 7] = [
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-delivery-rate",
+    "x-max-age",
+    "x-message-group-by",
+    "x-message-group-rate",
+    "x-queue-type",
+];
 /// The headers that become queue arguments with integer values.
-const INTEGER_ARGUMENTS: [&str; 7] = [
+const INTEGER_ARGUMENTS: [&str; 8] = [
     "x-expires",
     "x-max-length",
     "x-max-length-bytes",
     "x-max-priority",
+    "x-message-group-concurrency",
     "x-message-ttl",
     "x-stream-filter-size-bytes",
     "x-stream-max-segment-size-bytes",

@@ -39,3 +39,4 @@ mod stomp;
 mod streams_of_clusters;
 mod three_nodes;
 mod tls_between_nodes;
+mod work_queues;

@@ -98,14 +98,14 @@ fn a_length_limit_that_was_lifted_drops_nothing_on_a_leader_that_missed_the_chan
 }
 
 /// The nodes of a partial network partition: `owner` leads a queue and cannot reach `far`, the metadata leader. `near` reaches both.
-struct Roles {
-    owner: usize,
-    far: usize,
-    near: usize,
+pub(crate) struct Roles {
+    pub(crate) owner: usize,
+    pub(crate) far: usize,
+    pub(crate) near: usize,
 }
 
 impl Roles {
-    fn of(cluster: &Cluster) -> Self {
+    pub(crate) fn of(cluster: &Cluster) -> Self {
         let last_term = |number: &usize| {
             let log = cluster.node(*number).log();
             let line = log.lines().rfind(|line| line.contains("this node is now the metadata leader"))?;

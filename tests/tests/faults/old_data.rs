@@ -311,6 +311,17 @@ fn the_recorded_end_of_the_log_is_read() {
     assert!(reason.contains("is corrupt at offset") && reason.contains("--accept-damage"), "{reason}");
 }
 
+#[test]
+fn pauses_and_queue_updates_are_read_from_the_snapshot_and_the_log() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("work-queues", "alone", &data);
+    let node = Node::start_as(Setup::on(&data));
+    for queue in ["in-snapshot", "in-log"] {
+        warrenmq_tests::work_queues::assert_paused_and_updated(&node, queue);
+    }
+}
+
 /// Node `c` missed an election and two messages. Node `a` was killed again after it had truncated a torn write.
 #[test]
 fn term_starts_and_the_record_of_a_truncation_are_read() {

@@ -80,3 +80,4 @@ mod tracing;
 mod transactions;
 mod watermark;
 mod web_amqp;
+mod work_queues;

@@ -173,6 +173,21 @@ fn through_a_quorum_queue_and_a_shovel() {
 }
 
 #[test]
+fn messages_of_all_protocols_have_the_same_group_key() {
+    let (node, sources) = (start(), [("kelvin", "header:unit"), ("key", "routing_key")]);
+    for (key, source) in sources {
+        declare(&node, key, &json!({"x-message-group-by": source}));
+        Wire::open(&node).call(queue_bind(key, "amq.topic", "key"));
+    }
+    publish_all(&node, "key");
+    for (key, source) in sources {
+        warrenmq_tests::eventually(source, || {
+            node.ctl_ok(&["list_message_groups", "-s", key]) == format!("{key}\t4\t0\n")
+        });
+    }
+}
+
+#[test]
 fn through_a_stream() {
     pass_through_queue("stream", &json!({"x-queue-type": "stream"}), Some(json!({"x-stream-offset": "first"})));
 }

@@ -20,6 +20,10 @@ const QUEUE_RULES = [
   },
   { name: 'delayed-retry-min', type: 'number', help: 'Minimum retry delay in milliseconds' },
   { name: 'delayed-retry-max', type: 'number', help: 'Maximum retry delay in milliseconds' },
+  { name: 'message-group-by', type: 'text', help: 'Group key: header:NAME, routing_key, correlation_id, type, user_id or app_id' },
+  { name: 'message-group-concurrency', type: 'number', help: 'Messages in progress per group, or -1 for no limit' },
+  { name: 'message-group-rate', type: 'text', help: 'Deliveries per group, such as 10/s, 30/m or 100/h' },
+  { name: 'delivery-rate', type: 'text', help: 'Deliveries of the whole queue, such as 10/s, 30/m or 100/h' },
   { name: 'consumer-timeout', type: 'number', help: 'Acknowledgement timeout in milliseconds' },
   { name: 'queue-leader-locator', type: 'text', help: 'client-local or balanced' },
 ];

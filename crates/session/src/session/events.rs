@@ -192,7 +192,10 @@ impl Session {
             }
             (Pending::Count, Counts(counts)) => cx.reply(channel, Reply::Counted(Some(counts))),
             (Pending::Count, _) => cx.reply(channel, Reply::Counted(None)),
-            (Pending::Purge(_), Purged(messages)) => cx.reply(channel, Reply::QueuePurged { messages }),
+            (Pending::Purge(name), Purged(messages)) => {
+                cx.node.events().queue_purged(cx.vhost().name(), &name, cx.handle.user(), messages);
+                cx.reply(channel, Reply::QueuePurged { messages });
+            }
             (Pending::Purge(name), _) => return Err(cx.no_queue(&name, MethodId::QUEUE_PURGE)),
             (Pending::DeleteQueue(id, spec), reply) => queues::deleted(cx, channel, (id, spec), &reply)?,
             (Pending::Get(get), Get(got)) => self.consuming.got(cx, channel, get, got, was_paused)?,

@@ -14,6 +14,7 @@ import { publishForm } from '../publish.js';
 import { loadReaders, publisherPanel, readerPanel, storedPanel } from '../readers.js';
 import { replay } from '../replay.js';
 import { to } from '../router.js';
+import { groupsPanel, loadGroups, workQueueActions } from '../work_queue.js';
 import { takeForm } from '../take.js';
 import { features, queueRate, queueState } from './queues.js';
 
@@ -35,6 +36,7 @@ async function load({ parts, signal, state }) {
     get(['queues', vhost, name, 'bindings'], {}, signal),
     state.isStream && ask(),
   ]);
+  queue.groups = await loadGroups(queue, signal);
   state.isStream = queue.type === 'stream';
   return { queue, bindings, readers: readers || (state.isStream && (await ask())) };
 }
@@ -50,7 +52,7 @@ function view({ queue, bindings, readers }, screen) {
       h('h1', { tabindex: -1 }, queue.name),
       queueState(queue),
       features(queue),
-      h('div', { class: 'actions' }, actions(queue, screen)),
+      h('div', { class: 'actions' }, workQueueActions(queue, screen), actions(queue, screen)),
     ),
     tabs(
       'Sections',
@@ -86,6 +88,7 @@ function about(queue, bindings, readers, screen) {
       ...outlook(queue),
     ]),
     messageCharts(queue, stats, screen),
+    queue.groups && groupsPanel(queue.groups),
     readers
       ? [
           readerPanel(readers.consumers, queue.consumer_details, { without: 'Stream' }),

@@ -8,8 +8,9 @@ import { button, countCell, queueLink, rateCell, state, tag } from '../parts.js'
 import { toQueue } from '../router.js';
 
 /** How a queue does, in one word. @param {any} queue */
-export function queueState({ type, state: word, messages_ready = 0, consumers = 0, message_stats: stats }) {
+export function queueState({ type, state: word, paused, messages_ready = 0, consumers = 0, message_stats: stats }) {
   if (word !== 'running') return state(word ?? 'unknown', 'critical');
+  if (paused) return state('paused', 'warning');
   // A stream has its messages for whoever comes.
   if (messages_ready > 0 && consumers === 0 && type !== 'stream') return state('no consumers', 'warning');
   const isIdle = [stats?.publish_details?.rate, stats?.deliver_get_details?.rate].every((rate = 0) => rate === 0);
