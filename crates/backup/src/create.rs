@@ -179,7 +179,7 @@ fn receive(args: &BackupArgs, path: &Path, socket: UnixStream) -> anyhow::Result
     // If the node has closed the connection, its reason is the next frame.
     let _ = requests.json(Kind::Manifest, &base);
     let mut manifest: Manifest = frames.json(Kind::Manifest).context("the node cannot start the backup")?;
-    let has_unfinished_restore = std::mem::take(&mut manifest.has_unfinished_restore);
+    let has_unfinished_restore = manifest.has_unfinished_restore;
     if let Some(previous) = target.previous() {
         ensure!(
             args.replace || previous.cluster_id == manifest.cluster_id,
@@ -213,10 +213,7 @@ fn receive(args: &BackupArgs, path: &Path, socket: UnixStream) -> anyhow::Result
     ensure!(progress.messages == new_messages, "the node sent {} of {new_messages} messages", progress.messages);
     let (messages, transient_queues) = (manifest.messages(), manifest.transient_queues);
     let (omitted_retained, missing) = (manifest.omitted_retained, manifest.missing_messages());
-    let unfinished =
-        "a restore is running or was interrupted, so queues can lack messages; see `warrenmq ctl problems`";
-    let warnings: Vec<_> =
-        manifest.describe_missing().chain(has_unfinished_restore.then(|| unfinished.to_owned())).collect();
+    let warnings: Vec<_> = manifest.describe_missing().collect();
     let is_worse = |previous: Cow<'_, Manifest>| has_unfinished_restore || manifest.is_worse_than(&previous);
     let keeps_previous = !warnings.is_empty() && !args.replace && target.previous().is_some_and(is_worse);
     let (bytes, other_path) = target.commit(manifest, keeps_previous).with_context(cannot_write)?;

@@ -39,7 +39,7 @@ pub struct Manifest {
     /// The number of retained messages that exceeded [`crate::MAX_RETAINED_BYTES`].
     #[serde(default)]
     pub omitted_retained: u64,
-    /// A restore was running or interrupted, so queues can lack messages. The node tells the command, which does not store it.
+    /// A restore was running or interrupted, so queues can lack messages.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unfinished_restore: bool,
     /// The data files of a backup directory, oldest first.
@@ -239,14 +239,15 @@ impl Manifest {
         self.validate()
     }
 
-    /// Whether `previous` has a message that this backup is missing.
+    /// Whether `previous` may have a message that this backup is missing.
     pub(crate) fn is_worse_than(&self, previous: &Self) -> bool {
         let live: BTreeMap<u64, &Ranges> = previous.queues.iter().map(|queue| (queue.id, &queue.live)).collect();
         let has_any = |queue: &QueueEntry, live: &Ranges| {
             queue.missing.0.iter().any(|&(first, end)| live.within(first, end).next().is_some())
         };
         self.cluster_id == previous.cluster_id
-            && self.queues.iter().any(|queue| live.get(&queue.id).is_some_and(|live| has_any(queue, live)))
+            && (self.has_unfinished_restore && !previous.has_unfinished_restore
+                || self.queues.iter().any(|queue| live.get(&queue.id).is_some_and(|live| has_any(queue, live))))
     }
 
     /// The first of the names `incomplete`, `incomplete-2` and so on under which this backup replaces no better one.
@@ -257,10 +258,13 @@ impl Manifest {
         name.with_context(|| format!("{MAX_ASIDE} incomplete backups exist already; move them to another place"))
     }
 
-    /// One sentence for each queue that has missing messages.
+    /// One sentence for each queue that has missing messages, and one for an unfinished restore.
     pub(crate) fn describe_missing(&self) -> impl Iterator<Item = String> {
         let queues = self.queues.iter().filter(|queue| !queue.missing.is_empty());
-        queues.map(|queue| format!("the backup lacks {} corrupt messages of {queue}", queue.missing.count()))
+        let unfinished = "a restore was running or interrupted during the backup, so its queues can lack messages";
+        let corrupt =
+            queues.map(|queue| format!("the backup lacks {} corrupt messages of {queue}", queue.missing.count()));
+        corrupt.chain(self.has_unfinished_restore.then(|| unfinished.to_owned()))
     }
 
     /// The number of messages that the node could not read.

@@ -52,6 +52,9 @@ pub struct RestorePlan {
     pub is_import: bool,
     /// The node only reports what it would do.
     pub is_dry_run: bool,
+    /// The command names queues, so the definitions have a virtual host only in case it is missing.
+    #[serde(default)]
+    pub selects_queues: bool,
     /// The length of the largest block.
     pub largest_block: u32,
     /// The size of each queue's messages, by its ID. Commands of earlier releases send none.
@@ -64,6 +67,13 @@ impl RestorePlan {
     #[must_use]
     pub fn bytes_of(&self, queue: &QueueEntry) -> u64 {
         self.bytes.get(&queue.id).copied().unwrap_or(0)
+    }
+
+    /// The messages of a queue that an interrupted restore has not added, and their estimated size.
+    #[must_use]
+    pub fn remaining(&self, queue: &QueueEntry, report: &Report) -> (u64, u64) {
+        let messages = queue.live.count_within(report.resume_from.get(&queue.id).copied().unwrap_or(0), u64::MAX);
+        (messages, self.bytes_of(queue).div_ceil(queue.live.count().max(1)).saturating_mul(messages))
     }
 }
 

@@ -64,7 +64,15 @@ fn verified_plan(
     let totals = backup.verify(is_quiet)?;
     let largest_block = manifest.queues.iter().map(|queue| totals[&queue.id].largest_block).max().unwrap_or(0);
     let bytes = manifest.queues.iter().map(|queue| (queue.id, totals[&queue.id].bytes)).collect();
-    Ok(RestorePlan { manifest, if_exists, is_import: false, is_dry_run: false, largest_block, bytes })
+    Ok(RestorePlan {
+        manifest,
+        if_exists,
+        is_import: false,
+        is_dry_run: false,
+        selects_queues: false,
+        largest_block,
+        bytes,
+    })
 }
 
 /// Warns about the queues whose dead letter exchange came from a policy, which `--queue` does not select.
@@ -113,7 +121,7 @@ fn restore_backup(args: &RestoreArgs, connect: Connect, backup: &Backup) -> anyh
     }
     manifest.describe_missing().for_each(|sentence| report(&format!("warning: {sentence}")));
     let plan = verified_plan(backup, manifest, args.if_exists.unwrap_or(IfExists::Fail), args.quiet)?;
-    let plan = RestorePlan { is_dry_run: args.dry_run, ..plan };
+    let plan = RestorePlan { is_dry_run: args.dry_run, selects_queues: !args.queue.is_empty(), ..plan };
     transfer(args, connect, &plan, |accepted, send| {
         backup.replay(accepted, |header, payload| Ok(send(header, payload)?))
     })
@@ -176,7 +184,15 @@ fn import_json(args: &RestoreArgs, connect: Connect, lines: &JsonLines) -> anyho
     let queues = vec![QueueEntry { vhost, name, live, ..QueueEntry::default() }];
     let manifest = Manifest { definitions: json!({}), queues, ..Manifest::default() };
     let bytes = [(0, summary.body_bytes)].into();
-    let plan = RestorePlan { manifest, if_exists, is_import: true, is_dry_run: args.dry_run, largest_block, bytes };
+    let plan = RestorePlan {
+        manifest,
+        if_exists,
+        is_import: true,
+        selects_queues: true,
+        is_dry_run: args.dry_run,
+        largest_block,
+        bytes,
+    };
     transfer(args, connect, &plan, |accepted, send| {
         if accepted.is_empty() { Ok(()) } else { lines.read(args.include_damaged, send).map(drop) }
     })

@@ -71,7 +71,7 @@ fn list(backup: &Backup) -> anyhow::Result<(Value, String)> {
         "cluster_id": manifest.cluster_id,
         "cluster_name": manifest.cluster_name, "product_version": manifest.product_version, "created_at": created,
         "messages": messages, "definitions": definitions, "queues": queues, "retained_messages": manifest.retained.len(),
-        "missing_messages": manifest.missing_messages(),
+        "missing_messages": manifest.missing_messages(), "unfinished_restore": manifest.has_unfinished_restore,
     });
     Ok((contents, text))
 }

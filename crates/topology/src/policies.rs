@@ -105,6 +105,24 @@ impl Topology {
         self.reapply_policies(removed.as_slice())
     }
 
+    /// A new topology with the same policies, on which changes of policies can be tried.
+    #[must_use]
+    pub fn only_policies(&self) -> Self {
+        let (policies, operator_policies) = (self.policies.clone(), self.operator_policies.clone());
+        Self {
+            policies,
+            operator_policies,
+            skips_unsupported_policies: self.skips_unsupported_policies,
+            ..Self::new(&self.vhost)
+        }
+    }
+
+    /// The settings that a queue would have under the current policies.
+    #[must_use]
+    pub fn settings_for(&self, kind: QueueKind, name: &str, arguments: &amqp::FieldTable) -> QueueSettings {
+        QueueSettings::new(kind, arguments, &self.policies_for_queue(kind, name).definition())
+    }
+
     fn policies_of(&mut self, author: Author) -> &mut Policies {
         match author {
             Author::User => &mut self.policies,

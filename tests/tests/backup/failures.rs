@@ -135,6 +135,7 @@ fn interrupt_and_repeat(options: &[&str]) {
     });
     assert_eq!(verified(&scheduled)["messages"], 0, "the previous backup is unchanged");
     assert_eq!(verified(&scheduled.join("incomplete"))["messages"], partial);
+    assert_eq!(verified(&scheduled.join("incomplete"))["unfinished_restore"], true);
     fill(&target, "q", 1000..1001, BYTES);
     let published = 0..usize::from(!options.is_empty());
     published.clone().for_each(|number| fill(&target, "empty", number..number + 1, BYTES));

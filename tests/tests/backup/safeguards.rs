@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use amq_protocol::protocol::BasicProperties;
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warrenmq_tests::methods::{consume, exchange_declare, queue_bind, queue_purge, table, text};
+use warrenmq_tests::methods::{
+    consume, exchange_declare, exchange_delete, queue_bind, queue_declare, queue_delete, queue_purge, table, text,
+};
 use warrenmq_tests::{Node, Wire, With as _, eventually};
 
 use crate::{assert_holds, backup, body, declare, fails, fill, publish_all, restore, succeeds};
@@ -105,4 +107,93 @@ fn a_selected_queue_that_depends_on_a_policy_is_named() {
     source.ctl_ok(&["set_policy", "retry", "^q$", r#"{"dead-letter-exchange": "amq.fanout"}"#]);
     let warnings = succeeds(restore(&target, &back_up(&source), &["--queue", "q", "--dry-run"]));
     assert!(warnings.contains("--queue restores no policies"), "{warnings}");
+}
+
+#[test]
+fn replace_restores_no_policy_that_harms_a_newer_queue() {
+    for definition in [r#"{"max-length": 3}"#, r#"{"consumer-timeout": 600000}"#] {
+        let node = start(FieldTable::default());
+        node.ctl_ok(&["set_policy", "all", ".*", definition]);
+        let path = back_up(&node);
+        node.ctl_ok(&["set_policy", "all", ".*", r#"{"dead-letter-exchange": "amq.fanout"}"#]);
+        declare(&node, "newer", FieldTable::default());
+        fill(&node, "newer", 0..9, 0);
+        let error = fails(restore(&node, &path, &["--if-exists", "replace"]));
+        assert!(error.contains("could remove the messages of queue 'newer'"), "{error}");
+        assert_holds(&node, "newer", 0..9, 0);
+        assert_holds(&node, "q", 0..3, 1000);
+    }
+}
+
+#[test]
+fn a_queue_is_not_restored_without_the_policy_that_gives_it_a_dead_letter_exchange() {
+    let (source, target) = (start(FieldTable::default()), Node::start());
+    source.ctl_ok(&["set_policy", "all", ".*", r#"{"max-length": 3, "dead-letter-exchange": "amq.fanout"}"#]);
+    declare(&target, "live", FieldTable::default());
+    fill(&target, "live", 0..9, 0);
+    let error = fails(restore(&target, &back_up(&source), &["--if-exists", "skip"]));
+    assert!(error.contains("set that policy first. Nothing has changed"), "{error}");
+}
+
+#[test]
+fn delayed_and_dead_lettered_messages_push_no_live_ones_out_of_a_queue() {
+    let (source, target) = (Node::start(), start(table([("x-max-length", AMQPValue::LongInt(3))])));
+    declare(&source, "q", FieldTable::default());
+    delay(&source, 3_600_000);
+    Wire::open(&source).call(queue_bind("q", "amq.direct", "upstream"));
+    for name in ["upstream", "unrelated"] {
+        declare(
+            &source,
+            name,
+            table([("x-dead-letter-exchange", text("amq.direct")), ("x-dead-letter-routing-key", text(name))]),
+        );
+        fill(&source, name, 0..2, 0);
+    }
+    let path = back_up(&source);
+    assert!(fails(restore(&target, &path, &["--dry-run"])).contains("could push those of queue 'q' out"));
+    assert!(succeeds(restore(&target, &path, &["--if-exists", "skip"])).contains("Restored 2 messages"));
+    assert_holds(&target, "unrelated", 0..2, 0);
+}
+
+#[test]
+fn a_length_limit_that_drops_restored_messages_is_reported() {
+    let node = start(FieldTable::default());
+    let path = back_up(&node);
+    Wire::open(&node).call(queue_delete("q"));
+    node.ctl_ok(&["set_policy", "short", "^q$", r#"{"max-length": 2}"#]);
+    assert!(succeeds(restore(&node, &path, &["--dry-run"])).contains("can drop restored messages"));
+}
+
+#[test]
+fn replace_purges_nothing_if_an_exchange_type_or_an_alarm_would_stop_it() {
+    let node = start(FieldTable::default());
+    delay(&node, 3_600_000);
+    let (path, mut client) = (back_up(&node), Wire::open(&node));
+    fill(&node, "q", 3..5, 1000);
+    client.call(exchange_delete("later"));
+    client.call(exchange_declare("later", "fanout"));
+    assert!(fails(restore(&node, &path, &["--if-exists", "replace"])).contains("another type"));
+    client.call(exchange_delete("later"));
+    node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", "1"]);
+    eventually("the alarm is set", || !node.ctl(&["check_local_alarms"]).status.success());
+    assert!(fails(restore(&node, &path, &["--if-exists", "replace"])).contains("alarm is set"));
+    assert_holds(&node, "q", 0..5, 1000);
+}
+
+#[test]
+fn existing_access_and_settings_change_only_as_announced() {
+    let node = start(FieldTable::default());
+    ["former", "app"].into_iter().for_each(|user| _ = node.ctl_ok(&["add_user", user, "old"]));
+    let (path, mut client) = (back_up(&node), Wire::open(&node));
+    node.ctl_ok(&["delete_user", "former"]);
+    node.ctl_ok(&["change_password", "app", "new"]);
+    node.ctl_ok(&["update_vhost_metadata", "/", "--description", "newer"]);
+    assert!(succeeds(restore(&node, &path, &["--if-exists", "replace", "--dry-run"])).contains("'former'"));
+    succeeds(restore(&node, &path, &["--if-exists", "replace", "--queue", "q"]));
+    assert!(node.ctl_ok(&["list_vhosts", "description"]).contains("newer"));
+    // A node with only an exclusive queue is no new installation.
+    client.call(queue_delete("q"));
+    client.call(queue_declare("replies").with(|m| m.exclusive = true));
+    succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    node.ctl_ok(&["authenticate_user", "app", "new"]);
 }

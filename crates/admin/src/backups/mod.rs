@@ -6,6 +6,8 @@
 mod batches;
 mod capture;
 mod copy;
+mod forecast;
+mod live_messages;
 mod plan;
 mod record;
 mod restore;

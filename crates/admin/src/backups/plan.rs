@@ -42,7 +42,7 @@ fn queues_of(document: &Value) -> BTreeMap<(&str, &str), &Value> {
     queues.filter_map(|queue| Some(((queue["vhost"].as_str()?, queue["name"].as_str()?), queue))).collect()
 }
 
-fn total(counts: &Counts) -> u64 {
+pub(super) fn total(counts: &Counts) -> u64 {
     counts.ready + counts.unacked + counts.delayed
 }
 
@@ -118,10 +118,17 @@ impl Admin {
             all_counts.push(counts);
         }
         let (mut counts, delayed_exchanges) = (all_counts.into_iter(), delayed.keys().copied().collect());
+        // What will fail after the first change. A real restore reports these itself.
+        let mut obstacles = Vec::new();
         let (mut report, mut conflicts, mut replaced) = (Report::default(), Vec::new(), Replaced::default());
         for (entry, target) in entries.iter().zip(targets) {
             let Some(record) = target else {
                 ensure!(!plan.is_import, "{entry} does not exist; declare it first");
+                let is_taken =
+                    || self.node.vhost(&entry.vhost).is_some_and(|it| it.read().find_exchange(&entry.name).is_some());
+                if matches!(entry.kind, QueueKind::Delayed(_)) && !entry.live.is_empty() && is_taken() {
+                    obstacles.push(format!("{entry} exists with another type; delete it first"));
+                }
                 report.accepted.push(entry.id);
                 continue;
             };
@@ -132,11 +139,7 @@ impl Admin {
                 QueueKind::Queue | QueueKind::Stream => total(&counts),
             };
             let is_compatible = self.is_compatible(plan, entry, &record);
-            let is_adding = matches!(plan.if_exists, IfExists::Append | IfExists::Merge) && messages > 0;
-            let is_too_full = is_adding && self.would_drop_head(plan, entry, &record, messages).await?;
-            let state = if is_too_full {
-                format!("has {messages} messages, and would drop some at its length limit")
-            } else if is_compatible {
+            let state = if is_compatible {
                 format!("has {messages} messages and {} consumers", counts.consumers)
             } else {
                 "is transient or has another type".into()
@@ -182,9 +185,7 @@ impl Admin {
                     continue;
                 }
                 _ if entry.live.0.is_empty() => continue,
-                IfExists::Append | IfExists::Merge
-                    if is_compatible && !is_too_full && entry.kind != QueueKind::Stream =>
-                {
+                IfExists::Append | IfExists::Merge if is_compatible && entry.kind != QueueKind::Stream => {
                     report.notes.push(format!("appending to {entry}, which {state}"));
                 }
                 IfExists::Merge => {
@@ -203,13 +204,17 @@ impl Admin {
             "{}. Nothing has changed. Use --if-exists replace, skip or merge, or append for a queue",
             conflicts.join("; ")
         );
-        if let Some(limit) = self.exceeded_queue_limit(plan, &current, &replaced) {
-            ensure!(
-                replaced.deleted.is_empty() && replaced.purged.is_empty(),
-                "{limit}; raise it first. Nothing has changed"
+        obstacles.extend(
+            self.exceeded_queue_limit(plan, &current, &replaced).map(|limit| format!("{limit}; raise it first")),
+        );
+        if !replaced.deleted.is_empty() || !replaced.purged.is_empty() {
+            obstacles.extend(
+                self.node.alarms().block_publishers().then(|| "a resource alarm is set; clear it first".into()),
             );
-            // A real restore names each queue that does not fit.
-            report.problems.extend(plan.is_dry_run.then(|| format!("some queues, because {limit}")));
+            ensure!(obstacles.is_empty(), "{}. Nothing has changed", obstacles.join(". "));
+        }
+        if plan.is_dry_run {
+            report.problems.extend(obstacles.iter().map(|obstacle| format!("some queues, because {obstacle}")));
         }
         Ok((report, replaced))
     }
@@ -268,11 +273,13 @@ impl Admin {
         document: &mut Value,
         mut existing: Value,
         replaced: &Replaced<'_>,
-        if_exists: IfExists,
+        plan: &RestorePlan,
         report: &mut Report,
     ) -> anyhow::Result<()> {
-        let is_empty = items(&existing, "queues").is_empty() && items(&existing, "exchanges").is_empty();
-        let may_overwrite = is_empty && if_exists != IfExists::Merge || if_exists == IfExists::Replace;
+        let if_exists = plan.if_exists;
+        let is_empty = self.node.directory().queue_count() == 0 && items(&existing, "exchanges").is_empty();
+        let may_overwrite =
+            is_empty && if_exists != IfExists::Merge || if_exists == IfExists::Replace && !plan.selects_queues;
         let deleted: BTreeSet<_> =
             replaced.deleted.iter().map(|entry| (entry.vhost.as_str(), entry.name.as_str())).collect();
         if let Some(queues) = existing["queues"].as_array_mut() {
@@ -281,11 +288,16 @@ impl Admin {
         }
         report.notes.extend(reconcile(document, &existing, may_overwrite));
         add_routes(document, &existing, &deleted);
-        self.withhold_removing_policies(document, if_exists, report).await?;
+        let purged = replaced.purged.iter().filter(|(entry, _)| entry.kind == QueueKind::Queue);
+        let emptied = purged.map(|(entry, _)| (entry.vhost.as_str(), entry.name.as_str())).chain(deleted).collect();
         if if_exists == IfExists::Merge {
             report.problems.extend(withhold_privileged(document, &existing));
-        } else if !is_empty && !may_overwrite {
-            let added = withhold_privileged(&mut document.clone(), &existing).into_iter();
+        }
+        self.protect_live_messages(plan, document, &emptied, report).await?;
+        if if_exists != IfExists::Merge && !is_empty {
+            let mut missing = document.clone();
+            reconcile(&mut missing, &existing, false);
+            let added = withhold_privileged(&mut missing, &existing).into_iter();
             report.notes.extend(added.map(|item| format!("adding {item}, which can affect existing queues or access")));
         }
         Ok(())

@@ -77,7 +77,7 @@ impl Admin {
         }
         self.check_disk_space(&plan, &report).await?;
         let mut definitions = plan.manifest.definitions.clone();
-        self.reconcile_definitions(&mut definitions, existing, &replaced, plan.if_exists, &mut report).await?;
+        self.reconcile_definitions(&mut definitions, existing, &replaced, &plan, &mut report).await?;
         let Some(claim) = claim else { return connection.send(Kind::Control, serde_json::to_vec(&report)?).await };
         tracing::info!(messages = plan.manifest.messages(), "restore started");
         let mut last = split_off_links(&mut definitions);

@@ -1,0 +1,180 @@
+//! The policies, queue settings and routes that a virtual host will have after a restore.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use amqp::FieldTable;
+use queue::Overflow;
+use serde_json::Value;
+use topology::policy::{Author, OPERATOR_POLICY, Policy};
+use topology::{DestinationKind, QueueKind, QueueRecord, QueueSettings, Topology, values};
+
+/// The sections of a definitions document that have policies.
+pub(super) const POLICY_SECTIONS: [&str; 2] = ["policies", "parameters"];
+
+/// A policy of a backup that the node lacks, or has with another definition.
+#[derive(Clone)]
+pub(super) struct RestoredPolicy {
+    pub(super) author: Author,
+    pub(super) policy: Policy,
+}
+
+impl RestoredPolicy {
+    /// Returns `None` for an invalid policy and for another parameter.
+    pub(super) fn parse(section: &str, item: &Value) -> Option<Self> {
+        let (value, author) = match section {
+            "policies" => {
+                let mut fields = item.as_object()?.clone();
+                fields.retain(|key, _| matches!(key.as_str(), "pattern" | "apply-to" | "definition" | "priority"));
+                (fields.into(), Author::User)
+            }
+            _ if item["component"] == OPERATOR_POLICY => (item["value"].clone(), Author::Operator),
+            _ => return None,
+        };
+        Some(Self { author, policy: Policy::from_value(item["name"].as_str()?, &value, author).ok()? })
+    }
+
+    /// Whether it matches a queue, or overwrites one of the queue's policies.
+    pub(super) fn affects(&self, queue: &QueueRecord) -> bool {
+        let current = if self.author == Author::User { &queue.policies.policy } else { &queue.policies.operator };
+        self.policy.matches_queue(queue) || current.as_ref().is_some_and(|it| it.name() == self.policy.name())
+    }
+}
+
+/// Whether a queue can discard a message under `new` that it keeps or dead-letters under `old`.
+pub(super) fn removes_more(old: &QueueSettings, new: &QueueSettings) -> bool {
+    let bounds = |QueueSettings { limits, stream, .. }: &QueueSettings| {
+        let [length, bytes] = [limits.max_length, limits.max_length_bytes]
+            .map(|max| max.filter(|_| limits.overflow == Overflow::DropHead));
+        let deliveries = limits.delivery_limit.map(u64::from);
+        [limits.message_ttl_ms, limits.expires_ms, length, bytes, deliveries, stream.max_age_ms]
+            .map(|it| it.unwrap_or(u64::MAX))
+    };
+    (old.limits.dead_letters && !new.limits.dead_letters)
+        || bounds(new).into_iter().zip(bounds(old)).any(|(new, old)| new < old)
+}
+
+/// A point on the route of a message.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Hop {
+    Queue(String),
+    /// An exchange, with any routing key.
+    Exchange(String),
+    /// A direct exchange, with one routing key.
+    Direct(String, String),
+}
+
+/// For each hop, those that can pass a message to it.
+#[derive(Clone, Default)]
+pub(super) struct Routes(BTreeMap<Hop, Vec<Hop>>);
+
+impl Routes {
+    fn add(&mut self, from: Hop, to: Hop) {
+        self.0.entry(to).or_default().push(from);
+    }
+
+    fn bind(&mut self, source: &str, key: &str, destination: &str, is_queue: bool) {
+        let to = if is_queue { Hop::Queue(destination.into()) } else { Hop::Exchange(destination.into()) };
+        self.add(Hop::Direct(source.into(), key.into()), to.clone());
+        self.add(Hop::Exchange(source.into()), to);
+    }
+
+    /// The hops whose messages can reach `target`, including itself.
+    pub(super) fn upstream_of<'a>(&'a self, target: &'a Hop) -> BTreeSet<&'a Hop> {
+        let (mut found, mut unvisited) = (BTreeSet::new(), vec![target]);
+        while let Some(hop) = unvisited.pop() {
+            if found.insert(hop) {
+                unvisited.extend(self.0.get(hop).into_iter().flatten());
+            }
+        }
+        found
+    }
+}
+
+/// A virtual host with the queues, exchanges and bindings of a restore added.
+pub(super) struct Forecast {
+    /// It has only the virtual host's current policies.
+    policies: Topology,
+    queues: BTreeMap<String, (QueueKind, FieldTable)>,
+    /// The direct exchanges without an alternate exchange.
+    direct: BTreeSet<String>,
+    /// The bindings and alternate exchanges.
+    routes: Routes,
+}
+
+impl Forecast {
+    /// `added` has the definitions that the restore imports into this virtual host, each with its section.
+    pub(super) fn new(current: &Topology, added: &[(&str, &Value)]) -> Self {
+        let queues = current.queues().map(|it| (it.name.to_string(), (it.kind, it.arguments.clone()))).collect();
+        let mut forecast =
+            Self { policies: current.only_policies(), queues, direct: BTreeSet::new(), routes: Routes::default() };
+        for exchange in current.exchanges() {
+            forecast.add_exchange(&exchange.name, exchange.kind.name(), exchange.alternate.as_deref());
+        }
+        for it in current.bindings() {
+            forecast.routes.bind(
+                it.source,
+                it.routing_key,
+                it.destination,
+                it.destination_kind == DestinationKind::Queue,
+            );
+        }
+        for &(section, item) in added {
+            let text = |field: &str| item[field].as_str().unwrap_or_default();
+            match section {
+                "queues" => {
+                    let arguments =
+                        item["arguments"].as_object().and_then(|it| values::checked_table(it).ok()).unwrap_or_default();
+                    let kind = QueueKind::of(&arguments).unwrap_or(QueueKind::Classic);
+                    forecast.queues.insert(text("name").into(), (kind, arguments));
+                }
+                "exchanges" => {
+                    forecast.add_exchange(text("name"), text("type"), item["arguments"]["alternate-exchange"].as_str())
+                }
+                "bindings" => forecast.routes.bind(
+                    text("source"),
+                    text("routing_key"),
+                    text("destination"),
+                    text("destination_type") == "queue",
+                ),
+                _ => {}
+            }
+        }
+        forecast
+    }
+
+    fn add_exchange(&mut self, name: &str, kind: &str, alternate: Option<&str>) {
+        match alternate {
+            Some(alternate) => self.routes.add(Hop::Exchange(name.into()), Hop::Exchange(alternate.into())),
+            None => self.direct.extend((kind == "direct").then(|| name.to_owned())),
+        }
+    }
+
+    /// The settings of each queue if these policies are restored.
+    pub(super) fn settings(&self, restored: &[RestoredPolicy]) -> BTreeMap<&str, QueueSettings> {
+        let mut policies = self.policies.only_policies();
+        for RestoredPolicy { author, policy } in restored {
+            policies.set_policy(*author, policy.clone());
+        }
+        self.queues
+            .iter()
+            .map(|(name, (kind, arguments))| (name.as_str(), policies.settings_for(*kind, name, arguments)))
+            .collect()
+    }
+
+    /// The routes under these settings, including those of dead-lettered messages.
+    pub(super) fn routes(&self, settings: &BTreeMap<&str, QueueSettings>) -> Routes {
+        let mut routes = self.routes.clone();
+        for (&name, settings) in settings {
+            let to = match (settings.dead_letter_exchange.as_deref(), settings.dead_letter_routing_key.as_deref()) {
+                (None, _) => continue,
+                (Some(""), Some(key)) => Hop::Queue(key.into()),
+                (Some(exchange), Some(key)) if self.direct.contains(exchange) => {
+                    Hop::Direct(exchange.into(), key.into())
+                }
+                (Some(exchange), _) => Hop::Exchange(exchange.into()),
+            };
+            routes.add(Hop::Queue(name.into()), to);
+        }
+        routes
+    }
+}
