@@ -66,7 +66,7 @@ async function closeDialog() {
   await page.tab.waitForSelector('dialog', { hidden: true });
 }
 
-test('a queue is paused and updated, and its page lists the message groups', async () => {
+test('a_queue_is_paused_and_updated_and_lists_its_message_groups', async () => {
   await declare('jobs', { 'x-message-group-by': 'header:tenant', 'x-max-length': 100 });
   await publish('jobs', 'first', { headers: { tenant: '<b>acme</b>' } });
   await publish('jobs', 'second');

@@ -54,7 +54,7 @@ pub fn create_paused_and_updated(node: &Node, queue: &str) {
 #[track_caller]
 pub fn assert_paused_and_updated(node: &Node, queue: &str) {
     declare(node, queue, FieldTable::default());
-    declare(node, queue, by_tenant().with(|all| all.insert("x-queue-type".into(), text("quorum"))));
+    declare(node, queue, by_tenant().with(|all| _ = all.insert("x-queue-type".into(), text("quorum"))));
     let mut client = Wire::open(node);
     assert_eligible(&mut client, queue, &[]);
     let listed = node.ctl_ok(&["list_queues", "name", "type", "paused"]);

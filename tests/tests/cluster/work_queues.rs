@@ -58,7 +58,7 @@ fn a_leader_that_is_cut_off_from_the_metadata_ignores_no_pause_and_no_groups() {
     // Some of these queues get a leader that has not applied their declaration.
     let queues = Vec::from_iter((0..6).map(|number| format!("jobs-{number}")));
     for queue in &queues {
-        declare(node, queue, by_tenant().with(|all| all.insert("x-queue-leader-locator".into(), text("balanced"))));
+        declare(node, queue, by_tenant().with(|all| _ = all.insert("x-queue-leader-locator".into(), text("balanced"))));
         enqueue(node, queue, "a:1 a:2 b:1");
     }
     let subscribe = |queue: &String| {

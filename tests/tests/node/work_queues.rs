@@ -103,7 +103,7 @@ fn invalid_values_and_streams_are_refused() {
             assert_eq!(http.ask("PUT", JOBS, &body.to_string()).status, 400, "{body}");
         }
     }
-    assert_refused(&node, by_tenant().with(|all| all.insert("x-queue-type".into(), text("stream"))));
+    assert_refused(&node, by_tenant().with(|all| _ = all.insert("x-queue-type".into(), text("stream"))));
     assert_eq!((http.ask("PUT", &format!("{JOBS}/pause"), "").status, update(&http, "jobs", &json!({}))), (404, 404));
     declare(&node, "jobs", table([("x-queue-type", text("stream"))]));
     assert_eq!(http.ask("PUT", &format!("{JOBS}/pause"), "").status, 400);
@@ -147,7 +147,7 @@ fn a_refused_update_changes_nothing() {
 #[test]
 fn the_current_and_the_previous_declaration_succeed() {
     let length = |max| table([("x-max-length", AMQPValue::LongInt(max))]);
-    let quorum = |max| length(max).with(|all| all.insert("x-queue-type".into(), text("quorum")));
+    let quorum = |max| length(max).with(|all| _ = all.insert("x-queue-type".into(), text("quorum")));
     for config in [
         "",
         "default_queue_type = classic\n",
