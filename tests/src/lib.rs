@@ -13,6 +13,7 @@ pub mod bytes;
 pub mod clock;
 pub mod cluster;
 pub mod conformance;
+pub mod delayed;
 pub mod directory;
 pub mod disk;
 pub mod disk_faults;

@@ -1,5 +1,6 @@
 //! What all who administer a node share.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use node::Node;
@@ -23,6 +24,8 @@ pub struct Administration {
     pub(crate) message_actions: MessageActions,
     /// Queues that had messages and no consumer at the last look for problems.
     pub(crate) backlogs: Mutex<Backlogs>,
+    /// The bytes that each virtual host with a storage limit used at the last poll.
+    pub(crate) storage_usage: Mutex<BTreeMap<String, u64>>,
     /// What clients and others are shown, by what it is for.
     pub(crate) certificates: parking_lot::Mutex<Vec<(String, Arc<TlsAcceptor>)>>,
     /// Those that this node runs, as soon as it is ready.
@@ -42,6 +45,7 @@ impl Administration {
             orders: OnceLock::new(),
             message_actions: MessageActions::default(),
             backlogs: Mutex::default(),
+            storage_usage: Mutex::default(),
             certificates: parking_lot::Mutex::default(),
             shovels: OnceLock::new(),
             facts: parking_lot::Mutex::default(),

@@ -186,10 +186,15 @@ impl Found {
 }
 
 /// The queue is decided about elsewhere, or by nobody at present.
-struct Elsewhere;
+pub(crate) struct Elsewhere;
 
 /// One step of a look at a queue of this node. `Ok(None)`: there is no such queue.
-async fn look_at(shards: &Shards, shard: u32, queue: QueueId, from: Sequence) -> Result<Option<Look>, Elsewhere> {
+pub(crate) async fn look_at(
+    shards: &Shards,
+    shard: u32,
+    queue: QueueId,
+    from: Sequence,
+) -> Result<Option<Look>, Elsewhere> {
     let (answer, answered) = oneshot::channel();
     shards.shard(shard).send(ShardInput::Look(queue, from, answer));
     timeout(STEP_PATIENCE, answered).await.map_err(|_| Elsewhere)?.map_err(|_| Elsewhere)
@@ -225,7 +230,7 @@ impl Admin {
     }
 
     /// The other node that decides about a shard's queues; `None`: this one, or nobody.
-    fn host_of(&self, shard: u32) -> Option<MemberId> {
+    pub(crate) fn host_of(&self, shard: u32) -> Option<MemberId> {
         let cluster = self.node.cluster();
         if self.node.shards().is_elsewhere(shard) {
             return cluster
@@ -297,7 +302,7 @@ impl Admin {
 
     /// The messages behind what a step has seen, read from the disk if they are there only. `None`: they lie elsewhere by now, or cannot be read at
     /// present.
-    async fn read(&self, record: &QueueRecord, look: &Look, seen: &Seen) -> Option<Vec<Found>> {
+    pub(crate) async fn read(&self, record: &QueueRecord, look: &Look, seen: &Seen) -> Option<Vec<Found>> {
         let found = |Sight { sequence, standing, redelivered, stamp, message }| {
             let expires_at_ms = look.lifetimes.deadline(sequence, stamp);
             Found { sequence, standing, redelivered, stamp, expires_at_ms, message }
@@ -328,7 +333,7 @@ fn first_of(seen: &Seen) -> u64 {
 
 // ---- between nodes ------------------------------------------------------------------------------------------------------
 
-fn page_to_json(page: &Page) -> Value {
+pub(crate) fn page_to_json(page: &Page) -> Value {
     let message = |message: &Browsed| {
         json!([
             message.sequence,
@@ -347,7 +352,7 @@ fn page_to_json(page: &Page) -> Value {
     json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end})
 }
 
-fn page_from_json(page: &Value) -> Option<Page> {
+pub(crate) fn page_from_json(page: &Value) -> Option<Page> {
     let bytes = |value: &Value| Some(Bytes::from(STANDARD.decode(value.as_str()?).ok()?));
     let message = |message: &Value| {
         Some(Browsed {

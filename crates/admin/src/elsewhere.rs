@@ -163,6 +163,8 @@ impl Admin {
             Request::Browse(request) => self.answer_browse(request).await,
             Request::MessageActions => self.own_message_actions().into(),
             Request::StopMessageAction { id } => self.shared.message_actions.stop(&id).into(),
+            Request::ScanDelayed(request) => self.answer_scan_delayed(&request).await,
+            Request::VhostStorage { vhosts } => json!(crate::vhost_storage::own_report(&self.node, &vhosts).await),
             Request::Shovels => self.own_shovels().into(),
             Request::RestartShovel { vhost, name } => self.restart_own_shovel(&vhost, &name).into(),
             Request::FederationLinks => self.own_federation_links().into(),

@@ -14,6 +14,7 @@ mod browse_stream;
 mod client_rows;
 mod connections;
 mod definitions;
+mod delayed;
 mod elsewhere;
 mod features;
 mod figures;
@@ -45,6 +46,7 @@ mod stream_pages;
 mod streams;
 mod traffic;
 mod users;
+mod vhost_storage;
 mod vhosts;
 
 use std::sync::Arc;
@@ -78,6 +80,7 @@ pub use browse::{Browse, Browsed, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, Page};
 pub use client_rows::{Connection, Consumer, StreamPosition, to_row};
 pub use connections::{CHANNEL_FIELDS, CONNECTION_FIELDS, CONSUMER_FIELDS};
 pub use definitions::{ImportReport, MAX_DEFINITIONS_BYTES};
+pub use delayed::{DelayedBrowse, DelayedCursor, DelayedFilter, DelayedPage};
 pub use elsewhere::answer_others;
 pub use elsewhere::{OrderError, Orders};
 pub use features::{DEPRECATED_FEATURE_FIELDS, FEATURE_FLAG_FIELDS, feature_flags};
@@ -95,6 +98,7 @@ pub use search::{MAX_FINDS, Visible};
 pub use stream_pages::{StreamPage, Stretch, StretchEnd};
 pub use streams::{STREAM_CONSUMER_FIELDS, STREAM_COPY_FIELDS, STREAM_PUBLISHER_FIELDS, SuperStream};
 pub use traffic::{OwnChannel, OwnConnection, OwnExchange, OwnRoute, OwnWork};
+pub use vhost_storage::{VhostSelection, enforce_storage_limits};
 pub use vhosts::VHOST_FIELDS;
 
 /// An item of a listing: fields by their names.

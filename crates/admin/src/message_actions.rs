@@ -7,7 +7,7 @@ use session::Refusal;
 use topology::QueueKind;
 use topology::auth::{Access, Permission, Resource};
 
-use crate::actions::{Chosen, Deed, NewAction, RUNNING_AT_ONCE, TooMany};
+use crate::actions::{Chosen, Deed, NewAction, RUNNING_AT_ONCE, TooMany, delayed};
 use crate::request::Request;
 use crate::{Admin, AdminError};
 
@@ -28,11 +28,33 @@ pub enum ActionError {
 }
 
 impl Admin {
-    /// Begins an action on messages of a queue, and answers how far it is after a moment.
+    /// Begins an action on messages of a queue or a delayed exchange, and answers how far it is after a moment.
     ///
     /// # Errors
     /// Queue or exchange are not there; the user may not read the one or write to the other; as many actions run as may.
     pub async fn begin_message_action(&mut self, wanted: NewAction) -> Result<Value, ActionError> {
+        match (&wanted.chosen, &wanted.deed) {
+            (Chosen::Delayed(_), Deed::Delete | Deed::Reschedule(_)) => {
+                delayed::authorize(&self.node, &wanted).await?;
+                self.delay_queues(&wanted.vhost, &wanted.queue)?;
+            }
+            (Chosen::Delayed(_), _) | (_, Deed::Reschedule(_)) => {
+                return Err(AdminError::Invalid("the action does not apply to these messages".to_owned()).into());
+            }
+            _ => self.check_queue_action(&wanted).await?,
+        }
+        let action = self.shared.message_actions.begin(&self.shared, wanted).map_err(|TooMany| {
+            let text = format!(
+                "{RUNNING_AT_ONCE} message actions are already running on this node; wait for one to finish, or stop \
+                 one (see list_message_actions)"
+            );
+            AdminError::Refused(text)
+        })?;
+        action.wait(SHORT_ACTION).await;
+        Ok(action.to_json(&self.own_name().unwrap_or_default()))
+    }
+
+    async fn check_queue_action(&self, wanted: &NewAction) -> Result<(), ActionError> {
         let record = self.find_queue(&wanted.vhost, &wanted.queue)?;
         if record.exclusive_owner.is_some() && !wanted.is_trial {
             let text = format!("queue '{}' is exclusive: only its own connection can use its messages", wanted.queue);
@@ -55,21 +77,13 @@ impl Admin {
             self.authorize(user, &wanted.vhost, read).await?;
         }
         if let Deed::Move(exchange, key) | Deed::Copy(exchange, key) = &wanted.deed {
-            self.check_destination(&wanted, exchange, key.as_deref())?;
+            self.check_destination(wanted, exchange, key.as_deref())?;
             if let Some(user) = &wanted.user {
                 let write = Access::Resource(Resource::Exchange(exchange), Permission::Write);
                 self.authorize(user, &wanted.vhost, write).await?;
             }
         }
-        let action = self.shared.message_actions.begin(&self.shared, wanted).map_err(|TooMany| {
-            let text = format!(
-                "{RUNNING_AT_ONCE} message actions are already running on this node; wait for one to finish, or stop \
-                 one (see list_message_actions)"
-            );
-            AdminError::Refused(text)
-        })?;
-        action.wait(SHORT_ACTION).await;
-        Ok(action.to_json(&self.own_name().unwrap_or_default()))
+        Ok(())
     }
 
     fn check_destination(&self, wanted: &NewAction, exchange: &str, key: Option<&str>) -> Result<(), ActionError> {

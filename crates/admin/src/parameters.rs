@@ -232,6 +232,7 @@ pub(crate) fn set_parameter(node: &Node, component: &str, name: &str, value: &Va
         return checked(component, name, &value);
     } else if component == VHOST_LIMITS {
         VhostLimits::from_value(value).map_err(AdminError::Invalid)?;
+        check_storage_limit(node, value)?;
         return checked(component, name, &with_saturated_limits(value));
     } else if component == SHOVEL {
         check_shovel(name, value).map_err(AdminError::Invalid)?;
@@ -247,6 +248,19 @@ pub(crate) fn set_parameter(node: &Node, component: &str, name: &str, value: &Va
 /// Checks that every member of the cluster accepts a setting whose value earlier releases reject.
 pub(crate) fn check_relaxed(node: &Node, setting: Option<&str>) -> Result<(), AdminError> {
     setting.map_or(Ok(()), |setting| node.cluster().check_relaxed_value(setting).map_err(AdminError::Invalid))
+}
+
+/// Checks that every member of the cluster can apply these virtual host limits.
+pub(crate) fn check_storage_limit(node: &Node, limits: &Value) -> Result<(), AdminError> {
+    limits.get(VhostLimits::STORAGE_KEY).map_or(Ok(()), |_| check_work_queues(node, VhostLimits::STORAGE_KEY))
+}
+
+/// Checks that every member of the cluster has the feature level for work queues.
+pub(crate) fn check_work_queues(node: &Node, feature: &str) -> Result<(), AdminError> {
+    let Some(member) = node.cluster().member_below(inboxes::FeatureLevel::WORK_QUEUES) else { return Ok(()) };
+    Err(AdminError::Invalid(format!(
+        "node {member} runs a release that does not support {feature}, or has not connected yet"
+    )))
 }
 
 /// Replaces each limit above `i64::MAX` with that number, so that nodes of earlier releases can apply the limits.

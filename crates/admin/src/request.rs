@@ -28,6 +28,8 @@ pub(crate) enum Request {
     Browse(BrowseRequest),
     MessageActions,
     StopMessageAction { id: String },
+    ScanDelayed(crate::delayed::ScanRequest),
+    VhostStorage { vhosts: crate::VhostSelection },
     Shovels,
     RestartShovel { vhost: String, name: String },
     FederationLinks,

@@ -5,7 +5,7 @@ use serde_json::Value;
 use topology::QueueKind;
 use topology::policy::{Author, Policy};
 
-use crate::parameters::check_relaxed;
+use crate::parameters::{check_relaxed, check_storage_limit};
 use crate::request::Request;
 use crate::{Admin, AdminError, Row, row};
 
@@ -35,6 +35,8 @@ impl Admin {
                 "cannot create vhost '{name}': vhost limit of {limit} is reached"
             )));
         }
+        // A virtual host must not be created without its default limits.
+        self.vhost_defaults(name)?;
         self.change(name, AdminOp::PutVhost(info)).await?;
         let (component, value) = (VHOST_MAKER.into(), Value::from(self.link.user()).to_string().into());
         self.change(name, AdminOp::SetParameter { component, name: "user".into(), value }).await?;
@@ -69,6 +71,7 @@ impl Admin {
                 }
                 AdminOp::SetParameter { name, value, .. } => {
                     let value = serde_json::from_str(value).unwrap_or_default();
+                    check_storage_limit(&self.node, &value)?;
                     let policy = Policy::from_value(name, &value, Author::Operator).ok();
                     check_relaxed(&self.node, policy.as_ref().and_then(Policy::relaxed_setting))?;
                 }

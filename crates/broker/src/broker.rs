@@ -46,6 +46,7 @@ impl Broker {
         abort_on_panic::spawn(publish_events(Arc::clone(&node)));
         abort_on_panic::spawn(connection::publish_wills(Arc::clone(&node)));
         abort_on_panic::spawn(answer_others(Arc::clone(&administration), asked));
+        abort_on_panic::spawn(admin::enforce_storage_limits(Arc::clone(&administration)));
         Ok(Arc::new(Self { node, streaming, administration }))
     }
 

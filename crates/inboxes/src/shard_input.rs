@@ -57,6 +57,8 @@ pub enum ShardInput {
     Survey(Option<Arc<[QueueId]>>, tokio::sync::oneshot::Sender<Vec<(QueueId, Figures)>>),
     /// Tell what messages a queue has from a sequence on, if it is decided about here.
     Look(QueueId, Sequence, tokio::sync::oneshot::Sender<Option<Look>>),
+    /// Report the size of each of these queues, if this node leads the shard.
+    StorageBytes(Vec<QueueId>, tokio::sync::oneshot::Sender<Vec<u64>>),
     /// To a durable shard: see whether the log takes submissions again.
     Retry,
     /// To a durable shard: tell when all that came before is in the log's hands.

@@ -80,6 +80,8 @@ pub(crate) enum Scope {
     Client,
     /// Access and the read permission on the queue in the path.
     Read,
+    /// Access and the read permission on the exchange in the path.
+    ReadExchange,
 }
 
 impl Scope {
@@ -93,6 +95,7 @@ impl Scope {
             Self::Permitted => "access",
             Self::Client => "as for the AMQP operation",
             Self::Read => "read on the queue",
+            Self::ReadExchange => "read on the exchange",
         }
     }
 
@@ -109,7 +112,12 @@ impl Scope {
             Self::Filtered => return Ok(admin.accessible_vhosts(user, admin.vhost_names(), call.peer).await),
             Self::Visible => is_monitor(user),
             Self::Managed | Self::Client => is_administrator(user),
-            Self::Permitted | Self::Read => false,
+            Self::Permitted | Self::Read | Self::ReadExchange => false,
+        };
+        let resource = match self {
+            Self::Read => Some(Resource::Queue(call.part("queue"))),
+            Self::ReadExchange => Some(Resource::Exchange(call.exchange("exchange"))),
+            _ => None,
         };
         // A missing virtual host is refused here, because it could be created while the request body arrives.
         if let Err(missing) = call.vhost() {
@@ -117,15 +125,15 @@ impl Scope {
         }
         let accessible = admin.accessible_vhosts(user, vec![vhost.to_owned()], call.peer).await;
         if accessible.is_empty() && !is_exempt {
-            let is_known = self == Self::Read && is_administrator(user);
+            let is_known = resource.is_some() && is_administrator(user);
             return Err(if is_known {
                 Failure::not_authorised("Access refused.")
             } else {
                 Failure::missing("Not Found")
             });
         }
-        if self == Self::Read {
-            let read = Access::Resource(Resource::Queue(call.part("queue")), Permission::Read);
+        if let Some(resource) = resource {
+            let read = Access::Resource(resource, Permission::Read);
             admin
                 .authorize(user, vhost, read)
                 .await

@@ -51,6 +51,7 @@ const SOURCES: &[(&str, &str)] = embedded! {
     "consumers.js"
     "data.css"
     "definitions.js"
+    "delayed.js"
     "dialog.js"
     "dom.js"
     "flow.js"

@@ -218,6 +218,8 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
         DELETE Management Client exchanges::delete,
     }
     "/exchanges/{vhost}/{exchange}/publish" { POST Management Client messages::publish }
+    "/exchanges/{vhost}/{exchange}/messages" { GET Management ReadExchange delayed_messages::list }
+    "/exchanges/{vhost}/{exchange}/messages/actions" { POST Management ReadExchange delayed_messages::act }
     "/exchanges/{vhost}/{exchange}/bindings/source" { GET Management Managed bindings::from_exchange }
     "/exchanges/{vhost}/{exchange}/bindings/destination" { GET Management Managed bindings::to_exchange }
 

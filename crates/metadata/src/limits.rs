@@ -10,6 +10,8 @@ pub struct VhostLimits {
     pub max_connections: Option<u64>,
     /// Queues of all types.
     pub max_queues: Option<u64>,
+    /// The size of all messages, at which publishers are blocked.
+    pub max_storage_bytes: Option<u64>,
 }
 
 /// Limits of a user. `None`: none.
@@ -22,13 +24,17 @@ pub struct UserLimits {
 }
 
 impl VhostLimits {
-    /// Reads `{"max-connections": N, "max-queues": N}`, both optional; below 0 is no limit.
+    /// The key of the storage limit. It requires `FeatureLevel::WORK_QUEUES`.
+    pub const STORAGE_KEY: &str = "max-storage-bytes";
+
+    /// Reads `{"max-connections": N, "max-queues": N, "max-storage-bytes": N}`, all optional; below 0 is no limit.
     ///
     /// # Errors
     /// What is wrong, in RabbitMQ's words.
     pub fn from_value(value: &Value) -> Result<Self, String> {
-        let [max_connections, max_queues] = read(value, ["max-connections", "max-queues"])?;
-        Ok(Self { max_connections, max_queues })
+        let [max_connections, max_queues, max_storage_bytes] =
+            read(value, ["max-connections", "max-queues", Self::STORAGE_KEY])?;
+        Ok(Self { max_connections, max_queues, max_storage_bytes })
     }
 }
 
@@ -73,7 +79,7 @@ mod tests {
     #[test]
     fn negative_numbers_are_no_limits_and_other_names_are_refused() {
         let limits = VhostLimits::from_value(&json!({"max-connections": -1, "max-queues": 0}));
-        assert_eq!(limits, Ok(VhostLimits { max_connections: None, max_queues: Some(0) }));
+        assert_eq!(limits, Ok(VhostLimits { max_connections: None, max_queues: Some(0), max_storage_bytes: None }));
         let unknown = VhostLimits::from_value(&json!({"bad": 5})).expect_err("refused");
         assert_eq!(unknown, "Unrecognised terms [{<<\"bad\">>,5}] in limits");
         assert!(UserLimits::from_value(&json!({"max-channels": "2"})).is_err());

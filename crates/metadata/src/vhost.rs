@@ -58,6 +58,8 @@ pub struct Vhost {
     /// `None`: of data that knew no virtual hosts.
     info: RwLock<Option<Arc<VhostInfo>>>,
     limits: RwLock<VhostLimits>,
+    /// The storage limit blocks its publishers on this node.
+    at_storage_limit: AtomicBool,
     /// Bytes that came and went on connections that have ended, and what these did.
     traffic: Mutex<([u64; 2], Tally)>,
     /// What was published on channels that have ended, by exchange.
@@ -86,6 +88,7 @@ impl Vhost {
             events,
             info: RwLock::default(),
             limits: RwLock::default(),
+            at_storage_limit: AtomicBool::new(false),
             traffic: Mutex::default(),
             published: Mutex::default(),
             routed: Mutex::default(),
@@ -119,6 +122,17 @@ impl Vhost {
 
     pub(crate) fn set_limits(&self, limits: VhostLimits) {
         *self.limits.write() = limits;
+    }
+
+    /// Whether its storage limit blocks publishers.
+    #[inline]
+    pub fn is_at_storage_limit(&self) -> bool {
+        self.at_storage_limit.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::is_at_storage_limit`]. The caller must notify the connections.
+    pub fn set_at_storage_limit(&self, is_reached: bool) {
+        self.at_storage_limit.store(is_reached, Ordering::SeqCst);
     }
 
     /// A connection ends that did this.

@@ -59,6 +59,7 @@ impl Machine {
     #[inline]
     pub(crate) fn cache(&mut self, sequence: Sequence, message: Message, now: u64) {
         self.cached_bytes += message.body_len() as u64;
+        self.unstored_bytes += if sequence.0 < self.stored_below { 0 } else { message.len() as u64 };
         self.bodies.insert(sequence.0, Body { message, cached_at_ms: now });
     }
 
@@ -66,6 +67,7 @@ impl Machine {
     pub(crate) fn uncache(&mut self, sequence: Sequence) -> Option<Message> {
         let message = self.bodies.remove(sequence.0)?.message;
         self.cached_bytes -= message.body_len() as u64;
+        self.unstored_bytes -= if sequence.0 < self.stored_below { 0 } else { message.len() as u64 };
         Some(message)
     }
 
@@ -285,6 +287,7 @@ impl Machine {
         };
         self.locations.push_run(chunk, messages.iter().map(|message| message.sequence.0));
         self.stored_below = end;
+        self.unstored_bytes -= bytes as u64;
         Ok(true)
     }
 }

@@ -45,6 +45,7 @@ mod role_change;
 mod scattered;
 mod settings;
 mod shard;
+mod size;
 mod slot;
 mod storage;
 mod tally;

@@ -35,6 +35,8 @@ pub(crate) struct Locations {
 struct Totals {
     /// Their shares of [`Chunk::body_bytes`]. It wraps around, because the sizes in a snapshot are not trusted.
     body_bytes: u64,
+    /// Their shares of [`Chunk::bytes`]. It wraps around too.
+    bytes: u64,
     /// How many are in chunks with each of the marks.
     timed: u64,
     ranked: u64,
@@ -45,6 +47,7 @@ impl Totals {
     #[inline]
     fn add_whole(&mut self, chunk: &Chunk) {
         self.body_bytes = self.body_bytes.wrapping_add(chunk.body_bytes.into());
+        self.bytes = self.bytes.wrapping_add(chunk.bytes.into());
         if chunk.marks != Marks::default() {
             self.timed += u64::from(chunk.count) * u64::from(chunk.marks.timed);
             self.ranked += u64::from(chunk.count) * u64::from(chunk.marks.ranked);
@@ -54,6 +57,7 @@ impl Totals {
     #[inline]
     fn add(&mut self, chunk: &Chunk, first: u64, last: u64) {
         self.body_bytes = self.body_bytes.wrapping_add(chunk.share(chunk.body_bytes, first, last));
+        self.bytes = self.bytes.wrapping_add(chunk.share(chunk.bytes, first, last));
         self.timed += (last - first + 1) * u64::from(chunk.marks.timed);
         self.ranked += (last - first + 1) * u64::from(chunk.marks.ranked);
     }
@@ -61,6 +65,7 @@ impl Totals {
     #[inline]
     fn subtract(&mut self, chunk: &Chunk, first: u64, last: u64) {
         self.body_bytes = self.body_bytes.wrapping_sub(chunk.share(chunk.body_bytes, first, last));
+        self.bytes = self.bytes.wrapping_sub(chunk.share(chunk.bytes, first, last));
         self.timed -= (last - first + 1) * u64::from(chunk.marks.timed);
         self.ranked -= (last - first + 1) * u64::from(chunk.marks.ranked);
     }
@@ -74,6 +79,11 @@ impl Locations {
     /// The size of the live bodies. It is an estimate if a chunk has both live and removed messages.
     pub(crate) fn body_bytes(&self) -> u64 {
         self.totals.body_bytes
+    }
+
+    /// The size of the live messages with their envelopes and properties, estimated like [`Self::body_bytes`].
+    pub(crate) fn bytes(&self) -> u64 {
+        self.totals.bytes
     }
 
     /// The marks that the chunk of at least one live message has.
@@ -388,6 +398,7 @@ mod tests {
             }
             locations.remove(0, next, false, &mut Vec::new());
             prop_assert_eq!((locations.page_bytes, locations.recent.len(), locations.body_bytes()), (0, 0, 0));
+            prop_assert_eq!(locations.bytes(), 0);
         }
     }
 }

@@ -50,6 +50,10 @@ pub struct Outline {
 }
 
 impl Outline {
+    fn settled(sequence: Sequence) -> Self {
+        Self { sequence, standing: Standing::Leaving, redelivered: false, annotations: None }
+    }
+
     /// Adds the parts that are on disk.
     #[must_use]
     pub fn complete(&self, message: Message, stamp: Stamp) -> Sight {
@@ -102,6 +106,8 @@ impl Lifetimes {
 pub struct Look {
     /// The messages.
     pub seen: Vec<Seen>,
+    /// The settled messages of this step whose removal is not committed yet.
+    pub settled: Vec<Seen>,
     /// Where the next step begins; `None` at the end of the queue.
     pub next: Option<Sequence>,
     /// When the messages expire.
@@ -127,7 +133,17 @@ impl Machine {
                 return Look { next: Some(Sequence(first)), ..look };
             }
             let live = self.locations.live().within(first, chunk.end() - 1).flat_map(|(first, last)| first..=last);
-            let messages: Vec<Outline> = live.inspect(|_| visited += 1).filter_map(|it| self.outline(it)).collect();
+            let (mut messages, mut settled) = (Vec::new(), Vec::new());
+            for number in live.inspect(|_| visited += 1) {
+                match self.outline(number) {
+                    Some(outline) => messages.push(outline),
+                    None => settled.push(Outline::settled(Sequence(number))),
+                }
+            }
+            if !settled.is_empty() {
+                disk_bytes += u64::from(chunk.bytes);
+                look.settled.push(Seen::OnDisk { chunk, messages: settled });
+            }
             if let Some(cached) = messages.iter().map(|outline| self.sight(outline)).collect::<Option<Vec<_>>>() {
                 look.seen.extend(cached);
             } else {
@@ -201,6 +217,18 @@ mod tests {
             (from, steps) = (look.next, steps + 1);
         }
         (all, steps)
+    }
+
+    #[test]
+    fn a_settled_message_is_listed_separately_until_its_removal_is_committed() {
+        let mut machine = Machine::new(QueueId(1), Settings { durable: true, ..Settings::default() });
+        machine.enqueue_stored(Chunk { count: 3, file: 1, ..Chunk::default() });
+        assert!(machine.take_letter(Sequence(1)));
+        let look = machine.look(Sequence(0));
+        assert!(matches!(&look.seen[..], [Seen::OnDisk { messages, .. }] if messages.len() == 2));
+        assert!(matches!(&look.settled[..], [Seen::OnDisk { messages, .. }] if messages[0].sequence == Sequence(1)));
+        machine.remove(&Intervals::one(Sequence(1)), &mut Vec::new());
+        assert!(machine.look(Sequence(0)).settled.is_empty());
     }
 
     #[test]

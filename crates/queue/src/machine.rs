@@ -73,6 +73,8 @@ pub struct Machine {
     pub(crate) bodies: SequenceMap<Body>,
     /// The total length of the bodies in `bodies`.
     pub(crate) cached_bytes: u64,
+    /// The total length of the messages without a location, with their envelopes and properties.
+    pub(crate) unstored_bytes: u64,
     pub(crate) read_ahead: ReadAhead,
     /// The unindexed messages, and the slots in the state `Ready`.
     pub(crate) ready: Ready,
@@ -115,6 +117,7 @@ impl Machine {
             slots: SequenceMap::default(),
             bodies: SequenceMap::default(),
             cached_bytes: 0,
+            unstored_bytes: 0,
             read_ahead: ReadAhead::default(),
             ready: Ready::new(&settings),
             ready_bytes: 0,

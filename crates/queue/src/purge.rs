@@ -27,6 +27,7 @@ impl Machine {
         } else {
             self.remove_in_place()
         };
+        self.recount_unstored();
         let ready = mem::replace(&mut self.ready, Ready::new(&self.settings));
         (self.ready_bytes, self.unindexed) = (0, Unindexed::default());
         let upkeep = self.upkeep.as_mut().map(|upkeep| (mem::take(&mut upkeep.delayed), mem::take(&mut upkeep.hints)));

@@ -85,8 +85,9 @@ impl Backpressure {
     #[cold]
     pub(crate) fn block(&mut self, cx: &mut Context) -> bool {
         let has_grace = self.grace_bytes.is_some_and(|bytes| bytes > 0) && !cx.node.alarms().is_disk_short();
+        let has_grace = has_grace && !cx.is_at_storage_limit();
         let may_block = cx.options.alarms != AlarmPolicy::Exempt && cx.is_open() && !self.is_blocked && !has_grace;
-        if let Some(reason) = cx.node.alarms().reason().filter(|_| may_block) {
+        if let Some(reason) = cx.block_reason().filter(|_| may_block) {
             self.is_blocked = true;
             cx.emit(Output::Blocked(reason));
             tracing::info!(connection = %cx.log_name(), reason, "publisher blocked by a resource alarm");
@@ -97,7 +98,7 @@ impl Backpressure {
     /// Blocks a publisher that backpressure has stopped during an alarm. Its next publish is not read, so that cannot block it.
     #[inline]
     pub(crate) fn block_if_backlogged(&mut self, cx: &mut Context, publishing: &Publishing) {
-        if !cx.node.alarms().block_publishers() {
+        if !cx.blocks_publishers() {
             return;
         }
         let is_publishing = cx.options.alarms == AlarmPolicy::Block && publishing.is_active();
@@ -108,7 +109,7 @@ impl Backpressure {
 
     /// Whether the memory alarm alone blocks the connection, and it has had no grace since it last read its deliveries.
     pub(crate) fn may_get_grace(&self, cx: &Context) -> bool {
-        self.is_blocked && self.grace_bytes.is_none() && !cx.node.alarms().is_disk_short()
+        self.is_blocked && self.grace_bytes.is_none() && !cx.node.alarms().is_disk_short() && !cx.is_at_storage_limit()
     }
 
     /// Unblocks the connection for a limited number of bytes.

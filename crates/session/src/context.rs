@@ -99,6 +99,22 @@ impl Context {
         self.vhost.is_some() && !self.is_released()
     }
 
+    #[inline]
+    pub(crate) fn is_at_storage_limit(&self) -> bool {
+        self.vhost.as_ref().is_some_and(|vhost| vhost.is_at_storage_limit())
+    }
+
+    /// Whether a resource alarm or the virtual host's storage limit blocks publishers.
+    #[inline]
+    pub(crate) fn blocks_publishers(&self) -> bool {
+        self.node.alarms().block_publishers() || self.is_at_storage_limit()
+    }
+
+    /// The reason for [`Self::blocks_publishers`], as clients receive it.
+    pub(crate) fn block_reason(&self) -> Option<&'static str> {
+        self.node.alarms().reason().or(self.is_at_storage_limit().then_some("vhost storage limit"))
+    }
+
     pub(crate) fn log_name(&self) -> String {
         match &self.name {
             Some(name) => format!("{} ({name})", self.peer),

@@ -306,11 +306,22 @@ impl Session {
         self.cx.check_lease()
     }
 
+    /// Whether a resource alarm or the virtual host's storage limit blocks publishers.
+    #[inline]
+    pub fn blocks_publishers(&self) -> bool {
+        self.cx.blocks_publishers()
+    }
+
+    /// The reason for [`Self::blocks_publishers`].
+    pub fn block_reason(&self) -> Option<&'static str> {
+        self.cx.block_reason()
+    }
+
     /// Blocks the connection if a resource alarm is in effect, and returns whether it is blocked. An adapter calls this before it
     /// handles a publish, and leaves the publish in its input if the result is `true`.
     #[inline]
     pub fn block_on_alarm(&mut self) -> bool {
-        self.cx.node.alarms().block_publishers() && self.backpressure.block(&mut self.cx)
+        self.cx.blocks_publishers() && self.backpressure.block(&mut self.cx)
     }
 
     /// Whether a resource alarm blocks the connection.

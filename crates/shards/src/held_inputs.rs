@@ -39,7 +39,9 @@ impl HeldInputs {
         }
         // Statistics remove nothing, and an operator needs them during a network partition.
         inputs.retain(|input| !matches!(input, ShardInput::Retry));
-        self.held.extend(inputs.extract_if(.., |it| !matches!(it, ShardInput::Survey(..) | ShardInput::Look(..))));
+        self.held.extend(inputs.extract_if(.., |it| {
+            !matches!(it, ShardInput::Survey(..) | ShardInput::Look(..) | ShardInput::StorageBytes(..))
+        }));
         false
     }
 }

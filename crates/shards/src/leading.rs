@@ -487,9 +487,13 @@ impl Replica {
         let mut ops: Vec<Op> = Vec::with_capacity(batch.ops.len());
         for op in &batch.ops {
             if let Op::DeadLetterDone { queue, sequences } = op
-                && !self.shard.move_on(*queue, sequences)
+                && !self.shard.move_on(batch.connection, *queue, sequences)
             {
                 ops.pop_if(|before| matches!(before, Op::Enqueue(_)));
+                // A message action holds it. A removal without the enqueue would lose it.
+                if self.shard.contains_any(*queue, sequences) {
+                    continue;
+                }
             }
             ops.push(op.clone());
         }

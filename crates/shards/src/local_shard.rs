@@ -190,6 +190,7 @@ impl LocalShard {
                     }
                     self.take_forwarded(from, session, request);
                 }
+                ShardInput::StorageBytes(queues, answer) => _ = answer.send(self.shard.storage_bytes(&queues)),
                 // The caller may have timed out.
                 ShardInput::Survey(only, answer) => {
                     _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of, &mut self.peers));

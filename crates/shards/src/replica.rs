@@ -255,6 +255,11 @@ impl Replica {
                     let _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of, &mut self.peers));
                 }
             }
+            ShardInput::StorageBytes(queues, answer) => {
+                if self.leading.is_some() {
+                    let _ = answer.send(self.shard.storage_bytes(&queues));
+                }
+            }
             // Who asks a node that does not lead, or not surely, hears nothing, and asks again.
             ShardInput::Look(queue, from, answer) => {
                 if self.may_serve() {

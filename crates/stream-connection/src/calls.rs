@@ -71,6 +71,11 @@ impl Connection {
         self.session.vhost()
     }
 
+    /// Whether the disk alarm or the virtual host's storage limit blocks stream publishers. The connection must be open.
+    pub(crate) fn is_storage_short(&self) -> bool {
+        self.node.alarms().is_disk_short() || self.vhost().is_at_storage_limit()
+    }
+
     pub(crate) async fn call(&mut self, correlation: u32, call: Call<'_>) -> Result<(), Malformed> {
         match self.phase {
             Phase::Open => {}
@@ -257,6 +262,10 @@ impl Connection {
         self.forget_if_deleted(self.publishers.all.get(&number).map(|publisher| publisher.stream.id));
         if self.node.alarms().is_disk_short() {
             tracing::info!(connection = %self.log_name(), stream, "refused a stream publisher: the disk alarm is set");
+            return Code::PreconditionFailed;
+        }
+        if self.vhost().is_at_storage_limit() {
+            tracing::info!(connection = %self.log_name(), stream, "refused a stream publisher: the vhost storage limit is reached");
             return Code::PreconditionFailed;
         }
         let found = match self.allowed(stream, Permission::Write).await {

@@ -147,10 +147,10 @@ impl Connection {
             self.publishers.awaited.insert(ticket, Awaited { publisher: number, epoch: publisher.epoch, ids });
         }
         self.session.counters().add(Counted::StreamPublish, messages);
-        if self.node.alarms().is_disk_short() && !self.is_blocked {
+        if self.is_storage_short() && !self.is_blocked {
             // As with other protocols, the first publish during an alarm is the last.
             self.is_blocked = true;
-            let reason = self.node.alarms().reason().unwrap_or_default();
+            let reason = self.session.block_reason().unwrap_or_default();
             tracing::info!(connection = %self.log_name(), reason, "stream publisher blocked by a resource alarm");
         }
         if !refused.is_empty() {

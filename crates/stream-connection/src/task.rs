@@ -364,7 +364,7 @@ impl Connection {
         let any = !events.is_empty();
         for event in events.drain(..) {
             match event {
-                Event::Alarm if self.is_blocked && !self.node.alarms().is_disk_short() => {
+                Event::Alarm if self.is_blocked && !self.is_storage_short() => {
                     (self.is_blocked, self.last_read) = (false, self.now);
                 }
                 // Clients connect again when the socket is closed, but not after a `close`.

@@ -9,6 +9,7 @@ mod live_clusters;
 mod retained;
 mod round_trip;
 mod safeguards;
+mod storage_limit;
 
 use std::path::Path;
 use std::process::{Command, Output};

@@ -160,6 +160,7 @@ fn supported_configuration_keys_are_documented() {
 #[test]
 fn metrics_reference_matches_the_endpoint() {
     let node = Node::start_with("prometheus.tcp.port = 0\nprometheus.tcp.ip = 127.0.0.1\n");
+    node.ctl_ok(&["set_vhost_limits", r#"{"max-storage-bytes": 1000}"#]);
     let body = Http::told(&node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
     let actual: Vec<_> = body.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     assert!(actual.len() > 100, "only {} metrics were found", actual.len());

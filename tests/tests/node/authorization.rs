@@ -68,7 +68,7 @@ fn every_route_refuses_users_without_its_tag_or_its_virtual_host_permission() {
         }
         match permission.as_str() {
             "access" => refuses(&administrator, 404, hidden),
-            "read on the queue" => {
+            "read on the queue" | "read on the exchange" => {
                 [&administrator, &powerless].iter().for_each(|client| refuses(client, 401, "refused"))
             }
             "as for the AMQP operation" => assert!(administrator.ask(method, &path, "{}").status >= 400, "{route}"),

@@ -4,6 +4,7 @@
 //! page moved ([`mover`]): taken, so that no consumer gets them; published, until they are where a publisher would have its confirm; and only then let go of. A
 //! crash in between leaves them in the old queue, perhaps in both, and never in none. What came after the action had begun is left alone.
 
+pub(crate) mod delayed;
 mod mover;
 mod origin;
 mod run;
@@ -18,8 +19,9 @@ use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use topology::auth::User;
 
+use crate::Row;
 use crate::administration::Administration;
-use crate::browse::Browsed;
+use crate::delayed::DelayedFilter;
 use crate::message_filter::MessageFilter;
 
 /// Actions that run on a node at a time: each has some pages of messages in memory. Who wants more is told to wait.
@@ -44,6 +46,8 @@ pub enum Deed {
     Delete,
     /// Dead letters go back to the queue in which they died first.
     Return,
+    /// Delayed messages become due after this many milliseconds.
+    Reschedule(u64),
 }
 
 impl Deed {
@@ -53,6 +57,7 @@ impl Deed {
             Self::Copy(..) => "copy",
             Self::Delete => "delete",
             Self::Return => "return",
+            Self::Reschedule(_) => "reschedule",
         }
     }
 }
@@ -64,6 +69,8 @@ pub enum Chosen {
     Sequences(Vec<u64>),
     /// All that are ready and meet these conditions.
     Filter(Box<MessageFilter>),
+    /// The messages of a delayed exchange that meet these conditions.
+    Delayed(Box<DelayedFilter>),
 }
 
 /// An action that somebody wants.
@@ -71,7 +78,7 @@ pub enum Chosen {
 pub struct NewAction {
     /// The virtual host.
     pub vhost: String,
-    /// The queue that has the messages.
+    /// The queue that has the messages, or the exchange with [`Chosen::Delayed`].
     pub queue: String,
     /// What is to be done.
     pub deed: Deed,
@@ -81,6 +88,14 @@ pub struct NewAction {
     pub is_trial: bool,
     /// In whose name messages are published; an operator at the node needs none.
     pub user: Option<Arc<User>>,
+}
+
+impl NewAction {
+    /// The names of the queue and of the exchange that has the messages. Exactly one is set.
+    fn source(&self) -> (Option<&str>, Option<&str>) {
+        let name = Some(self.queue.as_str());
+        if matches!(self.chosen, Chosen::Delayed(_)) { (None, name) } else { (name, None) }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +114,7 @@ struct Progress {
     done: u64,
     failed: u64,
     failures: Vec<(u64, String)>,
-    examples: Vec<Browsed>,
+    examples: Vec<Row>,
     /// Why it ended early.
     reason: Option<String>,
     ended_at_ms: Option<u64>,
@@ -174,9 +189,9 @@ impl Action {
         progress.state = if outcome.is_ok() { State::Done } else { State::Stopped };
         progress.reason = outcome.err();
         progress.ended_at_ms = Some(clock::now_ms());
-        let NewAction { vhost, queue, deed, .. } = &self.wanted;
+        let (NewAction { vhost, deed, .. }, (queue, exchange)) = (&self.wanted, self.wanted.source());
         let Progress { done, failed, reason, .. } = &*progress;
-        tracing::info!(action = deed.name(), vhost, queue, done, failed, reason, "message action finished");
+        tracing::info!(action = deed.name(), vhost, queue, exchange, done, failed, reason, "message action finished");
         drop(progress);
         self.ended.send_replace(true);
     }
@@ -207,13 +222,20 @@ impl Action {
         put("state", state.into());
         put("action", deed.name().into());
         put("vhost", vhost.as_str().into());
-        put("queue", queue.as_str().into());
+        put("queue", self.wanted.source().0.into());
+        if let Deed::Reschedule(delay_ms) = deed {
+            put("delay", (*delay_ms).into());
+        }
         if let Deed::Move(exchange, routing_key) | Deed::Copy(exchange, routing_key) = deed {
             put("to", json!({"exchange": exchange, "routing_key": routing_key}));
         }
         match chosen {
             Chosen::Sequences(sequences) => put("sequences", sequences.len().into()),
             Chosen::Filter(filter) => put("filter", filter.to_json()),
+            Chosen::Delayed(filter) => {
+                put("exchange", queue.as_str().into());
+                put("filter", filter.to_json());
+            }
         }
         put("dry_run", (*is_trial).into());
         put("matched", progress.matched.into());
@@ -221,7 +243,7 @@ impl Action {
         put("failed", failed.into());
         put("failed_count", progress.failed.into());
         if *is_trial {
-            put("examples", progress.examples.iter().map(Browsed::to_row).map(Value::Object).collect());
+            put("examples", progress.examples.iter().cloned().map(Value::Object).collect());
         }
         put("reason", progress.reason.as_deref().into());
         put("user", user.as_ref().map(|user| user.name()).into());

@@ -40,6 +40,16 @@ pub(super) struct Parcel<'a> {
     pub(super) body: &'a [u8],
 }
 
+/// Encodes an exchange and a routing key as two adjacent short strings.
+pub(super) fn envelope(exchange: &str, routing_key: &str) -> Vec<u8> {
+    let mut envelope = Vec::with_capacity(exchange.len() + routing_key.len() + 2);
+    for text in [exchange, routing_key] {
+        envelope.push(u8::try_from(text.len()).expect("names and keys are short strings"));
+        envelope.extend_from_slice(text.as_bytes());
+    }
+    envelope
+}
+
 /// The connection.
 pub(super) struct Mover {
     node: Arc<Node>,
@@ -155,12 +165,32 @@ impl Mover {
         self.finished(turn).await.map(drop)
     }
 
-    fn send(&mut self, vhost: &Vhost, parcel: &Parcel<'_>, name: u64) -> Reached {
-        let mut envelope = Vec::with_capacity(parcel.exchange.len() + parcel.routing_key.len() + 2);
-        for text in [&parcel.exchange, &parcel.routing_key] {
-            envelope.push(u8::try_from(text.len()).expect("names and keys are short strings"));
-            envelope.extend_from_slice(text.as_bytes());
+    /// Stages the replacement of a picked message by one in a queue of the same shard. One log entry makes both changes.
+    pub(super) fn stage_replacement(
+        &mut self,
+        from: &QueueRecord,
+        sequence: Sequence,
+        to: &Arc<QueueRecord>,
+        message: Record,
+    ) {
+        self.outlet.stage(&Route::to(std::slice::from_ref(to)), message, sequence.0 + 1);
+        self.outlet.staging.op(from.shard, Op::DeadLetterDone { queue: from.id, sequences: Intervals::one(sequence) });
+    }
+
+    /// Waits until the staged replacements are committed, and releases the other picked messages.
+    ///
+    /// # Errors
+    /// The action was stopped, or the leader has no disk space for a message.
+    pub(super) async fn commit_replacements(&mut self) -> Result<(), String> {
+        let turn = self.flush(true);
+        if !self.finished(turn).await?.is_empty() {
+            return Err("not enough disk space for a message".to_owned());
         }
+        self.settle(&[]).await
+    }
+
+    fn send(&mut self, vhost: &Vhost, parcel: &Parcel<'_>, name: u64) -> Reached {
+        let envelope = envelope(&parcel.exchange, &parcel.routing_key);
         // An action that decides that a dead letter goes on begins a history anew, as with one that a client publishes again.
         let properties = Properties::from_raw_trusted(parcel.properties);
         let has_died = properties.headers().is_some_and(|headers| headers.get(DEATHS).is_some());
@@ -230,6 +260,8 @@ impl Mover {
                     }
                 }
                 Event::Reply { token, reply } => _ = self.replies.insert(token.0, reply),
+                // The local leader has rejected a message for which it has no disk space.
+                Event::Close(reason) => return Err(reason.to_string()),
                 // It asks nothing else, and consumes nothing.
                 _ => {}
             }

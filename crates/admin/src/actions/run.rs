@@ -20,13 +20,13 @@ use crate::browse::{Browse, Browsed};
 use crate::message_filter::MessageFilter;
 
 /// Messages that are taken at a time: so many at most go back if the node dies, or are in both places.
-const PAGE: usize = 500;
+pub(super) const PAGE: usize = 500;
 /// An action that cannot move so many messages ends: the next ones will not go either.
 const MAX_FAILURES: u64 = 1000;
 /// While publishers are held back, so are actions: it is looked so often whether that is over.
-const ALARM_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const ALARM_PAUSE: Duration = Duration::from_millis(200);
 /// How much of payloads a trial shows, in bytes.
-const SHOWN_BYTES: usize = 4096;
+pub(super) const SHOWN_BYTES: usize = 4096;
 
 /// Which part of the queue comes next.
 struct Walk {
@@ -38,26 +38,23 @@ struct Walk {
 }
 
 impl Walk {
-    fn new(chosen: &Chosen) -> Self {
-        match chosen {
-            Chosen::Filter(filter) => {
-                Self { ranges: vec![(0, u64::MAX)], filter: filter.clone().of_ready(), is_named: false }
-            }
-            Chosen::Sequences(sequences) => {
-                let mut sequences = sequences.clone();
-                sequences.sort_unstable();
-                sequences.dedup();
-                let mut ranges: Vec<(u64, u64)> = Vec::new();
-                for sequence in sequences {
-                    match ranges.last_mut() {
-                        Some((_, last)) if *last + 1 == sequence => *last = sequence,
-                        _ => ranges.push((sequence, sequence)),
-                    }
-                }
-                ranges.reverse();
-                Self { ranges, filter: MessageFilter::default().of_ready(), is_named: true }
+    fn of_filter(filter: &MessageFilter) -> Self {
+        Self { ranges: vec![(0, u64::MAX)], filter: filter.clone().of_ready(), is_named: false }
+    }
+
+    fn of_sequences(sequences: &[u64]) -> Self {
+        let mut sequences = sequences.to_vec();
+        sequences.sort_unstable();
+        sequences.dedup();
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        for sequence in sequences {
+            match ranges.last_mut() {
+                Some((_, last)) if *last + 1 == sequence => *last = sequence,
+                _ => ranges.push((sequence, sequence)),
             }
         }
+        ranges.reverse();
+        Self { ranges, filter: MessageFilter::default().of_ready(), is_named: true }
     }
 }
 
@@ -67,12 +64,16 @@ impl Walk {
 /// Why it ended early.
 pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Result<(), String> {
     let node = Arc::clone(&shared.node);
+    let mut walk = match &action.wanted.chosen {
+        Chosen::Filter(filter) => Walk::of_filter(filter),
+        Chosen::Sequences(sequences) => Walk::of_sequences(sequences),
+        Chosen::Delayed(filter) => return super::delayed::run(&shared, &action, filter).await,
+    };
     // What it is to publish to may have been declared on another node just now.
     node.wait_for_metadata().await.map_err(|exception| exception.text.to_string())?;
-    let NewAction { vhost, queue, deed, chosen, is_trial, .. } = &action.wanted;
+    let NewAction { vhost, queue, deed, is_trial, .. } = &action.wanted;
     let mut admin = Admin::new(&shared);
     let mut mover = Mover::new(&node, Arc::clone(&action.stop));
-    let mut walk = Walk::new(chosen);
     let mut end = None;
     while let Some((first, last)) = walk.ranges.pop() {
         if action.stop.is_asked() {
@@ -81,7 +82,9 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         if action.progress.lock().failed >= MAX_FAILURES {
             return Err(format!("{MAX_FAILURES} messages could not be moved"));
         }
-        if node.alarms().block_publishers() && !is_trial && *deed != Deed::Delete {
+        // A move continues at the storage limit, because it can bring messages to their consumers.
+        let is_over_limit = matches!(deed, Deed::Copy(..)) && admin.is_at_storage_limit(vhost);
+        if (node.alarms().block_publishers() || is_over_limit) && !is_trial && *deed != Deed::Delete {
             walk.ranges.push((first, last));
             tokio::time::sleep(ALARM_PAUSE).await;
             continue;
@@ -119,7 +122,7 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         if *is_trial {
             let mut progress = action.progress.lock();
             let missing = EXAMPLES.saturating_sub(progress.examples.len());
-            progress.examples.extend(page.messages.into_iter().take(missing));
+            progress.examples.extend(page.messages.iter().take(missing).map(Browsed::to_row));
         } else if !page.messages.is_empty() {
             carry_out(&node, &action, &mut mover, page.messages).await?;
         }
@@ -237,7 +240,7 @@ fn address<'a>(
             let key = key.clone().unwrap_or_else(|| message.routing_key.clone());
             (exchange.clone(), vec![key], None)
         }
-        Deed::Delete => unreachable!("a delete action has no destination"),
+        Deed::Delete | Deed::Reschedule(_) => unreachable!("this action has no destination"),
         Deed::Return => {
             let origin = origin.ok_or("the message was not dead-lettered: it has no x-death header")?;
             if origin.queue == action.wanted.queue {

@@ -11,6 +11,7 @@ mod node;
 mod policies;
 pub(crate) mod queues;
 mod restores;
+mod storage_limits;
 
 use durable::METADATA;
 use replication::CLOCK_TOLERANCE_MS;
@@ -169,6 +170,7 @@ impl Admin {
         let (nodes, has_quorum) = (cluster.nodes(), self.has_quorum());
         let mut problems = self.problems_of_restores();
         problems.extend(self.problems_of_backups());
+        problems.extend(self.problems_of_storage_limits());
         problems.extend(self.problems_of_policies());
         for node in &nodes {
             if !node.is_running {

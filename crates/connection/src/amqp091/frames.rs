@@ -52,7 +52,7 @@ impl Adapter<'_> {
                     FrameKind::Header => self.content_header(frame.channel, frame.payload)?,
                     FrameKind::Body => self.content_body(frame.channel, frame.payload)?,
                     _ if MethodId::of(frame.payload) == Some(MethodId::BASIC_PUBLISH)
-                        && self.session.node().alarms().block_publishers() =>
+                        && self.session.blocks_publishers() =>
                     {
                         return self.publish_during_alarm(frame.channel, frame.payload);
                     }

@@ -40,7 +40,7 @@ impl Adapter<'_> {
             }
             Output::SecretUpdated(Err(refusal)) | Output::Terminate(refusal) => self.close_with(&error_of(&refusal)),
             Output::AlarmChanged => {
-                let is_blocked = self.session.node().alarms().block_publishers();
+                let is_blocked = self.session.blocks_publishers();
                 for endpoint in self.state.endpoints.values_mut() {
                     endpoint.machine.set_closed(is_blocked, self.wire.outbox.buffer());
                 }

@@ -13,6 +13,7 @@ mod node;
 mod protocols;
 mod queues;
 mod replicas;
+mod vhost_storage;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -224,6 +225,7 @@ async fn collect(site: &Site, form: &Form) -> Families {
         latencies::add(&mut families, &work);
         backups::add(&mut families, admin.last_backup());
         integrity::add(&mut families, &admin);
+        vhost_storage::add(&mut families, Admin::in_a_hurry(&site.administration), is_aggregated).await;
         cluster::add(&mut families, Admin::in_a_hurry(&site.administration)).await;
         let help = "Events and log messages published to exchanges, or dropped because the buffer was full";
         for (name, number) in

@@ -21,7 +21,8 @@ const EXCERPT = 300;
 const DISPLAY_LIMIT = 1_000_000;
 
 /** Filters of the API, which the address has, too. */
-const FILTERS = ['text', 'routing_key', 'exchange', 'message_id', 'correlation_id', 'header', 'reason', 'after', 'before', 'state'];
+const TIMES = ['after', 'before', 'due_after', 'due_before'];
+const FILTERS = ['text', 'routing_key', 'exchange', 'message_id', 'correlation_id', 'header', 'reason', ...TIMES, 'state'];
 
 /** Why messages were dead-lettered. @type {[string, string][]} */
 const REASONS = [
@@ -36,15 +37,15 @@ const REASONS = [
 const toMs = (text) => (text ? new Date(text).getTime() : undefined);
 
 /** What the address asks for, as the API wants it. @param {Screen} screen @returns {Record<string, any>} */
-function filterOf({ query }) {
-  const chosen = Object.fromEntries(FILTERS.filter((name) => query[name]).map((name) => [name, query[name]]));
-  return { ...chosen, ...(chosen.after && { after: toMs(chosen.after) }), ...(chosen.before && { before: toMs(chosen.before) }) };
+export function filterOf({ query }) {
+  const names = FILTERS.filter((name) => query[name]);
+  return Object.fromEntries(names.map((name) => [name, TIMES.includes(name) ? toMs(query[name]) : query[name]]));
 }
 
-/** @typedef {{of: string, rows: any[], next: number | null, examined: number, isLoading: boolean, problem: string, chosen: Set<string>, actions: any[]}} Look */
+/** @typedef {{of: string, rows: any[], next: number | string | null, examined: number, isLoading: boolean, problem: string, chosen: Set<string>, actions: any[]}} Look */
 
-/** @param {Screen} screen @param {{from?: number}} [options] from: goes on there */
-async function look(screen, { from } = {}) {
+/** @param {Screen} screen @param {{from?: number | string}} [options] from: goes on there */
+export async function look(screen, { from } = {}) {
   const [vhost, name] = screen.parts;
   const of = JSON.stringify(filterOf(screen));
   const before = /** @type {Look | undefined} */ (screen.state.look);
@@ -65,7 +66,7 @@ async function look(screen, { from } = {}) {
     // A node of another version may only show messages.
     screen.state.mayAct ??= (await ifThere(get(['message-actions'], {}, screen.signal))) !== null;
     const found = await get(
-      ['queues', vhost, name, 'messages'],
+      [screen.state.collection ?? 'queues', vhost, name, 'messages'],
       { ...filterOf(screen), from, count: MANY, payload_bytes: EXCERPT },
       screen.signal,
     );

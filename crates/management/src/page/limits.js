@@ -3,13 +3,23 @@
 import { ask } from './api.js';
 import { h } from './dom.js';
 import { form } from './form.js';
-import { count } from './format.js';
-import { attempt, button, panel } from './parts.js';
+import { bytes, count } from './format.js';
+import { attempt, button, panel, state } from './parts.js';
 import { table } from './table.js';
 
 /** @typedef {import('./screen.js').Screen} Screen */
 
-const NAMES = { 'vhost-limits': ['max-connections', 'max-queues', 'max-exchanges'], 'user-limits': ['max-connections', 'max-channels'] };
+const STORAGE = 'max-storage-bytes';
+const NAMES = {
+  'vhost-limits': ['max-connections', 'max-queues', 'max-exchanges', STORAGE],
+  'user-limits': ['max-connections', 'max-channels'],
+};
+
+/** @param {any} vhost */
+const storageUsage = (vhost) => [
+  `${bytes(vhost.storage_bytes)} used `,
+  vhost.storage_limit_reached && state('publishers blocked', 'critical'),
+];
 
 /**
  * @param {Screen} screen
@@ -17,8 +27,9 @@ const NAMES = { 'vhost-limits': ['max-connections', 'max-queues', 'max-exchanges
  * @param {string} title
  * @param {any[]} limits as the API has them
  * @param {string} [of] whose they are; without it those of all
+ * @param {any[]} [vhosts] the virtual hosts, for their storage usage
  */
-export function limitsPanel(screen, kind, title, limits, of) {
+export function limitsPanel(screen, kind, title, limits, of, vhosts = []) {
   const rows = limits.flatMap((one) => Object.entries(one.value).map(([name, value]) => ({ of: one.vhost ?? one.user, name, value })));
   const what = kind === 'vhost-limits' ? 'Virtual host' : 'User';
   const remove = (/** @type {any} */ row) =>
@@ -26,9 +37,19 @@ export function limitsPanel(screen, kind, title, limits, of) {
   /** @type {import('./table.js').Column[]} */
   const columns = [
     { label: 'Limit', sort: 'name', cell: ({ name }) => name },
-    { label: 'Value', sort: 'value', width: 7, isNumber: true, cell: ({ value }) => (value < 0 ? 'no limit' : count(value)) },
+    {
+      label: 'Value',
+      sort: 'value',
+      width: 7,
+      isNumber: true,
+      cell: ({ name, value }) => (value < 0 ? 'no limit' : name === STORAGE ? bytes(value) : count(value)),
+    },
     { label: 'Actions', width: 7, cell: (row) => screen.isAdministrator && button('Remove', () => remove(row), { class: 'quiet' }) },
   ];
+  if (rows.some((row) => row.name === STORAGE)) {
+    const usage = new Map(vhosts.map((vhost) => [vhost.name, storageUsage(vhost)]));
+    columns.splice(2, 0, { label: 'Usage', cell: (row) => row.name === STORAGE && usage.get(row.of) });
+  }
   if (of === undefined) columns.unshift({ label: what, sort: 'of', width: 14, cell: (row) => row.of });
   return panel(
     title,

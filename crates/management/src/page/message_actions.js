@@ -10,7 +10,7 @@ import { button } from './parts.js';
 import { namesOf } from './suggest.js';
 
 /** @typedef {import('./screen.js').Screen} Screen */
-/** @typedef {'move' | 'copy' | 'delete' | 'return'} Action */
+/** @typedef {'move' | 'copy' | 'delete' | 'return' | 'reschedule'} Action */
 
 /** How often progress is asked for, in milliseconds. */
 const EVERY = 500;
@@ -30,6 +30,7 @@ const WORDS = {
     did: 'copied',
   },
   delete: { title: 'Delete', explains: 'The messages are deleted permanently.', does: 'Deleting', did: 'deleted' },
+  reschedule: { title: 'Reschedule', explains: 'The new delay starts when you confirm.', does: 'Rescheduling', did: 'rescheduled' },
   return: {
     title: 'Return',
     explains: 'Each message is moved to the queue that first dead-lettered it.',
@@ -39,9 +40,9 @@ const WORDS = {
 };
 
 /** @param {Screen} screen @param {any} body */
-async function post({ parts: [vhost, name] }, body) {
+async function post({ parts: [vhost, name], state }, body) {
   try {
-    return await ask('POST', ['queues', vhost, name, 'messages', 'actions'], { body });
+    return await ask('POST', [state.collection ?? 'queues', vhost, name, 'messages', 'actions'], { body });
   } catch (error) {
     throw error instanceof Failure && error.status === 404 ? new Error('This node does not support message actions.') : error;
   }
@@ -87,6 +88,11 @@ export async function actOn(screen, action, target, whose) {
   }
   try {
     const trial = await post(screen, { ...body, dry_run: true });
+    // The first match of a long search can come after the response.
+    while (trial.state === 'running' && trial.matched === 0) {
+      await new Promise((resolve) => setTimeout(resolve, EVERY));
+      Object.assign(trial, await get(['message-actions', trial.id], {}, screen.signal));
+    }
     const isMeant = await openDialog(heading, (close) => [
       h('p', null, h('strong', null, many(trial.matched, 'message')), `. ${explains}`),
       h(

@@ -7,8 +7,8 @@ use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 
 /// How many messages are shown, and how much of each payload in bytes, unless somebody says.
-const COUNT: u64 = 100;
-const PAYLOAD_BYTES: u64 = 4096;
+pub(super) const COUNT: u64 = 100;
+pub(super) const PAYLOAD_BYTES: u64 = 4096;
 
 /// A page of a queue's messages.
 pub(crate) async fn list(call: &mut Call) -> Outcome {

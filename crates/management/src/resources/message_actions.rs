@@ -27,6 +27,10 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
         is_trial: boolean(&fields, "dry_run", false)?,
         user: Some(call.user()?.clone()),
     };
+    begin(call, wanted).await
+}
+
+pub(super) async fn begin(call: &mut Call, wanted: NewAction) -> Outcome {
     call.admin.begin_message_action(wanted).await.map(Answer::Value).map_err(|error| match error {
         ActionError::Refused(refusal) => Failure::not_authorised(refusal.exception().reply_text()),
         ActionError::Impossible(error) => error.into(),
@@ -87,10 +91,11 @@ async fn visible(call: &mut Call) -> Result<Vec<Value>, Failure> {
     Ok(all)
 }
 
-/// Removes the example messages and the filter, which can quote a payload, unless the user may read the action's queue.
+/// Removes the example messages and the filter, which can quote a payload, unless the user may read the action's queue or exchange.
 async fn redact(call: &Call, mut action: Value) -> Result<Value, Failure> {
     let (user, vhost) = (call.user()?, action["vhost"].as_str().unwrap_or_default());
-    let read = Access::Resource(Resource::Queue(action["queue"].as_str().unwrap_or_default()), Permission::Read);
+    let queue = Resource::Queue(action["queue"].as_str().unwrap_or_default());
+    let read = Access::Resource(action["exchange"].as_str().map_or(queue, Resource::Exchange), Permission::Read);
     let may_read = call.admin.authorize(user, vhost, Access::Vhost(call.peer)).await.is_ok()
         && call.admin.authorize(user, vhost, read).await.is_ok();
     if let (false, Value::Object(fields)) = (may_read, &mut action) {

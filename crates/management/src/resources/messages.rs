@@ -57,6 +57,9 @@ pub(crate) async fn publish(call: &mut Call) -> Outcome {
     if let Some(resource) = call.admin.alarms().first() {
         return Err(Failure::unavailable(format!("Publishers are blocked: a {resource} alarm is in effect")));
     }
+    if call.admin.is_at_storage_limit(&vhost) {
+        return Err(Failure::unavailable("Publishers are blocked: the vhost storage limit is reached"));
+    }
     let published = client.publish(&exchange, key, &properties, &body).await;
     let is_routed = published.map_err(|refusal| with_code(&refusal))?;
     Ok(Answer::Object(json!({"routed": is_routed})))

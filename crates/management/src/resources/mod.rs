@@ -5,6 +5,7 @@ pub(crate) mod bindings;
 pub(crate) mod browse;
 pub(crate) mod connections;
 pub(crate) mod definitions;
+pub(crate) mod delayed_messages;
 pub(crate) mod exchanges;
 pub(crate) mod features;
 pub(crate) mod federation;

@@ -1,6 +1,6 @@
 //! Virtual hosts and their limits.
 
-use admin::Row;
+use admin::{Row, VhostSelection};
 use metadata::VHOST_LIMITS;
 use metadata::VhostInfo;
 use serde_json::{Map, Value, json};
@@ -28,6 +28,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
             }
         }
     }
+    add_storage(call, &VhostSelection::All, &mut rows).await;
     Ok(Answer::List(Listing::new(rows).in_pages().with_all_columns()))
 }
 
@@ -60,7 +61,21 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         let nodes = call.admin.node_figures().await;
         add_stats(call, &nodes, &name, &mut shown).await?;
     }
+    add_storage(call, &VhostSelection::Named(name), std::slice::from_mut(&mut shown)).await;
     Ok(Answer::Object(shown))
+}
+
+/// Adds the storage usage, which is `null` if it is unknown.
+async fn add_storage(call: &mut Call, selection: &VhostSelection, rows: &mut [Value]) {
+    if call.is_without_stats() || call.query.get("columns").is_some_and(|columns| !columns.contains("storage_")) {
+        return;
+    }
+    let usage = call.admin.vhost_storage_bytes(selection).await;
+    for row in rows {
+        let name = row["name"].as_str().unwrap_or_default().to_owned();
+        row["storage_bytes"] = usage.get(&name).copied().into();
+        row["storage_limit_reached"] = call.admin.is_at_storage_limit(&name).into();
+    }
 }
 
 /// What is in its queues, and what its clients did.

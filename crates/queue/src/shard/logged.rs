@@ -354,10 +354,18 @@ impl Shard {
         }
     }
 
-    /// Settles letters that the next log entry moves to other queues of the shard. Returns `false` if one was settled before.
-    pub fn move_on(&mut self, queue: QueueId, sequences: &Intervals) -> bool {
+    /// Settles letters that the next log entry moves to other queues of the shard. The mover of `connection` may have picked them.
+    /// Returns `false` if one was settled before, or another mover holds it.
+    pub fn move_on(&mut self, connection: u64, queue: QueueId, sequences: &Intervals) -> bool {
         let Some(machine) = self.queue_mut(queue) else { return false };
+        machine.settle_held(ConsumerId::mover(connection), sequences, Outcome::Requeue);
         sequences.iter().all(|sequence| machine.take_letter(sequence))
+    }
+
+    /// Whether any of these messages is in the queue and is not settled.
+    #[must_use]
+    pub fn contains_any(&self, queue: QueueId, sequences: &Intervals) -> bool {
+        self.queue(queue).is_some_and(|machine| sequences.iter().any(|sequence| machine.contains(sequence)))
     }
 
     /// Records a use of the queue.

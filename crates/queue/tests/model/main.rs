@@ -540,6 +540,8 @@ impl Pair {
         for (id, counts) in counts {
             let machine = self.shard.queue(id).expect("a queue of the model is one of the shard");
             assert_eq!(machine.counts(), counts, "counts of {id:?}");
+            let is_empty = counts.ready + counts.unacked + counts.delayed == 0;
+            assert_eq!(machine.storage_bytes() == 0, is_empty, "the size of {id:?}");
             assert!(!machine.can_deliver(), "{id:?} has delivered what it could");
         }
     }

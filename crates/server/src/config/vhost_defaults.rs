@@ -34,6 +34,11 @@ impl Defaults {
                     }
                     "max_connections" => "max-connections",
                     "max_queues" => "max-queues",
+                    "max_storage_bytes" => {
+                        let bytes = size::<u64>(value, 1..=i64::MAX.unsigned_abs())?;
+                        limits.value.insert("max-storage-bytes".to_owned(), bytes.into());
+                        return Ok(true);
+                    }
                     _ => return Ok(false),
                 };
                 let most: u64 = integer(value, "a number", 1..=u64::from(u32::MAX))?;

@@ -200,6 +200,9 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         {
             stream_answers::answer(&mut admin, request).await
         }
+        "list_delayed_messages" | "delete_delayed_messages" | "reschedule_delayed_messages" => {
+            super::delayed_answers::answer(&mut admin, request).await
+        }
         "browse_messages"
         | "peek"
         | "move_messages"

@@ -3,18 +3,18 @@
 use std::time::{Duration, Instant};
 
 use broker::admin::{
-    ActionError, Admin, Browse, Browsed, Chosen, Deed, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, MessageFilter, NewAction,
-    Row, Visible,
+    ActionError, Admin, Browse, Browsed, Chosen, Deed, DelayedFilter, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, MessageFilter,
+    NewAction, Row, Visible,
 };
 use serde_json::{Map, Value, json};
 
 use super::answers::{Answer, Refusal, Request, listing, usage};
 
 /// How many messages are shown, and how much of each payload in bytes, unless somebody says.
-const COUNT: usize = 20;
-const PAYLOAD_BYTES: usize = 100;
+pub(super) const COUNT: usize = 20;
+pub(super) const PAYLOAD_BYTES: usize = 100;
 /// How long a command searches or waits for messages. It is shorter than the client's timeout.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often it is looked how far an action is.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// How many finds there are, unless somebody says.
@@ -106,6 +106,11 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
         is_trial: request.has("dry-run"),
         user: None,
     };
+    run_action(admin, wanted, ACTION_COLUMNS).await
+}
+
+/// Starts an action, and reports its progress when it has ended or the command times out.
+pub(super) async fn run_action(admin: &mut Admin, wanted: NewAction, columns: &[&str]) -> Result<Answer, Refusal> {
     let mut action = admin.begin_message_action(wanted).await.map_err(|error| match error {
         ActionError::Impossible(error) => error.into(),
         ActionError::Refused(refusal) => Refusal { kind: "refused", text: refusal.exception().reply_text() },
@@ -124,19 +129,22 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
         action["reason"] =
             format!("message {}: {}", first["sequence"], first["reason"].as_str().unwrap_or_default()).into();
     }
-    Ok(listing(ACTION_COLUMNS, rows(vec![action])))
+    Ok(listing(columns, rows(vec![action])))
 }
 
-fn number(request: &Request, name: &str, default: usize) -> Result<usize, Refusal> {
+pub(super) fn number(request: &Request, name: &str, default: usize) -> Result<usize, Refusal> {
     let Some(text) = request.option(name) else { return Ok(default) };
     text.parse().map_err(|_| usage(format!("--{name}: expected an integer, got {text}")))
 }
 
-/// The messages that are meant. Options have a dash where conditions have a low line.
-fn filter(request: &Request) -> Result<MessageFilter, Refusal> {
+/// The conditions for queues and for delayed exchanges among the options. Each filter refuses those of the other.
+pub(super) fn conditions(request: &Request) -> Map<String, Value> {
     let condition = |name: &str| Some((name.to_owned(), request.options.get(&name.replace('_', "-"))?.clone()));
-    let conditions: Map<String, Value> = MessageFilter::FIELDS.into_iter().filter_map(condition).collect();
-    MessageFilter::read(&conditions).map_err(|text| usage(format!("--{text}")))
+    MessageFilter::FIELDS.into_iter().chain(DelayedFilter::FIELDS).filter_map(condition).collect()
+}
+
+fn filter(request: &Request) -> Result<MessageFilter, Refusal> {
+    MessageFilter::read(&conditions(request)).map_err(|text| usage(format!("--{text}")))
 }
 
 /// Shows the ready message at a position, as pairs of a key and a value.

@@ -28,6 +28,7 @@ mod client;
 mod columns;
 mod commands;
 mod cookie_sources;
+mod delayed_answers;
 mod elsewhere;
 mod eval;
 mod exit;

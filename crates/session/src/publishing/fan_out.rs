@@ -32,11 +32,11 @@ impl FanOut {
     }
 
     /// Reserves memory for the entries of a turn.
-    pub(super) fn begin_turn(&mut self, turn: u64, entries: u64, alarms: &Alarms) {
+    pub(super) fn begin_turn(&mut self, turn: u64, entries: u64, alarms: &Alarms, is_alarm: bool) {
         let Some(reservation) = reserve(alarms, entries) else { return };
         self.turns.push_back((turn, entries, reservation));
         self.in_flight += entries;
-        self.during_alarm = if alarms.block_publishers() { self.during_alarm + entries } else { 0 };
+        self.during_alarm = if is_alarm { self.during_alarm + entries } else { 0 };
     }
 
     /// The entries of a turn exist now, and count in the node's resident memory.

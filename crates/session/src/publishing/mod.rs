@@ -226,7 +226,7 @@ impl Publishing {
             && channel.moves_to.is_none()
             && !cx.vhost().is_traced()
             && cx.node.settings().interceptors.is_empty()
-            && !cx.node.alarms().block_publishers();
+            && !cx.blocks_publishers();
         is_plain.then(|| PublishRun {
             versions: router::versions(cx),
             max_body_bytes: cx.node.settings().max_message_bytes.min(shards::OWN_BUFFER_BYTES as u64 - 1),
@@ -340,7 +340,7 @@ impl Publishing {
     pub(crate) fn end_turn(&mut self, cx: &Context) -> Vec<(u16, u32)> {
         let turn = cx.turns.current();
         cx.handle.sizes.show(&self.sizes);
-        self.fan_out.begin_turn(turn, cx.staging.extra_copies(), cx.node.alarms());
+        self.fan_out.begin_turn(turn, cx.staging.extra_copies(), cx.node.alarms(), cx.blocks_publishers());
         let mut waiting = Vec::new();
         for number in self.confirming.drain(..) {
             let confirms = self.channels.get_mut(&number).and_then(|channel| channel.confirms.as_mut());

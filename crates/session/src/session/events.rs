@@ -152,7 +152,7 @@ impl Session {
         if self.cx.node.alarms().is_memory_short() {
             self.consuming.release_read_ahead();
         }
-        if self.cx.node.alarms().block_publishers() {
+        if self.cx.blocks_publishers() {
             self.publishing.abort_transactions(&mut self.cx);
             return self.backpressure.block_if_backlogged(&mut self.cx, &self.publishing);
         }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use amqp::{AMQPValue, FieldTable};
 use dead_letter::delayed_message::DelayedMessage;
-use inboxes::MetadataInput;
+use inboxes::{Event, MetadataInput};
 use metadata::{Binding, Change, Op};
-use queue::QueueId;
+use queue::{ConsumerId, Intervals, QueueId, Reply, Sequence, Token};
 use runtime::clock;
 use topology::{ExchangeKind, QueueRecord};
 
@@ -65,18 +65,49 @@ impl HeldBack {
     }
 
     /// Publishes messages that are due after `wait_ms`, and stay in the queue of a range for `stay_ms`. This bypasses the session, which
-    /// would choose a later range only for a delay that is too long to simulate.
-    fn publish(&mut self, range: usize, stay_ms: u64, wait_ms: u64) {
+    /// would choose a later range only for a delay that is too long to simulate. Returns the bodies.
+    fn publish(&mut self, range: usize, stay_ms: u64, wait_ms: u64) -> Vec<Vec<u8>> {
         let Scenario { world, checker, .. } = &mut self.scenario;
         let (mut client, first) = (ShardClient::new(world, self.roles[2]), &self.ranges[range]);
         let due_ms = world.process(self.roles[2]).expect("the node is running").within(|_| clock::now_ms()) + wait_ms;
         let envelope = [&[EXCHANGE.len() as u8], EXCHANGE.as_bytes(), &[0]].concat();
+        let mut bodies = Vec::new();
         for _ in 0..MESSAGES {
             let (_, body) = checker.publish(self.queue.number, client.id(), &mut world.rng);
             let delayed = DelayedMessage { due_ms, is_history_of_client: false, properties: &[0, 0], body: &body };
             client.enqueue(first.shard, first.id, delayed.pack_for(&envelope, stay_ms));
+            bodies.push(body);
         }
         client.flush(world);
+        bodies
+    }
+
+    /// Stages the replacement of the messages in range 1 by copies that are due after `wait_ms`, as a reschedule or a move does.
+    fn replace(&self, client: &mut ShardClient, bodies: &[Vec<u8>], wait_ms: u64) {
+        let process = self.scenario.world.process(self.roles[2]).expect("the node is running");
+        let (due_ms, from) = (process.within(|_| clock::now_ms()) + wait_ms, &self.ranges[1]);
+        for (number, body) in (0..).zip(bodies) {
+            let delayed = DelayedMessage { due_ms, is_history_of_client: false, properties: &[0, 0], body };
+            client.enqueue(from.shard, self.ranges[0].id, delayed.pack_for(&[0, 0], wait_ms));
+            client.staging.op(
+                from.shard,
+                queue::Op::DeadLetterDone { queue: from.id, sequences: Intervals::one(Sequence(number)) },
+            );
+        }
+    }
+
+    /// Returns a client that has picked the first `count` messages of range 1.
+    fn pick(&mut self, count: u64) -> ShardClient {
+        self.scenario.pass(300);
+        let mut client = ShardClient::new(&self.scenario.world, self.roles[2]);
+        let (mover, sequences, from) =
+            (ConsumerId::mover(client.id()), (0..count).map(Sequence).collect(), &self.ranges[1]);
+        client.staging.op(from.shard, queue::Op::Pick { queue: from.id, mover, sequences, token: Token(1) });
+        client.flush(&self.scenario.world);
+        self.scenario.pass(100);
+        let is_picked = |event: &Event| matches!(event, Event::Reply { reply: Reply::Picked(picked), .. } if picked.count() == count);
+        assert!(client.take_events().iter().any(is_picked));
+        client
     }
 
     /// All have come within this time. The checker says whether one came twice.
@@ -117,5 +148,35 @@ fn held_back_messages_come_once_though_their_leader_dies_while_they_wait() {
     held.publish(0, 1500, 1500);
     held.scenario.pass(500);
     held.scenario.world.crash(held.roles[0], false);
+    held.come(10_000);
+}
+
+#[test]
+fn rescheduled_messages_are_routed_once_and_not_early_although_their_leader_crashes() {
+    for commit_ms in 0..6 {
+        let mut held = HeldBack::begin(4);
+        let bodies = held.publish(1, 600, 600);
+        let mut action = held.pick(MESSAGES as u64);
+        held.replace(&mut action, &bodies, 5000);
+        action.flush(&held.scenario.world);
+        held.scenario.pass(2 * commit_ms);
+        held.scenario.world.crash(held.roles[0], false);
+        held.scenario.pass(4500);
+        assert!(held.scenario.clients[held.drainer].taken.is_empty());
+        held.come(10_000);
+    }
+}
+
+#[test]
+fn the_late_move_of_a_former_leader_does_not_remove_a_picked_message() {
+    let mut held = HeldBack::begin(5);
+    let bodies = held.publish(1, 60_000, 60_000);
+    let mut action = held.pick(1);
+    let mut former_leader = ShardClient::new(&held.scenario.world, held.roles[1]);
+    held.replace(&mut former_leader, &bodies, 100);
+    former_leader.flush(&held.scenario.world);
+    held.scenario.pass(500);
+    held.replace(&mut action, &bodies[..1], 100);
+    action.flush(&held.scenario.world);
     held.come(10_000);
 }

@@ -3,6 +3,7 @@
 import { ask, exchangePart, get } from '../api.js';
 import { bindForm, bindingsPanel } from '../bindings.js';
 import { chart, rates, samples, span, spanChooser } from '../chart.js';
+import { delayedMessages } from '../delayed.js';
 import { askFor } from '../dialog.js';
 import { h } from '../dom.js';
 import { rate } from '../format.js';
@@ -68,6 +69,7 @@ function view({ exchange, outgoing, incoming }, screen) {
         { name: 'Publish (out)', points: rates(stats.publish_out_details) },
       ],
     }),
+    exchange.type === 'x-delayed-message' && panel('Delayed messages', delayedMessages(screen)),
     isDefault
       ? panel(
           'Bindings',

@@ -5,6 +5,7 @@ import { samples } from '../chart.js';
 import { askFor } from '../dialog.js';
 import { h } from '../dom.js';
 import { counters, messageCharts } from '../flow.js';
+import { bytes } from '../format.js';
 import { limitsPanel } from '../limits.js';
 import { attempt, button, facts, panel, shown, tag, yes } from '../parts.js';
 import { permissionPanels } from '../permissions.js';
@@ -78,7 +79,7 @@ function view({ vhost, permissions, topics, limits }, screen) {
     ),
     messageCharts(vhost, vhost.message_stats, screen),
     permissionPanels(screen, permissions, topics, { vhost: vhost.name }),
-    limitsPanel(screen, 'vhost-limits', 'Limits', limits, vhost.name),
+    limitsPanel(screen, 'vhost-limits', 'Limits', limits, vhost.name, [vhost]),
     counters(vhost.message_stats),
     panel(
       'Details',
@@ -86,6 +87,7 @@ function view({ vhost, permissions, topics, limits }, screen) {
         ['Description', vhost.description],
         ['Tags', vhost.tags?.join(', ')],
         ['Default queue type', vhost.default_queue_type],
+        ['Storage used', bytes(vhost.storage_bytes)],
         ['Tracing', yes(vhost.tracing)],
         ['State per node', shown(vhost.cluster_state)],
       ]),

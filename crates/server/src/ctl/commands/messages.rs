@@ -74,11 +74,38 @@ const MESSAGES: &[Command] = &[
         "Deleting messages of queue '{0}' in vhost '{vhost}' ...",
     ),
     query(
+        "list_delayed_messages",
+        "[-p <vhost>] <exchange> [<column>...] [--count <n>] [--payload-bytes <n>] [<condition>...]",
+        1,
+        MANY,
+        "Shows the messages that wait in a delayed exchange, 20 by default. Conditions: --message-id <id>, \
+         --correlation-id <id>, --text <text>, --exchange <name>, --routing-key <key>, --header <name>[:<value>], \
+         --due-after <Unix time in ms>, --due-before <Unix time in ms>",
+        "Listing delayed messages of exchange '{0}' in vhost '{vhost}' ...",
+    ),
+    command(
+        "delete_delayed_messages",
+        "[-p <vhost>] <exchange> <condition>... [--dry-run]",
+        1,
+        1,
+        "Deletes messages of a delayed exchange. Takes the conditions of list_delayed_messages",
+        "Deleting delayed messages of exchange '{0}' in vhost '{vhost}' ...",
+    ),
+    command(
+        "reschedule_delayed_messages",
+        "[-p <vhost>] <exchange> --delay <ms> [<condition>...] [--dry-run]",
+        1,
+        1,
+        "Gives messages of a delayed exchange a new delay, counted from now; 0 routes them. Takes the conditions of \
+         list_delayed_messages; without any, reschedules all messages",
+        "Rescheduling delayed messages of exchange '{0}' in vhost '{vhost}' ...",
+    ),
+    query(
         "list_message_actions",
         "",
         0,
         0,
-        "Shows the progress of move, copy, return and delete actions on all nodes",
+        "Shows the progress of move, copy, return, delete and reschedule actions on all nodes",
         "Listing message actions ...",
     ),
     command(
@@ -94,4 +121,5 @@ const MESSAGES: &[Command] = &[
 /// Whether a command says by itself what it would do.
 pub(in crate::ctl) fn has_trial(name: &str) -> bool {
     matches!(name, "move_messages" | "copy_messages" | "return_messages" | "delete_messages")
+        || matches!(name, "delete_delayed_messages" | "reschedule_delayed_messages")
 }
