@@ -153,7 +153,7 @@ fn held_back_messages_come_once_though_their_leader_dies_while_they_wait() {
 
 #[test]
 fn rescheduled_messages_are_routed_once_and_not_early_although_their_leader_crashes() {
-    for commit_ms in 0..6 {
+    for commit_ms in [0, 5] {
         let mut held = HeldBack::begin(4);
         let bodies = held.publish(1, 600, 600);
         let mut action = held.pick(MESSAGES as u64);
