@@ -29,6 +29,8 @@ pub(crate) enum Request {
     Browse(BrowseRequest),
     MessageActions,
     StopMessageAction { id: String },
+    ScanDelayed(crate::delayed::ScanRequest),
+    VhostStorage { vhosts: crate::VhostSelection },
     Shovels,
     RestartShovel { vhost: String, name: String },
     FederationLinks,

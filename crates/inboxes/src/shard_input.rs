@@ -59,6 +59,8 @@ pub enum ShardInput {
     Look(QueueId, Sequence, tokio::sync::oneshot::Sender<Option<Look>>),
     /// Lists up to this many message groups of a queue. Only its leader responds, after it has applied all changed settings.
     MessageGroups(QueueId, usize, tokio::sync::oneshot::Sender<Option<queue::GroupListing>>),
+    /// Report the size of each of these queues, if this node leads the shard.
+    StorageBytes(Vec<QueueId>, tokio::sync::oneshot::Sender<Vec<u64>>),
     /// To a durable shard: see whether the log takes submissions again.
     Retry,
     /// To a durable shard: tell when all that came before is in the log's hands.

@@ -82,6 +82,8 @@ pub(crate) enum Scope {
     Configure,
     /// Access and the read permission on the queue in the path.
     Read,
+    /// Access and the read permission on the exchange in the path.
+    ReadExchange,
 }
 
 impl Scope {
@@ -96,14 +98,7 @@ impl Scope {
             Self::Client => "as for the AMQP operation",
             Self::Configure => "configure on the queue",
             Self::Read => "read on the queue",
-        }
-    }
-
-    fn queue_permission(self) -> Option<Permission> {
-        match self {
-            Self::Configure => Some(Permission::Configure),
-            Self::Read => Some(Permission::Read),
-            _ => None,
+            Self::ReadExchange => "read on the exchange",
         }
     }
 
@@ -120,7 +115,13 @@ impl Scope {
             Self::Filtered => return Ok(admin.accessible_vhosts(user, admin.vhost_names(), call.peer).await),
             Self::Visible => is_monitor(user),
             Self::Managed | Self::Client => is_administrator(user),
-            Self::Permitted | Self::Configure | Self::Read => false,
+            Self::Permitted | Self::Configure | Self::Read | Self::ReadExchange => false,
+        };
+        let required = match self {
+            Self::Configure => Some(Access::Resource(Resource::Queue(call.part("queue")), Permission::Configure)),
+            Self::Read => Some(Access::Resource(Resource::Queue(call.part("queue")), Permission::Read)),
+            Self::ReadExchange => Some(Access::Resource(Resource::Exchange(call.exchange("exchange")), Permission::Read)),
+            _ => None,
         };
         // A missing virtual host is refused here, because it could be created while the request body arrives.
         if let Err(missing) = call.vhost() {
@@ -128,15 +129,14 @@ impl Scope {
         }
         let accessible = admin.accessible_vhosts(user, vec![vhost.to_owned()], call.peer).await;
         if accessible.is_empty() && !is_exempt {
-            let is_known = self.queue_permission().is_some() && is_administrator(user);
+            let is_known = required.is_some() && is_administrator(user);
             return Err(if is_known {
                 Failure::not_authorised("Access refused.")
             } else {
                 Failure::missing("Not Found")
             });
         }
-        if let Some(permission) = self.queue_permission() {
-            let access = Access::Resource(Resource::Queue(call.part("queue")), permission);
+        if let Some(access) = required {
             admin
                 .authorize(user, vhost, access)
                 .await

@@ -48,6 +48,7 @@ mod role_change;
 mod scattered;
 mod settings;
 mod shard;
+mod size;
 mod slot;
 mod storage;
 mod tally;
