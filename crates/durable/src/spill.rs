@@ -2,8 +2,10 @@
 //!
 //! The files are never synced, and they are deleted at startup. Their format is therefore private to one process.
 //!
-//! A chunk is the bytes of its messages, a record for each message, and a CRC32C of the records. A record has the stamp, position
-//! and checksum of its message. That position can be in an earlier chunk, so a message of many queues is written once.
+//! A chunk has two areas: the bytes of its messages, and a record for each message. A record has the stamp, position and checksum of
+//! its message. That position can be in another chunk, so a message of many queues is written once.
+//!
+//! A chunk can grow like a vector. If an area is full, the chunk moves to the end of the current file, with spare room in both areas.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -21,6 +23,8 @@ pub(crate) const SPILL: &str = "spill";
 /// A file takes no more chunks at this size. Compacting a file copies less than half of it in one turn.
 const FILE_BYTES: u64 = 16 << 20;
 const CRC_BYTES: usize = 4;
+/// An area that moves gets this fraction of its size as spare room. A growing chunk is then copied about three times in total.
+const SPARE_DIVISOR: usize = 2;
 /// No write is tried for this many milliseconds after a failure or a report of low disk space.
 const PAUSE_MS: u64 = 1000;
 
@@ -51,10 +55,27 @@ pub struct Spill {
     next_id: u64,
     /// The messages that the current eviction has written, by address, length and enqueue time. Two messages that were enqueued in the
     /// same millisecond, and both outlived it, have the same address only if they are the same.
-    written: FxHashMap<(usize, usize, u64), Position>,
+    written: FxHashMap<Identity, Position>,
     paused_until_ms: u64,
+    /// Space has been freed since compaction was last considered.
+    has_freed: bool,
     /// The last write or read has failed. Only the first failure of a series is logged.
     is_failing: bool,
+}
+
+/// The address, length and enqueue time of a message.
+type Identity = (usize, usize, u64);
+
+/// Encoded messages that are about to be added to a chunk.
+#[derive(Default)]
+struct Addition {
+    messages: Vec<u8>,
+    records: Vec<u8>,
+    count: u64,
+    /// The other chunks that the records refer to.
+    sources: Vec<u64>,
+    /// The positions that the contents of `messages` will have.
+    positions: Vec<(Identity, Position)>,
 }
 
 /// Where a chunk is, and who needs it.
@@ -62,14 +83,20 @@ pub struct Spill {
 struct Extent {
     file: u64,
     offset: u64,
+    /// Includes the spare room.
     length: u64,
     /// The sequence number of its first message.
     first: u64,
     /// The offset of the records within the chunk.
     records: u64,
+    /// The used length of each area.
+    message_bytes: usize,
+    record_bytes: usize,
+    /// The CRC32C of the records.
+    crc: u32,
     /// The messages that its queue has not released.
     live: u64,
-    /// The other chunks that its records refer to. Empty once `live` is zero.
+    /// The other chunks that its records refer to, in order. Empty once `live` is zero.
     sources: Vec<u64>,
     /// The number of chunks that have it among their `sources`.
     references: u64,
@@ -115,6 +142,7 @@ impl Spill {
             next_id: 0,
             written: FxHashMap::default(),
             paused_until_ms: 0,
+            has_freed: false,
             is_failing: false,
         }
     }
@@ -134,40 +162,95 @@ impl Spill {
     /// the current millisecond.
     pub fn write(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
         let (id, first) = (self.take_id(), messages.first()?.sequence.0);
-        let (mut out, mut records, mut sources) = (Vec::new(), Vec::new(), Vec::new());
-        for SpilledMessage { sequence, message, stamp } in messages {
-            let parts = [message.envelope(), message.properties(), message.body_bytes()];
-            let identity = (parts[0].as_ptr().addr(), message.len(), stamp.enqueued_at_ms);
-            let known = self.written.get(&identity).copied().filter(|it| self.chunks.contains_key(&it.chunk));
-            sources.extend(known.map(|position| position.chunk));
-            let Position { chunk, offset, crc } = known.unwrap_or_else(|| {
-                let offset = out.len();
-                parts.into_iter().for_each(|part| out.extend_from_slice(part));
-                let position = Position { chunk: id, offset: offset as u64, crc: crc32c::crc32c(&out[offset..]) };
-                self.written.insert(identity, position);
-                position
-            });
-            let priority = stamp.priority.map_or(0, |priority| u64::from(priority) + 1);
-            let stamp = [stamp.enqueued_at_ms, stamp.ttl_ms.wrapping_add(1), priority];
-            let fields = [[sequence.0 - first, id - chunk, offset], stamp, parts.map(|part| part.len() as u64)];
-            fields.as_flattened().iter().for_each(|&field| varint::put(&mut records, field));
-            records.extend_from_slice(&crc.to_le_bytes());
-        }
-        sources.sort_unstable();
-        sources.dedup();
-        sources.shrink_to_fit();
-        let extent =
-            Extent { first, records: out.len() as u64, live: messages.len() as u64, sources, ..Extent::default() };
-        out.extend_from_slice(&records);
-        out.extend_from_slice(&crc32c::crc32c(&records).to_le_bytes());
-        let written = self.append(id, &out, extent);
+        let extent = Extent { first, ..Extent::default() };
+        let addition = self.encode(id, &extent, messages);
+        let extent = Extent { records: addition.messages.len() as u64, ..extent };
+        let written = self.append(id, &[&addition.messages, &addition.records], extent);
         if self.report(written, "cannot write messages of non-durable queues to disk; they remain in memory").is_none()
         {
             self.pause();
             return None;
         }
-        self.chunks[&id].sources.clone().into_iter().for_each(|source| self.extent(source).references += 1);
+        self.commit(id, addition);
         Some(id)
+    }
+
+    /// Adds later messages of the same queue to a live chunk. After `false`, the chunk is unchanged, and the caller can write a new one.
+    pub fn extend(&mut self, id: u64, messages: &[SpilledMessage<'_>]) -> bool {
+        let addition = self.encode(id, &self.chunks[&id], messages);
+        let is_written = self.write_addition(id, &addition).is_ok();
+        if is_written {
+            self.commit(id, addition);
+        }
+        is_written
+    }
+
+    fn encode(&self, id: u64, extent: &Extent, messages: &[SpilledMessage<'_>]) -> Addition {
+        let mut addition = Addition { count: messages.len() as u64, ..Addition::default() };
+        for SpilledMessage { sequence, message, stamp } in messages {
+            let parts = [message.envelope(), message.properties(), message.body_bytes()];
+            let identity = (parts[0].as_ptr().addr(), message.len(), stamp.enqueued_at_ms);
+            let known = self.written.get(&identity).copied().filter(|it| self.chunks.contains_key(&it.chunk));
+            let Position { chunk, offset, crc } = known.unwrap_or_else(|| {
+                let start = addition.messages.len();
+                parts.into_iter().for_each(|part| addition.messages.extend_from_slice(part));
+                let crc = crc32c::crc32c(&addition.messages[start..]);
+                let position = Position { chunk: id, offset: (extent.message_bytes + start) as u64, crc };
+                addition.positions.push((identity, position));
+                position
+            });
+            addition.sources.extend((chunk != id).then_some(chunk));
+            let priority = stamp.priority.map_or(0, |priority| u64::from(priority) + 1);
+            let stamp = [stamp.enqueued_at_ms, stamp.ttl_ms.wrapping_add(1), priority];
+            // The XOR of two close IDs is a short varint, whichever is larger.
+            let fields = [[sequence.0 - extent.first, id ^ chunk, offset], stamp, parts.map(|part| part.len() as u64)];
+            fields.as_flattened().iter().for_each(|&field| varint::put(&mut addition.records, field));
+            addition.records.extend_from_slice(&crc.to_le_bytes());
+        }
+        addition
+    }
+
+    /// Writes into the spare room of a chunk, or moves the chunk if the room is too small.
+    fn write_addition(&mut self, id: u64, addition: &Addition) -> io::Result<()> {
+        let extent = &self.chunks[&id];
+        let areas = [
+            (0..extent.records, extent.message_bytes, &addition.messages),
+            (extent.records..extent.length, extent.record_bytes, &addition.records),
+        ];
+        if areas.iter().all(|(area, used, added)| area.start + (used + added.len()) as u64 <= area.end) {
+            let file = self.fs.open(&self.path(extent.file))?;
+            return areas.into_iter().filter(|(_, _, added)| !added.is_empty()).try_for_each(|(area, used, added)| {
+                file.write_at(&[IoSlice::new(added)], extent.offset + area.start + used as u64)
+            });
+        }
+        let (mut messages, mut records) = (Vec::new(), self.read_records(extent)?.ok_or(io::ErrorKind::InvalidData)?);
+        self.read_part(extent, 0, extent.message_bytes as u64, &mut messages)?;
+        for (area, added) in [(&mut messages, &addition.messages), (&mut records, &addition.records)] {
+            area.extend_from_slice(added);
+            area.resize(area.len() + area.len() / SPARE_DIVISOR, 0);
+        }
+        let (file, length) = (extent.file, extent.length);
+        let moved = Extent { records: messages.len() as u64, ..extent.clone() };
+        self.append(id, &[&messages, &records], moved)?;
+        self.free(file, length);
+        Ok(())
+    }
+
+    /// Makes a written addition part of its chunk.
+    fn commit(&mut self, id: u64, addition: Addition) {
+        let extent = self.extent(id);
+        extent.live += addition.count;
+        extent.message_bytes += addition.messages.len();
+        extent.record_bytes += addition.records.len();
+        extent.crc = crc32c::crc32c_append(extent.crc, &addition.records);
+        for source in addition.sources {
+            let sources = &mut self.extent(id).sources;
+            if let Err(index) = sources.binary_search(&source) {
+                sources.insert(index, source);
+                self.extent(source).references += 1;
+            }
+        }
+        self.written.extend(addition.positions);
     }
 
     /// Ends an eviction. Later writes do not refer to its messages.
@@ -187,9 +270,8 @@ impl Spill {
     }
 
     fn read_messages(&self, chunk: &Chunk, memory: &Arc<MessageMemory>) -> io::Result<Vec<Option<LoadedMessage>>> {
-        let (extent, mut bytes) = (&self.chunks[&chunk.file], Vec::new());
-        self.read_part(extent, extent.records, extent.length - extent.records, &mut bytes)?;
-        let mut records = decode(&bytes, chunk.file).unwrap_or_default();
+        let extent = &self.chunks[&chunk.file];
+        let mut records = self.read_records(extent)?.and_then(|bytes| decode(&bytes, chunk.file)).unwrap_or_default();
         // The queue can ask for a part of the chunk.
         let skipped = (chunk.first - extent.first) as usize;
         records.retain(|record| (skipped..skipped + chunk.count as usize).contains(&record.index));
@@ -210,9 +292,15 @@ impl Spill {
         Ok(messages)
     }
 
+    /// Returns `None` if the records are corrupt.
+    fn read_records(&self, extent: &Extent) -> io::Result<Option<Vec<u8>>> {
+        let mut bytes = Vec::new();
+        self.read_part(extent, extent.records, extent.record_bytes as u64, &mut bytes)?;
+        Ok((crc32c::crc32c(&bytes) == extent.crc).then_some(bytes))
+    }
+
     /// Frees the space of messages that have left their queues, and compacts one file if most of the space is unused.
     pub fn release(&mut self, releases: &[Release]) {
-        let chunks_before = self.chunks.len();
         for release in releases {
             let extent = self.extent(release.file);
             extent.live -= release.messages;
@@ -224,7 +312,7 @@ impl Spill {
                 self.drop_if_unused(release.file);
             }
         }
-        if self.chunks.len() < chunks_before && !self.is_paused() {
+        if std::mem::take(&mut self.has_freed) && !self.is_paused() {
             let compacted = self.compact();
             if self.report(compacted, "cannot compact the spill files of non-durable queues").is_none() {
                 self.pause();
@@ -256,7 +344,7 @@ impl Spill {
             if let Some(extent) = self.chunks.get(&id).filter(|extent| extent.file == number).cloned() {
                 let mut bytes = Vec::new();
                 self.read_part(&extent, 0, extent.length, &mut bytes)?;
-                self.append(id, &bytes, extent)?;
+                self.append(id, &[&bytes], extent)?;
                 self.free(number, bytes.len() as u64);
             }
         }
@@ -264,7 +352,7 @@ impl Spill {
     }
 
     /// Writes a chunk, and lists it as `extent` at its new place.
-    fn append(&mut self, id: u64, bytes: &[u8], extent: Extent) -> io::Result<()> {
+    fn append(&mut self, id: u64, parts: &[&[u8]], extent: Extent) -> io::Result<()> {
         let (number, file) = match self.current.clone().filter(|(number, _)| self.files[number].bytes < FILE_BYTES) {
             Some(current) => current,
             None => {
@@ -276,12 +364,14 @@ impl Spill {
             }
         };
         let offset = self.files[&number].bytes;
-        if let Err(error) = file.write_at(&[IoSlice::new(bytes)], offset) {
+        let slices: Vec<_> = parts.iter().filter(|part| !part.is_empty()).map(|part| IoSlice::new(part)).collect();
+        if let Err(error) = file.write_at(&slices, offset) {
             // The part that was written must not take the space that the log needs.
             let _ = file.truncate(offset);
             return Err(error);
         }
-        let (length, used) = (bytes.len() as u64, self.files.get_mut(&number).expect("the current file is listed"));
+        let length: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        let used = self.files.get_mut(&number).expect("the current file is listed");
         (used.bytes, used.live_bytes) = (offset + length, used.live_bytes + length);
         used.chunks.push(id);
         self.chunks.insert(id, Extent { file: number, offset, length, ..extent });
@@ -302,6 +392,7 @@ impl Spill {
     fn free(&mut self, file: u64, length: u64) {
         let used = self.files.get_mut(&file).expect("a file with a chunk is listed");
         used.live_bytes -= length;
+        self.has_freed = true;
         if used.live_bytes == 0 {
             self.files.remove(&file);
             self.current.take_if(|(number, _)| *number == file);
@@ -329,25 +420,21 @@ impl Spill {
 }
 
 /// Decodes the records of the chunk `id`. Returns `None` if they are corrupt.
-fn decode(bytes: &[u8], id: u64) -> Option<Vec<Record>> {
-    let (mut input, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
-    if crc32c::crc32c(input) != u32::from_le_bytes(*crc) {
-        return None;
-    }
+fn decode(mut input: &[u8], id: u64) -> Option<Vec<Record>> {
     let mut records = Vec::new();
     while !input.is_empty() {
         let mut fields = [0; 9];
         for field in &mut fields {
             *field = varint::take(&mut input)?;
         }
-        let [index, distance, offset, enqueued_at_ms, ttl_ms, priority, envelope, properties, body] = fields;
+        let [index, source, offset, enqueued_at_ms, ttl_ms, priority, envelope, properties, body] = fields;
         let crc;
         (crc, input) = input.split_first_chunk::<CRC_BYTES>()?;
         let priority = priority.checked_sub(1).and_then(|priority| u8::try_from(priority).ok());
         records.push(Record {
             index: usize::try_from(index).ok()?,
             stamp: Stamp { enqueued_at_ms, ttl_ms: ttl_ms.wrapping_sub(1), priority },
-            position: Position { chunk: id.checked_sub(distance)?, offset, crc: u32::from_le_bytes(*crc) },
+            position: Position { chunk: id ^ source, offset, crc: u32::from_le_bytes(*crc) },
             message: MessageRef {
                 buffer: 0,
                 start: 0,
@@ -416,6 +503,47 @@ mod tests {
             release(&mut spill, chunk, 2);
         }
         assert_eq!(disk_bytes(dir.path()), 0);
+    }
+
+    fn spilled(number: u64, message: &Message) -> [SpilledMessage<'_>; 1] {
+        [SpilledMessage { sequence: Sequence(number), message, stamp: Stamp::default() }]
+    }
+
+    #[test]
+    fn chunks_grow_message_by_message_and_share_messages_in_both_directions() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spill = Spill::new(Arc::new(DiskFs), dir.path(), 0);
+        let messages = Vec::from_iter(
+            (0..200).map(|byte| Message::from_parts(b"\0\0", b"\0\0", &vec![byte; 7 * usize::from(byte)])),
+        );
+        let mut ids = [(); 3].map(|()| spill.write(&spilled(0, &messages[0])).unwrap());
+        for (number, message) in (0..).zip(&messages).skip(1) {
+            spill.end_eviction();
+            ids.rotate_left(1);
+            assert!(ids.iter().all(|&id| spill.extend(id, &spilled(number, message))));
+        }
+        let stored: usize = spill.chunks.values().map(|extent| extent.message_bytes).sum();
+        assert_eq!(stored, messages.iter().map(Message::len).sum::<usize>());
+        for file in ids {
+            let chunk = Chunk { count: 200, file, ..Chunk::default() };
+            let read = spill.read(&chunk, &Arc::default()).unwrap();
+            assert!(read.iter().flatten().map(|it| &it.message).eq(&messages));
+            release(&mut spill, &chunk, 200);
+        }
+        assert_eq!(disk_bytes(dir.path()), 0);
+    }
+
+    #[test]
+    fn a_message_is_written_again_after_a_failed_extension() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spill = Spill::new(Arc::new(DiskFs), dir.path(), 0);
+        let id = write(&mut spill, b"body", Stamp::default()).file;
+        DiskFs.open(&spill.path(spill.chunks[&id].file)).unwrap().truncate(0).unwrap();
+        let message = Message::from_parts(b"\0\0", b"\0\0", b"next");
+        assert!(!spill.extend(id, &spilled(10, &message)));
+        let chunk =
+            Chunk { first: 10, count: 1, file: spill.write(&spilled(10, &message)).unwrap(), ..Chunk::default() };
+        assert_eq!(spill.read(&chunk, &Arc::default()).unwrap()[0].as_ref().unwrap().message, message);
     }
 
     #[test]

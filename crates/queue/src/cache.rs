@@ -234,9 +234,15 @@ impl Machine {
                 self.evict_one(sequence);
             }
         }
+        self.shrink();
+        Ok(oldest)
+    }
+
+    /// Frees the unused capacity of the per-message tables.
+    pub(crate) fn shrink(&mut self) {
         self.bodies.shrink();
         self.slots.shrink();
-        Ok(oldest)
+        self.upkeep.iter_mut().for_each(|upkeep| upkeep.hints.shrink());
     }
 
     /// Drops the body of a stored message. Also drops its slot, unless that has something that a read would not restore.
@@ -255,9 +261,10 @@ impl Machine {
         }
     }
 
-    /// Writes one chunk of the oldest messages without a location. Returns whether the write succeeded.
+    /// Writes the oldest messages without a location, up to one chunk of them. Returns whether the write succeeded.
     ///
-    /// The chunk also takes young messages, because each chunk needs memory and a slow queue would otherwise write one per message.
+    /// They extend the previous chunk if they fit, because a chunk takes about 300 bytes of memory and a slow queue spills its
+    /// messages one by one. Young messages are included to save writes.
     fn spill<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<bool, Pause> {
         let (mut messages, mut marks, mut bytes, mut body_bytes) = (Vec::new(), Marks::default(), 0, 0);
         let first = self.bodies.first_within(self.stored_below, u64::MAX).expect("the needed message is cached");
@@ -271,7 +278,6 @@ impl Machine {
             messages.push(SpilledMessage { sequence: Sequence(number), message, stamp });
         }
         cx.spend(DISK_UNITS)?;
-        let Some(file) = cx.host.spill(&messages) else { return Ok(false) };
         let end = messages.last().map_or(first, |last| last.sequence.0) + 1;
         let chunk = Chunk {
             kind: ChunkKind::Run { records: messages.len() as u32 },
@@ -279,11 +285,20 @@ impl Machine {
             count: (end - first) as u32,
             bytes: bytes as u32,
             body_bytes: body_bytes as u32,
-            file,
             marks,
             ..Chunk::default()
         };
-        self.locations.push_run(chunk, messages.iter().map(|message| message.sequence.0));
+        let numbers = messages.iter().map(|message| message.sequence.0);
+        let has_room =
+            |last: &Chunk| last.bytes as usize + bytes <= SPILL_CHUNK_BYTES && end - last.first <= SPILL_CHUNK_NUMBERS;
+        // A chunk with removed messages is not extended, because their disk space is freed only with the whole chunk.
+        let last = self.locations.last_if_all_live().filter(has_room);
+        if last.is_some_and(|last| cx.host.extend_spilled(last.file, &messages)) {
+            self.locations.extend_run(&chunk, numbers);
+        } else {
+            let Some(file) = cx.host.spill(&messages) else { return Ok(false) };
+            self.locations.push_run(Chunk { file, ..chunk }, numbers);
+        }
         self.stored_below = end;
         Ok(true)
     }

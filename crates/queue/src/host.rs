@@ -72,6 +72,11 @@ pub trait Admission {
         None
     }
 
+    /// Appends later messages of the same queue to a chunk that [`Admission::spill`] has written. After `false`, the chunk is unchanged.
+    fn extend_spilled(&mut self, _file: u64, _messages: &[SpilledMessage<'_>]) -> bool {
+        false
+    }
+
     /// Why a connection releases its consumers and deliveries.
     fn departure(&self, _connection: u64) -> Departure {
         Departure::Client

@@ -135,6 +135,31 @@ impl Locations {
         self.recent.push_back(chunk);
     }
 
+    /// The newest chunk, unless one of its messages has been removed.
+    pub(crate) fn last_if_all_live(&self) -> Option<Chunk> {
+        let chunk = *self.recent.back()?;
+        let live: u64 = self.live.within(chunk.first, chunk.end() - 1).map(|(first, last)| last - first + 1).sum();
+        (live == u64::from(chunk.records())).then_some(chunk)
+    }
+
+    /// Merges a run into the chunk of [`Locations::last_if_all_live`]. Only the numbers in `live` become live.
+    pub(crate) fn extend_run(&mut self, next: &Chunk, live: impl Iterator<Item = u64>) {
+        let run = self.recent.back_mut().expect("the caller has found the last chunk");
+        self.live.within(run.first, run.end() - 1).for_each(|(first, last)| self.totals.subtract(run, first, last));
+        *run = Chunk {
+            kind: ChunkKind::Run { records: run.records() + next.records() },
+            count: (next.end() - run.first) as u32,
+            bytes: run.bytes + next.bytes,
+            body_bytes: run.body_bytes + next.body_bytes,
+            marks: run.marks | next.marks,
+            ..*run
+        };
+        for number in live {
+            self.live.insert(number, number);
+        }
+        self.live.within(run.first, run.end() - 1).for_each(|(first, last)| self.totals.add(run, first, last));
+    }
+
     fn pack_recent(&mut self) {
         let chunks: Vec<Chunk> = self.recent.drain(..).collect();
         self.pack(chunks);

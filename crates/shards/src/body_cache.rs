@@ -25,6 +25,8 @@ const STEP_INTERVAL: Duration = Duration::from_millis(10);
 /// A body stays for at least this many milliseconds. Under any budget, a read then serves many deliveries, and a consumer that keeps
 /// up causes no disk access.
 const MIN_AGE_MS: u64 = 50;
+/// The least time between two requests to shrink, in milliseconds. Each one visits every queue.
+const SHRINK_INTERVAL_MS: u64 = 1000;
 
 /// The state that the shards of a node share.
 #[derive(Debug)]
@@ -35,6 +37,8 @@ pub struct BodyCache {
     bodies: AtomicU64,
     /// Bodies that were cached before this time are to be evicted. It never decreases.
     cutoff_ms: AtomicU64,
+    /// When the shards were last asked to shrink their queues.
+    shrink_requested_ms: AtomicU64,
     /// Indexed by shard.
     shards: Vec<ShardUsage>,
     is_over_budget: Notify,
@@ -53,16 +57,23 @@ struct ShardUsage {
     bodies: AtomicU64,
     /// [`Shard::oldest_cached_ms`], or `u64::MAX` if no body is cached.
     oldest_ms: AtomicU64,
+    /// The last [`BodyCache::shrink_requested_ms`] that the shard has acted on.
+    shrunk_ms: AtomicU64,
 }
 
 impl BodyCache {
     pub(crate) fn new(memory: Arc<MessageMemory>, budget_bytes: u64, shards: u32) -> Self {
-        let usage = |_| ShardUsage { bodies: AtomicU64::new(0), oldest_ms: AtomicU64::new(u64::MAX) };
+        let usage = |_| ShardUsage {
+            bodies: AtomicU64::new(0),
+            oldest_ms: AtomicU64::new(u64::MAX),
+            shrunk_ms: AtomicU64::new(0),
+        };
         Self {
             memory,
             budget_bytes: budget_bytes.into(),
             bodies: AtomicU64::new(0),
             cutoff_ms: AtomicU64::new(0),
+            shrink_requested_ms: AtomicU64::new(0),
             shards: (0..shards).map(usage).collect(),
             is_over_budget: Notify::new(),
             is_disk_short: AtomicBool::new(false),
@@ -132,6 +143,11 @@ impl BodyCache {
         }
         let (usage, bodies) = (&self.shards[index as usize], shard.cached_bodies());
         usage.oldest_ms.store(shard.oldest_cached_ms().filter(|_| bodies > 0).unwrap_or(u64::MAX), Ordering::Relaxed);
+        let requested_ms = self.shrink_requested_ms.load(Ordering::Relaxed);
+        if usage.shrunk_ms.load(Ordering::Relaxed) != requested_ms {
+            usage.shrunk_ms.store(requested_ms, Ordering::Relaxed);
+            shard.shrink();
+        }
         let before = usage.bodies.load(Ordering::Relaxed);
         if bodies != before {
             usage.bodies.store(bodies, Ordering::Relaxed);
@@ -150,6 +166,18 @@ impl BodyCache {
         let cutoff_ms = (oldest_ms + step_ms).min(now_ms.saturating_sub(MIN_AGE_MS));
         let cutoff_ms = self.cutoff_ms.fetch_max(cutoff_ms, Ordering::Relaxed).max(cutoff_ms);
         (0..).zip(&self.shards).filter(move |(_, usage)| oldest(usage) < cutoff_ms).map(|(index, _)| index)
+    }
+}
+
+impl Shards {
+    /// Asks all queues to free the capacity that they have kept from earlier backlogs. A drained queue keeps up to 300 KB, so that
+    /// steady traffic does not allocate.
+    pub fn shrink_queues(&self) {
+        let (cache, now_ms) = (self.body_cache(), clock::now_ms());
+        if now_ms.abs_diff(cache.shrink_requested_ms.load(Ordering::Relaxed)) >= SHRINK_INTERVAL_MS {
+            cache.shrink_requested_ms.store(now_ms, Ordering::Relaxed);
+            (0..).zip(&cache.shards).for_each(|(shard, _)| self.shard(shard).send(ShardInput::Retry));
+        }
     }
 }
 

@@ -45,6 +45,10 @@ impl Disk {
         if let Self::Spill(spill, _) = self { spill.write(messages) } else { None }
     }
 
+    pub(crate) fn extend_spilled(&mut self, chunk: u64, messages: &[SpilledMessage<'_>]) -> bool {
+        if let Self::Spill(spill, _) = self { spill.extend(chunk, messages) } else { false }
+    }
+
     /// Counts the buffers of a batch from another node, as a connection counts those of its own batches.
     pub(crate) fn count(&self, batch: &mut queue::Batch) {
         if let Self::Log(_, memory) | Self::Spill(_, memory) = self {

@@ -128,6 +128,10 @@ impl Admission for ShardConnections {
         self.disk.spill(messages)
     }
 
+    fn extend_spilled(&mut self, file: u64, messages: &[SpilledMessage<'_>]) -> bool {
+        self.disk.extend_spilled(file, messages)
+    }
+
     fn departure(&self, connection: u64) -> Departure {
         let Some((cluster, peer)) = self.cluster.as_ref().zip(self.connections.get(&connection)) else {
             return Departure::Client;

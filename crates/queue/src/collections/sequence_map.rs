@@ -267,8 +267,11 @@ impl<T> SequenceMap<T> {
         self.thin();
     }
 
-    /// Releases the unused capacity of the ring.
+    /// Releases the unused capacity of the ring, and the holes of a short ring that consists mostly of holes.
     pub(crate) fn shrink(&mut self) {
+        if self.ring.len() <= SHORT_RING {
+            self.page_out_while(|map| map.holes > MAX_GAP as usize && map.holes * 2 > map.ring.len());
+        }
         self.ring.shrink();
     }
 
@@ -329,7 +332,8 @@ mod tests {
                         map.remove_within(old, old + 90);
                         tree.retain(|number, _| !(old..=old + 90).contains(number));
                     }
-                    3..70 => prop_assert_eq!(map.remove(old), tree.remove(&old)),
+                    3 => map.shrink(),
+                    4..70 => prop_assert_eq!(map.remove(old), tree.remove(&old)),
                     _ => {
                         next += if choice == 70 { distance } else { distance % 7 };
                         let number = if choice > 180 { old } else { next };

@@ -46,6 +46,11 @@ impl Shard {
         true
     }
 
+    /// Frees the capacity that queues have kept from earlier backlogs.
+    pub fn shrink(&mut self) {
+        self.queues.values_mut().for_each(|entry| entry.machine.shrink());
+    }
+
     /// The figures of these queues, or of all. `timestamp_of` finds the timestamp property of a message. If the oldest messages of
     /// very many queues must be read for that, some timestamps appear only in a later call.
     pub fn figures<A: Admission>(

@@ -70,6 +70,11 @@ impl Admission for Gate {
     fn spill(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
         Some(self.spill.write(messages))
     }
+
+    fn extend_spilled(&mut self, file: u64, messages: &[SpilledMessage<'_>]) -> bool {
+        self.spill.extend(file, messages);
+        true
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,12 +13,19 @@ pub(crate) struct Spill {
 
 impl Spill {
     pub(crate) fn write(&mut self, messages: &[SpilledMessage<'_>]) -> u64 {
+        self.next_id += 1;
+        self.chunks.insert(self.next_id, Default::default());
+        self.extend(self.next_id, messages);
+        self.next_id
+    }
+
+    pub(crate) fn extend(&mut self, id: u64, messages: &[SpilledMessage<'_>]) {
         let record = |it: &SpilledMessage<'_>| {
             (it.sequence.0, LoadedMessage { message: it.message.clone(), stamp: it.stamp, offset: 0 })
         };
-        self.next_id += 1;
-        self.chunks.insert(self.next_id, (messages.iter().map(record).collect(), messages.len() as u64));
-        self.next_id
+        let (records, live) = self.chunks.get_mut(&id).expect("a released chunk is not extended");
+        records.extend(messages.iter().map(record));
+        *live += messages.len() as u64;
     }
 
     pub(crate) fn read(&self, chunk: &Chunk) -> Vec<Option<LoadedMessage>> {
