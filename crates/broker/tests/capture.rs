@@ -24,11 +24,11 @@ async fn a_capture_has_messages_that_were_enqueued_and_removed_after_its_snapsho
     for _ in 0..2 {
         client.publish("", "q", &[0, 0], &body).await.expect("confirmed");
     }
-    assert_eq!(client.get("q", 1, Settlement::Ack).await.expect("a message").len(), 1);
+    assert_eq!(client.get("q", 1, Settlement::Ack, drop).await.expect("a message"), 1);
     barrier().await;
     let captures = node.shards().start_captures().await;
     client.publish("", "q", &[0, 0], &body).await.expect("confirmed");
-    assert_eq!(client.get("q", 2, Settlement::Ack).await.expect("messages").len(), 2);
+    assert_eq!(client.get("q", 2, Settlement::Ack, drop).await.expect("messages"), 2);
     barrier().await;
 
     let queues = captures.iter().flat_map(|capture| capture.finish().expect("complete").into_values());

@@ -25,6 +25,7 @@ mod salvage;
 mod sharing;
 pub mod snapshot;
 mod spill;
+mod spool;
 pub mod stamps;
 mod store;
 pub mod stored;
@@ -39,6 +40,7 @@ pub use recovery::{Lost, Recovered, account, replay, replay_own, replay_replica,
 pub use repair::repaired;
 pub use salvage::{Orphan, follower_settings, orphans, saved_queues};
 pub use spill::{Spill, remove_spill_files};
+pub use spool::Spool;
 pub use stamps::{stamp_of, timestamp_of};
 pub use store::{
     FOUNDED_ON_EMPTY_DISK, HANDOVER, HANDOVER_INCOMPLETE, HISTORY, LAST_BACKUP, METADATA, Store, dismissal, erase,

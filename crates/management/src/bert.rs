@@ -22,7 +22,16 @@ pub(crate) fn encode(value: &Value) -> Vec<u8> {
     out
 }
 
-fn term(value: &Value, out: &mut Vec<u8>) {
+/// What precedes and what follows the [`term`]s of the items in a response that is a list.
+pub(crate) fn list_delimiters(items: usize) -> (Vec<u8>, u8) {
+    let mut head = vec![VERSION];
+    list(items, &mut head, |_| ());
+    let end = head.pop().expect("a list has an end marker");
+    (head, end)
+}
+
+/// Appends the term for a value, without the version.
+pub(crate) fn term(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Null => atom("null", out),
         Value::Bool(value) => atom(if *value { "true" } else { "false" }, out),

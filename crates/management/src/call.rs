@@ -20,6 +20,7 @@ use crate::kept::Kept;
 use crate::listing::Listing;
 use crate::query::Query;
 use crate::samples::Samples;
+use crate::spooled_list::SpooledList;
 use crate::{Facts, Settings};
 
 /// What all requests share.
@@ -70,6 +71,8 @@ pub(crate) enum Answer {
     List(Listing),
     /// A list in JSON, piece by piece.
     Stream(mpsc::Receiver<Bytes>),
+    /// A list that is encoded already, in the format that the client accepts.
+    Spooled(Box<SpooledList>),
     Text(String),
     /// A check of health that failed.
     Failed(Value),

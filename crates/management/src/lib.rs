@@ -28,6 +28,7 @@ mod sampler;
 mod samples;
 mod server;
 mod slots;
+mod spooled_list;
 mod text;
 
 use std::net::SocketAddr;

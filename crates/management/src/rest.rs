@@ -255,6 +255,9 @@ fn render(answer: Answer, call: &Call, accept: Option<&HeaderValue>) -> Response
             Err(failure) => refuse(&failure),
         },
         Answer::Stream(pieces) => with_body(StatusCode::OK, JSON, Body::new(Pieces(pieces))),
+        Answer::Spooled(list) => {
+            with_body(StatusCode::OK, if takes_json(call) { JSON } else { BERT }, list.into_body())
+        }
         Answer::Failed(object) => value(StatusCode::SERVICE_UNAVAILABLE, &object),
         Answer::Text(text) if accepts(accept, TEXT) => with_body(StatusCode::OK, TEXT, text),
         Answer::Text(_) => empty(StatusCode::NOT_ACCEPTABLE),

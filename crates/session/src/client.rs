@@ -25,7 +25,7 @@ use crate::session::Session;
 const CHANNEL: u16 = 1;
 /// How long a reply may take. RabbitMQ's HTTP API waits as long for a confirm.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
-/// The bytes after which [`Client::get`] fetches no more messages. They are all in memory at once, and again as text.
+/// The bytes after which [`Client::get`] fetches no more messages. This bounds the size of an HTTP response.
 pub const MAX_GOT_BYTES: usize = 64 * 1024 * 1024;
 /// What a fetched message counts in addition to its bytes.
 const GOT_OVERHEAD: usize = 256;
@@ -130,14 +130,28 @@ impl Client {
         Err(Refusal::new(ReplyCode::FrameError, text, MethodId::BASIC_PUBLISH))
     }
 
-    /// Fetches up to `count` messages, or up to [`MAX_GOT_BYTES`], and then settles all of them with `outcome`.
-    pub async fn get(&mut self, queue: &str, count: usize, outcome: Outcome) -> Result<Vec<Got>, Refusal> {
+    /// Fetches up to `count` messages, or up to [`MAX_GOT_BYTES`], and passes each to `receive`. Then settles all of them with `outcome`,
+    /// and returns their number.
+    pub async fn get(
+        &mut self,
+        queue: &str,
+        count: usize,
+        outcome: Outcome,
+        mut receive: impl FnMut(Got),
+    ) -> Result<usize, Refusal> {
         let (queue, no_ack) = (Name::new(queue)?, outcome == Outcome::Ack);
-        let (mut messages, mut bytes) = (Vec::new(), 0);
-        while messages.len() < count && bytes < MAX_GOT_BYTES {
-            let Reply::Got(Some(got)) = self.call(|session| session.get(CHANNEL, &queue, no_ack)).await? else { break };
-            bytes += GOT_OVERHEAD + got.delivery.message.len();
-            messages.push(*got);
+        let (mut messages, mut bytes) = (0, 0);
+        while messages < count && bytes < MAX_GOT_BYTES {
+            let reply = match self.call(|session| session.get(CHANNEL, &queue, no_ack)).await {
+                // The earlier messages have left the queue, so an error would lose them.
+                Err(_) if no_ack && messages > 0 => return Ok(messages),
+                reply => reply?,
+            };
+            let Reply::Got(Some(got)) = reply else { break };
+            (messages, bytes) = (messages + 1, bytes + GOT_OVERHEAD + got.delivery.message.len());
+            receive(*got);
+            // A non-durable queue replies at once. Its shard's task must run too, to evict the bodies that were read.
+            tokio::task::yield_now().await;
         }
         self.session.settle(CHANNEL, Tags::UpTo(0), outcome)?;
         self.session.flush();

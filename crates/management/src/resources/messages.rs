@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome, integer};
 use crate::failure::{Failure, explanation};
+use crate::rest::takes_json;
+use crate::spooled_list::SpooledList;
 
 /// Longest routing key in bytes: it travels as a short string.
 const MAX_KEY_BYTES: usize = 255;
@@ -92,15 +94,17 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
         None => usize::MAX,
         Some(bytes) => usize::try_from(bytes).map_err(|_| Failure::bad_request("truncate: expected 0 or more"))?,
     };
-    let got = call.client(&vhost)?.get(&queue, count, mode).await;
-    let got = got.map_err(|refusal| match refusal.kind() {
+    let mut list = Box::new(SpooledList::new(call.site.administration.node(), takes_json(call)));
+    let receive = |message| list.push(&shown(message, is_text_kept, most));
+    let got = call.client(&vhost)?.get(&queue, count, mode, receive).await;
+    got.map_err(|refusal| match refusal.kind() {
         ErrorKind::NotFound => Failure::missing(refusal.exception().reply_text()),
         ErrorKind::PermissionDenied | ErrorKind::AccessRefused => {
             Failure::not_authorised(refusal.exception().reply_text())
         }
         _ => with_code(&refusal),
     })?;
-    Ok(Answer::Value(got.into_iter().map(|message| shown(message, is_text_kept, most)).collect()))
+    Ok(Answer::Spooled(list))
 }
 
 /// A message as the API shows it. A payload that is no text is shown as base64, and so is one that a cut makes none.
@@ -114,16 +118,19 @@ fn shown(message: Got, is_text_kept: bool, most: usize) -> Value {
         Ok(text) if is_text_kept => (text.to_owned(), "string"),
         _ => (STANDARD.encode(part), "base64"),
     };
-    json!({
+    let mut shown = json!({
         "payload_bytes": body.len(),
         "redelivered": delivery.redelivered,
         "exchange": exchange,
         "routing_key": routing_key,
         "message_count": remaining,
         "properties": properties,
-        "payload": payload,
+        "payload": null,
         "payload_encoding": encoding,
-    })
+    });
+    // The macro would copy the payload.
+    shown["payload"] = Value::String(payload);
+    shown
 }
 
 /// Drops the ready messages of a queue in the user's name.
