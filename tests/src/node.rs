@@ -217,6 +217,18 @@ impl Node {
         self.process.id()
     }
 
+    /// The size of the temporary files in the `spill` directory.
+    pub fn spilled_bytes(&self) -> u64 {
+        let files = std::fs::read_dir(self.data_dir().join("spill")).into_iter().flatten().flatten();
+        files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+    }
+
+    /// Sets the memory watermark.
+    #[track_caller]
+    pub fn set_watermark(&self, bytes: u64) {
+        self.ctl_ok(&["set_vm_memory_high_watermark", "absolute", &bytes.to_string()]);
+    }
+
     /// The broker's process can open no further file or socket until this is done.
     pub fn without_descriptors<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
         limits::limit_open_files(self.process.id(), 0);

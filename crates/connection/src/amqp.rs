@@ -1,5 +1,7 @@
 //! The protocol of the AMQP ports: selects AMQP 0-9-1 or 1.0 by the client's protocol header (AMQP 0-9-1 section 4.2.2).
 
+use std::time::Instant;
+
 use amqp::{PROTOCOL_HEADER, ProtocolHeader};
 use amqp10::frame::SASL_HEADER;
 use inboxes::Description;
@@ -111,6 +113,16 @@ impl Protocol for Amqp {
             Timeout::Close => {}
         }
         selected!(self.timed_out(session, wire, timeout))
+    }
+
+    #[inline]
+    fn end_turn(&mut self, session: &mut Session, wire: &mut Wire) {
+        selected!(self.end_turn(session, wire))
+    }
+
+    #[inline]
+    fn next_turn(&self, session: &Session, wire: &Wire) -> Option<Instant> {
+        selected!(self.next_turn(session, wire))
     }
 
     fn describe(&self, session: &Session, description: &mut Description) {

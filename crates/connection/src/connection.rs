@@ -6,15 +6,13 @@ use inboxes::Event;
 use node::Reservation;
 use session::{Output, Session};
 
-use crate::protocol::{CLOSE_TIMEOUT, Phase, Protocol, Timeout, Wire};
+use crate::protocol::{CLOSE_TIMEOUT, DEADLOCK_TIMEOUT, Phase, Protocol, Timeout, Wire};
 
 /// A client is not read while this many bytes of replies, confirms and returns wait for it, so that it cannot cause more of them.
 /// Deliveries do not count. They have a limit of their own, and a client may have to finish a publish before it reads them.
 const MAX_OUTBOX_BYTES: usize = 8 * 1024 * 1024;
 /// The most that is added to that limit for a client that finishes a batch of publishes before it reads their returns.
 const MAX_EXTRA_OUTBOX_BYTES: u64 = 256 << 20;
-/// A client that is not read, and that has read none of its output for this long, is taken to be stuck in a write.
-const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection<P> {
     pub(crate) session: Session,
@@ -95,7 +93,7 @@ impl<P: Protocol> Connection<P> {
         let now = self.session.now();
         let since = *self.write_failed_at.get_or_insert(now);
         self.wire.outbox.advance(self.wire.outbox.len());
-        self.wire.phase == Phase::Running && !self.session.is_blocked() && now < since + CLOSE_TIMEOUT
+        self.wire.phase == Phase::Running && now < since + CLOSE_TIMEOUT
     }
 
     pub(crate) fn frame_bytes(&self, data: &[u8]) -> Option<usize> {
@@ -138,6 +136,18 @@ impl<P: Protocol> Connection<P> {
             tracing::info!(connection = %self.session.log_name(), "client unexpectedly closed TCP connection");
         }
         self.hang_up();
+    }
+
+    /// The client has hung up while an alarm blocks the connection. Returns whether its remaining input is still handled.
+    pub(crate) fn disconnected_while_blocked(&mut self) -> bool {
+        if self.session.unblock_disconnected() {
+            self.last_read = self.session.now();
+            return true;
+        }
+        tracing::warn!(connection = %self.session.log_name(), "blocked client closed its connection; its unread messages are discarded");
+        self.flush();
+        self.hang_up();
+        false
     }
 
     /// Handles events from the session's mailbox.

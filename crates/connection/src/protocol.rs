@@ -9,6 +9,8 @@ use session::{Delivered, Output, Retry, Session};
 
 /// How long a client may take to answer a close, to hang up after it, or to read the last output.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A client that cannot publish, and that has taken none of its output for this long, is taken to be stuck in a publish.
+pub(crate) const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The frame size limit that applies when the configuration sets none, because a frame must fit in memory.
 pub(crate) const FALLBACK_FRAME_MAX: u32 = 16 * 1024 * 1024;
 

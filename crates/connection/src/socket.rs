@@ -4,9 +4,9 @@ use std::io::{self, IoSlice, Read as _, Write};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
-use runtime::pool;
+use runtime::{DisconnectWatch, pool};
 use tls::TlsSession;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
@@ -54,6 +54,24 @@ impl Socket {
             }
             pipe @ Self::Pipe(_) => pipe,
         })
+    }
+
+    /// The TCP socket, unless a relay owns it.
+    pub(crate) fn tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Plain(stream) => Some(stream),
+            Self::Tls(tls) => Some(&tls.stream),
+            Self::Pipe(_) => None,
+        }
+    }
+
+    /// Whether the client has disconnected. This reads no input. A write must follow if output waits, because this can replace its waker.
+    pub(crate) fn is_closed(&mut self, watch: &mut DisconnectWatch) -> bool {
+        let Self::Pipe(pipe) = self else { return self.tcp().is_some_and(|stream| watch.is_closed(stream)) };
+        matches!(
+            Pin::new(&mut pipe.bytes).poll_write(&mut Context::from_waker(Waker::noop()), &[]),
+            Poll::Ready(Err(_))
+        )
     }
 
     /// Whether all that was written is in the socket.

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use inboxes::{ConnectionHandle, Event, ServeNow};
 use parking_lot::{Mutex, MutexGuard};
-use runtime::pool;
+use runtime::{DisconnectWatch, pool};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::SemaphorePermit;
@@ -63,6 +63,7 @@ impl<P: Protocol> SharedTask<P> {
             events: Vec::new(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             timer_phase: None,
+            watch: None,
             is_in_turn: false,
             has_ended: false,
             traffic: Traffic::default(),
@@ -172,6 +173,8 @@ struct ConnectionTask<P: Protocol> {
     timer: Pin<Box<Sleep>>,
     /// The phase that the timer was set for.
     timer_phase: Option<Phase>,
+    /// Exists while an alarm blocks the connection.
+    watch: Option<Box<DisconnectWatch>>,
     /// This stays set after a panic, when the session may be inconsistent.
     is_in_turn: bool,
     has_ended: bool,
@@ -224,6 +227,9 @@ impl<P: Protocol> ConnectionTask<P> {
         for _ in 0..TURNS_PER_POLL {
             self.connection.session.set_now(Instant::now());
             let mut progress = self.take_events();
+            if !self.check_blocked_client() {
+                return Poll::Ready(());
+            }
             progress |= self.take_rest();
             for _ in 0..READS_PER_TURN {
                 match self.read(context) {
@@ -260,6 +266,7 @@ impl<P: Protocol> ConnectionTask<P> {
                 }
                 return Poll::Ready(());
             }
+            progress |= self.is_watch_outdated();
             progress |= self.tick(context);
             if !progress && self.connection.session.handle().mailbox.poll_ready(context).is_pending() {
                 return Poll::Pending;
@@ -269,11 +276,31 @@ impl<P: Protocol> ConnectionTask<P> {
         Poll::Pending
     }
 
+    /// Watches a blocked connection for a disconnect, which no read can report. Returns `false` if the connection is over.
+    fn check_blocked_client(&mut self) -> bool {
+        let (Some(stream), now) = (&mut self.stream, self.connection.session.now()) else { return true };
+        if !self.connection.session.is_blocked() {
+            if let Some((watch, stream)) = self.watch.take().zip(stream.tcp()) {
+                watch.end(stream);
+            }
+            return true;
+        }
+        let watch = self.watch.get_or_insert_with(|| Box::new(DisconnectWatch::new(now)));
+        let is_closed = watch.take_due(now) && stream.is_closed(watch);
+        !is_closed || self.connection.disconnected_while_blocked()
+    }
+
+    /// Whether the connection has been blocked or unblocked since [`Self::check_blocked_client`].
+    fn is_watch_outdated(&self) -> bool {
+        self.stream.is_some() && self.watch.is_some() != self.connection.session.is_blocked()
+    }
+
     /// Runs the connection's timeouts that are due, and sets the timer for the next one.
     fn tick(&mut self, context: &mut Context<'_>) -> bool {
         let mut ticked = false;
         loop {
-            let Some(next) = self.connection.next_tick() else { return ticked };
+            let next_check = self.watch.as_deref().map(DisconnectWatch::next_check);
+            let Some(next) = self.connection.next_tick().into_iter().chain(next_check).min() else { return ticked };
             let next = next.max(self.connection.session.now() + MIN_TICK).into();
             if self.timer_phase != Some(self.connection.wire.phase) || ticked || next < self.timer.deadline() {
                 self.timer_phase = Some(self.connection.wire.phase);
@@ -299,6 +326,7 @@ impl<P: Protocol> ConnectionTask<P> {
         let reads_on = self.connection.wants_input() && (!wanted_input || self.input_bytes > 0);
         let is_over = written.is_err() || self.connection.is_gone();
         let is_timed = match self.connection.next_tick() {
+            _ if self.is_watch_outdated() => false,
             Some(next) => {
                 self.timer_phase == Some(self.connection.wire.phase)
                     && tokio::time::Instant::from(next) >= self.timer.deadline()

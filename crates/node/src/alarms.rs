@@ -24,6 +24,11 @@ const MEMORY_ALARM_END_PERCENT: u64 = 95;
 const PURGE_FROM_PERCENT: u64 = 60;
 /// It is purged again when memory has grown by this fraction of the limit. Purged pages cost page faults when they are reused.
 const PURGE_STEPS: u64 = 10;
+/// The body cache has this fraction of its budget above the watermark, so that evictable bodies do not keep the alarm set.
+const ALARM_BUDGET_DIVISOR: u64 = 8;
+/// What all disconnected clients together may still publish during one alarm. One connection can have as much in flight when an alarm
+/// is set.
+const DISCONNECTED_ALLOWANCE_BYTES: u64 = 1 << 20;
 /// What a node tells others that it is short of; they block publishers, too.
 const MEMORY_SHORT: u8 = 1;
 const DISK_SHORT: u8 = 2;
@@ -65,6 +70,8 @@ pub struct Alarms {
     headroom_bytes: AtomicU64,
     /// The lowest resident memory since the allocator was last purged.
     purged_bytes: AtomicU64,
+    /// What disconnected clients have published during the current alarm.
+    disconnected_bytes: AtomicU64,
     /// The sum of all [`crate::TransactionMemory`].
     pub(crate) transaction_bytes: Arc<AtomicU64>,
     /// Since when the memory alarm would have cleared without the open transactions.
@@ -111,6 +118,7 @@ impl Alarms {
             reserved_bytes: Arc::default(),
             headroom_bytes: AtomicU64::new(0),
             purged_bytes: AtomicU64::new(0),
+            disconnected_bytes: AtomicU64::new(0),
             transaction_bytes: Arc::default(),
             held_by_transactions_since: Mutex::new(None),
             transaction_abort_bytes: AtomicU64::new(u64::MAX),
@@ -146,6 +154,20 @@ impl Alarms {
     #[must_use]
     pub fn is_memory_short(&self) -> bool {
         self.memory_alarm.load(Ordering::Relaxed)
+    }
+
+    /// Whether the remaining input of a disconnected client may pass the current alarm. A full log would hold it back, together with the
+    /// release of the client's deliveries.
+    #[must_use]
+    pub fn admit_disconnected(&self) -> bool {
+        self.disconnected_bytes.load(Ordering::Relaxed) < DISCONNECTED_ALLOWANCE_BYTES
+            && !self.shards.store().is_full()
+            && self.shards.cluster().alarms_of_others() & LOG_FULL == 0
+    }
+
+    /// Counts what a disconnected client has published.
+    pub fn count_disconnected(&self, bytes: u64) {
+        self.disconnected_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Raises an alarm of this node whatever there is of the resource, or takes that back; for tests of what clients do then. Returns when it counts.
@@ -229,9 +251,16 @@ impl Alarms {
     /// Sets and clears all alarms by the current limits, and reports them to the other nodes. Returns when the next check is due.
     pub fn check(&self) -> Duration {
         let mut announced = self.announced.lock();
-        self.shards.body_cache().set_budget(self.settings.body_budget());
         let (memory_is_short, is_near) = self.check_memory();
+        let divisor = if *self.is_above_watermark.lock() { ALARM_BUDGET_DIVISOR } else { 1 };
+        self.shards.body_cache().set_budget(self.settings.body_budget() / divisor);
+        if is_near {
+            self.shards.shrink_queues();
+        }
         let disk_is_short = self.check_disk();
+        if !self.block_publishers() {
+            self.disconnected_bytes.store(0, Ordering::Relaxed);
+        }
         self.shards.body_cache().set_disk_short(disk_is_short);
         self.shards.store().log().set_space_low(disk_is_short);
         self.shards.body_cache().set_cluster_alarms(self.memory_alarm.load(Ordering::Relaxed), self.is_disk_short());

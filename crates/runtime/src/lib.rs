@@ -7,6 +7,7 @@ pub mod abort_on_panic;
 pub mod background;
 mod budget;
 pub mod clock;
+mod disconnect;
 mod failure;
 mod mailbox;
 pub mod memory;
@@ -15,5 +16,6 @@ pub mod simulated;
 
 pub use abort_on_panic::AbortOnPanic;
 pub use budget::MessageMemory;
+pub use disconnect::DisconnectWatch;
 pub use failure::Failure;
 pub use mailbox::{Mailbox, TurnLoad, YieldPolicy};

@@ -9,7 +9,7 @@ use crate::request::AlarmPolicy;
 /// the pace of their queues. Two full reads keep a shard busy while the next one is prepared.
 const MAX_IN_FLIGHT_BYTES: usize = 1024 * 1024;
 /// What a deadlocked client may publish, as a multiple of the deliveries that wait for it. A result can be larger than its job.
-const GRACE_FACTOR: usize = 4;
+pub const GRACE_FACTOR: usize = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct Backpressure {
@@ -22,6 +22,8 @@ pub(crate) struct Backpressure {
     is_blocked: bool,
     /// The bytes that the client may still publish during a memory alarm. It is set until the client has read its deliveries.
     grace_bytes: Option<usize>,
+    /// The client hung up while it was blocked. Its remaining input uses the node's allowance for such clients.
+    is_disconnected: bool,
 }
 
 impl Backpressure {
@@ -85,6 +87,7 @@ impl Backpressure {
     #[cold]
     pub(crate) fn block(&mut self, cx: &mut Context) -> bool {
         let has_grace = self.grace_bytes.is_some_and(|bytes| bytes > 0) && !cx.node.alarms().is_disk_short();
+        let has_grace = has_grace || (self.is_disconnected && cx.node.alarms().admit_disconnected());
         let may_block = cx.options.alarms != AlarmPolicy::Exempt && cx.is_open() && !self.is_blocked && !has_grace;
         if let Some(reason) = cx.node.alarms().reason().filter(|_| may_block) {
             self.is_blocked = true;
@@ -119,6 +122,17 @@ impl Backpressure {
     #[inline]
     pub(crate) fn end_grace(&mut self) {
         self.grace_bytes = None;
+    }
+
+    /// Unblocks the connection of a client that has hung up, if the node's allowance is not used up. Returns whether it has.
+    pub(crate) fn unblock_disconnected(&mut self, cx: &Context) -> bool {
+        self.is_disconnected = true;
+        cx.node.alarms().admit_disconnected() && self.unblock()
+    }
+
+    #[inline]
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.is_disconnected
     }
 
     /// Returns whether the connection was blocked.

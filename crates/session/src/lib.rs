@@ -43,6 +43,7 @@ mod trace;
 pub use admission::server_properties;
 pub use authentication::{is_renewable, log_in, log_in_internally, renew};
 pub use authorization::{Decision, accessible_vhosts, ask, authorize, decide, question, time_to_expiry};
+pub use backpressure::GRACE_FACTOR;
 pub use client::{Client, MAX_GOT_BYTES, publish_events};
 pub use direct_reply::REPLY_TO_QUEUE;
 pub use error::{Error, ErrorKind, Refusal, Result, Retry};

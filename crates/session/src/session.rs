@@ -318,6 +318,13 @@ impl Session {
         self.backpressure.is_blocked()
     }
 
+    /// The client of a blocked connection has hung up. Unblocks the connection if its remaining input may pass the alarm, and returns
+    /// whether it has. That input can include acknowledgements and an orderly close.
+    pub fn unblock_disconnected(&mut self) -> bool {
+        self.consuming.restart_timeouts(&self.cx);
+        self.backpressure.unblock_disconnected(&self.cx)
+    }
+
     /// Whether the memory alarm blocks a client whose own unread deliveries may be its cause. A client that reads only between its
     /// publishes then waits for the alarm, and the alarm waits for the client.
     pub fn may_be_deadlocked(&self) -> bool {

@@ -147,9 +147,9 @@ impl Connection {
             self.publishers.awaited.insert(ticket, Awaited { publisher: number, epoch: publisher.epoch, ids });
         }
         self.session.counters().add(Counted::StreamPublish, messages);
-        if self.node.alarms().is_disk_short() && !self.is_blocked {
+        if self.node.alarms().is_disk_short() && self.blocked.is_none() {
             // As with other protocols, the first publish during an alarm is the last.
-            self.is_blocked = true;
+            self.blocked = Some(runtime::DisconnectWatch::new(self.now));
             let reason = self.node.alarms().reason().unwrap_or_default();
             tracing::info!(connection = %self.log_name(), reason, "stream publisher blocked by a resource alarm");
         }

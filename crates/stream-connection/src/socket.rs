@@ -33,12 +33,15 @@ impl Socket {
         }
     }
 
-    /// Our end.
-    pub(crate) fn local_addr(&self) -> Option<SocketAddr> {
+    pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
-            Self::Plain(stream) => stream.local_addr().ok(),
-            Self::Tls(tls) => tls.get_ref().0.local_addr().ok(),
+            Self::Plain(stream) => stream,
+            Self::Tls(tls) => tls.get_ref().0,
         }
+    }
+
+    pub(crate) fn local_addr(&self) -> Option<SocketAddr> {
+        self.tcp().local_addr().ok()
     }
 
     /// What was agreed on with a client that has TLS.

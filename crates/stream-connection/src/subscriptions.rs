@@ -78,6 +78,11 @@ impl Subscriptions {
         Some(*number)
     }
 
+    /// Frees the read buffers of all subscriptions.
+    pub(crate) fn release_read_ahead(&mut self) {
+        self.all.values_mut().filter_map(|it| it.reader.as_mut()).for_each(Reader::release_buffer);
+    }
+
     /// When something is due.
     pub(crate) fn next_tick(&self) -> Option<Instant> {
         let retries = self.all.values().filter_map(|subscription| subscription.retry_at);

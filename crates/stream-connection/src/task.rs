@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use inboxes::{ConnectionHandle, Event, Notice, ProtocolKind, unmapped};
 use node::Node;
-use runtime::Mailbox;
+use runtime::{DisconnectWatch, Mailbox};
 use session::Session;
 use stream_protocol::request::Request;
 use stream_protocol::{Code, Frame, FrameDecoder, Key, Malformed, TooLarge, answer};
@@ -90,8 +90,8 @@ pub(crate) struct Connection {
     pub(crate) notices: Arc<Mailbox<Notice>>,
     /// The client takes chunks in version 2, with how far the stream is.
     pub(crate) wants_committed: bool,
-    /// An alarm is on and the client published: it is not read.
-    pub(crate) is_blocked: bool,
+    /// Exists while the client is not read, because it has published during a disk alarm.
+    pub(crate) blocked: Option<DisconnectWatch>,
     events: Vec<Event>,
 }
 
@@ -127,7 +127,7 @@ impl Connection {
             subscriptions: Subscriptions::default(),
             notices: Arc::default(),
             wants_committed: false,
-            is_blocked: false,
+            blocked: None,
             events: Vec::new(),
             node,
         }
@@ -199,6 +199,9 @@ impl Connection {
                 && self.handle.mailbox.poll_ready(context).is_pending()
                 && self.notices.poll_ready(context).is_pending()
             {
+                if self.node.alarms().is_memory_short() {
+                    self.subscriptions.release_read_ahead();
+                }
                 return Poll::Pending;
             }
         }
@@ -216,7 +219,7 @@ impl Connection {
         } else {
             StreamClient::IN_FLIGHT_HIGH
         };
-        !self.is_blocked
+        self.blocked.is_none()
             && !matches!(self.phase, Phase::Gone { .. })
             && self.client.in_flight_bytes() < in_flight_high
             && self.output.len() < OUTPUT_STOP_READING
@@ -364,8 +367,11 @@ impl Connection {
         let any = !events.is_empty();
         for event in events.drain(..) {
             match event {
-                Event::Alarm if self.is_blocked && !self.node.alarms().is_disk_short() => {
-                    (self.is_blocked, self.last_read) = (false, self.now);
+                Event::Alarm => {
+                    if let Some(watch) = self.blocked.take_if(|_| !self.node.alarms().is_disk_short()) {
+                        watch.end(self.socket.tcp());
+                        self.last_read = self.now;
+                    }
                 }
                 // Clients connect again when the socket is closed, but not after a `close`.
                 Event::Shutdown => self.end(),
@@ -390,7 +396,8 @@ impl Connection {
             Phase::Open => {
                 let heartbeat = (!self.heartbeat.is_zero()).then(|| self.now + self.heartbeat / 4);
                 let login_ends = self.time_to_expiry().map(|left| self.now + left);
-                [heartbeat, login_ends, self.subscriptions.next_tick()].into_iter().flatten().min()
+                let next_check = self.blocked.as_ref().map(DisconnectWatch::next_check);
+                [heartbeat, login_ends, next_check, self.subscriptions.next_tick()].into_iter().flatten().min()
             }
             Phase::Closing { until } | Phase::Gone { until } => Some(until),
         }
@@ -419,7 +426,10 @@ impl Connection {
             Phase::Closing { until } if self.now >= until => self.end(),
             Phase::Open => {
                 self.beat();
-                if self.subscriptions.is_overdue(self.now) {
+                if self.blocked.as_mut().is_some_and(|it| it.take_due(self.now) && it.is_closed(self.socket.tcp())) {
+                    tracing::warn!(connection = %self.log_name(), "blocked client closed its connection; its unread messages are discarded");
+                    self.phase = Phase::Gone { until: self.now };
+                } else if self.subscriptions.is_overdue(self.now) {
                     tracing::warn!(connection = %self.log_name(), "timed out waiting for a consumer update response; closing the connection");
                     self.end();
                 } else if self.time_to_expiry().is_some_and(|left| left.is_zero()) {

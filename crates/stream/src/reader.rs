@@ -255,6 +255,11 @@ impl Reader {
         Ok(())
     }
 
+    /// Frees the bytes that were read ahead. The position does not change.
+    pub fn release_buffer(&mut self) {
+        (self.ahead, self.ahead_bytes) = ((0, Bytes::new()), LEAST_AHEAD);
+    }
+
     /// The offset behind the last chunk that it had, or where it begins.
     #[must_use]
     pub fn next_offset(&self) -> u64 {

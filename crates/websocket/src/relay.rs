@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::Mutex;
@@ -19,6 +19,8 @@ use crate::read_limit::Progress;
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
 /// How long a client may take to read the remaining output and to complete the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval of pings to a client whose input the server does not take. Only a failed write shows that such a client has disconnected.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Relays until one side has closed.
 pub(crate) async fn run<T>(web: WebSocketStream<T>, bytes: DuplexStream, framing: Framing, progress: Progress)
@@ -30,6 +32,22 @@ where
     let (sink, to_server) = (Mutex::new(sink), Mutex::new(to_server));
     let (mut received, mut answered) = (Some(progress.received), Some(progress.answered));
     let refused = {
+        let forward = |bytes: Bytes| {
+            let (sink, to_server) = (&sink, &to_server);
+            async move {
+                let disconnected = async {
+                    sleep(PING_INTERVAL).await;
+                    while sink.lock().await.send(Message::Ping(Bytes::new())).await.is_ok() {
+                        sleep(PING_INTERVAL).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    _ = async { to_server.lock().await.write_all(&bytes).await } => Some(()),
+                    () = disconnected => None,
+                }
+            }
+        };
         let inward = async {
             while let Some(message) = source.next().await {
                 if matches!(message, Ok(Message::Binary(_) | Message::Text(_))) {
@@ -37,11 +55,11 @@ where
                 }
                 match message {
                     // After the server has closed the connection, input is discarded while its last output is sent.
-                    Ok(Message::Binary(bytes)) => _ = to_server.lock().await.write_all(&bytes).await,
+                    Ok(Message::Binary(bytes)) => forward(bytes).await?,
                     Ok(Message::Text(_)) if matches!(framing, Framing::Binary) => {
                         return Some((CloseCode::Unsupported, "this protocol requires binary WebSocket messages"));
                     }
-                    Ok(Message::Text(text)) => _ = to_server.lock().await.write_all(text.as_bytes()).await,
+                    Ok(Message::Text(text)) => forward(text.into()).await?,
                     Ok(Message::Close(_)) => {
                         // The library has queued the reply.
                         let _ = timeout(CLOSE_TIMEOUT, async { sink.lock().await.flush().await }).await;
@@ -138,6 +156,15 @@ mod tests {
         let server = WebSocketStream::from_raw_socket(server, Role::Server, Some(config)).await;
         tokio::spawn(run(server, theirs, Framing::Binary, crate::ReadLimit::new((), 0).1));
         (WebSocketStream::from_raw_socket(client, Role::Client, None).await, ours)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disconnect_is_noticed_while_the_server_takes_no_input() {
+        let (mut client, mut server) = connected(4 * BUFFER_BYTES).await;
+        client.send(Message::Binary(vec![0; 2 * BUFFER_BYTES].into())).await.expect("sent");
+        drop(client);
+        sleep(2 * PING_INTERVAL).await;
+        assert!(server.write(&[]).await.is_err());
     }
 
     #[test]

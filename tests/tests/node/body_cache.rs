@@ -48,11 +48,6 @@ fn await_eviction(node: &Node) {
     assert!((1..2 * FEW_BYTES).contains(&figure(node, "memory")));
 }
 
-fn spilled_bytes(node: &Node) -> u64 {
-    let files = fs::read_dir(node.data_dir().join("spill")).into_iter().flatten().flatten();
-    files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
-}
-
 fn receives(c: &mut Wire, numbers: impl Iterator<Item = u64>, redelivered: bool) {
     for number in numbers {
         let delivery = c.delivery();
@@ -75,7 +70,7 @@ fn unacknowledged_and_requeued_messages_are_evicted_and_redelivered_intact() {
         c.send(nack(MESSAGES, true).with(|m| m.multiple = true));
         receives(&mut c, 0..MESSAGES, true);
         c.send(ack(2 * MESSAGES).with(|m| m.multiple = true));
-        eventually("the queue and its spill files are empty", || figure(&node, "messages") + spilled_bytes(&node) == 0);
+        eventually("the queue and its spill files are empty", || figure(&node, "messages") + node.spilled_bytes() == 0);
     }
 }
 
@@ -195,14 +190,14 @@ fn messages_that_wait_to_be_dead_lettered_are_evicted() {
 fn spill_files_are_deleted_with_their_queue_and_at_startup() {
     let mut node = Node::start_with(SMALL_BUDGET);
     let mut c = backlog(&node, false, FieldTable::default(), plain);
-    eventually("the backlog is spilled", || spilled_bytes(&node) > 5 * FEW_BYTES);
+    eventually("the backlog is spilled", || node.spilled_bytes() > 5 * FEW_BYTES);
     c.call(queue_delete("q"));
-    eventually("the files are deleted", || spilled_bytes(&node) == 0);
+    eventually("the files are deleted", || node.spilled_bytes() == 0);
     backlog(&node, false, FieldTable::default(), plain);
-    eventually("the backlog is spilled", || spilled_bytes(&node) > 5 * FEW_BYTES);
+    eventually("the backlog is spilled", || node.spilled_bytes() > 5 * FEW_BYTES);
     node.kill();
     node.restart();
-    assert_eq!(spilled_bytes(&node), 0);
+    assert_eq!(node.spilled_bytes(), 0);
 }
 
 #[test]
@@ -218,7 +213,7 @@ fn a_fan_out_to_stalled_subscribers_is_not_spilled_once_per_queue() {
     c.has_ready("q", 50);
     await_eviction(&node);
     let shards = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    assert!(spilled_bytes(&node) < (shards + 1) * 50 * BODY_BYTES as u64, "{}", spilled_bytes(&node));
+    assert!(node.spilled_bytes() < (shards + 1) * 50 * BODY_BYTES as u64, "{}", node.spilled_bytes());
     c.call(consume("q", "worker").with(|m| m.no_ack = true));
     receives(&mut c, 0..50, false);
 }
@@ -230,11 +225,11 @@ fn nothing_is_spilled_during_a_disk_alarm_but_spilled_messages_are_still_evicted
     let cached = || figure(&node, "message_bytes_ram");
     eventually("a part of the backlog is spilled", || cached() < 10_500_000);
     node.ctl_ok(&["set_disk_free_limit", "1PB"]);
-    let before = spilled_bytes(&node);
+    let before = node.spilled_bytes();
     c.call(consume("q", "worker"));
     receives(&mut c, 0..MESSAGES, false);
     eventually("the delivered bodies are evicted again", || cached() < 10_500_000);
-    assert_eq!(spilled_bytes(&node), before);
+    assert_eq!(node.spilled_bytes(), before);
 }
 
 #[test]
@@ -357,4 +352,43 @@ fn dead_letters_are_not_copied_to_several_durable_queues_during_a_disk_alarm() {
     assert_eq!([c.ready("first"), c.ready("second")], [0, 0]);
     node.ctl_ok(&["set_disk_free_limit", "1MB"]);
     ["first", "second"].into_iter().for_each(|queue| c.has_ready(queue, 1));
+}
+
+#[test]
+fn a_backlog_that_is_spilled_one_message_at_a_time_takes_no_memory_per_message() {
+    const ROUNDS: u32 = 25;
+    let node = Node::start_with("body_budget.absolute = 1\n");
+    let mut c = Wire::open(&node);
+    c.call(queue_declare("q"));
+    let mut first_bytes = None;
+    for number in 1..=ROUNDS {
+        c.publish("", "q", number.to_string()).has_ready("q", number);
+        eventually("the body is evicted", || figure(&node, "message_bytes_ram") == 0);
+        first_bytes.get_or_insert_with(|| figure(&node, "memory"));
+    }
+    let growth = figure(&node, "memory").saturating_sub(first_bytes.expect("the first round has run"));
+    assert!(growth < 16 * u64::from(ROUNDS), "the queue has grown by {growth} bytes");
+    (1..=ROUNDS).for_each(|number| assert_eq!(c.take_text("q"), Some(number.to_string())));
+}
+
+#[test]
+fn a_drained_queue_frees_its_tables_when_memory_is_short() {
+    for durable in [false, true] {
+        let node = Node::start();
+        warrenmq_tests::workers::fill(&node, "q", durable, (3000, 1));
+        let mut c = Wire::open(&node);
+        c.call(consume("q", "worker").with(|m| m.no_ack = true));
+        (0..3000).for_each(|_| _ = c.delivery());
+        node.set_watermark(1);
+        eventually("the tables are freed", || figure(&node, "memory") < 10_000);
+    }
+}
+
+#[test]
+fn bodies_within_the_budget_are_evicted_during_the_memory_alarm() {
+    let node = Node::start_with("body_budget.absolute = 1GB\n");
+    warrenmq_tests::workers::fill(&node, "q", false, (20, BODY_BYTES));
+    // The budget becomes 4 MB, twice the backlog.
+    node.set_watermark(8_000_000);
+    eventually("the bodies are evicted", || figure(&node, "message_bytes_ram") < 1_000_000);
 }

@@ -4,10 +4,13 @@ use std::io::Write;
 use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
+use stream_protocol::request::OffsetSpec;
 use warrenmq_tests::bytes::publish_bytes;
 use warrenmq_tests::methods::{ack, channel_close, consume, publish, qos, queue_declare, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stomp::{self, Stomp};
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::wire10::{self, NULL, YES, ZERO, frame, list, node_at, string};
 use warrenmq_tests::workers::{self, LARGE_BYTES, REPLY_BYTES, fill};
 use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
@@ -94,6 +97,78 @@ fn stream_consumers_without_credit_do_not_keep_the_memory_alarm_set() {
         reader.send(ack(number - 1));
         assert_eq!(reader.delivery().body, body(number));
     }
+}
+
+#[test]
+fn stream_consumers_that_do_not_read_their_socket_do_not_keep_the_memory_alarm_set() {
+    const CONSUMERS: usize = 300;
+    const MESSAGES: u64 = 5;
+    let node = Node::start_with(WITH_STREAMS);
+    let mut publisher = StreamClient::open(&node);
+    publisher.create("s");
+    publisher.publisher(1, "", "s");
+    let bodies = Vec::from_iter((0..MESSAGES).map(|number| number.to_string().repeat(100_000)));
+    publisher.publish(1, &Vec::from_iter((0..).zip(bodies.iter().map(String::as_str))));
+    let (mut client, idle_bytes) = (Wire::open(&node), node.resident_bytes());
+    client.call(qos(1));
+    for number in 0..CONSUMERS {
+        client.call(
+            consume("s", &number.to_string()).with(|m| m.arguments = table([("x-stream-offset", text("first"))])),
+        );
+        client.delivery();
+    }
+    // All consumers get credit, but the socket has room only for some of their deliveries.
+    client.send(ack(0).with(|m| m.multiple = true));
+    client.socket().peek(&mut [0]).expect("a delivery");
+    node.set_watermark(idle_bytes + 60_000_000);
+    eventually("the alarm has cleared", || node.ctl(&["check_local_alarms"]).status.success());
+    // The consumers continue in the middle of their chunk, also during an alarm.
+    node.set_watermark(1);
+    (0..CONSUMERS).for_each(|_| assert!(client.delivery().body == bodies[1].as_bytes()));
+}
+
+#[test]
+fn idle_stream_protocol_subscriptions_do_not_keep_the_memory_alarm_set() {
+    /// After this many small chunks, a reader has its largest buffer.
+    const CREDIT: u16 = 7;
+    let node = Node::start_with(WITH_STREAMS);
+    let mut clients = [(); 6].map(|()| StreamClient::open(&node));
+    clients[0].create("s");
+    clients[0].publisher(1, "", "s");
+    (0..CREDIT).for_each(|id| clients[0].publish(1, &[(id.into(), &"x".repeat(600))]));
+    clients[0].publish(1, &[(CREDIT.into(), &"x".repeat(70_000))]);
+    let idle_bytes = node.resident_bytes();
+    for client in &mut clients {
+        for subscription in 0..=u8::MAX {
+            client.subscribe(subscription, "s", OffsetSpec::First, CREDIT, &[]);
+            client.messages(CREDIT.into());
+        }
+    }
+    node.set_watermark(idle_bytes + 50_000_000);
+    eventually("the alarm has cleared", || node.ctl(&["check_local_alarms"]).status.success());
+    clients[0].credit(0, 1);
+    assert_eq!(clients[0].chunk()[0].0, u64::from(CREDIT));
+}
+
+#[test]
+fn an_amqp10_worker_with_a_closed_window_may_publish_a_limited_amount_during_the_memory_alarm() {
+    let node = Node::start();
+    fill(&node, "jobs", false, (1, 300_000));
+    node.set_watermark(1);
+    let mut worker = wire10::Client::begin(&node);
+    worker.attach_sender("/exchanges/amq.fanout");
+    let (handle, source, target) = (b"\x52\x01", node_at(0x28, "/queues/jobs"), node_at(0x29, "here"));
+    worker.send(&frame(0, &list(0x12, &[&string("in"), handle, YES, NULL, NULL, &source, &target])));
+    worker.next(0x12);
+    // The link gets credit, but the session's incoming window is zero.
+    worker.send(&frame(0, &list(0x13, &[ZERO, ZERO, ZERO, b"\x52\x64", handle, ZERO, b"\x52\x0a"])));
+    let is_open = |flow: Vec<u8>| flow.windows(5).any(|window| window == b"\x70\0\0\x01\x90");
+    while !is_open(worker.next(0x13)) {}
+    let result = [&b"\0\x53\x75\xb0"[..], &100_000_u32.to_be_bytes(), &[0; 100_000]].concat();
+    for id in 0..13 {
+        worker.send(&frame(0, &[&list(0x14, &[ZERO, &[0x52, id], b"\xa0\x01t", ZERO, YES])[..], &result].concat()));
+    }
+    assert!(!is_open(worker.next(0x13)), "the window closes after four times the size of the job");
 }
 
 #[test]

@@ -1,9 +1,10 @@
-//! An alarm lets a client complete the message that it has begun, because nothing else can free that message's buffer.
+//! Incomplete messages do not keep the memory alarm set: a client may complete them, and interleaved ones move to disk.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use amq_protocol::protocol::BasicProperties;
+use amq_protocol::protocol::{BasicProperties, connection};
+use warrenmq_tests::bytes::header_bytes;
 use warrenmq_tests::methods::{publish, queue_declare};
 use warrenmq_tests::mqtt::{self, Connect, Publish, kind};
 use warrenmq_tests::stomp::{self, Stomp};
@@ -18,19 +19,49 @@ fn raise_alarm(node: &Node) {
     eventually("the alarm is set", || !node.ctl(&["check_local_alarms"]).status.success());
 }
 
+const FRAME_BYTES: usize = 100_000;
+
+/// Sends a message of `frames` frames without its last one. The bytes of each frame are its number plus the channel's.
+fn begin_message(client: &mut Wire, channel: u8, frames: u8) {
+    client.send_on(channel.into(), publish("", "q"));
+    client.send_bytes(&header_bytes(channel.into(), BasicProperties::default(), usize::from(frames) * FRAME_BYTES));
+    (1..frames).for_each(|frame| client.send_frame(3, channel.into(), &[channel + frame; FRAME_BYTES]));
+}
+
 #[test]
-fn amqp091_with_a_publish_of_another_channel_in_between() {
-    const FRAME_BYTES: usize = 1 << 16;
+fn amqp091_messages_of_interleaved_channels_can_exceed_the_watermark() {
+    const CHANNELS: u8 = 100;
+    let node = Node::start();
+    let (mut client, mut observer) = (Wire::open(&node), Wire::open(&node));
+    observer.call(queue_declare("q"));
+    (2..=CHANNELS).for_each(|channel| _ = client.open_channel(channel.into()));
+    client.socket().set_write_timeout(Some(warrenmq_tests::PATIENCE)).expect("a TCP socket");
+    let idle_bytes = node.resident_bytes();
+    (1..CHANNELS).for_each(|channel| begin_message(&mut client, channel, 10));
+    node.set_watermark(idle_bytes + 60_000_000);
+    begin_message(&mut client, CHANNELS, 10);
+    (1..=CHANNELS).for_each(|channel| client.send_frame(3, channel.into(), &[channel + 10; FRAME_BYTES]));
+    observer.has_ready("q", CHANNELS.into());
+    for channel in 1..=CHANNELS {
+        let expected = Vec::from_iter((1..=10).map(|frame| vec![channel + frame; FRAME_BYTES])).concat();
+        assert!(observer.get("q").expect("a message").body == expected, "channel {channel}");
+    }
+}
+
+#[test]
+fn an_incomplete_message_is_not_published_from_a_corrupt_file() {
     let node = Node::start();
     let mut client = Wire::open(&node);
+    begin_message(&mut client, 1, 2);
     client.open_channel(2).call_on(2, queue_declare("q"));
-    client.send_on(1, publish("", "q"));
-    client.send_frame(2, 1, &[&[0, 60, 0, 0][..], &(16 * FRAME_BYTES as u64).to_be_bytes(), &[0, 0]].concat());
-    client.call_on(2, queue_declare("q"));
     raise_alarm(&node);
-    client.on(2).publish("", "q", "progress");
-    (0..16).for_each(|_| client.send_frame(3, 1, &[0; FRAME_BYTES]));
-    Wire::open(&node).has_ready("q", 2);
+    eventually("the message is on disk", || node.spilled_bytes() > FRAME_BYTES as u64);
+    for file in std::fs::read_dir(node.data_dir().join("spill")).expect("a directory").flatten() {
+        std::fs::write(file.path(), vec![0; 2 * FRAME_BYTES]).expect("overwritten");
+    }
+    client.send_frame(3, 1, &[0; FRAME_BYTES]);
+    assert_eq!(client.expect_on::<connection::Close>(0).reply_code, 541);
+    assert_eq!((Wire::open(&node).ready("q"), node.spilled_bytes()), (0, 0));
 }
 
 #[test]
@@ -125,4 +156,25 @@ fn amqp10() {
     assert!(grants(client.next(0x13), 2));
     client.send(&part(NO, b"c"));
     assert!(client.next(0x14).ends_with(b"abc"));
+}
+
+#[test]
+fn amqp10_messages_move_to_disk_and_an_aborted_one_leaves_nothing() {
+    let node = Node::start();
+    let mut observer = Wire::open(&node);
+    observer.call(queue_declare("q"));
+    let mut client = wire10::Client::begin(&node);
+    client.attach_sender("/queues/q");
+    let part = |more: &[u8], aborted: &[u8], bytes: &[u8]| {
+        let fields = [ZERO, ZERO, b"\xa0\x01t", ZERO, NO, more, wire10::NULL, wire10::NULL, NO, aborted];
+        frame(0, &[&list(0x14, &fields), bytes].concat())
+    };
+    raise_alarm(&node);
+    for (byte, aborted) in [(b'a', YES), (b'b', NO)] {
+        client.send(&part(YES, NO, &[&b"\0\x53\x75\xb0"[..], &10_001_u32.to_be_bytes(), &[byte; 10_000]].concat()));
+        eventually("the message is on disk", || node.spilled_bytes() > 10_000);
+        client.send(&part(NO, aborted, b"."));
+    }
+    observer.has_ready("q", 1);
+    assert_eq!(observer.take_text("q"), Some("b".repeat(10_000) + "."));
 }

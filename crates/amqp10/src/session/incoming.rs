@@ -34,6 +34,8 @@ pub(super) struct Incoming {
 struct Partial {
     delivery_id: u32,
     settled: bool,
+    /// The number of bytes that have arrived, including those that the caller has taken out of `bytes`.
+    size: usize,
     bytes: Vec<u8>,
 }
 
@@ -130,6 +132,11 @@ impl Session {
         link.take(transfer, payload)
     }
 
+    /// The buffer of a link's incomplete message. A caller that empties it must prepend those bytes to [`Arrived::message`].
+    pub fn partial_mut(&mut self, handle: u32) -> Option<&mut Vec<u8>> {
+        Some(&mut self.incoming.get_mut(&handle)?.partial.as_mut()?.bytes)
+    }
+
     /// One transfer less that the client may send.
     #[inline]
     fn count_transfer(&mut self) -> Result<(), Fault> {
@@ -207,7 +214,7 @@ impl Session {
     /// closed session still accepts those, one at a time.
     pub(super) fn has_partial_progress(&mut self) -> bool {
         let links = self.incoming.values().filter(|link| link.completions > 0);
-        let bytes = links.filter_map(|link| link.partial.as_ref()).map(|it| it.bytes.len()).sum();
+        let bytes = links.filter_map(|link| link.partial.as_ref()).map(|it| it.size).sum();
         std::mem::replace(&mut self.partial_bytes, bytes) != bytes && bytes > 0
     }
 
@@ -274,7 +281,7 @@ impl Incoming {
                 return Err(refuse(Condition::InvalidField, text));
             }
         }
-        let begun = self.partial.as_ref().map_or(0, |partial| partial.bytes.len());
+        let begun = self.partial.as_ref().map_or(0, |partial| partial.size);
         let size = (begun + payload.len()) as u64;
         if size > self.max_message_size {
             let text = format!("message size ({size} bytes) > maximum message size ({} bytes)", self.max_message_size);
@@ -286,7 +293,8 @@ impl Incoming {
         let delivery_id = delivery_id.ok_or_else(missing)?;
         let settled = self.partial.as_ref().map_or(transfer.settled == Some(true), |partial| partial.settled);
         if transfer.more {
-            let partial = self.partial.get_or_insert(Partial { delivery_id, settled, bytes: Vec::new() });
+            let partial = self.partial.get_or_insert(Partial { delivery_id, settled, size: 0, bytes: Vec::new() });
+            partial.size += payload.len();
             partial.bytes.extend_from_slice(payload);
             return Ok(None);
         }

@@ -12,10 +12,6 @@ use super::state::{Adapter, Channel, ChannelState, Fault, Incoming, not_open};
 /// Memory for the whole body is reserved when one part in this many has arrived. A client therefore cannot make the node allocate
 /// more than 16 times what it has sent, and the reserved part is not touched. Growing until then copies the body again.
 const RESERVE_ALL_AT: u64 = 16;
-/// An incomplete message of this size holds memory that only further input can free.
-const LARGE_BODY_BYTES: u64 = 1 << 20;
-/// The publishes of other channels that can pass a memory alarm, so that such a message is completed.
-const MAX_INTERLEAVED: u16 = 1000;
 
 impl Channel {
     pub(super) fn begin_publish(&mut self, publish: &Publish<'_>) -> Result<(), Fault> {
@@ -23,12 +19,8 @@ impl Channel {
             return Err(Exception::new(ReplyCode::NotImplemented, "immediate=true", MethodId::BASIC_PUBLISH).into());
         }
         self.assembler.publish_started();
-        self.incoming = Incoming {
-            record: Record::begin(publish.envelope),
-            mandatory: publish.mandatory,
-            body_bytes: 0,
-            interleaved: 0,
-        };
+        self.incoming =
+            Incoming { record: Record::begin(publish.envelope), mandatory: publish.mandatory, ..Incoming::default() };
         Ok(())
     }
 }
@@ -36,7 +28,7 @@ impl Channel {
 impl Incoming {
     fn append_body(&mut self, fragment: &[u8]) {
         let Record { bytes, envelope_bytes, properties_bytes } = &mut self.record;
-        if (bytes.len() + fragment.len()) as u64 * RESERVE_ALL_AT >= self.body_bytes {
+        if self.prefix.bytes() == 0 && (bytes.len() + fragment.len()) as u64 * RESERVE_ALL_AT >= self.body_bytes {
             let whole = u64::from(*envelope_bytes) + u64::from(*properties_bytes) + self.body_bytes;
             bytes.reserve_exact(usize::try_from(whole).unwrap_or(usize::MAX).saturating_sub(bytes.len()));
         }
@@ -45,23 +37,11 @@ impl Incoming {
 }
 
 impl Adapter<'_> {
-    /// Handles a `basic.publish` during an alarm. Returns `false` if it blocks the connection.
-    #[cold]
-    pub(super) fn publish_during_alarm(&mut self, number: u16, payload: &[u8]) -> Result<bool, Fault> {
-        let incomplete = self.state.channels.values_mut().filter(|channel| !channel.assembler.is_idle());
-        let mut large = incomplete.map(|channel| &mut channel.incoming).filter(|it| it.body_bytes >= LARGE_BODY_BYTES);
-        match large
-            .find(|it| it.interleaved < MAX_INTERLEAVED)
-            .filter(|_| !self.session.node().alarms().is_disk_short())
-        {
-            Some(message) => message.interleaved += 1,
-            None if self.session.block_on_alarm() => return Ok(false),
-            None => {}
+    /// Frees the buffers of all incomplete messages during a memory alarm.
+    pub(super) fn spool_incomplete(&mut self) {
+        for Channel { incoming, .. } in self.state.channels.values_mut().filter(|it| !it.assembler.is_idle()) {
+            incoming.prefix.spool_during_alarm(self.session.node(), &mut incoming.record.bytes);
         }
-        self.channel_method(number, payload)?;
-        // A message that was begun during the alarm lets no other one pass.
-        self.state.channels.get_mut(&number).into_iter().for_each(|it| it.incoming.interleaved = MAX_INTERLEAVED);
-        Ok(true)
     }
 
     /// Publishes the complete small messages at the start of `data` without assembling them. Returns the number of bytes used.
@@ -100,7 +80,7 @@ impl Adapter<'_> {
 
     pub(super) fn content_body(&mut self, number: u16, payload: &[u8]) -> Result<(), Fault> {
         let max_body_bytes = self.session.node().settings().max_message_bytes;
-        let channel = self.channel(number)?;
+        let channel = self.state.channels.get_mut(&number).ok_or_else(|| not_open(MethodId::NONE))?;
         if matches!(channel.state, ChannelState::Closing(_)) {
             return Ok(());
         }
@@ -111,7 +91,11 @@ impl Adapter<'_> {
         if channel.incoming.body_bytes <= max_body_bytes {
             channel.incoming.append_body(fragment);
         }
-        if complete { self.publish(number) } else { Ok(()) }
+        if complete {
+            return self.publish(number);
+        }
+        channel.incoming.prefix.spool_during_alarm(self.session.node(), &mut channel.incoming.record.bytes);
+        Ok(())
     }
 
     /// Publishes the channel's complete message. Its frames are used up, so the channel keeps the message for a retry.
@@ -120,6 +104,12 @@ impl Adapter<'_> {
             return Err(not_open(MethodId::BASIC_PUBLISH));
         };
         self.session.check_body_size(incoming.body_bytes)?;
+        let unreadable = |error: std::io::Error| {
+            Exception::new(ReplyCode::InternalError, error.to_string(), MethodId::BASIC_PUBLISH)
+        };
+        if let Some(whole) = incoming.prefix.restore(&incoming.record.bytes).map_err(unreadable)? {
+            incoming.record.bytes = whole;
+        }
         let options = PublishOptions { mandatory: incoming.mandatory, ..PublishOptions::default() };
         match self.session.publish(number, &mut incoming.record, options) {
             Ok(_) => {}

@@ -52,9 +52,9 @@ impl Adapter<'_> {
                     FrameKind::Header => self.content_header(frame.channel, frame.payload)?,
                     FrameKind::Body => self.content_body(frame.channel, frame.payload)?,
                     _ if MethodId::of(frame.payload) == Some(MethodId::BASIC_PUBLISH)
-                        && self.session.node().alarms().block_publishers() =>
+                        && self.session.block_on_alarm() =>
                     {
-                        return self.publish_during_alarm(frame.channel, frame.payload);
+                        return Ok(false);
                     }
                     _ => self.channel_method(frame.channel, frame.payload)?,
                 }
@@ -83,7 +83,7 @@ impl Adapter<'_> {
     }
 
     #[inline]
-    pub(super) fn channel_method(&mut self, number: u16, payload: &[u8]) -> Result<(), Fault> {
+    fn channel_method(&mut self, number: u16, payload: &[u8]) -> Result<(), Fault> {
         let method = Method::decode(payload)?;
         let id = method.id();
         let channel = match self.state.channels.get_mut(&number) {

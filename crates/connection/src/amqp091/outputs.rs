@@ -35,6 +35,7 @@ impl Adapter<'_> {
                 let cancel = basic::Cancel { consumer_tag: (&*consumer_tag).into(), nowait: true };
                 self.send(channel, &AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel)));
             }
+            Output::AlarmChanged => self.spool_incomplete(),
             Output::Resumed => self.retry_publish(),
             Output::Authenticated(result) => self.authenticated(result),
             Output::Opened(result) => self.opened(result),

@@ -9,6 +9,7 @@ use session::{Refusal, Retry, Session};
 use shards::Record;
 
 use crate::protocol::{CLOSE_TIMEOUT, Phase, Wire};
+use crate::spooled_prefix::SpooledPrefix;
 
 /// How long the socket stays open after a failed handshake.
 const REFUSAL_DELAY: Duration = Duration::from_secs(3);
@@ -68,8 +69,8 @@ pub(super) struct Incoming {
     pub(super) mandatory: bool,
     /// The body size that the content header announced.
     pub(super) body_bytes: u64,
-    /// The publishes of other channels that have passed an alarm because this message is incomplete.
-    pub(super) interleaved: u16,
+    /// Precedes the bytes of `record`.
+    pub(super) prefix: SpooledPrefix,
 }
 
 /// Why a frame was not handled.

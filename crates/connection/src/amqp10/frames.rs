@@ -110,11 +110,12 @@ impl Adapter<'_> {
         })?;
         self.session.enable_confirms(number)?;
         let node = self.session.node();
-        let (handle_max, is_blocked) = (node.settings().amqp10_limits.links - 1, node.alarms().block_publishers());
+        let (handle_max, is_blocked) = (node.settings().amqp10_limits.links - 1, self.are_windows_closed());
         let endpoint = Endpoint {
             machine: Machine::new(number - 1, begin, handle_max, self.state.max_frame_size, is_blocked),
             links: BTreeMap::new(),
             names: BTreeMap::new(),
+            prefixes: BTreeMap::new(),
             published: VecDeque::new(),
             first_published: 1,
             awaited: None,

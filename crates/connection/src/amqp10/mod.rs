@@ -3,6 +3,7 @@
 //! An AMQP 1.0 session is a channel in confirm mode, here called an *endpoint*. A link on which the client receives is a consumer with
 //! credit, whose consumer tag is the link's handle. An endpoint handles no frame while it waits for a reply.
 
+mod alarms;
 mod attach;
 mod credit;
 mod deliver;
@@ -16,6 +17,8 @@ mod publish;
 mod resources;
 mod state;
 mod stream_filters;
+
+use std::time::Instant;
 
 use amqp10::opening::{LoginOutcome, login_outcome};
 use amqp10::{Condition, Error};
@@ -61,6 +64,14 @@ impl Protocol for Amqp10 {
             }
             Timeout::Close | Timeout::Handshake => {}
         }
+    }
+
+    fn end_turn(&mut self, session: &mut Session, wire: &mut Wire) {
+        Adapter { state: self, session, wire }.update_grace();
+    }
+
+    fn next_turn(&self, _: &Session, _: &Wire) -> Option<Instant> {
+        self.grace.due_at()
     }
 
     fn describe(&self, session: &Session, description: &mut Description) {

@@ -14,6 +14,7 @@ use session::{
     server_properties,
 };
 
+use super::alarms::Grace;
 use super::state::{Adapter, Amqp10, Failure, Handshake};
 use crate::protocol::{FALLBACK_FRAME_MAX, Phase, Wire};
 
@@ -38,6 +39,7 @@ impl Amqp10 {
             endpoints: FxHashMap::default(),
             scratch: BytesMut::new(),
             last_head: LastHead::default(),
+            grace: Grace::Unneeded,
             is_out_of_sync: false,
         }
     }

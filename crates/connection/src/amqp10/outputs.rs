@@ -39,12 +39,7 @@ impl Adapter<'_> {
                 self.end_sessions_with_forbidden_links();
             }
             Output::SecretUpdated(Err(refusal)) | Output::Terminate(refusal) => self.close_with(&error_of(&refusal)),
-            Output::AlarmChanged => {
-                let is_blocked = self.session.node().alarms().block_publishers();
-                for endpoint in self.state.endpoints.values_mut() {
-                    endpoint.machine.set_closed(is_blocked, self.wire.outbox.buffer());
-                }
-            }
+            Output::AlarmChanged => self.alarm_changed(),
             Output::Closed => amqp10::opening::close(self.wire.outbox.buffer(), None),
             _ => {}
         }

@@ -38,8 +38,19 @@ impl<T: Into<Failure>> From<T> for PublishError {
 impl Adapter<'_> {
     pub(super) fn transfer(&mut self, number: u16, transfer: &Transfer<'_>, payload: &[u8]) -> Result<(), Failure> {
         self.session.check_lease()?;
-        if let Some(arrived) = self.endpoint(number).machine.transfer(transfer, payload)? {
+        let endpoint = self.endpoint(number);
+        if let Some(mut arrived) = endpoint.machine.transfer(transfer, payload)? {
+            let unreadable = |error: std::io::Error| Failure::of_session(Condition::InternalError, error.to_string());
+            if let Some(mut prefix) = endpoint.prefixes.remove(&transfer.handle)
+                && let Some(whole) = prefix.restore(&arrived.message).map_err(unreadable)?
+            {
+                arrived.message = Cow::Owned(whole);
+            }
             self.message(number, &arrived)?;
+        } else if transfer.aborted {
+            endpoint.prefixes.remove(&transfer.handle);
+        } else if let Some(endpoint) = self.state.endpoints.get_mut(&number) {
+            endpoint.spool_incomplete(self.session.node(), transfer.handle);
         }
         // A management response may have ended the session.
         if let Some(endpoint) = self.state.endpoints.get_mut(&number) {

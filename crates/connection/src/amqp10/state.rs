@@ -16,7 +16,9 @@ use rustc_hash::FxHashMap;
 use session::{ErrorKind, Refusal, Retry, Session};
 use shards::Route;
 
+use super::alarms::Grace;
 use crate::protocol::{CLOSE_TIMEOUT, Phase, Wire};
+use crate::spooled_prefix::SpooledPrefix;
 
 /// How long the socket stays open after a failed handshake.
 const REFUSAL_DELAY: Duration = Duration::from_millis(2500);
@@ -37,6 +39,7 @@ pub(crate) struct Amqp10 {
     /// A buffer for encoding message sections.
     pub(super) scratch: BytesMut,
     pub(super) last_head: LastHead,
+    pub(super) grace: Grace,
     /// A framing error has occurred, so frame boundaries are unknown.
     pub(super) is_out_of_sync: bool,
 }
@@ -58,6 +61,8 @@ pub(super) struct Endpoint {
     pub(super) links: BTreeMap<u32, Link>,
     /// The names and addresses of the links, for listings.
     pub(super) names: BTreeMap<u32, (Box<str>, Box<str>)>,
+    /// The spooled parts of the incomplete messages, by link.
+    pub(super) prefixes: BTreeMap<u32, SpooledPrefix>,
     /// The messages without an outcome, in the order of their publish numbers.
     pub(super) published: VecDeque<Published>,
     /// The publish number of the first of them.
@@ -296,7 +301,11 @@ impl Adapter<'_> {
     /// Sends the frames that wait for the client's session window, as far as it is open.
     pub(super) fn pump(&mut self, number: u16) {
         if let Some(endpoint) = self.state.endpoints.get_mut(&number) {
-            self.session.undefer_deliveries(endpoint.machine.pump(&mut self.wire.outbox));
+            let cost = endpoint.machine.pump(&mut self.wire.outbox);
+            self.session.undefer_deliveries(cost);
+            if cost > 0 {
+                self.set_grace(Grace::Unneeded);
+            }
         }
     }
 
@@ -342,6 +351,7 @@ impl Adapter<'_> {
         let endpoint = self.endpoint(number);
         let Some(dropped_cost) = endpoint.machine.forget(handle) else { return false };
         endpoint.names.remove(&handle);
+        endpoint.prefixes.remove(&handle);
         let temporary = match endpoint.links.remove(&handle) {
             Some(Link::Receiver { consumer, temporary, .. }) => {
                 self.session.abort_consumer(consumer);

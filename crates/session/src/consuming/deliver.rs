@@ -215,7 +215,7 @@ impl Consuming {
         Some(self.deliver(cx, &delivery)?.with_message(delivery.message))
     }
 
-    /// Frees what the stream consumers without credit have read ahead.
+    /// Frees what the stream consumers have read ahead.
     pub(crate) fn release_read_ahead(&mut self) {
         self.consumers.values_mut().filter_map(|it| it.stream.as_mut()).for_each(|stream| stream.release_read_ahead());
     }

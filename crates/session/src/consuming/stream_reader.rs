@@ -85,7 +85,7 @@ pub(super) struct StreamReader {
     next_offset: u64,
     /// The rest of the current sub-entry batch.
     batch: vec::IntoIter<Bytes>,
-    /// A message that waits for credit or for room in the connection.
+    /// A message that waits for credit.
     next: Option<(u64, Message)>,
     /// The position in the connection's delivery window at which its last delivery ended.
     window_end: u64,
@@ -224,17 +224,19 @@ impl StreamReader {
         self.ahead.extend(chunks);
     }
 
-    /// Frees what was read ahead, unless the consumer has credit or a read is in progress. It is read again when it is needed.
+    /// Frees what was read ahead, unless a read is in progress. It is read again when it is needed.
     pub(super) fn release_read_ahead(&mut self) {
         let has_any = self.next.is_some() || self.batch.len() > 0 || !self.chunk.is_empty() || !self.ahead.is_empty();
-        if !has_any || !self.credit.is_exhausted() {
-            return;
-        }
         let offset = self.next_offset();
-        if self.reader.as_mut().is_some_and(|reader| reader.seek(OffsetSpec::Offset(offset)).is_ok()) {
+        let Some(reader) = &mut self.reader else { return };
+        reader.release_buffer();
+        if has_any {
+            if reader.seek(OffsetSpec::Offset(offset)).is_err() {
+                return;
+            }
             (self.first_offset, self.next_offset, self.next) = (self.first_offset.max(offset), offset, None);
-            (self.ahead, self.chunk, self.batch) = Default::default();
         }
+        (self.ahead, self.chunk, self.batch) = Default::default();
     }
 
     /// Takes the next message with its offset, if the consumer has credit and the connection has room for it.
@@ -242,8 +244,7 @@ impl StreamReader {
         if !matches!(self.start, Start::Started) || self.credit.is_exhausted() {
             return Ok(None);
         }
-        self.find_next()?;
-        let Some((_, message)) = &self.next else { return Ok(None) };
+        // Nothing is read for a connection without room.
         let position = handle.position(self.window_end);
         if !handle.has_room(position) {
             if handle.park(Waiter::Consumer(self.signal.consumer), position) {
@@ -251,6 +252,8 @@ impl StreamReader {
             }
             return Ok(None);
         }
+        self.find_next()?;
+        let Some((_, message)) = &self.next else { return Ok(None) };
         if !self.credit.take() {
             return Ok(None);
         }

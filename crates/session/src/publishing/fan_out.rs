@@ -9,7 +9,7 @@ use node::{Alarms, Reservation};
 use shards::Staging;
 
 /// The memory of one message in one queue, rounded up.
-pub(super) const ENTRY_BYTES: u64 = 128;
+pub(crate) const ENTRY_BYTES: u64 = 128;
 /// A connection is not read while this many entries (4 MiB) wait to be created. That is enough for full batches, and little
 /// enough for an alarm to stop many publishers in time.
 const MAX_ENTRIES_IN_FLIGHT: u64 = 32 * 1024;

@@ -26,6 +26,7 @@ use topology::{Claim, Duplicate, Kept, Remembered};
 
 use self::confirms::Confirms;
 use self::counters::PublishCounters;
+pub(crate) use self::fan_out::ENTRY_BYTES;
 use self::fan_out::FanOut;
 pub(crate) use self::router::check_user_id;
 use self::router::{Destinations, Router};

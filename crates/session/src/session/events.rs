@@ -16,6 +16,7 @@ use crate::context::Queued;
 use crate::declaring::{bindings, exchanges, queues};
 use crate::error::{ErrorKind, Refusal};
 use crate::output::{Delivered, Output, Reply};
+use crate::publishing::ENTRY_BYTES;
 use crate::{direct_reply, login};
 
 impl Session {
@@ -303,7 +304,7 @@ impl Session {
             cx.outputs = std::collections::VecDeque::new();
         }
         let mut waiting = self.publishing.end_turn(cx);
-        let mut batches = Vec::new();
+        let (mut batches, extra_copies) = (Vec::new(), cx.staging.extra_copies());
         cx.staging.flush(cx.node.shards(), &cx.handle, cx.is_urgent, |sent| {
             self.backpressure.sent(sent.bytes);
             let is_durable = cx.node.shards().is_durable(sent.shard);
@@ -311,6 +312,10 @@ impl Session {
             self.sent_to.transient |= !is_durable;
             batches.push((sent.shard, sent.number, sent.bytes));
         });
+        if self.backpressure.is_disconnected() {
+            let bytes: u64 = batches.iter().map(|&(_, _, bytes)| bytes as u64).sum();
+            cx.node.alarms().count_disconnected(bytes + extra_copies * ENTRY_BYTES);
+        }
         self.backpressure.block_if_backlogged(cx, &self.publishing);
         if std::mem::take(&mut cx.is_urgent) {
             waiting.extend(cx.channels.take_awaiting_turn(cx.turns.current()));
