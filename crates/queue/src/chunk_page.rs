@@ -1,9 +1,9 @@
-//! Chunks of one file, packed to about eight bytes each. The encoding exists only in memory.
+//! Chunks of one queue, packed to about eight bytes each. The encoding exists only in memory.
 //!
 //! Each chunk is a byte of flags, followed by varints. Most fields are differences from the previous chunk, or from another
 //! field. Differences wrap around, so any chunk can be packed.
 
-use crate::{Chunk, ChunkKind, Marks};
+use crate::{Chunk, ChunkKind, Marks, Place};
 
 const MESSAGE: u8 = 1;
 const RUN: u8 = 1 << 1;
@@ -14,22 +14,27 @@ const HAS_GAP: u8 = 1 << 4;
 const HAS_SKIP: u8 = 1 << 5;
 /// The count is not one.
 const HAS_COUNT: u8 = 1 << 6;
+/// The chunk is in another file than the previous one.
+const HAS_FILE: u8 = 1 << 7;
+/// The [`ChunkPage::file`] of chunks in several files. A slow queue has only a few chunks in each log file.
+const SEVERAL_FILES: u64 = u64::MAX;
 
 /// Packed chunks in sequence order.
 #[derive(Clone, Debug)]
 pub(crate) struct ChunkPage {
-    /// The file of all chunks.
-    pub(crate) file: u64,
+    /// The file of all chunks, or [`SEVERAL_FILES`].
+    file: u64,
     /// The sequence number after the last chunk.
     pub(crate) end: u64,
     packed: Box<[u8]>,
 }
 
 impl ChunkPage {
-    /// Packs at least one chunk. All chunks must be in the same file.
+    /// Packs at least one chunk.
     pub(crate) fn pack(chunks: &[Chunk]) -> Self {
         let mut out = Vec::with_capacity(chunks.len() * 16);
-        let mut previous = Chunk { first: chunks[0].first, ..Chunk::default() };
+        let file = if chunks.iter().all(|chunk| chunk.file == chunks[0].file) { chunks[0].file } else { SEVERAL_FILES };
+        let mut previous = Chunk { first: chunks[0].first, file, ..Chunk::default() };
         for chunk in chunks {
             let (kind, extra) = match chunk.kind {
                 ChunkKind::Entry => (0, None),
@@ -44,6 +49,7 @@ impl ChunkPage {
                 (HAS_SKIP, (chunk.skip != 0).then_some(chunk.skip.into())),
                 (HAS_COUNT, (chunk.count != 1).then_some(chunk.count.into())),
                 (kind, extra),
+                (HAS_FILE, (chunk.file != previous.file).then_some(chunk.file.wrapping_sub(previous.file))),
             ];
             let marks = (u8::from(chunk.marks.timed) * TIMED) | (u8::from(chunk.marks.ranked) * RANKED);
             out.push(optional.iter().filter(|(_, value)| value.is_some()).fold(marks, |flags, (flag, _)| flags | flag));
@@ -55,7 +61,7 @@ impl ChunkPage {
             put_difference(&mut out, chunk.enqueued_at_ms, previous.enqueued_at_ms);
             previous = *chunk;
         }
-        Self { file: previous.file, end: previous.end(), packed: out.as_slice().into() }
+        Self { file, end: previous.end(), packed: out.as_slice().into() }
     }
 
     /// The approximate memory in bytes, with the page's share of the tree that holds it.
@@ -63,15 +69,24 @@ impl ChunkPage {
         2 * size_of::<(u64, Self)>() + self.packed.len()
     }
 
+    /// Whether the place of a chunk can match. Within one file, the matching offsets must be a prefix or a suffix.
+    pub(crate) fn may_match(&self, matches: &dyn Fn(Place) -> bool) -> bool {
+        match self.file {
+            SEVERAL_FILES => self.chunks(0).any(|chunk| matches(chunk.place())),
+            file => [0, u32::MAX].into_iter().any(|offset| matches(Place { file, offset })),
+        }
+    }
+
     /// Unpacks the chunks. `first` is the sequence number of the first one.
     pub(crate) fn chunks(&self, first: u64) -> impl Iterator<Item = Chunk> + '_ {
-        let (mut input, mut previous) = (&self.packed[..], Chunk { first, ..Chunk::default() });
+        let (mut input, mut previous) = (&self.packed[..], Chunk { first, file: self.file, ..Chunk::default() });
         std::iter::from_fn(move || {
             let flags = *input.split_off_first()?;
             let mut optional = |flag: u8, default: u64| if flags & flag == 0 { default } else { take(&mut input) };
             let first = previous.end() + optional(HAS_GAP, 0);
             let (skip, count) = (optional(HAS_SKIP, 0) as u32, optional(HAS_COUNT, 1) as u32);
             let extra = optional(MESSAGE | RUN, 0);
+            let file = previous.file.wrapping_add(optional(HAS_FILE, 0));
             let kind = match flags & (MESSAGE | RUN) {
                 MESSAGE => {
                     ChunkKind::Message { envelope_bytes: extra as u16, properties_bytes: (extra >> u16::BITS) as u32 }
@@ -86,7 +101,7 @@ impl ChunkPage {
                 skip,
                 count,
                 bytes: bytes as u32,
-                file: self.file,
+                file,
                 body_bytes: take_difference(&mut input, bytes) as u32,
                 length: take_difference(&mut input, bytes) as u32,
                 offset: take_difference(&mut input, u64::from(previous.offset) + u64::from(previous.length)) as u32,
@@ -151,7 +166,7 @@ mod tests {
                     skip: a * u32::from(small & 1),
                     count: (b * u32::from(small >> 7)).max(1),
                     bytes: c,
-                    file: 9,
+                    file: [9, 9, time, u64::MAX][usize::from(marks >> 6)],
                     offset: d,
                     length: e,
                     body_bytes: f,

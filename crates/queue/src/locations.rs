@@ -169,7 +169,7 @@ impl Locations {
     fn pack(&mut self, mut chunks: Vec<Chunk>) {
         chunks.retain(|chunk| self.is_live(chunk));
         // A live message between two chunks belongs to another page.
-        let are_adjacent = |a: &Chunk, b: &Chunk| a.file == b.file && !self.live.intersects(a.end(), b.first);
+        let are_adjacent = |a: &Chunk, b: &Chunk| !self.live.intersects(a.end(), b.first);
         for chunks in chunks.chunk_by(are_adjacent).flat_map(|adjacent| adjacent.chunks(PAGE_CHUNKS)) {
             let page = ChunkPage::pack(chunks);
             self.page_bytes += page.memory_bytes();
@@ -195,7 +195,7 @@ impl Locations {
 
     /// The live chunks whose place matches, in order. Within one file, the matching offsets must be a prefix or a suffix.
     pub(crate) fn chunks_in<'a>(&'a self, matches: &'a dyn Fn(Place) -> bool) -> impl Iterator<Item = Chunk> + 'a {
-        let pages = self.pages.iter().filter(|(_, page)| may_match(page, matches));
+        let pages = self.pages.iter().filter(|(_, page)| page.may_match(matches));
         let all = pages.flat_map(|(&first, page)| page.chunks(first)).chain(self.recent.iter().copied());
         all.filter(|chunk| self.is_live(chunk) && matches(chunk.place()))
     }
@@ -251,7 +251,7 @@ impl Locations {
     ) -> Vec<(u64, u64)> {
         self.pack_recent();
         self.found = None;
-        let old: Vec<_> = self.pages.extract_if(.., |_, page| may_match(page, from)).collect();
+        let old: Vec<_> = self.pages.extract_if(.., |_, page| page.may_match(from)).collect();
         self.page_bytes -= old.iter().map(|(_, page)| page.memory_bytes()).sum::<usize>();
         let (mut chunks, mut moved, mut lost): (Vec<Chunk>, Vec<bool>, _) = Default::default();
         for chunk in old.iter().flat_map(|(first, page)| page.chunks(*first)) {
@@ -304,10 +304,6 @@ impl Locations {
     }
 }
 
-fn may_match(page: &ChunkPage, matches: &dyn Fn(Place) -> bool) -> bool {
-    [0, u32::MAX].into_iter().any(|offset| matches(Place { file: page.file, offset }))
-}
-
 /// The key of the page that covers `number`, or else `number`.
 fn first_page(pages: &BTreeMap<u64, ChunkPage>, number: u64) -> u64 {
     let before = pages.range(..=number).next_back();
@@ -353,6 +349,14 @@ mod tests {
             locations.push(Chunk { offset, enqueued_at_ms, ..chunk });
         }
         assert!(locations.memory_bytes() < 100_000 * 13, "{}", locations.memory_bytes());
+    }
+
+    #[test]
+    fn a_message_in_a_log_file_of_its_own_takes_less_than_16_bytes() {
+        let mut locations = Locations::default();
+        (0..10_000).for_each(|first| locations.push(entry(first, 1, first)));
+        assert!(locations.memory_bytes() < 10_000 * 16, "{}", locations.memory_bytes());
+        assert!(locations.chunks_in(&|place| place.file == 77).eq([entry(77, 1, 77)]));
     }
 
     #[test]
