@@ -4,7 +4,7 @@ use amq_protocol::protocol::{BasicProperties, basic, channel, tx};
 use amq_protocol::types::AMQPValue;
 use warrenmq_tests::methods::{ack, consume, publish, queue_declare, queue_delete, table, text};
 use warrenmq_tests::stomp::{self, Stomp};
-use warrenmq_tests::{Node, Wire, With};
+use warrenmq_tests::{Node, Wire, With, eventually};
 
 /// A connection in tx mode with a queue `q`, and another connection that looks on.
 fn in_transaction(node: &Node) -> (Wire, Wire) {
@@ -218,6 +218,7 @@ fn transactions_that_keep_the_memory_alarm_set_are_aborted() {
     node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", &(idle_bytes + 160_000_000).to_string()]);
     assert!(large.expect::<channel::Close>().reply_text.as_str().contains("keep the memory alarm set"));
     client.error("Transaction limit exceeded");
+    eventually("the alarm has cleared", || node.ctl(&["check_local_alarms"]).status.success());
     small.publish("", "q", "also small").call(tx::Commit {});
     small.has_ready("q", 2);
 }
