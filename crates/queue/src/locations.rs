@@ -145,6 +145,31 @@ impl Locations {
         self.recent.push_back(chunk);
     }
 
+    /// The newest chunk, unless one of its messages has been removed.
+    pub(crate) fn last_if_all_live(&self) -> Option<Chunk> {
+        let chunk = *self.recent.back()?;
+        let live: u64 = self.live.within(chunk.first, chunk.end() - 1).map(|(first, last)| last - first + 1).sum();
+        (live == u64::from(chunk.records())).then_some(chunk)
+    }
+
+    /// Merges a run into the chunk of [`Locations::last_if_all_live`]. Only the numbers in `live` become live.
+    pub(crate) fn extend_run(&mut self, next: &Chunk, live: impl Iterator<Item = u64>) {
+        let run = self.recent.back_mut().expect("the caller has found the last chunk");
+        self.live.within(run.first, run.end() - 1).for_each(|(first, last)| self.totals.subtract(run, first, last));
+        *run = Chunk {
+            kind: ChunkKind::Run { records: run.records() + next.records() },
+            count: (next.end() - run.first) as u32,
+            bytes: run.bytes + next.bytes,
+            body_bytes: run.body_bytes + next.body_bytes,
+            marks: run.marks | next.marks,
+            ..*run
+        };
+        for number in live {
+            self.live.insert(number, number);
+        }
+        self.live.within(run.first, run.end() - 1).for_each(|(first, last)| self.totals.add(run, first, last));
+    }
+
     fn pack_recent(&mut self) {
         let chunks: Vec<Chunk> = self.recent.drain(..).collect();
         self.pack(chunks);
@@ -154,7 +179,7 @@ impl Locations {
     fn pack(&mut self, mut chunks: Vec<Chunk>) {
         chunks.retain(|chunk| self.is_live(chunk));
         // A live message between two chunks belongs to another page.
-        let are_adjacent = |a: &Chunk, b: &Chunk| a.file == b.file && !self.live.intersects(a.end(), b.first);
+        let are_adjacent = |a: &Chunk, b: &Chunk| !self.live.intersects(a.end(), b.first);
         for chunks in chunks.chunk_by(are_adjacent).flat_map(|adjacent| adjacent.chunks(PAGE_CHUNKS)) {
             let page = ChunkPage::pack(chunks);
             self.page_bytes += page.memory_bytes();
@@ -180,7 +205,7 @@ impl Locations {
 
     /// The live chunks whose place matches, in order. Within one file, the matching offsets must be a prefix or a suffix.
     pub(crate) fn chunks_in<'a>(&'a self, matches: &'a dyn Fn(Place) -> bool) -> impl Iterator<Item = Chunk> + 'a {
-        let pages = self.pages.iter().filter(|(_, page)| may_match(page, matches));
+        let pages = self.pages.iter().filter(|(_, page)| page.may_match(matches));
         let all = pages.flat_map(|(&first, page)| page.chunks(first)).chain(self.recent.iter().copied());
         all.filter(|chunk| self.is_live(chunk) && matches(chunk.place()))
     }
@@ -236,7 +261,7 @@ impl Locations {
     ) -> Vec<(u64, u64)> {
         self.pack_recent();
         self.found = None;
-        let old: Vec<_> = self.pages.extract_if(.., |_, page| may_match(page, from)).collect();
+        let old: Vec<_> = self.pages.extract_if(.., |_, page| page.may_match(from)).collect();
         self.page_bytes -= old.iter().map(|(_, page)| page.memory_bytes()).sum::<usize>();
         let (mut chunks, mut moved, mut lost): (Vec<Chunk>, Vec<bool>, _) = Default::default();
         for chunk in old.iter().flat_map(|(first, page)| page.chunks(*first)) {
@@ -289,10 +314,6 @@ impl Locations {
     }
 }
 
-fn may_match(page: &ChunkPage, matches: &dyn Fn(Place) -> bool) -> bool {
-    [0, u32::MAX].into_iter().any(|offset| matches(Place { file: page.file, offset }))
-}
-
 /// The key of the page that covers `number`, or else `number`.
 fn first_page(pages: &BTreeMap<u64, ChunkPage>, number: u64) -> u64 {
     let before = pages.range(..=number).next_back();
@@ -338,6 +359,14 @@ mod tests {
             locations.push(Chunk { offset, enqueued_at_ms, ..chunk });
         }
         assert!(locations.memory_bytes() < 100_000 * 13, "{}", locations.memory_bytes());
+    }
+
+    #[test]
+    fn a_message_in_a_log_file_of_its_own_takes_less_than_16_bytes() {
+        let mut locations = Locations::default();
+        (0..10_000).for_each(|first| locations.push(entry(first, 1, first)));
+        assert!(locations.memory_bytes() < 10_000 * 16, "{}", locations.memory_bytes());
+        assert!(locations.chunks_in(&|place| place.file == 77).eq([entry(77, 1, 77)]));
     }
 
     #[test]
