@@ -1,6 +1,6 @@
 //! A raw MQTT client that is independent of the broker's codec.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
@@ -363,6 +363,26 @@ impl Client {
             }
         }
         message
+    }
+
+    /// Answers the next packet as a QoS 2 subscriber does. `unreleased` is its session state, and `deliver` receives a new message.
+    #[track_caller]
+    pub fn serve_exactly_once(&mut self, unreleased: &mut BTreeSet<u16>, deliver: impl FnOnce(Publish)) {
+        match self.read() {
+            Some((first @ 0x30..=0x3F, body)) => {
+                let message = Publish::decode(self.version, first, &body);
+                self.send_ack(kind::PUBREC, message.id);
+                if unreleased.insert(message.id) {
+                    deliver(message);
+                }
+            }
+            Some((kind::PUBREL, body)) => {
+                let id = u16::from_be_bytes([body[0], body[1]]);
+                unreleased.remove(&id);
+                self.send_ack(kind::PUBCOMP, id);
+            }
+            other => panic!("expected a PUBLISH or PUBREL, got {other:x?}"),
+        }
     }
 
     /// The [texts](Publish::text) of the next messages.

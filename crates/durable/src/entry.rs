@@ -14,11 +14,16 @@
 
 use bytes::Bytes;
 use cluster::Committed;
-use queue::{Chunk, ChunkKind, Intervals, Journal, Marks, MessageRef, QueueId, Reason, Return, Sequence, Targets};
+use queue::{
+    Chunk, ChunkKind, Intervals, Journal, Marks, MessageRef, PublishId, PublishIdentity, QueueId, Reason, Return,
+    Sequence, Targets,
+};
 use storage::{Location, varint};
 
 /// The newest version of the format of the ops; the first byte of them.
-pub const FORMAT: u8 = 5;
+pub const FORMAT: u8 = 6;
+/// The version of ops with annotations and without publish identifiers.
+const FORMAT_WITH_ANNOTATIONS: u8 = 5;
 /// The version of ops without annotations, which the release before reads, too.
 const FORMAT_WITHOUT_ANNOTATIONS: u8 = 4;
 /// The oldest version that is still read.
@@ -51,6 +56,7 @@ const ANNOTATED: u8 = 11;
 const BATCH: u8 = 16;
 const CREATE: u8 = 17;
 const DROP: u8 = 18;
+const IDENTIFY: u8 = 19;
 
 /// Why messages leave as dead letters, as files have it.
 const REASONS: [(u8, Reason); 4] =
@@ -90,6 +96,8 @@ pub enum LogOp {
     Create { queue: QueueId },
     /// A queue is gone.
     Drop { queue: QueueId },
+    /// The message with this identifier is in this entry or in an earlier one.
+    Identify(PublishIdentity),
 }
 
 /// An entry, taken apart.
@@ -138,6 +146,15 @@ impl Ops {
         self.bytes.push(BATCH);
         varint::put(&mut self.bytes, run);
         varint::put(&mut self.bytes, number);
+    }
+
+    /// Adds [`LogOp::Identify`].
+    pub fn identify(&mut self, PublishIdentity { id, completed_below }: PublishIdentity) {
+        self.bytes[0] = FORMAT;
+        self.bytes.push(IDENTIFY);
+        for number in [id.connection, id.number, completed_below] {
+            varint::put(&mut self.bytes, number);
+        }
     }
 
     /// Adds [`LogOp::Create`].
@@ -190,7 +207,7 @@ impl Ops {
     }
 
     pub(crate) fn annotated(&mut self, queue: QueueId, annotations: &[u8], sequences: &Intervals) {
-        self.bytes[0] = FORMAT;
+        self.bytes[0] = self.bytes[0].max(FORMAT_WITH_ANNOTATIONS);
         self.bytes.push(ANNOTATED);
         varint::put(&mut self.bytes, queue.0);
         varint::put(&mut self.bytes, annotations.len() as u64);
@@ -346,6 +363,10 @@ fn decode_op(kind: u8, input: &mut &[u8]) -> Option<LogOp> {
         }
         USED => Some(LogOp::Used { queue: QueueId(varint::take(input)?), until_ms: varint::take(input)? }),
         BATCH => Some(LogOp::Batch { run: varint::take(input)?, number: varint::take(input)? }),
+        IDENTIFY => {
+            let id = PublishId { connection: varint::take(input)?, number: varint::take(input)? };
+            Some(LogOp::Identify(PublishIdentity { id, completed_below: varint::take(input)? }))
+        }
         CREATE => Some(LogOp::Create { queue: QueueId(varint::take(input)?) }),
         DROP => Some(LogOp::Drop { queue: QueueId(varint::take(input)?) }),
         _ => None,

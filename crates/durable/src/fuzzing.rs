@@ -24,6 +24,7 @@ pub fn shard_entry(payload: &[u8]) {
             entry::LogOp::Leaving { queue, reason, sequences } => ops.leaving(*queue, *reason, sequences),
             entry::LogOp::Used { queue, until_ms } => ops.used(*queue, *until_ms),
             entry::LogOp::Batch { run, number } => ops.batch(*run, *number),
+            entry::LogOp::Identify(identity) => ops.identify(*identity),
             entry::LogOp::Create { queue } => ops.create(*queue),
             entry::LogOp::Drop { queue } => ops.drop_queue(*queue),
         }

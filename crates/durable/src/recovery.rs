@@ -13,7 +13,7 @@ use crate::entry::{self, LogOp};
 use crate::moving::chunk_of_run;
 use crate::salvage::{Losses, follower_settings};
 use crate::store::{Store, for_each_entry, shard_group};
-use crate::{sharing, snapshot};
+use crate::{Runs, sharing, snapshot};
 
 /// Messages that are lost in damage that was accepted, by queue.
 pub type Lost = FxHashMap<QueueId, u64>;
@@ -42,7 +42,7 @@ pub fn replay(store: &Store, durable_shard: u32, queues: Vec<(QueueId, Settings)
     for_each_entry(log, group, Index(applied.max(compacted)), Index(last), |stored| {
         match &stored.lost {
             Some(left) => losses.pass_over(&mut shard, stored, left),
-            None => apply(&mut shard, stored, &losses, &mut FxHashMap::default())?,
+            None => apply(&mut shard, stored, &losses, &mut Runs::default())?,
         }
         Ok::<(), StorageError>(())
     })?;
@@ -60,7 +60,7 @@ pub fn replay_own(
     durable_shard: u32,
     applied: u64,
     shard: &mut Shard,
-    runs: &mut FxHashMap<u64, u64>,
+    runs: &mut Runs,
 ) -> Result<u64, StorageError> {
     let (log, group) = (store.log(), shard_group(durable_shard));
     let Some(status) = log.status(group) else { return Ok(applied) };
@@ -98,7 +98,7 @@ pub fn replay_replica(
     durable_shard: u32,
     applied: u64,
     shard: &mut Shard,
-    runs: &mut FxHashMap<u64, u64>,
+    runs: &mut Runs,
 ) -> Result<Option<(u64, Lost)>, StorageError> {
     let (log, group) = (store.log(), shard_group(durable_shard));
     let Some(status) = log.status(group) else { return Ok(None) };
@@ -240,18 +240,13 @@ fn salvage(store: &Store, group: GroupId, queues: Option<Vec<(QueueId, Settings)
         if stored.tag != PROPOSED_TAG || stored.payload.is_empty() {
             return Ok(());
         }
-        apply(&mut shard, stored, &losses, &mut FxHashMap::default())
+        apply(&mut shard, stored, &losses, &mut Runs::default())
     })?;
     Ok(shard)
 }
 
 /// Applies an entry; of one that numbers messages otherwise than the shard does only the messages.
-fn apply(
-    shard: &mut Shard,
-    stored: &StoredEntry,
-    losses: &Losses,
-    runs: &mut FxHashMap<u64, u64>,
-) -> Result<(), StorageError> {
+fn apply(shard: &mut Shard, stored: &StoredEntry, losses: &Losses, runs: &mut Runs) -> Result<(), StorageError> {
     let Some(decoded) = entry::decode(&stored.payload) else {
         let what = format!("shard entry {} has a format that this release does not support", stored.index);
         return Err(StorageError::damaged("log", u64::from(stored.location.offset), what));
@@ -274,7 +269,8 @@ fn apply(
                 }
             }
             // A node that is alone writes none of these.
-            LogOp::Batch { run, number } => drop(runs.insert(run, number)),
+            LogOp::Batch { run, number } => drop(runs.batches.insert(run, number)),
+            LogOp::Identify(identity) => runs.publishes.record(identity),
             LogOp::Create { queue } => drop(losses.queue(shard, queue)),
             LogOp::Drop { queue } => shard.drop_logged(queue),
             _ if !losses.knows_numbers() => {}

@@ -31,6 +31,8 @@ impl FeatureLevel {
     /// RabbitMQ accepts and lower levels reject, the attempts in [`queue::Op::Restore`], and the retained cursors and alias bindings
     /// of MQTT sessions.
     pub const RELAXED_VALIDATION: Self = Self(9);
+    /// [`queue::Op::Identify`], and the users and QoS 2 exchanges of MQTT sessions.
+    pub const EXACTLY_ONCE: Self = Self(10);
     /// The level of this build.
-    pub const CURRENT: Self = Self::RELAXED_VALIDATION;
+    pub const CURRENT: Self = Self::EXACTLY_ONCE;
 }

@@ -28,7 +28,7 @@
 //! | 13 | declare the queues of a delayed exchange | id of the first (8), shard (4), name of the exchange |
 //!
 //! Kinds 9 to 12, 14 and 15 are in [`crate::transient`], and only clusters write them; those from 16 on are in [`crate::admin_op`]; version 1 had none of
-//! them. Kinds 32 to 41 are in [`crate::mqtt`].
+//! them. Kinds 32 to 45 are in [`crate::mqtt`].
 //!
 //! Names and keys have one byte of length in front. Arguments are a field table as on the wire: four bytes of length, big-endian,
 //! then the entries. A change has no bytes behind its last field; an unknown kind, type or flag is refused, not passed over.

@@ -87,6 +87,12 @@ impl FixedHeader {
     pub fn is_publish(&self) -> bool {
         self.first_byte >> 4 == 3
     }
+
+    /// Whether the packet is a PUBACK, PUBREC, PUBREL or PUBCOMP.
+    #[must_use]
+    pub fn is_ack(&self) -> bool {
+        (4..=7).contains(&(self.first_byte >> 4))
+    }
 }
 
 /// An application message.

@@ -460,7 +460,11 @@ impl ReplicatedMetadata {
         match &change.op {
             Op::Admin(op) => {
                 let (applied, side_effects) = admin::apply(self.shards.directory(), &change.vhost, op)?;
+                let gone = side_effects.gone.clone();
                 self.apply_side_effects(side_effects);
+                if let Some(admin::Gone::User(user)) = gone {
+                    self.delete_mqtt_sessions_of(&user, cause);
+                }
                 return Ok(applied);
             }
             Op::Cluster(change) => match **change {

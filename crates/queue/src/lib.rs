@@ -37,6 +37,7 @@ mod message;
 mod op;
 mod picking;
 mod preparation;
+mod publish_ids;
 mod purge;
 mod ready;
 mod reservation;
@@ -69,6 +70,7 @@ pub use op::{
     Batch, ConsumerId, Counts, Delivery, Effect, Enqueue, FailedLetter, GetReply, Letter, Op, Outcome, Reason, Reply,
     Targets, Token,
 };
+pub use publish_ids::{PublishId, PublishIdentity, PublishIds};
 pub use purge::Garbage;
 pub use reservation::Reserved;
 pub use returns::{Attempts, Return, Returned};

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::{Annotations, Attempts, ConsumerSpec, Intervals, Message, MessageRef, QueueId, Sequence, Settings, Stamp};
+use crate::{
+    Annotations, Attempts, ConsumerSpec, Intervals, Message, MessageRef, PublishIdentity, QueueId, Sequence, Settings,
+    Stamp,
+};
 
 /// A consumer, or a channel that holds messages it got with `basic.get`: unique over the life of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -248,6 +251,8 @@ pub enum Op {
     },
     /// The connection ended without saying what it had: it consumes no more, and what is out with it goes back to the queues.
     Abandon,
+    /// Makes the [`Op::Enqueue`] that follows in the batch idempotent: the shard skips it if it has accepted that identifier before.
+    Identify(PublishIdentity),
     /// As the first op of a batch for a durable shard: the batch's messages come from a backup. They keep their enqueue time, and a
     /// full queue does not reject them.
     Restore {

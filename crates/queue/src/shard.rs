@@ -53,6 +53,8 @@ pub struct Shard {
     is_restoring: bool,
     failover_timeouts: FailoverTimeouts,
     aliases: Aliases,
+    /// The idempotent publishes that [`Shard::apply`] has accepted.
+    publishes: crate::PublishIds,
 }
 
 /// What the queues share while they are served.
@@ -200,8 +202,18 @@ impl Shard {
     /// Applies a batch to non-durable queues, in order. Deliveries wait for [`Shard::deliver`], so that many batches share them.
     pub fn apply<A: Admission>(&mut self, batch: Batch, admission: &mut A, effects: &mut Vec<Effect>) {
         let Batch { connection, number, ops, buffers, .. } = batch;
-        for op in ops {
+        let mut ops = ops.into_iter();
+        while let Some(op) = ops.next() {
             match op {
+                Op::Identify(identity) => {
+                    let [Op::Enqueue(enqueue), ..] = ops.as_slice() else { continue };
+                    if self.publishes.contains(identity.id) || !self.enqueue(enqueue, &buffers, admission, effects) {
+                        self.publishes.record(identity);
+                    } else if enqueue.publish != 0 {
+                        effects.push(Effect::Rejected { connection, number, publish: enqueue.publish });
+                    }
+                    ops.next();
+                }
                 Op::Enqueue(enqueue) => {
                     if self.enqueue(&enqueue, &buffers, admission, effects) && enqueue.publish != 0 {
                         effects.push(Effect::Rejected { connection, number, publish: enqueue.publish });
@@ -264,6 +276,7 @@ impl Shard {
     }
 
     /// Returns whether a full queue has rejected the message.
+    #[inline(always)]
     fn enqueue<A: Admission>(
         &mut self,
         enqueue: &Enqueue,
@@ -320,7 +333,7 @@ impl Shard {
             | Op::Get { queue, token, .. }
             | Op::Pick { queue, token, .. } => (*queue, Some(*token)),
             Op::Resume { queue, .. } | Op::Configure { queue, .. } | Op::DeadLetterDone { queue, .. } => (*queue, None),
-            Op::Restore { .. } => return,
+            Op::Restore { .. } | Op::Identify(_) => return,
             Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Create { .. } | Op::Abandon => {
                 unreachable!("the operation was handled above")
             }
@@ -421,7 +434,7 @@ impl Shard {
                 machine.resume(consumer);
                 self.mark(queue);
             }
-            Op::Restore { .. } => {}
+            Op::Restore { .. } | Op::Identify(_) => {}
             Op::Delete { if_unused, if_empty, .. } => {
                 let (counts, delayed) = (machine.counts(), machine.delayed());
                 if if_unused && counts.consumers > 0 {

@@ -12,7 +12,7 @@ use amqp10::filter::Filters;
 use inboxes::{ConnectionHandle, Description, Event, MetadataInput, ProtocolKind};
 use metadata::{Happened, Vhost};
 use node::Node;
-use queue::{Message, Outcome, Token};
+use queue::{Message, Outcome, PublishIdentity, Token};
 use shards::Record;
 use tls::TlsSession;
 use topology::auth::{Permission, Resource, User};
@@ -646,21 +646,30 @@ impl Session {
     /// Publishes a message. There is no reply. After a retry, `record` is unchanged; otherwise it has been taken.
     #[inline]
     pub fn publish(&mut self, channel: u16, record: &mut Record, options: PublishOptions) -> Result<Published> {
-        self.publish_with_alias(channel, record, options, None)
+        self.publish_with(channel, record, options, None, None)
     }
 
-    /// [`publish`](Self::publish) with a second routing key.
-    pub fn publish_with_alias(
+    /// [`publish`](Self::publish) with a second routing key, or with an identity that makes it idempotent. An identity requires
+    /// `FeatureLevel::EXACTLY_ONCE`.
+    pub fn publish_with(
         &mut self,
         channel: u16,
         record: &mut Record,
         options: PublishOptions,
         alias: Option<KeyAlias<'_>>,
+        identity: Option<&PublishIdentity>,
     ) -> Result<Published> {
         self.cx.begin_request(channel)?;
         self.check_body_size(record.parts().2.len() as u64)?;
         let reply_address = || self.consuming.reply_address(channel);
-        self.publishing.publish(&mut self.cx, &mut self.permissions, channel, record, (options, alias), reply_address)
+        self.publishing.publish(
+            &mut self.cx,
+            &mut self.permissions,
+            channel,
+            record,
+            (options, alias, identity),
+            reply_address,
+        )
     }
 
     /// Begins the fast path for consecutive small messages. Returns `None` if they need [`publish`](Self::publish).

@@ -85,8 +85,10 @@ impl EntryBuilder {
             self.uncopied = batch.buffers[0].clone();
         }
         for op in &batch.ops {
-            if let Op::DeadLetterDone { queue, sequences } = op {
-                self.ops().remove(*queue, sequences);
+            match op {
+                Op::DeadLetterDone { queue, sequences } => self.ops().remove(*queue, sequences),
+                Op::Identify(identity) => self.ops().identify(*identity),
+                _ => {}
             }
             let Op::Enqueue(Enqueue { targets, message, ttl_ms, priority, .. }) = op else { continue };
             let marks = Marks { timed: *ttl_ms != Stamp::NO_TTL, ranked: priority.is_some() };

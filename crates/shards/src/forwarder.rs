@@ -794,6 +794,7 @@ fn token_of(op: &Op) -> Option<Token> {
         | Op::DeadLetterDone { .. }
         | Op::Resume { .. }
         | Op::Restore { .. }
+        | Op::Identify(_)
         | Op::Abandon => None,
     }
 }

@@ -70,7 +70,7 @@ impl Replica {
                 publishes.for_each(|publish| self.tell_refused(from, run, &batch, publish));
             }
         }
-        let ops = ops.iter().filter(|op| !matches!(op, Op::Enqueue(_))).cloned().collect();
+        let ops = ops.iter().filter(|op| !matches!(op, Op::Enqueue(_) | Op::Identify(_))).cloned().collect();
         Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() })
     }
 }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use cluster::{MemberId, Proposed};
 use durable::follower_settings;
 use inboxes::{Request, ShardInput};
-use queue::{Batch, Effect, Journal, Machine, Op, QueueId, Settings};
+use queue::{Batch, Effect, Journal, Machine, Op, PublishId, QueueId, Settings};
 use replication::Payload;
 use runtime::clock;
 use rustc_hash::FxHashMap;
@@ -77,6 +77,8 @@ pub(crate) struct Leading {
     /// Made and not proposed.
     entries: VecDeque<Payload>,
     proposed: VecDeque<Proposed>,
+    /// The publish identifiers in uncommitted entries.
+    pub(crate) proposed_ids: BTreeSet<PublishId>,
     /// Entries that were made, and those that were committed.
     made: u64,
     committed: u64,
@@ -116,6 +118,7 @@ impl Leading {
             journals: Vec::new(),
             entries: VecDeque::new(),
             proposed: VecDeque::new(),
+            proposed_ids: BTreeSet::new(),
             made: 0,
             committed: 0,
             retry_at: None,
@@ -412,7 +415,7 @@ impl Replica {
                 _ => {}
             }
         }
-        if has_messages && self.runs.get(&run).is_some_and(|&last| number <= last) {
+        if has_messages && self.runs.batches.get(&run).is_some_and(|&last| number <= last) {
             // They are in the log already.
             has_messages = false;
             if !is_repeated {
@@ -479,10 +482,14 @@ impl Replica {
     }
 
     /// A letter that goes on to another queue of this shard comes with the end of its stay in the one before: both are in one entry. If it has gone on
-    /// already, because an earlier leader, or this one, has sent it as well, it does not go once more.
+    /// already, because an earlier leader, or this one, has sent it as well, it does not go once more. The retransmissions of clients are removed too.
     pub(crate) fn without_moved(&mut self, batch: Arc<Batch>) -> Arc<Batch> {
-        if !batch.ops.iter().any(|op| matches!(op, Op::DeadLetterDone { .. })) {
+        if !batch.ops.iter().any(|op| matches!(op, Op::DeadLetterDone { .. } | Op::Identify(_))) {
             return batch;
+        }
+        // Only clients publish with identifiers, and they send no dead letters.
+        if batch.ops.iter().any(|op| matches!(op, Op::Identify(_))) {
+            return self.without_retransmissions(&batch);
         }
         let mut ops: Vec<Op> = Vec::with_capacity(batch.ops.len());
         for op in &batch.ops {
@@ -505,7 +512,7 @@ impl Replica {
         let is_there = self.peers.has(connection);
         for (index, op) in batch.ops.iter().enumerate().skip(first) {
             match op {
-                Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Restore { .. } => {}
+                Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Restore { .. } | Op::Identify(_) => {}
                 // No client would ever settle what it got.
                 Op::Attach { .. } | Op::Get { .. } | Op::Pick { .. } if !is_there => {}
                 Op::Create { queue, settings } => self.create_queue(*queue, settings),
@@ -609,7 +616,7 @@ impl Replica {
     }
 }
 
-/// Whether a batch has messages.
+/// Whether a batch has messages, or the identifiers of messages.
 pub(crate) fn has_enqueue(batch: &Batch) -> bool {
-    batch.ops.iter().any(|op| matches!(op, Op::Enqueue(_)))
+    batch.ops.iter().any(|op| matches!(op, Op::Enqueue(_) | Op::Identify(_)))
 }

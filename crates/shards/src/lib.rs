@@ -25,6 +25,7 @@ mod forwarded_clients;
 mod forwarder;
 mod full_log;
 mod held_inputs;
+mod idempotence;
 mod incremental;
 mod inline;
 mod integrity;

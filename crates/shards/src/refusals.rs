@@ -33,13 +33,16 @@ impl Replica {
         }
     }
 
+    /// Whether a queue rejects messages when it is full.
+    pub(crate) fn may_refuse(&self, queue: QueueId) -> bool {
+        let limits = self.shard.queue(queue).and_then(|machine| machine.settings().limits.as_deref());
+        limits.is_some_and(|limits| limits.overflow != Overflow::DropHead)
+    }
+
     /// An earlier leader has put these messages into the log, and nobody knows whether it refused some of them. Where it may have, the publisher
     /// is told so: better twice than lost.
     pub(crate) fn nack_possibly_rejected(&mut self, from: Option<MemberId>, run: u64, batch: &Batch) {
-        let may_refuse = |queue: &QueueId| {
-            let limits = self.shard.queue(*queue).and_then(|machine| machine.settings().limits.as_deref());
-            limits.is_some_and(|limits| limits.overflow != Overflow::DropHead)
-        };
+        let may_refuse = |queue: &QueueId| self.may_refuse(*queue);
         let doubtful: Vec<u64> = batch
             .ops
             .iter()

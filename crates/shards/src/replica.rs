@@ -199,7 +199,7 @@ impl Replica {
             let _ = done.send(());
         }
         if !self.read_barriers.is_empty() {
-            let applied = self.runs.get(&self.cluster.incarnation()).copied().unwrap_or(0);
+            let applied = self.runs.batches.get(&self.cluster.incarnation()).copied().unwrap_or(0);
             let passed = self.read_barriers.extract_if(.., |(number, done)| *number <= applied || done.is_closed());
             passed.for_each(|(_, done)| _ = done.send(()));
         }
@@ -392,7 +392,7 @@ impl Replica {
         for op in decoded.ops {
             match op {
                 LogOp::Batch { run, number } => {
-                    self.runs.insert(run, number);
+                    self.runs.batches.insert(run, number);
                     (batch, place_in_batch) = ((run, number), 0);
                     let open = self.leading.as_ref().and_then(|leading| leading.open.get(&batch));
                     let is_restored = open.is_some_and(|open| open.batch.restored_time().is_some());
@@ -432,6 +432,10 @@ impl Replica {
                     place_in_batch += 1;
                     messages += 1;
                     has_message_ttl |= marks.timed;
+                }
+                LogOp::Identify(identity) => {
+                    self.runs.publishes.record(identity);
+                    self.leading.iter_mut().for_each(|leading| _ = leading.proposed_ids.remove(&identity.id));
                 }
                 LogOp::Remove { queue, sequences } => self.shard.remove(queue, &sequences),
                 // The leader counted these when they happened.

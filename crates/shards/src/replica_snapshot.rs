@@ -2,13 +2,7 @@
 //!
 //! If there are streams, it begins with how far these are: `crate::stream_states`.
 //!
-//! | bytes | field |
-//! |---|---|
-//! | 8 | magic `WMQREPL1` |
-//! | 4 | count of runs of nodes, little-endian |
-//! | 16 each | run, last batch of it that is in the state |
-//! | 4 | CRC32C of all before |
-//! | .. | the queues, as the snapshot of a durable shard ([`durable::snapshot`]) |
+//! [`Runs`] follows, and then the queues as the snapshot of a durable shard ([`durable::snapshot`]).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,25 +10,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cluster::MemberId;
+pub use durable::Runs;
 use durable::snapshot::SavedQueue;
 use durable::{Lost, Store, account, follower_settings, shard_group, snapshot};
 use queue::{QueueId, Settings, Shard};
 use replication::StartError;
-use rustc_hash::FxHashMap;
 use storage::{FileSystem, StorageError};
 use stream::State;
 
 use crate::incremental::{checkpoint_path, read_checkpoint, remove_checkpoint};
 use crate::stream_appends;
 use crate::stream_states::{StreamStates, put_in_front, states_of, streams_of, take_off};
-
-const MAGIC: &[u8; 8] = b"WMQREPL1";
-const HEADER_BYTES: usize = MAGIC.len() + 4;
-const RUN_BYTES: usize = 16;
-const CRC_BYTES: usize = 4;
-
-/// Of each run of a node the last batch that took effect.
-pub type Runs = FxHashMap<u64, u64>;
 
 /// A replica as its disk has it.
 #[derive(Debug, Default)]
@@ -71,13 +57,7 @@ pub(crate) fn take_over(fs: &dyn FileSystem, dir: &Path, durable_shard: u32) -> 
 
 /// The state after the entry `applied`.
 pub fn encode(shard: &Shard, runs: &Runs, streams: &StreamStates, applied: u64) -> Vec<u8> {
-    let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&u32::try_from(runs.len()).expect("the duration is small").to_le_bytes());
-    for (run, last) in runs {
-        out.extend_from_slice(&run.to_le_bytes());
-        out.extend_from_slice(&last.to_le_bytes());
-    }
-    out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
+    let mut out = runs.encode();
     out.extend_from_slice(&snapshot::encode(shard, applied));
     put_in_front(streams, out)
 }
@@ -96,15 +76,7 @@ pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Re
 /// Reads the stream positions, the last batches, the applied index and the queues.
 pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec<SavedQueue>)> {
     let (streams, bytes) = take_off(bytes)?;
-    let count = u32::from_le_bytes(bytes.get(MAGIC.len()..HEADER_BYTES)?.try_into().ok()?) as usize;
-    let end = HEADER_BYTES.checked_add(count.checked_mul(RUN_BYTES)?)?;
-    let (head, rest) = bytes.split_at_checked(end)?;
-    let (crc, queues) = rest.split_first_chunk::<CRC_BYTES>()?;
-    if !head.starts_with(MAGIC) || crc32c::crc32c(head) != u32::from_le_bytes(*crc) {
-        return None;
-    }
-    let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
-    let runs = head[HEADER_BYTES..].chunks_exact(RUN_BYTES).map(|run| (number(&run[..8]), number(&run[8..]))).collect();
+    let (runs, queues) = Runs::decode(bytes)?;
     let (applied, saved) = snapshot::decode(queues)?;
     Some((streams, runs, applied, saved))
 }
@@ -279,7 +251,7 @@ fn read(store: &Store, path: &Path, durable_shard: u32) -> Result<Restored, Stor
 
 #[cfg(test)]
 mod tests {
-    use queue::Machine;
+    use queue::{Machine, PublishId, PublishIdentity};
 
     use super::*;
 
@@ -287,7 +259,9 @@ mod tests {
     fn a_replica_comes_back_and_a_changed_byte_is_found() {
         let mut shard = Shard::new();
         shard.restore(QueueId(5), Machine::new(QueueId(5), follower_settings()));
-        let runs: Runs = [(7, 8), (9, 10)].into_iter().collect();
+        let mut runs = Runs { batches: [(7, 8), (9, 10)].into_iter().collect(), ..Runs::default() };
+        assert!(runs.encode().starts_with(b"WMQREPL1"), "earlier releases read a snapshot without publish identifiers");
+        runs.publishes.record(PublishIdentity { id: PublishId { connection: 3, number: 4 }, completed_below: 0 });
         let bytes = encode(&shard, &runs, &Vec::new(), 77);
         let restored = decode(&bytes, |_| follower_settings()).expect("it is whole");
         assert_eq!((restored.applied, &restored.runs, restored.shard.len()), (77, &runs, 1));

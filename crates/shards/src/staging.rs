@@ -377,7 +377,9 @@ fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usi
             let shared = buffer.filter(|buffer| buffer.len() == bytes.len() && bytes.len() >= shares_from);
             let is_full = shared.is_some() || current.copied.len() + bytes.len() > entry::ENTRY_BYTES;
             if current.shared.is_some() || is_full && !current.copied.is_empty() {
+                let identity = current.ops.pop_if(|op| matches!(op, Op::Identify(_)));
                 entries.push(std::mem::take(&mut current));
+                current.ops.extend(identity);
             }
             message.buffer = 0;
             message.start = u32::try_from(current.copied.len()).expect("entries are smaller than 4 GiB");

@@ -52,6 +52,11 @@ impl Turns {
         self.next
     }
 
+    /// Whether a turn has ended and all its batches are done.
+    pub fn is_done(&self, turn: u64) -> bool {
+        turn < self.next && self.open.binary_search_by_key(&turn, |open| open.id).is_err()
+    }
+
     /// The turn ends: `batches` (shard, number, bytes) were handed over, `waiting` want to know when they are done.
     pub fn end(&mut self, batches: Vec<(u32, u64, usize)>, waiting: Vec<(u16, u32)>) -> Option<Turn> {
         let turn = Turn { id: self.next, batches, waiting, refused: std::mem::take(&mut self.refused) };

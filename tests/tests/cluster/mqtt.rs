@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use rustix::process::Signal;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::consume;
 use warrenmq_tests::mqtt::{Connect, LISTENERS, Publish, enable, kind};
@@ -9,6 +10,19 @@ use warrenmq_tests::{Wire, eventually};
 
 fn start() -> Cluster {
     Cluster::start_as(LISTENERS, |_, setup| enable(setup))
+}
+
+fn metadata_leader(cluster: &Cluster) -> usize {
+    let term = |number: &usize| {
+        let log = cluster.node(*number).log();
+        log.lines()
+            .rfind(|line| line.contains("is now the metadata leader"))?
+            .rsplit_once("term=")?
+            .1
+            .parse::<u64>()
+            .ok()
+    };
+    (0..3).max_by_key(term).expect("three nodes")
 }
 
 #[test]
@@ -128,16 +142,7 @@ fn a_node_without_a_majority_disconnects_its_clients() {
 fn a_will_that_waits_for_a_subscriber_delays_no_other_will() {
     let cluster = Cluster::start_as(&format!("{LISTENERS}cluster.election_timeout = 3000\n"), |_, setup| enable(setup));
     cluster.is_whole();
-    let term = |number: &usize| {
-        let log = cluster.node(*number).log();
-        log.lines()
-            .rfind(|line| line.contains("is now the metadata leader"))?
-            .rsplit_once("term=")?
-            .1
-            .parse::<u64>()
-            .ok()
-    };
-    let leader = (0..3).max_by_key(term).expect("three nodes");
+    let leader = metadata_leader(&cluster);
     let (frozen, healthy) = (cluster.node((leader + 1) % 3), cluster.node(leader));
     let _dashboard = Connect::clean("dashboard").to(frozen).subscribed("status/first", 1);
     let mut observer = Connect::clean("observer").to(healthy).subscribed("status/#", 1);
@@ -151,4 +156,49 @@ fn a_will_that_waits_for_a_subscriber_delays_no_other_will() {
         second.publish(&Publish::new("status/second", "online", 1).retained());
         assert_eq!(observer.texts(2), ["status/second second", "status/second online"]);
     });
+}
+
+#[test]
+fn a_qos_2_message_that_was_enqueued_before_its_node_failed_is_not_enqueued_again() {
+    let mut cluster = start();
+    cluster.is_whole();
+    let metadata_leader = metadata_leader(&cluster);
+    let (failing, frozen) = ((metadata_leader + 1) % 3, (metadata_leader + 2) % 3);
+    let mut subscribers = [Connect::persistent("durable"), Connect::clean("transient")]
+        .map(|connect| connect.to(cluster.node(metadata_leader)).subscribed("t", 2));
+    // The queue on the frozen node delays the PUBREC.
+    let _slow = Connect::clean("slow").to(cluster.node(frozen)).subscribed("t", 2);
+    let mut publisher = Connect::persistent("p").to(cluster.node(failing));
+    // The large message needs a log entry of its own.
+    let messages =
+        [(1, 1), (2, 100_000), (3, 3)].map(|(id, bytes)| Publish { id, ..Publish::new("t", vec![0; bytes], 2) });
+    cluster.node(frozen).signal(Signal::STOP);
+    messages.iter().for_each(|message| publisher.send_message(message));
+    for subscriber in &mut subscribers {
+        assert_eq!([(); 3].map(|()| subscriber.receive().payload.len()), [1, 100_000, 3]);
+    }
+    cluster.kill(failing);
+    cluster.node(frozen).signal(Signal::CONT);
+
+    let mut publisher = Connect::persistent("p").to(cluster.node(metadata_leader));
+    messages.iter().for_each(|message| _ = publisher.publish(&Publish { dup: true, ..message.clone() }));
+    // Its exchange is complete, so this is a new message.
+    publisher.publish(&messages[2]);
+    assert_eq!(subscribers.map(|mut subscriber| subscriber.receive().payload.len()), [3, 3]);
+}
+
+#[test]
+fn a_shared_qos_2_message_stays_with_the_member_of_a_failed_node() {
+    let mut cluster = start();
+    cluster.is_whole();
+    let mut first = Connect::persistent("first").to(cluster.node(0)).subscribed("$share/g/t", 2);
+    let mut publisher = Connect::clean("p").to(cluster.node(1));
+    let [charge, _] = [("charge", 2), ("requeued", 1)].map(|(payload, qos)| {
+        publisher.publish(&Publish::new("t", payload, qos));
+        first.peek()
+    });
+    cluster.kill(0);
+    let mut second = Connect::persistent("second").to(cluster.node(1)).subscribed("$share/g/t", 2);
+    assert_eq!(second.receive().text(), "t requeued");
+    assert_eq!(Connect::persistent("first").to(cluster.node(2)).receive(), Publish { dup: true, ..charge });
 }

@@ -99,3 +99,28 @@ fn a_control_character_never_reaches_a_subscriber() {
     amqp.publish("amq.topic", "\u{e4}\t", "amqp");
     assert_eq!(subscriber.receive().text(), "\u{e4}_ amqp");
 }
+
+#[test]
+fn sessions_and_wills_are_deleted_with_their_user() {
+    let mut node = start("");
+    add_user(&node, "tenant", [".*"; 3]);
+    let of_tenant = |connect: Connect| connect.login("tenant", "pw").will("will", 600);
+    for client_id in ["offline", "handed-over"] {
+        of_tenant(Connect::persistent(client_id)).to(&node).subscribed("t", 1).hang_up();
+    }
+    Connect::persistent("handed-over").will("will", 600).to(&node).hang_up();
+    node.restart();
+    let mut observer = Connect::clean("observer").to(&node).subscribed("will", 1);
+    let connected = [Connect::persistent("online"), Connect::clean("clean")]
+        .map(|connect| of_tenant(connect).to(&node).subscribed("t", 1));
+
+    node.ctl_ok(&["delete_user", "tenant"]);
+    assert_eq!(connected.map(|mut client| client.closed()), [Some(0x98); 2]);
+    eventually("the sessions are deleted", || {
+        node.ctl_ok(&["list_mqtt_sessions", "-s", "name"]) == "handed-over\nobserver\n"
+    });
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "name"]).lines().count(), 2);
+    // A clean start publishes a delayed will at once.
+    ["offline", "online", "clean", "handed-over"].iter().for_each(|id| Connect::clean(id).to(&node).disconnect());
+    assert_eq!(observer.receive().text(), "will handed-over");
+}

@@ -5,7 +5,7 @@ use std::process::Command;
 use amq_protocol::protocol::{BasicProperties, confirm};
 use amq_protocol::types::AMQPValue;
 use serde_json::{Value, json};
-use warrenmq_tests::methods::{consume, exchange_bind, publish, queue_bind, table, text};
+use warrenmq_tests::methods::{consume, exchange_bind, publish, queue_bind, reject, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stomp::{self, Stomp};
@@ -17,10 +17,12 @@ const SOURCES: [&str; 4] = ["from amqp091", "from amqp10", "from mqtt", "from st
 const SINKS: [&str; 4] = ["amqp091", "amqp10", "stomp", "mqtt-subscription-sinkqos1"];
 
 fn start() -> Node {
-    let mut setup =
-        Setup::config(&format!("{}management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = 0\n", mqtt::LISTENERS));
+    let mut setup = Setup::config(&format!(
+        "{}management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = 0\nmessage_log.file_size = 1MiB\n",
+        mqtt::LISTENERS
+    ));
     stomp::enable(&mut setup);
-    let plugins = "rabbitmq_web_mqtt,rabbitmq_web_stomp,rabbitmq_management,rabbitmq_shovel";
+    let plugins = "rabbitmq_web_mqtt,rabbitmq_web_stomp,rabbitmq_management,rabbitmq_shovel,rabbitmq_federation";
     setup.environment = vec![("RABBITMQ_ENABLED_PLUGINS".into(), plugins.into())];
     Node::start_as(setup)
 }
@@ -136,9 +138,7 @@ fn receive_all(node: &Node, path: &str) {
 /// Passes the messages through a queue with these arguments.
 fn pass_through_queue(path: &str, arguments: &Value, shovel: Option<Value>) {
     let node = start_with_sinks();
-    declare(&node, "path", arguments);
-    Wire::open(&node).call(queue_bind("path", "amq.topic", "key"));
-    publish_all(&node, "key");
+    fill_path(&node, arguments);
     if let Some(consumer_arguments) = shovel {
         let value = json!({
             "src-uri": "amqp://", "src-queue": "path", "src-consumer-args": consumer_arguments, "dest-uri": "amqp://",
@@ -190,4 +190,73 @@ fn through_a_restart_and_a_backup() {
     }
     receive_all(&node, "restart");
     receive_all(&restored, "backup");
+}
+
+/// Fills the queue `path` with the four messages.
+fn fill_path(node: &Node, arguments: &Value) {
+    declare(node, "path", arguments);
+    Wire::open(node).call(queue_bind("path", "amq.topic", "key"));
+    publish_all(node, "key");
+}
+
+#[test]
+fn through_a_delayed_retry() {
+    let node = start_with_sinks();
+    let arguments = json!({
+        "x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 50, "x-delivery-limit": 1,
+        "x-dead-letter-exchange": "out",
+    });
+    fill_path(&node, &arguments);
+    let mut worker = Wire::open(&node);
+    worker.call(consume("path", "worker"));
+    for _ in 0..2 * SOURCES.len() {
+        let tag = worker.delivery().method.delivery_tag;
+        worker.send(reject(tag, true));
+    }
+    receive_all(&node, "retry");
+}
+
+#[test]
+fn through_a_federated_exchange() {
+    let (upstream, node) = (start_with_sinks(), start_with_sinks());
+    node.ctl_ok(&["set_global_parameter", "cluster_name", r#""downstream""#]);
+    node.ctl_ok(&["set_parameter", "federation-upstream", "up", &json!({"uri": upstream.url()}).to_string()]);
+    node.ctl_ok(&["set_policy", "federate", "^out$", r#"{"federation-upstream": "up"}"#]);
+    warrenmq_tests::eventually("the link is bound", || {
+        upstream.ctl_ok(&["list_bindings", "-s", "source_name", "destination_name"]).contains("out\tfederation")
+            && Http::of(&node).get("/api/federation-links")[0]["status"] == "running"
+    });
+    Wire::open(&upstream).call(exchange_bind("out", "amq.topic", "key"));
+    publish_all(&upstream, "key");
+    receive_all(&node, "federation");
+}
+
+#[test]
+fn through_a_move_and_a_copy() {
+    let node = start_with_sinks();
+    fill_path(&node, &json!({}));
+    node.ctl_ok(&["move_messages", "path", SINKS[0]]);
+    SINKS[1..].iter().for_each(|queue| _ = node.ctl_ok(&["copy_messages", SINKS[0], queue]));
+    receive_all(&node, "move");
+}
+
+#[test]
+fn through_salvage() {
+    let (mut source, node) = (start(), start_with_sinks());
+    fill_path(&source, &json!({}));
+    source.kill();
+    let log = source.data_dir().join("log/00000000000000000001.log");
+    let salvaged = Command::new(binary()).args(["salvage", "--json"]).arg(log).output().expect("the binary runs");
+    let path = node.directory().join("messages.json");
+    std::fs::write(&path, salvaged.stdout).expect("the file is written");
+    for queue in SINKS {
+        let output = Command::new(binary())
+            .args(["restore", "--queue", queue, "--from"])
+            .arg(&path)
+            .arg("--data-dir")
+            .arg(node.data_dir())
+            .output();
+        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+    }
+    receive_all(&node, "salvage");
 }

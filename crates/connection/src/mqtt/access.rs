@@ -56,14 +56,21 @@ pub(super) fn requirements(
     // A shorter interval deletes the queues earlier, or at the end of this connection.
     let longest_secs =
         stored.map_or(1, |stored| stored.expiry_secs).min(session.node().settings().mqtt.max_session_expiry_secs);
-    let shared: Vec<_> = stored.iter().flat_map(|stored| stored.shared.keys().cloned()).collect();
+    let topology = session.vhost().read();
+    let shared = stored.iter().flat_map(|stored| stored.shared.keys());
+    let shared: Vec<_> =
+        shared.filter(|filter| topology.find_queue(&shared_queue(filter)).is_some()).cloned().collect();
+    // An assigned message can outlast its shared subscription.
+    let is_subscribed =
+        |name: &str| shared.iter().filter_map(|it| topic::plain_filter(it)).any(|it| topic::matches(it, name));
+    let assigned = state.exchanges().of(client_id).into_iter().flat_map(|exchanges| &exchanges.assigned);
+    all.extend(assigned.filter(|it| !is_subscribed(&it.topic)).map(|it| Requirement::Subscription(key_of(&it.topic))));
     drop(state);
 
     let mut permissions = Vec::from_iter((!clean_start).then_some(Permission::Read));
     permissions.extend((clean_start || expiry_secs < longest_secs).then_some(Permission::Configure));
     let of_queue =
         |name: &str| Vec::from_iter(permissions.iter().map(|needed| Requirement::Queue(name.to_owned(), *needed)));
-    let topology = session.vhost().read();
     for queue in session_queues(client_id).iter().filter_map(|name| topology.find_queue(name)) {
         all.extend(of_queue(&queue.name));
         for binding in topology.bindings_to_queue(queue.id).filter(|binding| binding.source == mapping.exchange) {
@@ -72,7 +79,7 @@ pub(super) fn requirements(
             all.push(Requirement::Subscription(key_of(&filter)));
         }
     }
-    for filter in shared.into_iter().filter(|filter| topology.find_queue(&shared_queue(filter)).is_some()) {
+    for filter in shared {
         all.extend(of_queue(&shared_queue(&filter)));
         all.extend(topic::plain_filter(&filter).map(|filter| Requirement::Subscription(key_of(filter))));
     }

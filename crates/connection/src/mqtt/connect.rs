@@ -6,13 +6,14 @@ use amqp::{AMQPValue, FieldTable};
 use base64::Engine as _;
 use bytes::Bytes;
 use inboxes::{FeatureLevel, ProtocolKind};
-use metadata::mqtt::{MAX_CLIENT_ID_BYTES, MqttOp, Owner, Will};
+use metadata::mqtt::{MAX_CLIENT_ID_BYTES, MqttOp, Owner, PacketIds, Will};
 use mqtt::{Ack, AckKind, Connect, Property, Reason, Version, encode, topic};
 use runtime::clock;
 use session::{Confirm, Credentials, ErrorKind, OpenSpec, Output, Refusal, Session};
 
 use super::access::{self, Requirement};
-use super::exactly_once::ExactlyOnce;
+use super::exactly_once::{ExactlyOnce, Origin};
+use super::progress::ProgressTracker;
 use super::wills::next_output;
 use super::{Adapter, CANCEL_WILL, CHANNEL, CLAIM, Phase, RECEIVE_MAXIMUM, Stop, key_mapping, propose};
 use crate::protocol;
@@ -276,6 +277,9 @@ impl Adapter<'_> {
                     now_ms: clock::now_ms(),
                 };
                 propose(session, op, Some(CLAIM));
+                if self.mqtt.farewell.expiry_secs > 0 {
+                    record_user(session, &self.mqtt.client_id);
+                }
                 (self.mqtt.farewell.is_claimed, connecting.poll_at) = (true, None);
                 Step::AwaitResponse
             }
@@ -369,18 +373,28 @@ impl Adapter<'_> {
         encode::connack(self.wire.outbox.buffer(), self.mqtt.version, Reason::SUCCESS, stored.is_resumed, &properties);
         (self.mqtt.phase, self.wire.phase, self.mqtt.farewell.is_loaded) =
             (Phase::Connected, protocol::Phase::Running, true);
-        if stored.packet_ids != Default::default() {
-            self.mqtt.exactly_once = Some(Box::new(ExactlyOnce::resumed(&stored.packet_ids)));
-        }
-        for &packet_id in &stored.packet_ids.released {
-            self.mqtt.outbound.resume_released(packet_id);
-            self.send_ack(Ack { kind: AckKind::Release, packet_id, reason: Reason::SUCCESS });
-        }
+        self.resume_exchanges(&stored.packet_ids);
         if stored.is_resumed {
             self.mqtt.farewell.is_resumed = true;
             self.resume_subscriptions(&stored, was_forced);
         }
         Ok(())
+    }
+
+    /// Continues the QoS 2 exchanges of earlier connections.
+    fn resume_exchanges(&mut self, packet_ids: &PacketIds) {
+        let exchanges = self.session.vhost().mqtt().exchanges().of(&self.mqtt.client_id).cloned();
+        self.mqtt.tracks_progress = exchanges.is_some()
+            || self.mqtt.farewell.expiry_secs > 0 && self.mqtt.node.cluster().all_support(FeatureLevel::EXACTLY_ONCE);
+        let progress = exchanges.as_ref().map(|it| ProgressTracker::resumed(&it.progress, self.settings().prefetch));
+        if progress.is_some() || *packet_ids != PacketIds::default() {
+            self.mqtt.exactly_once = Some(Box::new(ExactlyOnce::resumed(packet_ids, progress)));
+        }
+        for &packet_id in &packet_ids.released {
+            self.mqtt.outbound.resume_released(packet_id);
+            self.send_ack(Ack { kind: AckKind::Release, packet_id, reason: Reason::SUCCESS });
+        }
+        exchanges.into_iter().flat_map(|it| it.assigned).for_each(|assignment| self.resume_assigned(assignment));
     }
 
     pub(super) fn disconnect(&mut self, reason: Reason, expiry_secs: Option<u32>) -> Result<(), Stop> {
@@ -408,6 +422,7 @@ impl Adapter<'_> {
 
     /// The consumers are detached first, so that the next connection finds their messages in the queue.
     pub(super) fn release_claim_and_session(&mut self) {
+        self.settle_shared();
         self.session.release();
         self.session.flush();
         self.release_claim();
@@ -422,6 +437,7 @@ impl Adapter<'_> {
         if unconfirmed.is_empty() || self.mqtt.farewell.expiry_secs == 0 {
             return self.release_claim_and_session();
         }
+        self.settle_shared();
         let Some(mut op) = self.disconnect_op() else { return };
         // The client will send these messages again. They must count as received if, and only if, their queues accept them.
         self.mqtt.subscriptions.consumers().for_each(|consumer| self.session.abort_consumer(consumer));
@@ -442,6 +458,9 @@ impl Adapter<'_> {
     fn disconnect_op(&mut self) -> Option<MqttOp> {
         std::mem::take(&mut self.mqtt.farewell.is_claimed).then_some(())?;
         self.save_retained_progress(None);
+        if self.saves_progress() {
+            self.propose_save(None);
+        }
         // An internal permission can have been revoked since CONNECT. An expired token does not suppress the will.
         let is_allowed = |key: &str| {
             self.session.user().authority().is_some()
@@ -450,7 +469,8 @@ impl Adapter<'_> {
         let publishes_will = self.mqtt.farewell.will_key.as_deref().is_some_and(is_allowed);
         let abandoned: Vec<u16> = self.mqtt.outbound.unrepeatable_exactly_once().collect();
         let state = self.exactly_once();
-        state.released.extend(abandoned);
+        let is_assigned = |id: &u16| matches!(state.unreceived.get(id), Some((_, Origin::Assigned)));
+        state.released.extend(abandoned.into_iter().filter(|id| !is_assigned(id)));
         let packet_ids = state.packet_ids();
         Some(MqttOp::Disconnect {
             client_id: self.mqtt.client_id.clone(),
@@ -461,6 +481,14 @@ impl Adapter<'_> {
             packet_ids: self.mqtt.farewell.is_loaded.then_some(packet_ids),
             now_ms: clock::latest_ms(),
         })
+    }
+}
+
+/// Ties a persistent session to its user. A user of an external backend is unrelated to an internal user of the same name.
+fn record_user(session: &Session, client_id: &str) {
+    if session.user().authority().is_none() && session.node().cluster().all_support(FeatureLevel::EXACTLY_ONCE) {
+        let (connection, user) = (Some(session.handle().id.0), session.user().name().into());
+        propose(session, MqttOp::SetUser { client_id: client_id.into(), connection, user }, None);
     }
 }
 

@@ -3,19 +3,23 @@
 //! The packet identifier of a message from the session's queue is derived from its position in that queue. It is therefore the same when
 //! the message is sent again, on any node, without being stored.
 
+mod assigned;
+
 use std::collections::{HashMap, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use metadata::mqtt::MqttOp;
+use metadata::mqtt::{MqttOp, QueuePosition};
 use mqtt::convert::{Expiry, remaining_secs};
 use mqtt::encode::PublishHead;
 use mqtt::{Ack, AckKind, MAX_PACKET_BYTES, Property, Qos, Reason, SubscriptionOptions, Version, topic};
-use queue::{Message, Outcome, Sequence, Token};
+use queue::{Message, Outcome, QueueId, Sequence, Token};
 use runtime::clock;
 use rustc_hash::FxHashMap;
 use session::{Delivered, Tags, delivery_cost};
 
+use super::exactly_once::Origin;
+use super::progress::checksum;
 use super::retained_progress::RetainedProgress;
 use super::{Adapter, CHANNEL, Phase, mapping, propose};
 use crate::protocol::Wire;
@@ -26,6 +30,9 @@ const LAST_DERIVED_ID: u16 = 3 << 14;
 const MAX_WINDOW: u16 = u16::MAX - LAST_DERIVED_ID;
 /// Retained messages are added to the output only while it is smaller than this.
 const RETAINED_OUTPUT_BYTES: usize = 256 * 1024;
+
+/// The queue of a delivery, and its position there.
+pub(super) type Place = (QueueId, Sequence);
 
 /// A message with QoS 1 or 2 that the client has not finished.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +61,8 @@ struct Outgoing<'a> {
     /// The preferred packet identifier.
     packet_id: Option<u16>,
     tag: u64,
+    /// Set for a QoS 2 message from a queue.
+    source: Option<(QueuePosition, Origin)>,
     properties: Vec<u8>,
     payload: Bytes,
 }
@@ -65,7 +74,7 @@ pub(super) struct Outbound {
     in_flight: FxHashMap<u16, InFlight>,
     last_assigned_id: u16,
     /// Deliveries that wait for the window. The prefetch of the consumers bounds them.
-    waiting: VecDeque<(Delivered, Option<Sequence>)>,
+    waiting: VecDeque<(Delivered, Option<Place>)>,
     /// At most one cursor per subscription.
     retained: VecDeque<RetainedCursor>,
     /// Exists while the replicated session has cursors.
@@ -149,6 +158,7 @@ impl Outbound {
     #[inline]
     pub(super) fn can_send_retained(&self, wire: &Wire) -> bool {
         !self.retained.is_empty()
+            && self.waiting.is_empty()
             && self.has_room()
             && wire.outbox.len() < RETAINED_OUTPUT_BYTES
             && self.retained_progress.as_ref().is_none_or(|it| it.unacknowledged() < usize::from(MAX_WINDOW))
@@ -166,25 +176,31 @@ impl Outbound {
 
 impl Adapter<'_> {
     #[inline]
-    pub(super) fn deliver(&mut self, delivered: Delivered<&Message>, sequence: Option<Sequence>) {
+    pub(super) fn deliver(&mut self, delivered: Delivered<&Message>, place: Option<Place>) {
         let needs_window = Some(delivered.consumer) != self.mqtt.subscriptions.queue_consumers[0];
+        let must_wait = needs_window && (!self.mqtt.outbound.has_room() || !self.mqtt.outbound.waiting.is_empty());
         if self.is_closing() {
             // The end of the session requeues it.
-        } else if needs_window && (!self.mqtt.outbound.has_room() || !self.mqtt.outbound.waiting.is_empty()) {
+        } else if must_wait || !self.send_delivery(&delivered, place) {
             self.session.defer_delivery(delivery_cost(delivered.message));
-            self.mqtt.outbound.waiting.push_back((delivered.with_message(delivered.message.clone()), sequence));
-        } else {
-            self.send_delivery(&delivered, sequence);
+            self.mqtt.outbound.waiting.push_back((delivered.with_message(delivered.message.clone()), place));
         }
     }
 
+    /// Returns `false` if the delivery has to wait, because it would overtake an assigned message.
     #[inline]
-    fn send_delivery(&mut self, delivered: &Delivered<&Message>, sequence: Option<Sequence>) {
+    fn send_delivery(&mut self, delivered: &Delivered<&Message>, place: Option<Place>) -> bool {
         let mut topic = std::mem::take(&mut self.mqtt.outbound.topic);
         let tag =
             if Some(delivered.consumer) == self.mqtt.subscriptions.queue_consumers[0] { 0 } else { delivered.tag };
-        let outgoing = self.outgoing(delivered, sequence, tag, &mut topic);
+        let outgoing = self.outgoing(delivered, place, tag, &mut topic);
         let is_sent = match outgoing {
+            Ok(ref outgoing @ Outgoing { source: Some((position, Origin::Shared)), .. })
+                if self.assign(outgoing, position) =>
+            {
+                false
+            }
+            Ok(_) if tag != 0 && self.has_unsent_assigned() => return false,
             Ok(outgoing) => self.send_publish(outgoing),
             Err(Outcome::Ack) => {
                 self.acknowledge(tag);
@@ -197,6 +213,7 @@ impl Adapter<'_> {
         };
         self.mqtt.outbound.has_dropped |= !is_sent;
         self.mqtt.outbound.topic = topic;
+        true
     }
 
     /// The PUBLISH for a delivery, or the outcome of a delivery that the client does not receive.
@@ -204,7 +221,7 @@ impl Adapter<'_> {
     fn outgoing<'a>(
         &mut self,
         delivered: &Delivered<&Message>,
-        sequence: Option<Sequence>,
+        place: Option<Place>,
         tag: u64,
         topic: &'a mut String,
     ) -> Result<Outgoing<'a>, Outcome> {
@@ -213,6 +230,14 @@ impl Adapter<'_> {
         let stored = amqp::Properties::from_raw_trusted(message.properties());
         let stored =
             mapping(&self.mqtt.node).from_stored(key, stored, message.body(), topic, is_v5.then_some(&mut properties));
+        let position = place.filter(|_| stored.qos == Qos::ExactlyOnce).map(|(queue, sequence)| QueuePosition {
+            queue: queue.0,
+            sequence: sequence.0,
+            checksum: checksum(topic, &stored.payload),
+        });
+        if delivered.redelivered && position.is_some_and(|it| self.session.vhost().mqtt().exchanges().is_claimed(it)) {
+            return Err(Outcome::Ack);
+        }
         let queue =
             self.mqtt.subscriptions.queue_consumers.iter().position(|consumer| *consumer == Some(delivered.consumer));
         let (mut is_matched, mut granted, mut retain) = (false, None, false);
@@ -280,7 +305,8 @@ impl Adapter<'_> {
             granted = Some(if queue == Some(0) { Qos::AtMostOnce } else { Qos::AtLeastOnce });
         }
         let qos = granted.filter(|_| !topic.is_empty()).ok_or(Outcome::Ack)?.min(stored.qos);
-        let packet_id = sequence.filter(|_| queue == Some(1)).map(|it| (it.0 % u64::from(LAST_DERIVED_ID)) as u16 + 1);
+        let packet_id =
+            place.filter(|_| queue == Some(1)).map(|(_, it)| (it.0 % u64::from(LAST_DERIVED_ID)) as u16 + 1);
         if let Some((state, id)) = self.mqtt.exactly_once.as_mut().zip(packet_id) {
             if !delivered.redelivered {
                 state.delivered_before.clear();
@@ -297,7 +323,9 @@ impl Adapter<'_> {
         }
         topic::replace_disallowed(topic);
         let is_duplicate = delivered.redelivered && queue.is_some();
-        Ok(Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, properties, payload: stored.payload })
+        let origin = if queue.is_some() { Origin::Session } else { Origin::Shared };
+        let source = position.filter(|_| qos == Qos::ExactlyOnce).map(|position| (position, origin));
+        Ok(Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, source, properties, payload: stored.payload })
     }
 
     /// A resumed session can have messages of a subscription that another user has ended. No check at CONNECT covers those.
@@ -311,7 +339,7 @@ impl Adapter<'_> {
     /// Writes a PUBLISH, for which the window must have room. Returns `false` if it is too large for the client, which counts as delivered.
     #[inline]
     fn send_publish(&mut self, outgoing: Outgoing<'_>) -> bool {
-        let Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, mut properties, payload } = outgoing;
+        let Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, source, mut properties, payload } = outgoing;
         let outbound = &mut self.mqtt.outbound;
         let known_alias = if outbound.max_aliases == 0 { None } else { outbound.aliases.get(topic).copied() };
         let next_alias = u16::try_from(outbound.aliases.len() + 1).ok().filter(|alias| *alias <= outbound.max_aliases);
@@ -344,7 +372,8 @@ impl Adapter<'_> {
             Qos::AtMostOnce => self.acknowledge(tag),
             Qos::AtLeastOnce => _ = outbound.in_flight.insert(head.packet_id, InFlight { expected: AckKind::Ack, tag }),
             Qos::ExactlyOnce => {
-                _ = outbound.in_flight.insert(head.packet_id, InFlight { expected: AckKind::Received, tag })
+                outbound.in_flight.insert(head.packet_id, InFlight { expected: AckKind::Received, tag });
+                self.exactly_once().unreceived.extend(source.map(|source| (head.packet_id, source)));
             }
         }
         true
@@ -362,6 +391,9 @@ impl Adapter<'_> {
             }
             return;
         };
+        if kind == AckKind::Received {
+            self.note_received(packet_id, tag, reason);
+        }
         if kind == AckKind::Received && !reason.is_failure() {
             self.mqtt.outbound.resume_released(packet_id);
             self.exactly_once().released.insert(packet_id);
@@ -378,6 +410,21 @@ impl Adapter<'_> {
         } else {
             self.acknowledge(tag);
         }
+    }
+
+    /// Records the PUBREC of a message from a queue.
+    fn note_received(&mut self, packet_id: u16, tag: u64, reason: Reason) {
+        let is_saved = self.saves_progress();
+        let state = self.exactly_once();
+        let Some((position, _)) = state.unreceived.remove(&packet_id) else { return };
+        if tag == 0 {
+            // The client can answer the PUBLISH of an earlier connection.
+            state.unsent.retain(|unsent| unsent.assignment.packet_id != packet_id);
+        }
+        if is_saved && !reason.is_failure() {
+            state.progress.note_delivered(position, tag != 0);
+        }
+        state.changed(None);
     }
 
     /// Acknowledges a delivery, together with its neighbours. The tag 0 is ignored.
@@ -411,11 +458,15 @@ impl Adapter<'_> {
         if !matches!(self.mqtt.phase, Phase::Connected) {
             return;
         }
+        self.send_assigned();
         while self.mqtt.outbound.has_room()
-            && let Some((delivered, sequence)) = self.mqtt.outbound.waiting.pop_front()
+            && let Some((delivered, place)) = self.mqtt.outbound.waiting.pop_front()
         {
+            if !self.send_delivery(&delivered.borrowed(), place) {
+                self.mqtt.outbound.waiting.push_front((delivered, place));
+                break;
+            }
             self.session.undefer_deliveries(delivery_cost(&delivered.message));
-            self.send_delivery(&delivered.borrowed(), sequence);
         }
         while self.mqtt.outbound.can_send_retained(self.wire) {
             self.send_next_retained();
@@ -496,6 +547,7 @@ impl Adapter<'_> {
             is_duplicate: false,
             packet_id: None,
             tag: 0,
+            source: None,
             properties,
             payload,
         });

@@ -1,12 +1,13 @@
 //! The MQTT adapter. `docs/internals/features.md` describes how MQTT maps to queues and metadata.
 //!
 //! A connection uses one channel of its [`Session`]. It reads no packet while a CONNECT, SUBSCRIBE or UNSUBSCRIBE is in progress, or while
-//! retained messages wait for their commit, so packets take effect in order.
+//! publishes wait for a metadata commit, so packets take effect in order.
 
 mod access;
 mod connect;
 mod deliver;
 mod exactly_once;
+mod progress;
 mod publish;
 mod retained_progress;
 mod subscribe;
@@ -23,11 +24,11 @@ use mqtt::convert::Mapping;
 use mqtt::topic::KeyMapping;
 use mqtt::{AckKind, FixedHeader, Packet, Reason, Version, encode};
 use node::{MqttSettings, Node};
-use queue::{Message, Sequence, Token};
+use queue::{Message, Token};
 use session::{Delivered, ErrorKind, Output, Refusal, Session};
 
 use self::connect::Connecting;
-use self::deliver::Outbound;
+use self::deliver::{Outbound, Place};
 use self::exactly_once::ExactlyOnce;
 use self::publish::Inbound;
 use self::subscribe::Request;
@@ -49,6 +50,7 @@ const SAVE: Token = Token(CLAIM.0 + 1);
 const REQUEST: Token = Token(CLAIM.0 + 2);
 const RETAIN: Token = Token(CLAIM.0 + 3);
 const CANCEL_WILL: Token = Token(CLAIM.0 + 4);
+const ASSIGN: Token = Token(CLAIM.0 + 5);
 
 /// Why a packet or a step was not completed.
 #[derive(Debug)]
@@ -127,7 +129,9 @@ pub(crate) struct Mqtt {
     version: Version,
     client_id: Box<str>,
     /// The queue position of the delivery that the session is handling.
-    sequence: Option<Sequence>,
+    place: Option<Place>,
+    /// The session is or was persistent, and all nodes had `FeatureLevel::EXACTLY_ONCE` when the client connected.
+    tracks_progress: bool,
     /// A request waits for [`Output::Resumed`].
     awaits_retry: bool,
     /// The input starts with an incomplete packet that no alarm has stopped.
@@ -168,7 +172,8 @@ impl Mqtt {
             client_id: Box::default(),
             awaits_retry: false,
             is_packet_begun: false,
-            sequence: None,
+            place: None,
+            tracks_progress: false,
             farewell: Farewell::default(),
             inbound: Inbound::default(),
             outbound: Outbound::default(),
@@ -203,8 +208,8 @@ impl Protocol for Mqtt {
 
     #[inline]
     fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
-        let sequence = self.sequence.take();
-        self.with(session, wire).deliver(delivery, sequence);
+        let place = self.place.take();
+        self.with(session, wire).deliver(delivery, place);
     }
 
     fn output(&mut self, session: &mut Session, wire: &mut Wire, output: Output) {
@@ -225,8 +230,9 @@ impl Protocol for Mqtt {
 
     #[inline]
     fn intercept(&mut self, session: &mut Session, wire: &mut Wire, event: &Event) -> bool {
-        self.sequence = if let Event::Deliver(delivery) = event { Some(delivery.sequence) } else { None };
-        self.sequence.is_none() && self.with(session, wire).intercept(event)
+        self.place =
+            if let Event::Deliver(delivery) = event { Some((delivery.queue, delivery.sequence)) } else { None };
+        self.place.is_none() && self.with(session, wire).intercept(event)
     }
 
     #[inline]
@@ -295,7 +301,7 @@ impl Adapter<'_> {
     /// Handles the complete packets of `input`, and returns the number of bytes that it has used.
     fn read_packets(&mut self, input: &[u8]) -> usize {
         let mut used = 0;
-        // Consecutive publishes can join those that are held, so that retained messages share a commit.
+        // Consecutive publishes can join those that are held, so that they share a commit.
         while matches!(self.mqtt.phase, Phase::AwaitingConnect | Phase::Connected)
             && self.mqtt.request.is_none()
             && self.session.wants_input()
@@ -318,7 +324,7 @@ impl Adapter<'_> {
     fn read_packet(&mut self, input: &[u8]) -> Result<usize, Stop> {
         let header = FixedHeader::decode(input)?.ok_or(Stop::Later)?;
         let is_first = matches!(self.mqtt.phase, Phase::AwaitingConnect);
-        if self.mqtt.inbound.is_holding() && !header.is_publish() {
+        if self.mqtt.inbound.is_holding() && !header.is_publish() && !header.is_ack() {
             return Err(Stop::Later);
         }
         if is_first && !header.is_connect() {
@@ -399,13 +405,14 @@ impl Adapter<'_> {
     /// Handles an event that is meant for the adapter, and returns whether it was one.
     fn intercept(&mut self, event: &Event) -> bool {
         match event {
-            &Event::Metadata { token: token @ (CLAIM | SAVE | REQUEST | RETAIN | CANCEL_WILL), ref result } => {
-                match result {
-                    _ if self.is_closing() => {}
-                    Ok(applied) => self.changed(token, *applied),
-                    Err(exception) => self.stop(Refusal::from(exception.clone()).into()),
-                }
-            }
+            &Event::Metadata {
+                token: token @ (CLAIM | SAVE | REQUEST | RETAIN | CANCEL_WILL | ASSIGN),
+                ref result,
+            } => match result {
+                _ if self.is_closing() => {}
+                Ok(applied) => self.changed(token, *applied),
+                Err(exception) => self.stop(Refusal::from(exception.clone()).into()),
+            },
             Event::Close(text) if **text == *Eviction::TakenOver.text() => self.fail(Reason::SESSION_TAKEN_OVER, text),
             Event::Shutdown => self.fail(Reason::SERVER_SHUTTING_DOWN, "the node is shutting down"),
             _ => return false,
@@ -418,6 +425,7 @@ impl Adapter<'_> {
             CLAIM => self.claimed(),
             CANCEL_WILL => self.will_cancelled(),
             RETAIN => self.retained(applied),
+            ASSIGN => self.assigned(applied == Applied::Changed),
             _ if applied == Applied::Unchanged => self.fail(Reason::SESSION_TAKEN_OVER, Eviction::TakenOver.text()),
             SAVE => self.saved(),
             _ => self.request_replied(Ok(None)),
@@ -506,10 +514,31 @@ impl Adapter<'_> {
             return;
         };
         if state.begin_save() {
-            let (client_id, connection) = (self.mqtt.client_id.clone(), self.session.handle().id.0);
-            let op = MqttOp::SavePacketIds { client_id, connection, packet_ids: state.packet_ids() };
-            propose(self.session, op, Some(SAVE));
+            self.propose_save(Some(SAVE));
         }
+    }
+
+    fn saves_progress(&self) -> bool {
+        self.mqtt.tracks_progress && self.mqtt.farewell.expiry_secs > 0
+    }
+
+    fn propose_save(&mut self, token: Option<Token>) {
+        let Some(state) = &mut self.mqtt.exactly_once else { return };
+        let (client_id, connection, packet_ids) =
+            (self.mqtt.client_id.clone(), self.session.handle().id.0, state.packet_ids());
+        let op = if self.mqtt.tracks_progress {
+            let progress = state.progress.begin_save(connection, |turn| self.session.is_turn_done(turn));
+            MqttOp::SaveProgress {
+                client_id,
+                connection: Some(connection),
+                packet_ids,
+                progress,
+                assigned: state.assigned(),
+            }
+        } else {
+            MqttOp::SavePacketIds { client_id, connection, packet_ids }
+        };
+        propose(self.session, op, token);
     }
 
     fn saved(&mut self) {
@@ -517,6 +546,9 @@ impl Adapter<'_> {
             self.send_ack(ack);
             self.acknowledge(tag);
         }
+        self.settle_acknowledged();
+        let turn = self.session.expedite_turn();
+        self.exactly_once().progress.end_save(turn);
     }
 
     #[inline]

@@ -1,7 +1,7 @@
 //! Messages from the client.
 //!
 //! A retained message is routed only after its retained copy is committed. A subscriber that binds concurrently therefore receives at least
-//! one of the two. Later publishes wait behind it.
+//! one of the two. A QoS 2 message of a persistent session is routed only after its identifier is saved. Later publishes wait behind both.
 
 use std::collections::VecDeque;
 
@@ -10,9 +10,11 @@ use metadata::Applied;
 use metadata::mqtt::{MqttOp, QUEUE_PREFIX, Retained};
 use mqtt::convert::{Mapping, Publisher, expiry_time};
 use mqtt::{Ack, AckKind, Message, Properties, Publish, Qos, Reason, Version, topic};
+use queue::PublishIdentity;
 use runtime::clock;
 use session::{Confirm, KeyAlias, PublishOptions, Published, Session, new_record};
 
+use super::progress::checksum;
 use super::{Adapter, CHANNEL, RECEIVE_MAXIMUM, RETAIN, Stop, mapping, propose};
 
 /// An empty queue of acknowledgements keeps at most this capacity.
@@ -29,7 +31,7 @@ struct AwaitedAck {
     is_confirmed: bool,
 }
 
-/// A message that waits for the commit of a retained message.
+/// A message that waits for a metadata commit.
 #[derive(Debug)]
 struct Held {
     topic: String,
@@ -40,6 +42,8 @@ struct Held {
     packet_id: u16,
     /// The message is not published, and gets this response.
     refusal: Option<Reason>,
+    /// The message waits until this many saves of the QoS 2 state are committed.
+    awaited_saves: u64,
 }
 
 impl Held {
@@ -106,19 +110,21 @@ pub(super) fn publish_stored(
     key: &str,
     message: &Message<'_>,
     properties: &[u8],
+    identity: Option<&PublishIdentity>,
 ) -> session::Result<Published> {
     let mut record = new_record(mapping.exchange, key, properties, message.payload)?;
     let options = PublishOptions { allows_scalar_cc: true, ..PublishOptions::default() };
     if !mapping.keys.is_ambiguous(message.topic) {
-        return session.publish(CHANNEL, &mut record, options);
+        return session.publish_with(CHANNEL, &mut record, options, None, identity);
     }
     let mut exact = String::new();
     mapping.keys.exact_key(message.topic, &mut exact);
-    session.publish_with_alias(
+    session.publish_with(
         CHANNEL,
         &mut record,
         options,
         Some(KeyAlias { key: &exact, queue_prefix: QUEUE_PREFIX }),
+        identity,
     )
 }
 
@@ -146,14 +152,19 @@ impl Adapter<'_> {
     #[inline]
     fn accept_message(&mut self, message: &Message<'_>, packet_id: u16) -> Result<(), Stop> {
         let is_retained = message.retain && self.settings().stores_retained;
-        if !is_retained && !self.mqtt.inbound.is_holding() {
+        let is_duplicate = self.is_duplicate(message, packet_id);
+        let is_identified = message.qos == Qos::ExactlyOnce && self.mqtt.tracks_progress && !is_duplicate;
+        let awaited_saves = if is_identified { self.identify_publish(message, packet_id) } else { 0 };
+        if !is_retained && awaited_saves == 0 && !self.mqtt.inbound.is_holding() {
             return self.publish(message, packet_id);
         }
         let payload = Bytes::copy_from_slice(message.payload);
         let (topic, properties) = (message.topic.to_owned(), message.properties.raw().to_vec());
         let Message { qos, retain, .. } = *message;
-        let mut held = Held { topic, qos, retain, properties, payload, packet_id, refusal: None };
-        if is_retained && !self.is_duplicate(message, packet_id) {
+        // A PUBREL can overtake a held duplicate.
+        let refusal = is_duplicate.then_some(Reason::SUCCESS);
+        let mut held = Held { topic, qos, retain, properties, payload, packet_id, refusal, awaited_saves };
+        if is_retained && !is_duplicate {
             match self.check_retained(message) {
                 Ok(()) => self.retain(message, &mut held),
                 Err(stop) => held.refusal = Some(self.refusal_response(stop, message.qos)?),
@@ -161,6 +172,18 @@ impl Adapter<'_> {
         }
         self.mqtt.inbound.held.push_back(held);
         Ok(())
+    }
+
+    /// Gives a QoS 2 message its identifier. Returns the number of saves that it has to wait for.
+    fn identify_publish(&mut self, message: &Message<'_>, packet_id: u16) -> u64 {
+        let (connection, is_saved) = (self.session.handle().id.0, self.saves_progress());
+        let state = self.exactly_once();
+        state.progress.begin_publish(connection, packet_id, checksum(message.topic, message.payload));
+        if is_saved { state.request_save() } else { 0 }
+    }
+
+    fn committed_saves(&self) -> u64 {
+        self.mqtt.exactly_once.as_ref().map_or(0, |state| state.saves)
     }
 
     fn is_duplicate(&self, message: &Message<'_>, packet_id: u16) -> bool {
@@ -218,13 +241,14 @@ impl Adapter<'_> {
         }
     }
 
-    /// Publishes the oldest held message, once all retained copies are committed.
+    /// Publishes the oldest held message, once its identifier and all retained copies are committed.
     pub(super) fn publish_held(&mut self) -> Result<(), Stop> {
         if !self.mqtt.inbound.retains_in_flight.is_empty() {
             return Err(Stop::Later);
         }
-        let held = self.mqtt.inbound.held.pop_front().ok_or(Stop::Later)?;
-        let Held { ref topic, qos, retain, ref properties, ref payload, packet_id, refusal } = held;
+        let saves = self.committed_saves();
+        let held = self.mqtt.inbound.held.pop_front_if(|held| held.awaited_saves <= saves).ok_or(Stop::Later)?;
+        let Held { ref topic, qos, retain, ref properties, ref payload, packet_id, refusal, .. } = held;
         let message = Message { topic, qos, retain, properties: Properties::from_raw_trusted(properties), payload };
         let result = match refusal {
             Some(reason) => {
@@ -246,6 +270,9 @@ impl Adapter<'_> {
     /// Publishes the held messages of a connection that ends.
     pub(super) fn publish_all_held(&mut self) {
         self.mqtt.inbound.retains_in_flight.clear();
+        // The client sends these again, and its next connection may not know their identifiers.
+        let saves = self.committed_saves();
+        self.mqtt.inbound.held.retain(|held| held.awaited_saves <= saves);
         self.session.begin_input();
         while self.publish_held().is_ok() {}
     }
@@ -262,7 +289,9 @@ impl Adapter<'_> {
         {
             return Err(mqtt::Error::new(Reason::RECEIVE_MAXIMUM_EXCEEDED, "too many unreleased QoS 2 messages").into());
         }
-        match self.route(message) {
+        let state = self.mqtt.exactly_once.as_ref().filter(|_| message.qos == Qos::ExactlyOnce);
+        let identity = state.and_then(|state| state.progress.identity(self.session.handle().id.0, packet_id));
+        match self.route(message, identity.as_ref()) {
             Ok(is_routed) => {
                 self.mqtt.inbound.published += 1;
                 if message.qos == Qos::ExactlyOnce {
@@ -281,7 +310,7 @@ impl Adapter<'_> {
 
     /// Hands a message to the session. Returns whether it reaches a queue.
     #[inline]
-    fn route(&mut self, message: &Message<'_>) -> Result<bool, Stop> {
+    fn route(&mut self, message: &Message<'_>, identity: Option<&PublishIdentity>) -> Result<bool, Stop> {
         self.prepare(message)?;
         let (mapping, Inbound { key, envelope, .. }) = (mapping(&self.mqtt.node), &mut self.mqtt.inbound);
         let publisher = Publisher {
@@ -291,7 +320,7 @@ impl Adapter<'_> {
             is_marked: self.session.vhost().read().has_mqtt_aliases(),
         };
         let properties = mapping.to_stored(message, publisher, clock::latest_ms);
-        if !mapping.keys.is_ambiguous(message.topic) {
+        if identity.is_none() && !mapping.keys.is_ambiguous(message.topic) {
             envelope.clear();
             for text in [mapping.exchange, key] {
                 envelope.push(u8::try_from(text.len()).map_err(|_| amqp::LimitError::TooLarge(text.len()))?);
@@ -302,7 +331,7 @@ impl Adapter<'_> {
                 return Ok(true);
             }
         }
-        Ok(!publish_stored(self.session, mapping, key, message, &properties)?.is_unroutable)
+        Ok(!publish_stored(self.session, mapping, key, message, &properties, identity)?.is_unroutable)
     }
 
     /// The reason code with which a message is refused while the connection stays open. Otherwise returns the error.
@@ -323,6 +352,9 @@ impl Adapter<'_> {
 
     #[inline]
     fn await_ack(&mut self, qos: Qos, packet_id: u16, reason: Reason, is_confirmed: bool) {
+        if qos == Qos::ExactlyOnce && reason.is_failure() {
+            self.exactly_once().progress.end_publish(packet_id);
+        }
         if qos != Qos::AtMostOnce {
             let number = self.mqtt.inbound.published;
             self.mqtt.inbound.acks.push_back(AwaitedAck { number, packet_id, qos, reason, is_confirmed });
@@ -344,6 +376,7 @@ impl Adapter<'_> {
                 }
                 if let Some(state) = self.mqtt.exactly_once.as_mut().filter(|_| ack.qos == Qos::ExactlyOnce) {
                     state.unconfirmed.remove(&ack.packet_id);
+                    state.progress.end_publish(ack.packet_id);
                     state.received.extend((!ack.reason.is_failure()).then_some(ack.packet_id));
                 }
             }

@@ -136,7 +136,7 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
             Publisher { client_id, has_no_local: false, is_annotated: settings.annotates_client_id, is_marked };
         let properties = mapping.to_stored(&message, publisher, clock::latest_ms);
         session.begin_input();
-        match publish_stored(session, mapping, &key, &message, &properties) {
+        match publish_stored(session, mapping, &key, &message, &properties, None) {
             Ok(published) => _ = unconfirmed.insert(published.number, due),
             Err(session::Error::Refused(refusal)) => {
                 tracing::warn!(client_id = &**client_id, reason = refusal.text(), "discarded an MQTT will");

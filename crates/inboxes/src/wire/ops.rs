@@ -4,8 +4,8 @@ use bytes::Bytes;
 use durable::annotations;
 use durable::stamps::ttl_and_priority;
 use queue::{
-    Attempts, ConsumerStrategy, Enqueue, KeyOf, Op, Order, Outcome, Overflow, Priorities, QueueId, QueueLimits, Retry,
-    RetryOf, Settings, Stamp, Targets, Token,
+    Attempts, ConsumerStrategy, Enqueue, KeyOf, Op, Order, Outcome, Overflow, Priorities, PublishId, PublishIdentity,
+    QueueId, QueueLimits, Retry, RetryOf, Settings, Stamp, Targets, Token,
 };
 use topology::key_of_message;
 
@@ -94,6 +94,10 @@ pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
             out.consumer(*consumer);
         }
         Op::Abandon => out.byte(14),
+        Op::Identify(PublishIdentity { id, completed_below }) => {
+            out.byte(34);
+            [id.connection, id.number, *completed_below].into_iter().for_each(|number| out.number(number));
+        }
         Op::Restore { enqueued_at_ms, attempts } => {
             let has_attempts = *attempts != Attempts::default();
             out.byte(32 + u8::from(has_attempts));
@@ -138,6 +142,10 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
     }
     if kind == 14 {
         return Some(Op::Abandon);
+    }
+    if kind == 34 {
+        let id = PublishId { connection: input.number()?, number: input.number()? };
+        return Some(Op::Identify(PublishIdentity { id, completed_below: input.number()? }));
     }
     if let 32 | 33 = kind {
         let enqueued_at_ms = input.number()?;

@@ -124,6 +124,10 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
                 Op::Detach { queue, consumer, requeue: first, token: optional },
                 Op::Resume { queue, consumer },
                 Op::Abandon,
+                Op::Identify(queue::PublishIdentity {
+                    id: queue::PublishId { connection: consumer.connection, number: queue.0 },
+                    completed_below: token.0,
+                }),
                 Op::Restore {
                     enqueued_at_ms: queue.0,
                     attempts: Attempts { acquired: (queue.0 % 3) as u32, failed: (queue.0 % 2) as u32 },

@@ -51,6 +51,18 @@ pub fn apply(vhost: &Vhost, op: &MqttOp, cause: Cause<'_>) -> (Applied, Effects)
     (applied, step.effects)
 }
 
+/// Deletes the persistent sessions of a user that was deleted, with their queues and delayed wills. The caller closes its connections.
+pub fn delete_user(vhost: &Vhost, user: &str, cause: Cause<'_>) -> Effects {
+    let mut step = Step { state: &mut vhost.mqtt_mut(), vhost, cause, effects: Effects::default() };
+    let clients: Vec<_> = step.state.users.extract_if(.., |_, name| **name == *user).collect();
+    for (client_id, _) in clients {
+        // A connection cancels or triggers the delayed wills of its predecessors, so these are the user's.
+        step.cancel_wills(&client_id, |pending| pending.will.delay_secs > 0);
+        step.end(&client_id);
+    }
+    step.effects
+}
+
 struct Step<'a> {
     state: &'a mut MqttState,
     vhost: &'a Vhost,
@@ -114,13 +126,27 @@ impl Step<'_> {
                 self.add_will(client_id, connection, will.clone());
             }
             MqttOp::SaveRetainedCursors { ref client_id, connection, ref cursors } => {
-                let owner = self.state.session(client_id)?.owner.map(|owner| owner.connection);
-                connection.is_none_or(|connection| owner == Some(connection)).then_some(())?;
+                self.owned_or_restored(client_id, connection)?;
                 if cursors.is_empty() {
                     self.state.retained_cursors.remove(client_id);
                 } else {
                     self.state.retained_cursors.insert(client_id.clone(), cursors.clone());
                 }
+            }
+            MqttOp::SetUser { ref client_id, connection, ref user } => {
+                self.owned_or_restored(client_id, connection)?;
+                self.state.users.insert(client_id.clone(), user.clone());
+            }
+            MqttOp::SaveProgress { ref client_id, connection, ref packet_ids, ref progress, ref assigned } => {
+                self.owned_or_restored(client_id, connection)?.packet_ids = packet_ids.clone();
+                self.state.exchanges.save(client_id, progress.clone(), assigned);
+            }
+            MqttOp::Assign { ref client_id, connection, ref assignment } => {
+                (connection.is_none() || !self.state.exchanges.is_claimed(assignment.position)).then_some(())?;
+                // The PUBCOMP that freed the packet identifier may not be saved yet.
+                let released = &mut self.owned_or_restored(client_id, connection)?.packet_ids.released;
+                *released = released.iter().copied().filter(|id| *id != assignment.packet_id).collect();
+                self.state.exchanges.assign(client_id, assignment.clone());
             }
         }
         Some(())
@@ -129,6 +155,20 @@ impl Step<'_> {
     fn owned(&mut self, client_id: &str, connection: u64) -> Option<&mut Session> {
         let session = self.state.sessions.get_mut(client_id)?;
         (session.owner?.connection == connection).then_some(session)
+    }
+
+    /// The ops of a snapshot name no connection.
+    fn owned_or_restored(&mut self, client_id: &str, connection: Option<u64>) -> Option<&mut Session> {
+        match connection {
+            Some(connection) => self.owned(client_id, connection),
+            None => self.state.sessions.get_mut(client_id),
+        }
+    }
+
+    fn cancel_wills(&mut self, client_id: &str, is_cancelled: impl Fn(&PendingWill) -> bool) {
+        let range = (client_id.into(), 0)..=(client_id.into(), u64::MAX);
+        let cancelled = self.state.wills.extract_if(range, |_, pending| is_cancelled(pending));
+        self.state.will_bytes -= cancelled.map(|(_, pending)| pending.will.bytes()).sum::<u64>();
     }
 
     fn clients(&self, is_wanted: impl Fn(&Session) -> bool) -> Vec<Box<str>> {
@@ -154,14 +194,12 @@ impl Step<'_> {
         if !is_resumed {
             self.end(client_id);
         }
-        let range = (client_id.into(), 0)..=(client_id.into(), u64::MAX);
         if is_resumed {
-            let is_delayed = |pending: &PendingWill| pending.will.delay_secs > 0 && pending.due_at_ms > now_ms;
-            let cancelled = self.state.wills.extract_if(range, |_, pending| is_delayed(pending));
-            self.state.will_bytes -= cancelled.map(|(_, pending)| pending.will.bytes()).sum::<u64>();
+            self.state.users.remove(client_id);
+            self.cancel_wills(client_id, |pending| pending.will.delay_secs > 0 && pending.due_at_ms > now_ms);
             self.set_queue_expiry(client_id, expiry_secs);
         } else {
-            for (_, pending) in self.state.wills.range_mut(range) {
+            for (_, pending) in self.state.wills.range_mut((client_id.into(), 0)..=(client_id.into(), u64::MAX)) {
                 (pending.will.delay_secs, pending.due_at_ms) = (0, 0);
                 self.effects.has_wills = true;
             }
@@ -200,6 +238,8 @@ impl Step<'_> {
     fn end(&mut self, client_id: &str) {
         let session = self.state.sessions.remove(client_id);
         self.state.retained_cursors.remove(client_id);
+        self.state.users.remove(client_id);
+        self.state.exchanges.remove(client_id);
         session.iter().flat_map(|session| session.shared.keys()).for_each(|filter| self.leave(filter));
         session_queues(client_id).iter().for_each(|name| self.delete_queue(name));
     }

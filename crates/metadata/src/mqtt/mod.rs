@@ -4,6 +4,7 @@
 //! changes only through an [`MqttOp`]. Ops carry the time and the limits that they depend on, so every node reaches the same result.
 
 mod apply;
+mod exchanges;
 mod op;
 #[cfg(test)]
 mod tests;
@@ -13,7 +14,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-pub use self::apply::{Effects, Eviction, apply};
+pub use self::apply::{Effects, Eviction, apply, delete_user};
+pub use self::exchanges::{Assignment, Exchanges, PendingPublish, Progress, QueuePosition, SessionExchanges};
 pub use self::op::MqttOp;
 pub(crate) use self::op::{FIRST_KIND, LAST_KIND};
 use crate::OwnerNode;
@@ -186,6 +188,9 @@ pub struct MqttState {
     shared_members: BTreeMap<Box<str>, usize>,
     /// By client identifier. Each has a session, and none is empty.
     retained_cursors: BTreeMap<Box<str>, RetainedCursors>,
+    /// The user of the last connection, by client identifier. Each has a session.
+    users: BTreeMap<Box<str>, Box<str>>,
+    exchanges: Exchanges,
     /// By client identifier and connection.
     wills: BTreeMap<(Box<str>, u64), PendingWill>,
     /// The sum of [`Will::bytes`] over `wills`.
@@ -210,6 +215,12 @@ impl MqttState {
     #[must_use]
     pub fn retained_cursors(&self, client_id: &str) -> Option<&RetainedCursors> {
         self.retained_cursors.get(client_id)
+    }
+
+    /// The unfinished QoS 2 exchanges.
+    #[must_use]
+    pub fn exchanges(&self) -> &Exchanges {
+        &self.exchanges
     }
 
     /// The node incarnations that serve connections, as `(run, member)`.
@@ -300,6 +311,22 @@ impl MqttState {
             connection: None,
             cursors: cursors.clone(),
         });
-        sessions.chain(wills).chain(retained).chain(cursors)
+        let users = self.users.iter().map(|(client_id, user)| MqttOp::SetUser {
+            client_id: client_id.clone(),
+            connection: None,
+            user: user.clone(),
+        });
+        let exchanges = self.exchanges.sessions().flat_map(|(client_id, exchanges)| {
+            let progress = MqttOp::SaveProgress {
+                client_id: client_id.into(),
+                connection: None,
+                packet_ids: self.session(client_id).map(|session| session.packet_ids.clone()).unwrap_or_default(),
+                progress: exchanges.progress.clone(),
+                assigned: Box::default(),
+            };
+            let assign = move |assignment| MqttOp::Assign { client_id: client_id.into(), connection: None, assignment };
+            std::iter::once(progress).chain(exchanges.assigned.iter().cloned().map(assign))
+        });
+        sessions.chain(wills).chain(retained).chain(cursors).chain(users).chain(exchanges)
     }
 }

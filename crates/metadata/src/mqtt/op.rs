@@ -1,15 +1,17 @@
 //! The changes of the MQTT state and their encoding. `docs/formats.md` lists the fields of each kind.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use queue::PublishId;
 
 use super::{
-    Message, Owner, PacketIds, PendingWill, Retained, RetainedCursors, RetainedLimits, Session, SharedOptions, Will,
+    Assignment, Message, Owner, PacketIds, PendingPublish, PendingWill, Progress, QueuePosition, Retained,
+    RetainedCursors, RetainedLimits, Session, SharedOptions, Will,
 };
 use crate::OwnerNode;
 use crate::op::{Input, OpError, text};
 
 pub(crate) const FIRST_KIND: u8 = 32;
-pub(crate) const LAST_KIND: u8 = 42;
+pub(crate) const LAST_KIND: u8 = 45;
 
 /// A change of the MQTT state. It requires `FeatureLevel::MQTT`.
 ///
@@ -56,6 +58,18 @@ pub enum MqttOp {
     RestoreWill { client_id: Box<str>, connection: u64, will: PendingWill },
     /// Replaces the retained cursors of a session. A snapshot names no connection. It requires `FeatureLevel::RELAXED_VALIDATION`.
     SaveRetainedCursors { client_id: Box<str>, connection: Option<u64>, cursors: RetainedCursors },
+    /// Records the user with whom a session is deleted. This op and the following ones require `FeatureLevel::EXACTLY_ONCE`.
+    SetUser { client_id: Box<str>, connection: Option<u64>, user: Box<str> },
+    /// Replaces the QoS 2 state. Only the assignments at the sorted positions `assigned` remain.
+    SaveProgress {
+        client_id: Box<str>,
+        connection: Option<u64>,
+        packet_ids: PacketIds,
+        progress: Progress,
+        assigned: Box<[QueuePosition]>,
+    },
+    /// Assigns a message of a shared subscription to a session, unless a session has claimed it.
+    Assign { client_id: Box<str>, connection: Option<u64>, assignment: Assignment },
 }
 
 /// A value with a binary encoding. Integers are little-endian.
@@ -131,6 +145,11 @@ struct_fields! {
     PendingWill { will, due_at_ms }
     PacketIds { received, released }
     SharedOptions { flags, id }
+    PublishId { connection, number }
+    PendingPublish { packet_id, checksum, id }
+    QueuePosition { queue, sequence, checksum }
+    Progress { pending, delivered }
+    Assignment { packet_id, position, topic, retain, message }
     Session { owner, is_resumed, had_queues, expiry_secs, disconnected_at_ms, will, packet_ids, shared }
 }
 
@@ -146,6 +165,9 @@ ops! {
     40 RestoreSession { client_id, session }
     41 RestoreWill { client_id, connection, will }
     42 SaveRetainedCursors { client_id, connection, cursors }
+    43 SetUser { client_id, connection, user }
+    44 SaveProgress { client_id, connection, packet_ids, progress, assigned }
+    45 Assign { client_id, connection, assignment }
 }
 
 fn put_length(length: usize, out: &mut BytesMut) {
@@ -210,14 +232,14 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
-impl Field for Box<[u16]> {
+impl<T: Field> Field for Box<[T]> {
     fn put(&self, out: &mut BytesMut) {
         put_length(self.len(), out);
-        self.iter().for_each(|id| id.put(out));
+        self.iter().for_each(|item| item.put(out));
     }
 
     fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
-        (0..input.u32()?).map(|_| u16::read(input)).collect()
+        (0..input.u32()?).map(|_| T::read(input)).collect()
     }
 }
 

@@ -149,3 +149,44 @@ fn retained_messages_stay_within_their_limits() {
     run(&vhost, MqttOp::Expire { now_ms: 9 });
     assert_eq!((retain("c", "12345", 9), topics().as_str()), (Applied::Changed, "c"));
 }
+
+#[test]
+fn a_shared_message_is_claimed_from_its_assignment_until_its_acknowledgement() {
+    let (vhost, position) = (vhost(), QueuePosition { queue: 1, sequence: 2, checksum: 3 });
+    let assignment = Assignment { packet_id: 6, position, topic: "t".into(), retain: false, message: message("m") };
+    let assign = |connection| {
+        run(
+            &vhost,
+            MqttOp::Assign { client_id: "c".into(), connection: Some(connection), assignment: assignment.clone() },
+        )
+        .0
+    };
+    let save = |delivered: &[QueuePosition], assigned: &[QueuePosition]| {
+        let pending = [PendingPublish { packet_id: 1, checksum: 2, id: queue::PublishId { connection: 3, number: 4 } }];
+        let (progress, packet_ids) =
+            (Progress { pending: pending.into(), delivered: delivered.into() }, session(&vhost).packet_ids);
+        run(
+            &vhost,
+            MqttOp::SaveProgress {
+                client_id: "c".into(),
+                connection: Some(2),
+                packet_ids,
+                progress,
+                assigned: assigned.into(),
+            },
+        );
+        vhost.mqtt().exchanges().is_claimed(position)
+    };
+    [connect(1, false, false), disconnect(1, 60), connect(2, false, false)]
+        .into_iter()
+        .for_each(|op| _ = run(&vhost, op));
+    assert_eq!([1, 2, 2].map(assign), [Applied::Unchanged, Applied::Changed, Applied::Unchanged]);
+    assert!(session(&vhost).packet_ids.released.is_empty(), "the assignment has reused the identifier");
+    assert_eq!([save(&[], &[position]), save(&[position], &[]), save(&[], &[])], [true, true, false]);
+
+    assign(2);
+    run(&vhost, MqttOp::SetUser { client_id: "c".into(), connection: Some(2), user: "u".into() });
+    run(&vhost, disconnect(2, 60));
+    delete_user(&vhost, "u", Cause::Elsewhere);
+    assert_eq!(*vhost.mqtt(), MqttState::default());
+}

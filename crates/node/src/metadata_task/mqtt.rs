@@ -35,6 +35,17 @@ impl ReplicatedMetadata {
 
     pub(super) fn apply_mqtt(&mut self, vhost: &Vhost, op: &MqttOp, cause: Cause<'_>) -> Applied {
         let (applied, effects) = mqtt::apply(vhost, op, cause);
+        self.apply_mqtt_effects(effects);
+        applied
+    }
+
+    pub(super) fn delete_mqtt_sessions_of(&mut self, user: &str, cause: Cause<'_>) {
+        for vhost in self.shards.directory().vhosts() {
+            self.apply_mqtt_effects(mqtt::delete_user(&vhost, user, cause));
+        }
+    }
+
+    fn apply_mqtt_effects(&mut self, effects: mqtt::Effects) {
         // Before the queues go, so that a connection reports the eviction and not the loss of a queue.
         for (connection, eviction) in effects.evicted {
             let handle = self.connections.lock().get(&connection).cloned();
@@ -45,7 +56,6 @@ impl ReplicatedMetadata {
         if effects.has_wills {
             self.shards.directory().mqtt_wills_changed().notify_one();
         }
-        applied
     }
 
     /// On the leader: ends the connections of nodes that are down, and removes what has expired.

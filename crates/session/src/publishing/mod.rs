@@ -19,7 +19,7 @@ use dead_letter::death::DEATHS;
 use dead_letter::delayed_message::HeldBack;
 use inboxes::ChannelDescription;
 use metadata::{Counted, Sizes};
-use queue::Message;
+use queue::{Message, Op, PublishIdentity};
 use rustc_hash::FxHashMap;
 use shards::{PUBLISH_NUMBER_BITS, Record, Route, Turn};
 use topology::{Claim, Duplicate, Kept, Remembered};
@@ -149,7 +149,7 @@ impl Publishing {
         permissions: &mut Permissions,
         number: u16,
         record: &mut Record,
-        (options, alias): (PublishOptions, Option<KeyAlias<'_>>),
+        (options, alias, identity): (PublishOptions, Option<KeyAlias<'_>>, Option<&PublishIdentity>),
         reply_address: impl FnOnce() -> Option<&'a str>,
     ) -> Result<Published> {
         if permissions.is_external() {
@@ -201,6 +201,9 @@ impl Publishing {
         } else if !route.shards.is_empty() {
             keep_keys(cx, &mut self.keys_in_flight, claims, &route, publish.unwrap_or(0));
             let name = publish.map_or(0, |publish| route.name(cx.node.shards(), publish));
+            if let Some(identity) = identity {
+                route.shards.iter().for_each(|(shard, _)| cx.staging.op(*shard, Op::Identify(*identity)));
+            }
             cx.staging.enqueue_record(&route, record, name, cx.node.shards().memory());
         }
         match (duplicate, publish) {

@@ -287,6 +287,17 @@ impl Session {
         self.cx.staging.has_ops()
     }
 
+    /// Has the shards log the staged ops without delay. Returns their turn for [`is_turn_done`](Self::is_turn_done).
+    pub fn expedite_turn(&mut self) -> u64 {
+        self.cx.is_urgent |= self.cx.staging.has_ops();
+        self.cx.turns.current()
+    }
+
+    /// Whether the shards have committed the ops of a turn.
+    pub fn is_turn_done(&self, turn: u64) -> bool {
+        self.cx.turns.is_done(turn)
+    }
+
     /// Where batches were sent since the last call.
     #[inline]
     pub fn take_sent_to(&mut self) -> SentTo {

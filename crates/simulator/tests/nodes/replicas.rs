@@ -34,7 +34,7 @@ pub(super) fn of(host: &Host) -> Replicas {
             .map(|bytes| replica_snapshot::decode(&bytes, |_| durable::follower_settings()).expect("a whole state"));
         let restored = restored.unwrap_or_default();
         replicas.applied.push(restored.applied);
-        replicas.runs.push(restored.runs.into_iter().collect());
+        replicas.runs.push(restored.runs.batches.into_iter().collect());
         for (id, machine) in restored.shard.queues() {
             let alive = machine.chunks().flat_map(|chunk| machine.live_in(&chunk));
             let messages = alive.flat_map(|(first, last)| first..=last).collect();

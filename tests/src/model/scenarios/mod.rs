@@ -37,7 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A name and the script of one round.
 type Scenario = (&'static str, fn(&mut Round<'_>));
 
-const SCENARIOS: [Scenario; 16] = [
+const SCENARIOS: [Scenario; 18] = [
     ("conditional-delete", queues::conditional_delete),
     ("timed-out-command", queues::timed_out_command),
     ("purge", queues::purge),
@@ -52,6 +52,8 @@ const SCENARIOS: [Scenario; 16] = [
     ("http", queues::http),
     ("stomp", stomp::durable_subscription),
     ("mqtt", mqtt::persistent_session),
+    ("mqtt-will", mqtt::will),
+    ("mqtt-qos2", mqtt::exactly_once),
     ("stream", streams::deduplication_and_offsets),
     ("backup", backup::interrupted_restore),
 ];

@@ -1,0 +1,118 @@
+//! QoS 2 messages of shared subscriptions, and QoS 2 across a crash.
+
+use warrenmq_tests::methods::{queue_bind, queue_declare};
+use warrenmq_tests::mqtt::{Client, Connect, Publish, address, kind, start};
+use warrenmq_tests::{Node, Wire, With};
+
+const SHARED: &str = "$share/tills/payments";
+
+fn pay(node: &Node, payload: impl AsRef<[u8]>, qos: u8) {
+    assert_eq!(Connect::clean("publisher").to(node).publish(&Publish::new("payments", payload, qos)), 0);
+}
+
+/// Checks that the only connected member has no message before a new one.
+#[track_caller]
+fn assert_no_backlog(node: &Node, mut member: Client) {
+    pay(node, "next", 2);
+    assert_eq!(member.receive().text(), "payments next");
+    member.disconnect();
+}
+
+#[test]
+fn a_shared_message_stays_with_its_member_across_a_lost_connection_and_a_crash() {
+    let mut node = start("mqtt.durable_queue_type = quorum\n");
+    for crashes in [false, true] {
+        let mut first = Connect::persistent("first").to(&node).subscribed(SHARED, 2);
+        let sent = ["1", "2", "3"].map(|payload| {
+            pay(&node, payload, 2);
+            first.peek()
+        });
+        if crashes {
+            node.restart()
+        } else {
+            first.hang_up()
+        }
+        assert_no_backlog(&node, Connect::persistent("second").to(&node).subscribed(SHARED, 2));
+
+        let receive_maximum = [33, 0, 1];
+        let mut first = Connect::persistent("first").with(|it| it.properties.extend(receive_maximum)).to(&node);
+        for message in sent {
+            assert_eq!(first.receive(), Publish { dup: true, ..message });
+            assert_eq!(first.arrived(), 0, "the window has one place");
+        }
+        first.disconnect();
+        assert_no_backlog(&node, Connect::persistent("first").to(&node));
+    }
+}
+
+#[test]
+fn a_shared_message_of_a_session_that_ends_is_dead_lettered() {
+    let node = start("");
+    node.ctl_ok(&["set_policy", "keep", "shared$", r#"{"dead-letter-exchange": "amq.fanout"}"#]);
+    let mut operator = Wire::open(&node);
+    operator.call(queue_declare("unfinished").with(|m| m.durable = true));
+    operator.call(queue_bind("unfinished", "amq.fanout", ""));
+    let mut first = Connect::clean("first").to(&node).subscribed(SHARED, 2);
+    pay(&node, "charge", 2);
+    first.peek();
+    let second = Connect::clean("second").to(&node).subscribed(SHARED, 2);
+    first.hang_up();
+    assert_no_backlog(&node, second);
+    operator.has_ready("unfinished", 1);
+}
+
+#[test]
+fn shared_messages_keep_their_order_and_those_that_are_not_stored_are_requeued() {
+    let node = start("");
+    Connect::persistent("first").to(&node).subscribed(SHARED, 2).disconnect();
+    let messages = [(1, 2), (2, 1), (3, 2), (1_100_000, 2)];
+    messages.iter().for_each(|&(bytes, qos)| pay(&node, vec![0; bytes], qos));
+    let mut first = Connect::persistent("first").to(&node);
+    assert_eq!(messages.map(|_| first.peek()).map(|it| (it.payload.len(), it.qos)), messages);
+    first.hang_up();
+    let mut second = Connect::persistent("second").to(&node).subscribed(SHARED, 2);
+    assert_eq!([(); 2].map(|()| second.receive().payload.len()), [2, 1_100_000]);
+}
+
+#[test]
+fn a_stored_shared_message_needs_its_topic_permission_after_the_subscription_has_ended() {
+    let node = start("");
+    node.ctl_ok(&["add_user", "stranger", "pw"]);
+    node.ctl_ok(&["set_permissions", "stranger", ".*", ".*", ".*"]);
+    node.ctl_ok(&["set_topic_permissions", "stranger", "amq.topic", "^own", "^own"]);
+    let mut member = Connect::persistent("member").to(&node).subscribed(SHARED, 2);
+    pay(&node, "charge", 2);
+    member.peek();
+    member.unsubscribe(SHARED);
+    member.disconnect();
+    assert_eq!(Connect::persistent("member").login("stranger", "pw").attempt(address(&node)).1, 0x87);
+    assert_eq!(Connect::persistent("member").to(&node).receive().text(), "payments charge");
+}
+
+#[test]
+fn equal_messages_with_the_same_packet_identifier_are_all_delivered_to_a_quorum_session_queue() {
+    let mut node = start("mqtt.durable_queue_type = quorum\n");
+    Connect::persistent("counter").to(&node).subscribed("pulses", 2).disconnect();
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "type"]), "quorum\n");
+    for _ in 0..2 {
+        let mut meter = Connect::persistent("meter").to(&node);
+        (0..2).for_each(|_| _ = meter.publish(&Publish { dup: true, ..Publish::new("pulses", "+1", 2) }));
+        node.restart();
+    }
+    assert_eq!(Connect::persistent("counter").to(&node).texts(4), ["pulses +1"; 4]);
+}
+
+#[test]
+fn a_rejected_message_is_accepted_when_it_is_sent_again() {
+    let node = start("");
+    node.ctl_ok(&["set_policy", "short", "qos1$", r#"{"max-length": 1, "overflow": "reject-publish"}"#]);
+    Connect::persistent("counter").to(&node).subscribed("pulses", 2).disconnect();
+    let mut meter = Connect::persistent("meter").to(&node);
+    assert_eq!(["1", "2"].map(|payload| meter.publish(&Publish::new("pulses", payload, 2))), [0, 0x97]);
+    node.ctl_ok(&["clear_policy", "short"]);
+    let mut counter = Connect::persistent("counter").to(&node);
+    assert_eq!(counter.receive().text(), "pulses 1");
+    meter.send_message(&Publish::new("pulses", "2", 2));
+    assert_eq!(meter.expect(kind::PUBREC), [0, 1]);
+    assert_eq!(counter.receive().text(), "pulses 2");
+}
