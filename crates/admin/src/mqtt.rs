@@ -1,9 +1,10 @@
 //! Lists and deletes MQTT sessions and retained messages.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use metadata::mqtt::{MqttOp, NEVER_EXPIRES, Owner, session_queues};
+use metadata::mqtt::{MqttOp, NEVER_EXPIRES, Owner, QUEUE_PREFIX, imported_expiry_secs, session_queues};
 use metadata::{Change, Vhost};
 use runtime::clock;
 
@@ -33,14 +34,21 @@ impl Admin {
             let bindings = queues.flat_map(|queue| topology.bindings_to_queue(queue.id));
             bindings.filter(|binding| binding.source == exchange && !binding.is_mqtt_alias()).count()
         };
-        let rows = state.sessions().map(|(client_id, session)| {
+        // An imported session has only its queues until its client connects.
+        let durable = topology.queues().filter(|queue| queue.durable && queue.exclusive_owner.is_none());
+        let names = durable.filter_map(|queue| queue.name.strip_prefix(QUEUE_PREFIX));
+        let imported = names.filter_map(|name| name.strip_suffix("qos0").or_else(|| name.strip_suffix("qos1")));
+        let mut sessions: BTreeMap<_, _> = imported.map(|client_id| (client_id, None)).collect();
+        sessions.extend(state.sessions().map(|(client_id, session)| (client_id, Some(session))));
+        let rows = sessions.into_iter().map(|(client_id, session)| {
+            let expiry_secs = session.map_or_else(|| imported_expiry_secs(&topology, client_id), |it| it.expiry_secs);
             row([
                 ("name", client_id.into()),
-                ("connected", session.owner.is_some().into()),
-                ("subscriptions", (own_subscriptions(client_id) + session.shared.len()).into()),
-                ("expiry_interval", Some(session.expiry_secs).filter(|secs| *secs != NEVER_EXPIRES).into()),
-                ("disconnected_at", session.owner.is_none().then_some(session.disconnected_at_ms).into()),
-                ("has_will", (session.will.is_some() || state.has_pending_will(client_id)).into()),
+                ("connected", session.is_some_and(|it| it.owner.is_some()).into()),
+                ("subscriptions", (own_subscriptions(client_id) + session.map_or(0, |it| it.shared.len())).into()),
+                ("expiry_interval", Some(expiry_secs).filter(|secs| *secs != NEVER_EXPIRES).into()),
+                ("disconnected_at", session.filter(|it| it.owner.is_none()).map(|it| it.disconnected_at_ms).into()),
+                ("has_will", (session.is_some_and(|it| it.will.is_some()) || state.has_pending_will(client_id)).into()),
                 ("vhost", vhost.into()),
             ])
         });
@@ -52,7 +60,9 @@ impl Admin {
     /// # Errors
     /// The session does not exist, or the cluster has no majority.
     pub async fn delete_mqtt_session(&mut self, vhost: &str, client_id: &str) -> Result<(), AdminError> {
-        if self.mqtt_vhost(vhost)?.mqtt().session(client_id).is_none() {
+        let found = self.mqtt_vhost(vhost)?;
+        let has_queues = session_queues(client_id).iter().any(|name| found.read().find_queue(name).is_some());
+        if !has_queues && found.mqtt().session(client_id).is_none() {
             return Err(AdminError::NotFound(format!("no MQTT session '{client_id}' in vhost '{vhost}'")));
         }
         let (connection, now_ms) = (self.node.connections().new_id().0, clock::now_ms());

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use amqp::Properties;
 use metadata::Vhost;
+use metadata::mqtt::QUEUE_PREFIX;
 use queue::QueueId;
 use shards::{Record, Route, Shards, Staging};
-use topology::{Claim, Duplicate, Kept, MessageHeaders, QueueRecord, Remembered, RouteSet};
+use topology::{Claim, Duplicate, ExchangeKind, Kept, MessageHeaders, QueueRecord, Remembered, RouteSet};
 
 use crate::delayed_message::{self, HeldBack};
 
@@ -87,6 +88,12 @@ impl Outlet {
         let version = {
             let topology = vhost.read();
             topology.route_internally(exchange, keys, &MessageHeaders(properties), &mut self.routes);
+            // MQTT subscriptions are bound with exact keys.
+            if let Some(key) = keys.first().and_then(|key| mqtt::convert::exact_key(properties, key))
+                && topology.find_exchange(exchange).is_some_and(|found| found.kind == ExchangeKind::Topic)
+            {
+                topology.route_alias(exchange, &key, QUEUE_PREFIX, &MessageHeaders(properties), &mut self.routes);
+            }
             topology.version()
         };
         let found = self.routes.as_slice();

@@ -253,8 +253,8 @@ impl Mapping<'_> {
             return forwarded.into_iter().for_each(|out| self.put_amqp_properties(stored, format, out));
         };
         (message.qos, message.retain, message.publisher) = (extension.qos, extension.retain, extension.publisher);
-        message.is_marked = true;
         // Dead-lettering removes the TTL, and can replace the routing key.
+        message.is_marked = stored.headers().is_none_or(|headers| headers.get("x-death").is_none());
         message.expiry = ttl_ms.map(|_| Expiry::AtMs(extension.expires_at_ms)).filter(|_| extension.expires_at_ms != 0);
         self.keys.routing_key(extension.topic, name);
         message.has_exact_topic = !extension.topic.is_empty() && name == routing_key;
@@ -301,6 +301,19 @@ impl Mapping<'_> {
     }
 }
 
+/// The exact key of a stored message, if it has an ambiguous topic and still has the routing key of that topic.
+#[must_use]
+pub fn exact_key(stored: amqp::Properties<'_>, routing_key: &str) -> Option<String> {
+    let topic = Extension::decode(Kept::decode(stored.sections()?)?.extension()?)?.topic;
+    // The routing key shows which mapping the publisher's node used.
+    [false, true].into_iter().find_map(|sparkplug| {
+        let (keys, mut key, mut exact) = (KeyMapping { sparkplug }, String::new(), String::new());
+        keys.routing_key(topic, &mut key);
+        keys.exact_key(topic, &mut exact);
+        (key == routing_key && key != exact).then_some(exact)
+    })
+}
+
 /// When a stored message expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
@@ -323,7 +336,7 @@ pub struct Stored<'a> {
     pub publisher: &'a str,
     /// The topic name could not be derived from the routing key.
     pub has_exact_topic: bool,
-    /// It is known to come from an MQTT client.
+    /// Its routing key is known to come from an MQTT client.
     pub is_marked: bool,
     /// The payload.
     pub payload: Bytes,

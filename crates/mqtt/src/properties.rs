@@ -227,6 +227,33 @@ impl<'a> Properties<'a> {
         self.iter().find_map(|it| if let Property::SessionExpiry(secs) = it { Some(secs) } else { None })
     }
 
+    /// The encoded list without [disallowed characters](topic::has_disallowed_character), or `None` if it has none. They become `_` in
+    /// a topic and a space in other text, which keeps JSON valid.
+    #[must_use]
+    pub fn without_disallowed_characters(&self) -> Option<Vec<u8>> {
+        let is_affected = self.iter().any(|property| match property {
+            Property::ContentType(text) | Property::ResponseTopic(text) => topic::has_disallowed_character(text),
+            Property::User(name, value) => {
+                topic::has_disallowed_character(name) || topic::has_disallowed_character(value)
+            }
+            _ => false,
+        });
+        is_affected.then(|| {
+            let (mut out, clean) = (Vec::new(), |text: &str, with: &str| text.replace(topic::is_disallowed, with));
+            for property in self.iter() {
+                match property {
+                    Property::ContentType(text) => Property::ContentType(&clean(text, " ")).encode(&mut out),
+                    Property::ResponseTopic(name) => Property::ResponseTopic(&clean(name, "_")).encode(&mut out),
+                    Property::User(name, value) => {
+                        Property::User(&clean(name, " "), &clean(value, " ")).encode(&mut out)
+                    }
+                    other => other.encode(&mut out),
+                }
+            }
+            out
+        })
+    }
+
     /// Appends the properties that are [forwarded](Property::is_forwarded).
     pub fn encode_forwarded(&self, out: &mut impl BufMut) {
         self.iter().filter(Property::is_forwarded).for_each(|property| property.encode(out));

@@ -89,9 +89,11 @@ impl Rewriting {
     /// The properties of a message, if they are not what they were.
     #[inline]
     fn properties(&self, properties: &[u8]) -> Option<Vec<u8>> {
+        let repaired = without_scalar_cc(properties);
+        let properties = repaired.as_deref().unwrap_or(properties);
         let sets_some = !Properties::from_raw_trusted(&self.properties).is_empty() && !self.properties.is_empty();
         if !sets_some && self.forward.is_none() && !self.adds_timestamp {
-            return None;
+            return repaired;
         }
         Some(self.rewrite(Properties::from_raw_trusted(properties), sets_some))
     }
@@ -138,6 +140,21 @@ impl Rewrite for Rewriting {
         let properties = self.properties(properties);
         Rewritten { envelope: self.envelope(delivery.envelope), properties }
     }
+}
+
+/// Removes a `CC` or `BCC` header that is not an array. MQTT and AMQP 1.0 clients can set one, but an AMQP 0-9-1 destination closes the
+/// channel for it. Returns `None` if there is none.
+#[inline]
+pub(crate) fn without_scalar_cc(properties: &[u8]) -> Option<Vec<u8>> {
+    let properties = Properties::from_raw_trusted(properties);
+    let headers = properties.headers()?;
+    let is_scalar = |name: &&str| headers.get(name).is_some_and(|value| !matches!(value, RawValue::Array(_)));
+    let scalars: Vec<&str> = ["CC", "BCC"].into_iter().filter(is_scalar).collect();
+    (!scalars.is_empty()).then(|| {
+        let mut table = TableWriter::new();
+        table.copy_without(headers, &scalars);
+        PropertiesBuilder::from(properties).set_headers_raw(&table.finish()).build()
+    })
 }
 
 #[cfg(test)]

@@ -202,3 +202,17 @@ fn a_shared_qos_2_message_stays_with_the_member_of_a_failed_node() {
     assert_eq!(second.receive().text(), "t requeued");
     assert_eq!(Connect::persistent("first").to(cluster.node(2)).receive(), Publish { dup: true, ..charge });
 }
+
+#[test]
+fn an_mqtt_3_publisher_is_answered_or_disconnected_when_the_node_of_its_subscriber_fails() {
+    let mut cluster = start();
+    cluster.is_whole();
+    let healthy = metadata_leader(&cluster);
+    let failing = (healthy + 1) % 3;
+    let _subscriber = Connect::clean("s").to(cluster.node(failing)).subscribed("t", 1);
+    let mut publisher = Connect { version: 4, ..Connect::clean("p") }.to(cluster.node(healthy));
+    cluster.node(failing).signal(Signal::STOP);
+    publisher.send_message(&Publish::new("t", "", 1));
+    cluster.kill(failing);
+    assert!(matches!(publisher.response(), None | Some((kind::PUBACK, _))));
+}

@@ -54,6 +54,7 @@ mod message_actions;
 mod metrics;
 mod mqtt;
 mod mqtt_administration;
+mod mqtt_delivery;
 mod mqtt_exactly_once;
 mod mqtt_isolation;
 mod partial_messages;

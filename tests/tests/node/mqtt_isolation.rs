@@ -1,7 +1,8 @@
 //! One MQTT client can neither use the session of another user nor harm other clients.
 
+use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::mqtt::{Connect, Publish, address, kind, number_property, packet, start};
-use warrenmq_tests::{Node, eventually};
+use warrenmq_tests::{Node, Wire, With, eventually};
 
 const NOT_AUTHORIZED: u8 = 0x87;
 const QUOTA_EXCEEDED: u8 = 0x97;
@@ -123,4 +124,44 @@ fn sessions_and_wills_are_deleted_with_their_user() {
     // A clean start publishes a delayed will at once.
     ["offline", "online", "clean", "handed-over"].iter().for_each(|id| Connect::clean(id).to(&node).disconnect());
     assert_eq!(observer.receive().text(), "will handed-over");
+}
+
+#[test]
+fn imported_queues_are_protected_before_their_clients_connect() {
+    let node = start("");
+    add_user(&node, "reader", ["^$", "^$", ".*"]);
+    let mut operator = Wire::open(&node);
+    for queue in ["mqtt-subscription-$share/g/jobs-shared", "mqtt-subscription-deviceqos1"] {
+        operator.call(queue_declare(queue).with(|m| m.durable = true));
+    }
+    assert_eq!(node.ctl_ok(&["list_mqtt_sessions", "-s", "name", "connected"]), "device\tfalse\n");
+    let soon = Connect { properties: number_property(17, 1), ..Connect::persistent("device") };
+    assert_eq!(soon.login("reader", "pw").attempt(address(&node)).1, NOT_AUTHORIZED);
+    assert_eq!(Connect::clean("c").login("reader", "pw").to(&node).try_subscribe("$share/g/jobs", 1), NOT_AUTHORIZED);
+    node.ctl_ok(&["delete_mqtt_session", "device"]);
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "name"]), "mqtt-subscription-$share/g/jobs-shared\n");
+}
+
+#[test]
+fn an_unfinished_qos_2_publish_protects_its_session() {
+    let node = start("");
+    add_user(&node, "stranger", ["^$"; 3]);
+    let mut meter = Connect::persistent("meter").to(&node);
+    meter.send_message(&Publish::new("bill", "", 2));
+    meter.expect(kind::PUBREC);
+    assert_eq!(Connect::clean("meter").login("stranger", "pw").attempt(address(&node)).1, NOT_AUTHORIZED);
+}
+
+#[test]
+fn a_will_needs_its_permission_when_it_is_published() {
+    let mut node = start("");
+    add_user(&node, "u", [".*"; 3]);
+    let _devices = ["kept", "revoked"].map(|id| Connect::clean(id).login("u", "pw").will("status/kept", 0).to(&node));
+    Connect::persistent("observer").to(&node).subscribed("status/#", 1).disconnect();
+    node.ctl_ok(&["set_topic_permissions", "u", "amq.topic", r"^status\.{client_id}$", ".*"]);
+    node.restart();
+    let mut observer = Connect::persistent("observer").to(&node);
+    assert_eq!(observer.receive().text(), "status/kept kept");
+    Connect::clean("revoked").to(&node).publish(&Publish::new("status/end", "", 1));
+    assert_eq!(observer.receive().topic, "status/end");
 }

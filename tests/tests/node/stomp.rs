@@ -236,3 +236,15 @@ fn frames_that_have_arrived_are_handled_although_the_client_reads_no_receipt() {
         node.ctl_ok(&["list_queues", "-s", "messages"]) == "1\n".repeat(20)
     });
 }
+
+#[test]
+fn a_transaction_with_a_refused_send_is_not_committed() {
+    let node = stomp::start("");
+    let mut worker = Stomp::open(&node);
+    worker.publish("/queue/in", "job").call("SUBSCRIBE", "destination:/queue/in\nid:1\nack:client");
+    let job = worker.message();
+    worker.call("BEGIN", "transaction:t").send("SEND", "transaction:t", "result").error("Missing destination");
+    worker.call("ACK", &format!("transaction:t\nid:{}", job.get("ack").expect("an ack header")));
+    worker.send("COMMIT", "transaction:t\nreceipt:r", "").error("precondition_failed");
+    Wire::open(&node).has_ready("in", 1);
+}

@@ -2,7 +2,7 @@
 //!
 //! A client identifier is no credential. The checks run before the claim, so a refused client does not evict the session's owner.
 
-use metadata::mqtt::{Will, session_queues, shared_queue};
+use metadata::mqtt::{SMALL_WILL_BYTES, Will, imported_expiry_secs, session_queues, shared_queue};
 use mqtt::{Reason, topic};
 use runtime::clock;
 use session::Session;
@@ -10,8 +10,6 @@ use topology::auth::{Permission, Resource};
 
 use super::{Stop, mapping};
 
-/// A will of this size, such as a device's status, is still accepted when large wills have reached the limit.
-const SMALL_WILL_BYTES: u64 = 1024;
 /// The multiple of the limit at which small wills are refused too.
 const SMALL_WILL_FACTOR: u64 = 4;
 
@@ -23,6 +21,8 @@ pub(super) enum Requirement {
     Subscription(String),
     /// The exchange and routing key of a will, which a new connection triggers or cancels.
     Will(Box<str>, String),
+    /// The write permission on the exchange, for unfinished QoS 2 publishes.
+    Publish,
 }
 
 impl Requirement {
@@ -31,6 +31,7 @@ impl Requirement {
             Self::Queue(name, permission) => session.authorize(Resource::Queue(name), *permission),
             Self::Subscription(key) => session.authorize_topic_read(mapping(session.node()).exchange, key),
             Self::Will(exchange, key) => session.authorize_publish(exchange, key),
+            Self::Publish => session.authorize(Resource::Exchange(mapping(session.node()).exchange), Permission::Write),
         }
     }
 }
@@ -53,10 +54,13 @@ pub(super) fn requirements(
     let stored = state.session(client_id);
     let wills = state.pending_wills_of(client_id).map(|(_, pending)| &pending.will);
     let mut all: Vec<_> = wills.chain(stored.and_then(|stored| stored.will.as_deref())).map(of_will).collect();
-    // A shorter interval deletes the queues earlier, or at the end of this connection.
-    let longest_secs =
-        stored.map_or(1, |stored| stored.expiry_secs).min(session.node().settings().mqtt.max_session_expiry_secs);
+    let is_publishing = stored.is_some_and(|stored| !stored.packet_ids.received.is_empty())
+        || state.exchanges().of(client_id).is_some_and(|exchanges| !exchanges.progress.pending.is_empty());
+    all.extend((is_publishing && state.user(client_id) != Some(session.user().name())).then_some(Requirement::Publish));
     let topology = session.vhost().read();
+    // A shorter interval deletes the queues earlier, or at the end of this connection.
+    let longest_secs = stored.map_or_else(|| imported_expiry_secs(&topology, client_id).max(1), |it| it.expiry_secs);
+    let longest_secs = longest_secs.min(session.node().settings().mqtt.max_session_expiry_secs);
     let shared = stored.iter().flat_map(|stored| stored.shared.keys());
     let shared: Vec<_> =
         shared.filter(|filter| topology.find_queue(&shared_queue(filter)).is_some()).cloned().collect();
@@ -96,6 +100,16 @@ pub(super) fn may_set_expiry(session: &Session, client_id: &str, expiry_secs: u3
     }
 }
 
+/// Checks the permissions to join a shared subscription. They precede the membership, because its end can delete the queue.
+pub(super) fn check_join(session: &Session, filter: &str, permission_key: &str) -> session::Result {
+    let (queue, has_members) = (shared_queue(filter), session.vhost().mqtt().has_members(filter));
+    if !has_members {
+        session.authorize(Resource::Queue(&queue), Permission::Configure)?;
+    }
+    session.authorize_binding(mapping(session.node()).exchange, permission_key, Resource::Queue(&queue))?;
+    session.authorize(Resource::Queue(&queue), Permission::Read)
+}
+
 /// Refuses a new session, or a new delayed will, beyond the limits of the virtual host.
 pub(super) fn check_limits(session: &Session, client_id: &str, will: Option<&Will>) -> Result<(), Stop> {
     let (settings, state) = (&session.node().settings().mqtt, session.vhost().mqtt());
@@ -106,9 +120,11 @@ pub(super) fn check_limits(session: &Session, client_id: &str, will: Option<&Wil
     // A returning client cancels or triggers its own delayed will, which makes room.
     let is_delayed = |(_, pending): &(u64, &metadata::mqtt::PendingWill)| pending.due_at_ms > clock::now_ms();
     let own_bytes: u64 = state.pending_wills_of(client_id).filter(is_delayed).map(|(_, it)| it.will.bytes()).sum();
+    let own_bytes = own_bytes + state.session(client_id).map_or(0, |stored| stored.reserved_will_bytes());
     let growth = will.filter(|will| will.delay_secs > 0).map_or(0, Will::bytes).saturating_sub(own_bytes);
     let factor = if growth <= SMALL_WILL_BYTES { SMALL_WILL_FACTOR } else { 1 };
-    if growth > 0 && state.pending_will_bytes() + growth > settings.max_pending_will_bytes.saturating_mul(factor) {
+    let used = state.pending_will_bytes() + state.reserved_will_bytes();
+    if growth > 0 && used + growth > settings.max_pending_will_bytes.saturating_mul(factor) {
         return exceeded("mqtt.max_pending_will_bytes");
     }
     Ok(())

@@ -277,7 +277,7 @@ impl Adapter<'_> {
                     now_ms: clock::now_ms(),
                 };
                 propose(session, op, Some(CLAIM));
-                if self.mqtt.farewell.expiry_secs > 0 {
+                if self.mqtt.farewell.expiry_secs > 0 || connecting.will.is_some() {
                     record_user(session, &self.mqtt.client_id);
                 }
                 (self.mqtt.farewell.is_claimed, connecting.poll_at) = (true, None);
@@ -428,13 +428,18 @@ impl Adapter<'_> {
         self.release_claim();
     }
 
+    /// Another node may publish the will, so it could overtake the last messages of this connection.
+    pub(super) fn will_awaits_confirms(&self) -> bool {
+        self.mqtt.farewell.will_key.is_some() && self.session.has_unconfirmed()
+    }
+
     /// The connection is gone.
     pub(super) fn finish(&mut self) {
         self.close();
         self.publish_all_held();
         self.settle_acknowledged();
         let unconfirmed = self.mqtt.inbound.unconfirmed_exactly_once();
-        if unconfirmed.is_empty() || self.mqtt.farewell.expiry_secs == 0 {
+        if (unconfirmed.is_empty() || self.mqtt.farewell.expiry_secs == 0) && !self.will_awaits_confirms() {
             return self.release_claim_and_session();
         }
         self.settle_shared();
@@ -484,7 +489,7 @@ impl Adapter<'_> {
     }
 }
 
-/// Ties a persistent session to its user. A user of an external backend is unrelated to an internal user of the same name.
+/// Ties a session and its will to their user. A user of an external backend is unrelated to an internal user of the same name.
 fn record_user(session: &Session, client_id: &str) {
     if session.user().authority().is_none() && session.node().cluster().all_support(FeatureLevel::EXACTLY_ONCE) {
         let (connection, user) = (Some(session.handle().id.0), session.user().name().into());
@@ -508,10 +513,10 @@ fn open_refused(session: &Session, spec: &OpenSpec, refusal: &Refusal) -> Stop {
     refused(reason, refusal.text())
 }
 
-/// Waits for the confirms of publishes, given by number and packet identifier. Returns the identifiers of those that were accepted.
+/// Waits for all confirms. Returns which of these publishes, given by number and packet identifier, were accepted.
 async fn accepted(session: &mut Session, mut unconfirmed: Vec<(u64, u16)>) -> Vec<u16> {
     let mut accepted = Vec::new();
-    while !unconfirmed.is_empty() {
+    while !unconfirmed.is_empty() || session.has_unconfirmed() {
         let Output::Confirms { confirms, .. } = next_output(session).await else { continue };
         for confirm in confirms {
             let (Confirm::Ack { tag, multiple } | Confirm::Nack { tag, multiple }) = confirm;

@@ -5,6 +5,7 @@
 
 mod assigned;
 
+use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Bound;
 
@@ -30,6 +31,8 @@ const LAST_DERIVED_ID: u16 = 3 << 14;
 const MAX_WINDOW: u16 = u16::MAX - LAST_DERIVED_ID;
 /// Retained messages are added to the output only while it is smaller than this.
 const RETAINED_OUTPUT_BYTES: usize = 256 * 1024;
+/// A turn starts no further search after it has examined this many retained topics, so that other connections get their turns.
+const RETAINED_SEARCH_TOPICS: usize = 10_000;
 
 /// The queue of a delivery, and its position there.
 pub(super) type Place = (QueueId, Sequence);
@@ -287,7 +290,8 @@ impl Adapter<'_> {
                 if stored.is_marked {
                     return Err(Outcome::Ack);
                 }
-                (*topic, is_matched, granted) = (name, true, Some(options.qos));
+                let qos = if queue == Some(0) { Qos::AtMostOnce } else { options.qos };
+                (*topic, is_matched, granted) = (name, true, Some(qos));
                 if options.id != 0 && is_v5 {
                     Property::SubscriptionId(options.id).encode(&mut properties);
                 }
@@ -336,10 +340,15 @@ impl Adapter<'_> {
             || self.session.authorize_topic_read(exchange, key).is_ok()
     }
 
-    /// Writes a PUBLISH, for which the window must have room. Returns `false` if it is too large for the client, which counts as delivered.
+    /// Writes a PUBLISH, for which the window must have room. Returns `false` if it is too large for the client, and dead-letters it.
     #[inline]
     fn send_publish(&mut self, outgoing: Outgoing<'_>) -> bool {
         let Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, source, mut properties, payload } = outgoing;
+        if !properties.is_empty()
+            && let Some(clean) = mqtt::Properties::from_raw_trusted(&properties).without_disallowed_characters()
+        {
+            properties = clean;
+        }
         let outbound = &mut self.mqtt.outbound;
         let known_alias = if outbound.max_aliases == 0 { None } else { outbound.aliases.get(topic).copied() };
         let next_alias = u16::try_from(outbound.aliases.len() + 1).ok().filter(|alias| *alias <= outbound.max_aliases);
@@ -360,7 +369,9 @@ impl Adapter<'_> {
                 topic,
                 "dropped a message that exceeds the client's maximum packet size"
             );
-            self.acknowledge(tag);
+            if tag != 0 {
+                self.settle(tag, tag, Outcome::Discard);
+            }
             return false;
         }
         if let (None, Some(alias)) = (known_alias, alias) {
@@ -468,8 +479,9 @@ impl Adapter<'_> {
             }
             self.session.undefer_deliveries(delivery_cost(&delivered.message));
         }
-        while self.mqtt.outbound.can_send_retained(self.wire) {
-            self.send_next_retained();
+        let examined = Cell::new(0);
+        while self.mqtt.outbound.can_send_retained(self.wire) && examined.get() < RETAINED_SEARCH_TOPICS {
+            self.send_next_retained(&examined);
         }
         if self.mqtt.outbound.retained_progress.is_some() && self.advance_retained_progress() {
             self.save_retained_progress(None);
@@ -501,18 +513,22 @@ impl Adapter<'_> {
         );
     }
 
-    /// Whether a new subscription has a retained message to receive.
-    pub(super) fn has_retained(&self, filter: &str) -> bool {
+    /// Whether a new subscription may have a retained message to receive. `examined` counts the topics of this turn's searches.
+    pub(super) fn may_have_retained(&self, filter: &str, examined: &Cell<usize>) -> bool {
         let (state, start) = (self.session.vhost().mqtt(), Bound::Included(topic::literal_prefix(filter).to_owned()));
-        mqtt::search::find_matching(filter, start, |start| state.retained_from(start), |_| true).is_some()
+        let retained_from =
+            |start: Bound<&str>| state.retained_from(start).inspect(|_| examined.set(examined.get() + 1));
+        examined.get() >= RETAINED_SEARCH_TOPICS
+            || mqtt::search::find_matching(filter, start, retained_from, |_| true).is_some()
     }
 
-    fn send_next_retained(&mut self) {
+    fn send_next_retained(&mut self, examined: &Cell<usize>) {
         let Some(RetainedCursor { filter, options, after }) = self.mqtt.outbound.retained.front_mut() else { return };
         let (prefix, now_ms, options) = (topic::literal_prefix(filter), clock::now_ms(), *options);
         let start = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded).map(str::to_owned);
         let state = self.session.vhost().mqtt();
-        let retained_from = |start: Bound<&str>| state.retained_from(start);
+        let retained_from =
+            |start: Bound<&str>| state.retained_from(start).inspect(|_| examined.set(examined.get() + 1));
         let found =
             mqtt::search::find_matching(filter, start, retained_from, |retained| retained.expires_at_ms > now_ms)
                 .map(|(name, retained)| (Box::<str>::from(name), retained.clone()));

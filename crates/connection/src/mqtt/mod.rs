@@ -12,6 +12,7 @@ mod publish;
 mod retained_progress;
 mod subscribe;
 mod subscriptions;
+mod takeover;
 mod wills;
 
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use self::exactly_once::ExactlyOnce;
 use self::publish::Inbound;
 use self::subscribe::Request;
 use self::subscriptions::Subscriptions;
+use self::takeover::Takeover;
 pub use self::wills::publish_wills;
 use crate::protocol::{self, Protocol, Timeout, Wire};
 
@@ -144,6 +146,7 @@ pub(crate) struct Mqtt {
     request: Option<Box<Request>>,
     /// Starts the consumer of a resumed session whose queue still has that of a failed node. Packets are read between its attempts.
     deferred: Option<Box<Request>>,
+    takeover: Option<Box<Takeover>>,
 }
 
 fn key_mapping(settings: &MqttSettings) -> KeyMapping {
@@ -181,6 +184,7 @@ impl Mqtt {
             subscriptions: Subscriptions::default(),
             request: None,
             deferred: None,
+            takeover: None,
         }
     }
 
@@ -262,6 +266,7 @@ impl Protocol for Mqtt {
     fn next_turn(&self, session: &Session, wire: &Wire) -> Option<Instant> {
         match &self.phase {
             Phase::Connecting(connecting) => connecting.poll_at(),
+            Phase::Connected if self.takeover.is_some() => self.takeover.as_deref().map(Takeover::closes_at),
             Phase::Connected if self.outbound.can_send_retained(wire) => Some(session.now()),
             Phase::Connected if self.request.is_some() || self.awaits_retry => None,
             Phase::Connected => self.deferred.as_ref().and_then(|request| request.start_at()),
@@ -316,6 +321,9 @@ impl Adapter<'_> {
                     break;
                 }
             }
+        }
+        if used > 0 {
+            self.note_activity();
         }
         used
     }
@@ -413,7 +421,7 @@ impl Adapter<'_> {
                 Ok(applied) => self.changed(token, *applied),
                 Err(exception) => self.stop(Refusal::from(exception.clone()).into()),
             },
-            Event::Close(text) if **text == *Eviction::TakenOver.text() => self.fail(Reason::SESSION_TAKEN_OVER, text),
+            Event::Close(text) if **text == *Eviction::TakenOver.text() => self.begin_takeover(),
             Event::Shutdown => self.fail(Reason::SERVER_SHUTTING_DOWN, "the node is shutting down"),
             _ => return false,
         }
@@ -426,7 +434,7 @@ impl Adapter<'_> {
             CANCEL_WILL => self.will_cancelled(),
             RETAIN => self.retained(applied),
             ASSIGN => self.assigned(applied == Applied::Changed),
-            _ if applied == Applied::Unchanged => self.fail(Reason::SESSION_TAKEN_OVER, Eviction::TakenOver.text()),
+            _ if applied == Applied::Unchanged => self.close_taken_over(),
             SAVE => self.saved(),
             _ => self.request_replied(Ok(None)),
         }
@@ -435,7 +443,10 @@ impl Adapter<'_> {
     fn output(&mut self, output: Output) {
         match output {
             Output::Confirms { confirms, .. } => self.confirmed(&confirms),
-            Output::Resumed => self.mqtt.awaits_retry = false,
+            Output::Resumed => {
+                self.mqtt.awaits_retry = false;
+                self.note_activity();
+            }
             _ if self.is_closing() => {}
             Output::Deliver(delivered) => self.deliver(delivered.borrowed(), None),
             Output::Reply { reply, .. } => self.request_replied(reply.map(Some)),
@@ -471,11 +482,15 @@ impl Adapter<'_> {
             Err(Stop::Later) => return false,
             Err(stop) => self.stop(stop),
         }
+        self.note_activity();
         true
     }
 
     #[inline]
     fn end_turn(&mut self) {
+        if self.mqtt.takeover.is_some() {
+            self.continue_takeover();
+        }
         self.send_waiting();
         self.settle_acknowledged();
         self.save_packet_ids();
@@ -484,6 +499,7 @@ impl Adapter<'_> {
             && self.mqtt.farewell.is_claimed
             && !self.mqtt.inbound.is_holding()
             && self.mqtt.inbound.unconfirmed_exactly_once().is_empty()
+            && !self.will_awaits_confirms()
         {
             self.release_claim_and_session();
         }

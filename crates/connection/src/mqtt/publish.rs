@@ -29,6 +29,8 @@ struct AwaitedAck {
     qos: Qos,
     reason: Reason,
     is_confirmed: bool,
+    /// One of its queues rejects messages when it is full.
+    is_rejectable: bool,
 }
 
 /// A message that waits for a metadata commit.
@@ -292,13 +294,16 @@ impl Adapter<'_> {
         let state = self.mqtt.exactly_once.as_ref().filter(|_| message.qos == Qos::ExactlyOnce);
         let identity = state.and_then(|state| state.progress.identity(self.session.handle().id.0, packet_id));
         match self.route(message, identity.as_ref()) {
-            Ok(is_routed) => {
+            Ok(Published { is_unroutable, rejectable_route, .. }) => {
                 self.mqtt.inbound.published += 1;
                 if message.qos == Qos::ExactlyOnce {
                     self.exactly_once().unconfirmed.insert(packet_id);
                 }
-                let reason = if is_routed { Reason::SUCCESS } else { Reason::NO_MATCHING_SUBSCRIBERS };
+                let reason = if is_unroutable { Reason::NO_MATCHING_SUBSCRIBERS } else { Reason::SUCCESS };
                 self.await_ack(message.qos, packet_id, reason, false);
+                if let Some(ack) = self.mqtt.inbound.acks.back_mut().filter(|_| message.qos != Qos::AtMostOnce) {
+                    ack.is_rejectable = rejectable_route.is_some();
+                }
             }
             Err(stop) => {
                 let reason = self.refusal_response(stop, message.qos)?;
@@ -308,9 +313,9 @@ impl Adapter<'_> {
         Ok(())
     }
 
-    /// Hands a message to the session. Returns whether it reaches a queue.
+    /// Hands a message to the session.
     #[inline]
-    fn route(&mut self, message: &Message<'_>, identity: Option<&PublishIdentity>) -> Result<bool, Stop> {
+    fn route(&mut self, message: &Message<'_>, identity: Option<&PublishIdentity>) -> Result<Published, Stop> {
         self.prepare(message)?;
         let (mapping, Inbound { key, envelope, .. }) = (mapping(&self.mqtt.node), &mut self.mqtt.inbound);
         let publisher = Publisher {
@@ -327,11 +332,12 @@ impl Adapter<'_> {
                 envelope.extend_from_slice(text.as_bytes());
             }
             let stored = amqp::Properties::from_raw_trusted(&properties);
-            if self.session.publish_run(CHANNEL).is_some_and(|mut run| run.publish(envelope, stored, message.payload)) {
-                return Ok(true);
+            let run = self.session.publish_run(CHANNEL);
+            if let Some(published) = run.and_then(|mut run| run.publish_numbered(envelope, stored, message.payload)) {
+                return Ok(published);
             }
         }
-        Ok(!publish_stored(self.session, mapping, key, message, &properties, identity)?.is_unroutable)
+        Ok(publish_stored(self.session, mapping, key, message, &properties, identity)?)
     }
 
     /// The reason code with which a message is refused while the connection stays open. Otherwise returns the error.
@@ -357,7 +363,14 @@ impl Adapter<'_> {
         }
         if qos != Qos::AtMostOnce {
             let number = self.mqtt.inbound.published;
-            self.mqtt.inbound.acks.push_back(AwaitedAck { number, packet_id, qos, reason, is_confirmed });
+            self.mqtt.inbound.acks.push_back(AwaitedAck {
+                number,
+                packet_id,
+                qos,
+                reason,
+                is_confirmed,
+                is_rejectable: false,
+            });
             if is_confirmed {
                 self.send_confirmed_acks();
             }
@@ -365,6 +378,7 @@ impl Adapter<'_> {
     }
 
     pub(super) fn confirmed(&mut self, confirms: &[Confirm]) {
+        let mut is_queue_lost = false;
         for &confirm in confirms {
             let (Confirm::Ack { tag, multiple } | Confirm::Nack { tag, multiple }) = confirm;
             let acks = &mut self.mqtt.inbound.acks;
@@ -373,6 +387,7 @@ impl Adapter<'_> {
                 ack.is_confirmed = true;
                 if let Confirm::Nack { .. } = confirm {
                     ack.reason = Reason::QUOTA_EXCEEDED;
+                    is_queue_lost |= !ack.is_rejectable;
                 }
                 if let Some(state) = self.mqtt.exactly_once.as_mut().filter(|_| ack.qos == Qos::ExactlyOnce) {
                     state.unconfirmed.remove(&ack.packet_id);
@@ -383,6 +398,10 @@ impl Adapter<'_> {
         }
         self.send_confirmed_acks();
         self.save_packet_ids();
+        // An MQTT 3 client repeats a message only after it has connected again.
+        if is_queue_lost && self.mqtt.version != Version::V5 {
+            self.fail(Reason::SERVER_UNAVAILABLE, "a queue of a published message is unavailable");
+        }
     }
 
     fn send_confirmed_acks(&mut self) {

@@ -1,5 +1,6 @@
 //! SUBSCRIBE, UNSUBSCRIBE and the resumption of subscriptions. Each filter becomes a list of actions, which run one at a time.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use topology::auth::{Permission, Resource};
 use topology::{DestinationKind, MQTT_ALIAS_ARGUMENT, QueueKind};
 
 use super::subscriptions::{Shared, binding_arguments, binding_options, queue_index};
-use super::{Adapter, CHANNEL, REQUEST, Stop, mapping, propose};
+use super::{Adapter, CHANNEL, REQUEST, Stop, access, mapping, propose};
 
 /// The most shared subscriptions of a session. Each has a durable queue, and a delivery searches them one by one.
 const MAX_SHARED: usize = 1000;
@@ -50,6 +51,8 @@ enum Action {
     AuthorizeDeletion(String),
     /// Records the session's membership in the current shared subscription.
     Share(Option<SubscriptionOptions>),
+    /// Checks the permissions for a shared subscription, given its filter and permission key.
+    AuthorizeJoin(Box<str>, String),
 }
 
 /// A SUBSCRIBE, an UNSUBSCRIBE or a resumption in progress.
@@ -197,9 +200,9 @@ impl Adapter<'_> {
         {
             return;
         }
-        let mut is_changed = false;
+        let (mut is_changed, examined) = (false, Cell::new(0));
         for (filter, options) in &request.retained {
-            if options.qos != Qos::AtMostOnce && self.has_retained(filter) {
+            if options.qos != Qos::AtMostOnce && self.may_have_retained(filter, &examined) {
                 self.mqtt.outbound.retained_progress().begin(filter, "");
                 is_changed = true;
             }
@@ -251,7 +254,10 @@ impl Adapter<'_> {
                 let name = Name::new(&shared_queue(&filter))?;
                 let (binding, permission_key) = self.binding(&name, plain, None)?;
                 // The membership comes first, because it keeps the queue from being deleted.
-                request.actions.extend((request.kind != Kind::Resume).then_some(Action::Share(Some(options))));
+                if request.kind != Kind::Resume {
+                    let authorize = Action::AuthorizeJoin(filter.clone(), permission_key.clone());
+                    request.actions.extend([authorize, Action::Share(Some(options))]);
+                }
                 request.actions.push_back(Action::Declare(queue_spec(&name, self.settings().durable_queue_type, None)));
                 // A resumption needs only the permission to read.
                 let is_bound = request.kind == Kind::Resume && {
@@ -379,6 +385,10 @@ impl Adapter<'_> {
                     refused => refused,
                 }
             }
+            Action::AuthorizeJoin(filter, key) => match access::check_join(session, filter, key) {
+                Ok(()) => return Ok(()),
+                refused => refused,
+            },
             Action::Share(options) => {
                 let Some(((filter, _), _)) = &request.current else { return Ok(()) };
                 let options = options.map(|options| SharedOptions { flags: options.to_byte(), id: options.id });
@@ -482,6 +492,10 @@ impl Adapter<'_> {
 fn queue_spec(name: &Name, kind: QueueKind, expires_ms: Option<i64>) -> QueueSpec {
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.name().into()));
+    if kind == QueueKind::Quorum {
+        // Each lost connection counts as a failed delivery, so the default limit would drop the messages of a device on a bad link.
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(-1));
+    }
     if let Some(ms) = expires_ms {
         arguments.insert("x-expires".into(), AMQPValue::LongLongInt(ms));
     }

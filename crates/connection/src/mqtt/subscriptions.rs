@@ -92,9 +92,12 @@ impl Subscriptions {
         self.find(1 - queue, name).filter(move |it| it.is_moved || !is_routed_loosely).map(|it| it.options)
     }
 
-    /// The filters and options of the subscriptions that are bound to one of the session's queues.
+    /// The filters and options of the subscriptions that are or were bound to one of the session's queues.
     pub(super) fn of_queue(&self, queue: usize) -> impl Iterator<Item = (&str, SubscriptionOptions)> {
-        self.own.iter().filter(move |it| queue_index(it.options.qos) == queue).map(|it| (&*it.filter, it.options))
+        self.own
+            .iter()
+            .filter(move |it| it.is_moved || queue_index(it.options.qos) == queue)
+            .map(|it| (&*it.filter, it.options))
     }
 
     #[inline]

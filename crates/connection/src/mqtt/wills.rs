@@ -17,7 +17,7 @@ use runtime::clock;
 use rustc_hash::{FxHashMap, FxHashSet};
 use session::{AlarmPolicy, Confirm, Options, Output, Session};
 use tokio::task::JoinSet;
-use topology::auth::User;
+use topology::auth::{Access, Permission, Resource, User};
 
 use super::publish::{publish_stored, retain_op};
 use super::{CHANNEL, mapping, propose};
@@ -78,13 +78,17 @@ pub async fn publish_wills(node: Arc<Node>) {
 }
 
 /// Publishes wills of a virtual host, and waits until they are removed. Returns `None` after a timeout.
-async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, due: Vec<DueWill>) -> Option<()> {
+async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, mut due: Vec<DueWill>) -> Option<()> {
     // The wills that a previous leader has published are removed by then.
     node.wait_for_metadata().await.ok()?;
     let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let mut session = Session::unlisted(node, Some(User::of_node()), vhost, peer, Instant::now());
     session.set_options(Options { alarms: AlarmPolicy::Exempt, ..Options::default() });
     session.open_unlimited_channel(CHANNEL);
+    for refused in due.extract_if(.., |due| !is_permitted(&session, due)) {
+        tracing::warn!(client_id = &*refused.0, reason = "its user has lost the permission", "discarded an MQTT will");
+        remove(&session, &refused);
+    }
     let is_published = tokio::time::timeout(CONFIRM_TIMEOUT, publish(node, &mut session, &due)).await.ok().flatten();
     session.end();
     node.wait_for_metadata().await.ok()?;
@@ -94,6 +98,17 @@ async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, due: Vec<DueWill>) -
 /// Whether no new connection of its client has cancelled a will.
 fn is_pending(session: &Session, (client_id, connection, _): &DueWill) -> bool {
     session.vhost().mqtt().pending_wills_of(client_id).any(|(other, _)| other == *connection)
+}
+
+/// Whether the user who set a will may still publish it. The decision of an external backend is not repeated.
+fn is_permitted(session: &Session, (client_id, connection, will): &DueWill) -> bool {
+    let Some(name) = session.vhost().mqtt().will_user(*connection).map(str::to_owned) else { return true };
+    let (access, mut key) = (session.node().access(), String::new());
+    mapping(session.node()).keys.routing_key(&will.topic, &mut key);
+    let Some(user) = access.user(&name).map(|user| user.with_client_id(client_id)) else { return false };
+    let exchange = Access::Resource(Resource::Exchange(&will.exchange), Permission::Write);
+    let topic = Access::Topic { exchange: &will.exchange, routing_key: &key, permission: Permission::Write };
+    [exchange, topic].into_iter().all(|wanted| access.allows(&user, session.vhost().name(), wanted))
 }
 
 fn remove(session: &Session, (client_id, connection, _): &DueWill) {
@@ -117,7 +132,12 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
         for (client_id, _, will) in due.iter().filter(|due| due.2.retain && is_pending(session, due)) {
             match retain_op(session, &message_of(will), &will.message.payload) {
                 Some(op) => propose(session, op, None),
-                None => tracing::warn!(client_id = &**client_id, "an MQTT retained message was not stored"),
+                None => {
+                    tracing::warn!(client_id = &**client_id, "an MQTT retained message was not stored");
+                    // The previous message would report the client as connected.
+                    let (topic, limits) = (will.topic.clone(), settings.retained_limits);
+                    propose(session, MqttOp::Retain { topic, retained: None, limits }, None);
+                }
             }
         }
         node.wait_for_metadata().await.ok()?;

@@ -38,7 +38,15 @@ pub(super) fn handle(cx: &mut Context<'_>, frame: &mut Frame<'_>) -> Result<Hand
         _ => {}
     }
     match &*frame.command {
-        "SEND" => return send(cx, frame),
+        "SEND" => {
+            let result = send(cx, frame);
+            if let Err(Fault::Invalid(_)) = result
+                && let Some(id) = frame.get("transaction")
+            {
+                cx.state.transactions.mark_incomplete(id);
+            }
+            return result;
+        }
         "SUBSCRIBE" => subscribe(cx, frame)?,
         "UNSUBSCRIBE" => unsubscribe(cx, frame)?,
         "ACK" | "NACK" => settle(cx, frame)?,
@@ -288,6 +296,10 @@ fn transaction(cx: &mut Context<'_>, frame: &Frame<'_>) -> Result<(), Fault> {
     }
     let transaction = cx.state.transactions.take(id)?;
     if frame.command == "COMMIT" {
+        if transaction.is_incomplete {
+            let detail = "PRECONDITION_FAILED - a SEND frame of the transaction was refused";
+            return Err(Fault::Fatal(Rejection::new("precondition_failed", detail)));
+        }
         // The settlements follow the confirms, so a failure in between can duplicate a message but cannot lose it.
         let barrier = [Step::AwaitConfirms, Step::CheckAcceptedAfter(cx.state.receipts.published())];
         cx.state.steps.extend(transaction.publishes.into_iter().chain(barrier).chain(transaction.settlements));

@@ -17,6 +17,8 @@ const MAX_BYTES: usize = 128 << 20;
 pub(super) struct Transaction {
     pub(super) publishes: Vec<Step>,
     pub(super) settlements: Vec<Step>,
+    /// One of its SEND frames was refused.
+    pub(super) is_incomplete: bool,
     memory: TransactionMemory,
     bytes: usize,
 }
@@ -70,6 +72,12 @@ impl Transactions {
         }
         *self = Self::default();
         Err(Rejection::new("Transaction limit exceeded", "Open transactions keep the memory alarm set.\n"))
+    }
+
+    pub(super) fn mark_incomplete(&mut self, id: &str) {
+        if let Some(transaction) = self.open.get_mut(id) {
+            transaction.is_incomplete = true;
+        }
     }
 
     /// Ends a transaction.

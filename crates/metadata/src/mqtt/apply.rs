@@ -51,7 +51,7 @@ pub fn apply(vhost: &Vhost, op: &MqttOp, cause: Cause<'_>) -> (Applied, Effects)
     (applied, step.effects)
 }
 
-/// Deletes the persistent sessions of a user that was deleted, with their queues and delayed wills. The caller closes its connections.
+/// Deletes the recorded sessions of a user that was deleted, with their queues and delayed wills. The caller closes its connections.
 pub fn delete_user(vhost: &Vhost, user: &str, cause: Cause<'_>) -> Effects {
     let mut step = Step { state: &mut vhost.mqtt_mut(), vhost, cause, effects: Effects::default() };
     let clients: Vec<_> = step.state.users.extract_if(.., |_, name| **name == *user).collect();
@@ -90,10 +90,12 @@ impl Step<'_> {
                 now_ms,
             } => {
                 let session = self.owned(client_id, connection)?;
-                session.will.take_if(|_| !publishes_will);
                 session.had_queues |= had_queues;
                 session.expiry_secs = expiry_secs;
                 packet_ids.iter().for_each(|ids| session.packet_ids.clone_from(ids));
+                if !publishes_will {
+                    self.replace_will(client_id, None);
+                }
                 self.disconnect(client_id, now_ms);
             }
             MqttOp::SavePacketIds { ref client_id, connection, ref packet_ids } => {
@@ -116,10 +118,13 @@ impl Step<'_> {
             }
             MqttOp::WillPublished { ref client_id, connection } => {
                 self.state.will_bytes -= self.state.wills.remove(&(client_id.clone(), connection))?.will.bytes();
+                self.state.will_users.remove(&connection);
             }
             MqttOp::Retain { ref topic, ref retained, limits } => self.retain(topic, retained.as_ref(), limits)?,
             MqttOp::RestoreSession { ref client_id, ref session } => {
                 session.shared.keys().for_each(|filter| self.join(filter));
+                self.replace_will(client_id, None);
+                self.state.reserved_will_bytes += session.reserved_will_bytes();
                 self.state.sessions.insert(client_id.clone(), session.clone());
             }
             MqttOp::RestoreWill { ref client_id, connection, ref will } => {
@@ -132,6 +137,11 @@ impl Step<'_> {
                 } else {
                     self.state.retained_cursors.insert(client_id.clone(), cursors.clone());
                 }
+            }
+            MqttOp::SetUser { ref client_id, connection: Some(connection), ref user }
+                if self.state.wills.contains_key(&(client_id.clone(), connection)) =>
+            {
+                self.state.will_users.insert(connection, user.clone());
             }
             MqttOp::SetUser { ref client_id, connection, ref user } => {
                 self.owned_or_restored(client_id, connection)?;
@@ -167,8 +177,19 @@ impl Step<'_> {
 
     fn cancel_wills(&mut self, client_id: &str, is_cancelled: impl Fn(&PendingWill) -> bool) {
         let range = (client_id.into(), 0)..=(client_id.into(), u64::MAX);
-        let cancelled = self.state.wills.extract_if(range, |_, pending| is_cancelled(pending));
-        self.state.will_bytes -= cancelled.map(|(_, pending)| pending.will.bytes()).sum::<u64>();
+        for ((_, connection), pending) in self.state.wills.extract_if(range, |_, pending| is_cancelled(pending)) {
+            self.state.will_bytes -= pending.will.bytes();
+            self.state.will_users.remove(&connection);
+        }
+    }
+
+    /// Replaces the will of a session's connection, and returns the previous one.
+    fn replace_will(&mut self, client_id: &str, will: Option<Will>) -> Option<Box<Will>> {
+        let session = self.state.sessions.get_mut(client_id)?;
+        self.state.reserved_will_bytes -= session.reserved_will_bytes();
+        let previous = std::mem::replace(&mut session.will, will.map(Box::new));
+        self.state.reserved_will_bytes += session.reserved_will_bytes();
+        previous
     }
 
     fn clients(&self, is_wanted: impl Fn(&Session) -> bool) -> Vec<Box<str>> {
@@ -206,7 +227,8 @@ impl Step<'_> {
         }
         let session = self.state.sessions.entry(client_id.into()).or_default();
         (session.owner, session.is_resumed, session.had_queues) = (Some(owner), is_resumed, is_resumed && had_queues);
-        (session.expiry_secs, session.will) = (expiry_secs, will.map(Box::new));
+        session.expiry_secs = expiry_secs;
+        self.replace_will(client_id, will);
     }
 
     /// Ends the connection of a session, and schedules its will.
@@ -217,7 +239,8 @@ impl Step<'_> {
         session.disconnected_at_ms = now_ms;
         session.had_queues |= has_queues;
         let expiry_secs = session.expiry_secs;
-        if let Some(mut will) = session.will.take() {
+        if let Some(mut will) = self.replace_will(client_id, None) {
+            self.state.will_users.extend(self.state.users.get(client_id).map(|user| (owner.connection, user.clone())));
             will.delay_secs = will.delay_secs.min(expiry_secs);
             // A will without a delay is due whatever the clock of the publishing node says.
             let due_at_ms =
@@ -236,6 +259,7 @@ impl Step<'_> {
 
     /// Deletes a session with its queues.
     fn end(&mut self, client_id: &str) {
+        self.replace_will(client_id, None);
         let session = self.state.sessions.remove(client_id);
         self.state.retained_cursors.remove(client_id);
         self.state.users.remove(client_id);

@@ -30,6 +30,9 @@ pub const NEVER_EXPIRES: u32 = u32::MAX;
 /// The largest retained message: topic, properties and payload. It covers the default of `max_message_size`, with the largest properties.
 pub const MAX_RETAINED_MESSAGE_BYTES: usize = (16 << 20) + (128 << 10);
 
+/// The size of a will such as a device's status. Larger wills cannot use up the room for these.
+pub const SMALL_WILL_BYTES: u64 = 1024;
+
 /// The names of a session's queues for QoS 0 subscriptions and for all others.
 #[must_use]
 pub fn session_queues(client_id: &str) -> [String; 2] {
@@ -47,6 +50,17 @@ pub fn shared_queue(filter: &str) -> String {
 pub fn queue_expiry_ms(expiry_secs: u32) -> Option<i64> {
     let ms = u64::from(expiry_secs) * 1000;
     (1..=amqp::MAX_TTL_MS).contains(&ms).then_some(ms.cast_signed())
+}
+
+/// The expiry interval of an imported session, which consists only of its queues.
+#[must_use]
+pub fn imported_expiry_secs(topology: &topology::Topology, client_id: &str) -> u32 {
+    let queues = session_queues(client_id).into_iter().filter_map(|name| topology.find_queue(&name));
+    let expiries = queues.map(|queue| {
+        let ms = queue.arguments.inner().get("x-expires").and_then(topology::integer);
+        ms.and_then(|ms| u32::try_from(ms / 1000).ok()).unwrap_or(NEVER_EXPIRES)
+    });
+    expiries.max().unwrap_or(0)
 }
 
 /// An application message.
@@ -174,6 +188,13 @@ pub struct Session {
 }
 
 impl Session {
+    /// The size of the connection's will if that is large and delayed, else 0.
+    #[must_use]
+    pub fn reserved_will_bytes(&self) -> u64 {
+        let delayed = self.will.as_deref().filter(|will| will.delay_secs > 0);
+        delayed.map(Will::bytes).filter(|bytes| *bytes > SMALL_WILL_BYTES).unwrap_or(0)
+    }
+
     fn is_expired(&self, now_ms: u64) -> bool {
         let expires_at_ms = self.disconnected_at_ms.saturating_add(u64::from(self.expiry_secs) * 1000);
         self.owner.is_none() && self.expiry_secs != NEVER_EXPIRES && expires_at_ms <= now_ms
@@ -195,6 +216,10 @@ pub struct MqttState {
     wills: BTreeMap<(Box<str>, u64), PendingWill>,
     /// The sum of [`Will::bytes`] over `wills`.
     will_bytes: u64,
+    /// The sum of [`Session::reserved_will_bytes`].
+    reserved_will_bytes: u64,
+    /// The users of `wills` by connection, as far as they are known.
+    will_users: BTreeMap<u64, Box<str>>,
     retained: BTreeMap<Box<str>, Retained>,
     retained_bytes: u64,
 }
@@ -215,6 +240,30 @@ impl MqttState {
     #[must_use]
     pub fn retained_cursors(&self, client_id: &str) -> Option<&RetainedCursors> {
         self.retained_cursors.get(client_id)
+    }
+
+    /// The internal user of a session's last connection, if it is known.
+    #[must_use]
+    pub fn user(&self, client_id: &str) -> Option<&str> {
+        self.users.get(client_id).map(|user| &**user)
+    }
+
+    /// The internal user who set the pending will of a connection, if it is known.
+    #[must_use]
+    pub fn will_user(&self, connection: u64) -> Option<&str> {
+        self.will_users.get(&connection).map(|user| &**user)
+    }
+
+    /// The total size of the large delayed wills of connected clients.
+    #[must_use]
+    pub fn reserved_will_bytes(&self) -> u64 {
+        self.reserved_will_bytes
+    }
+
+    /// Whether a session has this shared subscription.
+    #[must_use]
+    pub fn has_members(&self, filter: &str) -> bool {
+        self.shared_members.contains_key(filter)
     }
 
     /// The unfinished QoS 2 exchanges.
@@ -316,6 +365,10 @@ impl MqttState {
             connection: None,
             user: user.clone(),
         });
+        let will_users = self.pending_wills().filter_map(|(client_id, connection, _)| {
+            let user = self.will_user(connection)?.into();
+            Some(MqttOp::SetUser { client_id: client_id.into(), connection: Some(connection), user })
+        });
         let exchanges = self.exchanges.sessions().flat_map(|(client_id, exchanges)| {
             let progress = MqttOp::SaveProgress {
                 client_id: client_id.into(),
@@ -327,6 +380,6 @@ impl MqttState {
             let assign = move |assignment| MqttOp::Assign { client_id: client_id.into(), connection: None, assignment };
             std::iter::once(progress).chain(exchanges.assigned.iter().cloned().map(assign))
         });
-        sessions.chain(wills).chain(retained).chain(cursors).chain(users).chain(exchanges)
+        sessions.chain(wills).chain(retained).chain(cursors).chain(users).chain(will_users).chain(exchanges)
     }
 }

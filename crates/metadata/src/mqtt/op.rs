@@ -58,7 +58,8 @@ pub enum MqttOp {
     RestoreWill { client_id: Box<str>, connection: u64, will: PendingWill },
     /// Replaces the retained cursors of a session. A snapshot names no connection. It requires `FeatureLevel::RELAXED_VALIDATION`.
     SaveRetainedCursors { client_id: Box<str>, connection: Option<u64>, cursors: RetainedCursors },
-    /// Records the user with whom a session is deleted. This op and the following ones require `FeatureLevel::EXACTLY_ONCE`.
+    /// Records the user with whom a session is deleted, or in a snapshot the user of the connection's pending will.
+    /// This op and the following ones require `FeatureLevel::EXACTLY_ONCE`.
     SetUser { client_id: Box<str>, connection: Option<u64>, user: Box<str> },
     /// Replaces the QoS 2 state. Only the assignments at the sorted positions `assigned` remain.
     SaveProgress {

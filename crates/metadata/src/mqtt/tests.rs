@@ -190,3 +190,17 @@ fn a_shared_message_is_claimed_from_its_assignment_until_its_acknowledgement() {
     delete_user(&vhost, "u", Cause::Elsewhere);
     assert_eq!(*vhost.mqtt(), MqttState::default());
 }
+
+#[test]
+fn a_large_delayed_will_is_counted_while_its_client_is_connected() {
+    let (vhost, mut op) = (vhost(), connect(1, false, false));
+    let MqttOp::Connect { will: Some(will), .. } = &mut op else { unreachable!("the connection has a will") };
+    will.message.payload = vec![0; 2000].into();
+    let bytes = will.bytes();
+    let counted = [op, disconnect(1, 60), connect(2, false, false)].map(|op| {
+        run(&vhost, op);
+        let state = vhost.mqtt();
+        (state.reserved_will_bytes(), state.pending_will_bytes())
+    });
+    assert_eq!(counted, [(bytes, 0), (0, bytes), (0, 0)]);
+}

@@ -129,6 +129,10 @@ impl Publishing {
         Ok(())
     }
 
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        !self.confirming.is_empty() || !self.confirming_since.is_empty()
+    }
+
     pub(crate) fn describe(&self, description: &mut ChannelDescription) {
         let Some(channel) = self.channels.get(&description.number) else { return };
         description.confirm = channel.confirms.is_some();

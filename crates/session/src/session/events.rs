@@ -293,6 +293,11 @@ impl Session {
         self.cx.turns.current()
     }
 
+    /// Whether a publish still waits for its confirm.
+    pub fn has_unconfirmed(&self) -> bool {
+        self.publishing.has_unconfirmed()
+    }
+
     /// Whether the shards have committed the ops of a turn.
     pub fn is_turn_done(&self, turn: u64) -> bool {
         self.cx.turns.is_done(turn)

@@ -126,7 +126,8 @@ fn split(envelope: &[u8]) -> (&[u8], &[u8]) {
 
 impl Rewrite for Received {
     fn rewrite<'a>(&'a mut self, delivery: Delivered<'a>, properties: &'a [u8]) -> Rewritten<'a> {
-        let properties = Properties::from_raw_trusted(properties);
+        let repaired = crate::message::without_scalar_cc(properties);
+        let properties = Properties::from_raw_trusted(repaired.as_deref().unwrap_or(properties));
         let headers = properties.headers();
         let before = stations(headers);
         if !self.goes_on(before) {

@@ -3,8 +3,8 @@
 //! A shared queue requeues the messages of a member that disconnects. A persistent session therefore stores a copy of each message before
 //! it is sent. That *assignment* also makes the other members drop the message if the queue delivers it again.
 
-use metadata::mqtt::{Assignment, Eviction, MqttOp, QueuePosition};
-use mqtt::{AckKind, Qos, Reason};
+use metadata::mqtt::{Assignment, MqttOp, QueuePosition};
+use mqtt::{AckKind, Qos};
 use queue::Outcome;
 
 use super::{InFlight, Outgoing};
@@ -48,9 +48,8 @@ impl Adapter<'_> {
 
     /// The oldest proposed assignment has been applied.
     pub(in crate::mqtt) fn assigned(&mut self, is_accepted: bool) {
-        let owner = self.session.vhost().mqtt().session(&self.mqtt.client_id).and_then(|session| session.owner);
-        if owner.is_none_or(|owner| owner.connection != self.session.handle().id.0) {
-            return self.fail(Reason::SESSION_TAKEN_OVER, Eviction::TakenOver.text());
+        if !self.owns_session() {
+            return self.close_taken_over();
         }
         let state = self.exactly_once();
         let Some(index) = state.unsent.iter().position(|unsent| !unsent.is_committed) else { return };

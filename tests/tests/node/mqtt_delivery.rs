@@ -1,0 +1,98 @@
+//! MQTT messages are neither lost nor stuck on reconnections and indirect paths.
+
+use serde_json::json;
+use warrenmq_tests::methods::{queue_bind, queue_declare};
+use warrenmq_tests::mqtt::{Connect, Publish, kind, number_property, start, string};
+use warrenmq_tests::{Node, Wire, With};
+
+fn user_property(name: &str, value: &str) -> Vec<u8> {
+    [vec![0x26], string(name), string(value)].concat()
+}
+
+fn bind_queue(node: &Node, queue: &str, exchange: &str, key: &str) -> Wire {
+    let mut client = Wire::open(node);
+    client.call(queue_declare(queue).with(|m| m.durable = true));
+    client.call(queue_bind(queue, exchange, key));
+    client
+}
+
+#[test]
+fn a_takeover_waits_for_the_packets_that_have_arrived() {
+    let node = start("");
+    let mut observer = Connect::clean("observer").to(&node).subscribed("seen/#", 1);
+    let mut old = Connect::persistent("device").will("seen/will", 0).to(&node);
+    // Each PINGREQ waits for the commit of the retained message before it.
+    let slow = [Publish::new("state", "up", 0).retained().bytes(5), vec![0xC0, 0]].concat().repeat(5);
+    old.send(&[slow, Publish::new("seen/reading", "", 0).bytes(5), vec![kind::DISCONNECT, 0]].concat());
+    Connect::persistent("device").to(&node).publish(&Publish::new("seen/next", "", 1));
+    assert_eq!(observer.texts(2), ["seen/reading ", "seen/next "]);
+}
+
+#[test]
+fn a_quorum_session_queue_keeps_a_message_through_many_lost_connections() {
+    let node = start("mqtt.durable_queue_type = quorum\n");
+    Connect::persistent("device").to(&node).subscribed("t", 1).publish(&Publish::new("t", "command", 1));
+    for _ in 0..23 {
+        assert_eq!(Connect::persistent("device").to(&node).peek().text(), "t command");
+    }
+}
+
+#[test]
+fn control_characters_in_properties_do_not_reach_a_subscriber() {
+    let node = start("");
+    let mut client = Connect::clean("c").to(&node).subscribed("t", 1);
+    let properties = |topic: &str, trace| [vec![8], string(topic), user_property("trace", trace)].concat();
+    client.publish(&Publish { properties: properties("a\nb", "c\nd"), ..Publish::new("t", "", 1) });
+    assert_eq!(client.receive().properties, properties("a_b", "c d"));
+}
+
+#[test]
+fn a_dead_lettered_message_reaches_topics_and_filters_with_dots() {
+    let node = start("");
+    let expire = json!({"message-ttl": 1, "dead-letter-exchange": "amq.topic"});
+    let rename = expire.clone().with(|it| it["dead-letter-routing-key"] = "v1.0.failed".into());
+    for (queue, definition, key) in [("retry", expire, "dev.#"), ("renamed", rename, "command")] {
+        node.ctl_ok(&["set_policy", queue, &format!("^{queue}$"), &definition.to_string()]);
+        bind_queue(&node, queue, "amq.topic", key);
+    }
+    let mut client = Connect::clean("c").to(&node).subscribed("dev/+/cmd", 1).subscribed("v1.0/failed", 1);
+    client.publish(&Publish::new("dev/10.0.0.1/cmd", "m", 1));
+    assert_eq!(client.texts(2), ["dev/10.0.0.1/cmd m"; 2], "directly, and from the retry queue");
+    client.publish(&Publish::new("command", "m", 1));
+    assert_eq!(client.receive().text(), "v1.0/failed m");
+}
+
+#[test]
+fn a_message_that_exceeds_the_maximum_packet_size_is_dead_lettered() {
+    let node = start("");
+    node.ctl_ok(&["set_policy", "keep", "shared$", r#"{"dead-letter-exchange": "amq.fanout"}"#]);
+    let mut operator = bind_queue(&node, "large", "amq.fanout", "");
+    let small = Connect { properties: number_property(39, 100), ..Connect::clean("small") };
+    let mut member = small.to(&node).subscribed("$share/g/t", 1);
+    member.publish(&Publish::new("t", [0; 200], 1));
+    operator.has_ready("large", 1);
+}
+
+#[test]
+fn a_user_property_named_cc_does_not_stop_a_shovel() {
+    let node = start("");
+    bind_queue(&node, "source", "amq.topic", "in");
+    let shovel = json!({
+        "src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp://", "dest-exchange": "amq.topic", "dest-exchange-key": "out",
+    });
+    node.ctl_ok(&["set_parameter", "shovel", "s", &shovel.to_string()]);
+    let mut client = Connect::clean("c").to(&node).subscribed("out", 1);
+    client.publish(&Publish { properties: user_property("CC", "ops"), ..Publish::new("in", "m", 1) });
+    assert_eq!(client.receive().text(), "out m");
+}
+
+#[test]
+fn a_will_that_the_retained_store_has_no_room_for_deletes_the_previous_status() {
+    let node = start("mqtt.retained_message_store.max_size_bytes = 10\n");
+    let mut observer = Connect::clean("observer").to(&node).subscribed("status", 1);
+    let mut device = Connect::clean("long-name").will("status", 0).to(&node);
+    device.publish(&Publish::new("status", "up", 1).retained());
+    device.hang_up();
+    assert_eq!(observer.texts(2), ["status up", "status long-name"]);
+    assert_eq!(node.ctl_ok(&["list_retained_messages", "-s", "name"]), "");
+}
