@@ -345,3 +345,26 @@ fn mqtt_sessions_wills_and_retained_messages_are_restored() {
         assert_eq!(client.subscribed(&format!("kept/{name}"), 1).receive().text(), format!("kept/{name} r"));
     }
 }
+
+/// The state of `early` is in the snapshots, and that of `late` in the log. For each, a publisher's message was enqueued without a PUBREC,
+/// and a member of a shared subscription has not answered another message.
+#[test]
+fn unfinished_qos_2_exchanges_and_the_users_of_sessions_are_restored() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("mqtt-exactly-once", "alone", &data);
+    let mut setup = Setup { config: Some(mqtt::LISTENERS.to_owned()), ..Setup::on(&data) };
+    mqtt::enable(&mut setup);
+    let node = Node::start_as(setup);
+    node.ctl_ok(&["delete_user", "tenant"]);
+    for name in ["early", "late"] {
+        let connect = |role: &str| Connect::persistent(&format!("{name}-{role}")).to(&node);
+        assert!(!connect("tenant").session_present);
+        let mut publisher = connect("publisher");
+        publisher.publish(&Publish { dup: true, ..Publish::new(name, "once", 2) });
+        publisher.publish(&Publish::new(name, "next", 2));
+        assert_eq!(connect("subscriber").texts(2), [format!("{name} once"), format!("{name} next")]);
+        let assigned = connect("member").receive();
+        assert_eq!((assigned.text(), assigned.dup), (format!("shared/{name} job"), true));
+    }
+}

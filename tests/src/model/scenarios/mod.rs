@@ -52,8 +52,8 @@ const SCENARIOS: [Scenario; 18] = [
     ("http", queues::http),
     ("stomp", stomp::durable_subscription),
     ("mqtt", mqtt::persistent_session),
-    ("mqtt-will", mqtt::will),
     ("mqtt-qos2", mqtt::exactly_once),
+    ("mqtt-will", mqtt::will),
     ("stream", streams::deduplication_and_offsets),
     ("backup", backup::interrupted_restore),
 ];
