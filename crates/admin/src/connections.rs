@@ -99,7 +99,7 @@ pub(crate) fn user_provided_name(info: &ConnectionInfo) -> Option<String> {
 }
 
 pub(crate) fn client_property(info: &ConnectionInfo, name: &str) -> Option<String> {
-    match info.client_properties.inner().get(name)? {
+    match info.client_properties.get(name)? {
         amqp::AMQPValue::LongString(name) => Some(String::from_utf8_lossy(name.as_bytes()).into_owned()),
         _ => None,
     }
@@ -189,7 +189,7 @@ impl Admin {
             timeout: info.heartbeat_secs,
             frame_max: info.frame_max,
             channel_max: info.channel_max,
-            client_properties: values::triples(&info.client_properties),
+            client_properties: values::triples(&info.client_properties.to_table()),
             user_provided_name: user_provided_name(info),
             connected_at: info.connected_at_ms,
             recv_oct: read(&handle.received[0]),

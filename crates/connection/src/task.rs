@@ -86,6 +86,7 @@ impl<P: Protocol> SharedTask<P> {
             if task.connection.wire.phase == Phase::Running {
                 permit = None;
             }
+            task.free_event_buffers();
             polls += 1;
             if polls < BRIEF_POLLS && !task.wants_host() { Poll::Pending } else { Poll::Ready(false) }
         })
@@ -283,6 +284,7 @@ impl<P: Protocol> ConnectionTask<P> {
                 return ticked;
             }
             self.connection.tick();
+            self.free_event_buffers();
             ticked = true;
         }
     }
@@ -313,6 +315,12 @@ impl<P: Protocol> ConnectionTask<P> {
     /// Whether the TLS layer holds no unwritten bytes.
     fn is_flushed(&self) -> bool {
         self.stream.as_ref().is_none_or(Socket::is_flushed)
+    }
+
+    /// Runs after the first requests and at each tick, so that an idle connection keeps no buffers and a busy one rarely allocates.
+    fn free_event_buffers(&mut self) {
+        self.events.shrink_to_fit();
+        self.connection.session.handle().mailbox.shrink();
     }
 
     fn take_events(&mut self) -> bool {

@@ -46,7 +46,7 @@ pub fn of_connection(node: &str, id: u64, info: &ConnectionInfo) -> Value {
         "timeout": info.heartbeat_secs,
         "frame_max": info.frame_max,
         "channel_max": info.channel_max,
-        "client_properties": argument_terms(&info.client_properties),
+        "client_properties": argument_terms(&info.client_properties.to_table()),
         "connected_at": info.connected_at_ms,
         "node": node,
         "user_who_performed_action": &*info.user,
@@ -61,14 +61,14 @@ pub fn of_closed_connection(node: &str, id: u64, info: &ConnectionInfo) -> Value
         "name": info.name(),
         "pid": connection_pid(node, id),
         "node": node,
-        "client_properties": argument_terms(&info.client_properties),
+        "client_properties": argument_terms(&info.client_properties.to_table()),
     });
     add_given_name(info, &mut facts);
     facts
 }
 
 fn add_given_name(info: &ConnectionInfo, facts: &mut Value) {
-    if let Some(amqp::AMQPValue::LongString(name)) = info.client_properties.inner().get("connection_name") {
+    if let Some(amqp::AMQPValue::LongString(name)) = info.client_properties.get("connection_name") {
         facts["user_provided_name"] = String::from_utf8_lossy(name.as_bytes()).into();
     }
 }

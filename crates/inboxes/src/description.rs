@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use amqp::FieldTable;
+use amqp::{AMQPValue, FieldTable, ShortString};
 use metadata::{ByExchangeAndQueue, Tally};
 use queue::QueueId;
 use tls::TlsSession;
@@ -72,6 +72,30 @@ impl ProtocolKind {
     }
 }
 
+/// The client properties of a connection. A [`FieldTable`] would take more than 600 bytes for a single one.
+#[derive(Clone, Debug, Default)]
+pub struct ClientProperties(Box<[(ShortString, AMQPValue)]>);
+
+impl From<&FieldTable> for ClientProperties {
+    fn from(table: &FieldTable) -> Self {
+        let mut properties = Vec::with_capacity(table.inner().len());
+        properties.extend(table.inner().iter().map(|(name, value)| (name.clone(), value.clone())));
+        Self(properties.into())
+    }
+}
+
+impl ClientProperties {
+    /// The value of a property.
+    pub fn get(&self, name: &str) -> Option<&AMQPValue> {
+        self.0.iter().find(|(other, _)| other.as_str() == name).map(|(_, value)| value)
+    }
+
+    /// All properties.
+    pub fn to_table(&self) -> FieldTable {
+        self.0.iter().cloned().collect::<std::collections::BTreeMap<_, _>>().into()
+    }
+}
+
 /// What is known of an open connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
@@ -98,7 +122,7 @@ pub struct ConnectionInfo {
     /// Heartbeat interval in seconds.
     pub heartbeat_secs: u64,
     /// What the client says of itself.
-    pub client_properties: FieldTable,
+    pub client_properties: ClientProperties,
     /// When it was opened, in milliseconds since 1970.
     pub connected_at_ms: u64,
 }

@@ -27,7 +27,9 @@ mod wire;
 pub use connection_facts::{address, of_closed_connection, of_connection};
 pub use connections::Connections;
 pub use delivery_window::Waiter;
-pub use description::{ChannelDescription, ConnectionInfo, ConsumerDescription, Description, ProtocolKind, unmapped};
+pub use description::{
+    ChannelDescription, ClientProperties, ConnectionInfo, ConsumerDescription, Description, ProtocolKind, unmapped,
+};
 pub use direct_replies::{
     ADDRESS_PREFIX, DirectReplies, PausedResponder, ReplyConsumer, ReplyKey, Requester, RequesterQuestion,
 };

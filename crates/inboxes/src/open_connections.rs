@@ -156,7 +156,7 @@ mod tests {
             frame_max: 0,
             channel_max: 0,
             heartbeat_secs: 0,
-            client_properties: amqp::FieldTable::default(),
+            client_properties: crate::ClientProperties::default(),
             connected_at_ms: 0,
         };
         all.add(&handle, info);

@@ -151,6 +151,8 @@ impl Consumers {
     pub(crate) fn take_over(&mut self, id: ConsumerId, spec: ConsumerSpec, arrival: u64) {
         self.next_arrival = self.next_arrival.max(arrival.saturating_add(1));
         let slot = self.free.pop().unwrap_or_else(|| {
+            // Most queues have one consumer.
+            self.slots.reserve_exact(usize::from(self.slots.is_empty()));
             self.slots.push(None);
             u32::try_from(self.slots.len() - 1).expect("the consumer count fits 32 bits")
         });

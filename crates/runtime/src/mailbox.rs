@@ -87,6 +87,11 @@ impl<T> Mailbox<T> {
         }
     }
 
+    /// Frees unused capacity.
+    pub fn shrink(&self) {
+        self.inner.lock().items.shrink_to_fit();
+    }
+
     /// Whether nothing waits.
     pub fn is_empty(&self) -> bool {
         self.inner.lock().items.is_empty()

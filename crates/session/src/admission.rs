@@ -97,7 +97,7 @@ fn label(info: &ConnectionInfo) -> String {
 }
 
 fn property<'a>(info: &'a ConnectionInfo, name: &str) -> Option<&'a str> {
-    match info.client_properties.inner().get(name)? {
+    match info.client_properties.get(name)? {
         AMQPValue::LongString(text) => str::from_utf8(text.as_bytes()).ok(),
         _ => None,
     }

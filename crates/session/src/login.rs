@@ -151,7 +151,7 @@ impl Login {
             frame_max: spec.frame_max,
             channel_max: spec.channel_max,
             heartbeat_secs: spec.heartbeat_secs,
-            client_properties: spec.client_properties.clone(),
+            client_properties: (&spec.client_properties).into(),
             connected_at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
         }
     }

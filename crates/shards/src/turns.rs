@@ -64,6 +64,8 @@ impl Turns {
         if turn.batches.is_empty() {
             return Some(turn);
         }
+        // An idle subscriber has had only one open turn.
+        self.open.reserve_exact(usize::from(self.open.is_empty()));
         self.open.push_back(turn);
         None
     }

@@ -494,7 +494,7 @@ impl Adapter<'_> {
 
     /// Returns whether the client has acknowledged all retained messages.
     fn advance_retained_progress(&mut self) -> bool {
-        let Outbound { retained_progress: Some(progress), in_flight, .. } = &mut self.mqtt.outbound else {
+        let Outbound { retained_progress: Some(progress), in_flight, .. } = &mut *self.mqtt.outbound else {
             return true;
         };
         progress.advance(|packet_id| in_flight.get(&packet_id).is_some_and(|it| it.expected != AckKind::Complete));
@@ -534,7 +534,7 @@ impl Adapter<'_> {
                 .map(|(name, retained)| (Box::<str>::from(name), retained.clone()));
         drop(state);
         let Some((topic, retained)) = found else {
-            let Outbound { retained, retained_progress, .. } = &mut self.mqtt.outbound;
+            let Outbound { retained, retained_progress, .. } = &mut *self.mqtt.outbound;
             if let Some((cursor, progress)) = retained.pop_front().zip(retained_progress.as_mut()) {
                 progress.note_sent(&cursor.filter, None);
             }
@@ -567,7 +567,7 @@ impl Adapter<'_> {
             properties,
             payload,
         });
-        let Outbound { retained, retained_progress, last_assigned_id, .. } = &mut self.mqtt.outbound;
+        let Outbound { retained, retained_progress, last_assigned_id, .. } = &mut *self.mqtt.outbound;
         if let Some((cursor, progress)) = retained.front().zip(retained_progress.as_mut())
             && is_sent
             && qos != Qos::AtMostOnce

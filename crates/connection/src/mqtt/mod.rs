@@ -140,7 +140,8 @@ pub(crate) struct Mqtt {
     is_packet_begun: bool,
     farewell: Farewell,
     inbound: Inbound,
-    outbound: Outbound,
+    /// The box keeps the connection's task in a size class of the allocator that is 512 bytes smaller.
+    outbound: Box<Outbound>,
     exactly_once: Option<Box<ExactlyOnce>>,
     subscriptions: Subscriptions,
     request: Option<Box<Request>>,
@@ -179,7 +180,7 @@ impl Mqtt {
             tracks_progress: false,
             farewell: Farewell::default(),
             inbound: Inbound::default(),
-            outbound: Outbound::default(),
+            outbound: Box::default(),
             exactly_once: None,
             subscriptions: Subscriptions::default(),
             request: None,
