@@ -155,7 +155,8 @@ impl Step<'_> {
                 (connection.is_none() || !self.state.exchanges.is_claimed(assignment.position)).then_some(())?;
                 // The PUBCOMP that freed the packet identifier may not be saved yet.
                 let released = &mut self.owned_or_restored(client_id, connection)?.packet_ids.released;
-                *released = released.iter().copied().filter(|id| *id != assignment.packet_id).collect();
+                *released =
+                    released.iter().copied().filter(|id| connection.is_none() || *id != assignment.packet_id).collect();
                 self.state.exchanges.assign(client_id, assignment.clone());
             }
         }
