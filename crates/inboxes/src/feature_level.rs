@@ -33,6 +33,8 @@ impl FeatureLevel {
     pub const RELAXED_VALIDATION: Self = Self(9);
     /// Message groups, delivery rates, paused and updated queues, actions on delayed messages, and storage limits.
     pub const WORK_QUEUES: Self = Self(10);
+    /// [`queue::Op::Identify`], and the users and QoS 2 exchanges of MQTT sessions.
+    pub const EXACTLY_ONCE: Self = Self(10);
     /// The level of this build.
     pub const CURRENT: Self = Self::WORK_QUEUES;
 }

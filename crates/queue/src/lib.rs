@@ -39,6 +39,7 @@ mod message;
 mod op;
 mod picking;
 mod preparation;
+mod publish_ids;
 mod purge;
 mod rate;
 mod ready;
@@ -75,6 +76,7 @@ pub use op::{
     Batch, ConsumerId, Counts, Delivery, Effect, Enqueue, FailedLetter, GetReply, Letter, Op, Outcome, Reason, Reply,
     Targets, Token,
 };
+pub use publish_ids::{PublishId, PublishIdentity, PublishIds};
 pub use purge::Garbage;
 pub use rate::Rate;
 pub use reservation::Reserved;

@@ -1,16 +1,18 @@
 //! The MQTT adapter. `docs/internals/features.md` describes how MQTT maps to queues and metadata.
 //!
 //! A connection uses one channel of its [`Session`]. It reads no packet while a CONNECT, SUBSCRIBE or UNSUBSCRIBE is in progress, or while
-//! retained messages wait for their commit, so packets take effect in order.
+//! publishes wait for a metadata commit, so packets take effect in order.
 
 mod access;
 mod connect;
 mod deliver;
 mod exactly_once;
+mod progress;
 mod publish;
 mod retained_progress;
 mod subscribe;
 mod subscriptions;
+mod takeover;
 mod wills;
 
 use std::sync::Arc;
@@ -23,15 +25,16 @@ use mqtt::convert::Mapping;
 use mqtt::topic::KeyMapping;
 use mqtt::{AckKind, FixedHeader, Packet, Reason, Version, encode};
 use node::{MqttSettings, Node};
-use queue::{Message, Sequence, Token};
+use queue::{Message, Token};
 use session::{Delivered, ErrorKind, Output, Refusal, Session};
 
 use self::connect::Connecting;
-use self::deliver::Outbound;
+use self::deliver::{Outbound, Place};
 use self::exactly_once::ExactlyOnce;
 use self::publish::Inbound;
 use self::subscribe::Request;
 use self::subscriptions::Subscriptions;
+use self::takeover::Takeover;
 pub use self::wills::publish_wills;
 use crate::protocol::{self, Protocol, Timeout, Wire};
 
@@ -49,6 +52,7 @@ const SAVE: Token = Token(CLAIM.0 + 1);
 const REQUEST: Token = Token(CLAIM.0 + 2);
 const RETAIN: Token = Token(CLAIM.0 + 3);
 const CANCEL_WILL: Token = Token(CLAIM.0 + 4);
+const ASSIGN: Token = Token(CLAIM.0 + 5);
 
 /// Why a packet or a step was not completed.
 #[derive(Debug)]
@@ -127,19 +131,23 @@ pub(crate) struct Mqtt {
     version: Version,
     client_id: Box<str>,
     /// The queue position of the delivery that the session is handling.
-    sequence: Option<Sequence>,
+    place: Option<Place>,
+    /// The session is or was persistent, and all nodes had `FeatureLevel::EXACTLY_ONCE` when the client connected.
+    tracks_progress: bool,
     /// A request waits for [`Output::Resumed`].
     awaits_retry: bool,
     /// The input starts with an incomplete packet that no alarm has stopped.
     is_packet_begun: bool,
     farewell: Farewell,
     inbound: Inbound,
-    outbound: Outbound,
+    /// The box keeps the connection's task in a size class of the allocator that is 512 bytes smaller.
+    outbound: Box<Outbound>,
     exactly_once: Option<Box<ExactlyOnce>>,
     subscriptions: Subscriptions,
     request: Option<Box<Request>>,
     /// Starts the consumer of a resumed session whose queue still has that of a failed node. Packets are read between its attempts.
     deferred: Option<Box<Request>>,
+    takeover: Option<Box<Takeover>>,
 }
 
 fn key_mapping(settings: &MqttSettings) -> KeyMapping {
@@ -168,14 +176,16 @@ impl Mqtt {
             client_id: Box::default(),
             awaits_retry: false,
             is_packet_begun: false,
-            sequence: None,
+            place: None,
+            tracks_progress: false,
             farewell: Farewell::default(),
             inbound: Inbound::default(),
-            outbound: Outbound::default(),
+            outbound: Box::default(),
             exactly_once: None,
             subscriptions: Subscriptions::default(),
             request: None,
             deferred: None,
+            takeover: None,
         }
     }
 
@@ -203,8 +213,8 @@ impl Protocol for Mqtt {
 
     #[inline]
     fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
-        let sequence = self.sequence.take();
-        self.with(session, wire).deliver(delivery, sequence);
+        let place = self.place.take();
+        self.with(session, wire).deliver(delivery, place);
     }
 
     fn output(&mut self, session: &mut Session, wire: &mut Wire, output: Output) {
@@ -225,8 +235,9 @@ impl Protocol for Mqtt {
 
     #[inline]
     fn intercept(&mut self, session: &mut Session, wire: &mut Wire, event: &Event) -> bool {
-        self.sequence = if let Event::Deliver(delivery) = event { Some(delivery.sequence) } else { None };
-        self.sequence.is_none() && self.with(session, wire).intercept(event)
+        self.place =
+            if let Event::Deliver(delivery) = event { Some((delivery.queue, delivery.sequence)) } else { None };
+        self.place.is_none() && self.with(session, wire).intercept(event)
     }
 
     #[inline]
@@ -256,6 +267,7 @@ impl Protocol for Mqtt {
     fn next_turn(&self, session: &Session, wire: &Wire) -> Option<Instant> {
         match &self.phase {
             Phase::Connecting(connecting) => connecting.poll_at(),
+            Phase::Connected if self.takeover.is_some() => self.takeover.as_deref().map(Takeover::closes_at),
             Phase::Connected if self.outbound.can_send_retained(wire) => Some(session.now()),
             Phase::Connected if self.request.is_some() || self.awaits_retry => None,
             Phase::Connected => self.deferred.as_ref().and_then(|request| request.start_at()),
@@ -295,7 +307,7 @@ impl Adapter<'_> {
     /// Handles the complete packets of `input`, and returns the number of bytes that it has used.
     fn read_packets(&mut self, input: &[u8]) -> usize {
         let mut used = 0;
-        // Consecutive publishes can join those that are held, so that retained messages share a commit.
+        // Consecutive publishes can join those that are held, so that they share a commit.
         while matches!(self.mqtt.phase, Phase::AwaitingConnect | Phase::Connected)
             && self.mqtt.request.is_none()
             && self.session.wants_input()
@@ -311,6 +323,9 @@ impl Adapter<'_> {
                 }
             }
         }
+        if used > 0 {
+            self.note_activity();
+        }
         used
     }
 
@@ -318,7 +333,7 @@ impl Adapter<'_> {
     fn read_packet(&mut self, input: &[u8]) -> Result<usize, Stop> {
         let header = FixedHeader::decode(input)?.ok_or(Stop::Later)?;
         let is_first = matches!(self.mqtt.phase, Phase::AwaitingConnect);
-        if self.mqtt.inbound.is_holding() && !header.is_publish() {
+        if self.mqtt.inbound.is_holding() && !header.is_publish() && !header.is_ack() {
             return Err(Stop::Later);
         }
         if is_first && !header.is_connect() {
@@ -399,14 +414,15 @@ impl Adapter<'_> {
     /// Handles an event that is meant for the adapter, and returns whether it was one.
     fn intercept(&mut self, event: &Event) -> bool {
         match event {
-            &Event::Metadata { token: token @ (CLAIM | SAVE | REQUEST | RETAIN | CANCEL_WILL), ref result } => {
-                match result {
-                    _ if self.is_closing() => {}
-                    Ok(applied) => self.changed(token, *applied),
-                    Err(exception) => self.stop(Refusal::from(exception.clone()).into()),
-                }
-            }
-            Event::Close(text) if **text == *Eviction::TakenOver.text() => self.fail(Reason::SESSION_TAKEN_OVER, text),
+            &Event::Metadata {
+                token: token @ (CLAIM | SAVE | REQUEST | RETAIN | CANCEL_WILL | ASSIGN),
+                ref result,
+            } => match result {
+                _ if self.is_closing() => {}
+                Ok(applied) => self.changed(token, *applied),
+                Err(exception) => self.stop(Refusal::from(exception.clone()).into()),
+            },
+            Event::Close(text) if **text == *Eviction::TakenOver.text() => self.begin_takeover(),
             Event::Shutdown => self.fail(Reason::SERVER_SHUTTING_DOWN, "the node is shutting down"),
             _ => return false,
         }
@@ -418,7 +434,8 @@ impl Adapter<'_> {
             CLAIM => self.claimed(),
             CANCEL_WILL => self.will_cancelled(),
             RETAIN => self.retained(applied),
-            _ if applied == Applied::Unchanged => self.fail(Reason::SESSION_TAKEN_OVER, Eviction::TakenOver.text()),
+            ASSIGN => self.assigned(applied == Applied::Changed),
+            _ if applied == Applied::Unchanged => self.close_taken_over(),
             SAVE => self.saved(),
             _ => self.request_replied(Ok(None)),
         }
@@ -427,7 +444,10 @@ impl Adapter<'_> {
     fn output(&mut self, output: Output) {
         match output {
             Output::Confirms { confirms, .. } => self.confirmed(&confirms),
-            Output::Resumed => self.mqtt.awaits_retry = false,
+            Output::Resumed => {
+                self.mqtt.awaits_retry = false;
+                self.note_activity();
+            }
             _ if self.is_closing() => {}
             Output::Deliver(delivered) => self.deliver(delivered.borrowed(), None),
             Output::Reply { reply, .. } => self.request_replied(reply.map(Some)),
@@ -463,11 +483,15 @@ impl Adapter<'_> {
             Err(Stop::Later) => return false,
             Err(stop) => self.stop(stop),
         }
+        self.note_activity();
         true
     }
 
     #[inline]
     fn end_turn(&mut self) {
+        if self.mqtt.takeover.is_some() {
+            self.continue_takeover();
+        }
         self.send_waiting();
         self.settle_acknowledged();
         self.save_packet_ids();
@@ -476,6 +500,7 @@ impl Adapter<'_> {
             && self.mqtt.farewell.is_claimed
             && !self.mqtt.inbound.is_holding()
             && self.mqtt.inbound.unconfirmed_exactly_once().is_empty()
+            && !self.will_awaits_confirms()
         {
             self.release_claim_and_session();
         }
@@ -506,10 +531,31 @@ impl Adapter<'_> {
             return;
         };
         if state.begin_save() {
-            let (client_id, connection) = (self.mqtt.client_id.clone(), self.session.handle().id.0);
-            let op = MqttOp::SavePacketIds { client_id, connection, packet_ids: state.packet_ids() };
-            propose(self.session, op, Some(SAVE));
+            self.propose_save(Some(SAVE));
         }
+    }
+
+    fn saves_progress(&self) -> bool {
+        self.mqtt.tracks_progress && self.mqtt.farewell.expiry_secs > 0
+    }
+
+    fn propose_save(&mut self, token: Option<Token>) {
+        let Some(state) = &mut self.mqtt.exactly_once else { return };
+        let (client_id, connection, packet_ids) =
+            (self.mqtt.client_id.clone(), self.session.handle().id.0, state.packet_ids());
+        let op = if self.mqtt.tracks_progress {
+            let progress = state.progress.begin_save(connection, |turn| self.session.is_turn_done(turn));
+            MqttOp::SaveProgress {
+                client_id,
+                connection: Some(connection),
+                packet_ids,
+                progress,
+                assigned: state.assigned(),
+            }
+        } else {
+            MqttOp::SavePacketIds { client_id, connection, packet_ids }
+        };
+        propose(self.session, op, token);
     }
 
     fn saved(&mut self) {
@@ -517,6 +563,9 @@ impl Adapter<'_> {
             self.send_ack(ack);
             self.acknowledge(tag);
         }
+        self.settle_acknowledged();
+        let turn = self.session.expedite_turn();
+        self.exactly_once().progress.end_save(turn);
     }
 
     #[inline]

@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A name and the script of one round.
 type Scenario = (&'static str, fn(&mut Round<'_>));
 
-const SCENARIOS: [Scenario; 19] = [
+const SCENARIOS: [Scenario; 21] = [
     ("conditional-delete", queues::conditional_delete),
     ("timed-out-command", queues::timed_out_command),
     ("purge", queues::purge),
@@ -56,6 +56,8 @@ const SCENARIOS: [Scenario; 19] = [
     ("http", queues::http),
     ("stomp", stomp::durable_subscription),
     ("mqtt", mqtt::persistent_session),
+    ("mqtt-qos2", mqtt::exactly_once),
+    ("mqtt-will", mqtt::will),
     ("stream", streams::deduplication_and_offsets),
     ("backup", backup::interrupted_restore),
 ];
