@@ -424,9 +424,12 @@ impl Shard {
             Op::Restore { .. } => {}
             Op::Delete { if_unused, if_empty, .. } => {
                 let (counts, delayed) = (machine.counts(), machine.delayed());
+                // As in RabbitMQ, a plain classic queue is empty if it has only unacknowledged messages.
+                let unacked = machine.settings().rule(|limits| limits.tracks_returns.then_some(counts.unacked));
+                let messages = counts.ready + delayed + unacked.unwrap_or(0);
                 if if_unused && counts.consumers > 0 {
                     answer(token, Reply::InUse, effects);
-                } else if if_empty && (counts.ready + delayed > 0 || machine.has_unsent_letters()) {
+                } else if if_empty && (messages > 0 || machine.has_unsent_letters()) {
                     answer(token, Reply::NotEmpty, effects);
                 } else {
                     let consumers: Vec<_> = machine.consumers().collect();

@@ -425,3 +425,16 @@ fn a_headers_binding_matches_a_decimal() {
     }
     assert_eq!(client.take_text("q").as_deref(), Some("199"));
 }
+
+#[test]
+fn a_quorum_queue_with_an_unacknowledged_message_is_not_empty() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    c.call(with_argument("q", "x-queue-type", text("quorum")).with(|m| m.durable = true));
+    c.call(consume("q", "worker"));
+    let tag = c.publish("", "q", "job").delivery().method.delivery_tag;
+    assert_eq!(node.ctl_fails(&["delete_queue", "q", "--if-empty"]), (64, "Error:\nQueue is not empty\n".to_owned()));
+    c.send(warrenmq_tests::methods::ack(tag));
+    c.call(warrenmq_tests::methods::cancel("worker"));
+    c.call(queue_delete("q").with(|m| m.if_empty = true));
+}

@@ -679,7 +679,7 @@ impl Model {
         let ready = queue.ready() + queue.held_back();
         if if_unused && !queue.consumers.is_empty() {
             queue.seen.push(Seen::InUse);
-        } else if if_empty && ready > 0 {
+        } else if if_empty && (ready > 0 || (queue.limits().tracks_returns && queue.counts().unacked > 0)) {
             queue.seen.push(Seen::NotEmpty);
         } else {
             let mut seen = vec![Seen::QueueGone, Seen::Deleted(ready)];
