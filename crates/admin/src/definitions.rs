@@ -6,6 +6,7 @@
 
 mod export;
 mod extensions;
+mod foreign;
 mod import;
 
 /// Longest document that is read, in bytes: 100,000 queues with a binding each take half of it.

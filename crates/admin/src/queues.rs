@@ -357,6 +357,12 @@ impl Admin {
         Ok(messages)
     }
 
+    /// Whether a queue is listed without `x-queue-type`, as on the broker that it was imported from.
+    #[must_use]
+    pub fn has_implicit_type(&self, vhost: &str, name: &str) -> bool {
+        self.find_queue(vhost, name).is_ok_and(|record| record.has_implicit_type)
+    }
+
     pub(crate) fn find_queue(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, AdminError> {
         let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
         let record = found.read().find_queue(name).cloned();

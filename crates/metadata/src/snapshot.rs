@@ -93,7 +93,7 @@ impl Builder {
                 shard: queue.shard - self.local_shards,
                 name: queue.name.as_ref().into(),
                 auto_delete: queue.auto_delete,
-                arguments: queue.arguments.clone(),
+                arguments: queue.stored_arguments(),
             }));
         }
         for binding in topology.durable_bindings() {
@@ -126,7 +126,7 @@ impl Builder {
                     shard: 0,
                     name: queue.name.as_ref().into(),
                     auto_delete: queue.auto_delete,
-                    arguments: queue.arguments.clone(),
+                    arguments: queue.stored_arguments(),
                 };
                 put(ClusterOp::DeclareQueue { declare, home: *home, owner: queue.exclusive_owner }.into());
             }

@@ -24,8 +24,8 @@ pub(crate) async fn put(api: &Api, objects: &Definitions, source: &Definitions) 
         while let Some(batch) = batches.pop() {
             let values: Vec<&Value> = batch.iter().map(|(_, item)| &item.value).collect();
             let mut document = json!({ section.name(): values });
-            if section == Section::Vhosts {
-                // WarrenMQ then gives the importing user no permissions that the source does not have.
+            if matches!(section, Section::Vhosts | Section::Users) {
+                // WarrenMQ then replaces user limits, and gives the importing user no permissions that the source does not have.
                 document["product_name"] = "WarrenMQ".into();
             }
             match (api.post("definitions", &document).await, batch) {

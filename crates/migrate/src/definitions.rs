@@ -250,6 +250,8 @@ impl Definitions {
                 found.filter(|it| !it.is_null() && *it != "undefined").map(|it| (field.to_owned(), it.clone())),
             );
         }
+        // An import that omits the field keeps the target's protection.
+        metadata.entry("protected_from_deletion").or_insert(false.into());
         *value = json!({"name": value["name"], "metadata": metadata});
     }
 
@@ -260,6 +262,8 @@ impl Definitions {
         let kind = declared.unwrap_or(CLASSIC).trim_start_matches("rabbit_").trim_end_matches("_queue").to_owned();
         let vhost = self.get(&Key::new(Section::Vhosts, &[&key.parts[0]]));
         let default = vhost.and_then(|vhost| vhost.value["metadata"]["default_queue_type"].as_str());
+        // WarrenMQ then lists the same arguments as the source.
+        value["implicit_type"] = value["arguments"].get(QUEUE_TYPE).is_none().into();
         if kind != CLASSIC || default.is_some_and(|default| default != CLASSIC) {
             value["arguments"][QUEUE_TYPE] = kind.as_str().into();
         }
@@ -307,8 +311,6 @@ fn normalize_user(value: &mut Value) {
         tags => tags.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect(),
     };
     tags.retain(|tag| !tag.is_empty());
-    tags.sort_unstable();
-    tags.dedup();
     value["tags"] = tags.into();
 }
 
@@ -321,6 +323,12 @@ fn fingerprint(section: Section, value: &Value) -> String {
                 .as_object_mut()
                 .into_iter()
                 .for_each(|metadata| metadata.retain(|_, it| !is_default(it)));
+        }
+        Section::Users => {
+            if let Some(tags) = fields["tags"].as_array_mut() {
+                tags.sort_by(|one, other| one.as_str().cmp(&other.as_str()));
+                tags.dedup();
+            }
         }
         Section::Queues => fields["arguments"][QUEUE_TYPE] = Value::Null,
         // WarrenMQ implements this type as a fanout exchange.

@@ -98,10 +98,16 @@ async fn probe(
     let (vhost, name) = (&exchange.parts[0], &exchange.parts[1]);
     let path = format!("vhosts/{}", part(vhost));
     let current = side.api.get(&path).await?;
-    // The request replaces the description and the tags.
+    // The request replaces the description, the tags and the default queue type.
     let tags: Vec<&str> = current["tags"].as_array().into_iter().flatten().filter_map(|tag| tag.as_str()).collect();
     let description = current["description"].as_str().unwrap_or_default();
-    let tracing = |is_enabled: bool| json!({"tracing": is_enabled, "description": description, "tags": tags.join(",")});
+    let tracing = |is_enabled: bool| {
+        let mut body = json!({"tracing": is_enabled, "description": description, "tags": tags.join(",")});
+        if let Some(kind) = current["default_queue_type"].as_str().filter(|kind| *kind != "undefined") {
+            body["default_queue_type"] = kind.into();
+        }
+        body
+    };
     if current["tracing"] != true {
         *side.tracing.lock() = Some((vhost.clone(), tracing(false)));
         side.api.put(&path, &tracing(true)).await?;

@@ -318,6 +318,15 @@ pub(super) fn compared(kind: QueueKind) -> &'static [&'static str] {
     &BY_KIND[kind as usize]
 }
 
+/// The argument that stores [`QueueRecord::has_implicit_type`](crate::QueueRecord::has_implicit_type). It is never listed.
+pub(super) const IMPLICIT_TYPE: &str = "warrenmq-implicit-type";
+
+/// Changes the arguments of a new classic queue so that it is listed without `x-queue-type`.
+pub fn make_type_implicit(arguments: &mut FieldTable) {
+    field_value::remove(arguments, QUEUE_TYPE);
+    arguments.insert(IMPLICIT_TYPE.into(), amqp::AMQPValue::Boolean(true));
+}
+
 /// Removes an `x-queue-type` of `""` or `"undefined"`, which selects the default type on RabbitMQ.
 pub fn remove_unset_queue_type(arguments: &mut FieldTable) {
     if matches!(arguments.inner().get(QUEUE_TYPE).and_then(field_value::string), Some(b"" | b"undefined")) {

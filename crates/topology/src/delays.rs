@@ -109,6 +109,7 @@ impl Topology {
         let name: Arc<str> = exchange.into();
         let record = |range: u8| {
             Arc::new(QueueRecord {
+                has_implicit_type: false,
                 id: QueueId(id.0 | u64::from(range) << RANGE_SHIFT),
                 name: Arc::clone(&name),
                 durable: true,

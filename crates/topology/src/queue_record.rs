@@ -9,7 +9,7 @@ use amqp::{Exception, FieldTable, MethodId, ReplyCode};
 use queue::{ConsumerStrategy, QueueId, QueueLimits, Settings};
 use rustc_hash::FxHashMap;
 
-use super::arguments::{self, QUEUE_TYPE};
+use super::arguments::{self, IMPLICIT_TYPE, QUEUE_TYPE};
 use super::bindings::Destination;
 use super::policies::SortedNames;
 use super::shrink::shrink_if_sparse;
@@ -114,6 +114,8 @@ pub struct QueueRecord {
     pub arguments: FieldTable,
     /// Its type.
     pub kind: QueueKind,
+    /// The queue comes from a broker that listed it without `x-queue-type`, so the HTTP API does not add that argument.
+    pub has_implicit_type: bool,
     /// The shard that it lives on.
     pub shard: u32,
     /// The policies that count for it.
@@ -125,6 +127,16 @@ pub struct QueueRecord {
 }
 
 impl QueueRecord {
+    /// The arguments that recreate this record from a snapshot.
+    #[must_use]
+    pub fn stored_arguments(&self) -> FieldTable {
+        let mut stored = self.arguments.clone();
+        if self.has_implicit_type {
+            arguments::make_type_implicit(&mut stored);
+        }
+        stored
+    }
+
     /// What the queue itself needs to know.
     #[must_use]
     pub fn machine_settings(&self) -> Settings {
@@ -306,14 +318,17 @@ impl Topology {
         let id = if kind == QueueKind::Stream { id.of_stream() } else { id };
         let policies = self.policies_for_queue(kind, d.name);
         let settings = QueueSettings::new(kind, d.arguments, &policies.definition());
+        let mut arguments = d.arguments.inner().clone();
+        let has_implicit_type = arguments.remove(IMPLICIT_TYPE).is_some() && !arguments.contains_key(QUEUE_TYPE);
         let record = Arc::new(QueueRecord {
             id,
             name: d.name.into(),
             durable: d.is_durable(),
             exclusive_owner: d.owner(),
             auto_delete: d.auto_delete,
-            arguments: d.arguments.clone(),
+            arguments: arguments.into(),
             kind,
+            has_implicit_type,
             shard,
             policies,
             settings,

@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 use warrenmq_tests::bytes::Options;
+use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{exchange_declare, queue_bind, queue_declare};
-use warrenmq_tests::{Node, Wire, With};
+use warrenmq_tests::{Http, Node, Wire, With};
 
 /// As RabbitMQ 3.8 writes them (tags as text, limits as lists), with what later versions have, and a few things that are not there any more.
 fn document() -> Value {
@@ -198,4 +199,72 @@ fn bindings_of_exchanges_that_are_not_there_are_left_out() {
     let binding = r#"{"source": "inner", "vhost": "/", "destination": "amq.topic", "destination_type": "exchange", "routing_key": "", "arguments": {}}"#;
     std::fs::write(&file, format!("{{\"bindings\": [{binding}]}}")).expect("written");
     node.ctl_ok(&["import_definitions", file.to_str().expect("text")]);
+}
+
+fn import(node: &Node, document: &Value) {
+    Http::of(node).done("POST", "/api/definitions", &document.to_string());
+}
+
+#[test]
+fn an_imported_queue_lists_the_arguments_that_it_had_on_the_source() {
+    let (mut node, copy) = (Node::start_with(WITH_API), Node::start_with(WITH_API));
+    let typed = json!({"x-queue-type": "classic"});
+    let queues = json!([{"name": "plain", "arguments": {}}, {"name": "typed", "arguments": typed}]);
+    import(&node, &json!({"rabbit_version": "3.10.8", "queues": queues}));
+    import(&node, &json!({"queues": [{"name": "new"}]}));
+    node.terminate();
+    node.wait();
+    node.restart();
+    import(&copy, &Http::of(&node).get("/api/definitions"));
+    for http in [&node, &copy].map(Http::of) {
+        let arguments = |name: &str| http.get(&format!("/api/queues/%2F/{name}"))["arguments"].clone();
+        assert_eq!(["plain", "typed", "new"].map(arguments), [json!({}), typed.clone(), typed.clone()]);
+    }
+}
+
+#[test]
+fn an_imported_queue_gets_the_default_type_if_that_type_accepts_it() {
+    let node = Node::start_with(&format!("{WITH_API}default_queue_type = quorum\n"));
+    import(&node, &json!({"vhosts": [{"name": "v", "metadata": {"default_queue_type": "classic"}}]}));
+    let limited = json!({"x-delivery-limit": 3});
+    for (version, queue, kind) in [
+        ("4.3.0", json!({"name": "plain"}), "quorum"),
+        ("4.3.0", json!({"name": "limited", "arguments": limited}), "quorum"),
+        ("4.3.0", json!({"name": "other", "vhost": "v"}), "classic"),
+        ("4.3.0", json!({"name": "temporary", "auto_delete": true}), "classic"),
+        ("4.3.0", json!({"name": "exported", "type": "classic"}), "classic"),
+        ("3.10.8", json!({"name": "old"}), "classic"),
+        ("3.10.8", json!({"name": "edited", "arguments": limited}), "quorum"),
+    ] {
+        import(&node, &json!({"rabbit_version": version, "queues": [queue]}));
+        let (vhost, name) = (queue["vhost"].as_str().unwrap_or("%2F"), queue["name"].as_str().expect("a name"));
+        assert_eq!(Http::of(&node).get(&format!("/api/queues/{vhost}/{name}"))["type"], kind, "{name}");
+    }
+}
+
+#[test]
+fn an_import_keeps_the_protection_tags_and_limits_that_it_omits() {
+    let node = Node::start_with(WITH_API);
+    let vhosts = |is_protected: bool| json!([{"name": "v", "metadata": {"protected_from_deletion": is_protected}}]);
+    let user = json!({"name": "u", "tags": ["protected"], "limits": {"max-connections": 1}});
+    import(&node, &json!({"vhosts": vhosts(true), "users": [user]}));
+    import(&node, &json!({"vhosts": [{"name": "v"}], "users": [{"name": "u", "limits": {"max-channels": 2}}]}));
+    assert!(node.ctl_fails(&["delete_vhost", "v"]).1.contains("protected"));
+    let user = Http::of(&node).get("/api/users/u");
+    assert_eq!(user["tags"], json!(["protected"]));
+    assert_eq!(user["limits"], json!({"max-connections": 1, "max-channels": 2}));
+    import(&node, &json!({"vhosts": vhosts(false)}));
+    node.ctl_ok(&["delete_vhost", "v"]);
+}
+
+#[test]
+fn a_sha512_hash_without_its_algorithm_works_through_every_interface() {
+    const HASH: &str = "c2FsdPag9wkKIC5LCZbCc/EFFTlYm3n4cZgXJZNxqVzUrXGfZvnfclvoe/oEeRUwp3tDktmGTHu7xqqYqziRkVmy3xo=";
+    let node = Node::start_with(&format!("{WITH_API}password_hashing_module = rabbit_password_hashing_sha512\n"));
+    node.ctl_ok(&["add_user", "cli", HASH, "--pre-hashed-password"]);
+    Http::of(&node).done("PUT", "/api/users/http", &json!({"password_hash": HASH, "tags": ""}).to_string());
+    import(&node, &json!({"users": [{"name": "import", "password_hash": HASH, "tags": ""}]}));
+    for user in ["cli", "http", "import"] {
+        node.ctl_ok(&["authenticate_user", user, "test12"]);
+    }
 }

@@ -117,7 +117,7 @@ impl Admin {
 
 fn export_queues(topology: &Topology, is_omitted: impl Fn(&str) -> bool, out: &mut Vec<Value>, push: Push) {
     for queue in topology.queues().filter(|queue| !is_omitted(&queue.name)) {
-        let item = json!({
+        let mut item = json!({
             "name": &*queue.name,
             "vhost": topology.vhost(),
             "type": queue.kind.name(),
@@ -125,6 +125,9 @@ fn export_queues(topology: &Topology, is_omitted: impl Fn(&str) -> bool, out: &m
             "auto_delete": queue.auto_delete,
             "arguments": values::object(&queue.arguments),
         });
+        if queue.has_implicit_type {
+            item["implicit_type"] = true.into();
+        }
         push(out, item, &queue.arguments);
     }
 }

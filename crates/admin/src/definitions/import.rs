@@ -64,7 +64,7 @@ impl Admin {
             _ => Vec::new(),
         };
         if !is_own_export(&document) {
-            remove_queue_type_fields(&mut document);
+            self.adapt_foreign_document(&mut document);
         }
         type Section = (&'static str, fn(&Admin, &Item) -> Result<Vec<Step>, AdminError>);
         let sections: [Section; 12] = [
@@ -100,12 +100,14 @@ impl Admin {
         Ok(report)
     }
 
-    /// Enables tracing in the imported virtual hosts that ask for it.
+    /// Applies the `tracing` field of the imported virtual hosts.
     async fn import_tracing(&mut self, document: &Item) -> Result<(), AdminError> {
         let vhosts = document.get("vhosts").and_then(Value::as_array).into_iter().flatten();
         for vhost in vhosts {
-            if let Some(name) = vhost["name"].as_str().filter(|name| vhost["tracing"] == true && self.has_vhost(name)) {
-                self.trace(name, true).await?;
+            if let Some(name) = vhost["name"].as_str().filter(|name| self.has_vhost(name))
+                && let Some(is_traced) = vhost["tracing"].as_bool()
+            {
+                self.trace(name, is_traced).await?;
             }
         }
         Ok(())
@@ -225,11 +227,12 @@ impl Admin {
             .filter(|kind| !matches!(*kind, "" | "undefined"))
             .map(|kind| kind.strip_prefix("rabbit_").and_then(|kind| kind.strip_suffix("_queue")).unwrap_or(kind))
             .filter(|kind| is_validated || topology::QueueKind::from_name(kind.as_bytes()).is_some());
+        let was_protected = self.vhost_info(name).is_ok_and(|info| info.protected);
         let info = VhostInfo {
             description: field("description").and_then(Value::as_str).unwrap_or_default().into(),
             tags: tags.into_iter().map(Into::into).collect(),
             default_queue_type: queue_type.map(Into::into),
-            protected: field("protected_from_deletion").and_then(Value::as_bool).unwrap_or(false),
+            protected: field("protected_from_deletion").and_then(Value::as_bool).unwrap_or(was_protected),
         };
         vhosts::check(name, &info)?;
         let mut steps = vec![change(name, AdminOp::PutVhost(info))];
@@ -307,17 +310,32 @@ impl Admin {
         Ok(vec![change(vhost, parameters::set_parameter(&self.node, POLICY, name, &Value::Object(policy))?)])
     }
 
+    /// A queue without `x-queue-type` gets the first of these types that accepts its properties: the one in its `type` field, the
+    /// default type, and classic.
     fn import_queue(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
+        let info = self.vhost_info(text(item, "vhost")?)?;
+        let default = info.default_queue_type.as_deref().unwrap_or(self.default_queue_type());
+        let (preferred, fallback) = match item.get("type").and_then(Value::as_str) {
+            None => (default, "classic"),
+            Some("classic") => ("classic", default),
+            Some(other) => (other, other),
+        };
+        self.import_queue_as(item, preferred).or_else(|error| self.import_queue_as(item, fallback).or(Err(error)))
+    }
+
+    fn import_queue_as(&self, item: &Item, kind: &str) -> Result<Vec<Step>, AdminError> {
         let name = strip_crlf(text(item, "name")?);
         let vhost_name = text(item, "vhost")?;
         let vhost = self.node.vhost(vhost_name).ok_or_else(|| AdminError::NoSuchVhost(vhost_name.to_owned()))?;
         let mut arguments = arguments(item)?;
         topology::remove_unset_queue_type(&mut arguments);
-        if let Some(kind) = item.get("type").and_then(Value::as_str)
-            && kind != "classic"
-            && !arguments.contains_key("x-queue-type")
-        {
-            arguments.insert("x-queue-type".into(), amqp::AMQPValue::LongString(kind.into()));
+        let type_value = |kind: &str| amqp::AMQPValue::LongString(kind.into());
+        if kind != "classic" && !arguments.contains_key("x-queue-type") {
+            arguments.insert("x-queue-type".into(), type_value(kind));
+        }
+        let is_classic = arguments.inner().get("x-queue-type").is_none_or(|kind| *kind == type_value("classic"));
+        if is_classic && boolean(item, "implicit_type", false) {
+            topology::make_type_implicit(&mut arguments);
         }
         let request = QueueDeclare {
             name: &name,
@@ -442,14 +460,6 @@ impl Admin {
         };
         let op = if to_queue { Op::BindQueue(binding) } else { Op::BindExchange(binding) };
         Ok(vec![Step::Change(Change { vhost: vhost_name.into(), op })])
-    }
-}
-
-/// RabbitMQ ignores the `type` field of a queue, and the clients of such a queue declare it without that type.
-fn remove_queue_type_fields(document: &mut Item) {
-    let queues = document.get_mut("queues").and_then(Value::as_array_mut).into_iter().flatten();
-    for queue in queues.filter_map(Value::as_object_mut) {
-        queue.remove("type");
     }
 }
 

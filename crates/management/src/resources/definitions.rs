@@ -38,11 +38,13 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     Ok(Answer::Document(document, call.query.get("download").map(|name| name.replace(is_unsafe, "_"))))
 }
 
-/// Every queue says of which type it is, also to releases that know only the argument.
+/// Adds `x-queue-type` as the queue listing does. RabbitMQ's import ignores the `type` field.
 fn add_queue_types(document: &mut Value) {
     for queue in document["queues"].as_array_mut().into_iter().flatten() {
         let kind = queue["type"].clone();
-        if let Value::Object(arguments) = &mut queue["arguments"] {
+        if queue["implicit_type"] != true
+            && let Value::Object(arguments) = &mut queue["arguments"]
+        {
             arguments.entry("x-queue-type").or_insert(kind);
         }
     }
@@ -126,7 +128,8 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
 
 /// What is in virtual hosts is meant for this one, and the rest for none.
 fn into_vhost(mut document: Map<String, Value>, vhost: &str) -> Map<String, Value> {
-    document.retain(|section, _| SECTIONS.contains(&section.as_str()));
+    let is_foreign = !admin::is_own_export(&document);
+    document.retain(|field, _| SECTIONS.contains(&field.as_str()) || (is_foreign && field == "rabbit_version"));
     for item in document.values_mut().filter_map(Value::as_array_mut).flatten() {
         if let Value::Object(item) = item {
             item.insert("vhost".to_owned(), vhost.into());

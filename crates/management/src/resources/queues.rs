@@ -225,7 +225,10 @@ fn queue(call: &Call, vhost: &str, mut row: Row, details: &Details) -> Result<Va
     row.insert("vhost".to_owned(), vhost.into());
     let kind = row["type"].clone();
     let mut arguments = values::untyped(&row["arguments"]);
-    if let Value::Object(arguments) = &mut arguments {
+    // Terraform deletes and recreates a queue whose listed arguments change.
+    if let Value::Object(arguments) = &mut arguments
+        && !call.admin.has_implicit_type(vhost, row["name"].as_str().unwrap_or_default())
+    {
         arguments.entry("x-queue-type").or_insert(kind);
     }
     row.insert("arguments".to_owned(), arguments);

@@ -94,12 +94,10 @@ fn check_unprotected(call: &Call, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// The named algorithm. For an unknown name, such as `SHA256`, the length of the hash decides.
+/// The named algorithm. If the name is missing or unknown, such as `SHA256`, the length of the hash decides.
 fn algorithm(fields: &Map<String, Value>, base64: &str) -> HashAlgorithm {
-    match fields.get("hashing_algorithm").and_then(Value::as_str) {
-        None | Some("") => HashAlgorithm::default(),
-        Some(name) => HashAlgorithm::from_module_name(name).unwrap_or_else(|| HashAlgorithm::of_hash(base64)),
-    }
+    let named = fields.get("hashing_algorithm").and_then(Value::as_str).and_then(HashAlgorithm::from_module_name);
+    named.unwrap_or_else(|| HashAlgorithm::of_hash(base64))
 }
 
 /// A list, or words with commas.

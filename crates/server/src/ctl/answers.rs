@@ -250,7 +250,7 @@ async fn users(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> 
 fn password(request: &Request) -> Result<Password<'_>, Refusal> {
     let word = request.argument(1)?;
     if request.has("pre-hashed-password") {
-        return Ok(Password::Hash { base64: word, algorithm: HashAlgorithm::default() });
+        return Ok(Password::Hash { base64: word, algorithm: HashAlgorithm::of_hash(word) });
     }
     Ok(Password::Plain(word))
 }
