@@ -145,7 +145,8 @@ impl Admin {
         self.with_others(own, &Request::Connections).await
     }
 
-    pub(crate) async fn own_connections(&self) -> Vec<Connection> {
+    /// The open connections of this node, oldest first.
+    pub async fn own_connections(&self) -> Vec<Connection> {
         let described = self.describe().await;
         let open = described.iter().filter_map(|(handle, description)| Some((handle, handle.info.get()?, description)));
         open.map(|(handle, info, description)| self.connection_row(handle, info, description)).collect()
@@ -372,7 +373,8 @@ impl Admin {
         elsewhere + self.close_own_connections(vhost, user, reason) as u64
     }
 
-    pub(crate) fn close_own_connections(&self, vhost: Option<&str>, user: Option<&str>, reason: &str) -> usize {
+    /// Like [`Self::close_connections`], on this node only.
+    pub fn close_own_connections(&self, vhost: Option<&str>, user: Option<&str>, reason: &str) -> usize {
         self.node.connections().close(reason, |info| {
             vhost.is_none_or(|vhost| *info.vhost == *vhost) && user.is_none_or(|user| *info.user == *user)
         })

@@ -133,6 +133,8 @@ pub struct Facts {
     pub log_files: Vec<String>,
     /// What is in force, as text.
     pub effective_config: String,
+    /// The number of nodes that peer discovery expects, or 0.
+    pub target_cluster_size: usize,
     /// The history that the API samples into.
     pub statistics: Statistics,
 }

@@ -71,6 +71,21 @@ impl From<StorageError> for JoinError {
 /// # Errors
 /// It has joined nothing then, and can try again; unless its disk failed, it is as it was.
 pub async fn join_cluster(own: &ClusterSettings, data_dir: &Path, address: &str) -> Result<(), JoinError> {
+    let (cluster, contacts) = find_cluster(own, address).await?;
+    erase(data_dir).map_err(StorageError::io("empty", data_dir))?;
+    let (snapshots, _lock) = open_snapshots(data_dir)?;
+    Ok(store_joined(&snapshots, cluster, &contacts)?)
+}
+
+/// Checks that the node at `address` can be joined, without changing this node.
+///
+/// # Errors
+/// As [`join_cluster`].
+pub async fn check_join(own: &ClusterSettings, address: &str) -> Result<(), JoinError> {
+    find_cluster(own, address).await.map(drop)
+}
+
+async fn find_cluster(own: &ClusterSettings, address: &str) -> Result<(Id, Contacts), JoinError> {
     let credentials = Credentials::load(own)?;
     let local = stranger(own)?;
     let deadline = Instant::now() + GROWTH_PATIENCE;
@@ -96,9 +111,7 @@ pub async fn join_cluster(own: &ClusterSettings, data_dir: &Path, address: &str)
         // What it calls itself may not be known here; the operator's word for it is.
         *first = address.into();
     }
-    erase(data_dir).map_err(StorageError::io("empty", data_dir))?;
-    let (snapshots, _lock) = open_snapshots(data_dir)?;
-    Ok(store_joined(&snapshots, cluster, &contacts)?)
+    Ok((cluster, contacts))
 }
 
 /// This node for others that do not know it yet. They will know it by the id that is in its data directory when it is one of them.

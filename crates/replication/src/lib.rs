@@ -30,7 +30,7 @@ pub use driver::{
 };
 pub use inboxes::FeatureLevel;
 pub use invitation::{Caller, FormerCluster, asked_to_join, is_name_of};
-pub use joining::{JoinError, RunningNode, join_cluster, member_among_peers, running_nodes};
+pub use joining::{JoinError, RunningNode, check_join, join_cluster, member_among_peers, running_nodes};
 pub use link::Credentials;
 pub use link_tls::{LinkIdentity, LinkTls};
 pub use log_host::LogHost;

@@ -179,6 +179,7 @@ pub(crate) fn serve(
         config_files: files.iter().map(|file| file.display().to_string()).collect(),
         log_files: config.log.file.iter().map(|(file, _)| file.display().to_string()).collect(),
         effective_config: serde_json::to_string_pretty(&app.facts.environment).unwrap_or_default(),
+        target_cluster_size: config.cluster.expected_nodes,
         statistics: app.statistics.clone(),
     };
     Ok(Some(management::serve(Arc::clone(app.broker.administration()), settings, facts, listeners)))

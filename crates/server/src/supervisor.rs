@@ -1,11 +1,12 @@
 //! The process lifecycle. The process outlives its broker, which operators stop and start with `stop_app` and `start_app`. While the
-//! broker is stopped, the node can be reset or joined to a cluster.
+//! broker is stopped, the node can be reset.
 //!
 //! Signals and the control socket are handled on the thread that calls [`run`]. Each broker has its own thread and runtime, which end
 //! with it.
 
 mod cli_listener;
 mod former_cluster;
+mod join;
 mod reload;
 mod repair;
 
@@ -14,12 +15,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::{Broker, Caller, FormerCluster, JoinError};
+use broker::{Broker, Caller, FormerCluster};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::reload::Reloader;
-use crate::config::{Config, ListenAddress, node_address};
+use crate::config::{Config, ListenAddress};
 use crate::ctl::{Control, Listener, Names};
 use crate::listeners;
 use crate::node;
@@ -80,6 +81,8 @@ pub(crate) struct Supervisor {
     listeners: OnceLock<[Vec<ListenAddress>; 2]>,
     /// Locked while a command runs.
     state: Mutex<State>,
+    /// Locked during `join_cluster`, which can stop and start the broker. Locked before `state`.
+    joining: Mutex<()>,
     /// The task that holds the inter-node port for the CLI while the broker is stopped. Locked after `state`.
     cli_listener: Mutex<Option<JoinHandle<()>>>,
 }
@@ -137,6 +140,7 @@ pub(crate) async fn run(
         phase,
         listeners,
         state,
+        joining: Mutex::default(),
         cli_listener: Mutex::default(),
     });
     supervisor.reload_on_hangup()?;
@@ -483,61 +487,6 @@ impl Supervisor {
         let dir = &self.config.data_dir;
         remove_marker(dir);
         broker::erase(dir).with_context(|| format!("cannot empty {}", dir.display()))
-    }
-
-    /// Makes the node join the cluster of `target` at its next start.
-    ///
-    /// # Errors
-    /// The broker is running or has durable queues, or the other node is unreachable.
-    pub(crate) async fn join(&self, target: &str) -> Result<Done, Refused> {
-        let state = self.state.lock().await;
-        let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
-        let mut config = self.config.clone();
-        config.cluster.use_own_secret();
-        let settings = node_settings::settings(&config)?;
-        let Some(own) = &settings.cluster else {
-            let text = "this node has no cluster secret. Set cluster.secret_file to the same secret on all nodes, and restart this node";
-            return Err(Refused::Because(text.to_owned()));
-        };
-        let address = node_address(target, &own.peers);
-        if target == self.config.node_name || target == own.name || address == own.address {
-            return Err(Refused::Itself(target.to_owned()));
-        }
-        if stored.others.iter().any(|other| other == target) {
-            return Ok(Done::Before);
-        }
-        if !stored.others.is_empty() {
-            let text = format!(
-                "this node is already in a cluster with {}. Run reset to remove it from that cluster",
-                stored.others.join(", ")
-            );
-            return Err(Refused::Because(text));
-        }
-        if stored.durable_queues > 0 {
-            return Err(Refused::Because(format!(
-                "this node has {} durable queues, which joining would delete. Export its definitions, move its messages and reset it first, \
-                 or join the other nodes to this node instead",
-                stored.durable_queues
-            )));
-        }
-        // As in RabbitMQ, the cluster's definitions replace the node's own.
-        broker::join_cluster(&settings, &address).await.map_err(|error| match error {
-            JoinError::Unreachable { address, reason } => {
-                Refused::Unreachable(target.to_owned(), format!("{address}: {reason}"))
-            }
-            JoinError::Secret { .. } if self.config.cluster.secret_file.is_none() => {
-                Refused::Because(match &self.config.cluster.cookie_rejection {
-                    Some(reason) => reason.clone(),
-                    None => format!("{error}. Copy the other node's secret to {}", own.secret_file.display()),
-                })
-            }
-            other => Refused::Because(other.to_string()),
-        })?;
-        if self.config.cluster.secret_file.is_none() {
-            let marked = broker::mark_grown(&self.config.data_dir, true);
-            marked.map_err(|error| Refused::Because(format!("{}: {error}", self.config.data_dir.display())))?;
-        }
-        Ok(Done::Now)
     }
 }
 

@@ -273,9 +273,13 @@ fn what_cannot_join_is_told_why() {
     };
     let running =
         "this command requires the 'rabbit' app to be stopped on the target node. Stop it with 'rabbitmqctl stop_app'.";
-    fails(&["join_cluster", address], 64, running);
     fails(&["reset"], 64, running);
+    let client = Wire::open(node);
+    let closed = warrenmq_tests::cluster::free_address();
+    fails(&["join_cluster", &format!("rabbit@{closed}")], 69, "unable to perform an operation");
     fill(node, "q", 1);
+    fails(&["join_cluster", address], 69, "this node has 1 durable queues");
+    client.close();
     node.ctl_ok(&["stop_app"]);
     fails(&["list_queues"], 64, "requires the 'rabbit' app to be running");
     fails(&["check_running"], 69, "is not running or has not fully booted yet");

@@ -130,3 +130,14 @@ fn another_node_of_the_cluster_does_what_it_is_told() {
     cluster.kill(2);
     eventually("c is missed", || on(cluster.node(0), "c", &["ping"]).0 == 69);
 }
+
+#[test]
+fn close_all_connections_respects_the_node_and_the_limit() {
+    let cluster = Cluster::start();
+    let [mut oldest, newest, mut remote] = [0, 0, 1].map(|number| Wire::open(cluster.node(number)));
+    cluster.node(1).ctl_ok(&["close_all_connections", "--global", "node"]);
+    assert!(remote.connection_close().reply_text.as_str().ends_with("node"));
+    cluster.node(0).ctl_ok(&["close_all_connections", "--limit", "1", "--per-connection-delay", "1", "limit"]);
+    assert!(oldest.connection_close().reply_text.as_str().ends_with("limit"));
+    newest.close();
+}

@@ -511,3 +511,23 @@ fn only_those_with_a_right_on_it_learn_whether_something_is_there() {
         anna.fails_with(404, "NOT_FOUND - no queue 'missing' in vhost '/'", (50, 10));
     }
 }
+
+#[test]
+fn a_command_that_changes_something_refuses_the_options_of_other_commands() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    c.call(queue_declare("q"));
+    c.publish("", "q", "job").publish("", "q", "job").has_ready("q", 2);
+    for line in [
+        "purge_queue q --count 1",
+        "delete_queue q --state unacked",
+        "delete_messages q --text job --limit 1",
+        "delete_vhost / --if-empty",
+        "close_all_connections reason --user other",
+        "clear_topic_permissions guest --exchange x",
+    ] {
+        let (code, text) = node.ctl_fails(&line.split(' ').collect::<Vec<_>>());
+        assert!(code == 64 && text.contains("Invalid options for this command"), "{line}: {text}");
+    }
+    assert_eq!(c.ready("q"), 2);
+}

@@ -66,11 +66,12 @@ fn a_cluster_is_formed_and_reduced_from_another_host() {
         let output = remote(name, COOKIE, words);
         assert!(output.status.success(), "{words:?}: {output:?}");
     };
-    for name in [&second, &third] {
-        for words in [&["stop_app"][..], &["reset"], &["join_cluster", &seed_name], &["start_app"]] {
-            run(name, words);
-        }
+    for words in [&["stop_app"][..], &["reset"], &["join_cluster", &seed_name], &["start_app"]] {
+        run(&second, words);
     }
+    // A running node restarts its broker by itself.
+    run(&third, &["join_cluster", &seed_name]);
+    run(&third, &["check_running"]);
     run(&seed_name, &["await_online_nodes", "3"]);
     run(&third, &["stop_app"]);
     assert!(!remote(&third, "Jf5Yp0Ug8Ee2Ao7Ii4Mn9Kq3", &["start_app"]).status.success());

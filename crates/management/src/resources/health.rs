@@ -86,7 +86,7 @@ pub(crate) async fn quorum_critical(call: &mut Call) -> Outcome {
     if call.admin.nodes().len() == 1 {
         return Ok(Answer::Object(json!({"status": "ok", "reason": "single node cluster"})));
     }
-    let endangered = call.admin.endangered().await;
+    let endangered = call.admin.endangered_rows().await;
     if endangered.is_empty() {
         return ok();
     }
@@ -128,15 +128,17 @@ pub(crate) async fn below_connection_limit(call: &mut Call) -> Outcome {
     }
 }
 
-/// All configured nodes have joined the cluster.
+/// The cluster has at least its target number of members. A member that is down counts.
 pub(crate) async fn cluster_size(call: &mut Call) -> Outcome {
-    let (members, expected) = (call.admin.nodes().len(), call.admin.expected_nodes().len());
+    let nodes = call.admin.nodes();
+    let (members, expected) = (nodes.len(), call.site.facts.target_cluster_size);
     if members >= expected {
         return ok();
     }
+    let online = nodes.iter().filter(|node| node["running"] == true).count();
     failed(
         "target cluster size is not reached",
-        json!({"cluster_size": members, "target_cluster_size": expected, "online": members, "target": expected}),
+        json!({"cluster_size": members, "target_cluster_size": expected, "online": online, "target": expected}),
     )
 }
 

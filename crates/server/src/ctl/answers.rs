@@ -457,16 +457,40 @@ async fn connections(admin: &mut Admin, request: &Request) -> Result<Answer, Ref
             admin.close_connection(request.argument(0)?, request.argument(1)?).await?;
             Ok(Answer::Done)
         }
-        "close_all_connections" => {
-            let vhost = (!request.has("global")).then(|| request.vhost());
-            let closed = admin.close_connections(vhost, None, request.argument(0)?).await;
-            Ok(Answer::Value(closed.into()))
-        }
+        "close_all_connections" => Ok(Answer::Value(close_all_connections(admin, request).await?.into())),
         _ => {
             let closed = admin.close_connections(None, Some(request.argument(0)?), request.argument(1)?).await;
             Ok(Answer::Value(closed.into()))
         }
     }
+}
+
+/// Closes the connections of a virtual host on all nodes, or with `--global` those of this node. Returns their number.
+async fn close_all_connections(admin: &mut Admin, request: &Request) -> Result<u64, Refusal> {
+    let (reason, is_global) = (request.argument(0)?, request.has("global"));
+    // 0 means no limit.
+    let limit = message_answers::number(request, "limit", 0)?;
+    let delay = Duration::from_millis(message_answers::number(request, "per-connection-delay", 0)? as u64);
+    if limit == 0 && delay.is_zero() {
+        return Ok(match is_global {
+            true => admin.close_own_connections(None, None, reason) as u64,
+            false => admin.close_connections(Some(request.vhost()), None, reason).await,
+        });
+    }
+    let mut selected = if is_global { admin.own_connections().await } else { admin.connections().await };
+    selected.retain(|connection| is_global || connection.vhost == request.vhost());
+    if limit > 0 {
+        selected.truncate(limit);
+    }
+    let mut closed = 0;
+    for connection in selected {
+        if closed > 0 {
+            tokio::time::sleep(delay).await;
+        }
+        // The client may have disconnected since the listing.
+        closed += u64::from(admin.close_connection(&connection.pid, reason).await.is_ok());
+    }
+    Ok(closed)
 }
 
 /// What operators do with nodes and replicas: the commands of `rabbitmq-upgrade` and `rabbitmq-queues`.

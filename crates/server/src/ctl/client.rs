@@ -90,9 +90,9 @@ impl Node {
                 remote.connect().map_err(|error| AskError::Unreachable(describe(error)))
             };
             let mut answered = ask(connect()?, ON_NODE, &words, options, timeout);
-            // The connection can end with the broker that accepted it. Repeating the command confirms that the broker has stopped.
+            // The connection can end with the broker that accepted it. Repeating the command confirms its result.
             let started = Instant::now();
-            while command == "stop_app"
+            while matches!(command, "stop_app" | "join_cluster")
                 && matches!(answered, Err(AskError::Unreachable(_)))
                 && started.elapsed() < timeout.unwrap_or(STOP_TIMEOUT)
             {

@@ -127,7 +127,7 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
     Ok(listing(ACTION_COLUMNS, rows(vec![action])))
 }
 
-fn number(request: &Request, name: &str, default: usize) -> Result<usize, Refusal> {
+pub(super) fn number(request: &Request, name: &str, default: usize) -> Result<usize, Refusal> {
     let Some(text) = request.option(name) else { return Ok(default) };
     text.parse().map_err(|_| usage(format!("--{name}: expected an integer, got {text}")))
 }

@@ -72,6 +72,9 @@ fn command(program: &str, tool: Tool, words: &[String], line: CommandLine) -> Ou
         return Outcome::failed(exit::USAGE, text);
     };
     let invalid = |text: &str| wrong(program, words, text, Some(command));
+    if let Some(option) = command.refused_option(&line) {
+        return invalid(&format!("Invalid options for this command:\n--{option}"));
+    }
     let (fewest, most) = command.arity;
     if line.arguments.len() < fewest {
         return invalid("not enough arguments.");
@@ -238,7 +241,11 @@ impl Call<'_> {
         let seconds = line.option("timeout").and_then(|text| text.parse::<f64>().ok());
         let timeout = seconds.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or(STARTUP_TIMEOUT));
         // A zero would be refused by the system.
-        let response_timeout = Some(timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(TIMEOUT));
+        let response_timeout = timeout.filter(|timeout| !timeout.is_zero()).or(match command.name {
+            "close_all_connections" if line.has("per-connection-delay") => None,
+            "join_cluster" => Some(STARTUP_TIMEOUT),
+            _ => Some(TIMEOUT),
+        });
         if self.tool == Tool::Plugins && plugins::is_command(command.name) {
             return plugins::run(command.name, node, line, self.format);
         }

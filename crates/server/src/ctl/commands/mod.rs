@@ -3,6 +3,7 @@
 mod checks;
 mod messages;
 mod nodes;
+mod options;
 mod people;
 mod plugins;
 mod policies;
@@ -191,8 +192,9 @@ fn value(place: &str, line: &CommandLine, node: &str) -> Option<String> {
         "vhost" => vhost.to_owned(),
         "vhosts" if line.has("global") => "all vhosts".to_owned(),
         "vhosts" => format!("vhost \"{vhost}\""),
-        "vhosts_plain" if line.has("global") => "all vhosts".to_owned(),
-        "vhosts_plain" => format!("vhost {vhost}"),
+        "scope" if line.has("global") => format!("to node {node} (across all vhosts)"),
+        "scope" => format!("in vhost {vhost}"),
+        "limit" => line.option("limit").filter(|limit| *limit != "0").unwrap_or("all").to_owned(),
         "users" if line.has("global") => "all users".to_owned(),
         "users" => format!("user \"{}\"", line.option("user").unwrap_or(super::DEFAULT_USER)),
         "node" => node.to_owned(),

@@ -144,7 +144,7 @@ const CLUSTER: &[Command] = &[
         "<existing_cluster_member>",
         1,
         1,
-        "Joins a stopped, empty node to a cluster",
+        "Joins a node without durable queues to a cluster, and restarts its broker if it is running",
         "Clustering node {node} with {0}",
     )
     .direct(),

@@ -123,11 +123,11 @@ const QUEUES: &[Command] = &[
     ),
     command(
         "close_all_connections",
-        "[-p <vhost> | --global] <explanation>",
+        "[-p <vhost> | --global] [--limit <number>] [--per-connection-delay <milliseconds>] <explanation>",
         1,
         1,
-        "Closes all connections to a virtual host, or to all virtual hosts (--global)",
-        "Closing all connections in {vhosts_plain}, reason: {0}...",
+        "Closes the connections to a virtual host on all nodes, or all connections of one node (--global)",
+        "Closing {limit} connections {scope}, reason: {0}...",
     ),
     command(
         "close_all_user_connections",

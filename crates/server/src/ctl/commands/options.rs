@@ -1,0 +1,52 @@
+//! The options that each command accepts.
+//!
+//! A command that changes something refuses the options of other commands. An ignored option can widen the command's effect:
+//! `purge_queue --count 1` would delete all messages. A query ignores such options.
+
+use broker::admin::MessageFilter;
+
+use super::Command;
+use crate::ctl::arguments::CommandLine;
+
+/// The options of every command. Ignoring `force` never widens an effect.
+const GENERAL: &str = "config data-dir dry-run erlang-cookie force formatter help longnames no-table-headers node \
+                       print-stacktrace printer quiet silent table-headers timeout vhost";
+
+/// The options that a command accepts in addition to those in its usage text.
+fn unlisted(command: &str) -> &'static str {
+    match command {
+        "add_user" | "change_password" => "pre-hashed-password hashing-algorithm",
+        "add_vhost" => "protected-from-deletion",
+        "import_definitions" => "format skip-if-unchanged",
+        "export_definitions" => "format",
+        "rebalance" => "vhost-pattern queue-pattern",
+        "add_member" => "membership",
+        "grow" | "grow_to_count" => "vhost-pattern queue-pattern membership errors-only",
+        "shrink" => "errors-only",
+        "restart_stream" => "preferred-leader-node",
+        "add_super_stream" => "routing-keys",
+        "stop" | "shutdown" => "idempotent wait",
+        "join_cluster" => "disc",
+        "forget_cluster_node" => "offline",
+        // The parser reads `-e`, which means `--experimental` here, as `--if-empty`.
+        "enable_feature_flag" => "opt-in if-empty",
+        "activate_free_disk_space_monitoring" | "deactivate_free_disk_space_monitoring" => "unit",
+        "enable" | "disable" | "set" => "online",
+        _ => "",
+    }
+}
+
+impl Command {
+    /// The first option on the command line that this command refuses.
+    pub(in crate::ctl) fn refused_option(&self, line: &CommandLine) -> Option<&'static str> {
+        let may_change = self.changes || matches!(self.name, "eval" | "eval_file");
+        line.options.keys().copied().find(|option| may_change && !self.accepts(option))
+    }
+
+    fn accepts(&self, option: &str) -> bool {
+        let in_usage = self.usage.split([' ', '[', ']']).filter_map(|word| word.strip_prefix("--"));
+        let is_condition = MessageFilter::FIELDS.contains(&option.replace('-', "_").as_str());
+        GENERAL.split(' ').chain(unlisted(self.name).split(' ')).chain(in_usage).any(|name| name == option)
+            || (is_condition && self.usage.contains("<condition>"))
+    }
+}

@@ -1,0 +1,95 @@
+//! `join_cluster`.
+
+use anyhow::Context as _;
+use broker::{ClusterSettings, JoinError};
+
+use super::{Done, Refused, State, Stored, Supervisor};
+use crate::config::node_address;
+use crate::node_settings;
+
+impl Supervisor {
+    /// Makes the node a member of the cluster of `target`. A running broker is restarted, and a stopped one joins at its next start.
+    ///
+    /// # Errors
+    /// The node has durable queues or is in another cluster, or the other node is unreachable.
+    pub(crate) async fn join(&self, target: &str) -> Result<Done, Refused> {
+        let _joining = self.joining.lock().await;
+        let mut config = self.config.clone();
+        config.cluster.use_own_secret();
+        let settings = node_settings::settings(&config)?;
+        let Some(own) = &settings.cluster else {
+            let text = "this node has no cluster secret. Set cluster.secret_file to the same secret on all nodes, and restart this node";
+            return Err(Refused::Because(text.to_owned()));
+        };
+        let address = node_address(target, &own.peers);
+        if target == self.config.node_name || target == own.name || address == own.address {
+            return Err(Refused::Itself(target.to_owned()));
+        }
+        let explain = |error| self.explain_join_error(error, target, own);
+        let join_stopped = async {
+            let state = self.state.lock().await;
+            let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
+            if stored.has_member(target) {
+                return Ok(Done::Before);
+            }
+            stored.check_disposable()?;
+            // As in RabbitMQ, the cluster's definitions replace the node's own.
+            broker::join_cluster(&settings, &address).await.map_err(explain)?;
+            if self.config.cluster.secret_file.is_none() {
+                broker::mark_grown(&config.data_dir, true).with_context(|| config.data_dir.display().to_string())?;
+            }
+            Ok(Done::Now)
+        };
+        let running = self.phase().broker().map(Stored::by);
+        let Some(stored) = running else { return join_stopped.await };
+        // A join that is refused or unnecessary must not disconnect the clients.
+        if stored.has_member(target) {
+            return Ok(Done::Before);
+        }
+        stored.check_disposable()?;
+        broker::check_join(own, &address).await.map_err(explain)?;
+        self.stop().await?;
+        let joined = join_stopped.await;
+        self.start().await?;
+        joined
+    }
+
+    fn explain_join_error(&self, error: JoinError, target: &str, own: &ClusterSettings) -> Refused {
+        match error {
+            JoinError::Unreachable { address, reason } => {
+                Refused::Unreachable(target.to_owned(), format!("{address}: {reason}"))
+            }
+            JoinError::Secret { .. } if self.config.cluster.secret_file.is_none() => {
+                Refused::Because(match &self.config.cluster.cookie_rejection {
+                    Some(reason) => reason.clone(),
+                    None => format!("{error}. Copy the other node's secret to {}", own.secret_file.display()),
+                })
+            }
+            other => Refused::Because(other.to_string()),
+        }
+    }
+}
+
+impl Stored {
+    /// `target` is a node name with an optional port.
+    fn has_member(&self, target: &str) -> bool {
+        let name = target.rsplit_once(':').map_or(target, |(name, _)| name);
+        self.others.iter().any(|other| other == target || other == name)
+    }
+
+    /// Checks that a join can discard the node's data.
+    fn check_disposable(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.others.is_empty(),
+            "this node is already in a cluster with {}. Run reset to remove it from that cluster",
+            self.others.join(", ")
+        );
+        anyhow::ensure!(
+            self.durable_queues == 0,
+            "this node has {} durable queues, which joining would delete. Export its definitions, move its messages and reset it first, \
+             or join the other nodes to this node instead",
+            self.durable_queues
+        );
+        Ok(())
+    }
+}
