@@ -10,6 +10,7 @@ use tls::TlsAcceptor;
 use crate::Row;
 use crate::actions::MessageActions;
 use crate::elsewhere::Orders;
+use crate::host_names::HostNames;
 use crate::problems::queues::Backlogs;
 
 /// The administration of a node: what outlives a single [`Admin`](crate::Admin).
@@ -29,6 +30,8 @@ pub struct Administration {
     pub(crate) shovels: OnceLock<Arc<shovel::Shovels>>,
     /// What is to be told of the process around the node.
     pub(crate) facts: parking_lot::Mutex<Row>,
+    /// The host names of this node's clients.
+    pub(crate) host_names: HostNames,
     /// Held by the backup or restore that is running.
     pub(crate) transfer: tokio::sync::Mutex<()>,
 }
@@ -45,6 +48,7 @@ impl Administration {
             certificates: parking_lot::Mutex::default(),
             shovels: OnceLock::new(),
             facts: parking_lot::Mutex::default(),
+            host_names: HostNames::new(),
             transfer: tokio::sync::Mutex::new(()),
         }
     }

@@ -119,6 +119,10 @@ impl Admin {
     pub(crate) async fn describe(&self) -> Vec<Described> {
         let mut handles = self.node.connections().all();
         handles.retain(|handle| handle.info.get().is_some());
+        if self.node.settings().reverse_dns_lookups {
+            let peers = handles.iter().filter_map(|handle| Some(handle.info.get()?.peer.ip())).collect();
+            self.shared.host_names.refresh(peers).await;
+        }
         let mut all = Vec::with_capacity(handles.len());
         for some in handles.chunks(DESCRIBE_BATCH) {
             let asked: Vec<_> = some
@@ -175,7 +179,7 @@ impl Admin {
             state: if description.blocked { "blocked" } else { "running" }.into(),
             host: info.local.map(|address| address.ip()),
             port: info.local.map(|address| address.port()),
-            peer_host: info.peer.ip().to_string(),
+            peer_host: self.shared.host_names.get(info.peer.ip()),
             peer_port: info.peer.port(),
             ssl: tls.is_some(),
             ssl_protocol: tls.map(|tls| tls.protocol.into()),
@@ -221,7 +225,7 @@ impl Admin {
         row([
             ("node", self.node.settings().node_name.as_str().into()),
             ("connection_name", info.name().into()),
-            ("peer_host", info.peer.ip().to_string().into()),
+            ("peer_host", self.shared.host_names.get(info.peer.ip()).into()),
             ("peer_port", info.peer.port().into()),
             ("pid", self.channel_pid(connection, channel.number).into()),
             ("connection", self.connection_pid(connection).into()),
@@ -309,7 +313,7 @@ impl Admin {
                 connection_name: Some(info.name()),
                 node: Some(self.node.settings().node_name.clone()),
                 user: Some(info.user.to_string()),
-                peer_host: Some(info.peer.ip().to_string()),
+                peer_host: Some(self.shared.host_names.get(info.peer.ip())),
                 peer_port: Some(info.peer.port()),
                 position,
             })

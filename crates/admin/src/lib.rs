@@ -18,6 +18,7 @@ mod elsewhere;
 mod features;
 mod figures;
 mod health;
+mod host_names;
 mod integrity;
 mod leadership;
 mod link;

@@ -193,6 +193,10 @@ impl Network for ShovelHost {
         })
     }
 
+    fn tls_defaults(&self) -> shovel::TlsDefaults {
+        self.0.upgrade().map(|shared| shared.node.settings().link_tls.clone()).unwrap_or_default()
+    }
+
     fn cluster_name(&self) -> String {
         self.0.upgrade().map(|shared| shared.node.cluster_name()).unwrap_or_default()
     }

@@ -192,7 +192,7 @@ impl Admin {
                     "user": info.user,
                     "node": self.node.settings().node_name,
                     "peer_port": info.peer.port(),
-                    "peer_host": info.peer.ip().to_string(),
+                    "peer_host": self.shared.host_names.get(info.peer.ip()),
                 });
                 row.insert("connection_details".to_owned(), details);
                 rows.push(row);

@@ -14,7 +14,7 @@ use topology::auth::AccessControl;
 use topology::{QueueRecord, Topology};
 
 use crate::admin_op::VhostInfo;
-use crate::events::Events;
+use crate::events::{EventExchange, Events};
 use crate::limits::UserLimits;
 use crate::parameters::Parameters;
 use crate::queue_index::QueueIndex;
@@ -79,6 +79,12 @@ impl Directory {
             knows_metadata: AtomicBool::new(false),
             events: Events::new(node_name, default_vhost),
         }
+    }
+
+    /// Configures the event exchange of a directory that has no virtual hosts yet.
+    #[must_use]
+    pub fn with_event_exchange(self, settings: &EventExchange) -> Self {
+        Self { events: self.events.with_settings(settings), ..self }
     }
 
     /// Whether no change of users or virtual hosts was ever made: the configuration says what to begin with.

@@ -24,7 +24,7 @@ use crate::event_facts::of_happening;
 const EVENTS: &str = "amq.rabbitmq.event";
 /// The exchange of log lines.
 const LOG: &str = "amq.rabbitmq.log";
-/// Both are in one virtual host, the default one. As internal exchanges clients can bind to them and not publish.
+/// Both are internal exchanges: clients can bind to them, but cannot publish.
 const EXCHANGES: [&str; 2] = [EVENTS, LOG];
 /// Bytes of messages that wait to be published. Beyond it they are dropped: some ten thousand events, which a node that can publish at all has in a moment.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
@@ -71,13 +71,23 @@ pub fn has(name: &str) -> bool {
     EXCHANGES.contains(&name)
 }
 
+/// The `event_exchange.*` settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventExchange {
+    /// The virtual host in which events are published. `None` selects the default virtual host.
+    pub vhost: Option<String>,
+    /// An event's fields have the names of AMQP 1.0 message annotations.
+    pub uses_annotations: bool,
+}
+
 /// The two exchanges.
 #[derive(Debug)]
 pub struct Events {
     /// This node's name.
     node: Box<str>,
-    /// The virtual host that has them.
+    /// The default virtual host.
     home: Box<str>,
+    settings: EventExchange,
     /// Whether somebody is bound to each of [`EXCHANGES`].
     wanted: [AtomicBool; EXCHANGES.len()],
     waiting: Mailbox<EventMessage>,
@@ -96,8 +106,18 @@ thread_local! {
 impl Events {
     /// Those of the node of this name. `home`: the virtual host that has the exchanges.
     pub(crate) fn new(node: &str, home: &str) -> Arc<Self> {
+        Self::create(node, home, EventExchange::default())
+    }
+
+    /// A new instance for the same node.
+    pub(crate) fn with_settings(&self, settings: &EventExchange) -> Arc<Self> {
+        Self::create(&self.node, &self.home, settings.clone())
+    }
+
+    fn create(node: &str, home: &str, settings: EventExchange) -> Arc<Self> {
         Arc::new(Self {
             node: node.into(),
+            settings,
             home: home.into(),
             wanted: Default::default(),
             waiting: Mailbox::default(),
@@ -110,11 +130,12 @@ impl Events {
 
     /// Makes the exchanges in a new topology, if it is that of their virtual host.
     pub(crate) fn add_exchanges(&self, topology: &mut Topology) {
-        if topology.vhost() != &*self.home {
-            return;
-        }
         let (kind, arguments) = (ExchangeKind::Topic, FieldTable::default());
         for name in EXCHANGES {
+            // The default virtual host always has both, so its bindings survive a change of the settings.
+            if topology.vhost() != &*self.home && topology.vhost() != self.vhost_of(name) {
+                continue;
+            }
             let declare = ExchangeDeclare {
                 name,
                 kind: kind.name(),
@@ -130,8 +151,8 @@ impl Events {
 
     /// A topology has changed: who is bound to the exchanges may be others.
     pub(crate) fn look_at(&self, topology: &Topology) {
-        if topology.vhost() == &*self.home {
-            for (name, wanted) in EXCHANGES.iter().zip(&self.wanted) {
+        for (name, wanted) in EXCHANGES.iter().zip(&self.wanted) {
+            if topology.vhost() == self.vhost_of(name) {
                 wanted.store(topology.is_source(name), Ordering::Relaxed);
             }
         }
@@ -160,7 +181,13 @@ impl Events {
         }
         let now_ms = clock::system_ms();
         let mut facts = facts();
-        facts["timestamp_in_ms"] = now_ms.into();
+        if self.settings.uses_annotations {
+            // An AMQP 1.0 consumer receives the headers that start with `x-` as message annotations.
+            let fields = facts.as_object().into_iter().flatten();
+            facts = fields.map(|(name, value)| (format!("x-opt-{}", name.replace('_', "-")), value.clone())).collect();
+        } else {
+            facts["timestamp_in_ms"] = now_ms.into();
+        }
         let headers = facts.as_object().map(values::table).unwrap_or_default();
         let properties =
             PropertiesBuilder::new().set_headers(&headers).set_delivery_mode(2).set_timestamp(now_ms / 1000);
@@ -219,9 +246,9 @@ impl Events {
         }
     }
 
-    /// The name of the virtual host in which events are published.
-    pub fn home(&self) -> &str {
-        &self.home
+    /// The virtual host in which the messages for one of the two exchanges are published.
+    pub fn vhost_of(&self, exchange: &str) -> &str {
+        self.settings.vhost.as_deref().filter(|_| exchange == EVENTS).unwrap_or(&self.home)
     }
 
     /// Waits for messages to publish. What `messages` had is done with, and makes room for more.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth_backends::Backends;
+use metadata::events::EventExchange;
 use metadata::{Directory, VhostDefaults};
 use replication::ClusterSettings;
 use tls::LoginName;
@@ -100,6 +101,12 @@ pub struct Settings {
     pub restrictions: crate::Restrictions,
     /// The default of `src-predeclared` and `dest-predeclared` for dynamic shovels.
     pub shovels_predeclared: bool,
+    /// The default TLS options of shovels and federation links.
+    pub link_tls: shovel::TlsDefaults,
+    /// The virtual host and the format of events.
+    pub event_exchange: EventExchange,
+    /// Listings show the host names of clients.
+    pub reverse_dns_lookups: bool,
     /// What of a client's certificate is the name of its user.
     pub login_name: LoginName,
     /// The type of durable queues whose declares name none, in virtual hosts that have no default of their own.
@@ -199,6 +206,9 @@ impl Default for Settings {
             limits: Limits::default(),
             restrictions: crate::Restrictions::default(),
             shovels_predeclared: false,
+            link_tls: shovel::TlsDefaults::default(),
+            event_exchange: EventExchange::default(),
+            reverse_dns_lookups: false,
             login_name: LoginName::default(),
             default_queue_type: None,
             relaxed_redeclaration: false,
@@ -262,5 +272,6 @@ impl Settings {
     /// A directory with nothing in it yet.
     pub(crate) fn empty_directory(&self) -> Directory {
         Directory::new(&self.node_name, &self.default_vhost, &self.loopback_users)
+            .with_event_exchange(&self.event_exchange)
     }
 }

@@ -82,6 +82,17 @@ pub(crate) async fn set_cluster_tags(broker: &Arc<Broker>, config: &Config) -> a
     Ok(())
 }
 
+/// Creates the virtual host in `event_exchange.vhost` unless it exists.
+pub(crate) async fn add_event_vhost(broker: &Arc<Broker>, config: &Config) {
+    let Some(vhost) = &config.event_exchange.vhost else { return };
+    if let Err(error) = broker.admin().add_vhost(vhost, broker::metadata::VhostInfo::default()).await {
+        tracing::warn!(
+            vhost,
+            "cannot create the virtual host in event_exchange.vhost, so no events are published: {error}"
+        );
+    }
+}
+
 /// Logs a warning if no client can authenticate.
 pub(crate) fn warn_if_no_users(broker: &Arc<Broker>, config: &Config) {
     if config.auth_backends.are_internal() && broker.admin().users().is_empty() {

@@ -145,6 +145,7 @@ pub(crate) async fn run(
             definitions::load(&broker, path, config.skip_unchanged_definitions).await?;
         }
         definitions::set_cluster_tags(&broker, config).await?;
+        definitions::add_event_vhost(&broker, config).await;
         definitions::warn_if_no_users(&broker, config);
         if !config.startup_delay.is_zero() {
             tracing::info!(seconds = config.startup_delay.as_secs(), "waiting for listeners.startup_delay");

@@ -210,20 +210,23 @@ impl Drop for Client {
 /// Publishes the node's internal events and log lines to their exchanges, for as long as the node runs.
 pub async fn publish_events(node: Arc<Node>) {
     let events = Arc::clone(node.events());
-    let (mut current, mut messages): (Option<Client>, _) = (None, Vec::new());
+    let (mut clients, mut messages) = (std::collections::BTreeMap::new(), Vec::new());
     loop {
         events.take(&mut messages).await;
-        // The virtual host may have been deleted and created again.
-        let vhost = node.vhost(events.home());
-        if !vhost
-            .as_ref()
-            .zip(current.as_ref())
-            .is_some_and(|(vhost, client)| Arc::ptr_eq(vhost, client.session.vhost()))
-        {
-            current = vhost.map(|vhost| Client::new(&node, None, vhost, Ipv4Addr::LOCALHOST.into()));
-        }
-        let Some(client) = &mut current else { continue };
-        for batch in messages.chunks(EVENTS_PER_TURN) {
+        let runs = messages.chunk_by(|one, next| events.vhost_of(one.exchange) == events.vhost_of(next.exchange));
+        let batches: Vec<_> = runs.flat_map(|run| run.chunks(EVENTS_PER_TURN)).collect();
+        for batch in batches {
+            let name = events.vhost_of(batch[0].exchange);
+            let Some(vhost) = node.vhost(name) else {
+                clients.remove(name);
+                continue;
+            };
+            let connect = || Client::new(&node, None, Arc::clone(&vhost), Ipv4Addr::LOCALHOST.into());
+            let client = clients.entry(name).or_insert_with(connect);
+            // The virtual host may have been deleted and created again.
+            if !Arc::ptr_eq(&vhost, client.session.vhost()) {
+                *client = connect();
+            }
             events.publishing(batch.len(), || {
                 for EventMessage { exchange, key, properties, body } in batch {
                     client.session.publish_internal(exchange, key, properties, body);

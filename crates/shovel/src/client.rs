@@ -101,7 +101,8 @@ impl Client {
                     client
                 }
                 Some(remote) => {
-                    let mut client = Self::new(reach(remote).await?, uri, INITIAL_FRAME_BYTES);
+                    let stream = reach(remote, &network.tls_defaults().amqp091).await?;
+                    let mut client = Self::new(stream, uri, INITIAL_FRAME_BYTES);
                     client.log_in(uri, name).await?;
                     client
                 }
@@ -368,10 +369,10 @@ pub(crate) async fn first_that_opens<'a, T, F: Future<Output = Result<T, Error>>
 }
 
 /// A socket to another broker, with TLS if the URI wants it.
-pub(crate) async fn reach(remote: &Remote) -> Result<Box<dyn Stream>, Error> {
+pub(crate) async fn reach(remote: &Remote, defaults: &tls::client::TlsOptions) -> Result<Box<dyn Stream>, Error> {
     let stream = TcpStream::connect((remote.host.as_str(), remote.port)).await?;
     stream.set_nodelay(true)?;
-    let Some(tls) = &remote.tls else { return Ok(Box::new(stream)) };
+    let Some(tls) = &remote.tls_with(defaults) else { return Ok(Box::new(stream)) };
     let name = tls.server_name.as_ref().unwrap_or(&remote.host);
     let name = ServerName::try_from(name.clone()).map_err(|error| Error::Impossible(format!("{name}: {error}")))?;
     let connector = TlsConnector::from(tls::client::config(tls).map_err(Error::Impossible)?);

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::definition::StaticShovel;
 use crate::error::Error;
-use crate::uri::Uri;
+use crate::uri::{TlsDefaults, Uri};
 
 /// The bytes of a connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -121,6 +121,11 @@ pub trait Network: Send + Sync + 'static {
 
     /// The name of the cluster.
     fn cluster_name(&self) -> String;
+
+    /// The TLS options that apply where a URI has none.
+    fn tls_defaults(&self) -> TlsDefaults {
+        TlsDefaults::default()
+    }
 }
 
 /// What the node does for its shovels.

@@ -42,4 +42,4 @@ pub use lanes::{
 };
 pub use route_probe::probe_routes;
 pub use supervisor::Shovels;
-pub use uri::{Remote, Uri, without_secrets};
+pub use uri::{Remote, TlsDefaults, Uri, without_secrets};

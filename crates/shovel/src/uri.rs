@@ -22,6 +22,37 @@ pub struct Remote {
     pub port: u16,
     /// With TLS.
     pub tls: Option<TlsOptions>,
+    /// The URI has a `verify` parameter.
+    has_verify: bool,
+}
+
+impl Remote {
+    /// The URI's TLS options, with `defaults` for those that it omits.
+    pub(crate) fn tls_with(&self, defaults: &TlsOptions) -> Option<TlsOptions> {
+        let (own, mut defaults) = (self.tls.clone()?, defaults.clone());
+        if own.certificate.is_some() && own.certificate != defaults.certificate {
+            // The default key belongs to another certificate.
+            defaults.key = None;
+        }
+        Some(TlsOptions {
+            authorities: own.authorities.or(defaults.authorities),
+            certificate: own.certificate.or(defaults.certificate),
+            key: own.key.or(defaults.key),
+            key_password: own.key_password.or(defaults.key_password),
+            server_name: own.server_name,
+            verify_none: if self.has_verify { own.verify_none } else { defaults.verify_none },
+            ..defaults
+        })
+    }
+}
+
+/// A node's default TLS options for `amqps` URIs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsDefaults {
+    /// For AMQP 0-9-1 shovels and federation links.
+    pub amqp091: TlsOptions,
+    /// For AMQP 1.0 shovels.
+    pub amqp10: TlsOptions,
 }
 
 /// A URI.
@@ -157,7 +188,8 @@ impl Uri {
             (true, None, false) => {}
             (false, port, _) => {
                 let port = port.unwrap_or(if has_tls { 5671 } else { 5672 });
-                uri.remote = Some(Remote { host, port, tls: has_tls.then_some(tls) });
+                let has_verify = parts.query.split('&').any(|pair| pair.starts_with("verify="));
+                uri.remote = Some(Remote { host, port, tls: has_tls.then_some(tls), has_verify });
             }
         }
         Ok(uri)

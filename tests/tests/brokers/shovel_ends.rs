@@ -88,3 +88,44 @@ fn a_shovel_speaks_tls_at_both_ends_and_shows_its_certificate() {
     define(&format!("&certfile={}&keyfile={}", file("shovel.pem"), file("shovel.key")));
     eventually("the message comes", || here.take_text("q").as_deref() == Some("hello"));
 }
+
+#[test]
+fn links_use_the_default_tls_options_of_their_protocol() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    certify(directory.path(), &["node"]);
+    let files = |section: &str| {
+        let line = |(key, name)| format!("{section}.{key} = {}\n", directory.path().join(name).display());
+        [("certfile", "node.pem"), ("keyfile", "node.key"), ("cacertfile", "ca.pem")].map(line)
+    };
+    // Both clients have a certificate. Only the AMQP 0-9-1 client knows the CA.
+    let node = Node::start_with(&format!(
+        "listeners.ssl.1 = 127.0.0.1:0\nssl_options.verify = verify_peer\nssl_options.fail_if_no_peer_cert = true\n\
+         amqp10_client.ssl_options.verify = verify_none\n{}{}{}",
+        files("ssl_options").concat(),
+        files("amqp_client.ssl_options").concat(),
+        files("amqp10_client.ssl_options")[..2].concat(),
+    ));
+    let port = node.ready_line().split_once(" (TLS)").and_then(|(start, _)| start.rsplit(':').next());
+    let uri = format!("amqps://guest:guest@localhost:{}", port.expect("a TLS port"));
+    let mut c = Wire::open(&node);
+    for name in ["from", "to"] {
+        c.call(queue_declare(name).with(|m| m.durable = true));
+    }
+    c.publish("", "from", "hello");
+    let define = |query: &str| {
+        let shovel = serde_json::json!({
+            "src-uri": uri, "src-queue": "from",
+            "dest-protocol": "amqp10", "dest-uri": format!("{uri}{query}"), "dest-address": "/queues/to",
+        });
+        node.ctl_ok(&["set_parameter", "shovel", "s", &shovel.to_string()]);
+    };
+    define("?verify=verify_peer");
+    eventually("the URI overrides the default", || node.ctl_ok(&["shovel_status"]).contains("certificate"));
+    define("");
+    c.has_ready("to", 1);
+
+    node.ctl_ok(&["set_parameter", "federation-upstream", "u", &format!(r#"{{"uri": "{uri}", "queue": "to"}}"#)]);
+    node.ctl_ok(&["set_policy", "p", "^federated$", r#"{"federation-upstream": "u"}"#]);
+    c.call(queue_declare("federated").with(|m| m.durable = true));
+    eventually("the federation link runs", || node.ctl_ok(&["federation_status"]).contains("running"));
+}

@@ -116,3 +116,16 @@ fn a_byte_order_mark_is_not_part_of_a_password() {
     assert!(child.wait().unwrap().success());
     node.ctl_ok(&["authenticate_user", "app", "pässword"]);
 }
+
+#[test]
+fn reverse_dns_lookups_list_a_client_by_its_host_name() {
+    let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+    let mut entries = hosts.lines().map(str::split_whitespace);
+    let Some(name) = entries.find_map(|mut words| words.next().filter(|it| *it == "127.0.0.1").and(words.next()))
+    else {
+        return warrenmq_tests::power::skipped("/etc/hosts has no name for 127.0.0.1");
+    };
+    let node = Node::start_with("reverse_dns_lookups = true\n");
+    let _client = Wire::open(&node);
+    eventually("the name is listed", || node.ctl_ok(&["-s", "list_connections", "peer_host"]).trim() == name);
+}

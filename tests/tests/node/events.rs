@@ -1,9 +1,10 @@
 //! `amq.rabbitmq.event` and `amq.rabbitmq.log`: what happens on a node, and what it logs, told to whoever is bound.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use warrenmq_tests::bytes::Options;
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{consume, exchange_declare, queue_bind, queue_declare, queue_delete, table, text};
-use warrenmq_tests::{Http, Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Setup, Wire, With, eventually};
 
 /// The next message in a queue: its routing key, headers and body.
 fn told(c: &mut Wire, queue: &str) -> (String, FieldTable, String) {
@@ -158,4 +159,23 @@ fn a_flood_of_events_for_a_full_queue_holds_up_nobody() {
     }
     c.has_ready("events", 3);
     assert_eq!(told(&mut c, "events").0, "queue.created");
+}
+
+#[test]
+fn events_are_published_only_in_the_configured_virtual_host_and_format() {
+    let mut node = Node::start_with("event_exchange.vhost = audit\nevent_exchange.protocol = amqp_1_0\n");
+    node.ctl_ok(&["set_permissions", "-p", "audit", "guest", ".*", ".*", ".*"]);
+    let options = Options { vhost: "audit", ..Options::default() };
+    let mut audit = Wire::open_with(&node, &options);
+    audit.call(queue_declare("events").with(|m| m.durable = true));
+    audit.call(queue_bind("events", "amq.rabbitmq.event", "exchange.created"));
+    let mut default = listener(&node, "exchange.created");
+    default.call(exchange_declare("x", "topic"));
+    let (_, headers, _) = told(&mut audit, "events");
+    assert_eq!(["x-opt-name", "x-opt-user-who-performed-action"].map(|name| header(&headers, name)), ["x", "guest"]);
+    assert_eq!(default.ready("events"), 0);
+
+    // The stored binding has no exchange without the key.
+    assert!(node.restart_as(Setup { config: Some(String::new()), ..node.setup().clone() }).is_ok());
+    Wire::open_with(&node, &options).call(queue_declare("events").with(|m| m.passive = true));
 }

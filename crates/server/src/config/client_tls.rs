@@ -84,3 +84,22 @@ pub(super) fn set(tls: &mut TlsOptions, key: &[&str], value: &str) -> Result<Opt
     };
     Ok(Some(said))
 }
+
+/// Like [`set`], for a default of shovels and federation links. Earlier releases ignored these keys, so an invalid value is a warning.
+///
+/// # Errors
+/// The key requires revocation checks.
+pub(super) fn set_link_default(
+    tls: &mut TlsOptions,
+    key: &[&str],
+    value: &str,
+) -> Result<Option<Option<String>>, String> {
+    match key {
+        ["crl_check"] if matches!(value, "true" | "peer") => set(tls, key, value),
+        ["password"] => {
+            tls.key_password = Some(value.to_owned());
+            Ok(Some(None))
+        }
+        _ => Ok(set(tls, key, value).unwrap_or_else(|reason| Some(Some(format!("has no effect: {reason}"))))),
+    }
+}

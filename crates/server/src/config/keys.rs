@@ -31,7 +31,7 @@ use super::stream::StreamDraft;
 use super::tls::TlsDraft;
 use super::value::{ListenAddress, at_most, boolean, frame_size, integer, parse_peer, ratio, size};
 use super::vhost_defaults::Defaults;
-use super::{ConfigError, Place, Warning, lenient, unsupported};
+use super::{ConfigError, Place, Warning, client_tls, lenient, unsupported};
 
 /// Largest frame that may be configured, in bytes; what 0, "no limit", stands for. A frame is read into memory whole.
 const MAX_FRAME_BYTES: u64 = 128 << 20;
@@ -41,9 +41,6 @@ const CUT: &str = "the value ends before '#', which starts a comment; put the va
 
 /// The names of the only supported `definitions.import_backend`.
 const LOCAL_BACKEND: [&str; 3] = ["local_filesystem", "local", "rabbit_definitions_import_local_filesystem"];
-
-/// The sections with the TLS defaults of shovels and federation links.
-const OUTGOING_CLIENTS: [&str; 2] = ["amqp_client", "amqp10_client"];
 
 /// Smallest largest frame: the specification's `frame-min-size`.
 const MIN_FRAME_BYTES: u64 = 4096;
@@ -460,10 +457,11 @@ impl Draft {
                     _ => return Ok(false),
                 }
             }
-            [client, "ssl_options", "crl_check"]
-                if OUTGOING_CLIENTS.contains(client) && matches!(value, "true" | "peer") =>
-            {
-                return Err("revocation checks are not supported for outgoing connections. Set it to false".to_owned());
+            [client @ ("amqp_client" | "amqp10_client"), "ssl_options", option @ ..] => {
+                let defaults = &mut config.link_tls;
+                let tls = if *client == "amqp_client" { &mut defaults.amqp091 } else { &mut defaults.amqp10 };
+                let Some(remark) = client_tls::set_link_default(tls, option, value)? else { return Ok(false) };
+                self.remark = remark;
             }
             _ => return self.identity.set(config, key, value),
         }

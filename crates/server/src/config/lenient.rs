@@ -11,7 +11,7 @@ use management::HttpLimits;
 
 use super::keys::Draft;
 use super::settings::Config;
-use super::value::{boolean, integer};
+use super::value::{boolean, integer, name};
 
 /// The longest `listeners.startup_delay`, in seconds. Service managers and probes give up long before.
 const MAX_STARTUP_DELAY_S: u64 = 3600;
@@ -30,6 +30,15 @@ pub(super) fn set(draft: &mut Draft, key: &[&str], value: &str) -> Result<bool, 
             config.startup_delay = Duration::from_secs(integer(value, "a number of seconds", 0..=MAX_STARTUP_DELAY_S)?);
         }
         ["shovel", "topology", "predeclared"] => config.shovels_predeclared = boolean(value)?,
+        ["reverse_dns_lookups"] => config.reverse_dns_lookups = boolean(value)?,
+        ["event_exchange", "vhost"] => config.event_exchange.vhost = Some(name(value)?),
+        ["event_exchange", "protocol"] => {
+            config.event_exchange.uses_annotations = match value {
+                "amqp_0_9_1" => false,
+                "amqp_1_0" => true,
+                _ => return Err("expected amqp_0_9_1 or amqp_1_0".to_owned()),
+            };
+        }
         ["management", "http", "hide_allow_header"] => config.management.hides_allow_header = boolean(value)?,
         ["http_dispatch", "access_log_dir"] => draft.log.access_directory = Some(value.into()),
         ["management", "http_log_dir"] => _ = draft.log.access_directory.get_or_insert_with(|| value.into()),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use broker::auth::{LoginRules, Tag};
 use broker::memory::Watermark;
+use broker::metadata::events::EventExchange;
 use broker::tls::{LoginName, TlsSettings};
 use broker::topology::QueueKind;
 use broker::{Amqp10Limits, IntegritySettings, Interceptors, Limits, LinkTls, VhostDefaults};
@@ -98,6 +99,12 @@ pub(crate) struct Config {
     pub startup_delay: Duration,
     /// `shovel.topology.predeclared`.
     pub shovels_predeclared: bool,
+    /// The default TLS options of shovels and federation links.
+    pub link_tls: shovel::TlsDefaults,
+    /// The virtual host and the format of events.
+    pub event_exchange: EventExchange,
+    /// Listings show the host names of clients.
+    pub reverse_dns_lookups: bool,
     /// The type of durable queues whose declares name none.
     pub default_queue_type: Option<QueueKind>,
     /// Node tags, and how voters are placed.
@@ -600,6 +607,9 @@ impl Default for Config {
             listener_connection_max: None,
             startup_delay: Duration::ZERO,
             shovels_predeclared: false,
+            link_tls: shovel::TlsDefaults::default(),
+            event_exchange: EventExchange::default(),
+            reverse_dns_lookups: false,
             default_queue_type: None,
             placement: broker::placement::PlacementSettings::default(),
             leader_locator: broker::topology::LeaderLocator::default(),

@@ -19,9 +19,7 @@ const REASONS: &[(&str, &str)] = &[
     ("channel_interceptor.**", "Erlang plugins are not supported"),
     ("message_interceptors.**",
      "only the incoming interceptors set_header_timestamp and set_header_routing_node are supported"),
-    ("event_exchange.vhost", "amq.rabbitmq.event is always in the default virtual host"),
-    ("event_exchange.protocol", "events always have the AMQP 0-9-1 format"),
-    ("amqp_client.** amqp10_client.**", "shovels and federation links take their TLS options only from their URIs"),
+    ("amqp_client.** amqp10_client.**", "shovels and federation links do not support this option"),
     ("shovel.**", "the only node-wide shovel setting is shovel.topology.predeclared"),
     ("federation.**", "federation links have no node-wide settings"),
     // Erlang
@@ -32,7 +30,6 @@ const REASONS: &[(&str, &str)] = &[
      "WarrenMQ does not use Erlang"),
     // Listeners and connections
     ("num_acceptors.* *.num_acceptors.*", "one thread accepts the connections of all listeners"),
-    ("reverse_dns_lookups", "clients are always shown by IP address"),
     ("tcp_listen_options.nodelay *.tcp_listen_options.nodelay", "TCP_NODELAY is always set"),
     ("tcp_listen_options.** stomp.tcp_listen_options.** mqtt.tcp_listen_options.**",
      "only the socket options backlog, keepalive, sndbuf and recbuf are supported"),

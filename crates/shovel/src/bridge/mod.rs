@@ -18,6 +18,7 @@ use amqp10::client::{Role, reason};
 use amqp10::frame::performative;
 use amqp10::performative::{Performative, code};
 use bytes::{Buf as _, BytesMut};
+use tls::client::TlsOptions;
 use tokio::task::JoinSet;
 
 pub(crate) use self::amendments::{Amending, wrong_amendments};
@@ -38,16 +39,22 @@ const PIPE_FRAME_BYTES: u32 = amqp::client::MAX_FRAME_BYTES;
 const MAX_MESSAGE_BYTES: usize = 512 << 20;
 
 /// The bridges of a run. They end when this is dropped.
-#[derive(Default)]
-pub(crate) struct Bridges(JoinSet<()>);
+pub(crate) struct Bridges {
+    tasks: JoinSet<()>,
+    tls_defaults: TlsOptions,
+}
 
 impl Bridges {
+    pub(crate) fn new(tls_defaults: TlsOptions) -> Self {
+        Self { tasks: JoinSet::new(), tls_defaults }
+    }
+
     /// Attaches to the source. After a `basic.consume`, which is not answered, deliveries come on the client's channel and have to be acknowledged.
     ///
     /// # Errors
     /// The broker is not reached, or refuses the login or the address.
     pub(crate) async fn source(&mut self, name: &str, shovel: &Definition, address: &str) -> Result<Client, Error> {
-        let open = |uri| attach(uri, name, Role::Receiver(address), false);
+        let open = |uri| attach(uri, &self.tls_defaults, name, Role::Receiver(address), false);
         let (remote, attached) = first_that_opens(&shovel.source.uris, open).await?;
         let receiver = Receiver::new(&attached, shovel.source.prefetch, shovel.destination.address.is_some());
         Ok(self.start(remote, receiver))
@@ -65,7 +72,7 @@ impl Bridges {
         amending: impl FnOnce(&str) -> Amending,
     ) -> Result<Client, Error> {
         let is_settled = shovel.ack_mode != AckMode::OnConfirm;
-        let open = |uri| attach(uri, name, Role::Sender(address), is_settled);
+        let open = |uri| attach(uri, &self.tls_defaults, name, Role::Sender(address), is_settled);
         let (remote, attached) = first_that_opens(&shovel.destination.uris, open).await?;
         let sender = Sender::new(&attached, amending(&remote.uri), is_settled, shovel.source.address.is_some());
         Ok(self.start(remote, sender))
@@ -75,7 +82,7 @@ impl Bridges {
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
         let [mut near, pipe] = [near, far].map(|end| Client::new(Box::new(end), &Uri::local("/"), PIPE_FRAME_BYTES));
         near.uri.clone_from(&remote.uri);
-        self.0.spawn(Bridge { remote, pipe, link, phase: Phase::Running }.run());
+        self.tasks.spawn(Bridge { remote, pipe, link, phase: Phase::Running }.run());
         near
     }
 }

@@ -39,6 +39,7 @@ pub(super) struct Attached {
 /// The broker is not reached in the URI's time, or refuses a step.
 pub(super) async fn attach(
     uri: &Uri,
+    tls_defaults: &tls::client::TlsOptions,
     name: &str,
     role: Role<'_>,
     is_settled: bool,
@@ -49,7 +50,7 @@ pub(super) async fn attach(
         ));
     };
     let opening = async {
-        let mut client = Client::new(reach(remote).await?, uri, DECODER.max_frame_size);
+        let mut client = Client::new(reach(remote, tls_defaults).await?, uri, DECODER.max_frame_size);
         log_in(&mut client, uri).await?;
         exchange_headers(&mut client, AMQP_HEADER).await?;
         let of_path =
