@@ -57,9 +57,14 @@ pub(crate) fn run(args: &CheckArgs) -> ExitCode {
 /// # Errors
 /// The configuration cannot be parsed, so the files that it names cannot be checked.
 fn check(args: &ServerArgs) -> anyhow::Result<Vec<PathBuf>> {
-    let environment = Environment::of_process()?;
+    let mut environment = Environment::of_process()?;
     let Loaded { mut config, files, warnings, .. } = config::load(args, &environment)?;
     for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    if erlang_cookie::is_cluster_member(&config)
+        && let Some(warning) = erlang_cookie::keep_member_secret(&mut environment, &config.data_dir)
+    {
         tracing::warn!("{warning}");
     }
     report(crate::apply_plugins(&mut config, &environment));

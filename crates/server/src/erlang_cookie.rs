@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::config::Environment;
+use crate::config::{Config, Environment};
 
 /// Shortest cookie in bytes, that of the cluster's secret: who may listen to a link can try all shorter ones.
 const MIN_BYTES: usize = 16;
@@ -41,8 +41,8 @@ impl<'a> Cookie<'a> {
         let value = |source, value: Option<&'a str>, file| Some(Self::Value { source, value: value?.trim(), file });
         let file = |path: Option<PathBuf>| path.filter(|path| File::open(path).is_ok()).map(Self::File);
         value("RABBITMQ_ERLANG_COOKIE", environment.erlang_cookie(), FILE)
-            .or_else(|| file(Some(USUAL_FILE.into())))
             .or_else(|| value("the value of -setcookie", environment.cookie_argument(), ARGUMENT_FILE))
+            .or_else(|| file(Some(USUAL_FILE.into())))
             .or_else(|| file(home_file()))
     }
 
@@ -58,16 +58,39 @@ impl<'a> Cookie<'a> {
         ))
     }
 
-    /// Whether a different secret in the data directory takes precedence. Earlier releases ignored `-setcookie` and the home
+    /// Whether a different secret in the data directory takes precedence. Earlier releases ignored the home
     /// directory, so the node's cluster may use a generated secret.
     fn is_overridden(&self, data_dir: &Path) -> bool {
         let own = match self {
-            Self::Value { value, file: ARGUMENT_FILE, .. } => value.as_bytes().to_vec(),
             Self::File(path) if path != Path::new(USUAL_FILE) => read(path).unwrap_or_default(),
             _ => return false,
         };
         read(&data_dir.join(FILE)).is_ok_and(|stored| stored.len() >= MIN_BYTES && stored != own)
     }
+}
+
+/// Whether the node has data, and other nodes may share its secret.
+pub(crate) fn is_cluster_member(config: &Config) -> bool {
+    let (cluster, data_dir) = (&config.cluster, &config.data_dir);
+    let has_peers = !cluster.peers.is_empty() || cluster.discovery.is_some() || cluster.founder.is_some();
+    !broker::is_unused(data_dir) && (has_peers || broker::has_grown(data_dir))
+}
+
+/// Ignores `-setcookie` on a cluster member that has only ever used a cookie file, and returns a warning. Earlier releases ignored
+/// the argument, so adopting it during a rolling upgrade would disconnect the node from its cluster.
+pub(crate) fn keep_member_secret(environment: &mut Environment, data_dir: &Path) -> Option<String> {
+    let Cookie::Value { value, file: ARGUMENT_FILE, .. } = Cookie::find(environment)? else { return None };
+    let generated = broker::has_grown(data_dir).then(|| data_dir.join(FILE));
+    let file = std::iter::once(PathBuf::from(USUAL_FILE)).chain(generated).find(|file| is_good(file))?;
+    if data_dir.join(ARGUMENT_FILE).exists() || read(&file).ok()? == value.as_bytes() {
+        return None;
+    }
+    environment.ignore_cookie_argument();
+    Some(format!(
+        "-setcookie is ignored, because this node's cluster uses the secret in {}. To change the secret, stop all nodes, \
+         delete that file on each, and start them",
+        file.display()
+    ))
 }
 
 /// The cookie file of the current user.
@@ -139,9 +162,9 @@ pub(crate) fn is_overridden(environment: &Environment, data_dir: &Path) -> bool 
 }
 
 /// Whether the environment shows that other hosts are meant to reach the inter-node port.
-pub(crate) fn announces_cluster(environment: &Environment, data_dir: &Path) -> bool {
-    let is_argument_usable = || rejection(environment).is_none() && !is_overridden(environment, data_dir);
-    environment.erlang_cookie().is_some() || (environment.cookie_argument().is_some() && is_argument_usable())
+pub(crate) fn announces_cluster(environment: &Environment) -> bool {
+    environment.erlang_cookie().is_some()
+        || (environment.cookie_argument().is_some() && rejection(environment).is_none())
 }
 
 fn is_good(file: &Path) -> bool {

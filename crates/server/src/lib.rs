@@ -160,11 +160,13 @@ fn perf(args: perf::PerfArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn start(args: &ServerArgs) -> anyhow::Result<()> {
-    let environment = Environment::of_process()?;
+    let mut environment = Environment::of_process()?;
     let loaded = config::load(args, &environment)?;
     let reloader = Reloader::new(args.clone(), loaded.clone());
     let Loaded { mut config, files, warnings, .. } = loaded;
     start_errors::prepare(&config.data_dir, config.log.file.as_ref().map(|(file, _)| file.as_path()))?;
+    let ignored_cookie = erlang_cookie::is_cluster_member(&config)
+        .then(|| erlang_cookie::keep_member_secret(&mut environment, &config.data_dir));
     let ignored_list = node_settings::ignore_list_of_one(&mut config, &environment);
     if config.cluster.secret_file.is_none() {
         if !config.cluster.peers.is_empty() || config.cluster.discovery.is_some() {
@@ -183,7 +185,7 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
     for file in &files {
         tracing::info!("loaded configuration from {}", file.display());
     }
-    for warning in warnings.iter().map(ToString::to_string).chain(ignored_list) {
+    for warning in warnings.iter().map(ToString::to_string).chain(ignored_list).chain(ignored_cookie.flatten()) {
         tracing::warn!("{warning}");
     }
     match own_secret {
@@ -238,7 +240,7 @@ fn apply_plugins(config: &mut Config, environment: &Environment) -> anyhow::Resu
             warn_of_disabled_plugin(plugin);
         }
     }
-    let has_cookie = erlang_cookie::announces_cluster(environment, &config.data_dir);
+    let has_cookie = erlang_cookie::announces_cluster(environment);
     for message in config::restrict_default_listeners(config, &plugins, has_cookie) {
         tracing::info!("{message}");
     }

@@ -122,7 +122,7 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
 
 /// The node's settings, and the configured addresses of its peers.
 fn load_settings(args: &RecoverArgs) -> anyhow::Result<(Settings, Vec<String>)> {
-    let environment = Environment::of_process()?;
+    let mut environment = Environment::of_process()?;
     let server_args = ServerArgs {
         config: args.config.clone(),
         data_dir: args.data_dir.clone(),
@@ -137,6 +137,7 @@ fn load_settings(args: &RecoverArgs) -> anyhow::Result<(Settings, Vec<String>)> 
         dir.display()
     );
     check_user(dir)?;
+    erlang_cookie::keep_member_secret(&mut environment, dir);
     let own_secret = || Some(dir.join("cookie")).filter(|_| broker::has_grown(dir));
     let secret = config.cluster.secret_file.take();
     config.cluster.secret_file =

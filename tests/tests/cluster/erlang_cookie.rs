@@ -51,3 +51,24 @@ fn a_byte_order_mark_is_not_part_of_the_secret() {
     });
     cluster.node(0).ctl_ok(&["await_online_nodes", "3", "-t", "30"]);
 }
+
+#[test]
+fn a_member_keeps_the_secret_of_its_cluster_when_setcookie_differs() {
+    if std::path::Path::new("/var/lib/rabbitmq/.erlang.cookie").exists() {
+        return warrenmq_tests::power::skipped("this machine has an Erlang cookie, which the nodes would use");
+    }
+    let start = |name: &str, address| {
+        let environment = vec![("RABBITMQ_NODENAME".into(), name.into())];
+        Node::start_as(Setup { environment, ..Setup::config(&format!("cluster.listen = {address}\n")) })
+    };
+    let address = free_address();
+    let (first, mut second) = (start("one@localhost", address), start("two@localhost", free_address()));
+    std::fs::copy(first.data_dir().join("cookie"), second.data_dir().join("cookie")).expect("copied");
+    warrenmq_tests::eventually("the port is open", || std::net::TcpStream::connect(address).is_ok());
+    second.ctl_ok(&["join_cluster", &format!("one@{address}")]);
+    let mut setup = second.setup().clone();
+    setup.environment.push(("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS".into(), "-setcookie SWQOKODSQALRPCLNMEQG".into()));
+    assert!(second.restart_as(setup).is_ok());
+    second.ctl_ok(&["await_online_nodes", "2"]);
+    assert!(second.log().contains("-setcookie is ignored"));
+}

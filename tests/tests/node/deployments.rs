@@ -7,7 +7,7 @@ use amq_protocol::protocol::basic;
 use warrenmq_tests::cluster::free_address;
 use warrenmq_tests::methods::{ack, consume, get, qos, queue_declare};
 use warrenmq_tests::workers::fill;
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually, stomp};
 
 #[test]
 fn a_channel_wide_prefetch_limits_the_consumer_of_a_quorum_queue() {
@@ -78,4 +78,35 @@ fn eval_checks_a_password() {
     assert!(check("nova", "other").starts_with("{refused,") && check("unknown", "pa\"ss").starts_with("{refused,"));
     let membership = "[rabbit_nodes:is_running(node(), rabbit), rabbit_mnesia:is_clustered()].";
     assert_eq!(node.ctl_ok(&["eval", membership]), "[true,false]\n");
+}
+
+#[test]
+fn an_empty_stomp_default_user_refuses_clients_without_credentials() {
+    let mut setup = Setup::default();
+    stomp::enable(&mut setup);
+    setup.environment.push(("RABBITMQ_SERVER_START_ARGS".into(), "-rabbitmq_stomp default_user []".into()));
+    let node = Node::start_as(setup);
+    let log_in = |headers| stomp::Stomp::connect(stomp::address(&node)).send("CONNECT", headers, "").answer().command;
+    assert_eq!(["", "login:guest", "login:guest\npasscode:guest"].map(log_in), ["ERROR", "ERROR", "CONNECTED"]);
+}
+
+#[test]
+fn the_cli_finds_the_service_if_no_configuration_file_names_its_data_directory() {
+    let node = Node::start();
+    // The mounts exist only in the command's own namespace.
+    let run = |command: &str| {
+        let script = format!(
+            "mount -t tmpfs none /etc && mount -t tmpfs none /var/lib && ln -s \"$1\" /var/lib/warrenmq && \
+             mkdir /etc/warrenmq && echo 'heartbeat = 5' > /etc/warrenmq/warrenmq.conf && cd /etc && {command}"
+        );
+        let program = warrenmq_tests::node::binary().canonicalize().expect("the binary exists");
+        let mut unshare = std::process::Command::new("unshare");
+        unshare.args(["--mount", "sh", "-c", &script]).arg(program).arg(node.data_dir());
+        unshare.output().is_ok_and(|output| output.status.success())
+    };
+    if !run("test -x \"$0\"") {
+        return warrenmq_tests::power::skipped("cannot create a mount namespace: needs root and unshare");
+    }
+    assert!(run("\"$0\" ctl ping"));
+    assert!(!run("WARRENMQ_DATA_DIR=/var/lib/other \"$0\" ctl ping"), "the command is for another node");
 }

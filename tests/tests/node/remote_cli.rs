@@ -111,14 +111,18 @@ fn the_cookie_can_be_an_erlang_argument_or_in_the_home_directory() {
         let (_node, name) = start_with(Some(variable));
         assert!(remote(&name, COOKIE, &["ping"]).status.success(), "{variable:?}");
 
-        // The other members of a node's cluster may have the secret that it has generated.
+        // Only the argument replaces the secret that a single node has generated.
         let (mut node, name) = start(None);
         let mut setup = node.setup().clone();
         setup.environment.push((variable.0.into(), variable.1.into()));
         assert!(node.restart_as(setup).is_ok());
-        let is_refused = || String::from_utf8_lossy(&remote(&name, COOKIE, &["ping"]).stderr).contains("secret");
-        eventually("the node keeps its secret", is_refused);
-        assert!(node.log().contains("the Erlang cookie is ignored"));
+        if variable.0 == "HOME" {
+            let is_refused = || String::from_utf8_lossy(&remote(&name, COOKIE, &["ping"]).stderr).contains("secret");
+            eventually("the node keeps its secret", is_refused);
+            assert!(node.log().contains("the Erlang cookie is ignored"));
+        } else {
+            eventually("the node uses the argument", || remote(&name, COOKIE, &["ping"]).status.success());
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use super::distribution::{INTERFACE_KEY, ip_address};
 use super::file::Entry;
 use super::keys::Draft;
 use super::terms::Term;
-use super::{ConfigError, Place, Warning, static_shovels, token_terms};
+use super::{ConfigError, Place, Warning, names, static_shovels, token_terms};
 
 /// Applications of Erlang itself and of RabbitMQ's libraries: nothing in them is about this broker.
 const OF_ERLANG: [&str; 12] =
@@ -49,6 +49,12 @@ pub(super) fn apply_file(
             }
             continue;
         }
+        if name == "ssl"
+            && let Some(line) = tls12_exclusion(settings)
+        {
+            let text = "ssl: protocol_version is not supported. Replace it with the `versions` option of each listener and client";
+            return Err(ConfigError::new(at(line), text));
+        }
         if !is_known(name) {
             warnings
                 .push(ConfigError::new(at(line), format!("{name} has no effect: this application is not supported")));
@@ -65,6 +71,13 @@ pub(super) fn apply_file(
         }
     }
     Ok(())
+}
+
+/// The line on which the settings of Erlang's `ssl` application disable TLS 1.2 for all connections.
+fn tls12_exclusion(settings: &[Term]) -> Option<usize> {
+    let (line, _, value) = settings.iter().filter_map(pair).find(|(_, key, _)| *key == "protocol_version")?;
+    let versions = if let Term::List(versions) = value { versions } else { std::slice::from_ref(value) };
+    versions.iter().filter_map(scalar).eq(["tlsv1.3"]).then_some(line)
 }
 
 /// Applies a setting of Erlang's `kernel` application. Returns `false` if it has no effect.
@@ -131,6 +144,10 @@ fn prefix(application: &str) -> Option<&'static [&'static str]> {
         "rabbitmq_web_stomp" => Some(&["web_stomp"]),
         "rabbitmq_mqtt" => Some(&["mqtt"]),
         "rabbitmq_web_mqtt" => Some(&["web_mqtt"]),
+        "rabbitmq_web_dispatch" => Some(&["http_dispatch"]),
+        "rabbitmq_event_exchange" => Some(&["event_exchange"]),
+        "amqp_client" => Some(&["amqp_client"]),
+        "amqp10_client" => Some(&["amqp10_client"]),
         "rabbitmq_trust_store" => Some(&["trust_store"]),
         "rabbitmq_auth_backend_cache" => Some(&["auth_cache"]),
         "rabbitmq_auth_backend_http" => Some(&["auth_http"]),
@@ -152,14 +169,60 @@ pub(super) fn apply(
     draft: &mut Draft,
     warnings: &mut Vec<Warning>,
 ) -> Result<(), ConfigError> {
+    let refuse = |problem: &str| ConfigError::new(place.clone(), format!("{key}: {problem}"));
+    if application == "rabbitmq_auth_backend_ldap"
+        && draft.backends.ldap.set_query(key, value).map_err(|problem| refuse(&problem))?
+    {
+        return Ok(());
+    }
+    if application == "rabbit" {
+        draft.forget(&renamed(application, key).join("."));
+    }
+    let lines = translate(application, key, value);
+    if lines.is_empty() {
+        if matches!(key, "auth_backends" | "cached_backend" | "default_permissions" | "tcp_listeners") {
+            return Err(refuse("the value is empty or unsupported, and the default would allow more access"));
+        }
+        let text = format!("{application}: {key} has no effect: its value is empty or unsupported");
+        warnings.push(ConfigError::new(place.clone(), text));
+    }
+    for (key, value) in lines {
+        let entry = Entry { place: place.clone(), key, value, cut: false };
+        if entry.value == UNSUPPORTED_TERM {
+            let (key, words) = (entry.key_text(), entry.key.iter().map(String::as_str).collect::<Vec<_>>());
+            // A cipher list in Erlang's tuple form can be ignored, because all supported ciphers are strong.
+            if names::controls_access(&key) || (names::is_security_setting(&words) && !words.contains(&"ciphers")) {
+                return Err(refuse(&format!(
+                    "{key} is a security setting, and this form of its value is not supported"
+                )));
+            }
+            let text = format!("{key} has no effect: this form of its value is not supported");
+            warnings.push(ConfigError::new(place.clone(), text));
+            continue;
+        }
+        warnings.extend(draft.apply(&entry)?.map(|warning| ConfigError::new(place.clone(), warning)));
+    }
+    Ok(())
+}
+
+/// The keys of the lists in a file. Each replaces the whole list of `rabbitmq.conf`, whatever names its items have there.
+pub(super) fn lists(terms: &Term) -> Vec<Vec<String>> {
+    let mut lists = Vec::new();
+    for (application, settings) in token_terms::named(terms).filter(|(name, _)| is_known(name)) {
+        for (key, _) in token_terms::named(settings).flat_map(|(key, value)| translate(&application, &key, value)) {
+            lists.extend(key.iter().position(|word| word == "1").filter(|at| *at > 0).map(|at| key[..at].to_vec()));
+        }
+    }
+    lists
+}
+
+/// The lines of `rabbitmq.conf` that are equivalent to one setting.
+fn translate(application: &str, key: &str, value: &Term) -> Vec<(Vec<String>, String)> {
     let mut lines = Vec::new();
     let words: Vec<String> = prefix(application).unwrap_or_default().iter().map(|word| (*word).to_owned()).collect();
     match (application, key, value) {
-        // Lists that replace what the other files say.
-        ("rabbit", "tcp_listeners" | "loopback_users" | "auth_mechanisms" | "default_user_tags", Term::List(items)) => {
-            let list = if key == "tcp_listeners" { "listeners.tcp" } else { key };
-            draft.forget(list);
-            let key: Vec<String> = list.split('.').map(str::to_owned).collect();
+        ("rabbit", "loopback_users" | "auth_mechanisms" | "default_user_tags", Term::List(items)) => {
+            let (list, key) = (key, vec![key.to_owned()]);
             if items.is_empty() && list == "default_user_tags" {
                 lines.push(([key.as_slice(), &["administrator".to_owned()]].concat(), "false".to_owned()));
             } else if items.is_empty() {
@@ -171,31 +234,28 @@ pub(super) fn apply(
                 flatten(&key, value, &mut lines);
             }
         }
-        // `{['rabbit@one', 'rabbit@two'], disc}`, with the type that this node was to have.
-        ("rabbit", "cluster_nodes", Term::Tuple(_, parts))
-            if matches!(parts.as_slice(), [Term::List(_), Term::Atom(_)]) =>
-        {
-            flatten(&renamed(application, key), &parts[0], &mut lines);
-        }
-        ("rabbitmq_stream" | "rabbitmq_stomp" | "rabbitmq_mqtt", "tcp_listeners", Term::List(items))
+        (_, "tcp_listeners" | "ssl_listeners" | "allow_origins" | "cors_allow_origins", Term::List(items))
+        | ("rabbitmq_web_stomp" | "rabbitmq_web_mqtt", "tcp_config", Term::List(items))
             if items.is_empty() =>
         {
             lines.push(([words, renamed(application, key)].concat(), "none".to_owned()));
         }
-        ("rabbit", "auth_backends", Term::List(items)) => {
-            draft.forget(key);
+        ("rabbit" | "rabbitmq_web_dispatch", "auth_backends", Term::List(items)) => {
             for (item, number) in items.iter().zip(1..) {
-                backend(&[key.to_owned(), number.to_string()], item, &mut lines);
+                backend(&[words.as_slice(), &[key.to_owned(), number.to_string()]].concat(), item, &mut lines);
             }
         }
+        // The list replaces the guest login. No user has an empty name, so `[]` refuses clients without credentials.
+        ("rabbitmq_stomp", "default_user", Term::List(_)) => {
+            let key = [words, vec![key.to_owned()]].concat();
+            lines.extend(
+                ["login", "passcode"].map(|part| ([key.as_slice(), &[part.to_owned()]].concat(), String::new())),
+            );
+            flatten(&key, value, &mut lines);
+        }
+        ("rabbit", "default_users" | "default_limits", _) => flatten_named(&[key.to_owned()], value, &mut lines),
         ("rabbitmq_auth_backend_cache", "cached_backend", _) => {
             backend(&[words, vec![key.to_owned()]].concat(), value, &mut lines);
-        }
-        ("rabbitmq_auth_backend_ldap", _, _) if key.ends_with("_query") || key == "tag_queries" => {
-            let set = draft.backends.ldap.set_query(key, value);
-            if set.map_err(|problem| ConfigError::new(place.clone(), format!("{key}: {problem}")))? {
-                return Ok(());
-            }
         }
         ("rabbitmq_auth_backend_ldap", "dn_lookup_bind" | "other_bind", Term::Tuple(_, parts)) if parts.len() == 2 => {
             for (part, word) in parts.iter().zip(["user_dn", "password"]) {
@@ -204,8 +264,8 @@ pub(super) fn apply(
             }
         }
         ("rabbitmq_auth_backend_oauth2", ..) => token_terms::flatten(&words, key, value, &mut lines),
+        // `{['rabbit@one', 'rabbit@two'], disc}`: the nodes and this node's type.
         ("rabbit", "cluster_nodes", Term::Tuple(_, parts)) if parts.len() == 2 => {
-            draft.forget("cluster_formation.classic_config.nodes");
             flatten(&renamed(application, key), &parts[0], &mut lines);
         }
         // `{Global, Count}`. RabbitMQ 4.3 applies the count to each consumer in both cases.
@@ -218,7 +278,6 @@ pub(super) fn apply(
             }
         }
         ("rabbit", "vm_memory_high_watermark" | "disk_free_limit", _) => {
-            draft.forget(key);
             let (form, size) = match value {
                 Term::Tuple(_, parts) => match parts.as_slice() {
                     [Term::Atom(form), size] => (if form == "absolute" { "absolute" } else { "relative" }, size),
@@ -232,22 +291,22 @@ pub(super) fn apply(
         }
         _ => flatten(&[words, renamed(application, key)].concat(), value, &mut lines),
     }
-    if lines.is_empty() {
-        warnings.push(ConfigError::new(
-            place.clone(),
-            format!("{application}: {key} has no effect: its value is empty or unsupported"),
-        ));
-    }
-    for (key, value) in lines {
-        let entry = Entry { place: place.clone(), key, value, cut: false };
-        if entry.value == UNSUPPORTED_TERM {
-            let text = format!("{} has no effect: this form of its value is not supported", entry.key_text());
-            warnings.push(ConfigError::new(place.clone(), text));
-            continue;
+    // `rabbitmq.conf` has the options of an HTTP listener directly under `tcp` and `ssl`.
+    if matches!(key, "tcp_config" | "ssl_config") {
+        for (key, _) in &mut lines {
+            key.retain(|word| word != "ssl_opts" && word != "cowboy_opts");
         }
-        warnings.extend(draft.apply(&entry)?.map(|warning| ConfigError::new(place.clone(), warning)));
     }
-    Ok(())
+    lines
+}
+
+/// Like [`flatten`], for pairs whose names can be binaries. A list of plain values becomes one comma-separated value.
+fn flatten_named(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>, String)>) {
+    let Term::List(items) = value else { return flatten(key, value, lines) };
+    match items.iter().map(scalar).collect::<Option<Vec<_>>>() {
+        Some(values) if !values.is_empty() => lines.push((key.to_vec(), values.join(","))),
+        _ => token_terms::named(value).for_each(|(name, value)| flatten_named(&[key, &[name]].concat(), value, lines)),
+    }
 }
 
 /// A backend that knows users: one for names and passwords and one or several for permissions, or one for both.
@@ -267,8 +326,8 @@ fn backend(key: &[String], named: &Term, lines: &mut Vec<(Vec<String>, String)>)
 /// The words of a key in `rabbitmq.conf`, without those of its application.
 fn renamed(application: &str, key: &str) -> Vec<String> {
     let name = match (application, key) {
-        ("rabbit" | "rabbitmq_stream" | "rabbitmq_stomp" | "rabbitmq_mqtt", "ssl_listeners") => "listeners.ssl",
-        ("rabbitmq_stream" | "rabbitmq_stomp" | "rabbitmq_mqtt", "tcp_listeners") => "listeners.tcp",
+        (_, "ssl_listeners") => "listeners.ssl",
+        (_, "tcp_listeners") => "listeners.tcp",
         ("rabbit", "cluster_nodes") => "cluster_formation.classic_config.nodes",
         ("rabbit", "log_levels") => "log",
         ("rabbit", "incoming_message_interceptors") => "message_interceptors.incoming",
@@ -289,12 +348,11 @@ fn renamed(application: &str, key: &str) -> Vec<String> {
             "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration"
         }
         ("rabbitmq_management", "disable_management_stats") => "disable_stats",
-        ("rabbitmq_management" | "rabbitmq_prometheus" | "rabbitmq_web_stomp" | "rabbitmq_web_mqtt", "tcp_config") => {
-            "tcp"
-        }
-        ("rabbitmq_management" | "rabbitmq_prometheus" | "rabbitmq_web_stomp" | "rabbitmq_web_mqtt", "ssl_config") => {
-            "ssl"
-        }
+        (_, "tcp_config") => "tcp",
+        (_, "ssl_config") => "ssl",
+        (_, "cowboy_ws_opts") => "ws_opts",
+        (_, "ssl_hostname_verification") => "ssl_options.hostname_verification",
+        ("rabbitmq_management", "max_http_body_size") => "http.max_body_size",
         ("rabbitmq_management", "cors_allow_origins") => "cors.allow_origins",
         ("rabbitmq_management", "cors_max_age") => "cors.max_age",
         _ => return vec![key.to_owned()],
@@ -326,7 +384,9 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
     for (item, number) in items.iter().zip(1..) {
         match (pair(item), item) {
             // `{file, [{file, "x.log"}, {level, info}]}`, `{console, [{enabled, true}]}`.
-            (Some((_, name, value)), _) if name == "enabled" || key.last().is_some_and(|last| last == name) => {
+            (Some((_, name, value)), _)
+                if (name == "enabled" && key[0] == "log") || key.last().is_some_and(|last| last == name) =>
+            {
                 flatten(key, value, lines);
             }
             (Some((_, "local_path", value)), _) => {
@@ -337,13 +397,13 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
                 flatten(&[under(name), vec!["level".to_owned()]].concat(), value, lines);
             }
             (Some((_, name, value)), _) => flatten(&under(name), value, lines),
-            // `{"127.0.0.1", 5672}`, a listener.
-            (None, Term::Tuple(_, parts)) if matches!(parts.as_slice(), [Term::Text(_), Term::Integer(_)]) => {
-                let parts: Vec<String> = parts.iter().filter_map(scalar).collect();
+            // `{"127.0.0.1", 5672}`, a listener. An address family can follow.
+            (None, Term::Tuple(_, parts)) if matches!(parts.as_slice(), [Term::Text(_), Term::Integer(_), ..]) => {
+                let parts: Vec<String> = parts[..2].iter().filter_map(scalar).collect();
                 lines.push((under(&number.to_string()), parts.join(":")));
             }
             // `{{127,0,0,1}, 5672}`, the same.
-            (None, Term::Tuple(_, parts)) if matches!(parts.as_slice(), [Term::Tuple(..), Term::Integer(_)]) => {
+            (None, Term::Tuple(_, parts)) if matches!(parts.as_slice(), [Term::Tuple(..), Term::Integer(_), ..]) => {
                 let listener = ip_address(&parts[0]).zip(scalar(&parts[1]));
                 lines.extend(listener.map(|(address, port)| (under(&number.to_string()), format!("{address}:{port}"))));
             }

@@ -7,6 +7,9 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+/// The data directory of the systemd service. The unit passes it on the command line, so it need not be in any configuration file.
+pub(super) const OF_SERVICE: &str = "/var/lib/warrenmq";
+
 /// The directory under which RabbitMQ's image keeps its data.
 pub(super) fn mnesia(home: &Path) -> PathBuf {
     home.join("mnesia")

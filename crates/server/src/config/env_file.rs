@@ -1,6 +1,8 @@
 //! `rabbitmq-env.conf`: variables for RabbitMQ's scripts, which a shell reads there. Here assignments are read, with quotes and names of other variables;
 //! nothing is executed.
 
+use std::cell::Cell;
+
 /// What a line says.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
@@ -12,33 +14,69 @@ pub(super) struct Assignment {
     pub value: Option<String>,
     /// The text as it is written.
     pub text: String,
+    /// A shell would assign the same value. This is `false` in a conditional block, or if the value uses an unknown variable.
+    pub is_certain: bool,
 }
 
 /// Reads the assignments of a file. `variable` knows those that are set already.
 pub(super) fn parse(content: &str, variable: &dyn Fn(&str) -> Option<String>) -> Vec<Assignment> {
     let mut found: Vec<Assignment> = Vec::new();
+    let mut depth = 0;
     for (line, text) in statements(content) {
         let text = text.trim();
         let text = text.strip_prefix("export ").map_or(text, str::trim_start);
         if text.is_empty() || text.starts_with('#') {
             continue;
         }
+        let is_conditional = depth > 0;
         let named = text.split_once('=').filter(|(name, _)| is_name(name));
         let Some((name, written)) = named else {
             // `export NAME` has said all before.
             if !is_name(text) {
-                found.push(Assignment { line, name: None, value: None, text: text.to_owned() });
+                found.push(Assignment { line, name: None, value: None, text: text.to_owned(), is_certain: false });
             }
+            depth = (depth + depth_change(text)).max(0);
             continue;
         };
+        let is_certain = Cell::new(!is_conditional && !written.starts_with('~'));
         let known = |name: &str| {
             let before = found.iter().rev().find(|assignment| assignment.name.as_deref() == Some(name));
+            // A shell has variables of its own, such as `HOSTNAME`. `SYS_PREFIX` is empty in RabbitMQ's packages.
+            let is_known = before.map_or_else(|| name == "SYS_PREFIX" || variable(name).is_some(), |it| it.is_certain);
+            is_certain.set(is_certain.get() && is_known);
             before.map_or_else(|| variable(name), |assignment| assignment.value.clone())
         };
         let value = word(written, &known);
-        found.push(Assignment { line, name: Some(name.to_owned()), value, text: text.to_owned() });
+        let is_certain = is_certain.get() && value.is_some();
+        found.push(Assignment { line, name: Some(name.to_owned()), value, text: text.to_owned(), is_certain });
     }
     found
+}
+
+/// Whether a statement can set or unset a variable, directly or by reading another file.
+pub(super) fn may_set(text: &str, name: &str) -> bool {
+    let runs = |names: &[&str]| commands(text).any(|command| names.contains(&command));
+    text.contains(&format!("{name}="))
+        || text.contains(&format!("{name}:="))
+        || runs(&[".", "source", "eval"])
+        || (runs(&["unset"]) && text.contains(name))
+}
+
+/// The first word of each command in a statement.
+fn commands(text: &str) -> impl Iterator<Item = &str> {
+    let code = text.split(" #").next().unwrap_or_default();
+    code.split([';', '&', '|', ')'])
+        .filter_map(|command| command.split_whitespace().find(|word| !matches!(*word, "then" | "else" | "do")))
+}
+
+/// The number of blocks that a statement opens, minus those that it closes.
+fn depth_change(text: &str) -> i64 {
+    let change = |command| match command {
+        "if" | "case" | "for" | "while" | "until" | "{" => 1,
+        "fi" | "esac" | "done" | "}" => -1,
+        _ => 0,
+    };
+    commands(text).map(change).sum()
 }
 
 /// Splits a file into statements, each with the number of its first line. An open quote or a backslash continues a statement on the next line.

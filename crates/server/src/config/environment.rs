@@ -45,7 +45,8 @@ const ERL_ARGS: [&str; 3] =
 const ERL_FLAGS: [&str; 3] = ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"];
 
 /// Words that mark a statement of `rabbitmq-env.conf` as a security setting.
-const SECURITY_WORDS: [&str; 3] = ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS"];
+const SECURITY_WORDS: [&str; 7] =
+    ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS", "CONFIG_FILE=", "CONFIG_FILES=", "ERLANG_COOKIE=", "-setcookie"];
 
 /// The variables that count.
 const VARIABLES: [&str; 28] = [
@@ -101,9 +102,6 @@ const WITHOUT_EFFECT: [(&str, &str); 14] = [
 /// Beginnings of variables that asked RabbitMQ's images before 3.9 for TLS. Later ones refuse them, too: without it clients would send passwords in clear.
 const TLS: [&str; 2] = ["RABBITMQ_SSL_", "RABBITMQ_MANAGEMENT_SSL_"];
 
-/// Where RabbitMQ looks for variables.
-const USUAL_ENV_FILE: &str = "/etc/rabbitmq/rabbitmq-env.conf";
-
 /// The port of `amqp://`.
 const DEFAULT_PORT: u16 = 5672;
 
@@ -114,6 +112,11 @@ pub(crate) struct Environment {
     warnings: Vec<Warning>,
     /// Settings about logins that nobody could read.
     refused: Vec<ConfigError>,
+    /// The statements of `rabbitmq-env.conf` whose effect only a shell can determine.
+    shell_code: Vec<(Place, String)>,
+    /// RabbitMQ's configuration directory, unless WarrenMQ's own directory replaces it.
+    pub(super) rabbitmq_directory: Option<PathBuf>,
+    ignores_cookie_argument: bool,
 }
 
 #[derive(Debug)]
@@ -139,8 +142,7 @@ impl Environment {
                 Err(_) => {}
             }
         }
-        let usual = Some(Path::new(USUAL_ENV_FILE)).filter(|file| !sources::has_own_configuration() && file.is_file());
-        Ok(Self::with(set, usual))
+        Ok(Self::with(set, sources::rabbitmq_directory()))
     }
 
     #[cfg(test)]
@@ -149,14 +151,16 @@ impl Environment {
     }
 
     /// These variables, and what the file that they name, or else the usual one, has beside them.
-    fn with(set: BTreeMap<String, String>, usual_file: Option<&Path>) -> Self {
+    fn with(set: BTreeMap<String, String>, rabbitmq_directory: Option<&Path>) -> Self {
         let variable = |(name, value): (String, String)| {
             let place = Place::Environment(name.clone());
             (name, Variable { value, place })
         };
         let mut environment = Self { variables: set.into_iter().map(variable).collect(), ..Self::default() };
         let named = environment.get(CONF_ENV_FILE).map(PathBuf::from);
-        if let Some(file) = named.or(usual_file.map(Path::to_owned)) {
+        environment.rabbitmq_directory = rabbitmq_directory.map(Path::to_owned);
+        let usual = rabbitmq_directory.map(|directory| directory.join("rabbitmq-env.conf"));
+        if let Some(file) = named.or(usual.filter(|file| file.is_file())) {
             environment.read(&file);
         }
         environment
@@ -173,9 +177,13 @@ impl Environment {
         };
         for assignment in env_file::parse(&content, &|name| self.variable(name)) {
             let place = Place::Line { file: path.to_owned(), line: assignment.line };
+            if !assignment.is_certain {
+                self.shell_code.push((place.clone(), assignment.text.clone()));
+            }
             // The arguments of the command line tools do not affect the node.
             let is_unreadable = assignment.value.is_none() && !assignment.text.contains("CTL_ERL_ARGS");
             if let Some(word) = SECURITY_WORDS.iter().find(|word| is_unreadable && assignment.text.contains(**word)) {
+                let word = word.trim_end_matches('=');
                 let text =
                     format!("{word} is set by shell code, which this broker does not run. Use a plain assignment");
                 self.refused.push(ConfigError::new(place, text));
@@ -251,7 +259,40 @@ impl Environment {
 
     /// The value of `-setcookie` in the node's Erlang arguments.
     pub(crate) fn cookie_argument(&self) -> Option<&str> {
-        ERL_FLAGS.into_iter().chain(ERL_ARGS).find_map(|name| arguments::cookie(self.get(name)?))
+        let cookie = ERL_FLAGS.into_iter().chain(ERL_ARGS).find_map(|name| arguments::cookie(self.get(name)?));
+        cookie.filter(|_| !self.ignores_cookie_argument)
+    }
+
+    /// Makes [`Self::cookie_argument`] return `None`.
+    pub(crate) fn ignore_cookie_argument(&mut self) {
+        self.ignores_cookie_argument = true;
+    }
+
+    /// Whether a variable of this process selects the files of a particular node.
+    pub(super) fn selects_node(&self) -> bool {
+        [CONFIG_FILE, CONFIG_FILES, CONF_ENV_FILE, DATA_DIR, HOME, MNESIA_BASE, MNESIA_DIR]
+            .iter()
+            .any(|name| self.is_of_process(name))
+    }
+
+    fn is_of_process(&self, name: &str) -> bool {
+        self.get(name).is_some() && matches!(self.place(name), Place::Environment(_))
+    }
+
+    /// The first statement of `rabbitmq-env.conf` with which a shell could select another data directory.
+    pub(super) fn shell_code_for_data_dir(&self) -> Option<&Place> {
+        // The variables in the order of their precedence.
+        let variables: &[&str] = match (self.get(MNESIA_DIR), self.get(MNESIA_BASE)) {
+            (Some(_), _) => &[MNESIA_DIR],
+            (None, Some(_)) => &[MNESIA_DIR, MNESIA_BASE, NODENAME],
+            (None, None) => &[MNESIA_DIR, MNESIA_BASE],
+        };
+        let is_affected = |text: &str| {
+            variables
+                .iter()
+                .any(|name| !self.is_of_process(name) && env_file::may_set(text, name.trim_start_matches("RABBITMQ_")))
+        };
+        self.shell_code.iter().find(|(_, text)| is_affected(text)).map(|(place, _)| place)
     }
 
     /// The value of `-setcookie` in the CLI's Erlang arguments.

@@ -45,7 +45,7 @@ mod vhost_defaults;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use broker::auth::Mechanism;
 
@@ -138,7 +138,13 @@ pub(crate) fn load(args: &ServerArgs, environment: &Environment) -> Result<Loade
 /// # Errors
 /// [`ConfigError`]: an unreadable file, a line that is no setting.
 pub(crate) fn load_for_tools(args: &ServerArgs, environment: &Environment) -> Result<Config, ConfigError> {
-    read(args, environment).map(|(loaded, _)| loaded.config)
+    let mut config = read(args, environment)?.0.config;
+    let is_selected = args.data_dir.is_some() || args.config.is_some() || environment.selects_node();
+    let of_service = Path::new(data_dir::OF_SERVICE);
+    if !is_selected && !config.data_dir.exists() && of_service.is_dir() {
+        config.data_dir = of_service.to_owned();
+    }
+    Ok(config)
 }
 
 /// Applies all sources, each over the one before, and goes on after a setting that cannot be: the first of them is answered, too.
@@ -165,6 +171,8 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
         }
     }
     let values = entries.iter().map(|entry| (entry.key_text(), entry.value.clone())).collect();
+    let replaced: Vec<_> = terms.iter().flat_map(|(_, terms)| advanced::lists(terms)).collect();
+    entries.retain(|entry| !replaced.iter().any(|list| entry.key.starts_with(list)));
     for entry in &mut entries {
         let applied = references::resolve(entry, &values, &|name| environment.variable(name));
         let applied = applied.and_then(|()| draft.apply(entry));
@@ -185,7 +193,24 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     let sign_in = std::mem::take(&mut draft.sign_in);
     let distribution = std::mem::take(&mut draft.distribution);
     let has_node_list = draft.has_node_list();
+    let is_data_dir_derived = draft.config.data_dir == Path::new(settings::DATA_DIR);
     let mut config = draft.finish(&mut warnings);
+    if let Some(place) = environment.shell_code_for_data_dir().filter(|_| is_data_dir_derived) {
+        let problem = ConfigError::new(
+            place.clone(),
+            format!(
+                "the data directory depends on shell code, which this broker does not run, so {} may be the wrong one. Set \
+             data_dir, or use plain assignments",
+                config.data_dir.display()
+            ),
+        );
+        // A node that already has its data there keeps running after an upgrade.
+        if broker::is_unused(&config.data_dir) {
+            refused.get_or_insert(problem);
+        } else {
+            warnings.push(problem);
+        }
+    }
     if let Err(error) = distribution.finish(&mut config.cluster) {
         refused.get_or_insert(error);
     }

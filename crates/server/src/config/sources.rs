@@ -43,6 +43,11 @@ pub(super) fn gather(args: &ServerArgs, environment: &Environment) -> Result<Sou
     if let Some(main) = main {
         sources.read(&main)?;
     }
+    // RABBITMQ_CONFIG_FILE moves only the main file: RabbitMQ's own `conf.d` and `advanced.config` still apply.
+    let is_moved = args.config.is_none() && environment.config_file().is_some();
+    let resolved = directory.as_ref().and_then(|directory| directory.join(".").canonicalize().ok());
+    let shared =
+        environment.rabbitmq_directory.as_ref().filter(|shared| is_moved && shared.canonicalize().ok() != resolved);
     match environment.config_files() {
         Some(path) => {
             let pattern = if Path::new(path).is_dir() { format!("{path}/*") } else { path.to_owned() };
@@ -54,8 +59,12 @@ pub(super) fn gather(args: &ServerArgs, environment: &Environment) -> Result<Sou
             sources.read_all(found)?;
         }
         None => {
-            let conf_d = directory.as_ref().map(|directory| directory.join("conf.d/*.conf"));
-            sources.read_all(conf_d.map(|pattern| matching(&pattern.to_string_lossy())).unwrap_or_default())?;
+            let conf_d = |directory: &PathBuf| matching(&directory.join("conf.d/*.conf").to_string_lossy());
+            let start = sources.entries.len();
+            sources.read_all(shared.map(conf_d).unwrap_or_default())?;
+            // The package names the service's data directory there. It must not move the data of a node with its own main file.
+            sources.entries.extract_if(start.., |entry| entry.key == ["data_dir"]).for_each(drop);
+            sources.read_all(directory.as_ref().map(conf_d).unwrap_or_default())?;
         }
     }
     let advanced = match environment.advanced_config_file() {
@@ -64,11 +73,11 @@ pub(super) fn gather(args: &ServerArgs, environment: &Environment) -> Result<Sou
                 let place = environment.place("RABBITMQ_ADVANCED_CONFIG_FILE");
                 sources.warnings.push(ConfigError::new(place, "file not found"));
             }
-            Some(PathBuf::from(path))
+            vec![PathBuf::from(path)]
         }
-        None => directory.map(|directory| directory.join("advanced.config")),
+        None => shared.into_iter().chain(&directory).map(|directory| directory.join("advanced.config")).collect(),
     };
-    if let Some(advanced) = advanced.filter(|path| path.is_file()) {
+    for advanced in advanced.into_iter().filter(|path| path.is_file()) {
         let content = read(&advanced)?;
         sources.add_terms(&advanced, &content)?;
     }
@@ -76,11 +85,11 @@ pub(super) fn gather(args: &ServerArgs, environment: &Environment) -> Result<Sou
     Ok(sources)
 }
 
-/// Whether this version has a configuration of its own on this machine, beside which RabbitMQ's does not count.
-pub(super) fn has_own_configuration() -> bool {
-    let (directory, main) = DEFAULT_LOCATIONS[0];
-    let directory = Path::new(directory);
-    directory.join(main).with_extension("conf").is_file() || directory.join("conf.d").is_dir()
+/// RabbitMQ's configuration directory, unless WarrenMQ's own directory has a configuration.
+pub(super) fn rabbitmq_directory() -> Option<&'static Path> {
+    let [(own, main), (rabbitmq, _)] = DEFAULT_LOCATIONS.map(|(directory, main)| (Path::new(directory), main));
+    let has_own = own.join(main).with_extension("conf").is_file() || own.join("conf.d").is_dir();
+    (!has_own).then_some(rabbitmq)
 }
 
 /// The main file, and the directory where the others are.

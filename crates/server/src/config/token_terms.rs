@@ -52,7 +52,7 @@ pub(super) fn flatten(words: &[String], name: &str, value: &Term, lines: &mut Li
 }
 
 /// The pairs of a list or a map.
-fn named(term: &Term) -> impl Iterator<Item = (String, &Term)> {
+pub(super) fn named(term: &Term) -> impl Iterator<Item = (String, &Term)> {
     let items = if let Term::List(items) = term { items.as_slice() } else { &[] };
     items.iter().filter_map(|item| match item {
         Term::Tuple(_, parts) => match parts.as_slice() {

@@ -104,3 +104,81 @@ fn a_security_setting_that_would_have_no_effect_prevents_the_start() {
         assert!(with_files(line, "", "").expect_err(line).contains("shell code"), "{line}");
     }
 }
+
+#[test]
+fn access_settings_in_advanced_config_replace_those_of_the_main_file() {
+    let tls = "listeners.ssl.1 = 5671\nssl_options.certfile = /c\nssl_options.versions.1 = tlsv1.3\n";
+    // The main file, the terms, and the main file that is equivalent to both.
+    for (main, terms, equivalent) in [
+        (
+            "http_dispatch.auth_backends.2 = internal",
+            "rabbitmq_web_dispatch, [{auth_backends, [rabbit_auth_backend_http]}]",
+            "http_dispatch.auth_backends.1 = http",
+        ),
+        ("", "rabbit, [{tcp_listeners, [{\"127.0.0.1\", 1, inet}]}]", "listeners.tcp.1 = 127.0.0.1:1"),
+        ("mqtt.listeners.tcp.default = 1", "rabbitmq_mqtt, [{tcp_listeners, [2]}]", "mqtt.listeners.tcp.1 = 2"),
+        (tls, "rabbit, [{ssl_listeners, []}]", ""),
+        (&format!("{tls}ssl_options.versions.2 = tlsv1.2"), "rabbit, [{ssl_options, [{versions, ['tlsv1.3']}]}]", tls),
+        ("", "rabbitmq_web_mqtt, [{tcp_config, []}]", "web_mqtt.tcp.listener = none"),
+        ("management.cors.allow_origins.1 = *", "rabbitmq_management, [{cors_allow_origins, []}]", ""),
+        ("", "rabbitmq_management, [{max_http_body_size, 9}]", "management.http.max_body_size = 9"),
+        ("", "rabbitmq_prometheus, [{authentication, [{enabled, true}]}]", "prometheus.authentication.enabled = true"),
+        (
+            "",
+            "rabbitmq_prometheus, [{ssl_config, [{port, 1}, {ssl_opts, [{certfile, \"/c\"}]}]}]",
+            "prometheus.ssl.port = 1\nprometheus.ssl.certfile = /c",
+        ),
+        ("", "amqp_client, [{ssl_options, [{cacertfile, \"/c\"}]}]", "amqp_client.ssl_options.cacertfile = /c"),
+        (
+            "default_users.u.read = .*",
+            r#"rabbit, [{default_users, [{<<"u">>, [{<<"read">>, "^a"}, {<<"tags">>, [a, b]}]}]}]"#,
+            "default_users.u.read = ^a\ndefault_users.u.tags = a,b",
+        ),
+    ] {
+        let directory = directory(main, &[]);
+        fs::write(directory.path().join("advanced.config"), format!("[{{{terms}}}].")).expect("written");
+        let loaded = load(&args_for(&directory), &Environment::default()).expect(terms);
+        assert_eq!(loaded.warnings, [], "{terms}");
+        assert!(loaded.config == config(equivalent), "{terms}");
+    }
+    for terms in [
+        "rabbit, [{auth_backends, []}]",
+        "rabbit, [{tcp_listeners, [{local, socket, 1}]}]",
+        "rabbit, [{ssl_options, [{verify, {a, b, c}}]}]",
+        "ssl, [{protocol_version, ['tlsv1.3']}]",
+    ] {
+        assert!(with_files("", &format!("[{{{terms}}}]."), "").is_err(), "{terms}");
+    }
+}
+
+#[test]
+fn a_main_file_elsewhere_does_not_hide_the_files_in_rabbitmqs_directory() {
+    let shared = directory("", &[("a.conf", "default_user = admin\nheartbeat = 1\ndata_dir = /service\n")]);
+    fs::write(shared.path().join("advanced.config"), "[{rabbit, [{channel_max, 7}]}].").expect("written");
+    let own = directory("data_dir = /own\n", &[("a.conf", "heartbeat = 2\n")]);
+    let main = own.path().join("main.conf").display().to_string();
+    let mut environment = Environment::of(&[("RABBITMQ_CONFIG_FILE", &main)]);
+    environment.rabbitmq_directory = Some(shared.path().to_owned());
+    let config = load(&ServerArgs::default(), &environment).expect("valid").config;
+    assert_eq!((config.first_start.user.as_str(), config.channel_max, config.heartbeat_s), ("admin", 7, 2));
+    assert_eq!(config.data_dir, Path::new("/own"));
+}
+
+#[test]
+fn shell_code_cannot_select_a_wrong_data_directory_or_configuration() {
+    for script in [
+        "MNESIA_BASE=${VOLUME:-DIR/a}",
+        "VOLUME=$(pwd)\nMNESIA_DIR=DIR/$VOLUME",
+        "MNESIA_DIR=~/data",
+        "MNESIA_BASE=DIR/a\nNODENAME=rabbit$HOSTNAME",
+        "if [ -d /a ]; then\nMNESIA_DIR=DIR/a\nelse\nMNESIA_DIR=DIR/b\nfi",
+        "[ -d /a ] && MNESIA_DIR=DIR/a",
+        "[ -f /a ] && . /a",
+    ] {
+        assert!(with_files(script, "", "").expect_err(script).contains("data directory depends on shell"), "{script}");
+        with_files(script, "[{rabbit, [{data_dir, \"DIR/data\"}]}].", "").expect(script);
+    }
+    let unrelated = "if true; then\nLOG=info\nfi\nNODENAME=a@$(hostname)\nMNESIA_DIR=DIR/a";
+    assert!(with_files(unrelated, "", "").expect("valid").data_dir.ends_with("a/warrenmq"));
+    assert!(with_files("CONFIG_FILE=$(pwd)/a", "", "").expect_err("refused").contains("shell code"));
+}
