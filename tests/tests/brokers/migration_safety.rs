@@ -304,3 +304,19 @@ fn a_shovel_does_not_use_up_the_delivery_limit_of_its_source() {
     eventually("the shovel has finished", || !node.ctl_ok(&["list_parameters"]).contains("dest-queue"));
     c.has_ready("from", 4);
 }
+
+#[test]
+fn the_values_that_terraform_compares_survive_a_migration() {
+    let [old, new] = two();
+    let definitions = json!({
+        "rabbit_version": "3.10.8",
+        "vhosts": [{"name": "/", "metadata": {"default_queue_type": "quorum"}}],
+        "users": [{"name": "u", "password": "p", "tags": "monitoring,management"}],
+        "queues": [{"name": "q"}],
+    });
+    Http::of(&old).done("POST", "/api/definitions", &definitions.to_string());
+    exits_with(&mut command(&old.url(), rabbitmq_api(&old), &new, &["--finish"]), 0);
+    let http = Http::of(&new);
+    assert_eq!(http.get("/api/users/u")["tags"], json!(["monitoring", "management"]));
+    assert_eq!(http.get("/api/queues?columns=type,arguments"), json!([{"type": "classic", "arguments": {}}]));
+}

@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 
 use amq_protocol::types::AMQPValue;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{consume, queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Wire, With, eventually};
@@ -231,7 +232,7 @@ fn a_member_that_is_down_counts_towards_the_target_cluster_size() {
 
 #[test]
 fn the_quorum_critical_check_lists_queues_as_objects() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_with(WITH_API);
     let mut client = Wire::open(cluster.node(0));
     client.call(queue_declare("classic").with(|m| m.durable = true));
     client.call(queue_declare("quorum").with(|m| {
@@ -249,7 +250,8 @@ fn the_quorum_critical_check_lists_queues_as_objects() {
         let report: serde_json::Value = serde_json::from_slice(&check().stderr).unwrap_or_default();
         let queues = report["queues"].as_array().into_iter().flatten();
         let fields = queues.map(|queue| serde_json::json!([queue["name"], queue["virtual_host"], queue["type"]]));
-        fields.collect::<serde_json::Value>() == expected
+        let response = Http::of(cluster.node(0)).ask("GET", "/api/health/checks/node-is-quorum-critical", "");
+        fields.collect::<serde_json::Value>() == expected && response.json()["queues"] == report["queues"]
     });
 }
 

@@ -275,7 +275,7 @@ fn what_cannot_join_is_told_why() {
         "this command requires the 'rabbit' app to be stopped on the target node. Stop it with 'rabbitmqctl stop_app'.";
     fails(&["reset"], 64, running);
     let client = Wire::open(node);
-    let closed = warrenmq_tests::cluster::free_address();
+    let closed = free_address();
     fails(&["join_cluster", &format!("rabbit@{closed}")], 69, "unable to perform an operation");
     fill(node, "q", 1);
     fails(&["join_cluster", address], 69, "this node has 1 durable queues");

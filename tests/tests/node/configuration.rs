@@ -151,3 +151,25 @@ fn a_single_pod_needs_no_secret() {
     Wire::open(&node).call(queue_declare("q"));
     assert!(node.log().contains("clustering is disabled"));
 }
+
+#[test]
+fn the_http_check_and_the_cli_agree_on_the_target_cluster_size() {
+    let config = |size: usize| {
+        format!(
+            "{}cluster_formation.peer_discovery_backend = k8s\ncluster_formation.k8s.seed_node = rabbit@localhost\n\
+             cluster_formation.target_cluster_size_hint = {size}\ncluster.listen = {}\n",
+            warrenmq_tests::http::WITH_API,
+            warrenmq_tests::cluster::free_address()
+        )
+    };
+    let results = |node: &Node| {
+        let response = warrenmq_tests::Http::of(node).ask("GET", "/api/health/checks/reached-target-cluster-size", "");
+        (response.status, node.ctl(&["has_reached_target_cluster_size"]).status.success())
+    };
+    let variables = [("RABBITMQ_NODENAME", "rabbit@localhost"), ("RABBITMQ_ERLANG_COOKIE", "SWQOKODSQALRPCLNMEQG")];
+    let environment = variables.map(|(name, value)| (name.into(), value.into())).into();
+    let mut node = Node::start_as(Setup { environment, ..Setup::config(&config(1)) });
+    assert_eq!(results(&node), (200, true));
+    assert!(node.restart_as(Setup { config: Some(config(3)), ..node.setup().clone() }).is_ok());
+    assert_eq!(results(&node), (503, false));
+}

@@ -434,7 +434,7 @@ fn a_quorum_queue_with_an_unacknowledged_message_is_not_empty() {
     c.call(consume("q", "worker"));
     let tag = c.publish("", "q", "job").delivery().method.delivery_tag;
     assert_eq!(node.ctl_fails(&["delete_queue", "q", "--if-empty"]), (64, "Error:\nQueue is not empty\n".to_owned()));
-    c.send(warrenmq_tests::methods::ack(tag));
-    c.call(warrenmq_tests::methods::cancel("worker"));
+    c.send(ack(tag));
+    c.call(cancel("worker"));
     c.call(queue_delete("q").with(|m| m.if_empty = true));
 }
