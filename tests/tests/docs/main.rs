@@ -2,6 +2,7 @@
 
 mod disaster_recovery;
 mod examples;
+mod key_reference;
 mod links;
 mod markdown;
 mod references;

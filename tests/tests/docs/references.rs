@@ -8,10 +8,8 @@ use std::process::Command;
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Http, Node};
 
+use crate::key_reference::REFERENCE;
 use crate::markdown::{Page, code_spans, files, root};
-
-/// Pages whose "Key" tables describe runtime parameters and policies instead of configuration keys.
-const PARAMETER_PAGES: [&str; 2] = ["shovels.md", "federation.md"];
 
 /// The standard output of the binary.
 fn run(arguments: &[&str]) -> String {
@@ -54,17 +52,15 @@ fn cli_reference_lists_every_server_option() {
 /// The documented configuration keys. In a cell, `.name` is short for a sibling of the key before it.
 fn documented_keys() -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
-    for page in Page::all("docs").iter().filter(|page| !PARAMETER_PAGES.iter().any(|it| page.path.ends_with(it))) {
-        for row in page.rows(&["Key"]) {
-            let mut parent = "";
-            for span in code_spans(row[0]) {
-                if span.starts_with('.') {
-                    keys.insert(format!("{parent}{span}"));
-                } else {
-                    let stem = span.trim_end_matches(".*").trim_end_matches(".NAME").trim_end_matches(".N");
-                    parent = stem.rsplit_once('.').map_or("", |(parent, _)| parent);
-                    keys.insert(span.to_owned());
-                }
+    for row in Page::read(REFERENCE).rows(&["Key"]) {
+        let mut parent = "";
+        for span in code_spans(row[0]) {
+            if span.starts_with('.') {
+                keys.insert(format!("{parent}{span}"));
+            } else {
+                let stem = span.trim_end_matches(".*").trim_end_matches(".NAME").trim_end_matches(".N");
+                parent = stem.rsplit_once('.').map_or("", |(parent, _)| parent);
+                keys.insert(span.to_owned());
             }
         }
     }
@@ -77,7 +73,7 @@ fn covers(documented: &str, key: &str) -> bool {
     for expected in documented.split('.') {
         match (expected, words.next()) {
             ("*", Some(_)) => return true,
-            ("N" | "NAME", Some(_)) => {}
+            ("N" | "NAME" | "ALIAS", Some(_)) => {}
             (expected, word) if word == Some(expected) => {}
             _ => return false,
         }
@@ -143,6 +139,11 @@ fn supported_configuration_keys_are_documented() {
 
     let sample = read("deploy/warrenmq.conf");
     let mut missing: BTreeSet<_> = keys_in(&sample).filter(|key| !is_documented(key)).map(str::to_owned).collect();
+    let outcomes = read("crates/server/src/config/tests/rabbitmq_keys.txt");
+    let applied = outcomes.lines().filter_map(|row| row.strip_prefix("applied")?.trim().split_once(" = "));
+    // The value `none` clears a whole section.
+    missing
+        .extend(applied.filter(|(key, value)| *value != "none" && !is_documented(key)).map(|(key, _)| key.to_owned()));
     // A parser sees the keys of its section without their prefix.
     let parsers = [("keys", "management."), ("identity", ""), ("log_keys", "log."), ("stream", "stream.")];
     for (file, prefix) in parsers {
@@ -154,7 +155,7 @@ fn supported_configuration_keys_are_documented() {
         };
         missing.extend(keys.into_iter().filter(is_missing));
     }
-    assert!(missing.is_empty(), "add these keys to a table in docs/, such as configuration-keys.md: {missing:#?}");
+    assert!(missing.is_empty(), "add these keys to a table in docs/, such as configuration-keys.in: {missing:#?}");
 }
 
 #[test]
