@@ -119,6 +119,10 @@ impl Admin {
     pub(crate) async fn describe(&self) -> Vec<Described> {
         let mut handles = self.node.connections().all();
         handles.retain(|handle| handle.info.get().is_some());
+        if self.node.settings().reverse_dns_lookups {
+            let peers = handles.iter().filter_map(|handle| Some(handle.info.get()?.peer.ip())).collect();
+            self.shared.host_names.refresh(peers).await;
+        }
         let mut all = Vec::with_capacity(handles.len());
         for some in handles.chunks(DESCRIBE_BATCH) {
             let asked: Vec<_> = some
@@ -145,7 +149,8 @@ impl Admin {
         self.with_others(own, &Request::Connections).await
     }
 
-    pub(crate) async fn own_connections(&self) -> Vec<Connection> {
+    /// The open connections of this node, oldest first.
+    pub async fn own_connections(&self) -> Vec<Connection> {
         let described = self.describe().await;
         let open = described.iter().filter_map(|(handle, description)| Some((handle, handle.info.get()?, description)));
         open.map(|(handle, info, description)| self.connection_row(handle, info, description)).collect()
@@ -174,7 +179,7 @@ impl Admin {
             state: if description.blocked { "blocked" } else { "running" }.into(),
             host: info.local.map(|address| address.ip()),
             port: info.local.map(|address| address.port()),
-            peer_host: info.peer.ip().to_string(),
+            peer_host: self.shared.host_names.get(info.peer.ip()),
             peer_port: info.peer.port(),
             ssl: tls.is_some(),
             ssl_protocol: tls.map(|tls| tls.protocol.into()),
@@ -220,7 +225,7 @@ impl Admin {
         row([
             ("node", self.node.settings().node_name.as_str().into()),
             ("connection_name", info.name().into()),
-            ("peer_host", info.peer.ip().to_string().into()),
+            ("peer_host", self.shared.host_names.get(info.peer.ip()).into()),
             ("peer_port", info.peer.port().into()),
             ("pid", self.channel_pid(connection, channel.number).into()),
             ("connection", self.connection_pid(connection).into()),
@@ -308,7 +313,7 @@ impl Admin {
                 connection_name: Some(info.name()),
                 node: Some(self.node.settings().node_name.clone()),
                 user: Some(info.user.to_string()),
-                peer_host: Some(info.peer.ip().to_string()),
+                peer_host: Some(self.shared.host_names.get(info.peer.ip())),
                 peer_port: Some(info.peer.port()),
                 position,
             })
@@ -372,7 +377,8 @@ impl Admin {
         elsewhere + self.close_own_connections(vhost, user, reason) as u64
     }
 
-    pub(crate) fn close_own_connections(&self, vhost: Option<&str>, user: Option<&str>, reason: &str) -> usize {
+    /// Like [`Self::close_connections`], on this node only.
+    pub fn close_own_connections(&self, vhost: Option<&str>, user: Option<&str>, reason: &str) -> usize {
         self.node.connections().close(reason, |info| {
             vhost.is_none_or(|vhost| *info.vhost == *vhost) && user.is_none_or(|user| *info.user == *user)
         })

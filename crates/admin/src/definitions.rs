@@ -6,6 +6,7 @@
 
 mod export;
 mod extensions;
+mod foreign;
 mod import;
 mod queue_state;
 

@@ -126,6 +126,9 @@ fn export_queues(topology: &Topology, is_omitted: impl Fn(&str) -> bool, out: &m
             "arguments": values::object(&queue.arguments),
         });
         super::queue_state::export(queue, &mut item);
+        if queue.has_implicit_type {
+            item["implicit_type"] = true.into();
+        }
         push(out, item, &queue.arguments);
     }
 }
