@@ -201,6 +201,15 @@ impl Admin {
     /// # Errors
     /// Virtual host or queue are not there; nobody leads the queue at present.
     pub async fn browse(&mut self, vhost: &str, queue: &str, browse: &Browse) -> Result<Page, AdminError> {
+        let page = self.read_page(vhost, queue, browse).await?;
+        if !page.messages.is_empty() {
+            self.audit("messages.browse", vhost, queue).with("messages", page.messages.len()).succeeded();
+        }
+        Ok(page)
+    }
+
+    /// [`Self::browse`] for an operation that has its own audit record.
+    pub(crate) async fn read_page(&mut self, vhost: &str, queue: &str, browse: &Browse) -> Result<Page, AdminError> {
         let Browse { from, count, payload_bytes, .. } = *browse;
         let filter = browse.filter.to_json();
         let request = BrowseRequest { vhost: vhost.into(), queue: queue.into(), from, count, payload_bytes, filter };

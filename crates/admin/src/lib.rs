@@ -4,13 +4,15 @@
 //! a method returns. Listings query shards and connections in bounded portions, so that a long listing cannot flood a
 //! mailbox. Rows are JSON objects with RabbitMQ's field names.
 //!
-//! The caller is responsible for authorization.
+//! The caller is responsible for authorization. Operations are added to the audit trail here, so that no entry point can omit them.
 
 mod actions;
 mod administration;
+mod audit;
 mod backups;
 mod browse;
 mod browse_stream;
+mod client;
 mod client_rows;
 mod connections;
 mod definitions;
@@ -62,10 +64,11 @@ pub use cluster::GroupCounts;
 pub use dead_letter::DeadLetters;
 pub use inboxes::ProtocolTotals;
 pub use metadata::{CHURN, Counted, MESSAGE_SIZES, Tally};
+pub use node::audit::{Actor, CATEGORY as AUDIT_CATEGORY, Record as AuditRecord};
 pub use parameters::DEFINITIONS_HASH;
 pub use policy_selection::is_own_export;
 pub use queue::Outcome as Settlement;
-pub use session::{BindingSpec, Client, ErrorKind, ExchangeSpec, Got, MAX_GOT_BYTES, QueueSpec, Refusal};
+pub use session::{BindingSpec, ErrorKind, ExchangeSpec, Got, MAX_GOT_BYTES, QueueSpec, Refusal};
 pub use shards::split_envelope;
 pub use storage::{LATENCY_BOUNDS_US, LatencyCounts, LogActivity, LogUsage};
 pub use stream::OffsetSpec;
@@ -75,6 +78,7 @@ pub use actions::{Chosen, Deed, NewAction};
 pub use administration::Administration;
 pub use backups::{LastBackup, Transfer};
 pub use browse::{Browse, Browsed, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, Page};
+pub use client::Client;
 pub use client_rows::{Connection, Consumer, StreamPosition, to_row};
 pub use connections::{CHANNEL_FIELDS, CONNECTION_FIELDS, CONSUMER_FIELDS};
 pub use definitions::{ImportReport, MAX_DEFINITIONS_BYTES};
@@ -176,11 +180,16 @@ impl Admin {
         Self { is_in_a_hurry: true, ..Self::new(shared) }
     }
 
-    /// A subscriber that hears of changes hears that this user made them.
+    /// Sets the actor that audit records and events name. The default is [`Actor::internal`].
     #[must_use]
-    pub fn in_the_name_of(self, user: &str) -> Self {
-        self.link.act_for(user);
+    pub fn acting_as(mut self, actor: Actor) -> Self {
+        self.link.act_for(actor);
         self
+    }
+
+    /// Starts an audit record. Changes of definitions need no call, because [`Link::changes`] records them.
+    fn audit(&self, action: &'static str, vhost: &str, name: &str) -> AuditRecord {
+        self.link.actor().record(action, vhost, name)
     }
 
     /// Has a change of the directory written and applied.

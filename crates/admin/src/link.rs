@@ -8,10 +8,13 @@ use amqp::Exception;
 use inboxes::{ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput};
 use metadata::{Applied, Before, Change};
 use node::ANSWER_PATIENCE;
+use node::audit::Actor;
 use node::{Node, no_answer};
 use queue::{Batch, Op, Reply, Token};
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
+
+use crate::audit;
 
 /// Questions that wait for their answer at a time: what that takes in mailboxes is bounded by it.
 const IN_FLIGHT: usize = 4096;
@@ -27,6 +30,7 @@ enum Answer {
 pub(crate) struct Link {
     node: Arc<Node>,
     handle: Arc<ConnectionHandle>,
+    actor: Actor,
     next_token: u64,
     /// Shards that know the link, with the number of the last batch.
     shards: FxHashMap<u32, u64>,
@@ -35,12 +39,17 @@ pub(crate) struct Link {
 impl Link {
     pub(crate) fn new(node: &Arc<Node>) -> Self {
         let handle = ConnectionHandle::new(node.connections().new_id());
-        Self { node: Arc::clone(node), handle, next_token: 1, shards: FxHashMap::default() }
+        Self { node: Arc::clone(node), handle, actor: Actor::internal(), next_token: 1, shards: FxHashMap::default() }
     }
 
-    /// What is done from now on is done in the name of this user, once and for all.
-    pub(crate) fn act_for(&self, user: &str) {
-        let _ = self.handle.acts_for.set(user.into());
+    /// Sets the actor. Call it at most once.
+    pub(crate) fn act_for(&mut self, actor: Actor) {
+        let _ = self.handle.acts_for.set(actor.user().into());
+        self.actor = actor;
+    }
+
+    pub(crate) fn actor(&self) -> &Actor {
+        &self.actor
     }
 
     /// Returns a function to call when the client no longer waits for an answer.
@@ -71,16 +80,24 @@ impl Link {
             let mut before = Vec::new();
             for change in changes.by_ref().take(IN_FLIGHT) {
                 let reply_to = self.reply_to();
-                before.push(Before::of(self.node.directory(), &change));
+                let record = audit::of_change(&self.actor, &self.node, &change);
+                before.push((Before::of(self.node.directory(), &change), record));
                 self.node.cluster().metadata().send(MetadataInput::Change { change, reply_to: Some(reply_to) });
             }
-            for (answer, before) in self.answers(first).await.into_iter().zip(before) {
+            for (answer, (before, record)) in self.answers(first).await.into_iter().zip(before) {
                 let result = match answer {
                     Some(Answer::Change(result)) => result,
                     _ => Err(no_answer()),
                 };
                 if let (Ok(Applied::Changed), Some(before)) = (&result, before) {
                     before.tell(self.node.events(), self.handle.user());
+                }
+                if let Some(record) = record {
+                    match &result {
+                        Ok(Applied::Changed) => record.succeeded(),
+                        Ok(Applied::Unchanged) => record.discard(),
+                        Err(exception) => audit::failed(record, exception),
+                    }
                 }
                 results.push(result);
             }

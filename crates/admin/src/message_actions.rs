@@ -61,7 +61,7 @@ impl Admin {
                 self.authorize(user, &wanted.vhost, write).await?;
             }
         }
-        let action = self.shared.message_actions.begin(&self.shared, wanted).map_err(|TooMany| {
+        let action = self.shared.message_actions.begin(&self.shared, self.link.actor(), wanted).map_err(|TooMany| {
             let text = format!(
                 "{RUNNING_AT_ONCE} message actions are already running on this node; wait for one to finish, or stop \
                  one (see list_message_actions)"

@@ -77,8 +77,9 @@ impl Admin {
                 now_ms,
             },
         ];
+        let record = self.audit("mqtt_session.delete", vhost, client_id);
         let results = self.link.changes(ops.map(|op| Change { vhost: vhost.into(), op: op.into() }).into()).await;
-        Ok(results.into_iter().try_for_each(|result| result.map(drop))?)
+        Ok(results.into_iter().try_for_each(|result| result.map(drop)).map(|()| record.succeeded())?)
     }
 
     /// The retained messages of a virtual host without their payloads, in the order of their topics.
@@ -112,7 +113,9 @@ impl Admin {
             state.retain_op(topic, None, self.node.settings().mqtt.retained_limits).filter(|_| exists)
         };
         let op = op.ok_or_else(|| AdminError::NotFound(format!("no retained message '{topic}' in vhost '{vhost}'")))?;
+        let record = self.audit("retained_message.delete", vhost, topic);
         self.link.change(Change { vhost: vhost.into(), op: op.into() }).await?;
+        record.succeeded();
         Ok(())
     }
 }

@@ -131,7 +131,8 @@ impl Admin {
             let reason = crate::NotReady::ShardWithoutQuorum;
             return Err(AdminError::Unavailable(format!("node {name} was not removed, because {reason}")));
         }
-        self.forget(member).await
+        let record = self.audit("node.remove", "", name);
+        self.forget(member).await.map(|()| record.succeeded())
     }
 
     /// Takes a node out of the cluster.

@@ -322,7 +322,7 @@ impl Admin {
         }
         let queue = record.id;
         let purge = move |token: Token| Op::Purge { queue, token: Some(token) };
-        match self.link.ask([(record.shard, purge)]).await.pop().flatten() {
+        match self.remove_audited("queue.purge", vhost, &record, purge).await {
             Some(Reply::Purged(messages)) => Ok(messages),
             Some(_) => Err(no_queue(vhost, name)),
             None => Err(AdminError::Unavailable("timed out waiting for the queue's leader".to_owned())),
@@ -346,7 +346,7 @@ impl Admin {
         }
         let queue = record.id;
         let delete = move |token: Token| Op::Delete { queue, if_unused, if_empty, token: Some(token) };
-        let messages = match self.link.ask([(record.shard, delete)]).await.pop().flatten() {
+        let messages = match self.remove_audited("queue.delete", vhost, &record, delete).await {
             Some(Reply::Deleted(messages)) => messages,
             Some(Reply::InUse) => return Err(AdminError::Refused("Queue is in use".to_owned())),
             Some(Reply::NotEmpty) => return Err(AdminError::Refused("Queue is not empty".to_owned())),
@@ -355,6 +355,23 @@ impl Admin {
         };
         self.node.wait_for_metadata().await?;
         Ok(messages)
+    }
+
+    /// Sends a purge or a deletion to the queue's shard, and adds it to the audit trail. Returns `None` after a timeout.
+    pub(crate) async fn remove_audited(
+        &mut self,
+        action: &'static str,
+        vhost: &str,
+        queue: &QueueRecord,
+        op: impl FnOnce(Token) -> Op,
+    ) -> Option<Reply> {
+        let record = self.audit(action, vhost, &queue.name);
+        let reply = self.link.ask([(queue.shard, op)]).await.pop().flatten()?;
+        match reply {
+            Reply::Purged(messages) | Reply::Deleted(messages) => record.with("messages", messages).succeeded(),
+            _ => record.discard(),
+        }
+        Some(reply)
     }
 
     pub(crate) fn find_queue(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, AdminError> {

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use session::{Client, Refusal};
+use session::Refusal;
 use topology::auth::{Access, User};
 
-use crate::{Admin, AdminError};
+use crate::{Admin, AdminError, Client};
 
 impl Admin {
     /// A connection on behalf of a user at `peer`. The caller has authorized the access to the virtual host.
@@ -15,7 +15,9 @@ impl Admin {
     /// # Errors
     /// The virtual host does not exist.
     pub fn client(&self, user: &Arc<User>, vhost: &str, peer: IpAddr) -> Result<Client, AdminError> {
-        Client::open(&self.node, user, vhost, peer).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))
+        let session = session::Client::open(&self.node, user, vhost, peer);
+        let session = session.ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
+        Ok(Client { session, actor: self.link.actor().clone(), vhost: vhost.to_owned() })
     }
 
     /// See [`session::authorize`].

@@ -70,7 +70,10 @@ impl Admin {
         let (done, page) = oneshot::channel();
         background::run(move || _ = done.send(page_of(&stream, &name, stretch)));
         match page.await {
-            Ok(Ok(page)) => Ok(page),
+            Ok(Ok(page)) => {
+                self.audit("stream.export", vhost, &record.name).with("messages", page.messages.len()).succeeded();
+                Ok(page)
+            }
             Ok(Err(ReadError::Deleted)) => Err(no_queue(vhost, &record.name)),
             Ok(Err(error)) => Err(AdminError::Unavailable(format!("the stream is temporarily unreadable: {error}"))),
             Err(_) => Err(AdminError::Unavailable("the node is shutting down".to_owned())),

@@ -86,8 +86,9 @@ impl Admin {
                 "There is no stored offset for this reference, no need to reset".to_owned(),
             ));
         }
+        let audit = self.audit("stream_offset.reset", vhost, name).with("reference", reference);
         let is_stored = store_offset(&self.node, &record, reference, 0).await;
-        is_stored.then_some(()).ok_or_else(|| {
+        is_stored.then(|| audit.succeeded()).ok_or_else(|| {
             AdminError::Unavailable("the stream is not writable now; the offset will be reset when it is".to_owned())
         })
     }

@@ -139,6 +139,9 @@ impl Admin {
     /// The virtual host is not there.
     pub async fn trace(&mut self, vhost: &str, is_wanted: bool) -> Result<(), AdminError> {
         self.check_vhost(vhost)?;
+        if is_wanted || self.node.vhost(vhost).is_some_and(|it| it.is_traced()) {
+            self.audit("vhost.trace", vhost, vhost).with("enabled", is_wanted).succeeded();
+        }
         self.trace_own(vhost, is_wanted);
         self.ask_others(&Request::Trace { vhost: vhost.into(), on: is_wanted }).await;
         Ok(())

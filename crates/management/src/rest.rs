@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use admin::Admin;
+use admin::{Actor, Admin};
 use axum::body::Body;
 use axum::extract::{RawPathParams, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -185,7 +185,7 @@ async fn call(
         }
         verb.role.check(&user)?;
         call.accessible = verb.scope.check(&call, &user).await?;
-        call.admin = call.admin.in_the_name_of(user.name());
+        call.admin = call.admin.acting_as(Actor::http(user.name(), peer));
         call.user = Some(user);
     }
     let accept = call.headers.get(header::ACCEPT);

@@ -4,6 +4,7 @@
 
 mod adjustable;
 mod alarms;
+pub mod audit;
 mod cluster_limits;
 mod first_changes;
 mod lone_data;

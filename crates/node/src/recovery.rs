@@ -169,6 +169,7 @@ impl Node {
         self.cluster.end_recovery()?;
         let removed: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
         tracing::warn!(removed = removed.join(", "), "recovery is complete: this node is the only cluster member");
+        crate::audit::Actor::internal().record("cluster.recover", "", "").with("removed", removed).succeeded();
         Ok(())
     }
 

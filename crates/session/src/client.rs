@@ -58,16 +58,16 @@ impl Client {
         self.call(|session| session.declare_queue(CHANNEL, spec.clone())).await.map(drop)
     }
 
-    /// Deletes a queue.
-    pub async fn delete_queue(&mut self, name: &str, if_unused: bool, if_empty: bool) -> Result<(), Refusal> {
+    /// Deletes a queue. Returns the number of its ready messages.
+    pub async fn delete_queue(&mut self, name: &str, if_unused: bool, if_empty: bool) -> Result<u64, Refusal> {
         let spec = DeleteQueueSpec { name: Name::new(name)?, if_unused, if_empty };
-        self.call(|session| session.delete_queue(CHANNEL, spec.clone())).await.map(drop)
+        self.call(|session| session.delete_queue(CHANNEL, spec.clone())).await.map(removed_messages)
     }
 
-    /// Removes the ready messages of a queue.
-    pub async fn purge_queue(&mut self, name: &str) -> Result<(), Refusal> {
+    /// Removes the ready messages of a queue. Returns their number.
+    pub async fn purge_queue(&mut self, name: &str) -> Result<u64, Refusal> {
         let name = Name::new(name)?;
-        self.call(|session| session.purge_queue(CHANNEL, &name)).await.map(drop)
+        self.call(|session| session.purge_queue(CHANNEL, &name)).await.map(removed_messages)
     }
 
     /// Declares an exchange.
@@ -197,6 +197,13 @@ impl Client {
             self.session.event(event, was_paused);
         }
         self.session.flush();
+    }
+}
+
+fn removed_messages(reply: Reply) -> u64 {
+    match reply {
+        Reply::QueuePurged { messages } | Reply::QueueDeleted { messages } => messages,
+        _ => 0,
     }
 }
 

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use node::audit::{Actor, Record};
 use parking_lot::Mutex;
 use runtime::clock;
 use serde_json::{Map, Value, json};
@@ -157,6 +158,23 @@ impl Action {
         }
     }
 
+    /// The audit record. It omits the filter, which can quote a payload.
+    fn audit_record(&self, actor: &Actor) -> Record {
+        let NewAction { vhost, queue, deed, is_trial, .. } = &self.wanted;
+        let record = |action| actor.record(action, vhost, queue).with("id", self.id.as_str());
+        let with_target = |action, exchange: &str, key: Option<&str>| {
+            record(action).with("exchange", exchange).with("routing_key", key)
+        };
+        match deed {
+            // A dry run shows example messages.
+            _ if *is_trial => record("messages.browse"),
+            Deed::Move(exchange, key) => with_target("messages.move", exchange, key.as_deref()),
+            Deed::Copy(exchange, key) => with_target("messages.copy", exchange, key.as_deref()),
+            Deed::Delete => record("messages.delete"),
+            Deed::Return => record("messages.return"),
+        }
+    }
+
     fn is_running(&self) -> bool {
         self.progress.lock().state == State::Running
     }
@@ -176,7 +194,16 @@ impl Action {
         progress.ended_at_ms = Some(clock::now_ms());
         let NewAction { vhost, queue, deed, .. } = &self.wanted;
         let Progress { done, failed, reason, .. } = &*progress;
-        tracing::info!(action = deed.name(), vhost, queue, done, failed, reason, "message action finished");
+        tracing::info!(
+            id = self.id,
+            action = deed.name(),
+            vhost,
+            queue,
+            done,
+            failed,
+            reason,
+            "message action finished"
+        );
         drop(progress);
         self.ended.send_replace(true);
     }
@@ -258,7 +285,12 @@ impl MessageActions {
     ///
     /// # Errors
     /// As many run as may.
-    pub(crate) fn begin(&self, shared: &Arc<Administration>, wanted: NewAction) -> Result<Arc<Action>, TooMany> {
+    pub(crate) fn begin(
+        &self,
+        shared: &Arc<Administration>,
+        actor: &Actor,
+        wanted: NewAction,
+    ) -> Result<Arc<Action>, TooMany> {
         let mut id = [0; 8];
         // Without randomness the time has to do: an id is no secret.
         if getrandom::fill(&mut id).is_err() {
@@ -278,6 +310,7 @@ impl MessageActions {
             }
             all.push_back(Arc::clone(&action));
         }
+        action.audit_record(actor).started();
         let (node, running) = (Arc::clone(shared), Arc::clone(&action));
         tokio::spawn(async move {
             // A task of its own, so that an action ends in the list also if something in it panics.

@@ -98,7 +98,7 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         };
         let count = usize::try_from((last - first).saturating_add(1)).unwrap_or(PAGE).min(PAGE);
         let browse = Browse { from: first, count, payload_bytes, filter: walk.filter.clone() };
-        let mut page = admin.browse(vhost, queue, &browse).await.map_err(|error| error.to_string())?;
+        let mut page = admin.read_page(vhost, queue, &browse).await.map_err(|error| error.to_string())?;
         // What comes from now on is not meant: else messages that are moved to the same queue would be moved for ever.
         let end = *end.get_or_insert(page.end);
         let now_ms = clock::now_ms();

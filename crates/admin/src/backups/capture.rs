@@ -16,6 +16,7 @@ use crate::Admin;
 
 impl Admin {
     pub(super) async fn back_up(&mut self, connection: &Connection) -> anyhow::Result<()> {
+        self.audit("backup.create", "", "").started();
         let shards = Arc::clone(self.node.shards());
         // The first barrier keeps the recording short, and makes the stored offsets current.
         self.read_barrier().await?;

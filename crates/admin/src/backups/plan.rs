@@ -246,7 +246,7 @@ impl Admin {
         for (entry, record) in &replaced.purged {
             let queue = record.id;
             let purge = move |token| Op::Purge { queue, token: Some(token) };
-            let reply = self.link.ask([(record.shard, purge)]).await.pop().flatten();
+            let reply = self.remove_audited("queue.purge", &entry.vhost, record, purge).await;
             reply.with_context(|| format!("cannot replace {entry}: its shard does not respond"))?;
         }
         for entry in &replaced.deleted {

@@ -80,6 +80,7 @@ impl Admin {
         self.reconcile_definitions(&mut definitions, existing, &replaced, plan.if_exists, &mut report).await?;
         let Some(claim) = claim else { return connection.send(Kind::Control, serde_json::to_vec(&report)?).await };
         tracing::info!(messages = plan.manifest.messages(), "restore started");
+        self.audit("backup.restore", "", "").with("messages", plan.manifest.messages()).started();
         let mut last = split_off_links(&mut definitions);
         let has_limit = |name: &str| self.node.vhost(name).is_some_and(|vhost| vhost.limits().max_queues.is_some());
         defer_queue_limits(&mut definitions, &mut last, has_limit);

@@ -18,6 +18,7 @@ impl Admin {
     /// The definitions of the whole node.
     #[must_use]
     pub fn export_definitions(&self) -> Value {
+        self.audit("definitions.export", "", "").succeeded();
         self.export_with(|section, item, _| section.push(item))
     }
 

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::admin::{OrderError, Orders, Row};
+use broker::admin::{Actor, OrderError, Orders, Row};
 use serde_json::{Value, json};
 
 use super::answers::{self, Answer, Refusal, Request};
@@ -36,7 +36,12 @@ fn not_now(node: &str, why: &str) -> Refusal {
 ///
 /// # Errors
 /// It cannot be reached from here, is not of this cluster, or would have to be told on its own machine.
-pub(super) async fn pass_on(app: Option<Arc<App>>, node: &str, request: &Request) -> Result<Answer, Refusal> {
+pub(super) async fn pass_on(
+    app: Option<Arc<App>>,
+    node: &str,
+    request: &Request,
+    actor: &Actor,
+) -> Result<Answer, Refusal> {
     let command = request.command.as_str();
     match find(command, Tool::Ctl).map(|command| command.reach) {
         Some(Reach::OwnMachine) => return Err(never(node, &format!("{command} must be run on the node's own host"))),
@@ -61,6 +66,7 @@ pub(super) async fn pass_on(app: Option<Arc<App>>, node: &str, request: &Request
     };
     let order = json!({
         "node": node, "command": command, "arguments": request.arguments, "options": request.options,
+        "source": format!("{} via {}", actor.source(), app.broker.settings().node_name),
     });
     match admin.order(found, order, PATIENCE).await {
         Ok(Value::Array(lines)) => Ok(Answer::Lines(lines)),
@@ -80,6 +86,8 @@ impl Orders for App {
     fn carry_out(self: Arc<Self>, order: Value) -> Pin<Box<dyn Future<Output = Value> + Send>> {
         Box::pin(async move {
             let node = order["node"].as_str().unwrap_or_default().to_owned();
+            // A node of version 0.1.0 does not send the source.
+            let actor = Actor::cli(order["source"].as_str().unwrap_or("another node").to_owned());
             let answered = match parse(order) {
                 Ok(request) if Names::of(self.broker.settings()).mean(&node, Typed::Elsewhere) => {
                     match find(&request.command, Tool::Ctl).is_some_and(|command| command.changes) {
@@ -91,7 +99,7 @@ impl Orders for App {
                         }
                     }
                     // What is about the process is unknown there, and refused.
-                    answers::answer(&self, self.broker.admin(), &request).await
+                    answers::answer(&self, self.broker.admin().acting_as(actor), &request).await
                 }
                 Ok(_) => {
                     let own = &self.broker.settings().node_name;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use broker::admin::{Actor, AuditRecord};
+
 use super::answers::{self, Answer, Refusal, Request};
 use super::elsewhere::pass_on;
 use super::names::Typed;
@@ -31,6 +33,17 @@ impl From<Refused> for Refusal {
     }
 }
 
+/// Runs a reset. One that fails after its start can have removed the node from its cluster, so its outcome is unknown.
+async fn audited<T>(record: AuditRecord, reset: impl Future<Output = Result<T, Refused>>) -> Result<T, Refused> {
+    let result = reset.await;
+    match &result {
+        Ok(_) => record.succeeded(),
+        Err(Refused::Running) => record.discard(),
+        Err(_) => drop(record),
+    }
+    result
+}
+
 /// Answers a request.
 ///
 /// # Errors
@@ -38,12 +51,14 @@ impl From<Refused> for Refusal {
 pub(super) async fn answer(
     supervisor: &Arc<Supervisor>,
     request: Request,
+    actor: Actor,
     disconnected: impl Future<Output = ()>,
 ) -> Result<Answer, Refusal> {
     if let Some(node) = request.node.as_deref().filter(|node| !supervisor.names().mean(node, Typed::Here)) {
-        return pass_on(supervisor.phase().app().cloned(), node, &request).await;
+        return pass_on(supervisor.phase().app().cloned(), node, &request, &actor).await;
     }
     let failed = |error: anyhow::Error| Refusal { kind: "unavailable", text: format!("{error:#}") };
+    let audit = |action| actor.record(action, "", &supervisor.config().node_name);
     match request.command.as_str() {
         "stop_app" => supervisor.stop().await.map(|_| Answer::Done).map_err(failed),
         "start_app" => {
@@ -52,13 +67,18 @@ pub(super) async fn answer(
             let is_there = supervisor.phase().app().is_some();
             is_there.then_some(Answer::Done).ok_or(Refusal { kind: "unavailable", text: stopped })
         }
-        "reset" => Ok(supervisor.reset().await.map(|()| Answer::Done)?),
-        "force_reset" => Ok(match supervisor.force_reset(request.has("force")).await? {
-            Some(notice) => Answer::Value(notice.into()),
-            None => Answer::Done,
-        }),
+        "reset" => Ok(audited(audit("node.reset"), supervisor.reset()).await.map(|()| Answer::Done)?),
+        "force_reset" => {
+            Ok(match audited(audit("node.force_reset"), supervisor.force_reset(request.has("force"))).await? {
+                Some(notice) => Answer::Value(notice.into()),
+                None => Answer::Done,
+            })
+        }
         "join_cluster" => Ok(match supervisor.join(request.argument(0)?).await? {
-            Done::Now => Answer::Done,
+            Done::Now => {
+                audit("node.join").with("seed", request.argument(0)?).succeeded();
+                Answer::Done
+            }
             Done::Before => Answer::Value("The node is already a member of this cluster".into()),
         }),
         "reload_config" => super::reload::answer(supervisor).await,
@@ -69,7 +89,7 @@ pub(super) async fn answer(
         _ => match supervisor.phase() {
             Phase::Serving(app) => {
                 let runtime = app.runtime.clone();
-                let admin = app.broker.admin();
+                let admin = app.broker.admin().acting_as(actor);
                 let withdraw_requests = admin.on_disconnect();
                 let mut answered = runtime.spawn(async move { answers::answer(&app, admin, &request).await });
                 tokio::select! {

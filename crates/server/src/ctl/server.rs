@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::CommandConnection;
-use broker::admin::Transfer;
+use broker::admin::{Actor, Transfer};
 use broker::tls::TlsAcceptor;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -186,10 +186,12 @@ pub(crate) async fn serve_remote(supervisor: Arc<Supervisor>, mut connections: m
 
 async fn remote_client(connection: CommandConnection, supervisor: &Arc<Supervisor>) -> io::Result<()> {
     let CommandConnection { peer, mut reader, writer } = connection;
+    let actor = Actor::cli(peer.ip().to_canonical().to_string());
     let request = receive(&mut reader).await?;
     if let Some(transfer) = transfer_of(&request) {
         tracing::info!(?transfer, %peer, "received a CLI command");
-        return super::transfer::serve_remote(CommandConnection { peer, reader, writer }, supervisor, transfer).await;
+        return super::transfer::serve_remote(CommandConnection { peer, reader, writer }, supervisor, transfer, actor)
+            .await;
     }
     let request = request.and_then(|request| match find(&request.command, Tool::Ctl) {
         Some(command) if command.reach == Reach::OwnMachine => {
@@ -197,19 +199,21 @@ async fn remote_client(connection: CommandConnection, supervisor: &Arc<Superviso
         }
         _ => Ok(request),
     });
-    respond(supervisor, request, Some(peer.to_string()), reader, writer).await
+    respond(supervisor, request, actor, Some(peer.to_string()), reader, writer).await
 }
 
 async fn client(mut stream: UnixStream, supervisor: &Arc<Supervisor>) -> io::Result<()> {
+    let actor =
+        Actor::cli(stream.peer_cred().map_or_else(|_| "local".to_owned(), |peer| format!("uid {}", peer.uid())));
     let (mut reader, mut writer) = stream.split();
     let request = receive(&mut reader).await?;
     // The request can have waited in the socket, while this node was paused or busy, until its client timed out.
     // An empty write fails if the client has closed the socket.
     let _ = writer.write(&[]).await?;
     if let Some(transfer) = transfer_of(&request) {
-        return super::transfer::serve(stream, supervisor, transfer).await;
+        return super::transfer::serve(stream, supervisor, transfer, actor).await;
     }
-    respond(supervisor, request, None, reader, writer).await
+    respond(supervisor, request, actor, None, reader, writer).await
 }
 
 fn transfer_of(request: &Result<Request, Refusal>) -> Option<Transfer> {
@@ -226,6 +230,7 @@ async fn receive(reader: impl AsyncRead + Unpin) -> io::Result<Result<Request, R
 async fn respond(
     supervisor: &Arc<Supervisor>,
     request: Result<Request, Refusal>,
+    actor: Actor,
     peer: Option<String>,
     mut reader: impl AsyncRead + Unpin,
     writer: impl AsyncWrite + Unpin,
@@ -240,7 +245,7 @@ async fn respond(
             // A client sends nothing after its request, so this returns when it disconnects, as it does after its timeout.
             let disconnected = async { _ = reader.read_u8().await };
             let is_direct = find(&request.command, Tool::Ctl).is_some_and(|command| command.reach == Reach::Direct);
-            let answered = answer(supervisor, request, disconnected).await;
+            let answered = answer(supervisor, request, actor, disconnected).await;
             if is_direct && peer.is_some() {
                 supervisor.open_cli_listener().await;
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use backup::NodeArgs;
 use broker::CommandConnection;
-use broker::admin::Transfer;
+use broker::admin::{Actor, Transfer};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -35,13 +35,14 @@ pub(super) async fn serve(
     mut stream: tokio::net::UnixStream,
     supervisor: &Supervisor,
     transfer: Transfer,
+    actor: Actor,
 ) -> io::Result<()> {
     let Some(app) = supervisor.phase().app().cloned() else {
         let refusal = json!({"error": {"kind": "unavailable", "text": "it is stopped or still starting"}});
         return stream.write_all(format!("{refusal}\n").as_bytes()).await;
     };
     stream.write_all(b"{\"done\":true}\n").await?;
-    let served = app.runtime.spawn(app.broker.admin().serve_transfer(transfer, stream.into_std()?));
+    let served = app.runtime.spawn(app.broker.admin().acting_as(actor).serve_transfer(transfer, stream.into_std()?));
     drop(app);
     served.await.map_err(io::Error::other)
 }
@@ -51,6 +52,7 @@ pub(super) async fn serve_remote(
     CommandConnection { mut reader, mut writer, .. }: CommandConnection,
     supervisor: &Supervisor,
     transfer: Transfer,
+    actor: Actor,
 ) -> io::Result<()> {
     let (near, far) = tokio::net::UnixStream::pair()?;
     // It owns its end of the pair, so the transfer fails as soon as the relay ends.
@@ -70,7 +72,7 @@ pub(super) async fn serve_remote(
             _ = &mut receive => drop(send.await),
         }
     };
-    tokio::join!(serve(far, supervisor, transfer), relay).0
+    tokio::join!(serve(far, supervisor, transfer, actor), relay).0
 }
 
 /// The command's side.

@@ -1,7 +1,10 @@
-//! RabbitMQ's log categories. Each is a set of `tracing` targets, and the longest matching target decides.
+//! RabbitMQ's log categories, and the audit trail. Each is a set of `tracing` targets, and the longest matching target decides.
+
+use broker::admin::AUDIT_CATEGORY;
 
 /// The categories that `log.CATEGORY.level` can name, with their targets.
-const CATEGORIES: [(&str, &[&str]); 6] = [
+const CATEGORIES: [(&str, &[&str]); 7] = [
+    (AUDIT_CATEGORY, &[AUDIT_CATEGORY]),
     (
         "connection",
         &[

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use broker::Broker;
+use broker::admin::AUDIT_CATEGORY;
 use tracing_log::{AsLog as _, LogTracer};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::MakeWriter;
@@ -120,10 +121,13 @@ pub(crate) fn publish_by(node: &Arc<Broker>) {
     exchange::publish_by(node);
 }
 
-/// Sets the level of all outputs and categories.
+/// Sets the level of all outputs and categories. A configured level of the audit trail is kept.
 pub(crate) fn set_level(level: LogLevel) {
     for handle in OUTPUTS.get().iter().flat_map(|outputs| &outputs.levels) {
-        report(handle.reload(Targets::new().with_default(filter(level))));
+        report(handle.modify(|targets| {
+            let audit = std::mem::take(targets).into_iter().filter(|(target, _)| target == AUDIT_CATEGORY);
+            *targets = audit.collect::<Targets>().with_default(filter(level));
+        }));
     }
 }
 

@@ -70,7 +70,9 @@ pub(super) const FUNCTIONS: &[(&str, Local)] = &[
 ];
 
 pub(super) const OPERATIONS: &[(&str, Operation)] = &[
-    ("rabbit_amqqueue:declare/5 rabbit_amqqueue:declare/6", |_, app, args| Box::pin(declare_queue(app, args))),
+    ("rabbit_amqqueue:declare/5 rabbit_amqqueue:declare/6", |admin, app, args| {
+        Box::pin(declare_queue(admin, app, args))
+    }),
     ("rabbit_amqqueue:delete/3 rabbit_amqqueue:delete/4", |admin, _, args| Box::pin(delete_queue(admin, args))),
     (
         "rabbit_amqqueue:delete_crashed/1 rabbit_amqqueue:delete_crashed/2 rabbit_amqqueue:internal_delete/1 \
@@ -78,17 +80,11 @@ pub(super) const OPERATIONS: &[(&str, Operation)] = &[
         |admin, _, args| Box::pin(force_delete_queue(admin, &args[0])),
     ),
     ("rabbit_amqqueue:purge/1", |admin, _, args| Box::pin(purge_queue(admin, &args[0]))),
-    ("rabbit_exchange:declare/6 rabbit_exchange:declare/7", |admin, app, args| {
-        Box::pin(declare_exchange(admin, app, args))
-    }),
-    ("rabbit_exchange:delete/2 rabbit_exchange:delete/3", |admin, app, args| {
-        Box::pin(delete_exchange(admin, app, args))
-    }),
-    ("rabbit_binding:add/1 rabbit_binding:add/2", |admin, app, args| {
-        Box::pin(change_binding(admin, app, &args[0], true))
-    }),
-    ("rabbit_binding:remove/1 rabbit_binding:remove/2", |admin, app, args| {
-        Box::pin(change_binding(admin, app, &args[0], false))
+    ("rabbit_exchange:declare/6 rabbit_exchange:declare/7", |admin, _, args| Box::pin(declare_exchange(admin, args))),
+    ("rabbit_exchange:delete/2 rabbit_exchange:delete/3", |admin, _, args| Box::pin(delete_exchange(admin, args))),
+    ("rabbit_binding:add/1 rabbit_binding:add/2", |admin, _, args| Box::pin(change_binding(admin, &args[0], true))),
+    ("rabbit_binding:remove/1 rabbit_binding:remove/2", |admin, _, args| {
+        Box::pin(change_binding(admin, &args[0], false))
     }),
 ];
 
@@ -132,9 +128,9 @@ impl<'a> Resource<'a> {
     }
 
     /// A client of the resource's virtual host with the node's own permissions.
-    fn client(self, app: &App) -> Result<Client, Error> {
-        let client = Client::open(app.broker.node(), &User::of_node(), self.vhost, Ipv4Addr::LOCALHOST.into());
-        client.ok_or_else(|| Error::raised("no_such_vhost", Term::binary(self.vhost)))
+    fn client(self, admin: &Admin) -> Result<Client, Error> {
+        let client = admin.client(&User::of_node(), self.vhost, Ipv4Addr::LOCALHOST.into());
+        client.map_err(|_| Error::raised("no_such_vhost", Term::binary(self.vhost)))
     }
 }
 
@@ -268,7 +264,7 @@ fn bindings(admin: &Admin, vhost: &str, source: Option<&str>) -> Term {
 }
 
 /// `declare(Name, Durable, AutoDelete, Arguments, none)`. An existing queue is returned without a comparison.
-async fn declare_queue(app: &App, args: &[Term]) -> Outcome {
+async fn declare_queue(admin: &Admin, app: &App, args: &[Term]) -> Outcome {
     let parsed = || {
         let name =
             Resource::of("queue", &args[0]).filter(|it| !it.name.is_empty() && args[4].as_atom() == Some("none"))?;
@@ -285,7 +281,7 @@ async fn declare_queue(app: &App, args: &[Term]) -> Outcome {
     if let Some(existing) = find_queue(app, name) {
         return Ok(Some(Term::tagged("existing", existing)));
     }
-    name.client(app)?.declare_queue(&spec).await?;
+    name.client(admin)?.declare_queue(&spec).await?;
     Ok(Some(find_queue(app, name).map_or_else(not_found, |created| Term::tagged("new", created))))
 }
 
@@ -323,7 +319,7 @@ async fn purge_queue(admin: &mut Admin, queue: &Term) -> Outcome {
 }
 
 /// `declare(Name, Type, Durable, AutoDelete, Internal, Arguments)`. An existing exchange is returned without a comparison.
-async fn declare_exchange(admin: &Admin, app: &App, args: &[Term]) -> Outcome {
+async fn declare_exchange(admin: &Admin, args: &[Term]) -> Outcome {
     let parsed = || {
         let name = Resource::of("exchange", &args[0])?;
         let spec = ExchangeSpec {
@@ -339,27 +335,27 @@ async fn declare_exchange(admin: &Admin, app: &App, args: &[Term]) -> Outcome {
     };
     let Some((name, spec)) = parsed() else { return Ok(None) };
     if !name.exists(admin) {
-        name.client(app)?.declare_exchange(&spec).await?;
+        name.client(admin)?.declare_exchange(&spec).await?;
     }
     Ok(Some(found(find_exchange(admin, name))))
 }
 
 /// `delete(Name, IfUnused)`.
-async fn delete_exchange(admin: &Admin, app: &App, args: &[Term]) -> Outcome {
+async fn delete_exchange(admin: &Admin, args: &[Term]) -> Outcome {
     let (Some(name), Some(if_unused)) = (Resource::of("exchange", &args[0]), args[1].as_boolean()) else {
         return Ok(None);
     };
     if !name.exists(admin) {
         return Ok(Some(not_found()));
     }
-    match name.client(app)?.delete_exchange(name.name, if_unused).await {
+    match name.client(admin)?.delete_exchange(name.name, if_unused).await {
         Ok(()) => Ok(Some(Term::atom("ok"))),
         Err(refusal) => unmet_condition(refusal.text()).map(Some).ok_or_else(|| refusal.into()),
     }
 }
 
 /// Adds or removes `{binding, Source, Key, Destination, Arguments}`.
-async fn change_binding(admin: &Admin, app: &App, binding: &Term, is_added: bool) -> Outcome {
+async fn change_binding(admin: &Admin, binding: &Term, is_added: bool) -> Outcome {
     let parsed = || {
         let [Term::Atom(tag), source, key, destination, arguments] = binding.as_tuple()? else { return None };
         let (source, destination) = (Resource::of("exchange", source)?, Resource::parse(destination)?);
@@ -380,11 +376,11 @@ async fn change_binding(admin: &Admin, app: &App, binding: &Term, is_added: bool
     let missing = ends.iter().filter(|end| !end.exists(admin));
     let missing: Vec<Term> = missing.map(|end| Term::tagged("not_found", end.to_term())).collect();
     match (is_added, missing.is_empty()) {
-        (true, true) => ends[0].client(app)?.bind(&spec).await?,
+        (true, true) => ends[0].client(admin)?.bind(&spec).await?,
         (true, false) => {
             return Ok(Some(Term::tagged("error", Term::tagged("resources_missing", Term::List(missing)))));
         }
-        (false, true) => ends[0].client(app)?.unbind(&spec).await?,
+        (false, true) => ends[0].client(admin)?.unbind(&spec).await?,
         (false, false) => {}
     }
     Ok(Some(Term::atom("ok")))
