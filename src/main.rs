@@ -19,7 +19,7 @@ fn purge_allocator() {
 
 fn main() -> std::process::ExitCode {
     runtime::memory::set_allocator_purge(purge_allocator);
-    server::main()
+    server::main(env!("WARRENMQ_BUILD_COMMIT"))
 }
 
 #[cfg(all(test, target_os = "linux"))]

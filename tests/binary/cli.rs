@@ -66,10 +66,13 @@ impl Drop for Node {
 }
 
 #[test]
-fn version_is_that_of_the_package() {
+fn version_names_the_package_version_and_the_commit() {
     let output = Command::new(env!("CARGO_BIN_EXE_warrenmq")).arg("--version").output().expect("the binary runs");
     assert!(output.status.success());
-    assert_eq!(String::from_utf8_lossy(&output.stdout), concat!("warrenmq ", env!("CARGO_PKG_VERSION"), "\n"));
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        concat!("warrenmq ", env!("CARGO_PKG_VERSION"), " (", env!("WARRENMQ_BUILD_COMMIT"), ")\n")
+    );
 }
 
 #[test]

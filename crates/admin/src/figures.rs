@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use topology::QueueRecord;
 
 use crate::request::{QueueSelection, Request};
-use crate::{Admin, Row};
+use crate::{Admin, Row, build_info};
 
 /// How long shards may take to tell their numbers: less than another node waits for them.
 const SURVEY_PATIENCE: Duration = Duration::from_millis(500);
@@ -73,6 +73,8 @@ impl Admin {
             ("name", (*own_name).into()),
             ("type", "disc".into()),
             ("running", true.into()),
+            ("warrenmq_version", build_info::VERSION.into()),
+            ("warrenmq_commit", build_info::commit().into()),
             ("being_drained", node.is_closed_to_clients().into()),
             ("os_pid", std::process::id().to_string().into()),
             ("uptime", milliseconds.into()),

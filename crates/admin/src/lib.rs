@@ -12,6 +12,7 @@ mod audit;
 mod backups;
 mod browse;
 mod browse_stream;
+pub mod build_info;
 mod client;
 mod client_rows;
 mod connections;

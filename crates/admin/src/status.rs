@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::Admin;
+use crate::{Admin, build_info};
 
 impl Admin {
     /// What is known of the node itself: an object with the names of `rabbitmqctl status --formatter json`, as far as there is something
@@ -21,7 +21,8 @@ impl Admin {
             "is_under_maintenance": node.is_closed_to_clients(),
             "rabbitmq_version": settings.product_version,
             "product_name": "WarrenMQ",
-            "product_version": env!("CARGO_PKG_VERSION"),
+            "product_version": build_info::VERSION,
+            "warrenmq_commit": build_info::commit(),
             "node": settings.node_name,
             "cluster_name": node.cluster_name(),
             "data_directory": settings.data_dir.display().to_string(),

@@ -11,7 +11,7 @@ use crate::salvage::SalvageArgs;
 
 /// A RabbitMQ-compatible message broker.
 #[derive(Debug, Parser)]
-#[command(name = "warrenmq", version, args_conflicts_with_subcommands = true)]
+#[command(name = "warrenmq", version = broker::admin::build_info::description(), args_conflicts_with_subcommands = true)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     command: Option<Command>,

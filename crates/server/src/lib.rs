@@ -55,8 +55,9 @@ use crate::config::{Config, Environment, Loaded};
 use crate::ctl::{Called, Tool};
 use crate::supervisor::Reloader;
 
-/// Does what the name and the arguments of this process ask for.
-pub fn main() -> ExitCode {
+/// Does what the name and the arguments of this process ask for. `commit` identifies the source of the build.
+pub fn main(commit: &'static str) -> ExitCode {
+    broker::admin::build_info::set_commit(commit);
     let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     // Its command line is rabbitmqctl's, which has options in places where clap wants none.
     let program = words.first().map_or("", String::as_str);

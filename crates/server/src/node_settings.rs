@@ -173,7 +173,7 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
 
 /// What is in force, whichever of files, environment and command line it came from.
 pub(crate) fn log_settings(config: &Config) {
-    let version = env!("CARGO_PKG_VERSION");
+    let version = broker::admin::build_info::description();
     tracing::info!(node = config.node_name, cluster = config.cluster_name, "starting WarrenMQ {version}");
     tracing::debug!(
         first_start = ?config.first_start,

@@ -221,6 +221,7 @@ async fn collect(site: &Site, form: &Form) -> Families {
     }
     if !matches!(form, Form::Detailed { .. }) {
         queues::add_counts(&mut families, &queues);
+        node::add_build_info(&mut families);
         latencies::add(&mut families, &work);
         backups::add(&mut families, admin.last_backup());
         integrity::add(&mut families, &admin);

@@ -1,6 +1,6 @@
 //! Metrics of the node: its process, its machine, and what its clients do.
 
-use admin::{Admin, DeadLetters, OwnWork, Row};
+use admin::{Admin, DeadLetters, OwnWork, Row, build_info};
 use serde_json::Value;
 
 use super::families::{Families, Kind, Labels, MetricOf, Shown, metrics_of};
@@ -99,7 +99,7 @@ pub(super) fn add_identity(families: &mut Families, admin: &Admin, node: &Row, v
         ("prometheus_client_version", "none"),
         ("erlang_version", "none"),
         ("product_name", "WarrenMQ"),
-        ("product_version", env!("CARGO_PKG_VERSION")),
+        ("product_version", build_info::VERSION),
     ];
     for (name, help, labels) in [
         ("rabbitmq_identity_info", "Node and cluster identity", identity),
@@ -107,6 +107,12 @@ pub(super) fn add_identity(families: &mut Families, admin: &Admin, node: &Row, v
     ] {
         families.add_whole(name.to_owned(), Kind::Untyped, help, [(labels, 1.0)]);
     }
+}
+
+/// Adds the version and commit of this node.
+pub(super) fn add_build_info(families: &mut Families) {
+    let labels = vec![("version", build_info::VERSION), ("commit", build_info::commit())];
+    families.add_whole("warrenmq_build_info".to_owned(), Kind::Gauge, "WarrenMQ version and commit", [(labels, 1.0)]);
 }
 
 /// Adds the numbers of the node.

@@ -130,7 +130,7 @@ fn node_text(status: &Value, unit: Unit) -> String {
         text("is_under_maintenance"),
         text("rabbitmq_version"),
         text("product_name"),
-        text("product_version"),
+        build_of(status),
         text("node"),
         text("cluster_name"),
     );
@@ -229,6 +229,11 @@ fn nodes(status: &Value) -> Vec<(String, &Value)> {
     items(&status["nodes"]).iter().map(of).collect()
 }
 
+/// The version and commit in a node's status. Version 0.1.0 reports no commit.
+fn build_of(status: &Value) -> String {
+    format!("{} ({})", cell(&status["product_version"]), status["warrenmq_commit"].as_str().unwrap_or("unknown"))
+}
+
 /// The listeners of a node; one of an older version does not say whose they are.
 fn listeners_of(name: &str, said: &Value) -> Value {
     let named = |listener: &Value| {
@@ -257,9 +262,12 @@ fn cluster_json(status: &Value) -> Value {
     json["cluster_tags"] = json!([]);
     json["listeners"] = by_name(&listeners_of);
     json["cpu_cores"] = by_name(&|_, said| said["cpu_cores"].as_u64().unwrap_or(0).into());
-    json["versions"] = by_name(
-        &|_, said| json!({"rabbitmq_name": "RabbitMQ", "rabbitmq_version": said["rabbitmq_version"], "erlang_version": NO_ERLANG}),
-    );
+    json["versions"] = by_name(&|_, said| {
+        json!({
+            "rabbitmq_name": "RabbitMQ", "rabbitmq_version": said["rabbitmq_version"], "erlang_version": NO_ERLANG,
+            "warrenmq_version": said["product_version"], "warrenmq_commit": said["warrenmq_commit"],
+        })
+    });
     json["alarms"] =
         running.iter().flat_map(|(name, said)| alarm_objects(&said["local_alarms"], &name.as_str().into())).collect();
     let maintenance = items(&status["nodes"]).iter().map(|node| (cell(&node["name"]), maintenance(node).into()));
@@ -324,7 +332,9 @@ fn cluster_text(status: &Value) -> String {
         known.iter().map(|(name, said)| line(name, said)).collect()
     };
     let cores: u64 = known.iter().filter_map(|(_, said)| said["cpu_cores"].as_u64()).sum();
-    let versions = lines(&|name, said| format!("{name}: RabbitMQ {}\n", cell(&said["rabbitmq_version"])));
+    let versions = lines(&|name, said| {
+        format!("{name}: RabbitMQ {} on WarrenMQ {}\n", cell(&said["rabbitmq_version"]), build_of(said))
+    });
     let cores_by_node =
         lines(&|name, said| format!("Node: {name}, available CPU cores: {}\n", cell(&said["cpu_cores"])));
     let alarms = lines(&|name, said| {
@@ -470,6 +480,11 @@ mod tests {
             "nodes": [{"name": "a@b", "running": true}, {"name": "c@d", "running": true}, {"name": "e@f", "running": false}],
             "others": {"c@d": {"rabbitmq_version": "4.3.6", "local_alarms": ["memory"], "cpu_cores": 4}},
         })
+    }
+
+    #[test]
+    fn a_node_of_an_earlier_release_has_an_unknown_commit() {
+        assert_eq!(build_of(&json!({"product_version": "0.1.0"})), "0.1.0 (unknown)");
     }
 
     #[test]

@@ -71,6 +71,7 @@ fn status(config: &Config, phase: &Phase, awaited: &str) -> Value {
             "rabbitmq_version": broker::RABBITMQ_VERSION,
             "product_name": "WarrenMQ",
             "product_version": env!("CARGO_PKG_VERSION"),
+            "warrenmq_commit": broker::admin::build_info::commit(),
             "node": config.node_name,
             "cluster_name": config.cluster_name,
             "data_directory": config.data_dir.display().to_string(),
