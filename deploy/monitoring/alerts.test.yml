@@ -1,9 +1,11 @@
 # Run with: promtool test rules alerts.test.yml
+# These series describe trends. tests/tests/cluster/alerts.rs tests incidents with the metrics of real nodes.
 rule_files: [alerts.yml]
 tests:
-  - name: Each rule fires for a failing node, and none for a healthy one
+  - name: The node rules fire for a failing node, and none for a healthy one
     interval: 1m
     input_series:
+      - { series: 'up{instance="healthy"}', values: 1x30 }
       - { series: 'rabbitmq_unreachable_cluster_peers_count{instance="failing"}', values: 2x30 }
       - { series: 'rabbitmq_unreachable_cluster_peers_count{instance="healthy"}', values: 0x30 }
       - { series: 'warrenmq_has_quorum{instance="failing"}', values: 0x30 }
@@ -32,19 +34,15 @@ tests:
       - { series: 'rabbitmq_process_open_fds{instance="healthy"}', values: 100x30 }
       - { series: 'rabbitmq_process_max_fds{instance="failing"}', values: 1000x30 }
       - { series: 'rabbitmq_process_max_fds{instance="healthy"}', values: 1000x30 }
-      - { series: 'rabbitmq_queue_messages_ready{instance="failing"}', values: 20000x30 }
-      - { series: 'rabbitmq_queue_messages_ready{instance="healthy"}', values: 20000x30 }
-      - { series: 'rabbitmq_queue_consumers{instance="failing"}', values: 0x30 }
-      - { series: 'rabbitmq_queue_consumers{instance="healthy"}', values: 1x30 }
       - { series: 'rabbitmq_global_messages_unroutable_dropped_total{instance="failing"}', values: 0+1x30 }
       - { series: 'rabbitmq_global_messages_unroutable_dropped_total{instance="healthy"}', values: 7x30 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
-          - { labels: '{instance="failing"}', value: 12 }
+          - { labels: '{instance="failing"}', value: 11 }
 
-  - name: The backup alert uses the newest backup of any node, and ignores a cluster that has none
+  - name: The backup alerts use the newest backup of any node
     interval: 1m
     input_series:
       - { series: 'warrenmq_backup_last_success_timestamp_seconds{job="stale",instance="a"}', values: 1x1620 }
@@ -53,10 +51,11 @@ tests:
       - { series: 'warrenmq_backup_last_success_timestamp_seconds{job="fresh",instance="b"}', values: 0x1440 86400x180 }
       - { series: 'warrenmq_backup_last_success_timestamp_seconds{job="never",instance="a"}', values: 0x1620 }
     promql_expr_test:
-      - expr: ALERTS
+      - expr: ALERTS{alertstate="firing"}
         eval_time: 25h
         exp_samples: []
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 27h
         exp_samples:
           - { labels: '{alertname="WarrenmqBackupTooOld",job="stale"}', value: 1 }
+          - { labels: '{alertname="WarrenmqNoBackup",job="never"}', value: 1 }

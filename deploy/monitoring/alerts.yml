@@ -1,8 +1,21 @@
 # Prometheus alert rules. Scrape port 15692 of every node, and adjust the thresholds and durations to your workload.
+# A cluster is identified by its job label and, on Kubernetes, its namespace label.
+# Each runbook_url is relative to the source tree. Add the address at which you host the manual.
 # Validate with: promtool check rules alerts.yml
 groups:
   - name: warrenmq
     rules:
+      # The last term detects targets that service discovery has removed, and jobs with another name.
+      - alert: WarrenmqClusterDown
+        expr: >-
+          max by (job, namespace) (up{job=~".*warrenmq.*"}) == 0
+          or (group by (job, namespace) (last_over_time(warrenmq_has_quorum[1d])) unless on (job, namespace) up == 1)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of {{ $labels.job }} responds to scrapes"
+          action: "Start the nodes. A node serves no metrics until a majority has started: `warrenmq ctl status` shows what it waits for."
+          runbook_url: docs/runbook.md#warrenmqclusterdown
       - alert: WarrenmqNodeUnreachable
         expr: rabbitmq_unreachable_cluster_peers_count > 0
         for: 1m
@@ -10,6 +23,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} cluster nodes"
           action: "A node is down or there is a network partition. `warrenmq ctl cluster_status` lists the nodes. Queues stay available while a majority is connected."
+          runbook_url: docs/runbook.md#warrenmqnodeunreachable
       - alert: WarrenmqNoQuorum
         expr: warrenmq_has_quorum == 0
         for: 30s
@@ -17,6 +31,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach a majority of its cluster"
           action: "Start the nodes that are down, or repair the network. If they are permanently lost, follow docs/disaster-recovery.md."
+          runbook_url: docs/runbook.md#warrenmqnoquorum
       - alert: WarrenmqReplicationLag
         expr: warrenmq_replication_lag_entries > 10000
         for: 10m
@@ -24,18 +39,21 @@ groups:
         annotations:
           summary: "{{ $labels.member }} lacks {{ $value | humanize }} committed log entries"
           action: "Check that the node is running, and check its disk and network. Do not stop another node until it has caught up."
+          runbook_url: docs/runbook.md#warrenmqreplicationlag
       - alert: WarrenmqMemoryAlarm
         expr: rabbitmq_alarms_memory_used_watermark == 1
         labels: { severity: critical }
         annotations:
           summary: "Memory alarm on {{ $labels.instance }}: publishers are blocked"
           action: "Find the queues that use memory with `warrenmq ctl list_queues name messages consumers memory`, and drain them."
+          runbook_url: docs/runbook.md#warrenmqmemoryalarm
       - alert: WarrenmqDiskAlarm
         expr: rabbitmq_alarms_free_disk_space_watermark == 1
         labels: { severity: critical }
         annotations:
           summary: "Disk alarm on {{ $labels.instance }}: publishers are blocked"
           action: "Let consumers catch up, or add disk space for the data directory."
+          runbook_url: docs/runbook.md#warrenmqdiskalarm
       - alert: WarrenmqDiskFullSoon
         expr: predict_linear(rabbitmq_disk_space_available_bytes[1h], 4 * 3600) < rabbitmq_disk_space_available_limit_bytes
         for: 15m
@@ -43,6 +61,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} will reach its free disk space limit within four hours"
           action: "Find the growing queues with `warrenmq ctl list_queues name messages message_bytes consumers`."
+          runbook_url: docs/runbook.md#warrenmqdiskfullsoon
       - alert: WarrenmqSlowConfirms
         expr: histogram_quantile(0.99, rate(warrenmq_publish_confirm_seconds_bucket[5m])) > 0.5
         for: 5m
@@ -50,6 +69,7 @@ groups:
         annotations:
           summary: "p99 publisher confirm latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           action: "If WarrenmqSlowDisk is also firing, the disk is the cause. Otherwise check the inter-node network and the node's CPU load."
+          runbook_url: docs/runbook.md#warrenmqslowconfirms
       - alert: WarrenmqSlowDisk
         expr: histogram_quantile(0.99, rate(warrenmq_log_sync_seconds_bucket[5m])) > 0.1
         for: 5m
@@ -57,12 +77,14 @@ groups:
         annotations:
           summary: "p99 disk sync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           action: "Check for other load on the disk, or use a faster one. Every publisher confirm waits for a sync."
+          runbook_url: docs/runbook.md#warrenmqslowdisk
       - alert: WarrenmqElections
         expr: increase(warrenmq_leaderless_seconds_count[15m]) > 30
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} saw {{ $value | humanize }} leader elections in 15 minutes"
           action: "Check the logs for lost inter-node connections and paused nodes. On a slow network, raise `cluster.election_timeout`."
+          runbook_url: docs/runbook.md#warrenmqelections
       - alert: WarrenmqFilesShort
         expr: rabbitmq_process_open_fds / rabbitmq_process_max_fds > 0.8
         for: 5m
@@ -70,13 +92,23 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its file descriptors"
           action: "Raise the limit (`LimitNOFILE`), or look for a client that leaks connections."
+          runbook_url: docs/runbook.md#warrenmqfilesshort
       - alert: WarrenmqNobodyConsumes
-        expr: rabbitmq_queue_messages_ready > 10000 and rabbitmq_queue_consumers == 0
+        expr: max by (job, namespace, vhost, queue) (warrenmq_queue_messages_without_consumers) > 10000
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanize }} messages are ready on {{ $labels.instance }}, with no consumers"
+          summary: "Queue {{ $labels.queue }} in {{ $labels.vhost }} has {{ $value | humanize }} ready messages and no consumer"
           action: "Check that the consumers are running. `warrenmq ctl list_queues name messages consumers` lists the queues."
+          runbook_url: docs/runbook.md#warrenmqnobodyconsumes
+      - alert: WarrenmqOldHeadMessage
+        expr: max by (job, namespace, vhost, queue) (warrenmq_queue_head_message_age_seconds) > 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The oldest message of queue {{ $labels.queue }} in {{ $labels.vhost }} is {{ $value | humanizeDuration }} old"
+          action: "Check for missing, slow or stuck consumers with `warrenmq ctl problems`."
+          runbook_url: docs/runbook.md#warrenmqoldheadmessage
       - alert: WarrenmqUnroutableMessages
         expr: rate(rabbitmq_global_messages_unroutable_dropped_total[5m]) > 0
         for: 10m
@@ -84,11 +116,44 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is dropping {{ $value | humanize }} unroutable messages per second"
           action: "Add the missing binding, or correct the publisher's exchange or routing key."
-      # Fires once a cluster has made a backup. Remove `> 0` to also alert on a cluster that has never made one.
+          runbook_url: docs/runbook.md#warrenmqunroutablemessages
+      - alert: WarrenmqUnrepairedCorruption
+        expr: warrenmq_corruptions_unrepaired > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has corrupt data that it could not repair"
+          action: "List the files with `warrenmq ctl problems`. Start the nodes that are down, and check the disk."
+          runbook_url: docs/runbook.md#warrenmqunrepairedcorruption
+      - alert: WarrenmqClockSkew
+        expr: warrenmq_clock_skew_seconds > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from the majority by {{ $value | humanizeDuration }}"
+          action: "Synchronize the clocks with NTP."
+          runbook_url: docs/runbook.md#warrenmqclockskew
+      - alert: WarrenmqCertificateExpiring
+        expr: warrenmq_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.file }} on {{ $labels.instance }} expires within 14 days, or is unreadable"
+          action: "Replace the certificate."
+          runbook_url: docs/runbook.md#warrenmqcertificateexpiring
+      - alert: WarrenmqNoBackup
+        expr: max by (job, namespace) (warrenmq_backup_last_success_timestamp_seconds) == 0
+        for: 26h
+        labels: { severity: warning }
+        annotations:
+          summary: "No running node of {{ $labels.job }} has made a backup"
+          action: "Schedule `warrenmq backup`, or check the output of the job that runs it."
+          runbook_url: docs/runbook.md#warrenmqnobackup
       - alert: WarrenmqBackupTooOld
-        expr: time() - (max by (job) (warrenmq_backup_last_success_timestamp_seconds) > 0) > 26 * 3600
+        expr: time() - max by (job, namespace) (warrenmq_backup_last_success_timestamp_seconds != 0) > 26 * 3600
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The last successful backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
           action: "Check the output of the job that runs `warrenmq backup`, and the free space at its target."
+          runbook_url: docs/runbook.md#warrenmqbackuptooold

@@ -71,7 +71,11 @@ impl Client {
 
     /// See [`session::Client::get`].
     pub async fn get(&mut self, queue: &str, count: usize, outcome: Outcome) -> Result<Vec<Got>, Refusal> {
-        let settlement = format!("{outcome:?}").to_lowercase();
+        let settlement = match outcome {
+            Outcome::Ack => "ack",
+            Outcome::Requeue | Outcome::Fail => "requeue",
+            Outcome::Discard => "reject",
+        };
         let record = self.actor.record("messages.get", &self.vhost, queue).with("settlement", settlement);
         let (record, messages) = checked(record, self.session.get(queue, count, outcome).await)?;
         match messages.len() {

@@ -308,6 +308,7 @@ mod tests {
             on_disk: 17,
             bodies_in_memory: 18,
             head_timestamp: Some(18),
+            head_enqueued_at_ms: None,
             dead_letters: 20,
             dead_letter_bytes: 21,
             requeued: 22,

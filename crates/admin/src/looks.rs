@@ -75,6 +75,7 @@ fn only_counts(counts: Counts) -> Figures {
         on_disk: 0,
         bodies_in_memory: 0,
         head_timestamp: None,
+        head_enqueued_at_ms: None,
         dead_letters: 0,
         dead_letter_bytes: 0,
         requeued: 0,

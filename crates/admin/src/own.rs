@@ -1,5 +1,6 @@
 //! What is on this node alone, for monitoring that asks every node for its own.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cluster::GroupCounts;
@@ -9,6 +10,7 @@ use rustc_hash::FxHashMap;
 use storage::GroupId;
 use topology::QueueKind;
 
+use crate::problems::queues::expects_consumers;
 use crate::{Admin, Row};
 
 /// A queue that is decided about on this node, in numbers.
@@ -28,6 +30,10 @@ pub struct OwnQueue {
     pub figures: Figures,
     /// Files of a stream; other queues have none of their own.
     pub segments: u64,
+    /// A backlog in this queue is abnormal.
+    pub expects_consumers: bool,
+    /// The time since its oldest message was enqueued, or 0 if it has none.
+    pub head_age_ms: u64,
 }
 
 /// One of this node's replicas.
@@ -46,6 +52,7 @@ impl Admin {
     pub async fn own_queues(&self) -> Vec<OwnQueue> {
         let figures: FxHashMap<QueueId, Figures> = self.own_queue_figures(None).await.into_iter().collect();
         let mut queues = Vec::with_capacity(figures.len());
+        let now_ms = runtime::clock::now_ms();
         let first_durable = self.node.shards().durable_shard(0);
         for vhost in self.node.directory().vhosts() {
             let name: Arc<str> = vhost.name().into();
@@ -56,7 +63,17 @@ impl Admin {
                     let group = group.map(|durable_shard| shard_group(durable_shard).0);
                     let segments = self.node.shards().stream_status(record.id).map_or(0, |stream| stream.segments);
                     let (kind, durable) = (record.kind, record.durable);
-                    queues.push(OwnQueue { vhost, name, kind, durable, group, figures, segments });
+                    queues.push(OwnQueue {
+                        vhost,
+                        name,
+                        kind,
+                        durable,
+                        group,
+                        figures,
+                        segments,
+                        expects_consumers: expects_consumers(record),
+                        head_age_ms: figures.head_enqueued_at_ms.map_or(0, |ms| now_ms.saturating_sub(ms)),
+                    });
                 }
             }
         }
@@ -79,6 +96,28 @@ impl Admin {
             Some(OwnReplica { group: group.0, row: self.own_replica(group)?, counts })
         };
         std::iter::once(METADATA).chain(groups).filter_map(replica).collect()
+    }
+
+    /// The largest difference between this node's clocks and those of the majority, in milliseconds.
+    #[must_use]
+    pub fn clock_skew_ms(&self) -> u64 {
+        let status = self.node.cluster().clock_status();
+        status.skew_ms.max(status.uncertainty_ms).max(status.lead_ms)
+    }
+
+    /// The certificate and CA files of listeners and inter-node connections, each with its [`tls::earliest_expiry`].
+    #[must_use]
+    pub fn certificate_expiries(&self) -> Vec<(String, i64)> {
+        let listeners = self.shared.certificates.lock().clone();
+        let mut files = BTreeSet::new();
+        for settings in listeners.iter().map(|(_, acceptor)| acceptor.settings()) {
+            files.insert(&settings.certificate);
+            files.extend(&settings.authorities);
+        }
+        if let Some(tls) = self.node.settings().cluster.as_ref().and_then(|cluster| cluster.tls.as_ref()) {
+            files.extend([&tls.server, &tls.client].into_iter().flat_map(|it| [&it.certificate, &it.authority]));
+        }
+        files.into_iter().map(|file| (file.display().to_string(), tls::earliest_expiry(file))).collect()
     }
 
     /// The nodes of the cluster to which this one has no link.

@@ -24,7 +24,7 @@ use crate::resources::nodes;
 use crate::rest::Peer;
 use crate::samples::Keeper;
 use crate::slots::Slots;
-use crate::{Facts, HttpListener, Served, Settings, access_log, routes, sampler};
+use crate::{Facts, HttpListener, Settings, access_log, routes, sampler};
 
 /// How long a client may take to send the head of a request, or to begin the next one.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,12 +41,10 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Makes the node's listeners and certificates known to its listings and to the other nodes.
+/// Makes the node's listeners known to its listings and to the other nodes.
 fn publish_facts(site: &Site) {
     let admin = Admin::new(&site.administration);
     admin.tell_facts(nodes::facts(site));
-    let named = |one: &Served| Some((format!("{} on {}", one.protocol, one.address), Arc::clone(one.tls.as_ref()?)));
-    admin.tell_certificates(site.facts.listeners.borrow().iter().filter_map(named).collect());
 }
 
 /// Serves the API on these sockets until the future is dropped.

@@ -100,6 +100,8 @@ pub struct Machine {
     pub(crate) tally: Tally,
     /// The oldest message when the figures were last taken, and its timestamp property.
     pub(crate) head_timestamp: Option<(Sequence, Option<u64>)>,
+    /// The enqueue time of that message, or 0 if it is unreadable.
+    pub(crate) head_enqueued_at_ms: u64,
 }
 
 impl Machine {
@@ -132,6 +134,7 @@ impl Machine {
             early: None,
             tally: Tally::default(),
             head_timestamp: None,
+            head_enqueued_at_ms: 0,
             settings,
         }
     }

@@ -49,6 +49,8 @@ pub struct Figures {
     pub bodies_in_memory: u64,
     /// The timestamp property of the oldest message.
     pub head_timestamp: Option<u64>,
+    /// The enqueue time of the oldest message. It is not sent to other nodes.
+    pub head_enqueued_at_ms: Option<u64>,
     /// Dead-lettered messages that their target queues have not confirmed yet. They are included in [`Counts::delayed`].
     pub dead_letters: u64,
     /// Bytes in the bodies of those messages.
@@ -95,6 +97,7 @@ impl Machine {
             on_disk: self.uncached(),
             bodies_in_memory: self.cached_bytes,
             head_timestamp: remembered.and_then(|(_, timestamp)| timestamp),
+            head_enqueued_at_ms: remembered.map(|_| self.head_enqueued_at_ms).filter(|&ms| ms > 0),
             dead_letters: self.letters(),
             dead_letter_bytes: upkeep.map_or(0, |upkeep| upkeep.letters.body_bytes),
             requeued: self.ready.returned_len(),
@@ -107,7 +110,7 @@ impl Machine {
         indexed.map(|(number, _)| number).into_iter().chain(self.ready.normal.first()).min().map(Sequence)
     }
 
-    /// Remembers the timestamp property of the oldest message. An evicted message is read once, and is not cached.
+    /// Remembers the timestamp property and enqueue time of the oldest message. An evicted message is read once, and is not cached.
     pub(crate) fn find_head_timestamp<A: Admission>(
         &mut self,
         timestamp_of: fn(&Message) -> Option<u64>,
@@ -117,16 +120,17 @@ impl Machine {
         else {
             return Ok(());
         };
-        let timestamp = match self.cached(head) {
-            Some(message) => timestamp_of(message),
+        let (timestamp, stamp) = match self.cached(head) {
+            Some(message) => (timestamp_of(message), self.slots.get(head.0).map(|slot| slot.stamp())),
             None => {
                 let chunk = self.locations.find(head.0).expect("an uncached message has a location");
                 let records = cx.read(self.id, &chunk.part(head.0, head.0 + 1, 1))?;
                 let record = records.first().and_then(Option::as_ref);
-                record.and_then(|loaded| timestamp_of(&loaded.message))
+                (record.and_then(|loaded| timestamp_of(&loaded.message)), record.map(|loaded| loaded.stamp))
             }
         };
         self.head_timestamp = Some((head, timestamp));
+        self.head_enqueued_at_ms = stamp.map_or(0, |stamp| stamp.enqueued_at_ms);
         Ok(())
     }
 }

@@ -150,6 +150,7 @@ pub(crate) fn serve(
     let management = config.management.clone();
     let ManagementConfig { path_prefix, max_body_bytes, disable_stats, rates_mode, login_minutes, .. } = management;
     let listeners = taken.listen(app, management.limits, crate::logging::access_log())?;
+    report_listeners(app);
     if listeners.is_empty() {
         return Ok(None);
     }
@@ -173,7 +174,6 @@ pub(crate) fn serve(
         login_minutes,
         cors: Cors { allow_origins: management.allow_origins, max_age: management.max_age },
     };
-    report_listeners(app);
     let facts = Facts {
         listeners: app.served.subscribe(),
         config_files: files.iter().map(|file| file.display().to_string()).collect(),
@@ -184,10 +184,13 @@ pub(crate) fn serve(
     Ok(Some(management::serve(Arc::clone(app.broker.administration()), settings, facts, listeners)))
 }
 
-/// Passes the node's current listeners to the HTTP API.
+/// Passes the node's current listeners to the HTTP API, and their certificates to the expiry checks.
 pub(crate) fn report_listeners(app: &App) {
     let served = app.facts.listeners().into_iter().filter_map(|Listener { protocol, address, tls, .. }| {
         Some(Served { protocol, address: address.parse().ok()?, tls })
     });
-    app.served.send_replace(served.collect());
+    let served: Vec<Served> = served.collect();
+    let named = |one: &Served| Some((format!("{} on {}", one.protocol, one.address), Arc::clone(one.tls.as_ref()?)));
+    app.broker.admin().tell_certificates(served.iter().filter_map(named).collect());
+    app.served.send_replace(served);
 }

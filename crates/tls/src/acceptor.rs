@@ -167,6 +167,13 @@ pub async fn accept(
     Ok((socket, session))
 }
 
+/// The Unix time at which the first certificate of a PEM file expires, or 0 if the file has no readable certificate.
+#[must_use]
+pub fn earliest_expiry(file: &Path) -> i64 {
+    let certificates = files::certificates(file).unwrap_or_default();
+    certificates.iter().filter_map(certificate::Lifetime::of).map(|lifetime| lifetime.ends_s).min().unwrap_or(0)
+}
+
 /// Seconds since 1970.
 fn now_s() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed())

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 
 pub use tokio_rustls::rustls::ServerConfig;
 
-pub use acceptor::{TlsAcceptor, accept, seconds};
+pub use acceptor::{TlsAcceptor, accept, earliest_expiry, seconds};
 pub use certificate::{LoginName, NameType, PeerCertificate, login_name};
 pub use ciphers::Cipher;
 pub use identity::identity;

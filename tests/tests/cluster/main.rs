@@ -2,6 +2,7 @@
 //!
 //! One program for all of them: each program is linked by itself, with all that clients need.
 
+mod alerts;
 mod amqp10_links;
 mod bad_blocks;
 mod catch_up_and_repair;

@@ -173,7 +173,8 @@ fn metrics_in(queries: &str) -> BTreeSet<&str> {
 fn alerts_and_the_dashboard_ask_for_metrics_that_are_there() {
     let node = Node::start_with(WITH_METRICS);
     let text = Http::told(&node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
-    let there: BTreeSet<&str> = text.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+    let there: BTreeSet<&str> =
+        text.lines().filter_map(|line| line.trim_start_matches("# TYPE ").split(['{', ' ']).next()).collect();
     for file in [
         include_str!("../../../deploy/monitoring/alerts.yml"),
         include_str!("../../../deploy/monitoring/grafana-dashboard.json"),

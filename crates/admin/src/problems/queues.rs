@@ -33,12 +33,7 @@ impl Admin {
                 problems.extend(about.full());
                 problems.extend(about.missing_exchange(&topology));
                 let (ready, published) = (figures.counts.ready, figures.tally.published);
-                // A stream has its messages for each reader that comes.
-                if ready == 0 || figures.counts.consumers > 0 || record.kind == QueueKind::Stream {
-                    continue;
-                }
-                // A device that is offline has its backlog until its session expires.
-                if record.name.starts_with(metadata::mqtt::QUEUE_PREFIX) && !record.name.ends_with("-shared") {
+                if ready == 0 || figures.counts.consumers > 0 || !expects_consumers(record) {
                     continue;
                 }
                 let (since_ms, before) = backlogs.get(&record.id).copied().unwrap_or((now_ms, published));
@@ -56,6 +51,12 @@ impl Admin {
         *backlogs = seen;
         problems
     }
+}
+
+/// Whether a backlog is abnormal. A stream retains its messages, and an MQTT session keeps them while its client is offline.
+pub(crate) fn expects_consumers(record: &QueueRecord) -> bool {
+    let is_mqtt_session = record.name.starts_with(metadata::mqtt::QUEUE_PREFIX) && !record.name.ends_with("-shared");
+    record.kind != QueueKind::Stream && !is_mqtt_session
 }
 
 /// The names of queues that dead letters come to.

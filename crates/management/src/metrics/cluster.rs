@@ -13,6 +13,10 @@ pub(super) async fn add(families: &mut Families, mut admin: Admin) {
     let unavailable = admin.unavailable_queue_count() as f64;
     families.add_whole("warrenmq_unavailable_queues".to_owned(), Kind::Gauge, help, [(Vec::new(), unavailable)]);
 
+    let help = "Difference between this node's clock and the clocks of the majority";
+    let skew = admin.clock_skew_ms() as f64 / 1000.0;
+    families.add_whole("warrenmq_clock_skew_seconds".to_owned(), Kind::Gauge, help, [(Vec::new(), skew)]);
+
     // RabbitMQ's alert rules and dashboards count the peers that are in state 3.
     let help = "State of the inter-node connection to a peer: 3 if it is up, 1 while it is being established";
     let nodes = admin.nodes();

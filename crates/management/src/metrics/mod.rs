@@ -3,6 +3,7 @@
 //! `/metrics` has sums, `/metrics/per-object` the same for each queue, channel and exchange, and `/metrics/detailed` only the families that are asked for. Nothing is
 //! counted for them: each question looks at the numbers that queues, connections and the node keep anyway. A scraper that wants those of a cluster asks all nodes, as with RabbitMQ.
 
+mod backlogs;
 mod backups;
 mod clients;
 mod cluster;
@@ -222,6 +223,8 @@ async fn collect(site: &Site, form: &Form) -> Families {
     if !matches!(form, Form::Detailed { .. }) {
         queues::add_counts(&mut families, &queues);
         node::add_build_info(&mut families);
+        node::add_certificates(&mut families, &admin);
+        backlogs::add(&mut families, &queues, is_aggregated);
         latencies::add(&mut families, &work);
         backups::add(&mut families, admin.last_backup());
         integrity::add(&mut families, &admin);

@@ -115,6 +115,14 @@ pub(super) fn add_build_info(families: &mut Families) {
     families.add_whole("warrenmq_build_info".to_owned(), Kind::Gauge, "WarrenMQ version and commit", [(labels, 1.0)]);
 }
 
+/// Adds the expiry time of each certificate file.
+pub(super) fn add_certificates(families: &mut Families, admin: &Admin) {
+    let help = "Unix time at which the first certificate of a file expires; 0 if the file is unreadable";
+    let expiries = admin.certificate_expiries();
+    let series = expiries.iter().map(|(file, seconds)| (vec![("file", file.as_str())], *seconds as f64));
+    families.add_whole("warrenmq_certificate_expiry_timestamp_seconds".to_owned(), Kind::Gauge, help, series);
+}
+
 /// Adds the numbers of the node.
 pub(super) fn add(families: &mut Families, node: &Row, work: &OwnWork, is_wanted: &dyn Fn(&str) -> bool) {
     let labels: fn(&Row) -> Labels<'_> = |_| Vec::new();
