@@ -143,3 +143,22 @@ test('x_death_is_a_table', async () => {
   assert.match(cells[5] ?? '', /20\d\d/);
   await closeDialog();
 });
+
+test('an_edited_dead_letter_is_sent_to_its_original_queue', async () => {
+  await declare('parked');
+  await declare('work', { 'x-dead-letter-exchange': '', 'x-dead-letter-routing-key': 'parked' });
+  const properties = { delivery_mode: 2, correlation_id: '17', headers: { attempt: 3, tenant: 'a' } };
+  await publish('work', 'wrong', { ...properties, user_id: 'guest' });
+  await broker.api('POST', 'queues/%2F/work/get', { count: 1, ackmode: 'reject_requeue_false', encoding: 'auto' });
+  const first = async (/** @type {string} */ queue) => (await broker.api('GET', `queues/%2F/${queue}/messages`)).messages[0];
+  const { sequence } = await until('the dead letter', () => first('parked'));
+  await browse('parked', '1 message');
+  await page.click(`Read message ${sequence}`);
+  await page.click('Edit and resend …');
+  await page.tab.locator('dialog textarea').fill('corrected');
+  await page.click('Publish copy');
+  const copy = await until('the copy', () => first('work'));
+  assert.deepEqual([copy.payload, copy.properties], ['corrected', properties]);
+  assert.equal((await first('parked')).payload, 'wrong');
+  await page.tab.waitForSelector('dialog', { hidden: true });
+});

@@ -73,6 +73,7 @@ pub struct Consumer {
     pub channel_pid: String,
     pub channel_number: Option<u16>,
     pub connection_name: Option<String>,
+    pub client_name: Option<String>,
     pub node: Option<String>,
     pub user: Option<String>,
     pub peer_host: Option<String>,

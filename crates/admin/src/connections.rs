@@ -98,6 +98,11 @@ pub(crate) fn user_provided_name(info: &ConnectionInfo) -> Option<String> {
     client_property(info, "connection_name")
 }
 
+/// The name that a client has chosen: its connection name, or its MQTT client ID.
+pub(crate) fn client_name(info: &ConnectionInfo) -> Option<String> {
+    user_provided_name(info).or_else(|| client_property(info, "client_id"))
+}
+
 pub(crate) fn client_property(info: &ConnectionInfo, name: &str) -> Option<String> {
     match info.client_properties.inner().get(name)? {
         amqp::AMQPValue::LongString(name) => Some(String::from_utf8_lossy(name.as_bytes()).into_owned()),
@@ -306,6 +311,7 @@ impl Admin {
                 channel_pid: self.channel_pid(handle.id.0, consumer.channel),
                 channel_number: Some(consumer.channel),
                 connection_name: Some(info.name()),
+                client_name: client_name(info),
                 node: Some(self.node.settings().node_name.clone()),
                 user: Some(info.user.to_string()),
                 peer_host: Some(info.peer.ip().to_string()),

@@ -156,6 +156,7 @@ impl Admin {
             Request::QueueFigures(selection) => self.tell_queue_figures(selection).await,
             Request::Published => self.own_published(&self.own_clients().await),
             Request::Problems => self.answer_problems().await,
+            Request::QueueProblems { vhost, queue } => self.own_queue_problems(&vhost, &queue).await.into(),
             Request::Trace { vhost, on } => {
                 self.trace_own(&vhost, on);
                 true.into()

@@ -38,6 +38,8 @@ pub struct QueueNumbers<'a> {
     pub consumers: u64,
     /// Memory that it takes, in bytes.
     pub memory: u64,
+    /// The body bytes of its ready and unacknowledged messages.
+    pub message_bytes: u64,
     /// The node that counted `stats`, if known. Each node has its own counters, so they jump when the leader changes.
     pub counted_by: Option<&'a str>,
 }
@@ -60,6 +62,7 @@ impl<'a> QueueNumbers<'a> {
             stats: stats(&figures.tally, record.durable),
             consumers: counts.consumers.into(),
             memory: figures.memory_bytes,
+            message_bytes: figures.ready_bytes + figures.unacked_bytes,
             counted_by: None,
         }
     }

@@ -24,6 +24,7 @@ pub(crate) enum Request {
     QueueFigures(QueueSelection),
     Published,
     Problems,
+    QueueProblems { vhost: String, queue: String },
     Trace { vhost: String, on: bool },
     Browse(BrowseRequest),
     MessageActions,

@@ -7,7 +7,7 @@ use topology::QueueKind;
 use topology::policy::Author;
 
 use crate::Admin;
-use crate::connections::{client_property, user_provided_name};
+use crate::connections::client_name;
 use crate::request::Request;
 
 /// Most finds of a search: a user who wants more types another letter.
@@ -170,12 +170,7 @@ impl Admin {
         let infos = handles.iter().filter_map(|handle| handle.info.get());
         infos
             .map(|info| {
-                [
-                    info.name(),
-                    info.user.to_string(),
-                    info.vhost.to_string(),
-                    user_provided_name(info).or_else(|| client_property(info, "client_id")).unwrap_or_default(),
-                ]
+                [info.name(), info.user.to_string(), info.vhost.to_string(), client_name(info).unwrap_or_default()]
             })
             .collect()
     }

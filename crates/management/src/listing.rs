@@ -26,6 +26,8 @@ pub(crate) struct Listing {
     pub(crate) order: &'static [&'static str],
     pub(crate) has_pages: bool,
     pub(crate) has_columns: bool,
+    /// Further names of a row that the name filter matches.
+    aliases: fn(&Value) -> Vec<&str>,
 }
 
 /// A page that is asked for.
@@ -67,7 +69,7 @@ impl Page {
 impl Listing {
     /// Sorted by virtual host and name, without pages.
     pub(crate) fn new(rows: Vec<Value>) -> Self {
-        Self { rows, order: &["vhost", "name"], has_pages: false, has_columns: true }
+        Self { rows, order: &["vhost", "name"], has_pages: false, has_columns: true, aliases: |_| Vec::new() }
     }
 
     /// Can be had in pages.
@@ -77,6 +79,10 @@ impl Listing {
 
     pub(crate) fn ordered_by(self, order: &'static [&'static str]) -> Self {
         Self { order, ..self }
+    }
+
+    pub(crate) fn with_aliases(self, aliases: fn(&Value) -> Vec<&str>) -> Self {
+        Self { aliases, ..self }
     }
 
     pub(crate) fn with_all_columns(self) -> Self {
@@ -97,7 +103,9 @@ impl Listing {
         let total = self.rows.len();
         let matches = name_filter(query)?;
         let mut rows = self.rows;
-        rows.retain(|row| matches(row["name"].as_str().unwrap_or_default()));
+        rows.retain(|row| {
+            matches(row["name"].as_str().unwrap_or_default()) || (self.aliases)(row).into_iter().any(&matches)
+        });
         let filtered = rows.len();
         let places = page.places(filtered)?;
         let items = rows.into_iter().skip(places.start).take(places.len()).map(pick).collect();

@@ -107,6 +107,7 @@ const SOURCES: &[(&str, &str)] = embedded! {
     "publish.js"
     "readers.js"
     "replay.js"
+    "resend.js"
     "router.js"
     "screen.js"
     "search.js"

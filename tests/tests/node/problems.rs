@@ -95,3 +95,23 @@ fn things_are_found_by_a_part_of_their_names_by_who_may_see_them() {
     assert_eq!(names(&http, ""), [""; 0]);
     assert!(node.ctl_ok(&["-q", "search", "preorder"]).contains("exchange\t/\tpreorder\ttopic"));
 }
+
+#[test]
+fn the_problems_of_one_queue_are_listed_although_other_queues_are_worse() {
+    let node = Node::start_with(WITH_API);
+    let (http, mut client) = (Http::of(&node), Wire::open(&node));
+    for length in 1..=21 {
+        let queue = format!("q{length}");
+        client.call(queue_declare(&queue));
+        (0..length).for_each(|_| _ = client.publish("", &queue, "x"));
+        client.has_ready(&queue, length);
+    }
+    eventually("the full list omits the shortest queue", || find(&http, "no_consumers", "q1").is_none());
+    let path = "/api/problems?vhost=%2F&queue=q1";
+    eventually("its own list has only its problem", || {
+        let problems = http.get(path);
+        problems[0]["object"]["name"] == "q1" && problems[1].is_null()
+    });
+    http.done("PUT", "/api/users/outsider", r#"{"password": "x", "tags": "management"}"#);
+    assert_eq!(http.by("outsider:x").get(path), json!([]));
+}

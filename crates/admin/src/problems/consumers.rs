@@ -4,6 +4,7 @@ use runtime::clock;
 
 use super::{Problem, Severity, arguments};
 use crate::Admin;
+use crate::connections::client_name;
 
 /// A consumer that has acknowledged nothing for so long, in milliseconds, is told of: most work on a message takes less.
 const STUCK_AFTER_MS: u64 = 10_000;
@@ -26,6 +27,7 @@ impl Admin {
                 let record = vhost.read().find_queue_by_id(consumer.queue).cloned();
                 let Some(record) = record.filter(|_| is_stuck) else { continue };
                 let (name, connection) = (&record.name, info.name());
+                let client = client_name(info).map(|name| format!(" (client '{name}')")).unwrap_or_default();
                 let seconds = consumer.idle_ms / 1000;
                 let is_long = consumer.idle_ms >= STUCK_FOR_LONG_MS;
                 problems.push(Problem {
@@ -34,7 +36,7 @@ impl Admin {
                     object: ("queue", Some(info.vhost.to_string()), name.to_string()),
                     title: format!("A consumer of queue '{name}' has not acknowledged a message for {seconds} s"),
                     cause: format!(
-                        "Consumer '{}' of user '{}' on connection {connection} has reached its prefetch limit with \
+                        "Consumer '{}' of user '{}' on connection {connection}{client} has reached its prefetch limit with \
                          {} unacknowledged messages. It is slow or stuck",
                         consumer.tag, info.user, consumer.unacked
                     ),

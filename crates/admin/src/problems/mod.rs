@@ -143,6 +143,26 @@ impl Admin {
         all
     }
 
+    /// The problems of one queue, most severe first. [`Self::problems`] can omit them if other queues are worse.
+    pub async fn queue_problems(&mut self, vhost: &str, queue: &str) -> Vec<Value> {
+        let own = self.own_queue_problems(vhost, queue).await;
+        let mut all = self.with_others(own, &Request::QueueProblems { vhost: vhost.into(), queue: queue.into() }).await;
+        all.sort_by_key(rank);
+        all
+    }
+
+    /// The problems that this node sees as the queue's leader, or as the node of a consumer.
+    pub(crate) async fn own_queue_problems(&mut self, vhost: &str, queue: &str) -> Vec<Value> {
+        let Ok(record) = self.find_queue(vhost, queue) else { return Vec::new() };
+        let figures = self.own_queue_figures(Some([record.id].into())).await;
+        let mut problems = self.problems_of_queues(&figures, Some(record.id));
+        problems.extend(self.problems_of_consumers().await);
+        problems.retain(|Problem { object: (_, its_vhost, name), .. }| {
+            its_vhost.as_deref() == Some(vhost) && name == queue
+        });
+        worst(problems)
+    }
+
     /// The response to another node.
     pub(crate) async fn answer_problems(&mut self) -> Value {
         let problems = self.own_problems().await;
@@ -153,7 +173,7 @@ impl Admin {
     /// The problems of this node, its clients and the queues that it leads.
     async fn own_problems(&mut self) -> Vec<Value> {
         let figures = self.own_queue_figures(None).await;
-        let mut problems = self.problems_of_queues(&figures);
+        let mut problems = self.problems_of_queues(&figures, None);
         problems.extend(self.problems_of_consumers().await);
         problems.extend(self.problems_of_node(&figures));
         problems.extend(self.problems_of_stored_data());

@@ -19,7 +19,8 @@ const REMEMBERED_QUEUES: usize = 100_000;
 pub(crate) type Backlogs = FxHashMap<QueueId, (u64, u64)>;
 
 impl Admin {
-    pub(super) fn problems_of_queues(&self, figures: &[(QueueId, Figures)]) -> Vec<Problem> {
+    /// `figures` covers the queue `only`, or else all queues that this node leads.
+    pub(super) fn problems_of_queues(&self, figures: &[(QueueId, Figures)], only: Option<QueueId>) -> Vec<Problem> {
         let figures: FxHashMap<QueueId, &Figures> = figures.iter().map(|(queue, figures)| (*queue, figures)).collect();
         let (now_ms, mut backlogs) = (clock::now_ms(), self.shared.backlogs.lock());
         let mut seen = Backlogs::default();
@@ -48,7 +49,15 @@ impl Admin {
                 });
             }
         }
-        *backlogs = seen;
+        match only {
+            None => *backlogs = seen,
+            Some(queue) => {
+                backlogs.remove(&queue);
+                if backlogs.len() < REMEMBERED_QUEUES {
+                    backlogs.extend(seen);
+                }
+            }
+        }
         problems
     }
 }

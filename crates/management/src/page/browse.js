@@ -9,6 +9,7 @@ import { messageView } from './message.js';
 import { actOn, progress } from './message_actions.js';
 import { downloadButton, fetchMessage } from './message_download.js';
 import { attempt, button, state } from './parts.js';
+import { editAndResend } from './resend.js';
 import { table } from './table.js';
 
 /** @typedef {import('./screen.js').Screen} Screen */
@@ -86,7 +87,7 @@ async function look(screen, { from } = {}) {
 async function read(screen, { sequence }) {
   await attempt(async () => {
     const message = await fetchMessage(screen, sequence, DISPLAY_LIMIT);
-    await openDialog(
+    const wantsEdit = await openDialog(
       `Message ${sequence}`,
       (close) => [
         h(
@@ -98,10 +99,13 @@ async function read(screen, { sequence }) {
           'p',
           { class: 'actions' },
           button('Close', () => close()),
+          !message.truncated && button('Edit and resend …', () => close(true)),
         ),
       ],
       { isWide: true },
     );
+    const [vhost = '', queue = ''] = screen.parts;
+    if (wantsEdit && (await editAndResend(vhost, queue, message)) && !screen.state.isStream) await look(screen);
   }, '');
 }
 

@@ -25,6 +25,7 @@
  */
 
 import { draw, h } from './dom.js';
+import { parseExact } from './json.js';
 import { Suggesting } from './suggest.js';
 
 let ids = 0;
@@ -258,7 +259,7 @@ function parsed(type, text, what) {
     throw new Error(`${what} must be a number`);
   }
   try {
-    return JSON.parse(text);
+    return parseExact(text);
   } catch {
     throw new Error(`${what} must be JSON, such as ["a", "b"]`);
   }

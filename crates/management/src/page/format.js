@@ -84,3 +84,7 @@ export const plain = (value) => (typeof value === 'string' ? value : JSON.string
 
 /** A number with its noun. @param {number | null} number @param {string} word */
 export const many = (number, word) => `${number === null ? 'an unknown number of' : count(number)} ${word}${number === 1 ? '' : 's'}`;
+
+/** The version and commit of a node. Version 0.1.0 reports its version only as an application. @param {any} node */
+export const nodeVersion = ({ warrenmq_version: version, warrenmq_commit: commit, applications }) =>
+  version ? `${version} (${commit})` : (applications?.[0]?.version ?? '–');

@@ -18,8 +18,8 @@ const PROPERTIES = [
   { name: 'app_id', type: 'text', help: 'Name of the publishing application' },
 ];
 
-/** @param {string} vhost @param {string} exchange @param {string} [key] the routing key, if it is no question */
-export function publishForm(vhost, exchange, key) {
+/** @param {boolean} hasRoutingKey */
+export function publishFields(hasRoutingKey) {
   /** @type {import('./form.js').Field[]} */
   const fields = [
     { name: 'payload', label: 'Payload', type: 'textarea' },
@@ -36,18 +36,25 @@ export function publishForm(vhost, exchange, key) {
     { name: 'headers', label: 'Headers', type: 'arguments' },
     { name: 'properties', label: 'Properties', type: 'arguments', known: PROPERTIES },
   ];
-  if (key === undefined) fields.unshift({ name: 'routing_key', label: 'Routing key' });
-  return form({
+  if (hasRoutingKey) fields.unshift({ name: 'routing_key', label: 'Routing key' });
+  return fields;
+}
+
+/** @param {string} vhost @param {string} exchange @param {any} values those of `publishFields` */
+export async function publish(vhost, exchange, { routing_key, payload, payload_encoding, persistent, headers, properties }) {
+  const given = { ...properties, delivery_mode: persistent ? 2 : 1, ...(Object.keys(headers).length ? { headers } : {}) };
+  const { routed } = await ask('POST', ['exchanges', vhost, exchangePart(exchange), 'publish'], {
+    body: { routing_key, payload, payload_encoding, properties: given },
+  });
+  if (!routed) throw new Error('Message published, but not routed: no binding matches the routing key.');
+  say('Published');
+}
+
+/** @param {string} vhost @param {string} exchange @param {string} [key] a fixed routing key */
+export const publishForm = (vhost, exchange, key) =>
+  form({
     label: 'Publish',
     action: 'Publish',
-    fields,
-    submit: async ({ routing_key = key, payload, payload_encoding, persistent, headers, properties }) => {
-      const given = { ...properties, delivery_mode: persistent ? 2 : 1, ...(Object.keys(headers).length ? { headers } : {}) };
-      const { routed } = await ask('POST', ['exchanges', vhost, exchangePart(exchange), 'publish'], {
-        body: { routing_key, payload, payload_encoding, properties: given },
-      });
-      if (!routed) throw new Error('Message published, but not routed: no binding matches the routing key.');
-      say('Published');
-    },
+    fields: publishFields(key === undefined),
+    submit: (values) => publish(vhost, exchange, { routing_key: key, ...values }),
   });
-}

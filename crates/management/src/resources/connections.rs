@@ -32,7 +32,16 @@ async fn listed(call: &mut Call, protocol: Option<&str>) -> Outcome {
     let is_visible = visibility(call, protocol)?;
     let rows = call.admin.connections().await.into_iter().filter(is_visible);
     let all = rows.map(|row| connection(call, &row, &Value::Null)).collect::<Result<_, _>>()?;
-    Ok(Answer::List(Listing::new(all).in_pages()))
+    let listing = Listing::new(all).in_pages();
+    Ok(Answer::List(if call.query.is_true("match_client") { listing.with_aliases(client_names) } else { listing }))
+}
+
+/// The values that `match_client` adds to the name filter.
+fn client_names(row: &Value) -> Vec<&str> {
+    [&row["user_provided_name"], &row["client_properties"]["client_id"], &row["protocol"]]
+        .into_iter()
+        .filter_map(Value::as_str)
+        .collect()
 }
 
 /// The requested page, unless the listing is sorted by a rate. Rates are then computed only for the rows of the page.
@@ -302,6 +311,7 @@ pub(crate) async fn consumers_in(call: &mut Call, vhost: &str) -> Result<Vec<Val
                 "name": channel,
                 "number": row.channel_number,
                 "connection_name": row.connection_name,
+                "client_name": row.client_name,
                 "node": row.node,
                 "peer_host": row.peer_host,
                 "peer_port": row.peer_port,

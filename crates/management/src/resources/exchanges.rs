@@ -22,7 +22,13 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
             all.push(exchange(call, &vhost, row, &published)?);
         }
     }
-    Ok(Answer::List(Listing::new(all).in_pages()))
+    let listing = Listing::new(all).in_pages();
+    Ok(Answer::List(if call.query.is_true("match_default") { listing.with_aliases(default_names) } else { listing }))
+}
+
+/// The names of the default exchange in the management UI and in paths.
+fn default_names(row: &Value) -> Vec<&str> {
+    if row["name"] == "" { vec!["(default exchange)", "amq.default"] } else { Vec::new() }
 }
 
 /// One exchange.

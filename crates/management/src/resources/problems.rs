@@ -13,7 +13,10 @@ const FINDS: usize = 20;
 /// Problems that the user may know of: monitors all, others those of their virtual hosts.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
     let user = call.user()?.clone();
-    let mut problems = call.admin.problems().await;
+    let mut problems = match call.query.get("queue") {
+        Some(queue) => call.admin.queue_problems(call.query.get("vhost").unwrap_or("/"), queue).await,
+        None => call.admin.problems().await,
+    };
     if !is_monitor(&user) {
         let vhosts = call.visible_vhosts()?;
         problems.retain(|problem| {

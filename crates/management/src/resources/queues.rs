@@ -307,14 +307,16 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
     Ok(Answer::Done)
 }
 
-/// The messages in a virtual host's queues by state, and whether all queues were counted.
-pub(crate) async fn lengths(call: &mut Call, vhost: &str) -> ([(&'static str, u64); 3], bool) {
+/// The messages in a virtual host's queues by state, their body bytes, and whether all queues were counted.
+pub(crate) async fn lengths(call: &mut Call, vhost: &str) -> ([(&'static str, u64); 3], u64, bool) {
+    let mut bytes = 0;
     let mut lengths = LENGTHS.map(|name| (name, 0));
     let add = |_: &str, queue: &QueueNumbers<'_>| {
         lengths.iter_mut().zip(queue.lengths).for_each(|((_, sum), number)| *sum += number);
+        bytes += queue.message_bytes;
     };
     let unavailable = call.admin.look_at_queues(Some(vhost), add).await;
-    (lengths, unavailable.is_empty())
+    (lengths, bytes, unavailable.is_empty())
 }
 
 /// The queues that belong to connections of a user.

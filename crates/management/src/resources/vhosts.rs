@@ -66,10 +66,12 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
 /// What is in its queues, and what its clients did.
 async fn add_stats(call: &mut Call, nodes: &[Row], name: &str, shown: &mut Value) -> Result<(), Failure> {
     let Value::Object(shown) = shown else { return Ok(()) };
-    let (lengths, are_lengths_known) = super::queues::lengths(call, name).await;
+    let (lengths, message_bytes, are_lengths_known) = super::queues::lengths(call, name).await;
     let (samples, is_known) = (&call.site.samples, super::nodes::are_totals_known(&call.admin, nodes));
     samples.describe_if(are_lengths_known, Kind::Lengths, name, &lengths, call.query.range("lengths")?, shown);
     let done = done_in(nodes, &[name.to_owned()]);
+    shown.insert("message_bytes".to_owned(), are_lengths_known.then_some(message_bytes).into());
+    shown.insert("connection_count".to_owned(), is_known.then(|| done["connections"].as_u64().unwrap_or(0)).into());
     let bytes = ["recv_oct", "send_oct"].map(|field| (field, done[field].as_u64().unwrap_or(0)));
     samples.describe_if(is_known, Kind::Data, &format!("{name}\n"), &bytes, call.query.range("data_rates")?, shown);
     shown.insert("message_stats".to_owned(), done["message_stats"].clone());

@@ -80,8 +80,6 @@ impl ReplicatedMetadata {
                 }
                 changes.extend(before.map(|(&member, _)| ClusterOp::RemoveNode { member }));
                 tracing::info!(node = &*node.name, replaces = before.is_some(), "node joined the cluster");
-                let record = crate::audit::Actor::internal().record("node.add", "", &node.name);
-                record.with("replaces", before.is_some()).started();
             }
             changes.push(ClusterOp::AddNode { member, node });
         }

@@ -3,7 +3,7 @@
 import { ask, get } from '../api.js';
 import { h } from '../dom.js';
 import { form } from '../form.js';
-import { count } from '../format.js';
+import { count, nodeVersion } from '../format.js';
 import { say } from '../notices.js';
 import { attempt, button, countCell, panel, state, tag } from '../parts.js';
 import { to } from '../router.js';
@@ -22,14 +22,15 @@ function replication({ has_all_data: isCurrent }) {
 const NODES = [
   { label: 'Node', sort: 'name', cell: ({ name }) => h('a', { href: to(['nodes', name]), title: name }, name) },
   { label: 'State', width: 9, cell: nodeState },
+  { label: 'Version', width: 9.5, from: 52, cell: nodeVersion },
   { label: 'Replication', width: 8, cell: replication },
   { label: 'Lag', sort: 'replication_lag', width: 6.5, isNumber: true, cell: (node) => countCell(node.replication_lag) },
   { label: 'Queues led', sort: 'queues_led', width: 7, isNumber: true, cell: (node) => count(node.queues_led) },
-  { label: 'Shards led', width: 7, from: 48, isNumber: true, cell: (node) => count(node.durable_shards_led) },
+  { label: 'Shards led', width: 7, from: 58, isNumber: true, cell: (node) => count(node.durable_shards_led) },
   {
     label: 'Roles',
     width: 19,
-    from: 60,
+    from: 72,
     cell: (node) => [node.leads_metadata && tag('metadata leader'), node.is_serving_node && tag('serves this page')],
   },
 ];

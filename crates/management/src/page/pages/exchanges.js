@@ -47,6 +47,7 @@ export const page = listPage({
   label: 'exchanges',
   parts: ({ vhostPart }) => ['exchanges', vhostPart],
   fields: 'name,vhost,type,durable,auto_delete,internal,arguments,policy,message_stats',
+  query: { match_default: 'true' },
   key: ({ vhost, name }) => `${vhost}\n${name}`,
   columns: [
     { label: 'Name', sort: 'name', cell: ({ vhost, name }) => exchangeLink(vhost, name) },

@@ -3,7 +3,7 @@
 import { get } from '../api.js';
 import { chart, levels, rates, samples, span, spanChooser } from '../chart.js';
 import { h } from '../dom.js';
-import { byteRate, bytes, count } from '../format.js';
+import { byteRate, bytes, count, nodeVersion } from '../format.js';
 import { facts, figures, panel } from '../parts.js';
 import { nodeState, uptime } from './overview.js';
 
@@ -71,6 +71,7 @@ function view(node, screen) {
         ['Configuration', node.config_files?.join(', ')],
         ['Logs', node.log_files?.join(', ')],
         ['Process', node.os_pid],
+        ['Version', nodeVersion(node)],
         ['Applications', (node.applications ?? []).map((/** @type {any} */ one) => `${one.name} ${one.version}`).join(', ')],
         [
           'SASL mechanisms',

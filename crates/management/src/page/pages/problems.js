@@ -16,12 +16,12 @@ function addressOf({ type, vhost, name }) {
   return ['node', 'connection', 'channel', 'user', 'vhost'].includes(type) ? to([`${type}s`, name]) : undefined;
 }
 
-/** @param {any} problem */
-function card({ kind, severity, object, title, cause, next_step: step, since }) {
+/** @param {any} problem @param {number} index */
+function card({ kind, severity, object, title, cause, next_step: step, since }, index) {
   const href = object && addressOf(object);
   return h(
     'li',
-    { class: `problem ${severity}`, key: `${kind}\n${object?.type}\n${object?.vhost}\n${object?.name}` },
+    { class: `problem ${severity}`, key: `${kind}\n${object?.type}\n${object?.vhost}\n${object?.name}\n${index}` },
     h('h2', null, state(severity, severity === 'note' ? 'quiet' : severity), ' ', title),
     object?.name &&
       h(
@@ -37,6 +37,9 @@ function card({ kind, severity, object, title, cause, next_step: step, since }) 
     step && h('p', null, h('strong', null, 'Next: '), step),
   );
 }
+
+/** @param {any[]} problems */
+export const problemList = (problems) => h('ul', { class: 'problems', key: 'problems' }, problems.map(card));
 
 /** @type {import('../screen.js').Page} */
 export const page = {
@@ -60,6 +63,6 @@ export const page = {
       ];
     if (!problems.length) return [head, h('p', null, state('No problems found.', 'good'))];
     const sorted = [...problems].sort((one, other) => ORDER.indexOf(one.severity) - ORDER.indexOf(other.severity));
-    return [head, h('ul', { class: 'problems' }, sorted.map(card))];
+    return [head, problemList(sorted)];
   },
 };

@@ -1,6 +1,6 @@
 /** One queue: how it does, who takes from it, what is in it, and what can be done with it. */
 
-import { ask, get } from '../api.js';
+import { ask, get, ifThere } from '../api.js';
 import { bindForm, bindingsPanel } from '../bindings.js';
 import { browse } from '../browse.js';
 import { samples } from '../chart.js';
@@ -15,6 +15,7 @@ import { loadReaders, publisherPanel, readerPanel, storedPanel } from '../reader
 import { replay } from '../replay.js';
 import { to } from '../router.js';
 import { takeForm } from '../take.js';
+import { problemList } from './problems.js';
 import { features, queueRate, queueState } from './queues.js';
 
 /** @typedef {import('../screen.js').Screen} Screen */
@@ -30,17 +31,20 @@ const UNAVAILABLE = {
 async function load({ parts, signal, state }) {
   const [vhost, name] = parts;
   const ask = () => loadReaders(parts, signal);
-  const [queue, bindings, readers] = await Promise.all([
+  const [queue, bindings, readers, problems] = await Promise.all([
     get(['queues', vhost, name], samples('lengths', 'msg_rates'), signal),
     get(['queues', vhost, name, 'bindings'], {}, signal),
     state.isStream && ask(),
+    ifThere(get(['problems'], { vhost, queue: name }, signal)),
   ]);
   state.isStream = queue.type === 'stream';
-  return { queue, bindings, readers: readers || (state.isStream && (await ask())) };
+  // A node of version 0.1.0 ignores the parameters and returns all problems.
+  const isOwn = (/** @type {any} */ { object }) => object.type === 'queue' && object.vhost === vhost && object.name === name;
+  return { queue, bindings, problems: problems?.filter(isOwn) ?? [], readers: readers || (state.isStream && (await ask())) };
 }
 
 /** @param {any} data @param {Screen} screen */
-function view({ queue, bindings, readers }, screen) {
+function view({ queue, bindings, problems, readers }, screen) {
   const { tab = 'queue' } = screen.query;
   const at = (/** @type {string} */ name) => to(['queues', ...screen.parts], { tab: name });
   return [
@@ -67,7 +71,7 @@ function view({ queue, bindings, readers }, screen) {
         : [browse(screen), takeForm(screen, queue)]
       : tab === 'publish'
         ? panel('Publish to this queue', publishForm(queue.vhost, '', queue.name))
-        : about(queue, bindings, readers, screen),
+        : [problems.length > 0 && problemList(problems), about(queue, bindings, readers, screen)],
   ];
 }
 

@@ -5,6 +5,7 @@ import { samples } from '../chart.js';
 import { askFor } from '../dialog.js';
 import { h } from '../dom.js';
 import { counters, messageCharts } from '../flow.js';
+import { bytes, count } from '../format.js';
 import { limitsPanel } from '../limits.js';
 import { attempt, button, facts, panel, shown, tag, yes } from '../parts.js';
 import { permissionPanels } from '../permissions.js';
@@ -83,6 +84,8 @@ function view({ vhost, permissions, topics, limits }, screen) {
     panel(
       'Details',
       facts([
+        ['Message bodies', bytes(vhost.message_bytes)],
+        ['Connections', count(vhost.connection_count)],
         ['Description', vhost.description],
         ['Tags', vhost.tags?.join(', ')],
         ['Default queue type', vhost.default_queue_type],

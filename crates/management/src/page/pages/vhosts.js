@@ -3,6 +3,7 @@
 import { ask } from '../api.js';
 import { askFor } from '../dialog.js';
 import { h } from '../dom.js';
+import { bytes } from '../format.js';
 import { listPage } from '../list.js';
 import { button, countCell, rateCell, state, tag } from '../parts.js';
 import { to } from '../router.js';
@@ -44,11 +45,11 @@ export const page = listPage({
   key: ({ name }) => name,
   columns: [
     { label: 'Name', sort: 'name', cell: ({ name }) => h('a', { href: to(['vhosts', name]), title: name }, name) },
-    { label: 'Description', width: 18, from: 56, cell: ({ description }) => description || '–' },
+    { label: 'Description', width: 18, from: 80, cell: ({ description }) => description || '–' },
     {
       label: 'Features',
       width: 14,
-      from: 70,
+      from: 94,
       cell: (one) => [
         one.protected_from_deletion && tag('protected'),
         one.tracing && tag('tracing'),
@@ -58,7 +59,7 @@ export const page = listPage({
     {
       label: 'State',
       width: 8,
-      from: 44,
+      from: 52,
       cell: ({ cluster_state: nodes = {} }) =>
         Object.values(nodes).every((word) => word === 'running') ? state('running', 'good') : state('partial', 'warning'),
     },
@@ -71,8 +72,17 @@ export const page = listPage({
       isNumber: true,
       cell: (one) => countCell(one.messages_unacknowledged),
     },
-    { label: 'Incoming', width: 7, from: 50, isNumber: true, cell: (one) => rateCell(one.message_stats?.publish_details?.rate) },
-    { label: 'Outgoing', width: 7, from: 50, isNumber: true, cell: (one) => rateCell(one.message_stats?.deliver_get_details?.rate) },
+    { label: 'Size', sort: 'message_bytes', width: 6.5, from: 44, isNumber: true, cell: (one) => bytes(one.message_bytes) },
+    {
+      label: 'Connections',
+      sort: 'connection_count',
+      width: 7.5,
+      from: 44,
+      isNumber: true,
+      cell: (one) => countCell(one.connection_count),
+    },
+    { label: 'Incoming', width: 7, from: 64, isNumber: true, cell: (one) => rateCell(one.message_stats?.publish_details?.rate) },
+    { label: 'Outgoing', width: 7, from: 64, isNumber: true, cell: (one) => rateCell(one.message_stats?.deliver_get_details?.rate) },
   ],
   actions: (screen) => screen.isAdministrator && button('Add virtual host …', add),
 });
