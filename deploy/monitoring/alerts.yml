@@ -142,7 +142,7 @@ groups:
           action: "Replace the certificate."
           runbook_url: docs/runbook.md#warrenmqcertificateexpiring
       - alert: WarrenmqNoBackup
-        expr: max by (job, namespace) (warrenmq_backup_last_success_timestamp_seconds) == 0
+        expr: sum by (job, namespace) (warrenmq_backup_last_success_timestamp_seconds) == 0
         for: 26h
         labels: { severity: warning }
         annotations:

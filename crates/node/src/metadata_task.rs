@@ -474,7 +474,10 @@ impl ReplicatedMetadata {
                 ClusterOp::AddNode { member, ref node } => {
                     // Two changes that crossed: who was taken out stays out.
                     if !self.state.forgotten.contains(&member) {
-                        self.state.nodes.insert(member, node.clone());
+                        let is_new = self.state.nodes.insert(member, node.clone()).is_none();
+                        if is_new && !matches!(cause, Cause::Elsewhere) {
+                            crate::audit::Actor::internal().record("node.add", "", &node.name).succeeded();
+                        }
                         self.tell_nodes();
                     }
                     return Ok(Applied::Changed);

@@ -357,7 +357,7 @@ impl Connection {
         }
         let Ok(mut client) = self.declarer() else { return Code::InternalError };
         match client.delete_queue(&name, false, false).await {
-            Ok(()) => Code::Ok,
+            Ok(_) => Code::Ok,
             Err(refusal) => {
                 tracing::warn!(connection = %self.log_name(), stream = name, "cannot delete a stream: {refusal}");
                 code_of(&refusal)

@@ -4,6 +4,7 @@
 
 mod alerts;
 mod amqp10_links;
+mod audit;
 mod bad_blocks;
 mod catch_up_and_repair;
 mod clocks;
@@ -40,3 +41,4 @@ mod stomp;
 mod streams_of_clusters;
 mod three_nodes;
 mod tls_between_nodes;
+mod versions;

@@ -83,6 +83,10 @@ fn restart_one_by_one(mut cluster: Cluster) {
         cluster.upgrade(number);
         cluster.start_missing();
         cluster.is_whole();
+        eventually("the restarted node lists the version of each node", || {
+            let status = cluster.node(number).ctl_ok(&["cluster_status"]);
+            status.split(" on WarrenMQ ").skip(1).filter(|rest| rest.starts_with(char::is_numeric)).count() == 3
+        });
         loads.into_iter().for_each(|load| books.finish(load));
     }
     check(&mut books, &cluster, 0, &mut random);

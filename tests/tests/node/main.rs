@@ -8,6 +8,7 @@ mod amqp10_jms;
 mod amqp10_logins;
 mod amqp10_management;
 mod amqp10_outcomes;
+mod audit;
 mod auth_http;
 mod auth_ldap;
 mod auth_oauth2;

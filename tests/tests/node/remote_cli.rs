@@ -60,7 +60,7 @@ fn a_cluster_is_formed_and_reduced_from_another_host() {
         eventually("the port is open", || std::net::TcpStream::connect(address).is_ok());
         (node, format!("{name}:{}", address.port()))
     };
-    let [(seed, seed_name), (_second, second), (_third, third)] =
+    let [(seed, seed_name), (second_node, second), (_third, third)] =
         ["a@localhost", "b@localhost", "c@localhost"].map(start);
     let run = |name: &str, words: &[&str]| {
         let output = remote(name, COOKIE, words);
@@ -77,6 +77,15 @@ fn a_cluster_is_formed_and_reduced_from_another_host() {
     run(&third, &["ping"]);
     eventually("the stopped node is removed", || seed.ctl(&["forget_cluster_node", "c@localhost"]).status.success());
     assert!(!seed.ctl_ok(&["cluster_status"]).contains("c@localhost"));
+    let actor = r#"outcome="success" user="rmq-cli" source="127.0.0.1" entry_point="cli" name="b@localhost""#;
+    for (node, record) in [
+        (&second_node, format!(r#"action="node.reset" {actor}"#)),
+        (&second_node, format!(r#"action="node.join" {actor}"#)),
+        (&seed, r#"entry_point="internal" name="b@localhost""#.to_owned()),
+        (&seed, r#"action="node.remove" outcome="success""#.to_owned()),
+    ] {
+        eventually(&format!("the audit trail has {record} once"), || node.log().matches(&record).count() == 1);
+    }
 }
 
 #[test]
