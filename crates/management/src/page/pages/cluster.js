@@ -22,11 +22,11 @@ function replication({ has_all_data: isCurrent }) {
 const NODES = [
   { label: 'Node', sort: 'name', cell: ({ name }) => h('a', { href: to(['nodes', name]), title: name }, name) },
   { label: 'State', width: 9, cell: nodeState },
-  { label: 'Version', width: 9.5, from: 52, cell: nodeVersion },
   { label: 'Replication', width: 8, cell: replication },
   { label: 'Lag', sort: 'replication_lag', width: 6.5, isNumber: true, cell: (node) => countCell(node.replication_lag) },
   { label: 'Queues led', sort: 'queues_led', width: 7, isNumber: true, cell: (node) => count(node.queues_led) },
   { label: 'Shards led', width: 7, from: 58, isNumber: true, cell: (node) => count(node.durable_shards_led) },
+  { label: 'Version', width: 9.5, from: 52, cell: nodeVersion },
   {
     label: 'Roles',
     width: 19,
