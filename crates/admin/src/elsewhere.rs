@@ -159,6 +159,7 @@ impl Admin {
             }
             Request::Published => self.own_published(&self.own_clients().await),
             Request::Problems => self.answer_problems().await,
+            Request::QueueProblems { vhost, queue } => self.own_queue_problems(&vhost, &queue).await.into(),
             Request::Trace { vhost, on } => {
                 self.trace_own(&vhost, on);
                 true.into()

@@ -38,6 +38,8 @@ pub struct QueueNumbers<'a> {
     pub consumers: u64,
     /// Memory that it takes, in bytes.
     pub memory: u64,
+    /// The body bytes of its ready and unacknowledged messages.
+    pub message_bytes: u64,
     /// The node that counted `stats`, if known. Each node has its own counters, so they jump when the leader changes.
     pub counted_by: Option<&'a str>,
 }
@@ -60,6 +62,7 @@ impl<'a> QueueNumbers<'a> {
             stats: stats(&figures.tally, record.durable),
             consumers: counts.consumers.into(),
             memory: figures.memory_bytes,
+            message_bytes: figures.ready_bytes + figures.unacked_bytes,
             counted_by: None,
         }
     }
@@ -75,6 +78,7 @@ fn only_counts(counts: Counts) -> Figures {
         on_disk: 0,
         bodies_in_memory: 0,
         head_timestamp: None,
+        head_enqueued_at_ms: None,
         dead_letters: 0,
         dead_letter_bytes: 0,
         requeued: 0,

@@ -133,7 +133,9 @@ impl Admin {
             let reason = crate::NotReady::ShardWithoutQuorum;
             return Err(AdminError::Unavailable(format!("node {name} was not removed, because {reason}")));
         }
+        let record = self.audit("node.remove", "", name);
         self.forget(member).await?;
+        record.succeeded();
         // A group that still counts the node as a voter loses its majority if the operator stops the next node.
         let (cluster, deadline) = (self.node.cluster(), Instant::now() + REMOVAL_TIMEOUT);
         let has_vote = |view: GroupView| view.configuration.is_joint() || view.configuration.voters.contains(&member);

@@ -25,6 +25,7 @@ pub(crate) enum Request {
     MessageGroups { queue: u64, count: usize },
     Published,
     Problems,
+    QueueProblems { vhost: String, queue: String },
     Trace { vhost: String, on: bool },
     Browse(BrowseRequest),
     MessageActions,

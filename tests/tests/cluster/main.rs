@@ -2,7 +2,9 @@
 //!
 //! One program for all of them: each program is linked by itself, with all that clients need.
 
+mod alerts;
 mod amqp10_links;
+mod audit;
 mod bad_blocks;
 mod catch_up_and_repair;
 mod clocks;
@@ -41,4 +43,5 @@ mod storage_limit;
 mod streams_of_clusters;
 mod three_nodes;
 mod tls_between_nodes;
+mod versions;
 mod work_queues;

@@ -19,7 +19,8 @@ const REMEMBERED_QUEUES: usize = 100_000;
 pub(crate) type Backlogs = FxHashMap<QueueId, (u64, u64)>;
 
 impl Admin {
-    pub(super) fn problems_of_queues(&self, figures: &[(QueueId, Figures)]) -> Vec<Problem> {
+    /// `figures` covers the queue `only`, or else all queues that this node leads.
+    pub(super) fn problems_of_queues(&self, figures: &[(QueueId, Figures)], only: Option<QueueId>) -> Vec<Problem> {
         let figures: FxHashMap<QueueId, &Figures> = figures.iter().map(|(queue, figures)| (*queue, figures)).collect();
         let (now_ms, mut backlogs) = (clock::now_ms(), self.shared.backlogs.lock());
         let mut seen = Backlogs::default();
@@ -34,12 +35,7 @@ impl Admin {
                 problems.extend(record.is_paused.then(|| about.paused()));
                 problems.extend(about.missing_exchange(&topology));
                 let (ready, published) = (figures.counts.ready, figures.tally.published);
-                // A stream has its messages for each reader that comes.
-                if ready == 0 || figures.counts.consumers > 0 || record.kind == QueueKind::Stream {
-                    continue;
-                }
-                // A device that is offline has its backlog until its session expires.
-                if record.name.starts_with(metadata::mqtt::QUEUE_PREFIX) && !record.name.ends_with("-shared") {
+                if ready == 0 || figures.counts.consumers > 0 || !expects_consumers(record) {
                     continue;
                 }
                 let (since_ms, before) = backlogs.get(&record.id).copied().unwrap_or((now_ms, published));
@@ -54,9 +50,23 @@ impl Admin {
                 });
             }
         }
-        *backlogs = seen;
+        match only {
+            None => *backlogs = seen,
+            Some(queue) => {
+                backlogs.remove(&queue);
+                if backlogs.len() < REMEMBERED_QUEUES {
+                    backlogs.extend(seen);
+                }
+            }
+        }
         problems
     }
+}
+
+/// Whether a backlog is abnormal. A stream retains its messages, and an MQTT session keeps them while its client is offline.
+pub(crate) fn expects_consumers(record: &QueueRecord) -> bool {
+    let is_mqtt_session = record.name.starts_with(metadata::mqtt::QUEUE_PREFIX) && !record.name.ends_with("-shared");
+    record.kind != QueueKind::Stream && !is_mqtt_session
 }
 
 /// The names of queues that dead letters come to.
