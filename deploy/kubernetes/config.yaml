@@ -1,3 +1,4 @@
+# Generated from the Helm chart by deploy/helm/render.sh. See docs/kubernetes.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,4 +1,4 @@
-# A three-node cluster with nightly backups. See docs/kubernetes.md.
+# Generated from the Helm chart by deploy/helm/render.sh. See docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -10,4 +10,4 @@ images:
   # Replace both values with those of the image that you built from deploy/Dockerfile.
   - name: warrenmq
     newName: warrenmq
-    newTag: 0.1.0
+    newTag: 0.2.0

@@ -1,3 +1,4 @@
+# Generated from the Helm chart by deploy/helm/render.sh. See docs/kubernetes.md.
 # Gives each pod a stable DNS name for inter-node connections.
 apiVersion: v1
 kind: Service
@@ -19,6 +20,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: warrenmq
+  labels:
+    app.kubernetes.io/name: warrenmq
+    app.kubernetes.io/part-of: warrenmq
 spec:
   selector:
     app.kubernetes.io/name: warrenmq
@@ -26,12 +30,12 @@ spec:
     - name: amqp
       port: 5672
       targetPort: amqp
-    - name: stream
-      port: 5552
-      targetPort: stream
     - name: management
       port: 15672
       targetPort: management
     - name: prometheus
       port: 15692
       targetPort: prometheus
+    - name: stream
+      port: 5552
+      targetPort: stream

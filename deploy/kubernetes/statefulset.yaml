@@ -1,7 +1,11 @@
+# Generated from the Helm chart by deploy/helm/render.sh. See docs/kubernetes.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: warrenmq
+  labels:
+    app.kubernetes.io/name: warrenmq
+    app.kubernetes.io/part-of: warrenmq
 spec:
   replicas: 3
   serviceName: warrenmq-nodes
@@ -19,20 +23,16 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Covers both timeouts of the preStop hook and the graceful shutdown.
-      terminationGracePeriodSeconds: 420
       securityContext:
+        fsGroup: 999
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 999
         runAsNonRoot: true
         runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
-        # Otherwise every start makes the node's private files readable by the group.
-        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-        # The backup job mounts the volume of the first pod, and has the same level.
-        seLinuxOptions:
-          level: s0:c567,c672
+      # Covers both timeouts of the preStop hook and the graceful shutdown.
+      terminationGracePeriodSeconds: 420
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -79,14 +79,14 @@ spec:
           ports:
             - name: amqp
               containerPort: 5672
-            - name: stream
-              containerPort: 5552
+            - name: cluster
+              containerPort: 25672
             - name: management
               containerPort: 15672
             - name: prometheus
               containerPort: 15692
-            - name: cluster
-              containerPort: 25672
+            - name: stream
+              containerPort: 5552
           # `ping` also succeeds while the node reads its data or waits for a majority. A restart would help with neither.
           startupProbe:
             exec:
@@ -110,18 +110,32 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Waits until the other nodes can continue without this one, then transfers leadership. The wait has a
-                # timeout because it cannot succeed while all pods are stopping.
                 command:
                   - sh
                   - -c
-                  - rabbitmq-upgrade await_online_quorum_plus_one -t 300; rabbitmq-upgrade drain -t 60
+                  - |
+                    #!/bin/sh
+                    # Maintenance mode tells the other pods that this one is stopping. The node still votes.
+                    # A node that is starting refuses the command, and can stop at once.
+                    rabbitmq-upgrade drain -t 60 || exit 0
+                    all_are_stopping() {
+                      rabbitmq-diagnostics -q cluster_status -t 10 | awk -F '^Node: |, status: ' '
+                        /^(Running Nodes|Versions)$/ { section = $0 }
+                        section == "Running Nodes" { running[$0] = 1 }
+                        $3 != "" && ($2 in running) { count++; drained += ($3 == "marked for maintenance") }
+                        END { exit !(count && count == drained) }'
+                    }
+                    # Waits until the other nodes can continue without this one, unless they are stopping too.
+                    deadline=$(($(date +%s) + 300))
+                    until rabbitmq-upgrade -q await_online_quorum_plus_one -t 1 || all_are_stopping; do
+                      [ "$(date +%s)" -lt "$deadline" ] || exit 1
+                      sleep 1
+                    done
           resources:
+            limits:
+              memory: 2Gi
             requests:
               cpu: "1"
-              memory: 2Gi
-            limits:
-              # The memory watermark is relative to this limit.
               memory: 2Gi
           securityContext:
             allowPrivilegeEscalation: false
@@ -142,7 +156,6 @@ spec:
     - metadata:
         name: data
       spec:
-        # Not ReadWriteOncePod: the backup job mounts the first volume on the same worker node.
         accessModes: [ReadWriteOnce]
         resources:
           requests:

@@ -2,11 +2,11 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 use warrenmq_tests::cluster::free_address;
@@ -108,12 +108,17 @@ impl StatefulSet {
         })
     }
 
+    /// Prepares the command of a pod's probe or hook.
+    fn exec(&self, pod: usize, handler: &Yaml) -> Command {
+        let mut command = command(&handler["exec"], self.directory.path());
+        command.envs(self.environment(pod)).env("WARRENMQ_DATA_DIR", self.volume(pod));
+        command
+    }
+
     /// Runs a probe or hook of a pod, and returns whether it succeeded.
     fn passes(&self, pod: usize, handler: &Yaml) -> bool {
         let Some(path) = handler["httpGet"]["path"].as_str() else {
-            let mut command = command(&handler["exec"], self.directory.path());
-            command.envs(self.environment(pod)).env("WARRENMQ_DATA_DIR", self.volume(pod));
-            return command.output().expect("the command runs").status.success();
+            return self.exec(pod, handler).output().expect("the command runs").status.success();
         };
         let mut ports = self.container()["ports"].as_vec().expect("a list").iter();
         let port = ports.find(|port| port["name"] == handler["httpGet"]["port"]).expect("a named port");
@@ -164,6 +169,64 @@ fn pods_form_a_cluster_and_survive_a_full_restart_in_another_order() {
     assert!(set.passes(1, &container["livenessProbe"]) && !set.is_ready(1));
     for node in set.await_ready([first, set.create_pod(2), set.create_pod(0)]) {
         assert!(node.ctl_ok(&["list_vhosts"]).contains("kept"));
+    }
+}
+
+#[test]
+fn a_pod_waits_for_a_missing_one_unless_the_others_are_stopping_too() {
+    let Some(set) = StatefulSet::new() else { return };
+    let [first, second, _third] = set.await_ready([0, 1, 2].map(|pod| set.create_pod(pod)));
+    drop(first);
+    let start_hook = |pod| {
+        let mut hook = set.exec(pod, &set.container()["lifecycle"]["preStop"]);
+        hook.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("the hook runs")
+    };
+    let mut hook = start_hook(1);
+    let mut errors = BufReader::new(hook.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    let attempts = errors.by_ref().filter(|line| line.contains("time is up")).take(2).count();
+    assert_eq!(attempts, 2, "the hook waits while the third pod depends on this one");
+
+    // A hook fails if it reaches its timeout.
+    let last_hook = start_hook(2);
+    assert!(hook.wait().expect("the hook ends").success());
+    drop(second);
+    assert!(last_hook.wait_with_output().expect("the hook ends").status.success());
+}
+
+#[test]
+fn an_incomplete_backup_displaces_no_complete_one_and_outlives_the_next_one() {
+    let job = manifest("backup.yaml");
+    let container = &job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0];
+    let [tools, volume] = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
+    // This mock writes the node's name as the backup. The name's first letter selects the result.
+    let mock = r#"warrenmq() {
+        case $2$3 in
+          verify*) grep -qv ^x "$4" && echo '{"cluster_id":"rabbitmq-cluster-id-0123abcd"}' ;;
+          --nodei*) printf "$3" >"$5"; return 3 ;;
+          *) printf "$3" >"$5" ;;
+        esac
+    }
+    date() { cat "$CLOCK"; }
+    sleep() { echo $(($(date) + 1)) >"$CLOCK.new"; mv "$CLOCK.new" "$CLOCK"; }
+    "#;
+    let (script, clock) = (format!("{mock}{}", text(&container["command"][2])), tools.path().join("clock"));
+    for (time, nodes, status, kept) in [
+        ("20", "c1", 0, "c1"),
+        ("30", "i1 i2 i3", 3, "c1 i1 i2 i3"),
+        ("40", "i4 i5 i6", 3, "c1 i1 i4 i5 i6"),
+        ("50", "x c2", 0, "c1 c2 i1"),
+        ("60", "i7", 3, "c1 c2 i1 i7"),
+        ("70", "c3", 0, "c2 c3 i7"),
+        ("10", "c4", 0, "c3 c4"),
+    ] {
+        fs::write(&clock, time).expect("written");
+        let mut job = Command::new("sh");
+        job.args(["-c", &script]).current_dir(&volume).envs([("KEEP", "2"), ("NODES", nodes)]).env("CLOCK", &clock);
+        assert_eq!(job.status().expect("the script runs").code(), Some(status), "{nodes}");
+        let files = fs::read_dir(&volume).expect("a directory").flatten();
+        let mut backups: Vec<_> = files.map(|file| fs::read_to_string(file.path()).expect("text")).collect();
+        backups.sort();
+        assert_eq!(backups.join(" "), kept, "after {nodes}");
     }
 }
 
