@@ -1,5 +1,6 @@
-# Build in the root of the repository: docker build -f deploy/Dockerfile -t warrenmq .
-# Run:                                 docker run -p 5672:5672 -v data:/var/lib/rabbitmq warrenmq
+# Build in the root of the repository, and run:
+#   docker build -f deploy/Dockerfile --build-arg WARRENMQ_COMMIT="$(git rev-parse --short=8 HEAD)" -t warrenmq .
+#   docker run -p 5672:5672 -v data:/var/lib/rabbitmq warrenmq
 #
 # The image replaces RabbitMQ's: it has the same user, directories, programs, entry point and variables.
 
@@ -17,8 +18,15 @@ FROM toolchain AS build
 COPY . .
 # Profile-guided optimization doubles the build time. `--build-arg PGO=false` skips it.
 ARG PGO=true
+# The commit that `--version` shows. The build context has no git history.
+ARG WARRENMQ_COMMIT
 RUN if [ "$PGO" = true ]; then rustup component add llvm-tools && deploy/pgo.sh; \
     else cargo build --release --locked --package warrenmq; fi
+RUN deploy/strip.sh target/release/warrenmq target/release/warrenmq target/warrenmq-symbols.tar.gz
+
+# `--target symbols --output DIRECTORY` exports the debug information.
+FROM scratch AS symbols
+COPY --from=build /source/target/warrenmq-symbols.tar.gz /
 
 FROM debian:bookworm-slim
 # To verify the servers of OAuth 2, LDAP, shovels, federation and peer discovery.

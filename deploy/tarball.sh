@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# A tarball that runs on any Linux of this machine's kind, whatever libraries it has: `deploy/tarball.sh [DIRECTORY]` writes it there, else into target/.
+# Builds an archive with a static binary, and one with its debug symbols: deploy/tarball.sh [DIRECTORY]. The default is target/.
 # Needs a C compiler and the static C library (Debian, Ubuntu: apt install build-essential).
 #
-# The C library is glibc, linked in. It finds hosts by /etc/hosts (`localhost`, too) and by the DNS servers in /etc/resolv.conf; without that file it asks 127.0.0.1.
-# /etc/nsswitch.conf does not count, because the libraries that it names may be for another version: static-names.c.
+# The binary contains glibc, and resolves host names with /etc/hosts and /etc/resolv.conf. It ignores /etc/nsswitch.conf,
+# because the libraries named there may belong to another glibc version. See static-names.c.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 machine=$(uname -m)
@@ -21,8 +21,7 @@ RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static --cfg getrandom_backend=
 version=$(sed -n '/^\[workspace.package\]/,/^\[/ s/^version = "\(.*\)"$/\1/p' Cargo.toml)
 name=warrenmq-$version-linux-$machine
 mkdir -p "$scratch/$name/bin" "$out"
-# Names of functions stay, for backtraces.
-strip --strip-debug -o "$scratch/$name/bin/warrenmq" "$build/$target/release/warrenmq"
+deploy/strip.sh "$build/$target/release/warrenmq" "$scratch/$name/bin/warrenmq" "$out/warrenmq-$version-symbols-static-$machine.tar.gz"
 cp -P deploy/debian/links/* "$scratch/$name/bin/"
 deploy/rabbitmqadmin.sh
 cp target/rabbitmqadmin/bin/rabbitmqadmin "$scratch/$name/bin/"
