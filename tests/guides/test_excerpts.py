@@ -10,7 +10,7 @@ def unindented(text: str) -> str:
     return "".join(f"\n{line.strip()}" for line in text.splitlines()) + "\n"
 
 
-@pytest.mark.parametrize("name", ["tutorial", "reliability", "celery", "spring-boot", "openstack"])
+@pytest.mark.parametrize("name", ["tutorial", "reliability", "celery", "spring-boot", "openstack", "tracing"])
 def test_each_code_block_is_part_of_an_example_that_the_page_links_to(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text()
     sources = [unindented((ROOT / path).read_text()) for path in re.findall(r"\]\(\.\./(examples/[^)]+)\)", page)]
