@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Lints the files that `cargo fmt` and `cargo clippy` do not cover: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|alerts
+# Lints the files that `cargo fmt` and `cargo clippy` do not cover: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|chart|workflows|alerts
 #
 # With --list, prints the files instead. `./test lint` installs the linters and runs this for every language.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-language=${1:?usage: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|alerts [--list]}
+language=${1:?usage: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|chart|workflows|alerts [--list]}
 
 tracked() { git ls-files --cached --others --exclude-standard -- "$@"; }
 
@@ -20,6 +20,8 @@ candidates() {
     javascript) tracked 'examples/*.js' 'tests/lint/*.js' ;;
     fuzz) tracked 'fuzz/*.rs' ;;
     kubernetes) tracked 'deploy/kubernetes/*.yaml' ':!*/kustomization.yaml' ;;
+    chart) tracked 'deploy/helm/*/Chart.yaml' ;;
+    workflows) tracked '.github/workflows/*.yml' ;;
     alerts) tracked 'deploy/monitoring/*.test.yml' ;;
     *) echo "unknown language: $language" >&2 && return 2 ;;
   esac
@@ -41,7 +43,7 @@ case $language in
   python)
     ruff check --no-cache --isolated --select E,F,W,B --line-length 120 "${files[@]}"
     mypy --strict --cache-dir /dev/null benches/growth
-    mypy --config-file tests/lint/mypy.ini examples/{python,reliable,celery,openstack}/*.py tests/guides/*.py
+    mypy --config-file tests/lint/mypy.ini examples/{python,reliable,celery,openstack,tracing}/*.py tests/{guides,deploy}/*.py
     ;;
   go)
     gofmt -d "${files[@]}" | (! grep .)
@@ -53,6 +55,14 @@ case $language in
     tests/lint/node_modules/.bin/prettier --config tests/page/.prettierrc.json --check "${files[@]}"
     ;;
   fuzz) rustfmt --check "${files[@]}" ;;
+  chart)
+    helm lint --strict "${files[@]%/*}"
+    rendered=$(mktemp -d)
+    trap 'rm -rf "$rendered"' EXIT
+    deploy/helm/render.sh "$rendered"
+    diff -ru deploy/kubernetes "$rendered" || { echo 'The manifests differ from the chart. Run deploy/helm/render.sh.' && exit 1; }
+    ;;
+  workflows) actionlint "${files[@]}" ;;
   kubernetes) kubernetes-validate --strict "${files[@]}" ;;
   alerts) promtool test rules "${files[@]}" ;;
 esac

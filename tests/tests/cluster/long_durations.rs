@@ -58,7 +58,7 @@ fn long_ttls_reach_the_queues_of_other_nodes() {
 #[test]
 fn long_settings_are_refused_until_every_node_is_upgraded() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
-        return skipped("no previous release to upgrade from: run `./test night`, or set WARRENMQ_EARLIER_BIN");
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
     };
     let mut cluster = Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into()));
     for number in 0..3 {

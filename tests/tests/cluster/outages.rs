@@ -67,7 +67,7 @@ fn a_rolling_restart_loses_nothing_and_clients_of_the_other_nodes_go_on() {
 #[test]
 fn a_cluster_is_upgraded_node_by_node_and_loses_nothing() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
-        return skipped("no previous release to upgrade from: run `./test night`, or set WARRENMQ_EARLIER_BIN");
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
     };
     restart_one_by_one(Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into())));
 }

@@ -99,7 +99,6 @@ fn five_nodes_survive_two_simultaneous_failures() {
     Wire::open(cluster.node(4)).has_ready("q0", 2);
 }
 
-/// `WARRENMQ_EARLIER_BIN` names the binary of a release that has three voters.
 #[test]
 fn a_shard_without_a_majority_fails_readiness_and_prevents_removals() {
     let mut cluster = Cluster::start_many(&vec![String::new(); 4], |_| ());
@@ -125,19 +124,22 @@ fn a_shard_without_a_majority_fails_readiness_and_prevents_removals() {
     assert!(reasons.contains("lost the majority of their replicas"), "{reasons}");
 }
 
+/// `WARRENMQ_EARLIER_BIN` names the binary of an earlier release.
 #[test]
-fn five_nodes_change_to_five_voters_after_a_rolling_upgrade() {
+fn five_nodes_have_five_voters_after_a_rolling_upgrade() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
-        return skipped("no previous release to upgrade from: run `./test night`, or set WARRENMQ_EARLIER_BIN");
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
     };
     let mut cluster = Cluster::start_many(&vec![String::new(); 5], |setup| setup.binary = Some(earlier.clone().into()));
+    // A release that reports no placement has three voters.
+    let earlier_voters = if ctl_json(cluster.node(0), &["cluster_status"])["placement"].is_null() { 3 } else { 5 };
     declare(cluster.node(0), "q", SHARDS, &FieldTable::default());
     for number in 0..5 {
         cluster.stop(number);
         use_all_queues(cluster.node((number + 1) % 5), SHARDS, &format!("during{number}"));
         cluster.upgrade(number);
         cluster.start_missing();
-        await_voters(cluster.node(number), if number < 4 { 3 } else { 5 });
+        await_voters(cluster.node(number), if number < 4 { earlier_voters } else { 5 });
     }
     cluster.kill(1);
     cluster.kill(2);

@@ -19,7 +19,7 @@ const COMMANDS: [&[&str]; 4] = [
 #[test]
 fn an_upgrade_keeps_stored_policies_and_refuses_new_values_until_it_is_complete() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
-        return skipped("no previous release to upgrade from: run `./test night`, or set WARRENMQ_EARLIER_BIN");
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
     };
     let mut cluster = Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into()));
     cluster.node(0).ctl_ok(&["set_policy", "dlx", "^orders$", DEAD_LETTERING]);
