@@ -42,7 +42,7 @@ def get(what: str) -> Any:
     return json.loads(run(f"kubectl get -o json {what}"))
 
 
-def create(*objects: dict[str, object]) -> None:
+def create(*objects: dict[str, Any]) -> None:
     items = [{"apiVersion": "v1"} | item for item in objects]
     run("kubectl create -f -", {"apiVersion": "v1", "kind": "List", "items": items})
 
