@@ -30,6 +30,7 @@ jobs:
         shell: bash
         env:
           ARGUMENTS: ${{ inputs.arguments }}
+          CARGO_INCREMENTAL: "0"
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
