@@ -6,6 +6,7 @@ use node::Node;
 use node::audit::{Actor, Record};
 use serde_json::Value;
 use topology::policy::{OPERATOR_POLICY, POLICY};
+use topology::values;
 
 use crate::users::tags_json;
 use crate::{AdminError, DEFINITIONS_HASH};
@@ -57,6 +58,12 @@ pub(crate) fn of_change(actor: &Actor, node: &Node, Change { vhost, op }: &Chang
         }
         AdminOp::SetParameter { component, name, value } => of_parameter(actor, vhost, component, name, Some(value))?,
         AdminOp::ClearParameter { component, name } => of_parameter(actor, vhost, component, name, None)?,
+        AdminOp::SetQueuePaused { name, is_paused } => {
+            record(if *is_paused { "queue.pause" } else { "queue.resume" }, name)
+        }
+        AdminOp::UpdateQueue { name, arguments, .. } => {
+            record("queue.update", name).with("arguments", values::object(arguments))
+        }
     })
 }
 

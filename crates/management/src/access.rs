@@ -120,7 +120,9 @@ impl Scope {
         let required = match self {
             Self::Configure => Some(Access::Resource(Resource::Queue(call.part("queue")), Permission::Configure)),
             Self::Read => Some(Access::Resource(Resource::Queue(call.part("queue")), Permission::Read)),
-            Self::ReadExchange => Some(Access::Resource(Resource::Exchange(call.exchange("exchange")), Permission::Read)),
+            Self::ReadExchange => {
+                Some(Access::Resource(Resource::Exchange(call.exchange("exchange")), Permission::Read))
+            }
             _ => None,
         };
         // A missing virtual host is refused here, because it could be created while the request body arrives.

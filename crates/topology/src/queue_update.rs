@@ -90,9 +90,17 @@ impl Topology {
         // The default timeout depends on the type.
         let changes_consumer_timeouts =
             (kind, settings.consumer_timeout_ms) != (current.kind, current.settings.consumer_timeout_ms);
+        let has_implicit_type = current.has_implicit_type && !arguments.inner().contains_key(QUEUE_TYPE);
         let (arguments, previous_arguments) = (arguments.clone(), Some(previous.clone()));
-        let record =
-            QueueRecord { arguments, previous_arguments, kind, policies, settings, ..QueueRecord::clone(current) };
+        let record = QueueRecord {
+            arguments,
+            previous_arguments,
+            kind,
+            has_implicit_type,
+            policies,
+            settings,
+            ..QueueRecord::clone(current)
+        };
         let record = Arc::new(record);
         self.replace_queue(&record);
         Ok(PolicyChange { queues: vec![record], changes_consumer_timeouts })

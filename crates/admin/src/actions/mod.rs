@@ -187,6 +187,7 @@ impl Action {
             Deed::Copy(exchange, key) => with_target("messages.copy", exchange, key.as_deref()),
             Deed::Delete => record("messages.delete"),
             Deed::Return => record("messages.return"),
+            Deed::Reschedule(delay_ms) => record("messages.reschedule").with("delay", *delay_ms),
         }
     }
 
@@ -209,7 +210,17 @@ impl Action {
         progress.ended_at_ms = Some(clock::now_ms());
         let (NewAction { vhost, deed, .. }, (queue, exchange)) = (&self.wanted, self.wanted.source());
         let Progress { done, failed, reason, .. } = &*progress;
-        tracing::info!(id = self.id, action = deed.name(), vhost, queue, exchange, done, failed, reason, "message action finished");
+        tracing::info!(
+            id = self.id,
+            action = deed.name(),
+            vhost,
+            queue,
+            exchange,
+            done,
+            failed,
+            reason,
+            "message action finished"
+        );
         drop(progress);
         self.ended.send_replace(true);
     }

@@ -137,6 +137,9 @@ impl Admin {
                 break;
             }
         }
+        if !page.messages.is_empty() {
+            self.audit("messages.browse", vhost, exchange).with("messages", page.messages.len()).succeeded();
+        }
         Ok(page)
     }
 
