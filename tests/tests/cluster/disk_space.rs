@@ -81,6 +81,7 @@ fn recovers_behind_an_idle_backlog(free_limit: &str) {
 /// Node `c` has room for the old or the new contents of `name`, but not for both.
 fn catches_up_on_a_small_disk(name: &str, replace: impl FnOnce(&Cluster)) {
     const COUNT: usize = 120;
+    const BATCH: usize = 20;
     let Some(disk) = SmallDisk::mount(46) else { return };
     let config = format!("{CONFIG}disk_free_limit.absolute = 3MB\n");
     let mut cluster = Cluster::start_as(&config, |number, setup| {
@@ -91,7 +92,11 @@ fn catches_up_on_a_small_disk(name: &str, replace: impl FnOnce(&Cluster)) {
     let large = |number| body(number).repeat(10);
     declare(cluster.node(0));
     cluster.node(0).ctl_ok(&["set_policy", "segments", "^stream$", r#"{"stream-max-segment-size-bytes": 1000000}"#]);
-    fill_one(cluster.node(0), name, 0..COUNT, large);
+    // The disk cannot hold all messages both in the log and in segments, so compaction must keep up.
+    for first in (0..COUNT).step_by(BATCH) {
+        fill_one(cluster.node(0), name, first..first + BATCH, large);
+        await_compaction(cluster.node(2));
+    }
     cluster.is_whole();
     cluster.stop(2);
     replace(&cluster);
