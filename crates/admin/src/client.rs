@@ -70,15 +70,21 @@ impl Client {
     }
 
     /// See [`session::Client::get`].
-    pub async fn get(&mut self, queue: &str, count: usize, outcome: Outcome) -> Result<Vec<Got>, Refusal> {
+    pub async fn get(
+        &mut self,
+        queue: &str,
+        count: usize,
+        outcome: Outcome,
+        receive: impl FnMut(Got),
+    ) -> Result<usize, Refusal> {
         let settlement = match outcome {
             Outcome::Ack => "ack",
             Outcome::Requeue | Outcome::Fail => "requeue",
             Outcome::Discard => "reject",
         };
         let record = self.actor.record("messages.get", &self.vhost, queue).with("settlement", settlement);
-        let (record, messages) = checked(record, self.session.get(queue, count, outcome).await)?;
-        match messages.len() {
+        let (record, messages) = checked(record, self.session.get(queue, count, outcome, receive).await)?;
+        match messages {
             0 => record.discard(),
             count => record.with("messages", count).succeeded(),
         }
