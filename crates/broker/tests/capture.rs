@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use amqp::Name;
 use bytes::Bytes;
-use warrenmq_broker::admin::{Client, QueueSpec, Settlement};
+use warrenmq_broker::admin::{QueueSpec, Settlement};
 use warrenmq_broker::{Broker, Settings};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -15,7 +15,7 @@ async fn a_capture_has_messages_that_were_enqueued_and_removed_after_its_snapsho
     broker.ready().await.expect("the node is ready");
     let (node, body) = (broker.node(), Bytes::from_static(b"body"));
     let user = node.access().user("guest").cloned().expect("the default user");
-    let mut client = Client::open(node, &user, "/", Ipv4Addr::LOCALHOST.into()).expect("the default vhost");
+    let mut client = broker.admin().client(&user, "/", Ipv4Addr::LOCALHOST.into()).expect("the default vhost");
     let queue = QueueSpec { name: Name::new("q").expect("a short name"), durable: true, ..QueueSpec::default() };
     client.declare_queue(&queue).await.expect("declared");
     let barrier = async || assert!(node.shards().read_barrier(|| node.connections().new_id()).await);
