@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A name and the script of one round.
 type Scenario = (&'static str, fn(&mut Round<'_>));
 
-const SCENARIOS: [Scenario; 21] = [
+const SCENARIOS: [Scenario; 22] = [
     ("conditional-delete", queues::conditional_delete),
     ("timed-out-command", queues::timed_out_command),
     ("purge", queues::purge),
@@ -49,6 +49,7 @@ const SCENARIOS: [Scenario; 21] = [
     ("ordered-group", work_queues::ordered_group),
     ("paused-queue", work_queues::paused_queue),
     ("updated-queue", work_queues::updated_queue),
+    ("delayed-action", work_queues::delayed_action),
     ("transaction", queues::transaction),
     ("exclusive-consumer", queues::exclusive_consumer),
     ("exclusive-queue", queues::exclusive_queue),

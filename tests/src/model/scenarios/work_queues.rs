@@ -1,4 +1,4 @@
-//! The scenarios of message groups, paused queues and queue updates. Each function runs one round.
+//! The scenarios of message groups, paused queues, queue updates and delayed messages. Each function runs one round.
 
 use super::round::{Round, attempt, connect};
 use crate::methods::{ack, consume, nack, table, text};
@@ -11,6 +11,10 @@ use std::time::Duration;
 const GROUP_MESSAGES: u64 = 20;
 /// How long a consumer of a paused queue watches for deliveries. Most leader changes fit into it.
 const PAUSE_WATCH: Duration = Duration::from_millis(1500);
+/// Some pauses between two steps are longer than this delay.
+const SHORT_DELAY_MS: u64 = 300;
+/// Longer than any injected clock error.
+const LONG_DELAY_MS: u64 = 20 * 24 * 3_600_000;
 
 /// A message is never delivered after a later one of its group, although its worker requeues messages or loses its node.
 pub(super) fn ordered_group(round: &mut Round<'_>) {
@@ -69,4 +73,32 @@ pub(super) fn updated_queue(round: &mut Round<'_>) {
     round.other.http.done("PATCH", &format!("/api/queues/%2F/{queue}"), &update.to_string());
     publisher.declare(&queue, FieldTable::default());
     round.claims.present(&[&queue], publisher.fill(&queue, 2));
+}
+
+/// A delayed message that an action has counted is routed as the action says, even if it was about to become due.
+pub(super) fn delayed_action(round: &mut Round<'_>) {
+    let (_, _, name) = round.begin(FieldTable::default());
+    let (http, exchange) = (&round.home.http, format!("/api/exchanges/%2F/{name}"));
+    let declaration =
+        json!({ "type": "x-delayed-message", "durable": true, "arguments": { "x-delayed-type": "fanout" } });
+    http.done("PUT", &exchange, &declaration.to_string());
+    http.done("POST", &format!("/api/bindings/%2F/e/{name}/q/{name}"), "{}");
+    for (id, delay, mut action) in [
+        ("deleted", SHORT_DELAY_MS, json!({ "action": "delete" })),
+        ("postponed", SHORT_DELAY_MS, json!({ "action": "reschedule", "delay": LONG_DELAY_MS })),
+        ("advanced", LONG_DELAY_MS, json!({ "action": "reschedule", "delay": 0 })),
+    ] {
+        let properties = json!({ "message_id": id, "delivery_mode": 2, "headers": { "x-delay": delay } });
+        let message =
+            json!({ "properties": properties, "routing_key": "", "payload": id, "payload_encoding": "string" });
+        assert_eq!(http.ask("POST", &format!("{exchange}/publish"), &message.to_string()).status, 200);
+        round.pause();
+        action["filter"] = json!({ "message_id": id });
+        let report = round.other.http.ask("POST", &format!("{exchange}/messages/actions"), &action.to_string()).json();
+        match (report["done"].as_u64().expect("a report"), delay) {
+            (0, _) => {}
+            (_, SHORT_DELAY_MS) => round.claims.absent(&name, [id.to_owned()]),
+            _ => round.claims.present(&[&name], [id.to_owned()]),
+        }
+    }
 }
