@@ -132,12 +132,18 @@ static FILES: LazyLock<Files> = LazyLock::new(|| {
             Some("css") => "text/css; charset=utf-8",
             _ => "image/svg+xml",
         };
-        let plain = if name == "index.html" { text.replace(VERSION, &version) } else { text.to_owned() };
+        let plain = if name == "index.html" { text.replace(VERSION, &version) } else { without_doc_lines(text) };
         let etag = HeaderValue::from_str(&format!("W/\"{:08x}\"", crc32c::crc32c(plain.as_bytes())));
         File { name, kind, plain: plain.into(), etag: etag.expect("digits") }
     };
     Files { all: SOURCES.iter().map(file).collect(), version }
 });
+
+/// Empties the lines that consist of one documentation comment, which browsers do not need. Line numbers stay the same.
+fn without_doc_lines(source: &str) -> String {
+    let is_doc = |line: &str| line.starts_with("/**") && line.split_once("*/").is_some_and(|(_, rest)| rest.is_empty());
+    source.split_inclusive('\n').map(|line| if is_doc(line.trim()) { "\n" } else { line }).collect()
+}
 
 /// Adds the page at the beginning of the site, and its files under `page/`.
 pub(crate) fn add_to(router: Router, prefix: &str) -> Router {
