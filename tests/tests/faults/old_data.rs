@@ -11,10 +11,11 @@ use amq_protocol::types::AMQPValue;
 use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::bytes::Options;
 use warrenmq_tests::cluster::{Cluster, NAMES};
+use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{consume, qos, queue_declare, reject, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Setup, Wire, With, eventually};
 
 /// The releases whose data is tried, oldest first.
 const RELEASES: [&str; 1] = ["7c1ad7d"];
@@ -319,6 +320,21 @@ fn pauses_and_queue_updates_are_read_from_the_snapshot_and_the_log() {
     let node = Node::start_as(Setup::on(&data));
     for queue in ["in-snapshot", "in-log"] {
         warrenmq_tests::work_queues::assert_paused_and_updated(&node, queue);
+    }
+}
+
+#[test]
+fn implicit_queue_types_are_read_from_the_snapshot_and_the_log() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("implicit-type", "alone", &data);
+    let config = format!("{WITH_API}default_queue_type = quorum\n");
+    let node = Node::start_as(Setup { config: Some(config), ..Setup::on(&data) });
+    for name in ["in-snapshot", "in-log"] {
+        let queue = Http::of(&node).get(&format!("/api/queues/%2F/{name}"));
+        assert_eq!(queue["arguments"], serde_json::json!({"x-max-length": 5}), "{name}");
+        assert_eq!(queue["type"], "classic", "{name}");
+        assert_eq!(Wire::open(&node).take_text(name).as_deref(), Some(name));
     }
 }
 
