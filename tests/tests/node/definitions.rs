@@ -226,6 +226,7 @@ fn an_imported_queue_lists_the_arguments_that_it_had_on_the_source() {
 fn an_imported_queue_gets_the_default_type_if_that_type_accepts_it() {
     let node = Node::start_with(&format!("{WITH_API}default_queue_type = quorum\n"));
     import(&node, &json!({"vhosts": [{"name": "v", "metadata": {"default_queue_type": "classic"}}]}));
+    assert_eq!(node.ctl_ok(&["list_vhosts", "-s", "name", "default_queue_type"]), "/\tquorum\nv\tclassic\n");
     let limited = json!({"x-delivery-limit": 3});
     for (version, queue, kind) in [
         ("4.3.0", json!({"name": "plain"}), "quorum"),

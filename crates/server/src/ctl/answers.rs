@@ -361,7 +361,7 @@ async fn vhosts(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
         "delete_vhost" => admin.delete_vhost(name()?).await?,
         "list_vhosts" => {
             let mut rows = admin.vhosts();
-            rows.iter_mut().for_each(with_metadata);
+            rows.iter_mut().for_each(|row| add_metadata(row, admin.default_queue_type()));
             return Ok(listing(&request.columns()?, rows));
         }
         "restart_vhost" => {
@@ -385,10 +385,10 @@ async fn vhosts(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
     Ok(Answer::Done)
 }
 
-/// What a virtual host is told to be, in one column, too.
-fn with_metadata(row: &mut Row) {
+/// Adds the `metadata` column. A virtual host without a default queue type is listed with that of the node.
+fn add_metadata(row: &mut Row, default_queue_type: &str) {
     if row["default_queue_type"].is_null() {
-        row.insert("default_queue_type".to_owned(), "classic".into());
+        row.insert("default_queue_type".to_owned(), default_queue_type.into());
     }
     let metadata: Row = ["description", "tags", "default_queue_type"]
         .into_iter()

@@ -312,10 +312,11 @@ impl<'a> Parser<'a> {
         if self.take_while(|c| c.is_ascii_digit()).is_empty() {
             return Ok(None);
         }
+        self.take_while(|c| c.is_ascii_digit() || c == '_');
         let fraction = self.rest.strip_prefix('.').filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
         self.rest = fraction.unwrap_or(self.rest);
         self.take_while(|c| c.is_ascii_digit());
-        let number = &start[..start.len() - self.rest.len()];
+        let number = start[..start.len() - self.rest.len()].replace('_', "");
         let term = match fraction {
             Some(_) => number.parse().ok().filter(|number: &f64| number.is_finite()).map(Term::Float),
             None => number.parse().ok().map(Term::Integer),

@@ -12,6 +12,7 @@ async fn evaluate(source: &str) -> Result<String, Error> {
 async fn expressions_have_erlangs_values() {
     for (source, expected) in [
         ("2 * (3 - 1) rem 3.", "1"),
+        ("3_600_000 + 1.", "3600001"),
         ("-7 + 2 * 3 - 1 - 1.", "-3"),
         ("{1 / 2, 7 div 2, 1.5 + 1}.", "{0.5,3,2.5}"),
         (r#"a, {ok, ["b\"", <<"c"/utf8>>, 'D e', []]}."#, r#"{ok,["b\"",<<"c">>,'D e',[]]}"#),
