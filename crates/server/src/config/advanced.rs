@@ -1,18 +1,15 @@
-//! Settings as Erlang terms: `{rabbit, [{heartbeat, 60}]}`. Each becomes the line that says the same in `rabbitmq.conf`.
+//! Settings as Erlang terms: `{rabbit, [{heartbeat, 60}]}`. Each is translated to the equivalent lines of `rabbitmq.conf`.
 //!
-//! The terms of RabbitMQ's own applications have names of their own in few places ([`renamed`]); lists and lists of pairs become the words of a key.
+//! Nested lists become the words of a key. `term_names.rs` lists the names that differ between the two formats.
 
 use std::path::Path;
 
 use super::distribution::{INTERFACE_KEY, ip_address};
 use super::file::Entry;
 use super::keys::Draft;
+use super::term_names::{is_lenient, prefix, rename_nested, renamed};
 use super::terms::Term;
 use super::{ConfigError, Place, Warning, names, static_shovels, token_terms};
-
-/// Applications of Erlang itself and of RabbitMQ's libraries: nothing in them is about this broker.
-const OF_ERLANG: [&str; 12] =
-    ["aten", "kernel", "lager", "mnesia", "os_mon", "osiris", "ra", "ranch", "sasl", "ssl", "stdlib", "syslog"];
 
 /// The value that [`flatten`] gives to a term that `rabbitmq.conf` cannot express. No file can contain it.
 const UNSUPPORTED_TERM: &str = "\0";
@@ -128,33 +125,9 @@ fn apply_shovels(
     Ok(())
 }
 
-/// Whether the settings of this application may mean something here.
+/// Whether the settings of this application are supported.
 pub(super) fn is_known(application: &str) -> bool {
-    !OF_ERLANG.contains(&application) && prefix(application).is_some()
-}
-
-/// The first words of keys in `rabbitmq.conf` for an application.
-fn prefix(application: &str) -> Option<&'static [&'static str]> {
-    match application {
-        "rabbit" => Some(&[]),
-        "rabbitmq_management" => Some(&["management"]),
-        "rabbitmq_prometheus" => Some(&["prometheus"]),
-        "rabbitmq_stream" => Some(&["stream"]),
-        "rabbitmq_stomp" => Some(&["stomp"]),
-        "rabbitmq_web_stomp" => Some(&["web_stomp"]),
-        "rabbitmq_mqtt" => Some(&["mqtt"]),
-        "rabbitmq_web_mqtt" => Some(&["web_mqtt"]),
-        "rabbitmq_web_dispatch" => Some(&["http_dispatch"]),
-        "rabbitmq_event_exchange" => Some(&["event_exchange"]),
-        "amqp_client" => Some(&["amqp_client"]),
-        "amqp10_client" => Some(&["amqp10_client"]),
-        "rabbitmq_trust_store" => Some(&["trust_store"]),
-        "rabbitmq_auth_backend_cache" => Some(&["auth_cache"]),
-        "rabbitmq_auth_backend_http" => Some(&["auth_http"]),
-        "rabbitmq_auth_backend_ldap" => Some(&["auth_ldap"]),
-        "rabbitmq_auth_backend_oauth2" => Some(&["auth_oauth2"]),
-        _ => None,
-    }
+    prefix(application).is_some()
 }
 
 /// Applies one setting of an application.
@@ -200,7 +173,11 @@ pub(super) fn apply(
             warnings.push(ConfigError::new(place.clone(), text));
             continue;
         }
-        warnings.extend(draft.apply(&entry)?.map(|warning| ConfigError::new(place.clone(), warning)));
+        let warning = match draft.apply(&entry) {
+            Err(error) if is_lenient(&entry.key) => Some(format!("{}. The setting has no effect", error.problem)),
+            applied => applied?,
+        };
+        warnings.extend(warning.map(|warning| ConfigError::new(place.clone(), warning)));
     }
     Ok(())
 }
@@ -240,6 +217,9 @@ fn translate(application: &str, key: &str, value: &Term) -> Vec<(Vec<String>, St
         {
             lines.push(([words, renamed(application, key)].concat(), "none".to_owned()));
         }
+        ("rabbitmq_web_stomp" | "rabbitmq_web_mqtt", "ssl_config", Term::List(items)) if items.is_empty() => {
+            lines.push(([words, vec!["ssl".to_owned(), "listener".to_owned()]].concat(), "none".to_owned()));
+        }
         ("rabbit" | "rabbitmq_web_dispatch", "auth_backends", Term::List(items)) => {
             for (item, number) in items.iter().zip(1..) {
                 backend(&[words.as_slice(), &[key.to_owned(), number.to_string()]].concat(), item, &mut lines);
@@ -253,7 +233,19 @@ fn translate(application: &str, key: &str, value: &Term) -> Vec<(Vec<String>, St
             );
             flatten(&key, value, &mut lines);
         }
-        ("rabbit", "default_users" | "default_limits", _) => flatten_named(&[key.to_owned()], value, &mut lines),
+        ("rabbit", "default_users" | "default_limits" | "default_policies" | "runtime_parameters", _)
+        | ("rabbitmq_management", "oauth_resource_servers", _) => {
+            flatten_named(&[words, vec![key.to_owned()]].concat(), value, &mut lines);
+        }
+        ("rabbit" | "rabbitmq_mqtt", "message_interceptors", _) => {
+            token_terms::named(value).for_each(|(module, options)| interceptor(&module, options, &mut lines));
+        }
+        // `{rfc5424, tcp}`. Socket options can follow.
+        ("syslog", "protocol", Term::Tuple(_, parts)) => {
+            for (part, word) in parts.iter().zip(["protocol", "transport"]) {
+                flatten(&[words.as_slice(), &[word.to_owned()]].concat(), part, &mut lines);
+            }
+        }
         ("rabbitmq_auth_backend_cache", "cached_backend", _) => {
             backend(&[words, vec![key.to_owned()]].concat(), value, &mut lines);
         }
@@ -291,13 +283,41 @@ fn translate(application: &str, key: &str, value: &Term) -> Vec<(Vec<String>, St
         }
         _ => flatten(&[words, renamed(application, key)].concat(), value, &mut lines),
     }
-    // `rabbitmq.conf` has the options of an HTTP listener directly under `tcp` and `ssl`.
-    if matches!(key, "tcp_config" | "ssl_config") {
-        for (key, _) in &mut lines {
-            key.retain(|word| word != "ssl_opts" && word != "cowboy_opts");
+    for (words, _) in &mut lines {
+        match (key, words.last_mut()) {
+            // RabbitMQ accepts both `max-length` and `max_length`.
+            ("default_limits" | "default_policies", Some(field)) => *field = field.replace('-', "_"),
+            // `rabbitmq.conf` has the options of an HTTP listener directly under `tcp` and `ssl`.
+            ("tcp_config" | "ssl_config", _) => words.retain(|word| word != "ssl_opts" && word != "cowboy_opts"),
+            _ => rename_nested(words),
         }
     }
     lines
+}
+
+/// Translates one item of `message_interceptors`. An unsupported interceptor produces a line that is logged and ignored.
+fn interceptor(module: &str, options: &Term, lines: &mut Vec<(Vec<String>, String)>) {
+    let is_set = |name: &str| {
+        token_terms::named(options).any(|(option, value)| option == name && scalar(value).as_deref() == Some("true"))
+    };
+    let mut add = |key: &str, value: bool| lines.push((key.split('.').map(str::to_owned).collect(), value.to_string()));
+    match module {
+        "rabbit_msg_interceptor_routing_node" => {
+            add("message_interceptors.incoming.set_header_routing_node", is_set("overwrite"))
+        }
+        "rabbit_msg_interceptor_timestamp" => {
+            if is_set("incoming") {
+                add("message_interceptors.incoming.set_header_timestamp", is_set("overwrite"));
+            }
+            if is_set("outgoing") {
+                add("message_interceptors.outgoing.timestamp.enabled", true);
+            }
+        }
+        "rabbit_mqtt_msg_interceptor_client_id" => {
+            add("mqtt.message_interceptors.incoming.set_client_id_annotation.enabled", true)
+        }
+        _ => add(&format!("message_interceptors.{module}"), true),
+    }
 }
 
 /// Like [`flatten`], for pairs whose names can be binaries. A list of plain values becomes one comma-separated value.
@@ -309,7 +329,7 @@ fn flatten_named(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>, Str
     }
 }
 
-/// A backend that knows users: one for names and passwords and one or several for permissions, or one for both.
+/// Translates a backend module, or a pair of authentication and authorization modules.
 fn backend(key: &[String], named: &Term, lines: &mut Vec<(Vec<String>, String)>) {
     let Term::Tuple(_, parts) = named else {
         lines.extend(scalar(named).map(|value| (key.to_vec(), value)));
@@ -317,50 +337,13 @@ fn backend(key: &[String], named: &Term, lines: &mut Vec<(Vec<String>, String)>)
     };
     for (part, word) in parts.iter().zip(["authn", "authz"]) {
         let modules = if let Term::List(modules) = part { modules } else { std::slice::from_ref(part) };
-        // Several are no name that anybody knows: all of them would have to agree.
+        // A list of authorization modules is unsupported. The joined name makes the node refuse it.
         let names = modules.iter().filter_map(scalar).collect::<Vec<_>>().join(",");
         lines.push(([key, &[word.to_owned()]].concat(), names));
     }
 }
 
-/// The words of a key in `rabbitmq.conf`, without those of its application.
-fn renamed(application: &str, key: &str) -> Vec<String> {
-    let name = match (application, key) {
-        (_, "ssl_listeners") => "listeners.ssl",
-        (_, "tcp_listeners") => "listeners.tcp",
-        ("rabbit", "cluster_nodes") => "cluster_formation.classic_config.nodes",
-        ("rabbit", "log_levels") => "log",
-        ("rabbit", "incoming_message_interceptors") => "message_interceptors.incoming",
-        ("rabbit", "permit_deprecated_features") => "deprecated_features.permit",
-        ("kernel", "inet_dist_listen_min") => "distribution.listener.port_range.min",
-        ("kernel", "inet_dist_listen_max") => "distribution.listener.port_range.max",
-        ("rabbit", "classic_queues_enabled") => "queue_types.classic.enabled",
-        ("rabbit", "quorum_queues_enabled") => "queue_types.quorum.enabled",
-        ("rabbit", "stream_queues_enabled") => "queue_types.stream.enabled",
-        ("rabbit", "local_random_exchange_enabled") => "exchange_types.local_random.enabled",
-        ("rabbit", "listeners_startup_delay") => "listeners.startup_delay",
-        ("rabbitmq_shovel", "topology") => "shovel.topology",
-        ("rabbitmq_management", "hide_http_allow_header") => "http.hide_allow_header",
-        ("rabbit", "product_name") => "product.name",
-        ("rabbit", "product_version") => "product.version",
-        ("rabbit", "quorum_cluster_size") => "quorum_queue.initial_cluster_size",
-        ("rabbit", "quorum_relaxed_checks_on_redeclaration") => {
-            "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration"
-        }
-        ("rabbitmq_management", "disable_management_stats") => "disable_stats",
-        (_, "tcp_config") => "tcp",
-        (_, "ssl_config") => "ssl",
-        (_, "cowboy_ws_opts") => "ws_opts",
-        (_, "ssl_hostname_verification") => "ssl_options.hostname_verification",
-        ("rabbitmq_management", "max_http_body_size") => "http.max_body_size",
-        ("rabbitmq_management", "cors_allow_origins") => "cors.allow_origins",
-        ("rabbitmq_management", "cors_max_age") => "cors.max_age",
-        _ => return vec![key.to_owned()],
-    };
-    name.split('.').map(str::to_owned).collect()
-}
-
-/// Makes the lines that say the same: pairs become words of the key, and items of a list their numbers.
+/// Appends the lines for a term. The name of a pair, or the number of a list item, becomes a word of the key.
 pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>, String)>) {
     let under = |word: &str| [key, &[word.to_owned()]].concat();
     if let Some(value) = scalar(value) {
@@ -392,6 +375,7 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
             (Some((_, "local_path", value)), _) => {
                 flatten(&[key, &["local".to_owned(), "path".to_owned()]].concat(), value, lines)
             }
+            (Some((_, name @ "consul_svc_meta", value)), _) => flatten_named(&under(name), value, lines),
             // `{connection, info}` among the old levels.
             (Some((_, name, value @ Term::Atom(_))), _) if key == ["log"] => {
                 flatten(&[under(name), vec!["level".to_owned()]].concat(), value, lines);

@@ -42,7 +42,9 @@ pub(super) fn parse(content: &str, variable: &dyn Fn(&str) -> Option<String>) ->
         let known = |name: &str| {
             let before = found.iter().rev().find(|assignment| assignment.name.as_deref() == Some(name));
             // A shell has variables of its own, such as `HOSTNAME`. `SYS_PREFIX` is empty in RabbitMQ's packages.
-            let is_known = before.map_or_else(|| name == "SYS_PREFIX" || variable(name).is_some(), |it| it.is_certain);
+            // Scripts append to the lists of Erlang arguments, which are empty by default.
+            let is_optional = name == "SYS_PREFIX" || name.ends_with("_ARGS");
+            let is_known = before.map_or_else(|| is_optional || variable(name).is_some(), |it| it.is_certain);
             is_certain.set(is_certain.get() && is_known);
             before.map_or_else(|| variable(name), |assignment| assignment.value.clone())
         };

@@ -48,7 +48,23 @@ const ERL_FLAGS: [&str; 3] = ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"];
 const SECURITY_WORDS: [&str; 7] =
     ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS", "CONFIG_FILE=", "CONFIG_FILES=", "ERLANG_COOKIE=", "-setcookie"];
 
-/// The variables that count.
+/// The variables that select the configuration files, the credentials or the listener address.
+const ACCESS_VARIABLES: [&str; 9] = [
+    ADVANCED_CONFIG_FILE,
+    CONFIG_FILE,
+    CONFIG_FILES,
+    DEFAULT_PASS,
+    "RABBITMQ_DEFAULT_PASS_FILE",
+    DEFAULT_USER,
+    "RABBITMQ_DEFAULT_USER_FILE",
+    ERLANG_COOKIE,
+    NODE_IP_ADDRESS,
+];
+
+/// The beginnings of the Erlang arguments that can restrict access.
+const ACCESS_ARGUMENTS: [&str; 4] = ["-rabbit ", "-rabbitmq_", "-setcookie", INTERFACE_KEY];
+
+/// The supported variables.
 const VARIABLES: [&str; 28] = [
     ADVANCED_CONFIG_FILE,
     CONFIG_FILE,
@@ -287,12 +303,24 @@ impl Environment {
             (None, Some(_)) => &[MNESIA_DIR, MNESIA_BASE, NODENAME],
             (None, None) => &[MNESIA_DIR, MNESIA_BASE],
         };
+        self.shell_code.iter().find(|(_, text)| self.may_change(text, variables)).map(|(place, _)| place)
+    }
+
+    /// The first statement of `rabbitmq-env.conf` with which a shell could select other access settings.
+    pub(super) fn shell_code_for_access(&self) -> Option<&Place> {
         let is_affected = |text: &str| {
-            variables
-                .iter()
-                .any(|name| !self.is_of_process(name) && env_file::may_set(text, name.trim_start_matches("RABBITMQ_")))
+            let has_argument =
+                !text.contains("CTL_ERL_ARGS") && ACCESS_ARGUMENTS.iter().any(|word| text.contains(word));
+            has_argument || self.may_change(text, &ACCESS_VARIABLES)
         };
         self.shell_code.iter().find(|(_, text)| is_affected(text)).map(|(place, _)| place)
+    }
+
+    /// Whether a statement can set one of these variables. The process environment overrides the file.
+    fn may_change(&self, statement: &str, variables: &[&str]) -> bool {
+        variables
+            .iter()
+            .any(|name| !self.is_of_process(name) && env_file::may_set(statement, name.trim_start_matches("RABBITMQ_")))
     }
 
     /// The value of `-setcookie` in the CLI's Erlang arguments.

@@ -36,6 +36,7 @@ mod static_shovels;
 mod stomp;
 mod stream;
 mod syslog;
+mod term_names;
 mod terms;
 mod tls;
 mod token_terms;
@@ -195,15 +196,7 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     let has_node_list = draft.has_node_list();
     let is_data_dir_derived = draft.config.data_dir == Path::new(settings::DATA_DIR);
     let mut config = draft.finish(&mut warnings);
-    if let Some(place) = environment.shell_code_for_data_dir().filter(|_| is_data_dir_derived) {
-        let problem = ConfigError::new(
-            place.clone(),
-            format!(
-                "the data directory depends on shell code, which this broker does not run, so {} may be the wrong one. Set \
-             data_dir, or use plain assignments",
-                config.data_dir.display()
-            ),
-        );
+    for problem in shell_code_problems(environment, is_data_dir_derived.then_some(config.data_dir.as_path())) {
         // A node that already has its data there keeps running after an upgrade.
         if broker::is_unused(&config.data_dir) {
             refused.get_or_insert(problem);
@@ -243,6 +236,22 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     let of_keys = entries.iter().map(|entry| (entry.key_text(), entry.value.clone()));
     let of_terms = terms.iter().map(|(path, terms)| (path.display().to_string(), format!("{terms:?}")));
     Ok((Loaded { config, files, warnings, values: of_keys.chain(of_terms).collect() }, refused))
+}
+
+/// The statements of `rabbitmq-env.conf` that are unsafe to ignore. `derived_data_dir` is `None` if the directory is set explicitly.
+fn shell_code_problems(environment: &Environment, derived_data_dir: Option<&Path>) -> Vec<ConfigError> {
+    let of_data = environment.shell_code_for_data_dir().zip(derived_data_dir).map(|(place, directory)| {
+        let text = format!(
+            "the data directory depends on shell code, which this broker does not run, so {} may be the wrong one. Set \
+             data_dir, or use plain assignments",
+            directory.display()
+        );
+        ConfigError::new(place.clone(), text)
+    });
+    let text = "access settings depend on shell code, which this broker does not run, so the node may admit more \
+                clients than intended. Use plain assignments";
+    let of_access = environment.shell_code_for_access().map(|place| ConfigError::new(place.clone(), text));
+    of_data.into_iter().chain(of_access).collect()
 }
 
 fn apply_arguments(args: &ServerArgs, draft: &mut keys::Draft) {

@@ -52,6 +52,20 @@ pub(super) fn parse_first(text: &str) -> Result<(Term, &str), SyntaxError> {
     Ok((term, reader.rest))
 }
 
+/// Parses `1000`, `1_000`, `16#3E8` or `0.4`.
+fn number(word: &str) -> Option<Term> {
+    if !word.trim_start_matches(['-', '+']).starts_with(|c: char| c.is_ascii_digit()) {
+        return None;
+    }
+    let word = word.replace('_', "");
+    if let Some((radix, digits)) = word.split_once('#') {
+        let radix = radix.parse().ok().filter(|radix| (2..=36).contains(radix))?;
+        return i64::from_str_radix(digits, radix).ok().map(Term::Integer);
+    }
+    word.parse().map(Term::Integer).ok().or_else(|| word.parse().map(Term::Float).ok())
+}
+
+#[derive(Clone)]
 struct Reader<'a> {
     rest: &'a str,
     line: usize,
@@ -117,17 +131,17 @@ impl<'a> Reader<'a> {
             return self.pairs();
         }
         if self.take("<<") {
-            let text = if self.take("\"") { self.quoted('"')? } else { String::new() };
+            let text = if self.take("\"") { self.string()? } else { String::new() };
             self.take("/utf8");
             return if self.take(">>") { Ok(Term::Text(text)) } else { self.expected("'>>'") };
         }
         if self.take("\"") {
-            return self.quoted('"').map(Term::Text);
+            return self.string().map(Term::Text);
         }
         if self.take("'") {
             return self.quoted('\'').map(Term::Atom);
         }
-        let is_part = |c: char| c.is_alphanumeric() || matches!(c, '_' | '@' | '-' | '+' | '.');
+        let is_part = |c: char| c.is_alphanumeric() || matches!(c, '_' | '@' | '-' | '+' | '.' | '#');
         let end = self.rest.find(|c| !is_part(c)).unwrap_or(self.rest.len());
         // A dot ends the file or belongs to a number.
         let word = self.rest[..end].trim_end_matches('.');
@@ -135,13 +149,10 @@ impl<'a> Reader<'a> {
             return self.expected("a term, such as {heartbeat, 60}");
         }
         let word = self.advance(word.len());
-        if let Ok(number) = word.parse() {
-            return Ok(Term::Integer(number));
-        }
-        match word.parse() {
-            Ok(number) if word.starts_with(|c: char| c.is_ascii_digit() || c == '-') => Ok(Term::Float(number)),
-            _ if word.starts_with(char::is_lowercase) => Ok(Term::Atom(word.to_owned())),
-            _ => self.expected("a number, an atom or a quoted string"),
+        match number(word) {
+            Some(number) => Ok(number),
+            None if word.starts_with(char::is_lowercase) && !word.contains('#') => Ok(Term::Atom(word.to_owned())),
+            None => self.expected("a number, an atom or a quoted string"),
         }
     }
 
@@ -182,7 +193,23 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// What stands before the closing quote.
+    /// Reads a string after its opening quote. Adjacent literals form one string.
+    fn string(&mut self) -> Result<String, SyntaxError> {
+        if self.rest.starts_with("\"\"") {
+            return self.expected("a string without triple quotes");
+        }
+        let mut text = String::new();
+        loop {
+            text.push_str(&self.quoted('"')?);
+            let mut ahead = self.clone();
+            if !ahead.take("\"") {
+                return Ok(text);
+            }
+            *self = ahead;
+        }
+    }
+
+    /// Reads up to the closing quote.
     fn quoted(&mut self, quote: char) -> Result<String, SyntaxError> {
         let mut text = String::new();
         let mut characters = self.rest.char_indices();
@@ -242,6 +269,8 @@ mod tests {
             ("[\n{a, 1}\n{b, 2}].", 3),
             ("[\n{a, \"x}].", 2),
             ("[{a, X}].", 1),
+            ("[37#1].", 1),
+            ("[\"\"\"\n a\n \"\"\"].", 1),
             ("[].\n[].", 2),
             ("[{a,\n}].", 2),
             ("[99999999999999999999999999x].", 1),

@@ -11,6 +11,7 @@ use broker::topology::QueueKind;
 
 use super::*;
 
+mod both_formats;
 mod brought;
 mod image;
 mod rabbitmq_keys;

@@ -173,12 +173,39 @@ fn shell_code_cannot_select_a_wrong_data_directory_or_configuration() {
         "MNESIA_BASE=DIR/a\nNODENAME=rabbit$HOSTNAME",
         "if [ -d /a ]; then\nMNESIA_DIR=DIR/a\nelse\nMNESIA_DIR=DIR/b\nfi",
         "[ -d /a ] && MNESIA_DIR=DIR/a",
-        "[ -f /a ] && . /a",
     ] {
         assert!(with_files(script, "", "").expect_err(script).contains("data directory depends on shell"), "{script}");
         with_files(script, "[{rabbit, [{data_dir, \"DIR/data\"}]}].", "").expect(script);
     }
+    assert!(with_files("[ -f /a ] && . /a", "", "").expect_err("refused").contains("data directory depends on shell"));
     let unrelated = "if true; then\nLOG=info\nfi\nNODENAME=a@$(hostname)\nMNESIA_DIR=DIR/a";
     assert!(with_files(unrelated, "", "").expect("valid").data_dir.ends_with("a/warrenmq"));
     assert!(with_files("CONFIG_FILE=$(pwd)/a", "", "").expect_err("refused").contains("shell code"));
+}
+
+#[test]
+fn shell_code_for_access_settings_stops_only_a_node_without_data() {
+    let data_dir = |path: &Path| format!("[{{rabbit, [{{data_dir, \"{}\"}}]}}].", path.display());
+    let (new, used) = (data_dir(Path::new("DIR/data")), directory("", &[]));
+    fs::create_dir(used.path().join("log")).expect("created");
+    fs::write(used.path().join("log/1.log"), "").expect("written");
+    for script in [
+        "CONFIG_FILE=DIR/$HOSTNAME",
+        "if [ -d /a ]; then\nCONFIG_FILE=DIR/a\nelse\nCONFIG_FILE=DIR/b\nfi",
+        ": ${ADVANCED_CONFIG_FILE:=DIR/a}",
+        "[ -f /a ] && . /a",
+        "SECRET=$(cat /a)\nDEFAULT_PASS=$SECRET",
+        "SECRET=$(cat /a)\nSERVER_START_ARGS=\"-setcookie production-cluster-$SECRET\"",
+        "IP=$(hostname -i)\nNODE_IP_ADDRESS=$IP",
+        "SERVER_START_ARGS=\"-pa $(pwd) -rabbit tcp_listeners []\"",
+    ] {
+        assert!(
+            with_files(script, &new, "").expect_err(script).contains("access settings depend on shell"),
+            "{script}"
+        );
+        with_files(script, &data_dir(used.path()), "").expect(script);
+    }
+    let plain = "SECRET=a\nDEFAULT_PASS=$SECRET\nSERVER_START_ARGS=\"$SERVER_START_ARGS -rabbit heartbeat 7\"";
+    let config = with_files(plain, &new, "").expect("valid");
+    assert_eq!((config.first_start.password.as_str(), config.heartbeat_s), ("a", 7));
 }
