@@ -77,6 +77,25 @@ pub fn remove_transient_queues(document: &mut Value) {
     });
 }
 
+/// A document with only the policies, the operator policies, and the rule that selects among them.
+pub(crate) fn only_policies(document: &Value) -> Value {
+    let fields = ["policies", "parameters", "warrenmq_skip_unsupported_policies"];
+    let mut policies: Value = fields.into_iter().map(|field| (field, document[field].clone())).collect();
+    retain(&mut policies, "parameters", |item| item["component"] == "operator_policy");
+    policies
+}
+
+/// Marks the queues that are paused in `existing` as paused, so that replacing a queue does not resume it.
+pub fn keep_pauses(document: &mut Value, existing: &Value) {
+    let paused = items(existing, "queues").iter().filter(|queue| queue[PAUSED] == true);
+    let paused: BTreeSet<_> = paused.map(|queue| key_of(queue, &["name", "vhost"])).collect();
+    for queue in document["queues"].as_array_mut().into_iter().flatten() {
+        if queue["type"] != "stream" && paused.contains(&key_of(queue, &["name", "vhost"])) {
+            queue[PAUSED] = true.into();
+        }
+    }
+}
+
 /// Removes the users and their permissions.
 pub(crate) fn remove_users(document: &mut Value) {
     for section in ["users", "permissions", "topic_permissions"] {
@@ -85,21 +104,31 @@ pub(crate) fn remove_users(document: &mut Value) {
 }
 
 /// Adds the bindings of `existing` that lead to these queues, and the exchanges that can be deleted together with them.
-pub fn add_routes(document: &mut Value, existing: &Value, queues: &BTreeSet<(&str, &str)>) {
+/// Returns the added items, each with its section.
+pub fn add_routes(
+    document: &mut Value,
+    existing: &Value,
+    queues: &BTreeSet<(&str, &str)>,
+) -> Vec<(&'static str, Value)> {
     let vhosts: BTreeSet<&str> = queues.iter().map(|(vhost, _)| *vhost).collect();
     let is_needed = |section: &str, item: &Value| match section {
         _ if !vhosts.contains(text(item, "vhost")) => false,
         "exchanges" => item["auto_delete"] == true,
         _ => item["destination_type"] != "queue" || queues.contains(&(text(item, "vhost"), text(item, "destination"))),
     };
+    let mut added = Vec::new();
     for section in ["exchanges", "bindings"] {
         let mut all = items(document, section).to_vec();
         let known: BTreeSet<String> = all.iter().map(Value::to_string).collect();
         let needed =
             items(existing, section).iter().filter(|it| is_needed(section, it) && !known.contains(&it.to_string()));
-        all.extend(needed.cloned());
+        for item in needed {
+            all.push(item.clone());
+            added.push((section, item.clone()));
+        }
         document[section] = all.into();
     }
+    added
 }
 
 /// Whether two items are equal. A backup of an earlier release has no encoded arguments.

@@ -55,6 +55,12 @@ pub struct RestorePlan {
     /// The command names queues, so the definitions have a virtual host only in case it is missing.
     #[serde(default)]
     pub selects_queues: bool,
+    /// The restore grants no access, not even to the default users of a new virtual host.
+    #[serde(default)]
+    pub omits_users: bool,
+    /// A definitions document with all policies of the backup, selected or not. It is null for an import and from earlier releases.
+    #[serde(default)]
+    pub policies: serde_json::Value,
     /// The length of the largest block.
     pub largest_block: u32,
     /// The size of each queue's messages, by its ID. Commands of earlier releases send none.

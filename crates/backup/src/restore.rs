@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::{Connect, RestoreArgs};
 use crate::definitions::{
-    items, remote_links, remove_users, select_queues, select_vhosts, split_off_links, stop_links,
+    items, only_policies, remote_links, remove_users, select_queues, select_vhosts, split_off_links, stop_links,
 };
 use crate::frame::{Header, Kind, Reader, Writer};
 use crate::json_lines::JsonLines;
@@ -70,6 +70,8 @@ fn verified_plan(
         is_import: false,
         is_dry_run: false,
         selects_queues: false,
+        omits_users: false,
+        policies: only_policies(&backup.manifest.definitions),
         largest_block,
         bytes,
     })
@@ -121,7 +123,12 @@ fn restore_backup(args: &RestoreArgs, connect: Connect, backup: &Backup) -> anyh
     }
     manifest.describe_missing().for_each(|sentence| report(&format!("warning: {sentence}")));
     let plan = verified_plan(backup, manifest, args.if_exists.unwrap_or(IfExists::Fail), args.quiet)?;
-    let plan = RestorePlan { is_dry_run: args.dry_run, selects_queues: !args.queue.is_empty(), ..plan };
+    let plan = RestorePlan {
+        is_dry_run: args.dry_run,
+        selects_queues: !args.queue.is_empty(),
+        omits_users: args.no_users,
+        ..plan
+    };
     transfer(args, connect, &plan, |accepted, send| {
         backup.replay(accepted, |header, payload| Ok(send(header, payload)?))
     })
@@ -189,6 +196,8 @@ fn import_json(args: &RestoreArgs, connect: Connect, lines: &JsonLines) -> anyho
         if_exists,
         is_import: true,
         selects_queues: true,
+        omits_users: true,
+        policies: Value::Null,
         is_dry_run: args.dry_run,
         largest_block,
         bytes,

@@ -133,7 +133,7 @@ impl Exchange {
     }
 }
 
-fn alternate(arguments: &FieldTable, policies: &Applied) -> Option<Box<str>> {
+pub(super) fn alternate(arguments: &FieldTable, policies: &Applied) -> Option<Box<str>> {
     let argument = alternate_argument(arguments).and_then(|(_, value)| field_value::string(value));
     match argument {
         Some(name) => Some(String::from_utf8_lossy(name).into()),

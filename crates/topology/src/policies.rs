@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{QueueKind, QueueRecord, QueueSettings, Topology};
+use super::{Exchange, QueueKind, QueueRecord, QueueSettings, Topology};
 use crate::policy::{Applied, Author, Policies, Policy, Target};
 
 /// The names of all queues or of all exchanges, in order.
@@ -123,6 +123,31 @@ impl Topology {
         QueueSettings::new(kind, arguments, &self.policies_for_queue(kind, name).definition())
     }
 
+    /// The alternate exchange that an exchange would have under the current policies.
+    #[must_use]
+    pub fn alternate_for(&self, name: &str, arguments: &amqp::FieldTable) -> Option<Box<str>> {
+        crate::exchange::alternate(arguments, &self.policies_for_exchange(name))
+    }
+
+    /// The policy of this name.
+    #[must_use]
+    pub fn find_policy(&self, author: Author, name: &str) -> Option<&Policy> {
+        let policies = if author == Author::User { &self.policies } else { &self.operator_policies };
+        policies.iter().find(|policy| policy.name() == name).map(Arc::as_ref)
+    }
+
+    /// The queues that a policy matches, whatever its priority is.
+    pub fn queues_matching<'a>(&'a self, policy: &'a Policy) -> impl Iterator<Item = &'a Arc<QueueRecord>> {
+        let records = self.queues.names.starting_with(policy.prefix()).filter_map(|name| self.queues.find(name));
+        records.filter(|record| policy.matches_queue(record))
+    }
+
+    /// The exchanges that a policy matches, whatever its priority is.
+    pub fn exchanges_matching<'a>(&'a self, policy: &'a Policy) -> impl Iterator<Item = &'a Exchange> {
+        let names = self.exchanges.names.starting_with(policy.prefix());
+        names.filter(|name| policy.matches(Target::Exchange, name)).filter_map(|name| self.find_exchange(name))
+    }
+
     fn policies_of(&mut self, author: Author) -> &mut Policies {
         match author {
             Author::User => &mut self.policies,
@@ -147,12 +172,8 @@ impl Topology {
     fn reapply_policies(&mut self, changed: &[Arc<Policy>]) -> PolicyChange {
         let (mut queues, mut exchanges) = (BTreeMap::new(), BTreeSet::new());
         for policy in changed {
-            let records = self.queues.names.starting_with(policy.prefix()).filter_map(|name| self.queues.find(name));
-            let records = records.filter(|record| policy.matches(Target::Queue(record.kind), &record.name));
-            queues.extend(records.map(|record| (record.id, Arc::clone(record))));
-            let names = self.exchanges.names.starting_with(policy.prefix());
-            let names = names.filter(|name| policy.matches(Target::Exchange, name));
-            exchanges.extend(names.filter_map(|name| self.exchanges.find(name)));
+            queues.extend(self.queues_matching(policy).map(|record| (record.id, Arc::clone(record))));
+            exchanges.extend(self.exchanges_matching(policy).filter_map(|it| self.exchanges.find(&it.name)));
         }
         let mut change = PolicyChange::default();
         for record in queues.into_values() {

@@ -108,7 +108,7 @@ fn links_to_other_brokers_are_named_and_can_be_left_out() {
     }
     succeeds(backup(&source, &path, &[]));
     let warnings = succeeds(restore(&target, &path, &["--dry-run"]));
-    assert!(warnings.contains("shovel (name 'remote'") && !warnings.contains("'local'"), "{warnings}");
+    assert!(warnings.contains("shovel (name 'remote'") && !warnings.contains("shovel (name 'local'"), "{warnings}");
     succeeds(restore(&target, &path, &["--no-links"]));
     assert!(!target.ctl_ok(&["list_parameters"]).contains("shovel"));
 }

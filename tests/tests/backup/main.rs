@@ -6,6 +6,8 @@ mod corruption;
 mod failures;
 mod imports;
 mod live_clusters;
+mod policies;
+mod replacement;
 mod retained;
 mod round_trip;
 mod safeguards;

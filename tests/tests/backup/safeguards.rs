@@ -11,14 +11,14 @@ use warrenmq_tests::{Node, Wire, With as _, eventually};
 
 use crate::{assert_holds, backup, body, declare, fails, fill, publish_all, restore, succeeds};
 
-fn back_up(node: &Node) -> PathBuf {
+pub(crate) fn back_up(node: &Node) -> PathBuf {
     let path = node.directory().join("all.wmqbackup");
     succeeds(backup(node, &path, &[]));
     path
 }
 
 /// A node whose queue `q` has three messages.
-fn start(arguments: FieldTable) -> Node {
+pub(crate) fn start(arguments: FieldTable) -> Node {
     let node = Node::start();
     declare(&node, "q", arguments);
     fill(&node, "q", 0..3, 1000);
@@ -196,4 +196,26 @@ fn existing_access_and_settings_change_only_as_announced() {
     client.call(queue_declare("replies").with(|m| m.exclusive = true));
     succeeds(restore(&node, &path, &["--if-exists", "skip"]));
     node.ctl_ok(&["authenticate_user", "app", "new"]);
+}
+
+#[test]
+fn a_cluster_without_queues_lists_returning_users_and_keeps_the_virtual_host_of_a_selected_queue() {
+    let node = start(FieldTable::default());
+    node.ctl_ok(&["add_user", "former", "password"]);
+    let path = back_up(&node);
+    node.ctl_ok(&["delete_user", "former"]);
+    node.ctl_ok(&["delete_queue", "q"]);
+    node.ctl_ok(&["update_vhost_metadata", "/", "--description", "newer"]);
+    assert!(succeeds(restore(&node, &path, &["--dry-run"])).contains("'former'"));
+    succeeds(restore(&node, &path, &["--queue", "q"]));
+    assert!(node.ctl_ok(&["list_vhosts", "description"]).contains("newer"));
+}
+
+#[test]
+fn messages_that_are_dead_lettered_with_their_own_key_push_no_live_ones_out_of_a_queue() {
+    let (source, target) = (Node::start(), start(table([("x-max-length", AMQPValue::LongInt(3))])));
+    declare(&source, "retry", table([("x-dead-letter-exchange", text(""))]));
+    Wire::open(&source).call(queue_bind("retry", "amq.fanout", ""));
+    publish_all(&source, "amq.fanout", "q", [(BasicProperties::default(), body(0, 0))]);
+    assert!(fails(restore(&target, &back_up(&source), &[])).contains("could push those of queue 'q' out"));
 }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use amqp::FieldTable;
+use backup::definitions::items;
 use queue::Overflow;
 use serde_json::Value;
-use topology::policy::{Author, OPERATOR_POLICY, Policy};
-use topology::{DestinationKind, QueueKind, QueueRecord, QueueSettings, Topology, values};
+use topology::policy::{Author, OPERATOR_POLICY, Policy, SKIPPING_VHOSTS_FIELD};
+use topology::{DestinationKind, QueueKind, QueueSettings, Topology, values};
 
 /// The sections of a definitions document that have policies.
 pub(super) const POLICY_SECTIONS: [&str; 2] = ["policies", "parameters"];
 
 /// A policy of a backup that the node lacks, or has with another definition.
-#[derive(Clone)]
 pub(super) struct RestoredPolicy {
     pub(super) author: Author,
     pub(super) policy: Policy,
@@ -32,15 +32,14 @@ impl RestoredPolicy {
         };
         Some(Self { author, policy: Policy::from_value(item["name"].as_str()?, &value, author).ok()? })
     }
-
-    /// Whether it matches a queue, or overwrites one of the queue's policies.
-    pub(super) fn affects(&self, queue: &QueueRecord) -> bool {
-        let current = if self.author == Author::User { &queue.policies.policy } else { &queue.policies.operator };
-        self.policy.matches_queue(queue) || current.as_ref().is_some_and(|it| it.name() == self.policy.name())
-    }
 }
 
-/// Whether a queue can discard a message under `new` that it keeps or dead-letters under `old`.
+/// Whether a document records that the queues of a virtual host skip the policies for other queue types.
+pub(super) fn skips_unsupported_policies(document: &Value, vhost: &str) -> bool {
+    items(document, SKIPPING_VHOSTS_FIELD).iter().any(|name| name == vhost)
+}
+
+/// Whether a queue can discard or divert a message under `new` that it keeps or dead-letters under `old`.
 pub(super) fn removes_more(old: &QueueSettings, new: &QueueSettings) -> bool {
     let bounds = |QueueSettings { limits, stream, .. }: &QueueSettings| {
         let [length, bytes] = [limits.max_length, limits.max_length_bytes]
@@ -49,8 +48,9 @@ pub(super) fn removes_more(old: &QueueSettings, new: &QueueSettings) -> bool {
         [limits.message_ttl_ms, limits.expires_ms, length, bytes, deliveries, stream.max_age_ms]
             .map(|it| it.unwrap_or(u64::MAX))
     };
-    (old.limits.dead_letters && !new.limits.dead_letters)
-        || bounds(new).into_iter().zip(bounds(old)).any(|(new, old)| new < old)
+    let is_rerouted = old.dead_letter_exchange != new.dead_letter_exchange
+        || old.dead_letter_routing_key != new.dead_letter_routing_key;
+    (old.limits.dead_letters && is_rerouted) || bounds(new).into_iter().zip(bounds(old)).any(|(new, old)| new < old)
 }
 
 /// A point on the route of a message.
@@ -92,26 +92,29 @@ impl Routes {
 
 /// A virtual host with the queues, exchanges and bindings of a restore added.
 pub(super) struct Forecast {
-    /// It has only the virtual host's current policies.
-    policies: Topology,
+    /// It has only policies: the current ones, and the restored ones that the caller has set.
+    pub(super) policies: Topology,
     queues: BTreeMap<String, (QueueKind, FieldTable)>,
-    /// The direct exchanges without an alternate exchange.
-    direct: BTreeSet<String>,
-    /// The bindings and alternate exchanges.
-    routes: Routes,
+    /// The type and the arguments of each exchange.
+    exchanges: BTreeMap<String, (String, FieldTable)>,
+    bindings: Routes,
 }
 
 impl Forecast {
-    /// `added` has the definitions that the restore imports into this virtual host, each with its section.
-    pub(super) fn new(current: &Topology, added: &[(&str, &Value)]) -> Self {
+    /// `added` has the definitions that the restore imports into this virtual host, each with its section. With `enables_skipping`,
+    /// the import switches to RabbitMQ's rule for the policies of other queue types if that is safe.
+    pub(super) fn new(current: &Topology, added: &[(&str, &Value)], enables_skipping: bool) -> Self {
         let queues = current.queues().map(|it| (it.name.to_string(), (it.kind, it.arguments.clone()))).collect();
-        let mut forecast =
-            Self { policies: current.only_policies(), queues, direct: BTreeSet::new(), routes: Routes::default() };
-        for exchange in current.exchanges() {
-            forecast.add_exchange(&exchange.name, exchange.kind.name(), exchange.alternate.as_deref());
+        let exchanges = current
+            .exchanges()
+            .map(|it| (it.name.to_string(), (it.kind.name().to_owned(), it.arguments.clone())))
+            .collect();
+        let mut forecast = Self { policies: current.only_policies(), queues, exchanges, bindings: Routes::default() };
+        if enables_skipping && current.can_skip_unsupported_policies() {
+            forecast.policies.set_skips_unsupported_policies(true);
         }
         for it in current.bindings() {
-            forecast.routes.bind(
+            forecast.bindings.bind(
                 it.source,
                 it.routing_key,
                 it.destination,
@@ -120,17 +123,16 @@ impl Forecast {
         }
         for &(section, item) in added {
             let text = |field: &str| item[field].as_str().unwrap_or_default();
+            let arguments =
+                || item["arguments"].as_object().and_then(|it| values::checked_table(it).ok()).unwrap_or_default();
             match section {
                 "queues" => {
-                    let arguments =
-                        item["arguments"].as_object().and_then(|it| values::checked_table(it).ok()).unwrap_or_default();
+                    let arguments = arguments();
                     let kind = QueueKind::of(&arguments).unwrap_or(QueueKind::Classic);
                     forecast.queues.insert(text("name").into(), (kind, arguments));
                 }
-                "exchanges" => {
-                    forecast.add_exchange(text("name"), text("type"), item["arguments"]["alternate-exchange"].as_str())
-                }
-                "bindings" => forecast.routes.bind(
+                "exchanges" => _ = forecast.exchanges.insert(text("name").into(), (text("type").into(), arguments())),
+                "bindings" => forecast.bindings.bind(
                     text("source"),
                     text("routing_key"),
                     text("destination"),
@@ -142,18 +144,11 @@ impl Forecast {
         forecast
     }
 
-    fn add_exchange(&mut self, name: &str, kind: &str, alternate: Option<&str>) {
-        match alternate {
-            Some(alternate) => self.routes.add(Hop::Exchange(name.into()), Hop::Exchange(alternate.into())),
-            None => self.direct.extend((kind == "direct").then(|| name.to_owned())),
-        }
-    }
-
-    /// The settings of each queue if these policies are restored.
-    pub(super) fn settings(&self, restored: &[RestoredPolicy]) -> BTreeMap<&str, QueueSettings> {
+    /// The settings of each queue if the policies among these definitions are set too.
+    pub(super) fn settings(&self, added: &[(&str, &Value)]) -> BTreeMap<&str, QueueSettings> {
         let mut policies = self.policies.only_policies();
-        for RestoredPolicy { author, policy } in restored {
-            policies.set_policy(*author, policy.clone());
+        for restored in added.iter().filter_map(|(section, item)| RestoredPolicy::parse(section, item)) {
+            policies.set_policy(restored.author, restored.policy);
         }
         self.queues
             .iter()
@@ -163,14 +158,22 @@ impl Forecast {
 
     /// The routes under these settings, including those of dead-lettered messages.
     pub(super) fn routes(&self, settings: &BTreeMap<&str, QueueSettings>) -> Routes {
-        let mut routes = self.routes.clone();
+        let mut routes = self.bindings.clone();
+        // The direct exchanges without an alternate exchange.
+        let mut direct = BTreeSet::new();
+        for (name, (kind, arguments)) in &self.exchanges {
+            match self.policies.alternate_for(name, arguments) {
+                Some(alternate) => routes.add(Hop::Exchange(name.clone()), Hop::Exchange(alternate.into())),
+                None => direct.extend((kind == "direct").then_some(name.as_str())),
+            }
+        }
         for (&name, settings) in settings {
+            // The default exchange has an implicit binding to each queue.
+            routes.add(Hop::Exchange(String::new()), Hop::Queue(name.into()));
             let to = match (settings.dead_letter_exchange.as_deref(), settings.dead_letter_routing_key.as_deref()) {
                 (None, _) => continue,
                 (Some(""), Some(key)) => Hop::Queue(key.into()),
-                (Some(exchange), Some(key)) if self.direct.contains(exchange) => {
-                    Hop::Direct(exchange.into(), key.into())
-                }
+                (Some(exchange), Some(key)) if direct.contains(exchange) => Hop::Direct(exchange.into(), key.into()),
                 (Some(exchange), _) => Hop::Exchange(exchange.into()),
             };
             routes.add(Hop::Queue(name.into()), to);

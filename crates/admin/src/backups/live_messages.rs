@@ -7,23 +7,47 @@ use anyhow::{Context as _, bail};
 use backup::definitions::items;
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
+use inboxes::FeatureLevel;
 use queue::{Overflow, QueueLimits};
 use serde_json::Value;
 use topology::{QueueRecord, QueueSettings, Topology};
 
-use super::forecast::{Forecast, Hop, POLICY_SECTIONS, RestoredPolicy, Routes, removes_more};
+use super::forecast::{
+    Forecast, Hop, POLICY_SECTIONS, RestoredPolicy, Routes, removes_more, skips_unsupported_policies,
+};
 use super::plan::total;
+use super::policy_order::Candidate;
 use crate::Admin;
+use crate::policy_selection::is_own_export;
 
 /// The part of a restore that concerns one virtual host.
 #[derive(Default)]
 struct Scope<'a> {
     /// The imported definitions, each with its section.
     added: Vec<(&'a str, &'a Value)>,
+    /// The policies and the selected queues at the time of the backup.
+    original: Vec<(&'a str, &'a Value)>,
+    /// The accepted queues and streams that have messages.
+    filled: Vec<&'a QueueEntry>,
+    /// The exchanges that `replace` returns to the policies of the backup.
+    replaced_exchanges: BTreeSet<&'a str>,
     /// The accepted entries that have messages, by the queue or delayed exchange that receives them.
     sources: BTreeMap<Hop, Vec<&'a QueueEntry>>,
     /// The existing queues that are not replaced.
     kept: BTreeMap<Box<str>, Arc<QueueRecord>>,
+}
+
+impl<'a> Scope<'a> {
+    /// The imported policies. `kept` must be set.
+    fn candidates(&self, current: &Topology) -> Vec<Candidate<'a>> {
+        let candidates = self.added.iter().filter_map(|&(section, item)| Candidate::new(current, section, item));
+        let without_replaced = |mut candidate: Candidate<'a>| {
+            candidate.queues.retain(|queue| self.kept.contains_key(&*queue.name));
+            candidate.exchanges.retain(|(name, ..)| !self.replaced_exchanges.contains(&**name));
+            candidate
+        };
+        candidates.map(without_replaced).collect()
+    }
 }
 
 /// The decisions so far.
@@ -49,6 +73,22 @@ impl Decisions<'_> {
         }
     }
 
+    /// Warns about each queue whose settings are stricter than those under which its messages were backed up.
+    fn warn_of_stricter_settings(&mut self, vhost: &str, scope: &Scope<'_>, settings: &BTreeMap<&str, QueueSettings>) {
+        let skips = skips_unsupported_policies(&self.plan.policies, vhost);
+        let original = Forecast::new(&Topology::new(vhost), &scope.original, skips);
+        let original = original.settings(&scope.original);
+        for entry in scope.filled.iter().filter(|entry| self.accepted.contains(&entry.id)) {
+            let name = entry.name.as_str();
+            if original.get(name).zip(settings.get(name)).is_some_and(|(old, new)| removes_more(old, new)) {
+                self.report.notes.push(format!(
+                    "warning: {entry} can drop restored messages, because it has a lower TTL or limit, or another dead letter \
+                     route, than in the backup; check its policies and arguments"
+                ));
+            }
+        }
+    }
+
     /// Leaves out the messages of an entry if `may_omit`, and else refuses the restore.
     fn reject(&mut self, entry: &QueueEntry, may_omit: bool, reason: &str) -> anyhow::Result<()> {
         if !may_omit {
@@ -67,27 +107,46 @@ fn drops_head(limits: &QueueLimits, (messages, bytes): (u64, u64)) -> bool {
             || limits.max_length_bytes.is_some_and(|max| bytes > max))
 }
 
-fn scopes<'a>(document: &'a Value, entries: impl Iterator<Item = &'a QueueEntry>) -> BTreeMap<&'a str, Scope<'a>> {
+fn scopes<'a>(
+    plan: &'a RestorePlan,
+    document: &'a Value,
+    entries: impl Iterator<Item = &'a QueueEntry>,
+) -> BTreeMap<&'a str, Scope<'a>> {
     let mut scopes = BTreeMap::<_, Scope<'_>>::new();
     for section in POLICY_SECTIONS.into_iter().chain(["queues", "exchanges", "bindings"]) {
         for item in items(document, section) {
             scopes.entry(item["vhost"].as_str().unwrap_or_default()).or_default().added.push((section, item));
         }
     }
+    let backup = &plan.manifest.definitions;
+    if !plan.policies.is_null() {
+        for (source, section) in [(&plan.policies, "policies"), (&plan.policies, "parameters"), (backup, "queues")] {
+            for item in items(source, section) {
+                scopes.entry(item["vhost"].as_str().unwrap_or_default()).or_default().original.push((section, item));
+            }
+        }
+    }
+    for item in items(backup, "exchanges").iter().filter(|_| plan.if_exists == IfExists::Replace) {
+        let scope = scopes.entry(item["vhost"].as_str().unwrap_or_default()).or_default();
+        scope.replaced_exchanges.extend(item["name"].as_str());
+    }
     for entry in entries {
+        let scope = scopes.entry(&entry.vhost).or_default();
+        scope.filled.extend((!matches!(entry.kind, QueueKind::Delayed(_))).then_some(entry));
         let hop = match entry.kind {
             QueueKind::Queue => Hop::Queue(entry.name.clone()),
             QueueKind::Delayed(_) => Hop::Exchange(entry.name.clone()),
             QueueKind::Stream => continue,
         };
-        scopes.entry(&entry.vhost).or_default().sources.entry(hop).or_default().push(entry);
+        scope.sources.entry(hop).or_default().push(entry);
     }
+    scopes.retain(|_, scope| !scope.added.is_empty() || !scope.sources.is_empty() || !scope.filled.is_empty());
     scopes
 }
 
 impl Admin {
     /// Removes the harmful policies from `document`, which is reconciled, and the harmful entries from the report's accepted ones.
-    /// `replaced` has the virtual host and the name of each replaced queue.
+    /// It puts the other policies into a safe order. `replaced` has the virtual host and the name of each replaced queue.
     pub(super) async fn protect_live_messages(
         &mut self,
         plan: &RestorePlan,
@@ -97,32 +156,27 @@ impl Admin {
     ) -> anyhow::Result<()> {
         let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
         let entries = plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id) && !it.live.is_empty());
-        let scopes = scopes(document, entries);
-        let (mut decisions, mut withheld) = (Decisions { plan, report, accepted }, Vec::new());
+        let scopes = scopes(plan, document, entries);
+        let (mut decisions, mut ordered) =
+            (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
         for (name, mut scope) in scopes {
-            let forecast = match self.node.vhost(name) {
-                Some(vhost) => {
-                    let current = vhost.read();
-                    let kept = current.queues().filter(|queue| !replaced.contains(&(name, &*queue.name)));
-                    scope.kept = kept.map(|queue| (Box::from(&*queue.name), Arc::clone(queue))).collect();
-                    Forecast::new(&current, &scope.added)
-                }
-                None => Forecast::new(&Topology::new(name), &scope.added),
+            let enables_skipping = self.node.cluster().all_support(FeatureLevel::RELAXED_VALIDATION)
+                && (skips_unsupported_policies(document, name) || !document.as_object().is_some_and(is_own_export));
+            let (mut forecast, candidates) = {
+                let (vhost, missing) = (self.node.vhost(name), Topology::new(name));
+                let current = vhost.as_ref().map(|vhost| vhost.read());
+                let current = current.as_deref().unwrap_or(&missing);
+                let kept = current.queues().filter(|queue| !replaced.contains(&(name, &*queue.name)));
+                scope.kept = kept.map(|queue| (Box::from(&*queue.name), Arc::clone(queue))).collect();
+                let candidates = scope.candidates(current);
+                (Forecast::new(current, &scope.added, enables_skipping && !candidates.is_empty()), candidates)
             };
-            let mut policies: Vec<_> =
-                scope.added.iter().filter_map(|(section, item)| RestoredPolicy::parse(section, item)).collect();
-            let (intended, mut settings) = (forecast.settings(&policies), forecast.settings(&policies));
-            // Without one policy, another can apply to further queues.
-            while let Some(queue) = self.endangered_by(&policies, &settings, &scope).await? {
-                for RestoredPolicy { author, policy } in policies.extract_if(.., |policy| policy.affects(&queue)) {
-                    let [policy_name, vhost, queue] = [policy.name(), name, &queue.name].map(str::escape_debug);
-                    decisions.report_omission(format!(
-                        "policy '{policy_name}' in vhost '{vhost}', which could remove the messages of queue '{queue}'"
-                    ));
-                    withheld.push((name.to_owned(), author, policy.name().to_owned()));
-                }
-                settings = forecast.settings(&policies);
+            let (policies, omissions) = self.order_policies(&mut forecast.policies, candidates).await?;
+            for Candidate { section, item, .. } in policies {
+                ordered.entry(section.to_owned()).or_default().push(item.clone());
             }
+            omissions.into_iter().for_each(|omission| decisions.report_omission(omission));
+            let (intended, settings) = (forecast.settings(&scope.added), forecast.settings(&[]));
             for (queue, _) in settings.iter().filter(|(queue, actual)| removes_more(&intended[*queue], actual)) {
                 for entry in scope.sources.get(&Hop::Queue((*queue).into())).into_iter().flatten() {
                     let reason = "need a policy that could remove the messages of another queue; set that policy first";
@@ -130,32 +184,15 @@ impl Admin {
                 }
             }
             self.check_length_limits(&scope, &settings, &forecast.routes(&settings), &mut decisions).await?;
+            decisions.warn_of_stricter_settings(name, &scope, &settings);
         }
         for section in POLICY_SECTIONS {
             let Some(Value::Array(items)) = document.get_mut(section) else { continue };
-            items.retain(|item| {
-                let author = || RestoredPolicy::parse(section, item).map(|policy| policy.author);
-                !withheld.iter().any(|it| item["vhost"] == it.0 && item["name"] == it.2 && author() == Some(it.1))
-            });
+            items.retain(|item| RestoredPolicy::parse(section, item).is_none());
+            items.extend(ordered.remove(section).unwrap_or_default());
         }
         decisions.report.accepted.retain(|id| decisions.accepted.contains(id));
         Ok(())
-    }
-
-    /// A queue whose messages one of these policies could remove.
-    async fn endangered_by(
-        &mut self,
-        policies: &[RestoredPolicy],
-        settings: &BTreeMap<&str, QueueSettings>,
-        scope: &Scope<'_>,
-    ) -> anyhow::Result<Option<Arc<QueueRecord>>> {
-        let is_stricter = |queue: &&Arc<QueueRecord>| {
-            removes_more(&queue.settings, &settings[&*queue.name])
-                && policies.iter().any(|policy| policy.affects(queue))
-        };
-        let queues: Vec<_> = scope.kept.values().filter(is_stricter).cloned().collect();
-        let counts = self.counts(&queues).await?;
-        Ok(queues.into_iter().zip(counts).find(|(_, counts)| total(&counts.unwrap_or_default()) > 0).map(|it| it.0))
     }
 
     /// Rejects the entries that could push live messages out of a queue. It assumes that each message takes every possible route.

@@ -15,8 +15,9 @@ use shovel::STOPPED;
 use topology::QueueRecord;
 
 use super::record::{Incomplete, Progress};
-use crate::Admin;
+use crate::definitions::VhostDefaults;
 use crate::parameters::check_relaxed;
+use crate::{Admin, AdminError};
 
 /// The most conflicts that an error names.
 const MAX_LISTED_CONFLICTS: usize = 10;
@@ -260,14 +261,19 @@ impl Admin {
             reply.with_context(|| format!("cannot replace {entry}: its shard does not respond"))?;
         }
         for entry in &replaced.deleted {
-            let deleted = self.delete_queue(&entry.vhost, &entry.name, false, false).await;
+            let deleted = match self.delete_queue(&entry.vhost, &entry.name, false, false).await {
+                // A client that has lost one consumer can disconnect, which deletes its auto-delete queues.
+                Err(AdminError::NotFound(_)) => self.node.wait_for_metadata().await.map_err(AdminError::from),
+                result => result.map(drop),
+            };
             deleted.with_context(|| format!("cannot replace {entry}"))?;
         }
         Ok(())
     }
 
     /// Removes the definitions that must not overwrite the node's. In a cluster without queues and exchanges, the backup's definitions
-    /// take precedence, because the existing ones are those of a new installation.
+    /// take precedence, because the existing ones are those of a new installation. Returns the existing routes that it has added
+    /// for the deleted queues.
     pub(super) async fn reconcile_definitions(
         &mut self,
         document: &mut Value,
@@ -275,11 +281,11 @@ impl Admin {
         replaced: &Replaced<'_>,
         plan: &RestorePlan,
         report: &mut Report,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<(&'static str, Value)>> {
         let if_exists = plan.if_exists;
         let is_empty = self.node.directory().queue_count() == 0 && items(&existing, "exchanges").is_empty();
         let may_overwrite =
-            is_empty && if_exists != IfExists::Merge || if_exists == IfExists::Replace && !plan.selects_queues;
+            (is_empty && if_exists != IfExists::Merge || if_exists == IfExists::Replace) && !plan.selects_queues;
         let deleted: BTreeSet<_> =
             replaced.deleted.iter().map(|entry| (entry.vhost.as_str(), entry.name.as_str())).collect();
         if let Some(queues) = existing["queues"].as_array_mut() {
@@ -287,24 +293,35 @@ impl Admin {
                 .retain(|it| !it["vhost"].as_str().zip(it["name"].as_str()).is_some_and(|key| deleted.contains(&key)));
         }
         report.notes.extend(reconcile(document, &existing, may_overwrite));
-        add_routes(document, &existing, &deleted);
+        let routes = add_routes(document, &existing, &deleted);
         let purged = replaced.purged.iter().filter(|(entry, _)| entry.kind == QueueKind::Queue);
         let emptied = purged.map(|(entry, _)| (entry.vhost.as_str(), entry.name.as_str())).chain(deleted).collect();
         if if_exists == IfExists::Merge {
             report.problems.extend(withhold_privileged(document, &existing));
         }
         self.protect_live_messages(plan, document, &emptied, report).await?;
-        if if_exists != IfExists::Merge && !is_empty {
+        if !plan.omits_users {
+            report.notes.extend(self.describe_default_access(document)?);
+        }
+        let is_new_installation = is_empty && plan.manifest.cluster_id != self.cluster_id();
+        if if_exists != IfExists::Merge && (!is_new_installation || plan.is_dry_run) {
             let mut missing = document.clone();
             reconcile(&mut missing, &existing, false);
             let added = withhold_privileged(&mut missing, &existing).into_iter();
             report.notes.extend(added.map(|item| format!("adding {item}, which can affect existing queues or access")));
         }
-        Ok(())
+        Ok(routes)
     }
 
-    pub(super) async fn restore_definitions(&mut self, document: &Value, report: &mut Report) -> anyhow::Result<()> {
-        let mut imported = self.import_document(document.clone()).await?;
+    pub(super) async fn restore_definitions(
+        &mut self,
+        plan: &RestorePlan,
+        document: &Value,
+        report: &mut Report,
+    ) -> anyhow::Result<()> {
+        // A default policy or limit that was changed before the backup could drop restored messages or refuse queues.
+        let defaults = if plan.omits_users { VhostDefaults::None } else { VhostDefaults::Users };
+        let mut imported = self.import_document(document.clone(), defaults).await?;
         let unlisted = imported.failed - imported.problems.len();
         report.problems.append(&mut imported.problems);
         report.problems.extend((unlisted > 0).then(|| format!("{unlisted} more definitions")));

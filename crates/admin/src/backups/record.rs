@@ -135,20 +135,30 @@ impl Admin {
 
     /// Whether a restore is running, or was interrupted.
     pub(super) fn has_unfinished_restore(&self) -> bool {
-        self.restoring_node().is_some() || self.incompletely_restored().next().is_some()
+        self.restoring_node().is_some()
+            || self.node_with_pending_definitions().is_some()
+            || self.incompletely_restored().next().is_some()
     }
 
     /// Replaces the record of incomplete queues.
     pub(super) async fn store_incomplete(&mut self, claim: &Claim, queues: &Incomplete) -> anyhow::Result<()> {
-        claim.check()?;
         let mut parameters: BTreeMap<String, Option<Value>> =
             self.restore_parameters(QUEUES_PREFIX).into_iter().map(|(name, _)| (name, None)).collect();
         for (number, part) in Vec::from_iter(queues).chunks(QUEUES_PER_PARAMETER).enumerate() {
             let part: BTreeMap<_, _> = part.iter().copied().collect();
             parameters.insert(format!("{QUEUES_PREFIX}{number:06}"), Some(serde_json::to_value(part)?));
         }
-        let results =
-            self.link.changes(parameters.into_iter().map(|(name, value)| change(&name, value)).collect()).await;
-        results.into_iter().try_for_each(|result| result.map(drop)).context("cannot record the progress of the restore")
+        self.store_records(claim, Vec::from_iter(parameters)).await.context("cannot record the progress of the restore")
+    }
+
+    /// Sets or clears records by name, and waits for their commits.
+    pub(super) async fn store_records(
+        &mut self,
+        claim: &Claim,
+        records: Vec<(String, Option<Value>)>,
+    ) -> anyhow::Result<()> {
+        claim.check()?;
+        let results = self.link.changes(records.into_iter().map(|(name, value)| change(&name, value)).collect()).await;
+        Ok(results.into_iter().try_for_each(|result| result.map(drop))?)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use backup::QueueEntry;
 use backup::block::for_each_item;
-use backup::definitions::{defer_queue_limits, remove_transient_queues, split_off_links};
+use backup::definitions::{defer_queue_limits, keep_pauses, remove_transient_queues, split_off_links};
 use backup::frame::{Kind, Reader, Span};
 use backup::protocol::{IfExists, Report, RestorePlan};
 use inboxes::{ConnectionHandle, Event, FeatureLevel, ShardInput};
@@ -68,6 +68,8 @@ impl Admin {
         // A restore on another node may have ended in between.
         self.read_barrier().await?;
         let (existing, mut incomplete) = (self.export_exact_definitions(), self.incomplete_queues());
+        self.add_pending_routes(&mut plan);
+        keep_pauses(&mut plan.manifest.definitions, &existing);
         let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete).await?;
         let outdated = self.node.cluster().member_below(FeatureLevel::RELAXED_VALIDATION);
         if let Some(node) = &outdated
@@ -77,15 +79,18 @@ impl Admin {
         }
         self.check_disk_space(&plan, &report).await?;
         let mut definitions = plan.manifest.definitions.clone();
-        self.reconcile_definitions(&mut definitions, existing, &replaced, &plan, &mut report).await?;
+        let routes = self.reconcile_definitions(&mut definitions, existing, &replaced, &plan, &mut report).await?;
         let Some(claim) = claim else { return connection.send(Kind::Control, serde_json::to_vec(&report)?).await };
         tracing::info!(messages = plan.manifest.messages(), "restore started");
         self.audit("backup.restore", "", "").with("messages", plan.manifest.messages()).started();
         let mut last = split_off_links(&mut definitions);
         let has_limit = |name: &str| self.node.vhost(name).is_some_and(|vhost| vhost.limits().max_queues.is_some());
         defer_queue_limits(&mut definitions, &mut last, has_limit);
-        self.clear(&replaced).await?;
-        self.restore_definitions(&definitions, &mut report).await?;
+        self.begin_definitions(&claim, &plan, routes).await?;
+        // Also after a failure, the queues that were deleted until then are declared again.
+        let cleared = self.clear(&replaced).await;
+        let imported = self.restore_definitions(&plan, &definitions, &mut report).await;
+        cleared.and(imported).context("the restore is incomplete; repeat the command to complete it")?;
         let accepted: BTreeSet<u64> = std::mem::take(&mut report.accepted).into_iter().collect();
         let (mut targets, mut entries) = (Targets::new(), Vec::new());
         for entry in plan.manifest.queues.iter().filter(|entry| accepted.contains(&entry.id)) {
@@ -113,6 +118,7 @@ impl Admin {
         };
         incomplete.extend(progress_of(&|_| None));
         self.store_incomplete(&claim, &incomplete).await?;
+        self.end_definitions(&claim, &plan).await?;
         // If the command has exited, the next read fails, and the progress is recorded as for any interruption.
         let _ = connection.send(Kind::Control, serde_json::to_vec(&report)?).await;
 
@@ -125,13 +131,11 @@ impl Admin {
         let published = publisher.publish_all(&claim, blocks, received, &entries).await;
         // Also after a failure: the next restore must see all that this one has added.
         let committed = publisher.wait_until_at_most(0).await;
-        if published.is_err() && !publisher.has_failed {
+        if !publisher.has_failed {
             incomplete.extend(progress_of(&|entry| Some(publisher.next.get(&entry.id).copied().unwrap_or(0))));
             self.store_incomplete(&claim, &incomplete).await?;
         }
         published.and(committed)?;
-        entries.iter().filter(|_| backup.is_some()).for_each(|(_, record)| _ = incomplete.remove(&record.id.0));
-        self.store_incomplete(&claim, &incomplete).await?;
 
         let mut report = Report::default();
         for (entry, record) in entries.iter().filter(|(entry, _)| !entry.live.is_empty()) {
@@ -140,7 +144,9 @@ impl Admin {
             }
         }
         self.restore_retained(&plan.manifest, plan.if_exists, &mut report).await;
-        self.restore_definitions(&last, &mut report).await?;
+        self.restore_definitions(&plan, &last, &mut report).await?;
+        entries.iter().filter(|_| backup.is_some()).for_each(|(_, record)| _ = incomplete.remove(&record.id.0));
+        self.store_incomplete(&claim, &incomplete).await?;
         claim.release(self).await;
         tracing::info!("restore completed");
         connection.send(Kind::Control, serde_json::to_vec(&report)?).await

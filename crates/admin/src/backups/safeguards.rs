@@ -1,10 +1,12 @@
-//! Keeps a restore from harming what it was not asked to replace: the disks, and the exchanges of a replaced queue.
+//! Keeps a restore from harming what it was not asked to replace: the disks, permissions, and the exchanges of a replaced queue.
 
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use backup::QueueEntry;
+use backup::definitions::items;
 use backup::protocol::{Report, RestorePlan};
+use metadata::{AdminOp, Op};
 use serde_json::Value;
 use topology::{DestinationKind, QueueRecord, Topology};
 
@@ -41,6 +43,26 @@ impl Admin {
             );
         }
         Ok(())
+    }
+
+    /// Describes the access that the configuration grants in the new virtual hosts of a document, beyond the document's permissions.
+    pub(super) fn describe_default_access(&self, document: &Value) -> anyhow::Result<Vec<String>> {
+        let names = items(document, "vhosts").iter().filter_map(|vhost| vhost["name"].as_str());
+        let mut notes = Vec::new();
+        for vhost in names.filter(|name| !self.has_vhost(name)) {
+            for change in self.vhost_defaults(vhost)? {
+                if let Op::Admin(op) = &change.op
+                    && let AdminOp::SetPermissions { user, .. } = &**op
+                    && !items(document, "permissions").iter().any(|it| it["vhost"] == vhost && it["user"] == **user)
+                {
+                    let (user, vhost) = (user.escape_debug(), vhost.escape_debug());
+                    notes.push(format!(
+                        "warning: default_users gives user '{user}' access to vhost '{vhost}'; --no-users prevents that"
+                    ));
+                }
+            }
+        }
+        Ok(notes)
     }
 
     /// Checks that a queue can be deleted and declared again. Returns a note if that changes the routing of other queues.

@@ -36,6 +36,25 @@ enum Step {
     Skip(String),
 }
 
+/// The configured defaults that an import gives to a new virtual host.
+#[derive(Clone, Copy)]
+pub(crate) enum VhostDefaults {
+    All,
+    /// The users and their permissions, but no policies and no limits.
+    Users,
+    None,
+}
+
+impl VhostDefaults {
+    fn includes(self, change: &Change) -> bool {
+        match self {
+            Self::All => true,
+            Self::Users => !matches!(&change.op, Op::Admin(op) if matches!(**op, AdminOp::SetParameter { .. })),
+            Self::None => false,
+        }
+    }
+}
+
 fn starts_a_link(parameter: &Value) -> bool {
     parameter["component"].as_str().is_some_and(|component| component == SHOVEL || component.starts_with("federation-"))
 }
@@ -49,11 +68,16 @@ impl Admin {
         if document.len() > MAX_DEFINITIONS_BYTES {
             return Err(not_definitions(format_args!("the document exceeds {MAX_DEFINITIONS_BYTES} bytes")));
         }
-        self.import_document(serde_json::from_slice(&text_input::to_utf8(document)).map_err(not_definitions)?).await
+        let document = serde_json::from_slice(&text_input::to_utf8(document)).map_err(not_definitions)?;
+        self.import_document(document, VhostDefaults::All).await
     }
 
     /// Imports a parsed document of any size.
-    pub(crate) async fn import_document(&mut self, document: Value) -> Result<ImportReport, AdminError> {
+    pub(crate) async fn import_document(
+        &mut self,
+        document: Value,
+        defaults: VhostDefaults,
+    ) -> Result<ImportReport, AdminError> {
         let Value::Object(mut document) = document else {
             return Err(not_definitions("the document is not a JSON object"));
         };
@@ -69,7 +93,14 @@ impl Admin {
         type Section = (&'static str, fn(&Admin, &Item) -> Result<Vec<Step>, AdminError>);
         let sections: [Section; 12] = [
             ("users", Admin::import_user),
-            ("vhosts", Admin::import_vhost),
+            (
+                "vhosts",
+                match defaults {
+                    VhostDefaults::All => |admin, item| admin.import_vhost(item, VhostDefaults::All),
+                    VhostDefaults::Users => |admin, item| admin.import_vhost(item, VhostDefaults::Users),
+                    VhostDefaults::None => |admin, item| admin.import_vhost(item, VhostDefaults::None),
+                },
+            ),
             ("users", Admin::import_own_permissions),
             ("permissions", Admin::import_permissions),
             ("topic_permissions", Admin::import_topic_permissions),
@@ -211,7 +242,7 @@ impl Admin {
         Ok(steps)
     }
 
-    fn import_vhost(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
+    fn import_vhost(&self, item: &Item, defaults: VhostDefaults) -> Result<Vec<Step>, AdminError> {
         let name = text(item, "name")?;
         let metadata = item.get("metadata").and_then(Value::as_object);
         let field = |name: &str| metadata.and_then(|metadata| metadata.get(name)).or_else(|| item.get(name));
@@ -237,7 +268,7 @@ impl Admin {
         vhosts::check(name, &info)?;
         let mut steps = vec![change(name, AdminOp::PutVhost(info))];
         if !self.has_vhost(name) {
-            steps.extend(self.vhost_defaults(name)?.into_iter().map(Step::Change));
+            steps.extend(self.vhost_defaults(name)?.into_iter().filter(|it| defaults.includes(it)).map(Step::Change));
         }
         let limits: Item = match item.get("limits") {
             Some(Value::Object(limits)) => limits.clone(),

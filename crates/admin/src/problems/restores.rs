@@ -57,6 +57,16 @@ impl Admin {
                 weight: 0,
             })
         };
-        self.incompletely_restored().filter_map(problem).collect()
+        let of_definitions = self.node_with_pending_definitions().map(|node| Problem {
+            kind: "restore_interrupted",
+            severity: Severity::Critical,
+            object: ("node", None, node),
+            title: "Queues, bindings and messages of a backup may be missing".to_owned(),
+            cause: "A restore was interrupted while it changed definitions".to_owned(),
+            next_step: "Repeat the `warrenmq restore` command".to_owned(),
+            since_ms: None,
+            weight: 0,
+        });
+        self.incompletely_restored().filter_map(problem).chain(of_definitions).collect()
     }
 }

@@ -1,0 +1,70 @@
+//! Records in the metadata that a restore is changing definitions.
+//!
+//! The record of incomplete queues cannot cover this phase, because some of the queues do not exist. The bindings of a deleted queue are
+//! recorded too if the backup lacks them. After a crash, the next restore creates them again.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context as _;
+use backup::definitions::add_routes;
+use backup::protocol::{IfExists, RestorePlan};
+use serde_json::{Value, json};
+
+use super::record::Claim;
+use crate::Admin;
+
+const PREFIX: &str = "definitions/";
+
+/// The prefix of the records of all restores that select the same queues.
+fn prefix_of(plan: &RestorePlan) -> String {
+    let names: BTreeSet<_> = plan.manifest.queues.iter().map(|entry| (&entry.vhost, &entry.name)).collect();
+    format!("{PREFIX}{:08x}/", crc32c::crc32c(json!(names).to_string().as_bytes()))
+}
+
+impl Admin {
+    /// The node on which a restore has begun to change definitions and has not finished.
+    pub(crate) fn node_with_pending_definitions(&self) -> Option<String> {
+        self.restore_parameters(PREFIX).into_iter().find_map(|(_, value)| value["node"].as_str().map(str::to_owned))
+    }
+
+    /// Adds the routes that an interrupted restore has recorded for the queues of a plan.
+    pub(super) fn add_pending_routes(&self, plan: &mut RestorePlan) {
+        let records = self.restore_parameters(PREFIX);
+        if records.is_empty() || plan.is_import {
+            return;
+        }
+        let section = |name: &str| Vec::from_iter(records.iter().filter_map(|(_, value)| value.get(name)).cloned());
+        let routes = json!({"exchanges": section("exchanges"), "bindings": section("bindings")});
+        let queues = plan.manifest.queues.iter().map(|entry| (entry.vhost.as_str(), entry.name.as_str())).collect();
+        add_routes(&mut plan.manifest.definitions, &routes, &queues);
+    }
+
+    /// Records the start of the phase, and `routes` with their sections.
+    pub(super) async fn begin_definitions(
+        &mut self,
+        claim: &Claim,
+        plan: &RestorePlan,
+        routes: Vec<(&'static str, Value)>,
+    ) -> anyhow::Result<()> {
+        if plan.is_import {
+            return Ok(());
+        }
+        let prefix = prefix_of(plan);
+        let mut records = vec![(format!("{prefix}node"), Some(json!({"node": self.node.settings().node_name})))];
+        for (number, (section, item)) in (self.restore_parameters(&prefix).len()..).zip(routes) {
+            records.push((format!("{prefix}{number:06}"), Some(json!({section: item}))));
+        }
+        self.store_records(claim, records).await.context("cannot record the restore")
+    }
+
+    /// Removes the records of this selection. A restore that names no queues and is no merge supersedes all earlier ones.
+    pub(super) async fn end_definitions(&mut self, claim: &Claim, plan: &RestorePlan) -> anyhow::Result<()> {
+        if plan.is_import {
+            return Ok(());
+        }
+        let is_partial = plan.selects_queues || plan.if_exists == IfExists::Merge;
+        let prefix = if is_partial { prefix_of(plan) } else { PREFIX.to_owned() };
+        let records = self.restore_parameters(&prefix).into_iter().map(|(name, _)| (name, None)).collect();
+        self.store_records(claim, records).await.context("cannot record the progress of the restore")
+    }
+}

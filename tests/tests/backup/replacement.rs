@@ -1,0 +1,78 @@
+//! What can happen while `--if-exists replace` deletes queues and declares them again.
+
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+
+use amq_protocol::protocol::basic;
+use amq_protocol::types::FieldTable;
+use warrenmq_tests::methods::{consume, queue_bind, queue_declare};
+use warrenmq_tests::{Node, Wire, With as _, eventually};
+
+use crate::safeguards::{back_up, start};
+use crate::{backup, command, fill, restore, succeeds};
+
+/// Enough queues that a test can act between the first deletion and the last.
+const QUEUES: usize = 40;
+const REPLACE: [&str; 2] = ["--if-exists", "replace"];
+
+/// Starts to replace queues that have a consumer and a binding newer than the backup. Returns after the first one is deleted.
+fn begin_replacement(node: &Node, auto_delete: bool) -> (PathBuf, Wire, Child) {
+    let (mut worker, names) = (Wire::open(node), Vec::from_iter((0..QUEUES).map(|number| format!("q{number}"))));
+    for name in &names {
+        worker.call(queue_declare(name).with(|m| (m.durable, m.auto_delete) = (true, auto_delete)));
+        fill(node, name, 0..1, 0);
+    }
+    let path = back_up(node);
+    for name in &names {
+        worker.call(queue_bind(name, "amq.fanout", ""));
+        worker.call(consume(name, name));
+        worker.delivery();
+    }
+    let child = command("restore", &node.data_dir(), &path, &REPLACE).stderr(Stdio::piped()).spawn().expect("it runs");
+    // The second cancellation follows the commit of the first deletion.
+    worker.expect::<basic::Cancel>();
+    worker.expect::<basic::Cancel>();
+    (path, worker, child)
+}
+
+#[track_caller]
+fn assert_complete(node: &Node) {
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "messages"]), "1\n".repeat(QUEUES));
+    assert_eq!(node.ctl_ok(&["list_bindings"]).matches("amq.fanout").count(), QUEUES);
+    assert!(!node.ctl_ok(&["problems"]).contains("restore was interrupted"));
+}
+
+#[test]
+fn a_crash_is_reported_and_loses_no_newer_bindings() {
+    let mut node = Node::start();
+    let (path, _worker, child) = begin_replacement(&node, false);
+    node.kill();
+    child.wait_with_output().expect("it exits");
+    node.restart();
+    // On a busy machine, the crash can come after the declarations.
+    if node.ctl_ok(&["list_queues", "-s", "name"]).lines().count() < QUEUES {
+        eventually("the interruption is reported", || node.ctl_ok(&["problems"]).contains("restore was interrupted"));
+        assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
+    }
+    succeeds(restore(&node, &path, &REPLACE));
+    assert_complete(&node);
+}
+
+#[test]
+fn a_queue_that_is_deleted_meanwhile_does_not_stop_the_restore() {
+    let node = Node::start();
+    let (_, worker, child) = begin_replacement(&node, true);
+    drop(worker);
+    succeeds(child.wait_with_output().expect("it exits"));
+    assert_complete(&node);
+}
+
+#[test]
+fn a_paused_queue_stays_paused() {
+    let node = start(FieldTable::default());
+    let (path, mut worker) = (back_up(&node), Wire::open(&node));
+    node.ctl_ok(&["pause_queue", "q"]);
+    worker.call(consume("q", "worker"));
+    succeeds(restore(&node, &path, &REPLACE));
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "paused", "messages"]), "true\t3\n");
+}
