@@ -149,3 +149,19 @@ fn streams_count_and_their_publishers_are_blocked() {
     set_blocked(&node, false);
     client.publish(1, &[(2, "released")]);
 }
+
+#[test]
+fn only_an_administrator_can_lift_the_limit() {
+    const LIMITS: &str = "/api/parameters/vhost-limits/%2F/limits";
+    let (node, body) = (Node::start_with(WITH_API), r#"{"value": {"max-queues": 5}}"#);
+    node.ctl_ok(&["add_user", "tenant", "p"]);
+    node.ctl_ok(&["set_user_tags", "tenant", "policymaker"]);
+    node.ctl_ok(&["set_permissions", "tenant", ".*", ".*", ".*"]);
+    let tenant = Http::of(&node).by("tenant:p");
+    set_blocked(&node, true);
+    for (method, path) in [("PUT", LIMITS), ("PUT", "/api/parameters/vhost-limits/%2F/other"), ("DELETE", LIMITS)] {
+        assert_eq!(tenant.ask(method, path, body).status, 401, "{method} {path}");
+    }
+    Http::of(&node).done("DELETE", LIMITS, "");
+    assert_eq!(tenant.ask("PUT", LIMITS, body).status, 201);
+}

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
 use topology::policy::{Author, OPERATOR_POLICY};
 
+use crate::access::is_administrator;
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 use crate::listing::Listing;
@@ -126,12 +127,22 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     select(call)?.pop().map(Answer::Object).ok_or_else(Failure::not_found)
 }
 
+/// Keeps a tenant from lifting its storage limit. A `vhost-limits` parameter of any name replaces all limits of its virtual host.
+fn protect_storage_limit(call: &Call, vhost: &str, component: &str) -> Result<(), Failure> {
+    let limit = || call.site.administration.node().vhost(vhost)?.limits().max_storage_bytes;
+    if component == metadata::VHOST_LIMITS && limit().is_some() && !is_administrator(call.user()?) {
+        return Err(Failure::not_authorised("Not administrator user"));
+    }
+    Ok(())
+}
+
 /// Sets a parameter.
 pub(crate) async fn put(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     let fields = call.fields_with(&["value"])?;
     let (component, name) = (call.part("component").to_owned(), call.part("name").to_owned());
     check_restriction(call, component == OPERATOR_POLICY)?;
+    protect_storage_limit(call, &vhost, &component)?;
     let was_there = !select(call)?.is_empty();
     call.admin
         .check_local_ends(call.user()?, call.peer, &vhost, &component, &fields["value"])
@@ -146,6 +157,7 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     let (component, name) = (call.part("component").to_owned(), call.part("name").to_owned());
     check_restriction(call, component == OPERATOR_POLICY)?;
+    protect_storage_limit(call, &vhost, &component)?;
     call.admin.clear_parameter(&vhost, &component, &name).await?;
     Ok(Answer::Done)
 }
