@@ -31,7 +31,7 @@ pub(crate) struct Groups {
     is_stopped: bool,
     /// Messages from this number on may be in progress without being members. Nothing is delivered while it is set.
     pub(super) unknown_from: Option<u64>,
-    /// Members beyond the frontier are in no backlog yet.
+    /// Members beyond the frontier are not ready, and are in no backlog yet.
     members: SequenceMap<Member>,
     /// A group exists while it has members or a rate timer.
     table: Vec<Option<Group>>,
@@ -170,6 +170,10 @@ impl Groups {
             }
             return;
         };
+        if progress == Progress::Ready && number >= self.frontier {
+            // The scan adds it again. As a member, it would keep a group that cannot drain while the frontier waits for room.
+            return self.remove_within(number, number);
+        }
         let id = member.group();
         let group = Self::group_mut(&mut self.table, id);
         let has_left_backlog = number < group.backlog.first().unwrap_or(self.frontier);

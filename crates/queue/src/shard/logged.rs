@@ -187,8 +187,20 @@ impl Shard {
         match *op {
             Op::Get { queue, .. } => self.get_must_wait(queue, admission, effects),
             Op::Delete { queue, token: Some(_), .. } => self.deletion_must_wait(queue, admission, effects),
+            Op::Count { queue, .. } => self.count_must_wait(queue, admission, effects),
             _ => false,
         }
+    }
+
+    /// If a queue can hold ready messages back, its count does not show whether a delivery is about to follow. The count therefore
+    /// follows the deliveries that wait for the log. An AMQP 1.0 drain relies on that.
+    fn count_must_wait<A: Admission>(&mut self, queue: QueueId, admission: &mut A, effects: &mut Vec<Effect>) -> bool {
+        if self.queue(queue).is_none_or(|machine| machine.dispatcher.is_none()) {
+            return false;
+        }
+        self.look_after(queue, admission, effects);
+        self.look_at(queue);
+        self.queue(queue).is_some_and(Machine::awaits_log)
     }
 
     /// A requested deletion waits until the messages that were rejected or have expired before it are dead-lettered.
@@ -275,6 +287,8 @@ impl Shard {
         let (mut queues, work) = (std::mem::take(&mut self.queues), std::mem::take(&mut self.work));
         for (&queue, entry) in &mut queues {
             entry.machine.reset(settings(queue));
+            // The backlog is not fresh, or adopted consumers would receive its expired messages.
+            entry.machine.end_turn();
             (entry.dirty, entry.is_paused, entry.is_unreadable) = (false, false, false);
             (entry.timer, entry.counted_bodies) = (None, 0);
         }

@@ -40,6 +40,8 @@ pub(crate) struct Host {
     pub(crate) reads: u64,
     /// It advances whenever it is read.
     clock_ms: Cell<u64>,
+    /// It advances by this much more, which shortens the time slices.
+    pub(crate) extra_tick_ms: u64,
 }
 
 impl Host {
@@ -64,7 +66,7 @@ impl Admission for Host {
     }
 
     fn clock_ms(&self) -> u64 {
-        self.clock_ms.replace(self.clock_ms.get() + 1)
+        self.clock_ms.replace(self.clock_ms.get() + 1 + self.extra_tick_ms)
     }
 }
 
@@ -76,14 +78,16 @@ pub(crate) struct Leader {
     pub(crate) may_cache: bool,
     /// Proposed and not committed.
     pub(crate) journals: VecDeque<Journal>,
+    /// The dead letters in flight, as of the last call of [`Self::deliveries`].
+    pub(crate) letters: Intervals,
     effects: Vec<Effect>,
 }
 
 impl Leader {
     pub(crate) fn new(durable: bool, limits: QueueLimits) -> Self {
         let settings = Settings { durable, limits: Some(Box::new(limits)), ..Settings::default() };
-        let (shard, host, journals, effects) = Default::default();
-        let mut leader = Self { shard, host, now: 1_000_000, settings, may_cache: true, journals, effects };
+        let (shard, host, journals, letters, effects) = Default::default();
+        let mut leader = Self { shard, host, now: 1_000_000, settings, may_cache: true, journals, letters, effects };
         leader.shard.set_now(leader.now);
         leader.execute(Op::Create { queue: QUEUE, settings: leader.settings.clone() });
         leader
@@ -118,7 +122,9 @@ impl Leader {
     }
 
     pub(crate) fn publish_with(&mut self, body: u32, stamp: Stamp) -> u64 {
-        let number = self.host.messages.len() as u64;
+        // A non-durable queue reuses the number of a rejected message.
+        let number = self.machine().next_sequence().0;
+        self.host.messages.truncate(number as usize);
         self.host.messages.push((body, Stamp { enqueued_at_ms: self.now, ..stamp }));
         let LoadedMessage { message, stamp, .. } = self.host.load(number);
         if self.settings.durable {
@@ -143,6 +149,13 @@ impl Leader {
         self.shard.settle(QUEUE, consumer, &Intervals::one(Sequence(number)), outcome);
     }
 
+    pub(crate) fn confirm_letters(&mut self) {
+        let sequences = std::mem::take(&mut self.letters);
+        if !sequences.is_empty() {
+            self.execute(Op::DeadLetterDone { queue: QUEUE, sequences });
+        }
+    }
+
     pub(crate) fn evict(&mut self) {
         while !self.shard.evict(self.now + 1, &mut self.host) {}
     }
@@ -157,7 +170,7 @@ impl Leader {
     /// A leader change that loses the uncommitted removals and keeps the consumers.
     pub(crate) fn fail_over(&mut self) {
         let holdings = self.shard.holdings();
-        self.journals.clear();
+        (self.journals, self.letters) = Default::default();
         self.shard.reset(|_| self.settings.clone());
         self.shard.begin(self.now, 0, false);
         holdings.iter().for_each(|holding| assert!(self.shard.adopt(holding)));
@@ -180,6 +193,10 @@ impl Leader {
         let delivery = |effect| match effect {
             Effect::Deliver(delivery) => Some((delivery.consumer, delivery.sequence.0)),
             Effect::Reply { reply: Reply::Get(Some(got)), .. } => Some((worker(0), got.sequence.0)),
+            Effect::DeadLetter(letter) => {
+                self.letters.push(letter.sequence);
+                None
+            }
             _ => None,
         };
         self.effects.drain(..).filter_map(delivery).collect()

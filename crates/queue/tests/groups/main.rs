@@ -1,6 +1,7 @@
 //! Message groups, delivery rates and the pause.
 
 mod leader;
+mod liveness;
 mod model;
 
 use warrenmq_queue::{
@@ -65,6 +66,20 @@ fn keys_beyond_the_group_limit_wait_until_groups_have_ended() {
 }
 
 #[test]
+fn requeued_messages_beyond_the_frontier_do_not_use_up_the_group_limit() {
+    let mut leader = Leader::new(false, QueueLimits::default());
+    (1..=MAX_GROUPS as u32 + 1).for_each(|key| _ = leader.publish(key));
+    leader.consume(1, 0);
+    assert_eq!(leader.delivered().len(), MAX_GROUPS + 1);
+    leader.settle(worker(1), 0, Outcome::Requeue);
+    leader.configure(|settings| settings.limits = Some(Box::new(ordered())));
+    assert_eq!(leader.delivered(), []);
+    leader.execute(Op::Detach { queue: QUEUE, consumer: worker(1), requeue: true, token: None });
+    leader.consume(2, 1);
+    assert_eq!(leader.delivered(), [0]);
+}
+
+#[test]
 fn the_next_message_of_a_blocked_group_expires() {
     for durable in [false, true] {
         let mut leader = Leader::new(durable, ordered());
@@ -77,6 +92,20 @@ fn the_next_message_of_a_blocked_group_expires() {
             leader.now += 50;
             assert_eq!((leader.delivered(), leader.machine().counts().ready), (vec![], ready));
         }
+    }
+}
+
+#[test]
+fn a_new_leader_delivers_no_expired_message_to_an_adopted_consumer() {
+    for limits in [QueueLimits::default(), ordered()] {
+        let mut leader = Leader::new(true, QueueLimits { message_ttl_ms: Some(50), ..limits });
+        leader.consume(1, 1);
+        let [held, _] = [1, 2].map(|key| leader.publish(key));
+        assert_eq!(leader.delivered(), [held]);
+        leader.now += 50;
+        leader.fail_over();
+        leader.settle(worker(1), held, Outcome::Ack);
+        assert_eq!((leader.delivered(), leader.machine().counts().ready), (vec![], 0));
     }
 }
 
