@@ -16,6 +16,9 @@ pub(crate) const DELIVERY_RATE: &str = "x-delivery-rate";
 /// The queue arguments for message groups and delivery rates. RabbitMQ and earlier releases ignore them.
 pub const DISPATCH_ARGUMENTS: [&str; 4] = [GROUP_BY, GROUP_CONCURRENCY, GROUP_RATE, DELIVERY_RATE];
 
+/// The start of the name of every queue that MQTT declares.
+pub const MQTT_QUEUE_PREFIX: &str = "mqtt-subscription-";
+
 const HEADER_PREFIX: &str = "header:";
 /// The header with an AMQP 1.0 or MQTT correlation ID that is binary, or too long for the property.
 const CORRELATION_HEADER: &str = "x-correlation-id";

@@ -73,7 +73,7 @@ pub use self::arguments::{IGNORE_TTL, make_type_implicit, remove_unset_queue_typ
 pub use self::bindings::{BindingPlace, BindingView, DestinationKind, MQTT_ALIAS_ARGUMENT};
 pub use self::consistent_hash::HashProperty;
 pub use self::delays::{DELAY_HEADER, Delay, RANGE_SHIFT, Ranges, range_of};
-pub use self::dispatch::{DISPATCH_ARGUMENTS, is_dispatch_key};
+pub use self::dispatch::{DISPATCH_ARGUMENTS, MQTT_QUEUE_PREFIX, is_dispatch_key};
 pub use self::duplicates::{Claim, Kept, key_of_message};
 pub use self::erlang_hash::{arguments_hash, hash_bucket};
 pub use self::exchange::{DECLARED_BY, Exchange, ExchangeDeclare, remove_invalid_alternate};

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use amqp::{Exception, FieldTable, MethodId, ReplyCode};
-use queue::{ConsumerStrategy, QueueId, QueueLimits, Settings};
+use queue::{ConsumerStrategy, Dispatch, QueueId, QueueLimits, Settings};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::arguments::{self, IMPLICIT_TYPE, QUEUE_TYPE};
 use super::bindings::Destination;
+use super::dispatch::MQTT_QUEUE_PREFIX;
 use super::policies::SortedNames;
 use super::shrink::shrink_if_sparse;
 use super::{ConnectionId, QueueSettings, RESERVED_PREFIX, Topology, equivalence, field_value, method};
@@ -147,7 +148,7 @@ impl QueueRecord {
         // What bounds a stream is not the queue's affair.
         let mut limits =
             if self.kind == QueueKind::Stream { QueueLimits::default() } else { self.settings.limits.clone() };
-        limits.dispatch.is_paused = self.is_paused;
+        limits.dispatch = self.dispatch();
         Settings {
             auto_delete: self.auto_delete,
             consumer_strategy: self.consumer_strategy(),
@@ -155,6 +156,19 @@ impl QueueRecord {
             deliver_before_sync: self.settings.deliver_before_sync,
             limits: (limits != QueueLimits::default()).then(|| Box::new(limits)),
         }
+    }
+
+    /// The pause, the delivery rate and the message groups that are in effect.
+    #[must_use]
+    pub fn dispatch(&self) -> Dispatch {
+        if self.kind == QueueKind::Stream {
+            return Dispatch::default();
+        }
+        // A persistent MQTT session derives packet identifiers from sequence numbers. If a message overtook an unfinished one with the
+        // same identifier, a QoS 2 client would discard it as a duplicate.
+        let is_mqtt_session = self.durable && self.name.starts_with(MQTT_QUEUE_PREFIX) && self.name.ends_with("qos1");
+        let Dispatch { rate, grouping, .. } = self.settings.limits.dispatch.clone();
+        Dispatch { is_paused: self.is_paused, rate, grouping: grouping.filter(|_| !is_mqtt_session) }
     }
 
     /// The type that a redeclaration without `x-queue-type` means if a default type is configured.

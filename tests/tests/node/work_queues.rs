@@ -9,6 +9,7 @@ use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{
     ack, consume, exchange_declare, publish, qos, queue_bind, queue_declare, queue_purge, reject, table, text,
 };
+use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::work_queues::{
     assert_eligible, assert_paused_and_updated, by_tenant, create_paused_and_updated, declare, enqueue,
@@ -85,6 +86,42 @@ fn rates_from_stomp_headers_and_operator_policies_limit_deliveries() {
     declare(&node, "mail", table([("x-delivery-rate", text("1000000/s"))]));
     enqueue(&node, "mail", "x y");
     assert_eligible(&mut Wire::open(&node), "mail", &["x"]);
+}
+
+#[test]
+fn a_persistent_mqtt_session_keeps_its_order_under_a_group_policy() {
+    let node = mqtt::start("");
+    node.ctl_ok(&["set_policy", "fair", "", r#"{"message-group-by": "routing_key"}"#]);
+    let _member = Connect::persistent("member").to(&node).subscribed("$share/workers/#", 1);
+    let mut device = Connect::persistent("device").to(&node).subscribed("#", 2);
+    let (mut publisher, bodies) = (Connect::clean("publisher").to(&node), ["a:1", "a:2", "b:1"]);
+    for body in bodies {
+        publisher.publish(&Publish::new(&body[..1], body, 2));
+    }
+    for body in bodies {
+        assert_eq!(device.peek().payload, body.as_bytes());
+    }
+    eventually("the shared subscription has groups", || {
+        node.ctl_ok(&["list_message_groups", "-s", "mqtt-subscription-$share/workers/#-shared"]) == "a\t1\t1\nb\t0\t1\n"
+    });
+}
+
+#[test]
+fn an_amqp10_drain_receives_the_eligible_messages_and_waits_for_no_others() {
+    use wire10::{NULL, YES, ZERO, frame, list, node_at, string};
+    let node = Node::start();
+    declare(&node, "jobs", by_tenant());
+    enqueue(&node, "jobs", "a:1 a:2");
+    let (mut client, source) = (wire10::Client::begin(&node), node_at(0x28, "/queues/jobs"));
+    let attach = frame(0, &list(0x12, &[&string("in"), ZERO, YES, NULL, NULL, &source, &node_at(0x29, "here")]));
+    let drain = |limit: u8| {
+        frame(0, &list(0x13, &[ZERO, b"\x52\x64", ZERO, b"\x52\x64", ZERO, ZERO, &[0x52, limit], NULL, YES]))
+    };
+    client.send(&[attach, drain(1)].concat());
+    assert!(wire10::contains(&client.next(0x14), "a:1"));
+    // These would take minutes if each waited for its timeout.
+    client.send(&(2..=u8::MAX).flat_map(drain).chain(frame(0, &list(0x16, &[ZERO, YES]))).collect::<Vec<_>>());
+    eventually("the link is detached", || node.ctl_ok(&["list_queues", "-s", "consumers"]) == "0\n");
 }
 
 #[test]

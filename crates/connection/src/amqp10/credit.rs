@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use amqp10::performative::Flow;
-use queue::{ConsumerId, Counts};
+use queue::{ConsumerId, Counts, Dispatch};
 
 use super::state::{Activity, Adapter, Awaited, Drain, Failure, Link};
 
@@ -60,11 +60,14 @@ impl Adapter<'_> {
         let (handle, is_draining, has_time) =
             (drain.credit.handle, drain.credit.drain, self.session.now() < drain.until);
         let id = ConsumerId { connection: self.session.handle().id.0, local: drain.consumer };
+        // A queue with a pause, a rate or groups delivers what it can before it reports its counts.
+        let holds_back =
+            self.session.consumer_queue(drain.consumer).is_some_and(|it| it.dispatch() != Dispatch::default());
         let Some(endpoint) = self.state.endpoints.get_mut(&number) else { return Ok(()) };
         let Some(Link::Receiver { credit, activity, .. }) = endpoint.links.get_mut(&handle) else { return Ok(()) };
         let ready = counts.map_or(0, |counts| counts.ready);
         let is_active = counts.is_some_and(|counts| counts.active.is_none_or(|active| active == id));
-        let expects_more = ready > 0 && credit.left() > 0 && is_active && has_time;
+        let expects_more = ready > 0 && !holds_back && credit.left() > 0 && is_active && has_time;
         if is_draining && !expects_more {
             endpoint.machine.give_up(handle, credit.give_up());
             // A leader on another node learns the credit from this op.

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
+pub use topology::MQTT_QUEUE_PREFIX as QUEUE_PREFIX;
 
 pub use self::apply::{Effects, Eviction, apply, delete_user};
 pub use self::exchanges::{Assignment, Exchanges, PendingPublish, Progress, QueuePosition, SessionExchanges};
@@ -20,8 +21,6 @@ pub use self::op::MqttOp;
 pub(crate) use self::op::{FIRST_KIND, LAST_KIND};
 use crate::OwnerNode;
 
-/// The start of the name of every queue that MQTT declares.
-pub const QUEUE_PREFIX: &str = "mqtt-subscription-";
 /// The longest client identifier that fits into a queue name.
 pub const MAX_CLIENT_ID_BYTES: usize = amqp::MAX_NAME_BYTES - QUEUE_PREFIX.len() - "qos1".len();
 /// The session expiry interval that means "never".
