@@ -42,11 +42,18 @@ fake_package() { # fake_package NAME [FIELD]
 }
 
 check_deb() {
+  # RabbitMQ's packages delete these directories in a purge.
+  install -D /dev/stdin "$root/tmp/rabbitmq-server/DEBIAN/postrm" <<'END'
+#!/bin/sh
+[ "$1" != purge ] || rm -rf /etc/rabbitmq /var/lib/rabbitmq
+END
   fake_package rabbitmq-server
   fake_package application 'Depends: rabbitmq-server (>= 3.10)'
   inside dpkg --install /tmp/rabbitmq-server.deb /tmp/application.deb
   inside apt-get install --yes /tmp/warrenmq.deb
   inside dpkg --status application | grep 'ok installed'
+  inside dpkg --purge rabbitmq-server
+  [ -f "$root/etc/rabbitmq/conf.d/10-package.conf" ]
   [ -L "$root/etc/systemd/system/rabbitmq-server.service" ]
   read -ra service < <(sed -n 's/^ExecStart=//p' "$root/lib/systemd/system/warrenmq.service")
   check_broker setpriv --reuid=rabbitmq --regid=rabbitmq --init-groups "${service[@]}"
