@@ -37,6 +37,12 @@ def await_scheduled(count: int, selector: str = "app.kubernetes.io/name=warrenmq
     return get(query)["items"]
 
 
+def set_ready(is_ready: bool, *ordinals: int) -> None:
+    status = {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}}
+    for ordinal in ordinals:
+        run(f"kubectl patch pod warrenmq-{ordinal} --subresource=status --patch-file=/dev/stdin", status)
+
+
 def check_pods_and_backup_job() -> None:
     run("kubectl create job --from=cronjob/warrenmq-backup backup-now")
     await_scheduled(1, "job-name=backup-now")
@@ -47,9 +53,7 @@ def check_pods_and_backup_job() -> None:
 def test_pods_are_scheduled_and_only_one_can_be_evicted(install: str, namespace: str) -> None:
     run(install)
     check_pods_and_backup_job()
-    ready = {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}
-    for number in range(3):
-        run(f"kubectl patch pod warrenmq-{number} --subresource=status --patch-file=/dev/stdin", ready)
+    set_ready(True, 0, 1, 2)
     wait_until("a disruption is allowed", lambda: get("pdb warrenmq")["status"]["disruptionsAllowed"])
 
     def evict(pod: str) -> str:
@@ -58,6 +62,20 @@ def test_pods_are_scheduled_and_only_one_can_be_evicted(install: str, namespace:
 
     assert evict("warrenmq-0") == ""
     assert "disruption budget" in evict("warrenmq-1")
+
+
+def test_scaling_deletes_no_member_and_restarts_no_pod() -> None:
+    run(HELM)
+    await_scheduled(3)
+    template = get("statefulset warrenmq")["spec"]["template"]
+    set_ready(True, 0, 1)
+    set_ready(False, 2)
+    assert "would delete the cluster member warrenmq-1" in attempt(f"{HELM} --set replicas=1").stderr
+    for replicas in [2, 3]:
+        run(f"{HELM} --set replicas={replicas}")
+        assert get("statefulset warrenmq")["spec"]["template"] == template
+    run(f"{HELM} --set config=heartbeat=5")
+    assert get("statefulset warrenmq")["spec"]["template"] != template
 
 
 def test_the_previous_manifests_can_be_upgraded_and_then_adopted_by_helm() -> None:

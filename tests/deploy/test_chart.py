@@ -37,6 +37,15 @@ def test_the_monitor_selects_the_metrics_port_and_the_rules_are_the_shipped_ones
     assert objects["PrometheusRule"]["spec"] == yaml.safe_load((ROOT / "deploy/monitoring/alerts.yml").read_text())
 
 
+def test_alerts_can_be_disabled_and_link_to_a_hosted_runbook() -> None:
+    url = "https://example.org/runbook"
+    values = ["enabled=true", f"runbookUrl={url}", "disabledAlerts={WarrenmqNoBackup,WarrenmqClockSkew}"]
+    rules = render(",".join(f"prometheusRule.{it}" for it in values))["PrometheusRule"]["spec"]["groups"][0]["rules"]
+    links = {rule["alert"]: rule["annotations"]["runbook_url"] for rule in rules}
+    assert links["WarrenmqNoQuorum"] == f"{url}#warrenmqnoquorum"
+    assert not links.keys() & {"WarrenmqNoBackup", "WarrenmqClockSkew"}
+
+
 def mount(pod: Any, config: dict[str, str], secret: Path, root: Path) -> str:
     """Creates a pod's volumes below `root`, and returns the prefix of a command that uses them."""
     volumes = {volume["name"]: volume for volume in pod["volumes"]}
@@ -55,6 +64,7 @@ def mount(pod: Any, config: dict[str, str], secret: Path, root: Path) -> str:
 def test_a_node_serves_clients_probes_and_backups_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     objects = render(
         "replicas=1,storage.diskFreeLimit=1MB,zones.tagNodes=true,"
+        "config=management.path_prefix=/mq,plugins={rabbitmq_mqtt,rabbitmq_stomp},"
         "tls.secretName=a,tls.only=true,tls.verifyClients=true,tls.interNodeSecretName=b"
     )
     request = "openssl req -x509 -newkey rsa:2048 -nodes"
@@ -67,6 +77,8 @@ def test_a_node_serves_clients_probes_and_backups_with_tls(tmp_path: Path, monke
     pod = objects["StatefulSet"]["spec"]["template"]["spec"]
     job = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     node = mount(pod, config, tmp_path, tmp_path / "pod") + " POD_ZONE=a RABBITMQ_NODENAME=rabbit@mq-0.mq-nodes.test"
+    variables = {it["name"]: it.get("value") for it in pod["containers"][0]["env"]}
+    node += f" RABBITMQ_ENABLED_PLUGINS={variables['RABBITMQ_ENABLED_PLUGINS']}"
     run(f"{node} warrenmq check-config --strict")
 
     with background(f"{node} warrenmq server", tmp_path):
@@ -75,7 +87,7 @@ def test_a_node_serves_clients_probes_and_backups_with_tls(tmp_path: Path, monke
         probe = pod["containers"][0]["readinessProbe"]["httpGet"]["path"]
         for url in ["http://localhost:15672" + probe, "https://localhost:15671", "http://localhost:15692/metrics"]:
             urlopen(url, context=context, timeout=TIMEOUT).close()
-        for port in [5672, 5552]:
+        for port in [5672, 5552, 1883, 61613]:
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port))
 
@@ -86,7 +98,8 @@ def test_a_node_serves_clients_probes_and_backups_with_tls(tmp_path: Path, monke
         with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"), connect(5671) as client:
             client.recv(1)
         context.load_cert_chain(tmp_path / "tls.crt", tmp_path / "tls.key")
-        connect(5551).close()
+        for port in [5551, 8883, 61614]:
+            connect(port).close()
         with connect(5671) as client:
             client.sendall(b"AMQP\0\0\x09\x01")
             assert b"RabbitMQ" in client.recv(4096)

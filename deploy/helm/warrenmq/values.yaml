@@ -7,12 +7,16 @@ image:
   # For example: [{name: registry-login}]
   pullSecrets: []
 
+# Remove a pod from the cluster before you lower this number.
 replicas: 3
 
 # An existing Secret with the keys cluster-secret, username and password. The default is the release name.
 secretName: ""
 
-# Lines that are appended to warrenmq.conf.
+# For example: [rabbitmq_mqtt, rabbitmq_stomp]
+plugins: []
+
+# Lines that are appended to warrenmq.conf. They must not change the ports of the probe and the services.
 config: ""
 # With false, apply a changed configuration with `rabbitmqctl reload_config`.
 restartOnConfigChange: true
@@ -29,14 +33,15 @@ resources:
 storage:
   size: 20Gi
   className: ""
+  # Publishers are blocked below this much free space, so it must be well below the size.
   diskFreeLimit: 2GB
 
 tls:
   # A Secret with tls.crt and tls.key. It enables TLS for AMQP (5671), streams (5551) and the HTTP API (15671).
   secretName: ""
-  # Closes the plain AMQP and stream ports, and removes the plain HTTP API from the service.
+  # Closes the plain AMQP, stream, MQTT and STOMP ports, and removes the plain HTTP API from the service.
   only: false
-  # Requires AMQP and stream clients to present a certificate from the CA in the Secret's ca.crt.
+  # Requires clients of these TLS ports to present a certificate from the CA in the Secret's ca.crt.
   verifyClients: false
   # A Secret with tls.crt, tls.key and ca.crt for inter-node connections and backups. Use a dedicated CA.
   interNodeSecretName: ""
@@ -52,7 +57,7 @@ zones:
 service:
   type: ClusterIP
   annotations: {}
-  # For example: {mqtt: 1883}
+  # For example: {mqtt: 1883}. Also enable the plugin.
   extraPorts: {}
 
 backup:
@@ -79,6 +84,10 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
+  # The address of your copy of the runbook.
+  runbookUrl: docs/runbook.md
+  # For example: [WarrenmqNoBackup]
+  disabledAlerts: []
 
 # For the broker's pods.
 podAnnotations: {}

@@ -65,3 +65,22 @@ cluster.ssl_options.cacertfile = /etc/warrenmq-inter-node-tls/ca.crt
 cluster.ssl_options.certfile = /etc/warrenmq-inter-node-tls/tls.crt
 cluster.ssl_options.keyfile = /etc/warrenmq-inter-node-tls/tls.key
 {{- end }}
+
+{{/* The value of management.path_prefix, which also applies to the readiness probe. */}}
+{{- define "warrenmq.pathPrefix" -}}
+{{- $line := regexFindAll `(?m)^\s*management\.path_prefix\s*=[ \t]*\S+` .Values.config -1 | last | default "" }}
+{{- with splitList "=" $line | last | trim | trimAll `"'/` }}/{{ . }}{{ end }}
+{{- end }}
+
+{{/* A ready pod is a cluster member. Deleting it keeps its vote in the count, which can cost the majority. */}}
+{{- define "warrenmq.checkScaleDown" -}}
+{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | dig "spec" "replicas" 0 }}
+{{- range untilStep (int .Values.replicas) (int $current) 1 }}
+{{- $pod := printf "%s-%d" $.Release.Name . }}
+{{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list }}
+{{- if and (eq .type "Ready") (eq .status "True") }}
+{{- fail (printf "replicas=%v would delete the cluster member %s. Keep replicas=%v, or run `rabbitmqctl stop_app` and `rabbitmqctl reset` in that pod and wait until it is not ready." $.Values.replicas $pod $current) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

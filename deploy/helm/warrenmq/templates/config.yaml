@@ -26,7 +26,14 @@ data:
     {{- if .Values.tls.only }}
     listeners.tcp = none
     stream.listeners.tcp = none
+    mqtt.listeners.tcp = none
+    stomp.listeners.tcp = none
     prometheus.tcp.port = 15692
+    {{- end }}
+    {{- range $protocol, $port := dict "mqtt" 8883 "stomp" 61614 }}
+    {{- if and $.Values.tls.secretName (has (print "rabbitmq_" $protocol) $.Values.plugins) }}
+    {{ $protocol }}.listeners.ssl.default = {{ $port }}
+    {{- end }}
     {{- end }}
     {{- if .Values.tls.verifyClients }}
     ssl_options.cacertfile = /etc/warrenmq-tls/ca.crt

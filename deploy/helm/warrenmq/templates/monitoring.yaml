@@ -25,5 +25,15 @@ metadata:
   labels:
     {{- include "warrenmq.labels" . | fromYaml | merge (dict) .Values.prometheusRule.labels | toYaml | nindent 4 }}
 spec:
-  {{- .Files.Get "files/alerts.yml" | nindent 2 }}
+  {{- $spec := .Files.Get "files/alerts.yml" | fromYaml }}
+  {{- $settings := .Values.prometheusRule }}
+  {{- range $group := $spec.groups }}
+  {{- range $rule := $group.rules }}
+  {{- $_ := replace "docs/runbook.md" $settings.runbookUrl $rule.annotations.runbook_url | set $rule.annotations "runbook_url" }}
+  {{- if has $rule.alert $settings.disabledAlerts }}
+  {{- $_ := without $group.rules $rule | set $group "rules" }}
+  {{- end }}
+  {{- end }}
+  {{- end }}
+  {{- toYaml $spec | nindent 2 }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- include "warrenmq.checkScaleDown" . -}}
 {{- $tlsSecrets := dict "tls" .Values.tls.secretName "inter-node-tls" .Values.tls.interNodeSecretName -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -21,7 +22,9 @@ spec:
         {{ include "warrenmq.selector" . }}
       {{- $annotations := deepCopy .Values.podAnnotations }}
       {{- if .Values.restartOnConfigChange }}
-      {{- $_ := include (print .Template.BasePath "/config.yaml") . | sha256sum | set $annotations "checksum/config" }}
+      {{- /* Only new pods need the size hint. A restart during scaling could cost the majority. */}}
+      {{- $config := include (print .Template.BasePath "/config.yaml") . }}
+      {{- $_ := regexReplaceAll "target_cluster_size_hint = .*" $config "" | sha256sum | set $annotations "checksum/config" }}
       {{- end }}
       {{- with $annotations }}
       annotations:
@@ -91,6 +94,10 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
             {{- end }}
+            {{- with .Values.plugins }}
+            - name: RABBITMQ_ENABLED_PLUGINS
+              value: {{ join "," . | quote }}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -114,7 +121,7 @@ spec:
             failureThreshold: 4
           readinessProbe:
             httpGet:
-              path: /api/health/checks/ready-to-serve-clients
+              path: {{ include "warrenmq.pathPrefix" . }}/api/health/checks/ready-to-serve-clients
               port: management
             periodSeconds: 5
             timeoutSeconds: 5
