@@ -59,3 +59,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="WarrenmqBackupTooOld",job="stale"}', value: 1 }
           - { labels: '{alertname="WarrenmqNoBackup",job="never"}', value: 1 }
+
+  - name: A healthy Helm release does not hide the incidents of another release in its namespace
+    interval: 1m
+    input_series:
+      - { series: 'up{job="warrenmq",namespace="a",service="healthy"}', values: 1x1620 }
+      - { series: 'up{job="warrenmq",namespace="a",service="down"}', values: 0x1620 }
+      - { series: 'warrenmq_backup_last_success_timestamp_seconds{job="warrenmq",namespace="a",service="healthy"}', values: 1+60x1620 }
+      - { series: 'warrenmq_backup_last_success_timestamp_seconds{job="warrenmq",namespace="a",service="stale"}', values: 1x1620 }
+      - { series: 'warrenmq_backup_last_success_timestamp_seconds{job="warrenmq",namespace="a",service="never"}', values: 0x1620 }
+    promql_expr_test:
+      - expr: count by (alertname, service) (ALERTS{alertstate="firing"})
+        eval_time: 27h
+        exp_samples:
+          - { labels: '{alertname="WarrenmqClusterDown",service="down"}', value: 1 }
+          - { labels: '{alertname="WarrenmqBackupTooOld",service="stale"}', value: 1 }
+          - { labels: '{alertname="WarrenmqNoBackup",service="never"}', value: 1 }

@@ -1,6 +1,6 @@
 # Prometheus alert rules. Scrape port 15692 of every node, and adjust the thresholds and durations to your workload.
-# A cluster is identified by its job label and, on Kubernetes, its namespace label.
-# Each runbook_url is relative to the source tree. Add the address at which you host the manual.
+# A cluster is identified by its job label and, on Kubernetes, its namespace and service labels.
+# Each runbook_url is relative to the source tree. README.md shows how to make it a link.
 # Validate with: promtool check rules alerts.yml
 groups:
   - name: warrenmq
@@ -8,8 +8,8 @@ groups:
       # The last term detects targets that service discovery has removed, and jobs with another name.
       - alert: WarrenmqClusterDown
         expr: >-
-          max by (job, namespace) (up{job=~".*warrenmq.*"}) == 0
-          or (group by (job, namespace) (last_over_time(warrenmq_has_quorum[1d])) unless on (job, namespace) up == 1)
+          max by (job, namespace, service) (up{job=~".*warrenmq.*"}) == 0
+          or (group by (job, namespace, service) (last_over_time(warrenmq_has_quorum[1d])) unless on (job, namespace, service) up == 1)
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -78,6 +78,14 @@ groups:
           summary: "p99 disk sync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           action: "Check for other load on the disk, or use a faster one. Every publisher confirm waits for a sync."
           runbook_url: docs/runbook.md#warrenmqslowdisk
+      - alert: WarrenmqFrozenDisk
+        expr: warrenmq_frozen_disk_alarm == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} does not complete its syncs"
+          action: "Check the volume and the kernel log. Send clients to other nodes."
+          runbook_url: docs/runbook.md#warrenmqfrozendisk
       - alert: WarrenmqElections
         expr: increase(warrenmq_leaderless_seconds_count[15m]) > 30
         labels: { severity: warning }
@@ -94,7 +102,7 @@ groups:
           action: "Raise the limit (`LimitNOFILE`), or look for a client that leaks connections."
           runbook_url: docs/runbook.md#warrenmqfilesshort
       - alert: WarrenmqNobodyConsumes
-        expr: max by (job, namespace, vhost, queue) (warrenmq_queue_messages_without_consumers) > 10000
+        expr: max by (job, namespace, service, vhost, queue) (warrenmq_queue_messages_without_consumers) > 10000
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -102,7 +110,7 @@ groups:
           action: "Check that the consumers are running. `warrenmq ctl list_queues name messages consumers` lists the queues."
           runbook_url: docs/runbook.md#warrenmqnobodyconsumes
       - alert: WarrenmqOldHeadMessage
-        expr: max by (job, namespace, vhost, queue) (warrenmq_queue_head_message_age_seconds) > 3600
+        expr: max by (job, namespace, service, vhost, queue) (warrenmq_queue_head_message_age_seconds) > 3600
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -142,7 +150,7 @@ groups:
           action: "Replace the certificate."
           runbook_url: docs/runbook.md#warrenmqcertificateexpiring
       - alert: WarrenmqNoBackup
-        expr: sum by (job, namespace) (warrenmq_backup_last_success_timestamp_seconds) == 0
+        expr: sum by (job, namespace, service) (warrenmq_backup_last_success_timestamp_seconds) == 0
         for: 26h
         labels: { severity: warning }
         annotations:
@@ -150,7 +158,7 @@ groups:
           action: "Schedule `warrenmq backup`, or check the output of the job that runs it."
           runbook_url: docs/runbook.md#warrenmqnobackup
       - alert: WarrenmqBackupTooOld
-        expr: time() - max by (job, namespace) (warrenmq_backup_last_success_timestamp_seconds != 0) > 26 * 3600
+        expr: time() - max by (job, namespace, service) (warrenmq_backup_last_success_timestamp_seconds != 0) > 26 * 3600
         for: 10m
         labels: { severity: warning }
         annotations:

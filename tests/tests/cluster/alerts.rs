@@ -11,7 +11,7 @@ use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{consume, qos, queue_declare};
 use warrenmq_tests::node::binary;
-use warrenmq_tests::power::skipped;
+use warrenmq_tests::power::{Failure, environment, shim, skipped};
 use warrenmq_tests::{Http, Node, Setup, Wire, With as _, eventually};
 
 use crate::catch_up_and_repair::{CONFIG, declare, files, fill};
@@ -214,6 +214,26 @@ fn unrepaired_corruption_fires() {
     segment.write_all_at(b"corrupt", 10_000).expect("the segment is writable");
     node.ctl_fails(&["scrub"]);
     assert_alerts(&[Target::Up(&scrape(&node))], 1, &[("WarrenmqUnrepairedCorruption", "instance='0'")]);
+}
+
+#[test]
+fn a_frozen_disk_fires() {
+    let Some(shim) = shim().filter(|_| has_promtool()) else { return };
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let [data, attic, hang] = ["data", "attic", "hang"].map(|name| directory.path().join(name));
+    let failure = Failure { after: 0, seed: 1, some: false, delay_us: 0, lies: false };
+    let mut environment = environment(shim, &data, &attic, &failure);
+    environment.push(("PF_HANG_SYNC".into(), hang.clone().into()));
+    let node = Node::start_as(Setup { data_dir: Some(data), environment, ..Setup::config(CONFIG) });
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    client.call(confirm::Select::default());
+    fs::write(&hang, "").expect("the file is written");
+    client.publish("", "q", "x");
+    let frozen = scrape_until(&node, "\nwarrenmq_frozen_disk_alarm 1");
+    fs::remove_file(&hang).expect("the file exists");
+    assert_alerts(&[Target::Up(&frozen)], 1, &[("WarrenmqFrozenDisk", "instance='0'")]);
+    scrape_until(&node, "\nwarrenmq_frozen_disk_alarm 0");
 }
 
 #[test]

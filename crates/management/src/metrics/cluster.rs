@@ -13,6 +13,10 @@ pub(super) async fn add(families: &mut Families, mut admin: Admin) {
     let unavailable = admin.unavailable_queue_count() as f64;
     families.add_whole("warrenmq_unavailable_queues".to_owned(), Kind::Gauge, help, [(Vec::new(), unavailable)]);
 
+    let help = "1 while this node's disk does not complete its syncs";
+    let is_frozen = f64::from(u8::from(admin.local_alarms().contains(&"frozen disk")));
+    families.add_whole("warrenmq_frozen_disk_alarm".to_owned(), Kind::Gauge, help, [(Vec::new(), is_frozen)]);
+
     let help = "Difference between this node's clock and the clocks of the majority";
     let skew = admin.clock_skew_ms() as f64 / 1000.0;
     families.add_whole("warrenmq_clock_skew_seconds".to_owned(), Kind::Gauge, help, [(Vec::new(), skew)]);
