@@ -29,6 +29,7 @@ pub(crate) fn of_change(actor: &Actor, node: &Node, Change { vhost, op }: &Chang
     Some(match op {
         AdminOp::PutVhost(info) => {
             record(if node.vhost(vhost).is_some() { "vhost.update" } else { "vhost.create" }, vhost)
+                .with("tags", Vec::from_iter(info.tags.iter().map(|tag| &**tag)))
                 .with("default_queue_type", info.default_queue_type.as_deref())
                 .with("protected_from_deletion", info.protected)
         }

@@ -195,8 +195,8 @@ impl Admin {
         self
     }
 
-    /// Starts an audit record. Changes of definitions need no call, because [`Link::changes`] records them.
-    fn audit(&self, action: &'static str, vhost: &str, name: &str) -> AuditRecord {
+    /// Starts an audit record. Changes of definitions need no call, because `Link::changes` records them.
+    pub fn audit(&self, action: &'static str, vhost: &str, name: &str) -> AuditRecord {
         self.link.actor().record(action, vhost, name)
     }
 

@@ -10,6 +10,10 @@ use warrenmq_tests::{Http, Node, eventually};
 
 const SECRET: &str = "hunter2";
 const MESSAGE: &str = r#"{"routing_key": "q", "payload": "hunter2", "payload_encoding": "string", "properties": {}}"#;
+const DELAYED_EXCHANGE: &str =
+    r#"{"type": "x-delayed-message", "durable": true, "arguments": {"x-delayed-type": "direct"}}"#;
+const DELAYED_MESSAGE: &str = r#"{"routing_key": "q", "payload": "hunter2", "payload_encoding": "string",
+    "properties": {"headers": {"x-delay": 3600000}}}"#;
 
 fn start() -> (Node, Http) {
     let node = Node::start_with(&format!("{WITH_API}{WITH_AUDIT_FILE}"));
@@ -46,6 +50,19 @@ fn each_http_operation_is_logged_once_with_its_user_and_without_secrets() {
         ("POST", "definitions", r#"{"users": [{"name": "i", "password": "hunter2", "tags": []}]}"#, &["user.create i"]),
         ("GET", "definitions", "", &["definitions.export"]),
         ("PUT", "queues/v/q", r#"{"durable": true}"#, &[]),
+        ("PUT", "queues/v/q/pause", "", &["queue.pause q"]),
+        ("PUT", "queues/v/q/pause", "", &[]),
+        ("PUT", "queues/v/q/resume", "", &["queue.resume q"]),
+        ("PATCH", "queues/v/q", r#"{"arguments": {"x-max-length": 9}}"#, &["queue.update q"]),
+        ("PUT", "exchanges/v/d", DELAYED_EXCHANGE, &[]),
+        ("POST", "exchanges/v/d/publish", DELAYED_MESSAGE, &[]),
+        ("GET", "exchanges/v/d/messages", "", &["messages.browse d"]),
+        (
+            "POST",
+            "exchanges/v/d/messages/actions",
+            r#"{"action": "reschedule", "filter": {"text": "hunter2"}, "delay": 7200000}"#,
+            &["messages.reschedule d"],
+        ),
         publish,
         ("GET", "queues/v/q/messages", "", &["messages.browse q"]),
         (
@@ -136,5 +153,48 @@ fn a_configured_audit_level_overrides_the_log_level_and_set_log_level() {
     let node = Node::start_with(&format!("{WITH_AUDIT_FILE}log.file.level = error\nlog.audit.level = info\n"));
     node.ctl_ok(&["set_log_level", "none"]);
     node.ctl_ok(&["add_vhost", "v"]);
-    assert_eq!(summaries(&AuditTrail::of(&node).take()), ["vhost.create v"]);
+    assert_eq!(summaries(&AuditTrail::of(&node).take()), ["log_level.set", "vhost.create v"]);
+}
+
+#[test]
+fn set_log_level_marks_both_ends_of_a_gap_in_the_trail() {
+    let (node, _) = start();
+    node.ctl_ok(&["set_log_level", "none"]);
+    node.ctl_ok(&["set_log_level", "info"]);
+    let details = Vec::from_iter(AuditTrail::of(&node).take().iter().map(|record| record["details"].clone()));
+    assert_eq!(details, [r#"{"level":"none"}"#, r#"{"level":"info"}"#]);
+}
+
+#[test]
+fn reading_the_examples_of_another_users_dry_run_is_logged() {
+    let (node, http) = start();
+    http.done("PUT", "/api/users/u", r#"{"password": "p", "tags": "monitoring"}"#);
+    http.done("PUT", "/api/permissions/%2F/u", r#"{"configure": "", "write": "", "read": ".*"}"#);
+    http.done("PUT", "/api/queues/%2F/q", r#"{"durable": true}"#);
+    assert_eq!(http.ask("POST", "/api/exchanges/%2F/amq.default/publish", MESSAGE).status, 200);
+    let dry_run = r#"{"action": "delete", "filter": {}, "dry_run": true}"#;
+    let action = http.ask("POST", "/api/queues/%2F/q/messages/actions", dry_run).json();
+    let path = format!("/api/message-actions/{}", action["id"].as_str().expect("an ID"));
+    let mut trail = AuditTrail::of(&node);
+    trail.take();
+
+    eventually("the dry run has an example", || http.get(&path).to_string().contains(SECRET));
+    let reads_payload = |path: &str| http.by("u:p").get(path).to_string().contains(SECRET);
+    assert!(reads_payload(&path) && reads_payload("/api/message-actions"));
+    assert!(!reads_payload("/api/message-actions?examples=false"));
+    let records = trail.take();
+    assert_eq!(summaries(&records), ["messages.browse q"; 2]);
+    assert!(records.iter().all(|record| record["user"] == "u"));
+}
+
+#[test]
+fn records_have_the_tags_of_a_virtual_host_and_the_scope_of_an_export() {
+    let (node, http) = start();
+    node.ctl_ok(&["set_vhost_tags", "/", "production"]);
+    assert_ne!(http.ask("GET", "/api/definitions/missing", "").status, 200);
+    http.get("/api/definitions/%2F");
+    let records = AuditTrail::of(&node).take();
+    assert_eq!(summaries(&records), ["vhost.update /", "definitions.export"]);
+    assert!(records[0]["details"].to_string().contains("production"));
+    assert_eq!(records[1]["vhost"], "/");
 }

@@ -18,7 +18,13 @@ impl Admin {
     /// The definitions of the whole node.
     #[must_use]
     pub fn export_definitions(&self) -> Value {
-        self.audit("definitions.export", "", "").succeeded();
+        self.export_definitions_for("")
+    }
+
+    /// The same for a caller that returns only the part for `vhost`, which the audit record names.
+    #[must_use]
+    pub fn export_definitions_for(&self, vhost: &str) -> Value {
+        self.audit("definitions.export", vhost, "").succeeded();
         self.export_with(|section, item, _| section.push(item))
     }
 

@@ -65,7 +65,7 @@ export async function look(screen, { from } = {}) {
   screen.draw();
   try {
     // A node of another version may only show messages.
-    screen.state.mayAct ??= (await ifThere(get(['message-actions'], {}, screen.signal))) !== null;
+    screen.state.mayAct ??= (await ifThere(get(['message-actions'], { examples: 'false' }, screen.signal))) !== null;
     const found = await get(
       [screen.state.collection ?? 'queues', vhost, name, 'messages'],
       { ...filterOf(screen), from, count: MANY, payload_bytes: EXCERPT },

@@ -17,13 +17,13 @@ const STRUCTURE_PER_BYTE: usize = 32;
 
 /// Writes the document.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
-    let mut document = call.admin.export_definitions();
     let version = call.site.settings.version.clone();
     let vhost = call.has_part("vhost").then(|| call.part("vhost").to_owned());
+    if vhost.as_ref().is_some_and(|vhost| !call.admin.has_vhost(vhost)) {
+        return Err(Failure::bad_request("vhost_not_found"));
+    }
+    let mut document = call.admin.export_definitions_for(vhost.as_deref().unwrap_or_default());
     if let Some(vhost) = &vhost {
-        if !call.admin.has_vhost(vhost) {
-            return Err(Failure::bad_request("vhost_not_found"));
-        }
         document = of_vhost(call, &document, vhost)?;
     } else {
         let name = document["original_cluster_name"].as_str().unwrap_or_default();

@@ -92,16 +92,29 @@ async fn visible(call: &mut Call) -> Result<Vec<Value>, Failure> {
 }
 
 /// Removes the example messages and the filter, which can quote a payload, unless the user may read the action's queue or exchange.
+/// The parameter `examples=false` also removes them.
 async fn redact(call: &Call, mut action: Value) -> Result<Value, Failure> {
     let (user, vhost) = (call.user()?, action["vhost"].as_str().unwrap_or_default());
     let queue = Resource::Queue(action["queue"].as_str().unwrap_or_default());
     let read = Access::Resource(action["exchange"].as_str().map_or(queue, Resource::Exchange), Permission::Read);
-    let may_read = call.admin.authorize(user, vhost, Access::Vhost(call.peer)).await.is_ok()
+    let may_read = call.query.get("examples") != Some("false")
+        && call.admin.authorize(user, vhost, Access::Vhost(call.peer)).await.is_ok()
         && call.admin.authorize(user, vhost, read).await.is_ok();
     if let (false, Value::Object(fields)) = (may_read, &mut action) {
         fields.retain(|name, _| name != "examples" && name != "filter");
     }
+    audit_examples(call, user.name(), &action);
     Ok(action)
+}
+
+/// Records that `reader` gets the payloads of another user's dry run. The run's own record names the user who started it.
+fn audit_examples(call: &Call, reader: &str, action: &Value) {
+    let messages = action["examples"].as_array().map_or(0, Vec::len);
+    if messages > 0 && action["user"] != reader {
+        let name = action["exchange"].as_str().or(action["queue"].as_str()).unwrap_or_default();
+        let record = call.admin.audit("messages.browse", action["vhost"].as_str().unwrap_or_default(), name);
+        record.with("id", action["id"].clone()).with("messages", messages).succeeded();
+    }
 }
 
 /// All actions, the latest last.

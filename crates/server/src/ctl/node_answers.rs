@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::answers::{Answer, Refusal, Request, listing, unknown, usage};
 use super::plugins;
 use super::server::NodeFacts;
-use crate::config::Environment;
+use crate::config::{Environment, LogLevel};
 use crate::node::App;
 
 /// How long other nodes may take to say how they are, so that one that hangs does not hold up who wants to know the rest.
@@ -77,7 +77,7 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             facts.run_time.watch_disk(&settings.disk_free_limit_bytes, watch.starts_with("activate"));
             Ok(check_alarms(app))
         }
-        "set_log_level" => set_log_level(request.argument(0)?),
+        "set_log_level" => set_log_level(admin, request.argument(0)?),
         "list_feature_flags" => {
             let columns = request.columns()?;
             Ok(listing(&columns, feature_flags()))
@@ -234,12 +234,21 @@ fn used_features(admin: &Admin) -> Vec<&'static str> {
     if admin.has_transient_queues() { vec!["transient_nonexcl_queues"] } else { Vec::new() }
 }
 
-fn set_log_level(level: &str) -> Result<Answer, Refusal> {
+fn set_log_level(admin: &Admin, level: &str) -> Result<Answer, Refusal> {
     let unsupported = |_| Refusal {
         kind: "unavailable",
         text: format!("level {level} is not supported. Try one of debug, info, warning, error, critical, none"),
     };
-    crate::logging::set_level(level.parse().map_err(unsupported)?);
+    let new: LogLevel = level.parse().map_err(unsupported)?;
+    let record = admin.audit("log_level.set", "", "").with("level", level);
+    // The level can disable or enable the audit trail. The record is written while the trail is enabled.
+    if matches!(new, LogLevel::Debug | LogLevel::Info) {
+        crate::logging::set_level(new);
+        record.succeeded();
+    } else {
+        record.succeeded();
+        crate::logging::set_level(new);
+    }
     tracing::info!(level, "log level changed until the next restart");
     Ok(Answer::Done)
 }
