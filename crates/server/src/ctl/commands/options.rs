@@ -18,6 +18,7 @@ fn unlisted(command: &str) -> &'static str {
         "add_user" | "change_password" => "pre-hashed-password hashing-algorithm",
         "add_vhost" => "protected-from-deletion",
         "import_definitions" => "format skip-if-unchanged",
+        "delete_delayed_messages" | "reschedule_delayed_messages" => "due-after due-before",
         "export_definitions" => "format",
         "rebalance" => "vhost-pattern queue-pattern",
         "add_member" => "membership",
