@@ -46,7 +46,8 @@ pub fn consume_fairly(queues: &[(&Node, bool)], worker_node: &Node) {
     for (name, &(node, durable)) in names.iter().zip(queues) {
         fill(node, name, durable, (MESSAGES, 30_000));
     }
-    let (mut worker, mut other) = (Wire::open(worker_node), Wire::open(worker_node));
+    let mut worker = Wire::open(worker_node);
+    let mut pacers: Vec<Wire> = queues.iter().map(|(node, _)| Wire::open(node)).collect();
     for name in &names {
         worker.send(consume(name, name).with(|m| m.nowait = true));
     }
@@ -55,8 +56,8 @@ pub fn consume_fairly(queues: &[(&Node, bool)], worker_node: &Node) {
         let delivery = worker.delivery().method;
         *shares.get_mut(delivery.consumer_tag.as_str()).expect("a consumer") += 1;
         worker.send(ack(delivery.delivery_tag));
-        // These round trips make the worker slower than the node.
-        (0..3).for_each(|_| _ = other.call(qos(0)));
+        // These round trips make the worker slower than every node that has a queue.
+        pacers.iter_mut().for_each(|pacer| _ = pacer.call(qos(0)));
     }
     assert!(shares.values().all(|&share| share >= MESSAGES / 4), "{shares:?}");
 }
