@@ -2,6 +2,9 @@
 
 use bytes::Bytes;
 
+/// [`Message::detached`] copies a smaller message. A larger one is most of its buffer, and many clients can share it.
+const DETACH_BELOW_BYTES: usize = 128 * 1024;
+
 /// One message: envelope (exchange and routing key as two adjacent short strings), properties (flags and list) and body, one
 /// after the other in a slice of the batch buffer that they were copied into when they were read. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +99,13 @@ impl Message {
             envelope_bytes: u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes"),
             properties_bytes: u32::try_from(properties.len()).expect("properties fit in a frame"),
         }
+    }
+
+    /// A clone that may wait for a client indefinitely, because it does not keep the buffer of a whole batch allocated.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        let data = if self.len() < DETACH_BELOW_BYTES { Bytes::copy_from_slice(&self.data) } else { self.data.clone() };
+        Self { data, ..*self }
     }
 
     /// Copies messages into one buffer that has nothing else. `share` makes that buffer shareable.

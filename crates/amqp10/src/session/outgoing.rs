@@ -103,6 +103,12 @@ impl Session {
         }
     }
 
+    /// Whether the next message must wait for the client's incoming window.
+    #[must_use]
+    pub fn is_remote_window_closed(&self) -> bool {
+        self.remote_window == 0
+    }
+
     /// Takes a message for the client. [`Session::pump`] sends it.
     ///
     /// # Errors

@@ -54,11 +54,12 @@ impl Adapter<'_> {
             return;
         }
         let (exchange, routing_key) = split_envelope(message.envelope());
+        let body = if endpoint.machine.is_remote_window_closed() { message.detached().body() } else { message.body() };
         let outgoing = Outgoing {
             exchange,
             routing_key,
             properties: Properties::from_raw_trusted(message.properties()),
-            body: &message.body(),
+            body: &body,
             redelivered,
             acquired: attempts.acquired,
             failed: attempts.failed,

@@ -186,7 +186,7 @@ impl Adapter<'_> {
             // The end of the session requeues it.
         } else if must_wait || !self.send_delivery(&delivered, place) {
             self.session.defer_delivery(delivery_cost(delivered.message));
-            self.mqtt.outbound.waiting.push_back((delivered.with_message(delivered.message.clone()), place));
+            self.mqtt.outbound.waiting.push_back((delivered.with_message(delivered.message.detached()), place));
         }
     }
 
