@@ -56,6 +56,8 @@ fn put_chunk(mut chunk: BytesMut) {
 enum Piece {
     Encoded(BytesMut),
     Body(Bytes),
+    /// The position of the bytes that the caller has stored elsewhere. An outbox has at most one.
+    Offloaded,
 }
 
 impl AsRef<[u8]> for Piece {
@@ -63,6 +65,7 @@ impl AsRef<[u8]> for Piece {
         match self {
             Self::Encoded(encoded) => encoded,
             Self::Body(body) => body,
+            Self::Offloaded => &[],
         }
     }
 }
@@ -70,10 +73,11 @@ impl AsRef<[u8]> for Piece {
 /// Encoded frames and large bodies, in the order in which they go out.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// What goes out before the tail, none of it empty.
+    /// The pieces before the tail. Only [`Piece::Offloaded`] is empty.
     queue: VecDeque<Piece>,
-    /// Bytes in the queue.
+    /// The length of the queue, including `offloaded_bytes`.
     queued_bytes: usize,
+    offloaded_bytes: usize,
     /// What was encoded last.
     tail: BytesMut,
 }
@@ -151,12 +155,67 @@ impl Outbox {
         self.len() == 0
     }
 
-    /// Fills `slices` with what goes out next, and says how many were filled.
+    /// The pending bytes that are in memory.
+    #[must_use]
+    #[inline]
+    pub fn resident_bytes(&self) -> usize {
+        self.len() - self.offloaded_bytes
+    }
+
+    /// Passes the bytes after those already offloaded to `store`, in blocks of at most `block_bytes`, until it returns `false`. Stored
+    /// bytes are freed but remain pending. The caller returns them in the same order through [`Outbox::reload`].
+    pub fn offload(&mut self, block_bytes: usize, mut store: impl FnMut(&[u8]) -> bool) {
+        let marker = self.queue.iter().position(|piece| matches!(piece, Piece::Offloaded));
+        let queue = self.queue.split_off(marker.map_or(0, |index| index + 1));
+        let queued_bytes = queue.iter().map(|piece| piece.as_ref().len()).sum();
+        self.queued_bytes -= queued_bytes;
+        let mut rest = Self { queue, queued_bytes, offloaded_bytes: 0, tail: std::mem::take(&mut self.tail) };
+        let mut block = Vec::with_capacity(block_bytes);
+        while !rest.is_empty() {
+            block.clear();
+            for piece in rest.writable() {
+                block.extend_from_slice(&piece[..piece.len().min(block_bytes - block.len())]);
+                if block.len() == block_bytes {
+                    break;
+                }
+            }
+            if !store(&block) {
+                break;
+            }
+            rest.advance(block.len());
+            self.queue.extend((self.offloaded_bytes == 0).then_some(Piece::Offloaded));
+            self.offloaded_bytes += block.len();
+            self.queued_bytes += block.len();
+        }
+        rest.shrink();
+        self.queue.append(&mut rest.queue);
+        (self.queued_bytes, self.tail) = (self.queued_bytes + rest.queued_bytes, rest.tail);
+    }
+
+    /// Whether nothing can be written before the next [`Outbox::reload`].
+    #[must_use]
+    pub fn starts_offloaded(&self) -> bool {
+        matches!(self.queue.front(), Some(Piece::Offloaded))
+    }
+
+    /// Takes back the oldest offloaded block. [`Outbox::starts_offloaded`] must be true.
+    pub fn reload(&mut self, block: Bytes) {
+        self.offloaded_bytes -= block.len();
+        if self.offloaded_bytes == 0 {
+            self.queue.pop_front();
+        }
+        self.queue.push_front(Piece::Body(block));
+    }
+
+    /// The pending pieces before any offloaded bytes.
+    fn writable(&self) -> impl Iterator<Item = &[u8]> {
+        self.queue.iter().map(AsRef::as_ref).chain([&self.tail[..]]).take_while(|bytes| !bytes.is_empty())
+    }
+
+    /// Fills `slices` with the next bytes to write. Returns the number of filled slices.
     pub fn io_slices<'s>(&'s self, slices: &mut [IoSlice<'s>]) -> usize {
-        let tail = Some(self.tail.as_ref()).filter(|tail| !tail.is_empty());
-        let waiting = self.queue.iter().map(AsRef::as_ref).chain(tail);
         let mut filled = 0;
-        for (slice, bytes) in slices.iter_mut().zip(waiting) {
+        for (slice, bytes) in slices.iter_mut().zip(self.writable()) {
             *slice = IoSlice::new(bytes);
             filled += 1;
         }
@@ -167,15 +226,16 @@ impl Outbox {
     ///
     /// # Panics
     ///
-    /// If more was written than waits.
+    /// If more was written than [`Outbox::io_slices`] can provide.
     pub fn advance(&mut self, mut written: usize) {
         assert!(written <= self.len(), "wrote more bytes than were pending");
         while let Some(first) = self.queue.front_mut() {
             let bytes = first.as_ref().len();
-            if written < bytes {
+            if written < bytes || bytes == 0 {
                 match first {
                     Piece::Encoded(encoded) => encoded.advance(written),
                     Piece::Body(body) => body.advance(written),
+                    Piece::Offloaded => assert_eq!(written, 0, "wrote offloaded bytes"),
                 }
                 self.queued_bytes -= written;
                 return;
@@ -257,6 +317,33 @@ impl Outbox {
 mod tests {
     use super::*;
     use crate::{Assembler, FrameDecoder, Step};
+
+    #[test]
+    fn offloaded_bytes_keep_their_position_even_if_the_store_fails() {
+        let (mut outbox, mut stored) = (Outbox::new(), VecDeque::new());
+        let (mut expected, mut written) = (Vec::new(), Vec::new());
+        for round in 0..5000_usize {
+            if round < 500 && round % 7 < 3 {
+                let piece: Vec<u8> = (round..=round + round * 997 % 9000).map(|it| it.to_le_bytes()[0]).collect();
+                expected.extend_from_slice(&piece);
+                outbox.bytes(piece.into());
+                outbox.offload(3000, |block| {
+                    let has_room = stored.len() < round % 5;
+                    stored.extend(has_room.then(|| Bytes::copy_from_slice(block)));
+                    has_room
+                });
+            }
+            if outbox.starts_offloaded() {
+                outbox.reload(stored.pop_front().expect("a block"));
+            }
+            let before = written.len();
+            written.extend(outbox.writable().flatten().take(2500).copied());
+            outbox.advance(written.len() - before);
+            assert_eq!(outbox.len(), expected.len() - written.len());
+            assert_eq!(outbox.len() - outbox.resident_bytes(), stored.iter().map(Bytes::len).sum::<usize>());
+        }
+        assert!(written == expected);
+    }
 
     /// Everything that waits, taken in writes of at most `step` bytes over at most `slices` slices.
     fn drain(outbox: &mut Outbox, step: usize, slices: usize) -> Vec<u8> {

@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use amqp::Outbox;
 use inboxes::Event;
 use node::Reservation;
 use session::{Output, Session};
 
 use crate::protocol::{CLOSE_TIMEOUT, DEADLOCK_TIMEOUT, Phase, Protocol, Timeout, Wire};
+use crate::spooled_output::SpooledOutput;
 
 /// A client is not read while this many bytes of replies, confirms and returns wait for it, so that it cannot cause more of them.
 /// Deliveries do not count. They have a limit of their own, and a client may have to finish a publish before it reads them.
@@ -28,6 +30,8 @@ pub(crate) struct Connection<P> {
     write_failed_at: Option<Instant>,
     /// Raises [`MAX_OUTBOX_BYTES`] until the outbox is empty.
     extra_outbox: Option<Reservation>,
+    /// Exists while a part of the outbox is on disk, and after a failed attempt to move it there. The next bytes to write are in memory.
+    spooled: Option<Box<SpooledOutput>>,
 }
 
 impl<P: Protocol> Connection<P> {
@@ -44,6 +48,7 @@ impl<P: Protocol> Connection<P> {
             is_timed_out: false,
             write_failed_at: None,
             extra_outbox: None,
+            spooled: None,
         }
     }
 
@@ -92,7 +97,7 @@ impl<P: Protocol> Connection<P> {
     pub(crate) fn discard_output(&mut self) -> bool {
         let now = self.session.now();
         let since = *self.write_failed_at.get_or_insert(now);
-        self.wire.outbox.advance(self.wire.outbox.len());
+        (self.wire.outbox, self.spooled) = (Outbox::new(), None);
         self.wire.phase == Phase::Running && now < since + CLOSE_TIMEOUT
     }
 
@@ -229,12 +234,39 @@ impl<P: Protocol> Connection<P> {
         self.take_outputs();
         self.wire.outbox.shrink();
         self.extra_outbox.take_if(|_| self.wire.outbox.is_empty());
+        if self.spooled.is_some() {
+            self.refill_outbox();
+            self.spooled.take_if(|spooled| spooled.is_empty());
+        }
+    }
+
+    /// When the outbox moves to disk, unless the client reads before.
+    fn offload_at(&self) -> Option<Instant> {
+        let since = || self.spooled.as_ref().map_or(self.last_write, |it| it.attempted_at.max(self.last_write));
+        SpooledOutput::is_needed(self.session.node(), &self.wire.outbox).then(|| since() + DEADLOCK_TIMEOUT)
+    }
+
+    fn offload_outbox(&mut self) {
+        let (node, now) = (self.session.node(), self.session.now());
+        let spooled = self.spooled.get_or_insert_with(|| Box::new(SpooledOutput::new(node, now)));
+        spooled.offload(node, &mut self.wire.outbox, now);
+        self.refill_outbox();
+    }
+
+    #[cold]
+    fn refill_outbox(&mut self) {
+        if let Some(Err(error)) = self.spooled.as_mut().map(|spooled| spooled.refill(&mut self.wire.outbox)) {
+            tracing::error!(connection = %self.session.log_name(), %error, "cannot read a client's output from its temporary file; closing the connection");
+            self.hang_up();
+            // The output ends within a frame, so nothing may follow it.
+            self.discard_output();
+        }
     }
 
     /// When [`Self::tick`] is due.
     pub(crate) fn next_tick(&self) -> Option<Instant> {
         let give_up_at = self.write_failed_at.map(|since| since + CLOSE_TIMEOUT);
-        [self.next_timeout(), self.protocol.next_turn(&self.session, &self.wire), give_up_at]
+        [self.next_timeout(), self.protocol.next_turn(&self.session, &self.wire), give_up_at, self.offload_at()]
             .into_iter()
             .flatten()
             .min()
@@ -264,6 +296,9 @@ impl<P: Protocol> Connection<P> {
         let now = self.session.now();
         if self.deadlock_at().is_some_and(|at| at <= now) {
             if self.may_extend_outbox() { self.extend_outbox() } else { self.session.break_deadlock() }
+        }
+        if self.offload_at().is_some_and(|at| at <= now) {
+            self.offload_outbox();
         }
         self.session.tick();
         self.take_outputs();

@@ -16,6 +16,7 @@ mod local;
 mod mqtt;
 mod protocol;
 mod socket;
+mod spooled_output;
 mod spooled_prefix;
 mod stomp;
 mod task;

@@ -1,5 +1,6 @@
 //! A temporary file for a buffer that would take too much memory, such as an incomplete message or a large HTTP response.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -21,6 +22,8 @@ pub struct Spool {
     file: Option<Arc<dyn File>>,
     written: Progress,
     read: Progress,
+    /// The value of `written` after each append that is not completely read.
+    block_ends: VecDeque<Progress>,
     /// A write has failed, and no further one is tried.
     has_failed: bool,
 }
@@ -42,8 +45,8 @@ impl Spool {
     /// An empty spool in a data directory. The first write creates its file.
     pub fn new(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Self {
         let path = data_dir.join(SPILL).join(format!("{}.spool", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)));
-        let (written, read) = Default::default();
-        Self { fs: Arc::clone(fs), path, is_created: false, file: None, written, read, has_failed: false }
+        let (written, read, block_ends) = Default::default();
+        Self { fs: Arc::clone(fs), path, is_created: false, file: None, written, read, block_ends, has_failed: false }
     }
 
     /// The number of bytes that are written and not read yet.
@@ -60,7 +63,10 @@ impl Spool {
         }
         let offset = self.written.bytes as u64;
         match self.open().and_then(|file| file.write_at(&[IoSlice::new(bytes)], offset)) {
-            Ok(()) => self.written.add(bytes),
+            Ok(()) => {
+                self.written.add(bytes);
+                self.block_ends.push_back(self.written);
+            }
             Err(error) => {
                 tracing::error!(path = %self.path.display(), %error, "cannot write a temporary file; its data remains in memory");
                 // The part that was written must not take the space that the log needs.
@@ -76,7 +82,8 @@ impl Spool {
         self.file = None;
     }
 
-    /// Fills `buffer`, which must not exceed [`Spool::unread_bytes`]. The last read verifies the checksum of all bytes.
+    /// Fills `buffer`, which must not exceed [`Spool::unread_bytes`]. A read that ends where an append ended verifies the checksum of
+    /// all bytes so far.
     ///
     /// # Errors
     /// The file is unreadable or corrupt.
@@ -86,10 +93,22 @@ impl Spool {
         }
         let length = self.open()?.read_at(buffer, self.read.bytes as u64)?;
         self.read.add(buffer);
-        if length < buffer.len() || (self.unread_bytes() == 0 && self.read != self.written) {
+        let passed = self.block_ends.partition_point(|end| end.bytes <= self.read.bytes);
+        let end = self.block_ends.drain(..passed).next_back().filter(|end| end.bytes == self.read.bytes);
+        if length < buffer.len() || end.is_some_and(|end| end != self.read) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the temporary file is corrupt"));
         }
         Ok(())
+    }
+
+    /// Reads and verifies the bytes of the next append.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub fn read_block(&mut self) -> io::Result<Vec<u8>> {
+        let mut block = vec![0; self.block_ends.front().map_or(0, |end| end.bytes - self.read.bytes)];
+        self.read(&mut block)?;
+        Ok(block)
     }
 
     fn open(&mut self) -> io::Result<Arc<dyn File>> {

@@ -29,6 +29,8 @@ const ALARM_BUDGET_DIVISOR: u64 = 8;
 /// What all disconnected clients together may still publish during one alarm. One connection can have as much in flight when an alarm
 /// is set.
 const DISCONNECTED_ALLOWANCE_BYTES: u64 = 1 << 20;
+/// Spooled output takes at most this multiple of the watermark. Connections can share a message in memory, but each has its own file.
+const MAX_SPOOLED_WATERMARKS: u64 = 16;
 /// What a node tells others that it is short of; they block publishers, too.
 const MEMORY_SHORT: u8 = 1;
 const DISK_SHORT: u8 = 2;
@@ -64,7 +66,9 @@ pub struct Alarms {
     is_above_watermark: Mutex<bool>,
     /// Whether the memory and disk alarms were last announced as set. The lock serializes full checks.
     announced: Mutex<[bool; 2]>,
-    /// The sum of all [`Reservation`]s.
+    /// The sum of all [`Reservation`]s of disk space.
+    spooled_bytes: Arc<AtomicU64>,
+    /// The sum of all [`Reservation`]s of memory.
     reserved_bytes: Arc<AtomicU64>,
     /// How much more may be reserved before memory use is measured again.
     headroom_bytes: AtomicU64,
@@ -80,7 +84,7 @@ pub struct Alarms {
     pub(crate) transaction_abort_bytes: AtomicU64,
 }
 
-/// Memory that is about to be allocated. It counts against the watermark until this value is dropped.
+/// Memory that is about to be allocated, or disk space for spooled output. It counts against its limit until this value is dropped.
 #[derive(Debug)]
 pub struct Reservation {
     bytes: u64,
@@ -115,6 +119,7 @@ impl Alarms {
             forced: AtomicU8::new(0),
             is_above_watermark: Mutex::new(false),
             announced: Mutex::new([false; 2]),
+            spooled_bytes: Arc::default(),
             reserved_bytes: Arc::default(),
             headroom_bytes: AtomicU64::new(0),
             purged_bytes: AtomicU64::new(0),
@@ -246,6 +251,17 @@ impl Alarms {
     pub fn reserve_spare(&self, max_bytes: u64) -> Reservation {
         let half = self.settings.memory_high_watermark_bytes.bytes() / 2;
         self.reserve((self.headroom_bytes.load(Ordering::Relaxed).saturating_sub(half) / 4).min(max_bytes))
+    }
+
+    /// Reserves disk space for output that a client does not read. Such output takes at most half of the space above the disk free limit,
+    /// so it cannot raise the disk alarm by itself.
+    pub fn reserve_spool_space(&self, bytes: u64) -> Option<Reservation> {
+        let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).ok()?;
+        let room = free.saturating_sub(self.settings.disk_free_limit_bytes.bytes()).saturating_sub(bytes);
+        let limit = room.min(self.settings.memory_high_watermark_bytes.bytes().saturating_mul(MAX_SPOOLED_WATERMARKS));
+        let total = self.spooled_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let reservation = Reservation { bytes, total: Arc::clone(&self.spooled_bytes) };
+        (total <= limit).then_some(reservation)
     }
 
     /// Sets and clears all alarms by the current limits, and reports them to the other nodes. Returns when the next check is due.

@@ -49,9 +49,11 @@ pub(crate) struct Heartbeats {
 /// An open connection with an open channel.
 pub(crate) struct Client {
     stream: Box<dyn Stream>,
-    /// Bytes that came and are not used.
+    /// Received bytes that are not handled yet.
     pub(crate) input: BytesMut,
-    /// Bytes that are to go.
+    /// Whether `input` has a whole read buffer. A waiting client keeps none, because a node can run thousands of them.
+    has_read_buffer: bool,
+    /// Unwritten bytes. The buffer is freed when they are written.
     pub(crate) output: BytesMut,
     pub(crate) decoder: FrameDecoder,
     /// Largest frame in bytes, as agreed.
@@ -118,6 +120,7 @@ impl Client {
         Self {
             stream,
             input: BytesMut::new(),
+            has_read_buffer: false,
             output: BytesMut::new(),
             decoder: FrameDecoder::new(frame_max),
             frame_max,
@@ -243,7 +246,12 @@ impl Client {
     pub(crate) fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         // A frame is at most `frame_max` and 8 bytes of tolerance, so the buffer stays below that and one read.
         self.input.reserve(READ_BYTES);
-        let read = std::task::ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context));
+        self.has_read_buffer = true;
+        let polled = pin!(self.stream.read_buf(&mut self.input)).poll(context);
+        if polled.is_pending() && self.input.is_empty() {
+            self.release_read_buffer();
+        }
+        let read = std::task::ready!(polled);
         self.last_read = Instant::now();
         Poll::Ready(match read {
             Ok(0) => Err(Error::Hangup),
@@ -251,6 +259,12 @@ impl Client {
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => Err(Error::Hangup),
             Err(error) => Err(error.into()),
         })
+    }
+
+    fn release_read_buffer(&mut self) {
+        if std::mem::take(&mut self.has_read_buffer) {
+            self.input = BytesMut::from(&self.input[..]);
+        }
     }
 
     /// Writes as long as there is something and room for it. Ready when all is gone.
@@ -265,6 +279,7 @@ impl Client {
             }
             self.last_write = Instant::now();
         }
+        self.output = BytesMut::new();
         Pin::new(&mut self.stream).poll_flush(context).map_err(Error::from)
     }
 
@@ -274,6 +289,9 @@ impl Client {
     /// # Errors
     /// [`Error::Silence`]
     pub(crate) fn poll_tick(&mut self, context: &mut Context<'_>, is_read: bool) -> Result<(), Error> {
+        if !is_read {
+            self.release_read_buffer();
+        }
         let Some(Heartbeats { every, silence, encode }) = self.heartbeats else { return Ok(()) };
         while self.timer.as_mut().poll(context).is_ready() {
             let now = Instant::now();
@@ -283,12 +301,8 @@ impl Client {
             if now.duration_since(self.last_read) > silence {
                 return Err(Error::Silence);
             }
-            if self.output.is_empty() {
-                // Idle: the memory of the last flood is given back.
-                self.output = BytesMut::new();
-                if now.duration_since(self.last_write) >= every {
-                    encode(&mut self.output);
-                }
+            if self.output.is_empty() && now.duration_since(self.last_write) >= every {
+                encode(&mut self.output);
             }
             self.timer.as_mut().reset(now + every);
         }

@@ -211,6 +211,7 @@ impl Transfer {
     /// Works off what the source sent.
     fn take_source(&mut self) -> Result<(), Error> {
         let out = &mut self.destination.output;
+        out.reserve(self.source.input.len());
         let mut used = 0;
         while let Some((frame, bytes)) = self.source.decoder.decode(&self.source.input[used..])? {
             let raw = &self.source.input[used..used + bytes];

@@ -76,6 +76,7 @@ mod restrictions;
 mod returns;
 mod shovels;
 mod single_active_consumer;
+mod stalled_output;
 mod stomp;
 mod stomp_listeners;
 mod storage_limit;

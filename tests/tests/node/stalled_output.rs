@@ -1,0 +1,110 @@
+//! Deliveries that wait for a client or a shovel must not keep the memory alarm set.
+
+use std::io::Read as _;
+
+use amq_protocol::protocol::BasicProperties;
+use serde_json::{Value, json};
+use warrenmq_tests::bytes::publish_bytes;
+use warrenmq_tests::methods::{consume, publish, queue_declare};
+use warrenmq_tests::wire10::{self, ZERO, frame, list};
+use warrenmq_tests::workers::{LARGE_BYTES, fill};
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+const NO_CACHE: &str = "body_budget.absolute = 0\n";
+/// Less than one large message, and more than the deliveries of one connection.
+const FEW_BYTES: u64 = 1 << 20;
+const SET_ALARM: [&str; 2] = ["eval", "rabbit_alarm:set_alarm({{resource_limit, memory, node()}, []})."];
+const CLEAR_ALARM: [&str; 2] = ["eval", "rabbit_alarm:clear_alarm({resource_limit, memory, node()})."];
+
+fn buffer_bytes(node: &Node) -> u64 {
+    let report: Value = serde_json::from_str(&node.ctl_ok(&["memory_breakdown", "--formatter", "json"])).expect("JSON");
+    report["binary"]["bytes"].as_u64().expect("the size of the message buffers")
+}
+
+/// Starts a node with one large message in the durable queue `jobs`, and sets its memory alarm. Also returns the body.
+fn alarmed_node_with_job() -> (Node, Vec<u8>) {
+    let (node, body) = (Node::start_with(NO_CACHE), Vec::from_iter(0..251_u8).repeat(LARGE_BYTES / 251));
+    let mut publisher = Wire::open(&node);
+    publisher.call(queue_declare("jobs").with(|m| m.durable = true));
+    publisher.publish("", "jobs", &body);
+    publisher.has_ready("jobs", 1);
+    node.ctl_ok(&SET_ALARM);
+    (node, body)
+}
+
+fn await_spooling(node: &Node) {
+    eventually("the delivery is only on disk", || node.spilled_bytes() > FEW_BYTES && buffer_bytes(node) < FEW_BYTES);
+}
+
+fn start_shovel(node: &Node, ack_mode: &str) {
+    let definition = json!({
+        "src-uri": "amqp://", "src-queue": "jobs", "dest-uri": "amqp://", "dest-queue": "moved", "ack-mode": ack_mode,
+    });
+    node.ctl_ok(&["set_parameter", "shovel", "s", &definition.to_string()]);
+}
+
+#[test]
+fn unread_deliveries_move_to_disk_and_arrive_intact() {
+    let (node, body) = alarmed_node_with_job();
+    let mut worker = Wire::open(&node);
+    worker.call(consume("jobs", "worker"));
+    await_spooling(&node);
+    assert!(worker.delivery().body == body);
+    eventually("the file is deleted", || node.spilled_bytes() == 0);
+    assert_eq!(worker.ready("jobs"), 0);
+}
+
+#[test]
+fn corrupt_output_is_not_sent_and_its_message_is_requeued() {
+    const GARBAGE: u8 = 0xff;
+    let (node, _) = alarmed_node_with_job();
+    let mut worker = Wire::open(&node);
+    worker.call(consume("jobs", "worker"));
+    await_spooling(&node);
+    for file in std::fs::read_dir(node.data_dir().join("spill")).expect("a directory").flatten() {
+        std::fs::write(file.path(), vec![GARBAGE; LARGE_BYTES]).expect("overwritten");
+    }
+    let mut received = Vec::new();
+    worker.socket().read_to_end(&mut received).expect("the node closes the connection");
+    assert!(!received.chunks(64).any(|chunk| chunk == [GARBAGE; 64]));
+    Wire::open(&node).has_ready("jobs", 1);
+}
+
+#[test]
+fn a_blocked_shovel_keeps_its_messages_on_disk() {
+    let (node, body) = alarmed_node_with_job();
+    start_shovel(&node, "on-confirm");
+    await_spooling(&node);
+    node.ctl_ok(&CLEAR_ALARM);
+    let mut consumer = Wire::open(&node);
+    consumer.call(consume("moved", "consumer"));
+    assert!(consumer.delivery().body == body);
+}
+
+#[test]
+fn an_on_publish_shovel_does_not_acknowledge_what_the_alarm_blocks() {
+    let node = Node::start();
+    fill(&node, "jobs", true, (10, 1000));
+    node.ctl_ok(&SET_ALARM);
+    start_shovel(&node, "on-publish");
+    eventually("the shovel is blocked", || node.ctl_ok(&["list_connections", "state"]).contains("blocked"));
+    node.ctl_ok(&["clear_parameter", "shovel", "s"]);
+    Wire::open(&node).has_ready("jobs", 10);
+}
+
+#[test]
+fn deliveries_behind_a_closed_amqp10_window_do_not_keep_the_buffers_of_other_messages() {
+    let node = Node::start_with(NO_CACHE);
+    let mut publisher = Wire::open(&node);
+    publisher.call(queue_declare("rare"));
+    publisher.call(queue_declare("bulk"));
+    let mut receiver = wire10::Client::begin(&node);
+    receiver.attach_receiver("/queues/rare");
+    // The link gets a credit of 200, but the session's incoming window is zero.
+    receiver.send(&frame(0, &list(0x13, &[ZERO, ZERO, ZERO, b"\x52\x64", b"\x52\x01", ZERO, b"\x52\xc8"])));
+    let message = |queue, body: &[u8]| publish_bytes(1, 131_072, publish("", queue), BasicProperties::default(), body);
+    publisher.send_bytes(&[message("rare", b"small"), message("bulk", &[0; 8000]).repeat(8)].concat().repeat(200));
+    publisher.has_ready("bulk", 1600);
+    publisher.has_ready("rare", 0);
+    eventually("the buffers are freed", || buffer_bytes(&node) < FEW_BYTES);
+}
