@@ -67,8 +67,9 @@ impl Machine {
         if self.locations.marks().timed {
             self.need_upkeep();
         }
+        let has_expiry = self.settings.rule(|limits| limits.expires_ms).is_some();
         match &mut self.upkeep {
-            Some(upkeep) if (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
+            Some(upkeep) if has_expiry && (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
                 upkeep.used_at = upkeep.used_until_ms.min(latest).max(up_since);
             }
             _ => self.used(latest),

@@ -84,7 +84,7 @@ impl Machine {
         if self.settings.need_upkeep() {
             self.need_upkeep();
         }
-        if !had_expiry {
+        if !had_expiry || self.settings.rule(|limits| limits.expires_ms).is_none() {
             self.used(latest);
         }
         self.set_now(now);

@@ -13,15 +13,20 @@ impl Machine {
         upkeep.used_at = now;
         let expires_ms = self.settings.rule(|limits| limits.expires_ms);
         let auto_delete = self.settings.auto_delete;
-        if !self.settings.durable || (expires_ms.is_none() && !auto_delete) {
+        if !self.settings.durable {
             return;
         }
         let was_consumed = upkeep.used_until_ms == Journal::IN_USE;
         // An auto-delete queue remembers that it has had a consumer.
-        let is_consumed = self.consumers.len() > 0 || (was_consumed && auto_delete);
-        let is_record_outdated = expires_ms.is_some() && now > upkeep.used_until_ms;
+        let is_tracked = expires_ms.is_some() || auto_delete;
+        let is_consumed = (is_tracked && self.consumers.len() > 0) || (was_consumed && auto_delete);
+        let is_record_outdated = match expires_ms {
+            Some(_) => now > upkeep.used_until_ms,
+            // Uses are no longer logged. A new leader must not apply a later expiry policy to the old time.
+            None => (1..Journal::DELETED).contains(&upkeep.used_until_ms),
+        };
         if is_consumed != was_consumed || is_record_outdated {
-            let rounded = now.saturating_add(expires_ms.unwrap_or(0) / USE_ROUNDED_TO);
+            let rounded = expires_ms.map_or(0, |expires_ms| now.saturating_add(expires_ms / USE_ROUNDED_TO));
             self.log_use(if is_consumed { Journal::IN_USE } else { rounded });
         }
     }
@@ -66,5 +71,28 @@ impl Machine {
         let return_ms = upkeep.consumers_return_ms.unwrap_or(FailoverTimeouts::DEFAULT.consumers_return_ms);
         let timeout_ms = expires_ms.into_iter().chain(is_left_over.then_some(return_ms)).min()?;
         Some(upkeep.used_at.saturating_add(timeout_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{QueueId, QueueLimits, Settings};
+
+    #[test]
+    fn a_new_leader_does_not_count_an_expiry_from_a_cleared_policy() {
+        let plain = Settings { durable: true, ..Settings::default() };
+        let limits = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
+        let expiring = Settings { limits: Some(limits.into()), ..plain.clone() };
+        let [mut leader, mut follower] = [(); 2].map(|()| Machine::new(QueueId(1), plain.clone()));
+        for (settings, now) in [(expiring.clone(), 100), (plain, 200)] {
+            leader.configure(settings, (now, now));
+            if let Some(until_ms) = leader.take_journal().used_until_ms {
+                follower.note_use(until_ms);
+            }
+        }
+        follower.reset(expiring);
+        follower.begin((50_000, 50_000), 0, false, FailoverTimeouts::DEFAULT);
+        assert_eq!(follower.abandoned_at(), Some(51_000));
     }
 }
