@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cluster::GroupView;
+use durable::METADATA;
 use shards::Place;
 use storage::GroupId;
 
@@ -84,8 +85,13 @@ impl Admin {
         let cluster = self.node.cluster();
         let connected = cluster.connected();
         let is_reachable = |member| member == cluster.me() || connected.contains(&member);
-        let has_quorum =
-            |view: GroupView| view.leader.is_some_and(is_reachable) || view.configuration.quorum(is_reachable);
+        // Any replica of the metadata can be the only voter of a group that this node has not received.
+        let reaches_all =
+            || cluster.view(METADATA).is_some_and(|it| it.configuration.members().into_iter().all(is_reachable));
+        let has_quorum = |GroupView { leader, configuration, .. }: GroupView| {
+            leader.is_some_and(is_reachable)
+                || if configuration.is_empty() { reaches_all() } else { configuration.quorum(is_reachable) }
+        };
         self.groups().all(|group| cluster.view(group).is_some_and(has_quorum))
     }
 

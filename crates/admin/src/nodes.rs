@@ -139,7 +139,9 @@ impl Admin {
         // A group that still counts the node as a voter loses its majority if the operator stops the next node.
         let (cluster, deadline) = (self.node.cluster(), Instant::now() + REMOVAL_TIMEOUT);
         let has_vote = |view: GroupView| view.configuration.is_joint() || view.configuration.voters.contains(&member);
-        while self.groups().filter_map(|group| cluster.view(group)).any(has_vote) {
+        // The node can start again while it is a replica of the metadata.
+        let has_metadata = || cluster.view(METADATA).is_some_and(|view| view.configuration.contains(member));
+        while has_metadata() || self.groups().filter_map(|group| cluster.view(group)).any(has_vote) {
             if Instant::now() >= deadline {
                 tracing::warn!(
                     node = name,

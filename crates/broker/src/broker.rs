@@ -98,15 +98,13 @@ impl Broker {
         };
         // A removal that is committed cannot be undone, and would take effect whenever enough nodes return.
         if !durable::is_leaving(&self.settings().data_dir) {
-            let has_majority = async {
-                while !self.has_majority_without_this_node() {
-                    tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
+            let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
+            while let Some(reason) = self.obstacle_to_leaving() {
+                if tokio::time::Instant::now() >= deadline {
+                    return Err(AdminError::Unavailable(reason.into()));
                 }
-            };
-            let reason = "the other running nodes would not be a majority without this one, so nothing was changed";
-            tokio::time::timeout(CONNECT_TIMEOUT, has_majority)
-                .await
-                .map_err(|_| AdminError::Unavailable(reason.into()))?;
+                tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
+            }
         }
         mark(true)?;
         if let Err(error) = self.admin().forget(cluster.me()).await {
@@ -115,8 +113,22 @@ impl Broker {
         }
         let left = tokio::time::timeout(LEAVE_PATIENCE, cluster.dismissed()).await;
         let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other nodes. \
-                      Run reset again later";
+                      Repeat reset until it succeeds";
         left.map(drop).map_err(|_| AdminError::Unavailable(needed.to_owned()))
+    }
+
+    /// Why the cluster cannot continue without this node yet.
+    fn obstacle_to_leaving(&self) -> Option<&'static str> {
+        if self.node.cluster().has_joining_voter() {
+            Some(
+                "another node is still receiving the cluster's data, so nothing was changed. Run start_app, and wait until \
+                 cluster_status reports `has all data` for the running nodes",
+            )
+        } else if self.has_majority_without_this_node() {
+            None
+        } else {
+            Some("the other running nodes would not be a majority without this one, so nothing was changed")
+        }
     }
 
     /// Whether most of the other voters of every Raft group are connected.
@@ -124,16 +136,21 @@ impl Broker {
         let cluster = self.node.cluster();
         let connected = cluster.connected();
         let groups = (0..self.settings().durable_shards).map(durable::shard_group).chain([durable::METADATA]);
-        groups.filter_map(|group| cluster.view(group)).all(|view| {
-            let others = || view.configuration.voters.iter().filter(|&&voter| voter != cluster.me());
-            others().count() == 0 || 2 * others().filter(|voter| connected.contains(voter)).count() > others().count()
-        })
+        cluster.members() == [cluster.me()]
+            || groups.filter_map(|group| cluster.view(group)).all(|view| {
+                let others = || view.configuration.voters.iter().filter(|&&voter| voter != cluster.me());
+                // A node that has not received a group cannot be one of its voters.
+                view.configuration.is_empty()
+                    || 2 * others().filter(|voter| connected.contains(voter)).count() > others().count()
+            })
     }
 
     /// Stops shovels, closes all client connections and waits until they are gone, at most `patience`.
     pub async fn stop(&self, patience: Duration) {
+        // A shovel can be the last consumer of an auto-delete queue.
+        self.node.begin_stop().await;
         self.administration.stop_shovels().await;
-        self.node.stop(patience).await;
+        self.node.close_connections(patience).await;
     }
 }
 

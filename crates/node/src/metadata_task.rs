@@ -364,7 +364,9 @@ impl ReplicatedMetadata {
                     // Each node corrects its own address later. Until then, `warrenmq recover` needs the configured one.
                     let (mut addresses, own) = (self.cluster.neighbours(), self.cluster.own_record());
                     addresses.insert(own.name, own.address);
-                    for (member, name) in self.cluster.founders() {
+                    let mut founders = self.cluster.founders();
+                    founders.retain(|(member, _)| !self.state.forgotten.contains(&member.raw()));
+                    for (member, name) in founders {
                         let address = addresses.remove(name.as_str()).unwrap_or_default();
                         let node = NodeRecord { name: name.into(), address };
                         self.keep(&of_nobody(ClusterOp::AddNode { member: member.raw(), node }), None);
@@ -477,7 +479,10 @@ impl ReplicatedMetadata {
                 }
                 ClusterOp::OwnerGone { run } => return Ok(self.forget_home(run, cause)),
                 ClusterOp::AddNode { member, ref node } => {
-                    // Two changes that crossed: who was taken out stays out.
+                    // A removed member stays removed, unless `warrenmq recover` has made it the only node.
+                    if self.state.nodes.is_empty() {
+                        self.state.forgotten.remove(&member);
+                    }
                     if !self.state.forgotten.contains(&member) {
                         let is_new = self.state.nodes.insert(member, node.clone()).is_none();
                         if is_new && !matches!(cause, Cause::Elsewhere) {

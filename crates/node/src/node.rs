@@ -200,12 +200,22 @@ impl Node {
         }
     }
 
-    /// Closes all client connections with `320 CONNECTION_FORCED` and waits until they are gone, at most `patience`.
-    pub async fn stop(&self, patience: Duration) {
+    /// Runs [`Self::begin_stop`] and [`Self::close_connections`].
+    pub async fn stop(&self, timeout: Duration) {
+        self.begin_stop().await;
+        self.close_connections(timeout).await;
+    }
+
+    /// Refuses new clients and transfers leadership. From then on, the end of a consumer removes no message from a durable queue.
+    pub async fn begin_stop(&self) {
         self.close_to_clients(true);
         self.cluster.drain(DRAIN_PATIENCE).await;
+    }
+
+    /// Closes all client connections with `320 CONNECTION_FORCED`, and waits up to `timeout` for them to end.
+    pub async fn close_connections(&self, timeout: Duration) {
         self.connections.tell_all(|| Event::Shutdown);
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + timeout;
         while self.connections.count() > 0 && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

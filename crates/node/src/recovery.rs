@@ -157,9 +157,11 @@ impl Node {
     /// Removes the former members. The node is the sole voter of all groups and has applied its whole metadata log.
     pub(crate) async fn complete_recovery(&self) -> Result<(), StartError> {
         let former: Vec<_> = self.cluster.nodes().into_iter().filter(|it| it.member != self.cluster.me()).collect();
-        for node in &former {
-            let op = ClusterOp::RemoveNode { member: node.member.raw() }.into();
-            let change = Change { vhost: "".into(), op };
+        let removals = former.iter().map(|node| ClusterOp::RemoveNode { member: node.member.raw() });
+        // The log can contain the removal of this node, for example after an interrupted reset.
+        let addition = ClusterOp::AddNode { member: self.cluster.me().raw(), node: self.cluster.own_record() };
+        for op in removals.chain([addition]) {
+            let change = Change { vhost: "".into(), op: op.into() };
             self.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
         // A queue's ID is the index of its declaration. A shard may have queues whose declarations this node never received, and a new

@@ -348,7 +348,7 @@ impl Shard {
             entry.machine.extend_drain(now);
         }
         let departure = match op {
-            Op::Detach { requeue: true, .. } => admission.departure(connection),
+            Op::Detach { .. } => admission.departure(connection),
             _ => Departure::Client,
         };
         let (machine, mut cx) = entry.with_context(&mut self.work, UNLIMITED, admission);

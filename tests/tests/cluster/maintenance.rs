@@ -98,6 +98,23 @@ fn a_graceful_restart_of_a_single_node_removes_no_message_of_a_consumer() {
 }
 
 #[test]
+fn a_graceful_restart_keeps_the_auto_delete_source_of_a_shovel() {
+    let mut node = Node::start();
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("auto").with(|m| (m.durable, m.auto_delete) = (true, true)));
+    client.publish("", "auto", "kept").has_ready("auto", 1);
+    client.close();
+    node.ctl_ok(&["pause_queue", "auto"]);
+    let shovel = r#"{"src-uri": "amqp://", "src-queue": "auto", "dest-uri": "amqp://", "dest-queue": "out"}"#;
+    node.ctl_ok(&["set_parameter", "shovel", "mover", shovel]);
+    eventually("the shovel consumes", || node.ctl_ok(&["list_queues", "name", "consumers"]).contains("auto\t1"));
+    node.terminate();
+    assert!(node.wait().success());
+    node.restart();
+    Wire::open(&node).has_ready("auto", 1);
+}
+
+#[test]
 fn the_consumers_of_a_drained_node_get_their_messages_on_another_node() {
     let cluster = Cluster::start();
     cluster.is_whole();

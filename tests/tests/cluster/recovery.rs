@@ -6,10 +6,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use amq_protocol::protocol::confirm;
+use rustix::process::Signal;
 use warrenmq_tests::cluster::{Cluster, NAMES};
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
+
+use crate::catch_up_and_repair as backlog;
 
 /// Publishes confirmed messages to a durable queue.
 #[track_caller]
@@ -219,6 +222,87 @@ fn a_reset_that_would_leave_no_majority_has_no_later_effect() {
     cluster.start_missing();
     cluster.is_whole();
     Wire::open(cluster.node(1)).has_ready("orders", 10);
+}
+
+/// The messages in each queue of [`growing_cluster`]. Their transfer takes minutes.
+const BACKLOG: usize = 300;
+const SLOW_CATCH_UP: &str = "catch_up.max_rate = 32KiB\n";
+
+/// The first node has the only copy of its queues. The others vote on the metadata, and are still catching up.
+fn growing_cluster(size: usize) -> Cluster {
+    let mut cluster = Cluster::empty();
+    for name in &NAMES[..size] {
+        cluster.start_single_with(&format!("{name}@localhost"), &format!("{}{SLOW_CATCH_UP}", backlog::CONFIG));
+    }
+    backlog::declare(cluster.node(0));
+    backlog::fill(cluster.node(0), 0..BACKLOG);
+    (1..size).for_each(|number| _ = cluster.node(number).ctl_ok(&["join_cluster", cluster.address(0)]));
+    eventually("all nodes vote on the metadata", || {
+        cluster.node(0).ctl_ok(&["metadata_store_status", "--formatter", "json"]).matches("\"voter\"").count() == size
+    });
+    cluster
+}
+
+fn with_fast_catch_up(setup: &Setup) -> Setup {
+    Setup { config: setup.config.as_ref().map(|config| config.replace(SLOW_CATCH_UP, "")), ..setup.clone() }
+}
+
+/// Stops both nodes of a [`growing_cluster`] after the removal of the first has been committed.
+fn interrupt_removal(cluster: &mut Cluster) {
+    let (leaving, remaining) = (cluster.node(0), cluster.node(1));
+    leaving.ctl_ok(&["stop_app"]);
+    // With this marker, the reset is past its checks.
+    std::fs::write(leaving.data_dir().join("leaving"), "").expect("the directory is writable");
+    std::thread::scope(|scope| {
+        scope.spawn(|| leaving.ctl(&["reset"]));
+        eventually("the second node leads alone", || {
+            let status = remaining.ctl_ok(&["metadata_store_status", "--formatter", "json"]);
+            status.contains("\"leader\"") && !status.contains("a@localhost")
+        });
+        remaining.ctl_ok(&["add_vhost", "after-the-removal"]);
+        leaving.signal(Signal::KILL);
+    });
+    (0..2).for_each(|number| cluster.kill(number));
+}
+
+#[test]
+fn the_node_with_the_only_copy_of_a_queue_is_not_removed() {
+    let cluster = growing_cluster(3);
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    eventually("readiness names the cause", || {
+        let output = cluster.node(1).ctl(&["check_readiness"]);
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains("lost the majority")
+    });
+    let (_, said) = cluster.node(1).ctl_fails(&["forget_cluster_node", "a@localhost"]);
+    assert!(said.contains("was not removed"), "{said}");
+    let (_, said) = cluster.node(0).ctl_fails(&["reset"]);
+    assert!(said.contains("nothing was changed"), "{said}");
+    cluster.node(0).ctl_ok(&["start_app"]);
+    Wire::open(cluster.node(1)).has_ready("queue", BACKLOG.try_into().expect("it is small"));
+}
+
+#[test]
+fn a_removed_node_restarts_and_transfers_its_only_copy() {
+    let mut cluster = growing_cluster(2);
+    interrupt_removal(&mut cluster);
+    let leaving = Starting::begin(with_fast_catch_up(cluster.setup(0)));
+    let remaining = Node::start_as(with_fast_catch_up(cluster.setup(1)));
+    eventually("the remaining node has all data", || remaining.ctl_ok(&["cluster_status"]).contains("has all data"));
+    drop(leaving.end());
+    backlog::assert_has_all(&remaining, "queue", BACKLOG);
+}
+
+#[test]
+fn a_node_that_is_recovered_after_its_removal_is_a_member_again() {
+    let mut cluster = growing_cluster(2);
+    let third = cluster.start_single("c");
+    interrupt_removal(&mut cluster);
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    let recovered = Node::start_as(with_fast_catch_up(cluster.setup(0)));
+    cluster.node(third).ctl_ok(&["join_cluster", cluster.address(0)]);
+    eventually("both nodes have all data", || {
+        recovered.ctl_ok(&["cluster_status"]).matches("has all data").count() == 2
+    });
 }
 
 #[test]

@@ -16,6 +16,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 impl ReplicatedMetadata {
     /// Lets nodes in that ask for it, and forgets those that are gone.
     pub(super) fn reconcile_members(&mut self) {
+        self.cluster.release_removed_members();
         let peers = self.cluster.peers();
         for peer in peers.iter().filter(|peer| peer.is_up && self.state.forgotten.contains(&peer.member.raw())) {
             self.cluster.dismiss(peer.member);

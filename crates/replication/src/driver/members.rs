@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster::placement::{Assignment, Rules};
 use cluster::{GroupView, MemberId, Node};
+use durable::{METADATA, shard_group};
 use metadata::NodeRecord;
 use storage::GroupId;
 
@@ -63,12 +64,51 @@ impl Cluster {
         let members = self.members();
         let Some(rules) = self.rules.read().clone().filter(|_| !self.is_recovering()) else { return };
         *assignments = rules.assign(self.inboxes.durable_shards, &members, &self.lost.read());
+        // A node cannot start without the metadata, and a removed member may have the only copy of a shard.
+        let needed = self.removed_members().into_iter().filter(|&member| self.may_vote_in_shard(member));
+        let metadata_replicas: Vec<MemberId> = members.iter().copied().chain(needed).collect();
         self.with(|node, _| {
             for (group, Assignment { voters, leader }) in (0..).map(GroupId).zip(assignments.iter()) {
-                node.set_members(group, voters.clone(), members.clone());
+                let replicas = if group == METADATA { &metadata_replicas } else { &members };
+                node.set_members(group, voters.clone(), replicas.clone());
                 node.set_preferred_leader(group, *leader);
             }
         });
+    }
+
+    /// The removed members that are still replicas of the metadata.
+    fn removed_members(&self) -> Vec<MemberId> {
+        let mut replicas = self.view(METADATA).map(|view| view.configuration.members()).unwrap_or_default();
+        let nodes = self.nodes.read();
+        replicas.retain(|member| !nodes.contains_key(&member.raw()));
+        replicas
+    }
+
+    /// Whether a shard has this voter, or has voters that this node does not know yet.
+    fn may_vote_in_shard(&self, member: MemberId) -> bool {
+        let views = (0..self.inboxes.durable_shards).filter_map(|shard| self.view(shard_group(shard)));
+        views
+            .map(|view| view.configuration)
+            .any(|it| it.is_empty() || it.voters.contains(&member) || it.outgoing.contains(&member))
+    }
+
+    /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
+    pub fn release_removed_members(&self) {
+        if !self.removed_members().is_empty() {
+            self.set_members();
+        }
+    }
+
+    /// Whether a group in which this node votes waits for a connected node to become a voter. That blocks every removal from the
+    /// group. The result is also `true` while the placement is unknown.
+    pub fn has_joining_voter(&self) -> bool {
+        let (assignments, connected) = (self.assignments.lock().clone(), self.connected());
+        let is_waiting = |(group, assignment): (u32, &Assignment)| {
+            let voters = self.view(GroupId(group)).map(|view| view.configuration.voters).unwrap_or_default();
+            voters.contains(&self.me)
+                && assignment.voters.iter().any(|it| connected.contains(it) && !voters.contains(it))
+        };
+        assignments.is_empty() || (0..).zip(&assignments).any(is_waiting)
     }
 
     /// All nodes, this one too.
