@@ -108,6 +108,19 @@ fn a_provisional_cluster_hands_over_its_data_and_rejoins() {
 }
 
 #[test]
+fn a_handover_keeps_its_backup_if_a_length_limit_drops_messages() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    a.ctl_ok(&["set_policy", "short", ".*", r#"{"max-length":1}"#]);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    fill(&c, 3);
+    let _returned = [&a, &b].map(|node| Starting::begin(node.setup().clone())).map(Starting::end);
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    assert!(c.data_dir().join("before-reset-1/not-handed-over.wmqbackup").exists(), "{}", c.log());
+}
+
+#[test]
 fn the_last_member_of_a_cluster_does_not_give_way_to_its_emptied_former_peers() {
     let mut cluster = Cluster::start();
     fill(cluster.node(2), 3);

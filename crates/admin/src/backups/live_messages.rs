@@ -219,8 +219,14 @@ impl Admin {
                 |counts| total(&counts) == 0 || (total(&counts) == restored && counts.consumers == 0);
             if current.is_some_and(|current| is_only_restored(current.counts)) {
                 let excess = own.iter().filter(|it| drops_head(limits, (it.live.count(), decisions.plan.bytes_of(it))));
-                let warn = |entry| format!("warning: {entry} can drop restored messages at its length limit");
-                decisions.report.notes.extend(excess.map(warn));
+                if decisions.plan.if_exists == IfExists::Merge {
+                    // A handover deletes its backup unless a problem is reported.
+                    let describe = |entry| format!("the messages of {entry} that exceed its length limit");
+                    decisions.report.problems.extend(excess.map(describe));
+                } else {
+                    let warn = |entry| format!("warning: {entry} can drop restored messages at its length limit");
+                    decisions.report.notes.extend(excess.map(warn));
+                }
                 continue;
             }
             let upstream = routes.upstream_of(&target).into_iter().filter_map(|hop| scope.sources.get(hop));
