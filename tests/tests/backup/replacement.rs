@@ -1,12 +1,12 @@
 //! What can happen while `--if-exists replace` deletes queues and declares them again.
 
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use amq_protocol::protocol::basic;
 use amq_protocol::types::FieldTable;
 use warrenmq_tests::methods::{consume, queue_bind, queue_declare};
-use warrenmq_tests::{Node, Wire, With as _, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With as _, eventually};
 
 use crate::safeguards::{back_up, start};
 use crate::{backup, command, fill, restore, succeeds};
@@ -56,6 +56,24 @@ fn a_crash_is_reported_and_loses_no_newer_bindings() {
     }
     succeeds(restore(&node, &path, &REPLACE));
     assert_complete(&node);
+}
+
+/// The node was killed after it had deleted some queues. Each queue had bindings to `amq.fanout` and to an auto-delete exchange of its
+/// own, which the backup lacks.
+#[test]
+fn the_first_format_of_pending_definitions_is_completed() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/data/interrupted-restore.tar.gz");
+    assert!(
+        Command::new("tar").args(["-xzf", archive, "-C"]).arg(directory.path()).status().expect("tar runs").success()
+    );
+    let node = Node::start_as(Setup::on(&directory.path().join("alone")));
+    let newer = |command| node.ctl_ok(&[command]).matches("newer-").count();
+    assert!(newer("list_exchanges") < QUEUES);
+    eventually("the interruption is reported", || node.ctl_ok(&["problems"]).contains("while it changed definitions"));
+    succeeds(restore(&node, &directory.path().join("all.wmqbackup"), &REPLACE));
+    assert_complete(&node);
+    assert_eq!(["list_exchanges", "list_bindings"].map(newer), [QUEUES; 2]);
 }
 
 #[test]
