@@ -179,6 +179,10 @@ fn receive(args: &BackupArgs, path: &Path, socket: UnixStream) -> anyhow::Result
     // If the node has closed the connection, its reason is the next frame.
     let _ = requests.json(Kind::Manifest, &base);
     let mut manifest: Manifest = frames.json(Kind::Manifest).context("the node cannot start the backup")?;
+    manifest.extract_restore_records();
+    if manifest.is_from_release_0_1() {
+        report("warning: the node runs release 0.1.0, whose backups lack retained MQTT messages and delivery counts");
+    }
     let has_unfinished_restore = manifest.has_unfinished_restore;
     if let Some(previous) = target.previous() {
         ensure!(

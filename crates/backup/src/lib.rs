@@ -17,6 +17,7 @@ mod manifest;
 mod progress;
 pub mod protocol;
 mod restore;
+mod restore_records;
 mod retained;
 mod source;
 #[cfg(test)]

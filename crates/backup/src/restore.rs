@@ -138,6 +138,7 @@ fn restore_backup(args: &RestoreArgs, connect: Connect, backup: &Backup) -> anyh
 fn select(args: &RestoreArgs, all: &Manifest) -> anyhow::Result<Manifest> {
     let mut manifest = Manifest { files: Vec::new(), ..all.clone() };
     ensure!(manifest.definitions.is_object(), "{} has no definitions", args.from.display());
+    manifest.extract_restore_records();
     let has = |manifest: &Manifest, section, name: &String| {
         items(&manifest.definitions, section).iter().any(|item| item["name"] == **name)
     };

@@ -155,7 +155,9 @@ impl Topology {
         }
     }
 
-    pub(super) fn policies_for_queue(&self, kind: QueueKind, name: &str) -> Applied {
+    /// The policies that a queue of this type and name would have.
+    #[must_use]
+    pub fn policies_for_queue(&self, kind: QueueKind, name: &str) -> Applied {
         let (target, skips) = (Target::Queue(kind), self.skips_unsupported_policies);
         Applied {
             policy: self.policies.select(target, name, skips).cloned(),
@@ -163,8 +165,9 @@ impl Topology {
         }
     }
 
-    /// Operator policies do not apply to exchanges.
-    pub(super) fn policies_for_exchange(&self, name: &str) -> Applied {
+    /// The policy that an exchange of this name would have. Operator policies do not apply to exchanges.
+    #[must_use]
+    pub fn policies_for_exchange(&self, name: &str) -> Applied {
         Applied { policy: self.policies.find(Target::Exchange, name).cloned(), operator: None }
     }
 

@@ -106,17 +106,11 @@ fn repeating_a_killed_replacement_keeps_newer_messages() {
     interrupt_and_repeat(&["--if-exists", "replace"]);
 }
 
-fn interrupt_and_repeat(options: &[&str]) {
-    let ((source, path), target) = (node_with("", 300), Node::start());
-    source.ctl_ok(&["set_vhost_limits", r#"{"max-queues": 5}"#]);
-    declare(&source, "empty", FieldTable::default());
-    succeeds(backup(&source, &path, &[]));
-    let scheduled = target.directory().join("scheduled");
-    succeeds(backup(&target, &scheduled, &[]));
-    // A proxy passes the first 2 MB of the restore to the node.
+/// Kills a restore after a proxy has passed its first 2 MB to the node.
+pub(crate) fn interrupt_restore(target: &Node, path: &Path, options: &[&str]) {
     let proxy = tempfile::tempdir().expect("a directory");
     let listener = UnixListener::bind(proxy.path().join("ctl.sock")).expect("a socket");
-    let mut killed = command("restore", proxy.path(), &path, options).spawn().expect("it runs");
+    let mut killed = command("restore", proxy.path(), path, options).spawn().expect("it runs");
     let (client, _) = listener.accept().expect("the command connects");
     let node = UnixStream::connect(target.data_dir().join("ctl.sock")).expect("the node listens");
     std::thread::scope(|scope| {
@@ -125,6 +119,16 @@ fn interrupt_and_repeat(options: &[&str]) {
         killed.kill().and_then(|()| killed.wait()).expect("killed");
         node.shutdown(std::net::Shutdown::Write).expect("a socket");
     });
+}
+
+fn interrupt_and_repeat(options: &[&str]) {
+    let ((source, path), target) = (node_with("", 300), Node::start());
+    source.ctl_ok(&["set_vhost_limits", r#"{"max-queues": 5}"#]);
+    declare(&source, "empty", FieldTable::default());
+    succeeds(backup(&source, &path, &[]));
+    let scheduled = target.directory().join("scheduled");
+    succeeds(backup(&target, &scheduled, &[]));
+    interrupt_restore(&target, &path, options);
     let partial = Wire::open(&target).ready("q");
     assert!((1..300).contains(&partial), "{partial} messages");
     let is_reported = || target.ctl_ok(&["problems"]).contains("may lack messages of its backup");

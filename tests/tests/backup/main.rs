@@ -12,6 +12,7 @@ mod retained;
 mod round_trip;
 mod safeguards;
 mod storage_limit;
+mod upgrades;
 
 use std::path::Path;
 use std::process::{Command, Output};

@@ -3,11 +3,11 @@
 use amq_protocol::protocol::BasicProperties;
 use amq_protocol::types::FieldTable;
 use serde_json::{Value, json};
-use warrenmq_tests::methods::{queue_bind, queue_purge};
-use warrenmq_tests::{Node, Wire};
+use warrenmq_tests::methods::{consume, queue_bind, queue_declare, queue_purge};
+use warrenmq_tests::{Node, Wire, With as _};
 
 use crate::safeguards::{back_up, start};
-use crate::{assert_holds, body, publish_all, restore, succeeds};
+use crate::{assert_holds, body, declare, publish_all, restore, succeeds};
 
 fn policy(name: &str, pattern: &str, priority: u32, definition: &Value) -> Value {
     json!({"vhost": "/", "name": name, "pattern": pattern, "priority": priority, "definition": definition})
@@ -30,7 +30,7 @@ fn restore_policies(target: &Node, policies: &[Value]) -> String {
 fn a_general_limit_is_restored_after_its_exemption() {
     let (target, limit) = (start(FieldTable::default()), json!({"max-length": 1}));
     let mut policies =
-        vec![policy("all", ".*", 0, &limit), policy("z", "^q$", 1, &json!({"consumer-timeout": 600_000}))];
+        vec![policy("all", ".*", 0, &limit), policy("z", "^q$", 1, &json!({"dead-letter-exchange": "amq.fanout"}))];
     // In the order of names, these put the two policies into different commits.
     policies.extend((0..600).map(|number| policy(&format!("m{number}"), "^other", 0, &limit)));
     assert!(!restore_policies(&target, &policies).contains("skipping"));
@@ -64,6 +64,45 @@ fn dead_letter_routes_and_alternate_exchanges_stay() {
     assert_eq!(target.ctl_ok(&["list_queues", "-s", "policy"]), "current\n");
     publish_all(&target, "amq.direct", "unbound", [(BasicProperties::default(), body(3, 1000))]);
     assert_holds(&target, "q", 0..4, 1000);
+}
+
+#[test]
+fn no_setting_of_a_protected_queue_or_exchange_changes() {
+    let target = start(FieldTable::default());
+    for queue in ["empty", "delay", "federated"] {
+        declare(&target, queue, FieldTable::default());
+    }
+    let current = [
+        policy("delay", "^delay$", 0, &json!({"message-ttl": 1000})),
+        policy("federation", "^(federated|amq.topic)$", 0, &json!({"federation-upstream-set": "all"})),
+    ];
+    set_policies(&target, &current);
+    let (before, harmless) = (target.ctl_ok(&["list_policies"]), json!({"dead-letter-exchange": "amq.fanout"}));
+    let retired = [
+        policy("reject", "^q$", 1, &json!({"max-length": 1, "overflow": "reject-publish"})),
+        policy("timeout", "^q$", 1, &json!({"consumer-timeout": 60_000})),
+        policy("limit", "^empty$", 1, &json!({"max-length": 1})),
+        policy("expiry", "^empty$", 1, &json!({"expires": 1})),
+        policy("hides-ttl", "^delay$", 1, &harmless),
+        policy("hides-queue-link", "^federated$", 1, &harmless),
+        policy("hides-exchange-link", "^amq.topic$", 1, &harmless),
+    ];
+    let notes = restore_policies(&target, &retired);
+    assert_eq!(target.ctl_ok(&["list_policies"]), before);
+    assert!(notes.contains(r#"{"expires":1}"#), "{notes}");
+}
+
+#[test]
+fn clients_that_connect_before_the_restore_do_not_block_its_policies() {
+    let (source, target) = (start(FieldTable::default()), Node::start());
+    set_policies(&source, &[policy("all", ".*", 0, &json!({"max-length": 9}))]);
+    declare(&target, "q", FieldTable::default());
+    let (path, mut client) = (back_up(&source), Wire::open(&target));
+    client.call(queue_declare("replies").with(|m| m.exclusive = true));
+    client.call(consume("q", "worker"));
+    assert!(succeeds(restore(&target, &path, &["--if-exists", "skip"])).contains("skipping policy 'all'"));
+    succeeds(restore(&target, &path, &[]));
+    assert_eq!(target.ctl_ok(&["list_queues", "-s", "policy"]), "all\nall\n");
 }
 
 #[test]

@@ -53,6 +53,23 @@ fn a_cleared_policy_does_not_return_to_remove_messages() {
 }
 
 #[test]
+fn a_shovel_of_a_skipped_queue_is_restored_only_stopped() {
+    let (source, target) = (Node::start(), start(FieldTable::default()));
+    for (name, from, to) in [("drain", "q", "a"), ("feed", "b", "q"), ("unrelated", "c", "d")] {
+        let value =
+            serde_json::json!({"src-uri": "amqp://", "src-queue": from, "dest-uri": "amqp://", "dest-queue": to});
+        source.ctl_ok(&["set_parameter", "shovel", name, &value.to_string()]);
+    }
+    let path = back_up(&source);
+    let restored = || ["drain", "feed", "unrelated"].map(|name| target.ctl_ok(&["list_parameters"]).contains(name));
+    succeeds(restore(&target, &path, &["--if-exists", "skip"]));
+    assert_eq!(restored(), [false, false, true]);
+    succeeds(restore(&target, &path, &["--if-exists", "skip", "--stop-links"]));
+    assert_eq!(restored(), [true; 3]);
+    assert_holds(&target, "q", 0..3, 1000);
+}
+
+#[test]
 fn revoked_access_can_be_left_out() {
     let node = start(FieldTable::default());
     node.ctl_ok(&["add_user", "former", "password"]);
@@ -119,7 +136,7 @@ fn replace_restores_no_policy_that_harms_a_newer_queue() {
         declare(&node, "newer", FieldTable::default());
         fill(&node, "newer", 0..9, 0);
         let error = fails(restore(&node, &path, &["--if-exists", "replace"]));
-        assert!(error.contains("could remove the messages of queue 'newer'"), "{error}");
+        assert!(error.contains("would change the settings of queue 'newer'"), "{error}");
         assert_holds(&node, "newer", 0..9, 0);
         assert_holds(&node, "q", 0..3, 1000);
     }

@@ -16,6 +16,8 @@ pub(super) const POLICY_SECTIONS: [&str; 2] = ["policies", "parameters"];
 pub(super) struct RestoredPolicy {
     pub(super) author: Author,
     pub(super) policy: Policy,
+    /// The policy as the value of a runtime parameter.
+    pub(super) value: Value,
 }
 
 impl RestoredPolicy {
@@ -30,7 +32,7 @@ impl RestoredPolicy {
             _ if item["component"] == OPERATOR_POLICY => (item["value"].clone(), Author::Operator),
             _ => return None,
         };
-        Some(Self { author, policy: Policy::from_value(item["name"].as_str()?, &value, author).ok()? })
+        Some(Self { author, policy: Policy::from_value(item["name"].as_str()?, &value, author).ok()?, value })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Keeps a restore from removing the messages of queues that it does not replace, whether by a policy or at a length limit.
+//! Keeps a restore from harming the queues that it does not replace, whether by a policy, by a shovel or at a length limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use backup::definitions::items;
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
-use queue::{Overflow, QueueLimits};
-use serde_json::Value;
+use queue::{Overflow, QueueId, QueueLimits};
+use serde_json::{Value, json};
+use shovel::{SHOVEL, STOPPED, local_ends};
 use topology::{QueueRecord, QueueSettings, Topology};
 
 use super::forecast::{
@@ -145,7 +146,7 @@ fn scopes<'a>(
 }
 
 impl Admin {
-    /// Removes the harmful policies from `document`, which is reconciled, and the harmful entries from the report's accepted ones.
+    /// Removes the harmful policies and shovels from `document`, which is reconciled, and the harmful entries from the report's accepted ones.
     /// It puts the other policies into a safe order. `replaced` has the virtual host and the name of each replaced queue.
     pub(super) async fn protect_live_messages(
         &mut self,
@@ -157,12 +158,15 @@ impl Admin {
         let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
         let entries = plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id) && !it.live.is_empty());
         let scopes = scopes(plan, document, entries);
+        let targets: BTreeSet<_> = (plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id)))
+            .filter_map(|entry| Some(self.target_of(plan, entry)?.id))
+            .collect();
         let (mut decisions, mut ordered) =
             (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
         for (name, mut scope) in scopes {
             let enables_skipping = self.node.cluster().all_support(FeatureLevel::RELAXED_VALIDATION)
                 && (skips_unsupported_policies(document, name) || !document.as_object().is_some_and(is_own_export));
-            let (mut forecast, candidates) = {
+            let (mut forecast, mut candidates) = {
                 let (vhost, missing) = (self.node.vhost(name), Topology::new(name));
                 let current = vhost.as_ref().map(|vhost| vhost.read());
                 let current = current.as_deref().unwrap_or(&missing);
@@ -171,18 +175,22 @@ impl Admin {
                 let candidates = scope.candidates(current);
                 (Forecast::new(current, &scope.added, enables_skipping && !candidates.is_empty()), candidates)
             };
-            let (policies, omissions) = self.order_policies(&mut forecast.policies, candidates).await?;
+            let mut refusals = Vec::new();
+            candidates.retain(|it| it.refusal(&self.node).map(|refusal| refusals.push(refusal)).is_none());
+            let (policies, omissions) = self.order_policies(&mut forecast.policies, candidates, &targets).await?;
             for Candidate { section, item, .. } in policies {
                 ordered.entry(section.to_owned()).or_default().push(item.clone());
             }
-            omissions.into_iter().for_each(|omission| decisions.report_omission(omission));
             let (intended, settings) = (forecast.settings(&scope.added), forecast.settings(&[]));
             for (queue, _) in settings.iter().filter(|(queue, actual)| removes_more(&intended[*queue], actual)) {
                 for entry in scope.sources.get(&Hop::Queue((*queue).into())).into_iter().flatten() {
-                    let reason = "need a policy that could remove the messages of another queue; set that policy first";
-                    decisions.reject(entry, false, reason)?;
+                    let omitted = [&refusals[..], &omissions[..]].concat().join("; ");
+                    let reason = format!("need a policy that cannot be restored: {omitted}; set that policy first");
+                    decisions.reject(entry, false, &reason)?;
                 }
             }
+            decisions.report.problems.append(&mut refusals);
+            omissions.into_iter().for_each(|omission| decisions.report_omission(omission));
             self.check_length_limits(&scope, &settings, &forecast.routes(&settings), &mut decisions).await?;
             decisions.warn_of_stricter_settings(name, &scope, &settings);
         }
@@ -191,8 +199,31 @@ impl Admin {
             items.retain(|item| RestoredPolicy::parse(section, item).is_none());
             items.extend(ordered.remove(section).unwrap_or_default());
         }
+        if let Some(Value::Array(parameters)) = document.get_mut("parameters") {
+            parameters
+                .retain(|it| self.shovel_conflict(it, &targets).map(|text| decisions.report_omission(text)).is_none());
+        }
         decisions.report.accepted.retain(|id| decisions.accepted.contains(id));
         Ok(())
+    }
+
+    /// Describes a parameter if it starts a shovel from or to an existing queue that is not among the `targets` of the restore.
+    fn shovel_conflict(&self, parameter: &Value, targets: &BTreeSet<QueueId>) -> Option<String> {
+        let (value, name, vhost) = (&parameter["value"], parameter["name"].as_str()?, parameter["vhost"].as_str()?);
+        if parameter["component"] != SHOVEL || value[STOPPED] == true {
+            return None;
+        }
+        let queue = [("src-uri", "src-queue"), ("dest-uri", "dest-queue")].into_iter().find_map(|(uri, queue)| {
+            let (queue, ends) = (value[queue].as_str()?, local_ends(vhost, &json!({uri: value[uri]})));
+            let mut vhosts = ends.iter().filter_map(|(vhost, _)| self.node.vhost(vhost));
+            vhosts
+                .any(|vhost| vhost.read().find_queue(queue).is_some_and(|it| !targets.contains(&it.id)))
+                .then_some(queue)
+        })?;
+        let [name, vhost, queue] = [name, vhost, queue].map(str::escape_debug);
+        Some(format!(
+            "shovel '{name}' in vhost '{vhost}', which would move messages from or to queue '{queue}'; --stop-links restores it stopped"
+        ))
     }
 
     /// Rejects the entries that could push live messages out of a queue. It assumes that each message takes every possible route.

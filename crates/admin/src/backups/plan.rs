@@ -130,6 +130,12 @@ impl Admin {
                 if matches!(entry.kind, QueueKind::Delayed(_)) && !entry.live.is_empty() && is_taken() {
                     obstacles.push(format!("{entry} exists with another type; delete it first"));
                 }
+                if let Some(definition) = wanted.get(&(entry.vhost.as_str(), entry.name.as_str()))
+                    && self.has_vhost(&entry.vhost)
+                    && let Err(error) = self.check_queue_definition(definition)
+                {
+                    obstacles.push(format!("{entry} cannot be declared: {error}"));
+                }
                 report.accepted.push(entry.id);
                 continue;
             };
@@ -299,6 +305,7 @@ impl Admin {
         if if_exists == IfExists::Merge {
             report.problems.extend(withhold_privileged(document, &existing));
         }
+        self.check_restored_topic_permissions(document)?;
         self.protect_live_messages(plan, document, &emptied, report).await?;
         if !plan.omits_users {
             report.notes.extend(self.describe_default_access(document)?);

@@ -1,18 +1,66 @@
 //! Selects the policies that a restore imports, and their order.
 //!
+//! A restored policy must not change a protected queue. The settings are compared as a whole, so the rule also covers future settings.
+//!
 //! Each policy takes effect as soon as it is set. A general limit that precedes its exemption would empty the exempt queues, so every
 //! intermediate state is checked.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use amqp::FieldTable;
-use serde_json::Value;
-use topology::policy::{Author, Policy};
-use topology::{QueueRecord, Topology};
+use queue::QueueId;
+use serde_json::{Map, Value};
+use topology::policy::{Applied, Author, OPERATOR_POLICY, POLICY, Policy};
+use topology::{QueueRecord, QueueSettings, Topology};
 
-use super::forecast::{RestoredPolicy, removes_more};
+use super::forecast::RestoredPolicy;
 use super::plan::total;
-use crate::Admin;
+use crate::{Admin, parameters};
+
+/// What arguments and policies determine for a queue or an exchange.
+#[derive(Default, PartialEq)]
+struct Behaviour {
+    settings: QueueSettings,
+    alternate_exchange: Option<Box<str>>,
+    federation: Map<String, Value>,
+}
+
+impl Behaviour {
+    fn federation(policies: &Applied) -> Map<String, Value> {
+        policies.definition().into_iter().filter(|(key, _)| key.starts_with("federation-")).collect()
+    }
+
+    fn of_queue(policies: &Topology, queue: &QueueRecord) -> Self {
+        let federation = Self::federation(&policies.policies_for_queue(queue.kind, &queue.name));
+        Self {
+            settings: policies.settings_for(queue.kind, &queue.name, &queue.arguments),
+            federation,
+            ..Self::default()
+        }
+    }
+
+    fn of_exchange(policies: &Topology, (name, arguments): &(Arc<str>, FieldTable)) -> Self {
+        let federation = Self::federation(&policies.policies_for_exchange(name));
+        Self { alternate_exchange: policies.alternate_for(name, arguments), federation, ..Self::default() }
+    }
+
+    /// Whether `new` is the same, apart from routes that did not exist.
+    fn is_kept_by(mut self, new: &Self) -> bool {
+        if self.settings.dead_letter_exchange.is_none() {
+            self.settings.dead_letter_exchange.clone_from(&new.settings.dead_letter_exchange);
+            self.settings.dead_letter_routing_key.clone_from(&new.settings.dead_letter_routing_key);
+            self.settings.limits.dead_letters = new.settings.limits.dead_letters;
+        }
+        if self.alternate_exchange.is_none() {
+            self.alternate_exchange.clone_from(&new.alternate_exchange);
+        }
+        if self.federation.is_empty() {
+            self.federation.clone_from(&new.federation);
+        }
+        self == *new
+    }
+}
 
 /// A policy of the backup, with the existing objects that it can affect.
 pub(super) struct Candidate<'a> {
@@ -21,8 +69,8 @@ pub(super) struct Candidate<'a> {
     restored: RestoredPolicy,
     overwritten: Option<Policy>,
     pub(super) queues: Vec<Arc<QueueRecord>>,
-    /// The exchanges that have an alternate exchange: the name, the arguments, and that exchange.
-    pub(super) exchanges: Vec<(Arc<str>, FieldTable, Box<str>)>,
+    /// The name and the arguments of each exchange.
+    pub(super) exchanges: Vec<(Arc<str>, FieldTable)>,
 }
 
 impl<'a> Candidate<'a> {
@@ -33,11 +81,25 @@ impl<'a> Candidate<'a> {
         let (mut queues, mut exchanges) = (Vec::new(), Vec::new());
         for policy in overwritten.iter().chain([&restored.policy]) {
             queues.extend(current.queues_matching(policy).cloned());
-            for it in current.exchanges_matching(policy) {
-                exchanges.extend(it.alternate.clone().map(|to| (Arc::clone(&it.name), it.arguments.clone(), to)));
-            }
+            exchanges.extend(current.exchanges_matching(policy).map(|it| (Arc::clone(&it.name), it.arguments.clone())));
         }
         Some(Self { section, item, restored, overwritten, queues, exchanges })
+    }
+
+    /// Names the policy, with all that an operator needs to set it.
+    pub(super) fn describe(&self, reason: &str) -> String {
+        let RestoredPolicy { author, policy, value } = &self.restored;
+        let [name, vhost] = [policy.name(), self.item["vhost"].as_str().unwrap_or_default()].map(str::escape_debug);
+        let kind = if *author == Author::User { "policy" } else { "operator policy" };
+        format!("policy '{name}' in vhost '{vhost}', which {reason} (the {kind} is {value})")
+    }
+
+    /// Describes the policy if the cluster would refuse it, for example because a node runs an earlier release.
+    pub(super) fn refusal(&self, node: &node::Node) -> Option<String> {
+        let RestoredPolicy { author, policy, value } = &self.restored;
+        let component = if *author == Author::User { POLICY } else { OPERATOR_POLICY };
+        let error = parameters::set_parameter(node, component, policy.name(), value).err()?;
+        Some(self.describe(&format!("the cluster refuses: {error}")))
     }
 
     fn priority(&self) -> f64 {
@@ -47,10 +109,12 @@ impl<'a> Candidate<'a> {
 
 impl Admin {
     /// Sets the harmless candidates in `policies`. Returns them in a safe order, and a description of each other one.
+    /// `targets` has the existing queues that the restore fills.
     pub(super) async fn order_policies<'a>(
         &mut self,
         policies: &mut Topology,
         mut candidates: Vec<Candidate<'a>>,
+        targets: &BTreeSet<QueueId>,
     ) -> anyhow::Result<(Vec<Candidate<'a>>, Vec<String>)> {
         candidates.sort_by(|a, b| b.priority().total_cmp(&a.priority()));
         let (mut accepted, mut omissions) = (Vec::new(), Vec::new());
@@ -61,7 +125,7 @@ impl Admin {
             loop {
                 let (count, mut harms) = (pending.len(), Vec::new());
                 for candidate in std::mem::take(&mut pending) {
-                    if let Some(harm) = self.try_policy(policies, &candidate).await? {
+                    if let Some(harm) = self.try_policy(policies, &candidate, targets).await? {
                         harms.push(harm);
                         pending.push(candidate);
                     } else {
@@ -82,26 +146,34 @@ impl Admin {
         &mut self,
         policies: &mut Topology,
         candidate: &Candidate<'_>,
+        targets: &BTreeSet<QueueId>,
     ) -> anyhow::Result<Option<String>> {
-        let RestoredPolicy { author, policy } = &candidate.restored;
+        let RestoredPolicy { author, policy, .. } = &candidate.restored;
+        let queues = Vec::from_iter(candidate.queues.iter().map(|it| (it, Behaviour::of_queue(policies, it))));
+        let exchanges = Vec::from_iter(candidate.exchanges.iter().map(|it| (it, Behaviour::of_exchange(policies, it))));
         policies.set_policy(*author, policy.clone());
-        let mut stricter = candidate.queues.clone();
-        stricter.retain(|it| removes_more(&it.settings, &policies.settings_for(it.kind, &it.name, &it.arguments)));
-        let counts = self.counts(&stricter).await?;
-        let queue = stricter.iter().zip(counts).find(|(_, counts)| total(&counts.unwrap_or_default()) > 0);
-        let mut exchanges = candidate.exchanges.iter();
-        let exchange =
-            exchanges.find(|(name, arguments, to)| policies.alternate_for(name, arguments).as_ref() != Some(to));
+        let changed: Vec<_> = queues
+            .into_iter()
+            .filter_map(|(it, old)| (!old.is_kept_by(&Behaviour::of_queue(policies, it))).then_some(it))
+            .cloned()
+            .collect();
+        let counts = self.counts(&changed).await?;
+        // An empty reply queue must not block a policy for all queues.
+        let queue = changed.iter().zip(counts).find(|(queue, counts)| {
+            (queue.durable && !targets.contains(&queue.id)) || total(&counts.unwrap_or_default()) > 0
+        });
+        let exchange = exchanges
+            .into_iter()
+            .find_map(|(it, old)| (!old.is_kept_by(&Behaviour::of_exchange(policies, it))).then_some(it));
         let harm = match (queue, exchange) {
-            (Some((queue, _)), _) => format!("could remove the messages of queue '{}'", queue.name.escape_debug()),
-            (_, Some((name, ..))) => format!("would change the alternate exchange of '{}'", name.escape_debug()),
+            (Some((queue, _)), _) => format!("would change the settings of queue '{}'", queue.name.escape_debug()),
+            (_, Some((name, _))) => format!("would change the routes of exchange '{}'", name.escape_debug()),
             (None, None) => return Ok(None),
         };
         match &candidate.overwritten {
             Some(overwritten) => policies.set_policy(*author, overwritten.clone()),
             None => policies.clear_policy(*author, policy.name()),
         };
-        let [name, vhost] = [policy.name(), policies.vhost()].map(str::escape_debug);
-        Ok(Some(format!("policy '{name}' in vhost '{vhost}', which {harm}")))
+        Ok(Some(candidate.describe(&harm)))
     }
 }

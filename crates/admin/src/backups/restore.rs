@@ -231,8 +231,12 @@ impl Publisher {
         received: impl Future<Output = anyhow::Result<()>>,
         entries: &[(&QueueEntry, Arc<QueueRecord>)],
     ) -> anyhow::Result<()> {
-        let mut current_phase = (true, false, false);
+        let (mut current_phase, resume_from) = ((true, false, false), self.next.clone());
         while let Some((target, batches, span)) = blocks.recv().await {
+            // The command of an earlier release cannot resume, and sends all blocks again.
+            if resume_from.get(&span.queue).is_some_and(|next| span.end <= *next) {
+                continue;
+            }
             // One phase is committed before the queues of the next can dead-letter messages into it.
             let phase =
                 (target.id.is_stream(), target.settings.dead_letter_exchange.is_some(), target.delays.is_some());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use backup::QueueEntry;
 use backup::definitions::items;
 use backup::protocol::{Report, RestorePlan};
@@ -43,6 +43,17 @@ impl Admin {
             );
         }
         Ok(())
+    }
+
+    /// Refuses a restore whose topic permissions the cluster would refuse. A user without them has access to all topics.
+    pub(super) fn check_restored_topic_permissions(&self, document: &Value) -> anyhow::Result<()> {
+        items(document, "topic_permissions").iter().try_for_each(|item| {
+            let [vhost, user, write, read] = ["vhost", "user", "write", "read"].map(|key| item[key].as_str().unwrap_or_default());
+            self.check_topic_syntax(vhost, user, [write, read]).with_context(|| {
+                let user = user.escape_debug();
+                format!("nothing has changed. Use --no-users, because the cluster refuses the topic permissions of user '{user}'")
+            })
+        })
     }
 
     /// Describes the access that the configuration grants in the new virtual hosts of a document, beyond the document's permissions.
