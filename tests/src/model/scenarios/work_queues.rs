@@ -69,7 +69,7 @@ pub(super) fn updated_queue(round: &mut Round<'_>) {
     round.claims.present(&[&queue], publisher.fill(&queue, 4));
     worker.get(&queue).expect("the queue has messages");
     round.pause();
-    let update = json!({ "arguments": { "x-queue-type": "quorum", "x-single-active-consumer": true } });
+    let update = json!({ "arguments": { "x-queue-type": "quorum", "x-max-length": 100 } });
     round.other.http.done("PATCH", &format!("/api/queues/%2F/{queue}"), &update.to_string());
     publisher.declare(&queue, FieldTable::default());
     round.claims.present(&[&queue], publisher.fill(&queue, 2));
