@@ -44,9 +44,8 @@ const ERL_ARGS: [&str; 3] =
 /// Arguments that Erlang reads from the environment itself.
 const ERL_FLAGS: [&str; 3] = ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"];
 
-/// Words that mark a statement of `rabbitmq-env.conf` as a security setting.
-const SECURITY_WORDS: [&str; 7] =
-    ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS", "CONFIG_FILE=", "CONFIG_FILES=", "ERLANG_COOKIE=", "-setcookie"];
+/// Shell code with one of these words stops even a node with data. A new word would stop existing nodes after an upgrade.
+const SECURITY_WORDS: [&str; 3] = ["proto_dist", INTERFACE_KEY, "NODE_IP_ADDRESS"];
 
 /// The variables that select the configuration files, the credentials or the listener address.
 const ACCESS_VARIABLES: [&str; 9] = [
@@ -62,7 +61,7 @@ const ACCESS_VARIABLES: [&str; 9] = [
 ];
 
 /// The beginnings of the Erlang arguments that can restrict access.
-const ACCESS_ARGUMENTS: [&str; 4] = ["-rabbit ", "-rabbitmq_", "-setcookie", INTERFACE_KEY];
+const ACCESS_ARGUMENTS: [&str; 6] = ["-rabbit ", "-rabbitmq_", "-setcookie", "inet_tls", "inet6_tls", INTERFACE_KEY];
 
 /// The supported variables.
 const VARIABLES: [&str; 28] = [
@@ -141,6 +140,11 @@ struct Variable {
     place: Place,
 }
 
+/// Whether shell code contains one of these Erlang arguments. The arguments of the CLI do not affect the node.
+fn has_node_argument(code: &str, arguments: &[&str]) -> bool {
+    !code.contains("CTL_ERL_ARGS=") && arguments.iter().any(|argument| code.contains(argument))
+}
+
 impl Environment {
     /// The variables of this process, and those of `rabbitmq-env.conf`.
     ///
@@ -191,15 +195,17 @@ impl Environment {
             }
             Err(problem) => return self.warnings.push(ConfigError::new(Place::File(path.to_owned()), problem)),
         };
+        let system = rustix::system::uname();
         for assignment in env_file::parse(&content, &|name| self.variable(name)) {
             let place = Place::Line { file: path.to_owned(), line: assignment.line };
-            if !assignment.is_certain {
-                self.shell_code.push((place.clone(), assignment.text.clone()));
+            let host_name = system.nodename().to_string_lossy();
+            if self.get(NODENAME).is_none() && env_file::sets_default_node_name(&assignment.text, &host_name) {
+                continue;
             }
+            self.shell_code.extend(assignment.shell_code.into_iter().map(|code| (place.clone(), code)));
             // The arguments of the command line tools do not affect the node.
             let is_unreadable = assignment.value.is_none() && !assignment.text.contains("CTL_ERL_ARGS");
             if let Some(word) = SECURITY_WORDS.iter().find(|word| is_unreadable && assignment.text.contains(**word)) {
-                let word = word.trim_end_matches('=');
                 let text =
                     format!("{word} is set by shell code, which this broker does not run. Use a plain assignment");
                 self.refused.push(ConfigError::new(place, text));
@@ -275,7 +281,12 @@ impl Environment {
 
     /// The value of `-setcookie` in the node's Erlang arguments.
     pub(crate) fn cookie_argument(&self) -> Option<&str> {
-        let cookie = ERL_FLAGS.into_iter().chain(ERL_ARGS).find_map(|name| arguments::cookie(self.get(name)?));
+        // Without its computed part, a cookie is a guessable prefix or the next argument.
+        let is_computed = self.shell_code.iter().any(|(_, code)| has_node_argument(code, &["-setcookie"]));
+        let names = ERL_FLAGS.into_iter().chain(ERL_ARGS);
+        let cookie = names
+            .filter(|name| !is_computed || self.is_of_process(name))
+            .find_map(|name| arguments::cookie(self.get(name)?));
         cookie.filter(|_| !self.ignores_cookie_argument)
     }
 
@@ -308,11 +319,8 @@ impl Environment {
 
     /// The first statement of `rabbitmq-env.conf` with which a shell could select other access settings.
     pub(super) fn shell_code_for_access(&self) -> Option<&Place> {
-        let is_affected = |text: &str| {
-            let has_argument =
-                !text.contains("CTL_ERL_ARGS") && ACCESS_ARGUMENTS.iter().any(|word| text.contains(word));
-            has_argument || self.may_change(text, &ACCESS_VARIABLES)
-        };
+        let is_affected =
+            |text: &str| has_node_argument(text, &ACCESS_ARGUMENTS) || self.may_change(text, &ACCESS_VARIABLES);
         self.shell_code.iter().find(|(_, text)| is_affected(text)).map(|(place, _)| place)
     }
 
@@ -355,7 +363,8 @@ impl Environment {
         self.refuse_tls()?;
         for (name, instead) in WITHOUT_EFFECT {
             if self.get(name).is_some() {
-                warnings.push(ConfigError::new(self.place(name), format!("has no effect. {instead}")));
+                let subject = if self.is_of_process(name) { String::new() } else { format!("{name} ") };
+                warnings.push(ConfigError::new(self.place(name), format!("{subject}has no effect. {instead}")));
             }
         }
         let ip = self

@@ -177,7 +177,11 @@ fn shell_code_cannot_select_a_wrong_data_directory_or_configuration() {
         assert!(with_files(script, "", "").expect_err(script).contains("data directory depends on shell"), "{script}");
         with_files(script, "[{rabbit, [{data_dir, \"DIR/data\"}]}].", "").expect(script);
     }
-    assert!(with_files("[ -f /a ] && . /a", "", "").expect_err("refused").contains("data directory depends on shell"));
+    assert!(
+        with_files(". DIR/tls.config", "", "MNESIA_BASE=/a")
+            .expect_err("refused")
+            .contains("data directory depends on shell")
+    );
     let unrelated = "if true; then\nLOG=info\nfi\nNODENAME=a@$(hostname)\nMNESIA_DIR=DIR/a";
     assert!(with_files(unrelated, "", "").expect("valid").data_dir.ends_with("a/warrenmq"));
     assert!(with_files("CONFIG_FILE=$(pwd)/a", "", "").expect_err("refused").contains("shell code"));
@@ -193,7 +197,16 @@ fn shell_code_for_access_settings_stops_only_a_node_without_data() {
         "CONFIG_FILE=DIR/$HOSTNAME",
         "if [ -d /a ]; then\nCONFIG_FILE=DIR/a\nelse\nCONFIG_FILE=DIR/b\nfi",
         ": ${ADVANCED_CONFIG_FILE:=DIR/a}",
-        "[ -f /a ] && . /a",
+        ". DIR/missing",
+        ". DIR/env",
+        "[ -d /a ] && { . /a/*.conf; }",
+        "for file in /a/*; do . $file; done",
+        "export $(xargs < /a)",
+        "read -r DEFAULT_PASS < /a",
+        "SECRET=a\n[ -f /a ] && SECRET=$(cat /a)\nDEFAULT_PASS=$SECRET",
+        "CONFIG_FILE=${FILE:-/a}",
+        "ERLANG_COOKIE=$(cat /a)",
+        "SERVER_START_ARGS=\"-setcookie $(cat /a)\"",
         "SECRET=$(cat /a)\nDEFAULT_PASS=$SECRET",
         "SECRET=$(cat /a)\nSERVER_START_ARGS=\"-setcookie production-cluster-$SECRET\"",
         "IP=$(hostname -i)\nNODE_IP_ADDRESS=$IP",
@@ -208,4 +221,48 @@ fn shell_code_for_access_settings_stops_only_a_node_without_data() {
     let plain = "SECRET=a\nDEFAULT_PASS=$SECRET\nSERVER_START_ARGS=\"$SERVER_START_ARGS -rabbit heartbeat 7\"";
     let config = with_files(plain, &new, "").expect("valid");
     assert_eq!((config.first_start.password.as_str(), config.heartbeat_s), ("a", 7));
+}
+
+#[test]
+fn harmless_shell_code_does_not_stop_a_new_node() {
+    for script in [
+        "[ -f DIR/missing ] && . DIR/missing",
+        "FILE=DIR/missing\nif [ -r $FILE ]; then\n  source \"$FILE\"\nfi",
+        ". DIR/tls.config",
+        "NODENAME=rabbit@$(hostname -s)\nMNESIA_BASE=DIR/a",
+        "LIB=$(erl)\nSERVER_START_ARGS=\"-pa $LIB -rabbit heartbeat 7\"",
+        "SERVER_START_ARGS=\"-rabbit heartbeat 7 +S $CORES\"",
+        "AWS_CONFIG_FILE=~/.aws/config",
+    ] {
+        with_files(script, "", "# DEFAULT_PASS=a\nulimit -n 65536\nexport LANG=C\n").expect(script);
+    }
+}
+
+#[test]
+fn access_settings_in_a_sourced_file_stop_a_new_node() {
+    let script = "SECRET=a\nif [ -f DIR/tls.config ]; then . DIR/tls.config; fi\nDEFAULT_PASS=$SECRET";
+    for sourced in ["export RABBITMQ_CONFIG_FILE=/a", "SECRET=b", "SERVER_START_ARGS='-proto_dist inet_tls'"] {
+        assert!(with_files(script, "", sourced).expect_err(sourced).contains("access settings"), "{sourced}");
+    }
+}
+
+#[test]
+fn a_partly_evaluated_cookie_argument_is_not_a_secret() {
+    let directory = directory("", &[]);
+    let path = directory.path().join("env").display().to_string();
+    for (arguments, expected) in
+        [("-setcookie site-$A", None), ("-setcookie $A +K true", None), ("-pa $A -setcookie whole", Some("whole"))]
+    {
+        fs::write(&path, format!("A=$(cat /a)\nSERVER_START_ARGS=\"{arguments}\"")).expect("written");
+        assert_eq!(Environment::of(&[("RABBITMQ_CONF_ENV_FILE", &path)]).cookie_argument(), expected, "{arguments}");
+    }
+}
+
+#[test]
+fn a_warning_names_the_ignored_variable_of_a_file() {
+    let directory = directory("", &[]);
+    let path = directory.path().join("env").display().to_string();
+    fs::write(&path, "USE_LONGNAME=true").expect("written");
+    let loaded = load(&args_for(&directory), &Environment::of(&[("RABBITMQ_CONF_ENV_FILE", &path)])).expect("valid");
+    assert!(loaded.warnings[0].to_string().contains("USE_LONGNAME has no effect"), "{:?}", loaded.warnings);
 }
