@@ -116,3 +116,44 @@ fn a_rejected_message_is_accepted_when_it_is_sent_again() {
     assert_eq!(meter.expect(kind::PUBREC), [0, 1]);
     assert_eq!(counter.receive().text(), "pulses 2");
 }
+
+/// Routes all payments to a queue that rejects them.
+fn bind_full_queue(node: &Node) {
+    node.ctl_ok(&["set_policy", "full", "^full$", r#"{"max-length": 1, "overflow": "reject-publish"}"#]);
+    let mut operator = Wire::open(node);
+    operator.call(queue_declare("full").with(|m| m.durable = true));
+    operator.call(queue_bind("full", "amq.topic", "payments"));
+    pay(node, "fill", 1);
+}
+
+#[test]
+fn the_retransmission_of_a_rejected_message_is_not_acknowledged() {
+    let node = start("");
+    bind_full_queue(&node);
+    for connect in [Connect::clean("clean"), Connect::persistent("persistent")] {
+        let (mut client, message) = (connect.to(&node), Publish::new("payments", "charge", 2));
+        client.send(&[message.bytes(5), Publish { dup: true, ..message }.bytes(5)].concat());
+        assert_eq!(
+            [client.expect(kind::PUBREC)[2..].first(), client.expect(kind::PUBREC)[2..].first()],
+            [Some(&0x97); 2]
+        );
+    }
+}
+
+#[test]
+fn a_full_queue_does_not_duplicate_a_message_for_another_subscriber() {
+    let node = start("");
+    bind_full_queue(&node);
+    let mut subscriber = Connect::clean("subscriber").to(&node).subscribed("payments", 2);
+    let (connect, message) =
+        (Connect { version: 4, ..Connect::persistent("till") }, Publish::new("payments", "charge", 2));
+    let mut till = connect.to(&node);
+    till.send_message(&message);
+    // Responses are ordered, so this one follows the rejection.
+    till.publish(&Publish { id: 2, ..Publish::new("other", "", 1) });
+    node.ctl_ok(&["clear_policy", "full"]);
+    connect.to(&node).publish(&Publish { dup: true, ..message });
+    assert_eq!(subscriber.receive().text(), "payments charge");
+    assert_no_backlog(&node, subscriber);
+    Wire::open(&node).has_ready("full", 3);
+}

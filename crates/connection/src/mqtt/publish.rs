@@ -3,7 +3,7 @@
 //! A retained message is routed only after its retained copy is committed. A subscriber that binds concurrently therefore receives at least
 //! one of the two. A QoS 2 message of a persistent session is routed only after its identifier is saved. Later publishes wait behind both.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use metadata::Applied;
@@ -81,6 +81,22 @@ impl Inbound {
     #[inline]
     pub(super) fn awaited_acks(&self) -> usize {
         self.acks.len()
+    }
+
+    /// Rejects the retransmissions of these QoS 2 messages. They were not routed, so they share the outcome of the first copy.
+    #[cold]
+    fn reject_duplicates(&mut self, packet_ids: &BTreeSet<u16>) {
+        for ack in self.acks.iter_mut().filter(|ack| ack.qos == Qos::ExactlyOnce && packet_ids.contains(&ack.packet_id))
+        {
+            ack.reason = Reason::QUOTA_EXCEEDED;
+        }
+        for held in self
+            .held
+            .iter_mut()
+            .filter(|held| held.refusal == Some(Reason::SUCCESS) && packet_ids.contains(&held.packet_id))
+        {
+            held.refusal = Some(Reason::QUOTA_EXCEEDED);
+        }
     }
 
     /// The publish numbers and packet identifiers of the QoS 2 messages that are not confirmed yet.
@@ -378,7 +394,7 @@ impl Adapter<'_> {
     }
 
     pub(super) fn confirmed(&mut self, confirms: &[Confirm]) {
-        let mut is_queue_lost = false;
+        let (mut is_queue_lost, mut rejected) = (false, BTreeSet::new());
         for &confirm in confirms {
             let (Confirm::Ack { tag, multiple } | Confirm::Nack { tag, multiple }) = confirm;
             let acks = &mut self.mqtt.inbound.acks;
@@ -391,10 +407,18 @@ impl Adapter<'_> {
                 }
                 if let Some(state) = self.mqtt.exactly_once.as_mut().filter(|_| ack.qos == Qos::ExactlyOnce) {
                     state.unconfirmed.remove(&ack.packet_id);
-                    state.progress.end_publish(ack.packet_id);
-                    state.received.extend((!ack.reason.is_failure()).then_some(ack.packet_id));
+                    let is_rejected = ack.reason.is_failure();
+                    let ids = if is_rejected { &mut rejected } else { &mut state.received };
+                    ids.insert(ack.packet_id);
+                    // An MQTT 3 client repeats a rejected message. The shards that have accepted it recognize its identifier.
+                    if !is_rejected || self.mqtt.version == Version::V5 {
+                        state.progress.end_publish(ack.packet_id);
+                    }
                 }
             }
+        }
+        if !rejected.is_empty() {
+            self.mqtt.inbound.reject_duplicates(&rejected);
         }
         self.send_confirmed_acks();
         self.save_packet_ids();
