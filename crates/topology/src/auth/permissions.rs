@@ -1,7 +1,9 @@
 //! What a user may do in a virtual host.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use amqp::{Exception, MethodId, ReplyCode};
 
@@ -173,7 +175,7 @@ impl TopicPermissions {
         }
     }
 
-    /// [`Self::allows`] for a connection that may have a client ID. An expression with `{client_id}` is compiled for each check.
+    /// [`Self::allows`] for a connection that may have a client ID.
     pub(super) fn allows_client(
         &self,
         permission: Permission,
@@ -185,9 +187,9 @@ impl TopicPermissions {
         let stored = if permission == Permission::Write { &self.write } else { &self.read };
         let source = stored.as_str();
         match client_id.filter(|_| permission != Permission::Configure && source.contains(CLIENT_ID)) {
-            Some(client_id) => Pattern::compile(source, &expand(source, vhost, user, client_id))
+            Some(client_id) => compile_cached(&expand(source, vhost, user, client_id))
                 // A client ID that makes the stored expression invalid must not gain access through a translation.
-                .is_ok_and(|pattern| {
+                .is_some_and(|pattern| {
                     (stored.is_translated() || !pattern.is_translated()) && pattern.matches(routing_key)
                 }),
             None => self.allows(permission, routing_key),
@@ -197,6 +199,23 @@ impl TopicPermissions {
 
 /// The variable for an MQTT client ID. For other connections it is literal text.
 const CLIENT_ID: &str = "{client_id}";
+
+/// The number of cached expressions with a client ID. One per connection would take more memory than the connection itself.
+const MAX_CACHED_PATTERNS: usize = 128;
+
+/// Compiles an expression unless it was compiled recently. Returns `None` if it is invalid.
+fn compile_cached(expression: &str) -> Option<Arc<Pattern>> {
+    static CACHE: Mutex<VecDeque<Arc<Pattern>>> = Mutex::new(VecDeque::new());
+    let lock = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(pattern) = lock().iter().find(|pattern| pattern.as_str() == expression) {
+        return Some(Arc::clone(pattern));
+    }
+    let pattern = Arc::new(Pattern::new(expression).ok()?);
+    let mut cache = lock();
+    cache.truncate(MAX_CACHED_PATTERNS - 1);
+    cache.push_front(Arc::clone(&pattern));
+    Some(pattern)
+}
 
 /// Replaces the variables of an expression with escaped values, so that a user called `.*` gains nothing.
 fn expand(source: &str, vhost: &str, user: &str, client_id: &str) -> String {
@@ -235,6 +254,15 @@ mod tests {
         assert_eq!(expand("{username}", "v", "{vhost}", ""), r"\{vhost\}");
         assert_eq!(expand("a{2,3}{client_id}{", "v", "u", CLIENT_ID), r"a{2,3}\{client_id\}{");
         assert_eq!(expand("^{client_id}$", "v", "u", ".*"), r"^\.\*$");
+    }
+
+    #[test]
+    fn the_expression_of_a_client_is_cached_until_others_replace_it() {
+        let compile = |client: usize| compile_cached(&format!("^cached{client}$")).expect("a valid expression");
+        let first = compile(0);
+        assert!(Arc::ptr_eq(&first, &compile(0)));
+        assert!((1..=MAX_CACHED_PATTERNS).all(|client| !compile(client).matches("cached0")));
+        assert!(!Arc::ptr_eq(&first, &compile(0)));
     }
 
     #[test]
