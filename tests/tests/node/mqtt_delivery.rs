@@ -1,9 +1,10 @@
 //! MQTT messages are neither lost nor stuck on reconnections and indirect paths.
 
 use serde_json::json;
+use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{queue_bind, queue_declare};
-use warrenmq_tests::mqtt::{Connect, Publish, kind, number_property, start, string};
-use warrenmq_tests::{Node, Wire, With};
+use warrenmq_tests::mqtt::{Connect, Publish, kind, number_property, packet, start, string};
+use warrenmq_tests::{Http, Node, Wire, With};
 
 fn user_property(name: &str, value: &str) -> Vec<u8> {
     [vec![0x26], string(name), string(value)].concat()
@@ -95,4 +96,37 @@ fn a_will_that_the_retained_store_has_no_room_for_deletes_the_previous_status() 
     device.hang_up();
     assert_eq!(observer.texts(2), ["status up", "status long-name"]);
     assert_eq!(node.ctl_ok(&["list_retained_messages", "-s", "name"]), "");
+}
+
+#[test]
+fn a_backlog_from_another_protocol_keeps_its_dots_after_a_change_of_qos() {
+    let node = start(&format!("{WITH_API}mqtt.prefetch = 1\n"));
+    let mut device = Connect::persistent("device").to(&node).subscribed("v1.0/cmd", 1);
+    let message = json!({"routing_key": "v1.0.cmd", "payload": "m", "payload_encoding": "string", "properties": {"delivery_mode": 2}});
+    for _ in 0..3 {
+        assert_eq!(
+            Http::of(&node).ask("POST", "/api/exchanges/%2F/amq.topic/publish", &message.to_string()).status,
+            200
+        );
+    }
+    device = device.subscribed("v1.0/cmd", 0);
+    assert_eq!(device.texts(3), ["v1.0/cmd m"; 3]);
+}
+
+#[test]
+fn a_long_search_for_retained_messages_is_divided_into_turns() {
+    let node = start("");
+    let mut client = Connect::clean("c").to(&node);
+    let retained =
+        (0..500).flat_map(|device| Publish::new(&format!("dev/{device}/state"), "up", 0).retained().bytes(5));
+    client.send(&retained.collect::<Vec<u8>>());
+    client.publish(&Publish::new("last", "m", 1).retained());
+    // Each wildcard filter examines all devices and matches none.
+    let filters = (0..100).map(|metric| format!("dev/+/metric{metric}")).chain(["last".to_owned()]);
+    let body: Vec<u8> = [0, 1, 0].into_iter().chain(filters.flat_map(|it| [string(it), vec![0]].concat())).collect();
+    client.send(&[packet(0x82, &body), vec![0xC0, 0]].concat());
+    client.expect(kind::SUBACK);
+    client.expect(kind::PINGRESP);
+    assert_eq!(client.arrived(), 0, "the PINGREQ is handled before the search ends");
+    assert_eq!(client.receive().text(), "last m");
 }
