@@ -373,6 +373,21 @@ fn mqtt_sessions_wills_and_retained_messages_are_restored() {
     }
 }
 
+/// The session `device` was imported with the binding `v1.0.cmd`. It then got a QoS 0 queue, which was deleted.
+#[test]
+fn the_queue_history_of_an_mqtt_session_is_restored() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("mqtt-queue-history", "alone", &data);
+    let mut setup = Setup { config: Some(mqtt::LISTENERS.to_owned()), ..Setup::on(&data) };
+    mqtt::enable(&mut setup);
+    let node = Node::start_as(setup);
+    let mut device = Connect::persistent("device").to(&node);
+    assert!(!device.session_present);
+    device.publish(&Publish::new("v1.0/cmd", "open", 1));
+    assert_eq!(device.receive().text(), "v1.0/cmd open");
+}
+
 /// The state of `early` is in the snapshots, and that of `late` in the log. For each, a publisher's message was enqueued without a PUBREC,
 /// and a member of a shared subscription has not answered another message.
 #[test]

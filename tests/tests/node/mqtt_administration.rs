@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use warrenmq_tests::http::WITH_API;
-use warrenmq_tests::mqtt::{Connect, Publish, start};
+use warrenmq_tests::mqtt::{Connect, Publish, kind, number_property, start};
 use warrenmq_tests::{Http, Wire, eventually};
 
 fn count(list: &Value) -> usize {
@@ -53,4 +53,64 @@ fn retained_messages_are_listed_and_deleted() {
     assert_eq!(node.ctl_ok(&["-s", "list_retained_messages"]), "a/3\t1\t2\n");
     assert_eq!(count(&http.get("/api/mqtt/retained/%2F")), 1);
     assert_eq!(client.subscribed("#", 1).receive().text(), "a/3 on");
+}
+
+#[test]
+fn a_session_that_has_lost_one_queue_is_not_present_and_keeps_the_other() {
+    let mut node = start("");
+    let mut device = Connect::persistent("d").to(&node).subscribed("time", 0).subscribed("cmd", 1);
+    device.send_message(&Publish::new("cmd", "backlog", 2));
+    device.expect(kind::PUBREC);
+    device.disconnect();
+    node.ctl_ok(&["delete_queue", "mqtt-subscription-dqos0"]);
+    node.restart();
+    assert!(!Connect::persistent("d").to(&node).session_present);
+    let mut device = Connect::persistent("d").to(&node);
+    assert!(!device.session_present, "the first CONNACK may have been lost");
+    device.publish(&Publish::new("cmd", "same packet identifier", 2));
+    assert_eq!(device.texts(2), ["cmd backlog", "cmd same packet identifier"]);
+    assert!(Connect::persistent("d").to(&node).session_present);
+}
+
+#[test]
+fn an_imported_subscription_matches_topics_with_dots_until_it_ends() {
+    let (mut node, queue) = (start(WITH_API), "mqtt-subscription-dqos1");
+    let definitions = json!({
+        "queues": [{"name": queue, "durable": true, "auto_delete": false, "arguments": {}}],
+        "bindings": [{"source": "amq.topic", "destination": queue, "destination_type": "queue", "routing_key": "v1.0.#", "arguments": {}}],
+    });
+    Http::of(&node).done("POST", "/api/definitions/%2F", &definitions.to_string());
+    let message = Publish::new("v1.0/open", "m", 1);
+    let mut device = Connect::persistent("d").to(&node);
+    device.publish(&message);
+    assert_eq!(device.peek().text(), "v1.0/open m");
+    node.restart();
+    let mut device = Connect::persistent("d").to(&node);
+    assert_eq!(device.receive().text(), "v1.0/open m");
+    assert_eq!((device.unsubscribe("v1.0/#"), device.publish(&message)), (0, 0x10));
+}
+
+#[test]
+fn the_definitions_of_a_virtual_host_carry_its_shared_subscriptions() {
+    let node = start(WITH_API);
+    let http = Http::of(&node);
+    Connect::persistent("worker").to(&node).subscribed("$share/g/jobs", 1).disconnect();
+    http.done("PUT", "/api/vhosts/copy", "{}");
+    http.done("POST", "/api/definitions/copy", &http.get("/api/definitions/%2F").to_string());
+    let mut worker = Connect::persistent("worker").login("copy:guest", "guest").to(&node);
+    assert!(worker.session_present);
+    worker.publish(&Publish::new("jobs", "m", 1));
+    assert_eq!(worker.receive().text(), "jobs m");
+}
+
+#[test]
+fn the_qos2_exchange_of_a_message_with_a_ttl_does_not_depend_on_its_queue() {
+    let mut node = start("");
+    let mut device = Connect::persistent("d").to(&node).subscribed("t", 2);
+    device.publish(&Publish { properties: number_property(2, 3600), ..Publish::new("t", "m", 2) });
+    let sent = device.peek();
+    node.restart();
+    // A purge removes the message as its expiry would.
+    node.ctl_ok(&["purge_queue", "mqtt-subscription-dqos1"]);
+    assert_eq!(Connect::persistent("d").to(&node).receive(), Publish { dup: true, ..sent });
 }

@@ -64,11 +64,11 @@ pub(super) fn requirements(
     let shared = stored.iter().flat_map(|stored| stored.shared.keys());
     let shared: Vec<_> =
         shared.filter(|filter| topology.find_queue(&shared_queue(filter)).is_some()).cloned().collect();
-    // An assigned message can outlast its shared subscription.
+    // An assigned message can outlast its subscription.
     let is_subscribed =
         |name: &str| shared.iter().filter_map(|it| topic::plain_filter(it)).any(|it| topic::matches(it, name));
     let assigned = state.exchanges().of(client_id).into_iter().flat_map(|exchanges| &exchanges.assigned);
-    all.extend(assigned.filter(|it| !is_subscribed(&it.topic)).map(|it| Requirement::Subscription(key_of(&it.topic))));
+    let mut unmatched: Vec<_> = assigned.filter(|it| !is_subscribed(&it.topic)).map(|it| it.topic.clone()).collect();
     drop(state);
 
     let mut permissions = Vec::from_iter((!clean_start).then_some(Permission::Read));
@@ -80,9 +80,11 @@ pub(super) fn requirements(
         for binding in topology.bindings_to_queue(queue.id).filter(|binding| binding.source == mapping.exchange) {
             let mut filter = String::new();
             mapping.keys.filter(binding.routing_key, &mut filter);
+            unmatched.retain(|name| !topic::matches(&filter, name));
             all.push(Requirement::Subscription(key_of(&filter)));
         }
     }
+    all.extend(unmatched.iter().map(|name| Requirement::Subscription(key_of(name))));
     for filter in shared {
         all.extend(of_queue(&shared_queue(&filter)));
         all.extend(topic::plain_filter(&filter).map(|filter| Requirement::Subscription(key_of(filter))));

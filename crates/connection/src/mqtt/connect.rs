@@ -15,7 +15,7 @@ use super::access::{self, Requirement};
 use super::exactly_once::{ExactlyOnce, Origin};
 use super::progress::ProgressTracker;
 use super::wills::next_output;
-use super::{Adapter, CANCEL_WILL, CHANNEL, CLAIM, Phase, RECEIVE_MAXIMUM, Stop, key_mapping, propose};
+use super::{Adapter, CANCEL_WILL, CHANNEL, CLAIM, Phase, RECEIVE_MAXIMUM, Stop, key_mapping, propose, queue_history};
 use crate::protocol;
 
 /// How long the previous connection of a client may take to store its state, and how long its will may take to be published.
@@ -276,7 +276,12 @@ impl Adapter<'_> {
                     will: connecting.will.clone(),
                     now_ms: clock::now_ms(),
                 };
+                self.mqtt.history.is_imported =
+                    !connecting.clean_start && queue_history::is_imported(session, &self.mqtt.client_id);
                 propose(session, op, Some(CLAIM));
+                if self.mqtt.history.is_imported {
+                    queue_history::save(session, &self.mqtt.client_id, self.mqtt.history);
+                }
                 if self.mqtt.farewell.expiry_secs > 0 || connecting.will.is_some() {
                     record_user(session, &self.mqtt.client_id);
                 }
@@ -370,10 +375,13 @@ impl Adapter<'_> {
         self.session.open_unlimited_channel(CHANNEL);
         self.session.enable_confirms(CHANNEL)?;
         self.session.set_prefetch(CHANNEL, self.mqtt.outbound.window().into())?;
-        encode::connack(self.wire.outbox.buffer(), self.mqtt.version, Reason::SUCCESS, stored.is_resumed, &properties);
+        self.load_queue_history();
+        // The client must subscribe again after the loss of a queue. The other queue keeps its messages.
+        let is_present = stored.is_resumed && !self.mqtt.has_lost_queue;
+        encode::connack(self.wire.outbox.buffer(), self.mqtt.version, Reason::SUCCESS, is_present, &properties);
         (self.mqtt.phase, self.wire.phase, self.mqtt.farewell.is_loaded) =
             (Phase::Connected, protocol::Phase::Running, true);
-        self.resume_exchanges(&stored.packet_ids);
+        self.resume_exchanges(stored.packet_ids.clone());
         if stored.is_resumed {
             self.mqtt.farewell.is_resumed = true;
             self.resume_subscriptions(&stored, was_forced);
@@ -382,13 +390,21 @@ impl Adapter<'_> {
     }
 
     /// Continues the QoS 2 exchanges of earlier connections.
-    fn resume_exchanges(&mut self, packet_ids: &PacketIds) {
-        let exchanges = self.session.vhost().mqtt().exchanges().of(&self.mqtt.client_id).cloned();
+    fn resume_exchanges(&mut self, mut packet_ids: PacketIds) {
+        let mut exchanges = self.session.vhost().mqtt().exchanges().of(&self.mqtt.client_id).cloned();
+        if self.mqtt.has_lost_queue {
+            // Without Session Present, the client reuses its packet identifiers for new messages.
+            packet_ids = PacketIds::default();
+            exchanges.iter_mut().for_each(|it| it.progress.pending = Box::default());
+        }
         self.mqtt.tracks_progress = exchanges.is_some()
             || self.mqtt.farewell.expiry_secs > 0 && self.mqtt.node.cluster().all_support(FeatureLevel::EXACTLY_ONCE);
         let progress = exchanges.as_ref().map(|it| ProgressTracker::resumed(&it.progress, self.settings().prefetch));
-        if progress.is_some() || *packet_ids != PacketIds::default() {
-            self.mqtt.exactly_once = Some(Box::new(ExactlyOnce::resumed(packet_ids, progress)));
+        if progress.is_some() || packet_ids != PacketIds::default() {
+            self.mqtt.exactly_once = Some(Box::new(ExactlyOnce::resumed(&packet_ids, progress)));
+        }
+        if self.mqtt.has_lost_queue {
+            self.exactly_once().changed(None);
         }
         for &packet_id in &packet_ids.released {
             self.mqtt.outbound.resume_released(packet_id);

@@ -198,8 +198,8 @@ impl Adapter<'_> {
             if Some(delivered.consumer) == self.mqtt.subscriptions.queue_consumers[0] { 0 } else { delivered.tag };
         let outgoing = self.outgoing(delivered, place, tag, &mut topic);
         let is_sent = match outgoing {
-            Ok(ref outgoing @ Outgoing { source: Some((position, Origin::Shared)), .. })
-                if self.assign(outgoing, position) =>
+            Ok(ref outgoing @ Outgoing { source: Some((position, origin)), .. })
+                if self.needs_assignment(origin, delivered.message) && self.assign(outgoing, position) =>
             {
                 false
             }
@@ -259,6 +259,9 @@ impl Adapter<'_> {
                 if self.mqtt.subscriptions.matching(queue, topic).map(&mut add).count() == 0 {
                     let mut loose_name = String::new();
                     mapping(&self.mqtt.node).keys.name(key, &mut loose_name);
+                    if self.mqtt.history.is_imported {
+                        self.mqtt.subscriptions.matching(queue, &loose_name).for_each(&mut add);
+                    }
                     // The exchange's wildcards also match a leading dollar sign.
                     let loose_name = loose_name.strip_prefix('$').unwrap_or(&loose_name);
                     // The window does not apply to the queue for QoS 0.

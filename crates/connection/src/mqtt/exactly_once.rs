@@ -20,7 +20,7 @@ pub(super) enum Origin {
     Session,
     /// The queue of a shared subscription.
     Shared,
-    /// The same, and the session stores a copy.
+    /// Either queue, and the session stores a copy.
     Assigned,
 }
 

@@ -9,6 +9,7 @@ mod deliver;
 mod exactly_once;
 mod progress;
 mod publish;
+mod queue_history;
 mod retained_progress;
 mod subscribe;
 mod subscriptions;
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inboxes::{Event, MetadataInput, ReplyTo};
-use metadata::mqtt::{Eviction, MqttOp};
+use metadata::mqtt::{Eviction, MqttOp, QueueHistory};
 use metadata::{Applied, Change};
 use mqtt::convert::Mapping;
 use mqtt::topic::KeyMapping;
@@ -138,6 +139,9 @@ pub(crate) struct Mqtt {
     awaits_retry: bool,
     /// The input starts with an incomplete packet that no alarm has stopped.
     is_packet_begun: bool,
+    history: QueueHistory,
+    /// One of the session's queues was deleted, and the client may not have received the CONNACK that reports it.
+    has_lost_queue: bool,
     farewell: Farewell,
     inbound: Inbound,
     /// The box keeps the connection's task in a size class of the allocator that is 512 bytes smaller.
@@ -178,6 +182,8 @@ impl Mqtt {
             is_packet_begun: false,
             place: None,
             tracks_progress: false,
+            history: QueueHistory::default(),
+            has_lost_queue: false,
             farewell: Farewell::default(),
             inbound: Inbound::default(),
             outbound: Box::default(),
@@ -324,6 +330,9 @@ impl Adapter<'_> {
             }
         }
         if used > 0 {
+            if self.mqtt.has_lost_queue {
+                self.forget_lost_queue();
+            }
             self.note_activity();
         }
         used
@@ -450,7 +459,10 @@ impl Adapter<'_> {
             }
             _ if self.is_closing() => {}
             Output::Deliver(delivered) => self.deliver(delivered.borrowed(), None),
-            Output::Reply { reply, .. } => self.request_replied(reply.map(Some)),
+            Output::Reply { reply, .. } => {
+                self.record_queues();
+                self.request_replied(reply.map(Some));
+            }
             Output::Authenticated(result) => self.authenticated(result.is_ok()),
             Output::Opened(result) => self.opened(result),
             Output::Cancelled { refusal: Some(refusal), .. }

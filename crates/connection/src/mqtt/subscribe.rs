@@ -237,8 +237,12 @@ impl Adapter<'_> {
         let consumer =
             self.mqtt.subscriptions.shared.iter().find(|shared| shared.filter == filter).map(|it| it.consumer);
         let exists = consumer.is_some() || !is_shared && self.mqtt.subscriptions.get(&filter).is_some();
+        let imported = self.imported_filter(&filter).filter(|_| options.is_none());
+        if let Some(imported) = &imported {
+            self.plan_bindings(request, imported, None, true)?;
+        }
         match (options, is_shared) {
-            (None, _) if !exists => {
+            (None, _) if !exists && imported.is_none() => {
                 request.results.push(Reason::NO_SUBSCRIPTION_EXISTED);
                 return Ok(());
             }
@@ -472,6 +476,9 @@ impl Adapter<'_> {
             return Ok(());
         }
         self.mqtt.subscriptions.set(&filter, options);
+        if let Some(imported) = self.imported_filter(&filter).filter(|_| options.is_none()) {
+            self.mqtt.subscriptions.set(&imported, None);
+        }
         match options.map(|options| (options, options.retain_handling)) {
             Some((options, RetainHandling::Always)) => {
                 if existed {

@@ -10,7 +10,9 @@ use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 
 /// Sections of the document with things that are in virtual hosts, and can be brought into another.
-const SECTIONS: [&str; 5] = ["parameters", "policies", "queues", "exchanges", "bindings"];
+const SECTIONS: [&str; 6] = ["parameters", "policies", "queues", "exchanges", "bindings", MQTT_SESSIONS];
+/// The members of shared MQTT subscriptions. RabbitMQ does not have this section, so it is omitted if it is empty.
+const MQTT_SESSIONS: &str = "mqtt_sessions";
 
 /// Parsed structure that a document may have per byte of text. A compact export of queues with short names has about 20.
 const STRUCTURE_PER_BYTE: usize = 32;
@@ -74,7 +76,10 @@ fn of_vhost(call: &Call, document: &Value, name: &str) -> Result<Value, Failure>
             }
             _ => None,
         });
-        of_vhost[section] = items.collect();
+        let items: Vec<Value> = items.collect();
+        if section != MQTT_SESSIONS || !items.is_empty() {
+            of_vhost[section] = items.into();
+        }
     }
     Ok(of_vhost)
 }

@@ -147,6 +147,10 @@ impl Step<'_> {
                 self.owned_or_restored(client_id, connection)?;
                 self.state.users.insert(client_id.clone(), user.clone());
             }
+            MqttOp::SaveQueueHistory { ref client_id, connection, history } => {
+                self.owned_or_restored(client_id, connection)?;
+                self.state.queue_histories.insert(client_id.clone(), history);
+            }
             MqttOp::SaveProgress { ref client_id, connection, ref packet_ids, ref progress, ref assigned } => {
                 self.owned_or_restored(client_id, connection)?.packet_ids = packet_ids.clone();
                 self.state.exchanges.save(client_id, progress.clone(), assigned);
@@ -264,6 +268,7 @@ impl Step<'_> {
         let session = self.state.sessions.remove(client_id);
         self.state.retained_cursors.remove(client_id);
         self.state.users.remove(client_id);
+        self.state.queue_histories.remove(client_id);
         self.state.exchanges.remove(client_id);
         session.iter().flat_map(|session| session.shared.keys()).for_each(|filter| self.leave(filter));
         session_queues(client_id).iter().for_each(|name| self.delete_queue(name));

@@ -165,6 +165,15 @@ pub struct SharedOptions {
 /// For each filter whose retained messages a client has not all acknowledged: the last acknowledged topic, or an empty text.
 pub type RetainedCursors = BTreeMap<Box<str>, Box<str>>;
 
+/// What is known about the past of a session's queues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueHistory {
+    /// They come from imported definitions, so a dot in a binding key can stand for a dot in the filter.
+    pub is_imported: bool,
+    /// The session had both queues. If one is missing, its subscriptions are lost.
+    pub had_both: bool,
+}
+
 /// A session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Session {
@@ -210,6 +219,8 @@ pub struct MqttState {
     retained_cursors: BTreeMap<Box<str>, RetainedCursors>,
     /// The user of the last connection, by client identifier. Each has a session.
     users: BTreeMap<Box<str>, Box<str>>,
+    /// By client identifier. Each has a session.
+    queue_histories: BTreeMap<Box<str>, QueueHistory>,
     exchanges: Exchanges,
     /// By client identifier and connection.
     wills: BTreeMap<(Box<str>, u64), PendingWill>,
@@ -239,6 +250,12 @@ impl MqttState {
     #[must_use]
     pub fn retained_cursors(&self, client_id: &str) -> Option<&RetainedCursors> {
         self.retained_cursors.get(client_id)
+    }
+
+    /// The history of a session's queues.
+    #[must_use]
+    pub fn queue_history(&self, client_id: &str) -> QueueHistory {
+        self.queue_histories.get(client_id).copied().unwrap_or_default()
     }
 
     /// The internal user of a session's last connection, if it is known.
@@ -379,6 +396,18 @@ impl MqttState {
             let assign = move |assignment| MqttOp::Assign { client_id: client_id.into(), connection: None, assignment };
             std::iter::once(progress).chain(exchanges.assigned.iter().cloned().map(assign))
         });
-        sessions.chain(wills).chain(retained).chain(cursors).chain(users).chain(will_users).chain(exchanges)
+        let histories = self.queue_histories.iter().map(|(client_id, &history)| MqttOp::SaveQueueHistory {
+            client_id: client_id.clone(),
+            connection: None,
+            history,
+        });
+        sessions
+            .chain(histories)
+            .chain(wills)
+            .chain(retained)
+            .chain(cursors)
+            .chain(users)
+            .chain(will_users)
+            .chain(exchanges)
     }
 }

@@ -4,14 +4,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use queue::PublishId;
 
 use super::{
-    Assignment, Message, Owner, PacketIds, PendingPublish, PendingWill, Progress, QueuePosition, Retained,
-    RetainedCursors, RetainedLimits, Session, SharedOptions, Will,
+    Assignment, Message, Owner, PacketIds, PendingPublish, PendingWill, Progress, QueueHistory, QueuePosition,
+    Retained, RetainedCursors, RetainedLimits, Session, SharedOptions, Will,
 };
 use crate::OwnerNode;
 use crate::op::{Input, OpError, text};
 
 pub(crate) const FIRST_KIND: u8 = 32;
-pub(crate) const LAST_KIND: u8 = 45;
+pub(crate) const LAST_KIND: u8 = 46;
 
 /// A change of the MQTT state. It requires `FeatureLevel::MQTT`.
 ///
@@ -71,6 +71,8 @@ pub enum MqttOp {
     },
     /// Assigns a message of a shared subscription to a session, unless a session has claimed it.
     Assign { client_id: Box<str>, connection: Option<u64>, assignment: Assignment },
+    /// Replaces the history of a session's queues. It requires `FeatureLevel::EXACTLY_ONCE`.
+    SaveQueueHistory { client_id: Box<str>, connection: Option<u64>, history: QueueHistory },
 }
 
 /// A value with a binary encoding. Integers are little-endian.
@@ -150,6 +152,7 @@ struct_fields! {
     PendingPublish { packet_id, checksum, id }
     QueuePosition { queue, sequence, checksum }
     Progress { pending, delivered }
+    QueueHistory { is_imported, had_both }
     Assignment { packet_id, position, topic, retain, message }
     Session { owner, is_resumed, had_queues, expiry_secs, disconnected_at_ms, will, packet_ids, shared }
 }
@@ -169,6 +172,7 @@ ops! {
     43 SetUser { client_id, connection, user }
     44 SaveProgress { client_id, connection, packet_ids, progress, assigned }
     45 Assign { client_id, connection, assignment }
+    46 SaveQueueHistory { client_id, connection, history }
 }
 
 fn put_length(length: usize, out: &mut BytesMut) {

@@ -186,6 +186,8 @@ fn a_shared_message_is_claimed_from_its_assignment_until_its_acknowledgement() {
 
     assign(2);
     run(&vhost, MqttOp::SetUser { client_id: "c".into(), connection: Some(2), user: "u".into() });
+    let history = QueueHistory { is_imported: true, had_both: false };
+    run(&vhost, MqttOp::SaveQueueHistory { client_id: "c".into(), connection: Some(2), history });
     run(&vhost, disconnect(2, 60));
     delete_user(&vhost, "u", Cause::Elsewhere);
     assert_eq!(*vhost.mqtt(), MqttState::default());

@@ -2,10 +2,12 @@
 //!
 //! A shared queue requeues the messages of a member that disconnects. A persistent session therefore stores a copy of each message before
 //! it is sent. That *assignment* also makes the other members drop the message if the queue delivers it again.
+//!
+//! A QoS 2 message with a TTL is assigned too, because it must not expire after its PUBLISH (MQTT-4.3.3-7).
 
 use metadata::mqtt::{Assignment, MqttOp, QueuePosition};
 use mqtt::{AckKind, Qos};
-use queue::Outcome;
+use queue::{Message, Outcome};
 
 use super::{InFlight, Outgoing};
 use crate::mqtt::exactly_once::{Origin, Unsent};
@@ -15,12 +17,28 @@ use crate::mqtt::{ASSIGN, Adapter, propose};
 const UNCOMMITTED: AckKind = AckKind::Release;
 
 impl Adapter<'_> {
+    /// Whether the queue of a QoS 2 message may be unable to repeat it to this session.
+    pub(super) fn needs_assignment(&self, origin: Origin, message: &Message) -> bool {
+        let origin_of = |id| Some(self.mqtt.exactly_once.as_ref()?.unreceived.get(id)?.1);
+        // Assigned messages are repeated first, so none may follow a message that the session's queue repeats.
+        origin == Origin::Shared
+            || self.saves_progress()
+                && amqp::Properties::from_raw_trusted(message.properties()).expiration().is_some()
+                && self
+                    .mqtt
+                    .outbound
+                    .in_flight
+                    .iter()
+                    .all(|(id, it)| it.tag == 0 || origin_of(id) == Some(Origin::Assigned))
+    }
+
     /// Proposes to assign a message to this session. Returns `false` if the session cannot store it.
     pub(super) fn assign(&mut self, outgoing: &Outgoing<'_>, position: QueuePosition) -> bool {
         if !self.saves_progress() {
             return false;
         }
-        let (packet_id, properties) = (self.mqtt.outbound.free_id(None), outgoing.properties.clone().into());
+        let (packet_id, properties) =
+            (self.mqtt.outbound.free_id(outgoing.packet_id), outgoing.properties.clone().into());
         let message =
             metadata::mqtt::Message { qos: outgoing.qos as u8, properties, payload: outgoing.payload.clone() };
         let assignment =
