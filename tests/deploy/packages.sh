@@ -63,7 +63,11 @@ END
 
   inside apt-get remove --yes warrenmq
   [ -f "$root/var/lib/warrenmq/identity" ]
+  # A purge cannot remove a mount point.
+  mount -t tmpfs logs "$root/var/log/warrenmq"
+  touch "$root/var/log/warrenmq/node.log"
   inside dpkg --purge warrenmq
+  [ ! -e "$root/var/log/warrenmq/node.log" ]
   [ ! -e "$root/var/lib/warrenmq" ]
 }
 
