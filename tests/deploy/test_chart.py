@@ -20,11 +20,23 @@ def render(values: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("values", "named"), [("backup.keep=0", "keep"), ("tls.secret=x", "secret"), ("tls.only=true", "tls.secretName")]
+    ("values", "named"),
+    [
+        ("backup.keep=0", "keep"),
+        ("tls.secret=x", "secret"),
+        ("tls.only=true", "tls.secretName"),
+        ("config=heartbeat:30", "heartbeat"),
+        ("config=heartbeat=", "heartbeat"),
+    ],
 )
 def test_invalid_values_are_refused(values: str, named: str) -> None:
     result = attempt(f"helm template mq {CHART} --set {values}")
     assert result.returncode != 0 and named in result.stderr
+
+
+def test_the_configuration_can_have_comments_includes_and_multiline_values() -> None:
+    config = "# A comment\n\ninclude extra/*.conf\ndefault_pass = '''\ntwo words\n'''\nheartbeat=30 # seconds"
+    assert config in render(shlex.quote(f"config={config}"))["ConfigMap"]["data"]["warrenmq.conf"]
 
 
 def test_the_monitor_selects_the_metrics_port_and_the_rules_are_the_shipped_ones() -> None:
@@ -64,7 +76,8 @@ def mount(pod: Any, config: dict[str, str], secret: Path, root: Path) -> str:
 def test_a_node_serves_clients_probes_and_backups_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     objects = render(
         "replicas=1,storage.diskFreeLimit=1MB,zones.tagNodes=true,"
-        "config=management.path_prefix=/mq,plugins={rabbitmq_mqtt,rabbitmq_stomp},"
+        "config=management.path_prefix=/mq,"
+        "plugins={rabbitmq_mqtt,rabbitmq_stomp,rabbitmq_web_amqp,rabbitmq_web_mqtt,rabbitmq_web_stomp},"
         "tls.secretName=a,tls.only=true,tls.verifyClients=true,tls.interNodeSecretName=b"
     )
     request = "openssl req -x509 -newkey rsa:2048 -nodes"
@@ -87,7 +100,7 @@ def test_a_node_serves_clients_probes_and_backups_with_tls(tmp_path: Path, monke
         probe = pod["containers"][0]["readinessProbe"]["httpGet"]["path"]
         for url in ["http://localhost:15672" + probe, "https://localhost:15671", "http://localhost:15692/metrics"]:
             urlopen(url, context=context, timeout=TIMEOUT).close()
-        for port in [5672, 5552, 1883, 61613]:
+        for port in [5672, 5552, 1883, 61613, 15674, 15675, 15678]:
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port))
 

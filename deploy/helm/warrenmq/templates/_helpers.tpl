@@ -84,3 +84,13 @@ cluster.ssl_options.keyfile = /etc/warrenmq-inter-node-tls/tls.key
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{/* All running pods see a new ConfigMap at once, and none of them could restart with a malformed line. */}}
+{{- define "warrenmq.checkConfigSyntax" -}}
+{{- $config := regexReplaceAll `(?ms)^([^#=\n]+=)[ \t]*'''.*?'''` .Values.config "${1} quoted" }}
+{{- range splitList "\n" $config }}
+{{- if not (regexMatch `^($|#|include\s+\S|(\\.|[^\s#=])+\s*=\s*[^\s#])` (trim .)) }}
+{{- fail (printf "config: expected 'key = value' in the line that starts with %q" (regexFind `[\w.]+` .)) }}
+{{- end }}
+{{- end }}
+{{- end }}

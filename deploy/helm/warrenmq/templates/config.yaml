@@ -1,3 +1,4 @@
+{{- include "warrenmq.checkConfigSyntax" . }}
 {{- if and (or .Values.tls.only .Values.tls.verifyClients) (not .Values.tls.secretName) }}
 {{- fail "tls.only and tls.verifyClients require tls.secretName" }}
 {{- end -}}
