@@ -49,6 +49,9 @@ enum Command {
 /// How to run a node.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ServerArgs {
+    /// Skips the configuration files. The CLI sets this to reach a running node whose files are malformed.
+    #[arg(skip)]
+    pub skip_config_files: bool,
     /// Configuration file in rabbitmq.conf format; `conf.d/*.conf` files next to it are read afterwards
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,

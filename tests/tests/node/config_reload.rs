@@ -97,6 +97,26 @@ fn a_reload_applies_thresholds_and_log_levels_and_lists_the_rest() {
 }
 
 #[test]
+fn a_malformed_file_does_not_fail_the_probe_of_a_running_node() {
+    let node = Node::start_with("");
+    let name = node.ctl_ok(&["eval", "node()."]);
+    let name = name.trim().trim_matches('\'');
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("malformed.conf");
+    let ping = |name: &str| {
+        let mut command = Command::new(binary());
+        command.args(["ctl", "ping"]).env("RABBITMQ_CONFIG_FILE", &file).env("WARRENMQ_DATA_DIR", node.data_dir());
+        command.env("RABBITMQ_NODENAME", name).output().expect("it runs")
+    };
+    for content in ["heartbeat: 30", "heartbeat =", "[{rabbit, ["] {
+        fs::write(&file, content).expect("written");
+        assert!(ping(name).status.success(), "{content}");
+        assert!(!ping("another@localhost").status.success(), "{content}");
+        assert!(String::from_utf8_lossy(&ping("").stderr).contains("malformed.conf:1"), "{content}");
+    }
+}
+
+#[test]
 fn sighup_reloads_and_keeps_run_time_overrides_of_unchanged_keys() {
     let node = Node::start_with("");
     node.ctl_ok(&["set_vm_memory_high_watermark", "0.9"]);

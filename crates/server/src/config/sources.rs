@@ -39,6 +39,9 @@ pub(super) struct Sources {
 /// One cannot be read, or a line is no setting.
 pub(super) fn gather(args: &ServerArgs, environment: &Environment) -> Result<Sources, ConfigError> {
     let mut sources = Sources::default();
+    if args.skip_config_files {
+        return Ok(sources);
+    }
     let (main, directory) = main_file(args, environment, &mut sources.warnings);
     if let Some(main) = main {
         sources.read(&main)?;

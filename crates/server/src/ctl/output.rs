@@ -157,11 +157,25 @@ fn version(format: Format) -> Outcome {
     })
 }
 
-fn node(Call { line, tool, command, .. }: &Call<'_>) -> Result<Node, String> {
+/// Finds the node that a command addresses.
+///
+/// A malformed file must not fail the liveness probe of a running node, because that node could not start again. Without the
+/// files, the default directory can belong to another node. The caller must therefore name the node or its directory.
+fn node(call: &Call<'_>) -> Result<Node, String> {
+    locate(call, false).or_else(|error| {
+        let is_explicit = |node: &Node| node.is_named || call.line.has("data-dir");
+        // A remote connection needs the TLS settings of the files.
+        let is_running_here = |node: &Node| node.remote.is_none() && node.reported_name(NAME_TIMEOUT).is_some();
+        locate(call, true).ok().filter(is_explicit).filter(is_running_here).ok_or(error)
+    })
+}
+
+fn locate(Call { line, tool, command, .. }: &Call<'_>, skip_config_files: bool) -> Result<Node, String> {
     let environment = Environment::of_process().map_err(|error| error.to_string())?;
     let args = ServerArgs {
         config: line.option("config").map(PathBuf::from),
         data_dir: line.option("data-dir").map(PathBuf::from),
+        skip_config_files,
         ..ServerArgs::default()
     };
     let config = config::load_for_tools(&args, &environment).map_err(|error| error.to_string())?;
