@@ -26,7 +26,6 @@ mod report;
 mod safety;
 mod settings;
 mod side;
-mod storage_limits;
 mod streams;
 mod survey;
 mod sync;

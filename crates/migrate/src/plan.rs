@@ -168,7 +168,7 @@ impl Plan<'_> {
         notes
     }
 
-    fn message_notes(&self, rules: &BTreeMap<Key, Rules>) -> [Option<String>; 7] {
+    fn message_notes(&self, rules: &BTreeMap<Key, Rules>) -> [Option<String>; 6] {
         let Survey { source, client_queues, .. } = self.survey;
         let [from, to] = self.sides;
         let queues =
@@ -189,10 +189,6 @@ impl Plan<'_> {
                     "Streams ({names}) are copied, not drained. Stored consumer offsets and compressed batches are not \
                      migrated. Switch consumers before publishers"
                 )
-            }),
-            (!self.survey.omitted_storage_limits.is_empty()).then(|| {
-                let names = some(self.survey.omitted_storage_limits.iter().map(String::as_str));
-                format!("RabbitMQ has no max-storage-bytes limit. It is omitted for these virtual hosts: {names}")
             }),
             names(source.delayed.keys()).map(|names| {
                 format!(

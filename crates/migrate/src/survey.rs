@@ -86,8 +86,6 @@ pub(crate) struct Survey {
     /// Its definitions exclude the queues in `client_queues` and their bindings.
     pub(crate) source: Inventory,
     pub(crate) target: Inventory,
-    /// The virtual hosts whose storage limit is omitted from `source`, because the target is RabbitMQ.
-    pub(crate) omitted_storage_limits: Vec<String>,
     /// Source queues that end with their client: exclusive queues, and auto-delete queues that have a consumer. A copy would never
     /// have a consumer and would never be deleted.
     pub(crate) client_queues: BTreeSet<Key>,
@@ -109,9 +107,6 @@ impl Survey {
         }
         survey.find_exclusive_queues(from).await.context(from.name)?;
         survey.find_auto_delete_queues(network, from, vhosts).await.context(from.name)?;
-        if !to.facts.is_warren {
-            survey.omitted_storage_limits = crate::storage_limits::omit(&mut survey.source.definitions);
-        }
         let Self { source, client_queues, client_bindings, .. } = &mut survey;
         source.definitions.take(|key| client_queues.contains(key));
         // This includes the bindings of an exclusive queue that was deleted during the survey.
