@@ -11,7 +11,7 @@ import { table } from './table.js';
 
 const STORAGE = 'max-storage-bytes';
 const NAMES = {
-  'vhost-limits': ['max-connections', 'max-queues', 'max-exchanges', STORAGE],
+  'vhost-limits': ['max-connections', 'max-queues', STORAGE],
   'user-limits': ['max-connections', 'max-channels'],
 };
 
