@@ -16,6 +16,7 @@ use crate::apply::Applied;
 use crate::directory::{Directory, SKIP_UNSUPPORTED_POLICIES, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER};
 use crate::limits::{UserLimits, VhostLimits};
 use crate::vhost::Vhost;
+use crate::vhost_defaults::LIMITS;
 
 /// What is to be done because of a change.
 #[derive(Debug, Default)]
@@ -141,7 +142,7 @@ fn set_parameter(
             let policy = Policy::from_value(name, &value, author).map_err(invalid)?;
             side_effects.policy = found.replay(|topology| topology.set_policy(author, policy));
         } else if component == VHOST_LIMITS {
-            found.set_limits(VhostLimits::from_value(&value).map_err(invalid)?);
+            VhostLimits::from_value(&value).map_err(invalid)?;
         } else if (component, name) == (VHOST_MAKER, SKIP_UNSUPPORTED_POLICIES) {
             side_effects.policy = found.replay(|topology| topology.set_skips_unsupported_policies(true));
         }
@@ -151,7 +152,25 @@ fn set_parameter(
         }
         directory.set_user_limits(name, UserLimits::from_value(&value).map_err(invalid)?);
     }
-    Ok(directory.change_parameters(|parameters| parameters.set(vhost, component, name, value)))
+    let is_changed = directory.change_parameters(|parameters| parameters.set(vhost, component, name, value));
+    if component == VHOST_LIMITS
+        && let Some(vhost) = directory.vhost(vhost)
+    {
+        vhost.set_limits(effective_limits(directory, vhost.name()));
+    }
+    Ok(is_changed)
+}
+
+/// Merges the `vhost-limits` parameters of a virtual host. For each key, the parameter named `limits` has precedence.
+///
+/// The result must not depend on the order of the changes, because a snapshot applies the parameters in name order.
+fn effective_limits(directory: &Directory, vhost: &str) -> VhostLimits {
+    let parameters = directory.parameters();
+    let all = parameters.select(Some(vhost), Some(VHOST_LIMITS), None).map(|(.., value)| value);
+    let objects = all.chain(parameters.get(vhost, VHOST_LIMITS, LIMITS)).filter_map(serde_json::Value::as_object);
+    let merged = objects.flatten().map(|(key, limit)| (key.clone(), limit.clone())).collect();
+    // Each parameter was validated before it was stored.
+    VhostLimits::from_value(&serde_json::Value::Object(merged)).unwrap_or_default()
 }
 
 fn clear_parameter(
@@ -166,7 +185,7 @@ fn clear_parameter(
         if let Some(author) = author(component) {
             side_effects.policy = vhost.replay(|topology| topology.clear_policy(author, name));
         } else if component == VHOST_LIMITS {
-            vhost.set_limits(VhostLimits::default());
+            vhost.set_limits(effective_limits(directory, vhost.name()));
         } else if (component, name) == (VHOST_MAKER, SKIP_UNSUPPORTED_POLICIES) {
             side_effects.policy = vhost.replay(|topology| topology.set_skips_unsupported_policies(false));
         }

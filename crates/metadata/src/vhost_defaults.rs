@@ -10,7 +10,7 @@ use crate::directory::{Directory, VHOST_LIMITS};
 use crate::op::Change;
 
 /// The name of the limits of a virtual host among its parameters.
-const LIMITS: &str = "limits";
+pub(crate) const LIMITS: &str = "limits";
 
 /// What new virtual hosts begin with.
 #[derive(Clone, Debug, Default, PartialEq)]

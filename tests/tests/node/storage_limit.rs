@@ -165,3 +165,20 @@ fn only_an_administrator_can_lift_the_limit() {
     Http::of(&node).done("DELETE", LIMITS, "");
     assert_eq!(tenant.ask("PUT", LIMITS, body).status, 201);
 }
+
+/// A snapshot also applies the parameter `other` after `limits`.
+#[test]
+fn a_parameter_with_another_name_does_not_lift_the_limit() {
+    let node = Node::start_with(WITH_API);
+    let is_limited = || {
+        let problems = Http::of(&node).get("/api/problems");
+        problems.to_string().contains("vhost_storage_limit")
+    };
+    set_blocked(&node, true);
+    for value in [r#"{"max-queues": 5}"#, r#"{"max-storage-bytes": -1}"#] {
+        node.ctl_ok(&["set_parameter", "vhost-limits", "other", value]);
+        assert!(is_limited(), "{value}");
+    }
+    node.ctl_ok(&["clear_parameter", "vhost-limits", "other"]);
+    assert!(is_limited());
+}

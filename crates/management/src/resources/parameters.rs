@@ -127,7 +127,7 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     select(call)?.pop().map(Answer::Object).ok_or_else(Failure::not_found)
 }
 
-/// Keeps a tenant from lifting its storage limit. A `vhost-limits` parameter of any name replaces all limits of its virtual host.
+/// Keeps a tenant from lifting its storage limit. A `vhost-limits` parameter of any name can hold that limit.
 fn protect_storage_limit(call: &Call, vhost: &str, component: &str) -> Result<(), Failure> {
     let limit = || call.site.administration.node().vhost(vhost)?.limits().max_storage_bytes;
     if component == metadata::VHOST_LIMITS && limit().is_some() && !is_administrator(call.user()?) {
