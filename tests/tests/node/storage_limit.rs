@@ -150,6 +150,26 @@ fn streams_count_and_their_publishers_are_blocked() {
     client.publish(1, &[(2, "released")]);
 }
 
+/// A waiting copy would count towards the node's limit of running actions, which all virtual hosts share.
+#[test]
+fn a_copy_stops_at_the_limit_and_a_move_continues() {
+    let node = Node::start_with(WITH_API);
+    let (http, mut client) = (Http::of(&node), Wire::open(&node));
+    for queue in ["q", "target"] {
+        client.call(queue_declare(queue).with(|m| m.durable = true));
+    }
+    client.publish("", "q", "m");
+    client.has_ready("q", 1);
+    set_blocked(&node, true);
+    for (position, (action, state)) in [("copy", "stopped"), ("move", "done")].into_iter().enumerate() {
+        let request = json!({"action": action, "filter": {}, "to": {"exchange": "", "routing_key": "target"}});
+        assert_eq!(http.ask("POST", "/api/queues/%2F/q/messages/actions", &request.to_string()).status, 200);
+        eventually("the action ends", || http.get("/api/message-actions")[position]["state"] == state);
+    }
+    assert_eq!(http.get("/api/message-actions")[0]["reason"], "vhost '/' has reached its storage limit");
+    client.has_ready("target", 1);
+}
+
 #[test]
 fn only_an_administrator_can_lift_the_limit() {
     const LIMITS: &str = "/api/parameters/vhost-limits/%2F/limits";

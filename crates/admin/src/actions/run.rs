@@ -82,9 +82,12 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         if action.progress.lock().failed >= MAX_FAILURES {
             return Err(format!("{MAX_FAILURES} messages could not be moved"));
         }
-        // A move continues at the storage limit, because it can bring messages to their consumers.
-        let is_over_limit = matches!(deed, Deed::Copy(..)) && admin.is_at_storage_limit(vhost);
-        if (node.alarms().block_publishers() || is_over_limit) && !is_trial && *deed != Deed::Delete {
+        // A move continues at the storage limit, because it can bring messages to their consumers. A copy must not wait,
+        // because all virtual hosts share the node's limit of running actions.
+        if matches!(deed, Deed::Copy(..)) && !is_trial && admin.is_at_storage_limit(vhost) {
+            return Err(format!("vhost '{vhost}' has reached its storage limit"));
+        }
+        if node.alarms().block_publishers() && !is_trial && *deed != Deed::Delete {
             walk.ranges.push((first, last));
             tokio::time::sleep(ALARM_PAUSE).await;
             continue;
