@@ -116,6 +116,12 @@ impl<'a> Translation<'a> {
                     state = ClassState::InRange;
                     continue;
                 }
+                // A character type cannot start a range, so the hyphen in `[\w-.]` is a literal.
+                '\\' if self.rest.starts_with(['d', 'D', 's', 'S', 'w', 'W']) => {
+                    self.escape(true)?;
+                    state = ClassState::Start;
+                    continue;
+                }
                 '\\' => self.escape(true)?,
                 '[' if self.rest.starts_with(':') => {
                     let name = self.take_until(":]")?;
@@ -168,7 +174,7 @@ impl<'a> Translation<'a> {
 /// Decides whether a `-` in a class is a range operator.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClassState {
-    /// At the start, or after a range.
+    /// At the start, or after a range or a character type.
     Start,
     AfterCharacter,
     /// After the operator of a range.
