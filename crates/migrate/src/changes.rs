@@ -10,6 +10,8 @@
 
 use std::collections::BTreeMap;
 
+use topology::auth::Pattern;
+
 use crate::baseline::Baseline;
 use crate::definitions::{Definitions, Item, Key, Section};
 
@@ -150,10 +152,18 @@ impl Comparison<'_> {
             Section::Queues if !is_known => Action::Keep(Difference::ChangedOnTarget),
             Section::Exchanges if !(self.supports_type)(item.text("type")) => Action::Keep(Difference::ChangedOnTarget),
             Section::Exchanges | Section::Queues => Action::Conflict,
+            // WarrenMQ refused the original and stored a substitute, which must not overwrite the original.
+            Section::TopicPermissions if self.is_rollback && !is_known && denies_all_topics(item) => {
+                Action::Keep(Difference::ChangedOnTarget)
+            }
             _ if is_known && !is_target_unchanged && !self.is_rollback => Action::Keep(Difference::ChangedOnTarget),
             _ => Action::Put,
         }
     }
+}
+
+fn denies_all_topics(permission: &Item) -> bool {
+    ["write", "read"].iter().all(|field| permission.text(field) == Pattern::NOTHING)
 }
 
 #[cfg(test)]

@@ -20,6 +20,9 @@ use crate::migrating::{fill, migrate, run, said, two};
 /// Does not wait for clients, and gives up on remaining messages at the first opportunity.
 const GIVE_UP: &[&str] = &["--finish", "--drain-timeout", "0"];
 
+/// The proxy exports this pattern as one that exceeds WarrenMQ's length limit.
+const LONG_PATTERN: &str = "long-pattern";
+
 /// Starts a proxy for a node's API that differs as RabbitMQ's does: it has no `/api/problems` and exports no internal exchanges.
 fn rabbitmq_api(node: &Node) -> SocketAddr {
     let (listener, upstream) = (TcpListener::bind("127.0.0.1:0").expect("a free port"), Http::of(node).address);
@@ -45,6 +48,7 @@ fn proxy(mut client: &TcpStream, upstream: SocketAddr) -> Option<()> {
     if head.starts_with("GET /api/definitions") {
         let mut document: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
         document["exchanges"].as_array_mut()?.retain(|exchange| exchange["internal"] != true);
+        let document = document.to_string().replace(LONG_PATTERN, &"a".repeat(5000));
         response = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{document}");
     }
     client.write_all(response.as_bytes()).ok()
@@ -319,4 +323,17 @@ fn the_values_that_terraform_compares_survive_a_migration() {
     let http = Http::of(&new);
     assert_eq!(http.get("/api/users/u")["tags"], json!(["monitoring", "management"]));
     assert_eq!(http.get("/api/queues?columns=type,arguments"), json!([{"type": "classic", "arguments": {}}]));
+}
+
+#[test]
+fn a_refused_topic_permission_denies_access_and_a_rollback_keeps_the_original() {
+    let [old, new] = two();
+    old.ctl_ok(&["add_user", "u", "p"]);
+    old.ctl_ok(&["set_topic_permissions", "u", "amq.topic", LONG_PATTERN, ""]);
+    let api = rabbitmq_api(&old);
+    let output = command(&old.url(), api, &new, &["--finish"]).output().expect("the command runs");
+    assert!(!output.status.success() && said(&output).contains("topic permissions of user 'u'"), "{}", said(&output));
+    assert_eq!(new.ctl_ok(&["list_topic_permissions", "-s"]), "u\tamq.topic\t.^\t.^\n");
+    exits_with(&mut command(&old.url(), api, &new, &["--back", "--finish"]), 0);
+    assert_eq!(Http::of(&old).get("/api/topic-permissions")[0]["write"], LONG_PATTERN);
 }

@@ -269,3 +269,39 @@ fn a_sha512_hash_without_its_algorithm_works_through_every_interface() {
         node.ctl_ok(&["authenticate_user", user, "test12"]);
     }
 }
+
+/// Imports a topic permission for `guest`, and returns whether the node accepted it.
+fn import_topic_permission(http: &Http, write: &Value) -> bool {
+    let item = json!({"user": "guest", "vhost": "/", "exchange": "amq.topic", "write": write, "read": ".*"});
+    http.ask("POST", "/api/definitions", &json!({"topic_permissions": [item]}).to_string()).status != 400
+}
+
+fn can_publish(http: &Http, key: &str) -> bool {
+    let message = json!({"properties": {}, "routing_key": key, "payload": "", "payload_encoding": "string"});
+    http.ask("POST", "/api/exchanges/%2F/amq.topic/publish", &message.to_string()).status == 200
+}
+
+#[test]
+fn a_refused_topic_permission_does_not_leave_the_user_unrestricted() {
+    let node = Node::start_with(WITH_API);
+    let http = Http::of(&node);
+    for invalid in [json!("*.own"), json!("a".repeat(5000)), Value::Null] {
+        assert!(can_publish(&http, "other"));
+        assert!(!import_topic_permission(&http, &invalid));
+        assert!(!can_publish(&http, "other") && !can_publish(&http, ""));
+        assert!(import_topic_permission(&http, &json!("^own")));
+        assert!(!import_topic_permission(&http, &invalid));
+        assert!(can_publish(&http, "own") && !can_publish(&http, "other"), "the stored permission stays");
+        node.ctl_ok(&["clear_topic_permissions", "guest"]);
+    }
+}
+
+#[test]
+fn a_hyphen_after_a_character_type_is_a_literal() {
+    let node = Node::start_with(WITH_API);
+    let http = Http::of(&node);
+    for (pattern, allowed, denied) in [(r"^[\w-.]+$", "a-b.c", "a/b"), (r"^[\d-z]+$", "1-z", "a")] {
+        assert!(import_topic_permission(&http, &json!(pattern)), "{pattern}");
+        assert!(can_publish(&http, allowed) && !can_publish(&http, denied), "{pattern}");
+    }
+}

@@ -64,6 +64,9 @@ enum Matcher {
 }
 
 impl Pattern {
+    /// An expression that matches no name, not even the empty one. An import stores it in place of a refused topic permission.
+    pub const NOTHING: &str = ".^";
+
     /// Compiles the expression.
     ///
     /// # Errors
