@@ -5,7 +5,7 @@ use metadata::{AdminOp, Binding, Change, ClusterOp, DeclareQueue, Op, USER_LIMIT
 use queue::QueueId;
 use serde_json::{Map, Value};
 use shovel::{SHOVEL, check_shovel};
-use topology::auth::{HashAlgorithm, Password, Tag};
+use topology::auth::{HashAlgorithm, Password, Pattern, Tag};
 use topology::policy::{OPERATOR_POLICY, POLICY};
 use topology::strip_crlf;
 use topology::{
@@ -30,6 +30,8 @@ type Item = Map<String, Value>;
 enum Step {
     /// A change for the log.
     Change(Change),
+    /// The item is invalid, and this change replaces it.
+    Substitute(Change, String),
     /// It is as wanted.
     Done,
     /// Passed over, and why.
@@ -101,9 +103,10 @@ impl Admin {
                     VhostDefaults::None => |admin, item| admin.import_vhost(item, VhostDefaults::None),
                 },
             ),
+            // A restriction applies before the access that it restricts.
+            ("topic_permissions", Admin::import_topic_permissions),
             ("users", Admin::import_own_permissions),
             ("permissions", Admin::import_permissions),
-            ("topic_permissions", Admin::import_topic_permissions),
             ("parameters", Admin::import_parameter),
             ("global_parameters", Admin::import_global_parameter),
             ("policies", Admin::import_policy),
@@ -175,7 +178,11 @@ impl Admin {
                         match step {
                             Step::Change(change) => {
                                 changes.push(change);
-                                labels.push(label.clone());
+                                labels.push((label.clone(), None));
+                            }
+                            Step::Substitute(change, reason) => {
+                                changes.push(change);
+                                labels.push((label.clone(), Some(reason)));
                             }
                             Step::Done => report.imported += 1,
                             Step::Skip(why) => report.skipped(&label, why),
@@ -184,10 +191,11 @@ impl Admin {
                 }
             }
         }
-        for (label, result) in labels.iter().zip(self.link.changes(changes).await) {
-            match result {
-                Ok(_) => report.imported += 1,
-                Err(exception) => report.failed(label, exception.text),
+        for ((label, problem), result) in labels.iter().zip(self.link.changes(changes).await) {
+            match (result, problem) {
+                (Ok(_), None) => report.imported += 1,
+                (Ok(_), Some(problem)) => report.failed(label, problem),
+                (Err(exception), _) => report.failed(label, exception.text),
             }
         }
     }
@@ -298,11 +306,26 @@ impl Admin {
 
     fn import_topic_permissions(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
         let (vhost, user, exchange) = (text(item, "vhost")?, text(item, "user")?, text(item, "exchange")?);
-        let [write, read] = [text(item, "write")?, text(item, "read")?];
-        users::try_on(user, |access| access.set_topic_permissions(vhost, user, exchange, write, read))?;
-        self.check_topic_syntax(vhost, user, [write, read])?;
-        let (user, exchange, write, read) = (user.into(), exchange.into(), write.into(), read.into());
-        Ok(vec![change(vhost, AdminOp::SetTopicPermissions { user, exchange, write, read })])
+        let set = |[write, read]: [&str; 2]| {
+            let (user, exchange, write, read) = (user.into(), exchange.into(), write.into(), read.into());
+            Change { vhost: vhost.into(), op: AdminOp::SetTopicPermissions { user, exchange, write, read }.into() }
+        };
+        let patterns = text(item, "write").and_then(|write| {
+            let read = text(item, "read")?;
+            users::try_on(user, |access| access.set_topic_permissions(vhost, user, exchange, write, read))?;
+            self.check_topic_syntax(vhost, user, [write, read]).map(|()| [write, read])
+        });
+        let is_restricted =
+            || self.node.access().select_topic_permissions(Some(user), Some(vhost)).any(|it| it.2 == exchange);
+        match patterns {
+            Ok(patterns) => Ok(vec![Step::Change(set(patterns))]),
+            Err(error) if is_restricted() => Err(error),
+            // Without a topic permission, the user could use every routing key.
+            Err(error) => Ok(vec![Step::Substitute(
+                set([Pattern::NOTHING; 2]),
+                format!("{error}. The user is denied all topics of exchange '{exchange}' until you set valid patterns"),
+            )]),
+        }
     }
 
     fn import_parameter(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
