@@ -42,10 +42,12 @@ fake_package() { # fake_package NAME [FIELD]
 }
 
 check_deb() {
-  # RabbitMQ's packages delete these directories in a purge.
+  local config=$root/etc/rabbitmq/conf.d/10-package.conf alias=$root/etc/systemd/system/rabbitmq-server.service
+  # RabbitMQ's packages delete these directories in a purge. Packages from older versions of debhelper also mask their unit.
   install -D /dev/stdin "$root/tmp/rabbitmq-server/DEBIAN/postrm" <<'END'
 #!/bin/sh
 [ "$1" != purge ] || rm -rf /etc/rabbitmq /var/lib/rabbitmq
+[ "$1" != remove ] || deb-systemd-helper mask rabbitmq-server.service
 END
   fake_package rabbitmq-server
   fake_package application 'Depends: rabbitmq-server (>= 3.10)'
@@ -53,13 +55,21 @@ END
   inside apt-get install --yes /tmp/warrenmq.deb
   inside dpkg --status application | grep 'ok installed'
   inside dpkg --purge rabbitmq-server
-  [ -f "$root/etc/rabbitmq/conf.d/10-package.conf" ]
-  [ -L "$root/etc/systemd/system/rabbitmq-server.service" ]
+  [ -f "$config" ]
+  [[ $(readlink "$alias") == */warrenmq.service ]]
   read -ra service < <(sed -n 's/^ExecStart=//p' "$root/lib/systemd/system/warrenmq.service")
   check_broker setpriv --reuid=rabbitmq --regid=rabbitmq --init-groups "${service[@]}"
 
   id=$(readelf --notes "$root/usr/bin/warrenmq" | sed -n 's/.*Build ID: //p')
   tar --list --file "$packages"/warrenmq-*-symbols-"$(uname -m)".tar.gz ".build-id/${id:0:2}/${id:2}.debug"
+
+  # RabbitMQ cannot start while these files exist. A new installation restores them.
+  echo '# edited' >>"$config"
+  inside apt-get install --yes /tmp/rabbitmq-server.deb
+  [[ ! -e $config && ! -L $alias ]]
+  inside apt-get install --yes /tmp/warrenmq.deb
+  grep -x '# edited' "$config"
+  [[ $(readlink "$alias") == */warrenmq.service ]]
 
   inside apt-get remove --yes warrenmq
   [ -f "$root/var/lib/warrenmq/identity" ]
@@ -69,6 +79,7 @@ END
   inside dpkg --purge warrenmq
   [ ! -e "$root/var/log/warrenmq/node.log" ]
   [ ! -e "$root/var/lib/warrenmq" ]
+  [ -z "$(find "$root/etc" -name '*.warrenmq-removed')" ]
 }
 
 check_image() { # check_image VARIABLE... COMMAND...
