@@ -154,9 +154,10 @@ const REQUIRED_QUEUE_VALUES: usize = 17;
 
 /// The values of a queue in their inter-node order. New values are appended.
 ///
-/// `others` holds the values that need a conversion: the queue ID, the consumer count, and the head timestamp plus one.
-fn queue_values<'a>(figures: &'a mut Figures, others: &'a mut [u64; 3]) -> [&'a mut u64; 23] {
-    let [queue, consumers, head_timestamp] = others;
+/// `others` holds the values that need a conversion: the queue ID, the consumer count, the head timestamp plus one, and the
+/// head's enqueue time.
+fn queue_values<'a>(figures: &'a mut Figures, others: &'a mut [u64; 4]) -> [&'a mut u64; 24] {
+    let [queue, consumers, head_timestamp, head_enqueued_at_ms] = others;
     let Figures { counts, tally, .. } = figures;
     [
         queue,
@@ -182,23 +183,26 @@ fn queue_values<'a>(figures: &'a mut Figures, others: &'a mut [u64; 3]) -> [&'a 
         &mut figures.dead_letters,
         &mut figures.dead_letter_bytes,
         &mut figures.requeued,
+        head_enqueued_at_ms,
     ]
 }
 
 fn encode_queue((queue, mut figures): (QueueId, Figures)) -> Vec<u64> {
     // Earlier releases accept only numbers, so 0 means that there is no timestamp.
     let head_timestamp = figures.head_timestamp.map_or(0, |seconds| seconds.saturating_add(1));
-    let mut others = [queue.0, figures.counts.consumers.into(), head_timestamp];
+    let mut others =
+        [queue.0, figures.counts.consumers.into(), head_timestamp, figures.head_enqueued_at_ms.unwrap_or(0)];
     queue_values(&mut figures, &mut others).map(|value| *value).into()
 }
 
 /// Values that an earlier release omits are 0.
 fn decode_queue(values: Vec<u64>) -> Option<(QueueId, Figures)> {
-    let (mut figures, mut others) = (Figures::default(), [0; 3]);
+    let (mut figures, mut others) = (Figures::default(), [0; 4]);
     queue_values(&mut figures, &mut others).into_iter().zip(&values).for_each(|(field, value)| *field = *value);
-    let [queue, consumers, head_timestamp] = others;
+    let [queue, consumers, head_timestamp, head_enqueued_at_ms] = others;
     figures.counts.consumers = consumers.try_into().ok()?;
     figures.head_timestamp = head_timestamp.checked_sub(1);
+    figures.head_enqueued_at_ms = (head_enqueued_at_ms > 0).then_some(head_enqueued_at_ms);
     (values.len() >= REQUIRED_QUEUE_VALUES).then_some((QueueId(queue), figures))
 }
 
@@ -308,13 +312,13 @@ mod tests {
             on_disk: 17,
             bodies_in_memory: 18,
             head_timestamp: Some(18),
-            head_enqueued_at_ms: None,
+            head_enqueued_at_ms: Some(23),
             dead_letters: 20,
             dead_letter_bytes: 21,
             requeued: 22,
             message_groups: 0,
         };
-        assert_eq!(encode_queue((QueueId(0), figures)), Vec::from_iter(0..23));
+        assert_eq!(encode_queue((QueueId(0), figures)), Vec::from_iter(0..24));
         assert_eq!(decode_queue((0..30).collect()), Some((QueueId(0), figures)), "a later release");
         let (_, earlier) = decode_queue((0..17).collect()).expect("an earlier release");
         assert_eq!((earlier.tally, earlier.on_disk, earlier.head_timestamp), (figures.tally, 0, None));

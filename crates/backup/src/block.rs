@@ -45,6 +45,11 @@ impl<'a> Message<'a> {
         Ok(message)
     }
 
+    /// Whether an encoded message, which has been validated, has its own TTL.
+    pub(crate) fn has_ttl(mut encoded: &'a [u8]) -> bool {
+        Self::split(&mut encoded).is_some_and(|it| Properties::from_raw_trusted(it.properties).expiration().is_some())
+    }
+
     fn split(input: &mut &'a [u8]) -> Option<Self> {
         fn field<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
             input.split_off(..N)?.try_into().ok()

@@ -7,7 +7,7 @@
 //!
 //! The node can send an error frame in place of any frame, and then closes the connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +66,9 @@ pub struct RestorePlan {
     /// The size of each queue's messages, by its ID. Commands of earlier releases send none.
     #[serde(default)]
     pub bytes: BTreeMap<u64, u64>,
+    /// The IDs of the queues in which no message has its own TTL. Imports and commands of earlier releases send none.
+    #[serde(default)]
+    pub without_ttl: BTreeSet<u64>,
 }
 
 impl RestorePlan {

@@ -64,6 +64,7 @@ fn verified_plan(
     let totals = backup.verify(is_quiet)?;
     let largest_block = manifest.queues.iter().map(|queue| totals[&queue.id].largest_block).max().unwrap_or(0);
     let bytes = manifest.queues.iter().map(|queue| (queue.id, totals[&queue.id].bytes)).collect();
+    let without_ttl = manifest.queues.iter().map(|queue| queue.id).filter(|id| !totals[id].has_ttl).collect();
     Ok(RestorePlan {
         manifest,
         if_exists,
@@ -74,6 +75,7 @@ fn verified_plan(
         policies: only_policies(&backup.manifest.definitions),
         largest_block,
         bytes,
+        without_ttl,
     })
 }
 
@@ -202,6 +204,7 @@ fn import_json(args: &RestoreArgs, connect: Connect, lines: &JsonLines) -> anyho
         is_dry_run: args.dry_run,
         largest_block,
         bytes,
+        without_ttl: BTreeSet::new(),
     };
     transfer(args, connect, &plan, |accepted, send| {
         if accepted.is_empty() { Ok(()) } else { lines.read(args.include_damaged, send).map(drop) }

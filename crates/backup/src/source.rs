@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 
-use crate::block::for_each_item;
+use crate::block::{Message, for_each_item};
 use crate::directory::{self, MANIFEST, data_path};
 use crate::frame::{Header, Kind, MAGIC, Reader, Span};
 use crate::json_lines::JsonLines;
@@ -94,6 +94,8 @@ pub(crate) struct Totals {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
     pub(crate) largest_block: u32,
+    /// A message has its own TTL.
+    pub(crate) has_ttl: bool,
     /// The number after the last message.
     end: u64,
 }
@@ -117,6 +119,7 @@ impl Backup {
                 if is_live(queue, item) {
                     is_ordered &= item.first >= totals.end;
                     totals.end = item.end;
+                    totals.has_ttl |= header.kind == Kind::Messages && Message::has_ttl(bytes);
                     totals.messages = totals.messages.saturating_add(item.count);
                     totals.bytes += bytes.len() as u64;
                     totals.largest_block = totals.largest_block.max(header.length);

@@ -7,6 +7,7 @@ mod failures;
 mod imports;
 mod live_clusters;
 mod policies;
+mod reconnected_clients;
 mod replacement;
 mod retained;
 mod round_trip;

@@ -166,6 +166,7 @@ fn delayed_and_dead_lettered_messages_push_no_live_ones_out_of_a_queue() {
         );
         fill(&source, name, 0..2, 0);
     }
+    source.ctl_ok(&["set_policy", "ttl", "^u", r#"{"message-ttl": 3600000}"#]);
     let path = back_up(&source);
     assert!(fails(restore(&target, &path, &["--dry-run"])).contains("could push those of queue 'q' out"));
     assert!(succeeds(restore(&target, &path, &["--if-exists", "skip"])).contains("Restored 2 messages"));
@@ -233,6 +234,11 @@ fn messages_that_are_dead_lettered_with_their_own_key_push_no_live_ones_out_of_a
     let (source, target) = (Node::start(), start(table([("x-max-length", AMQPValue::LongInt(3))])));
     declare(&source, "retry", table([("x-dead-letter-exchange", text(""))]));
     Wire::open(&source).call(queue_bind("retry", "amq.fanout", ""));
-    publish_all(&source, "amq.fanout", "q", [(BasicProperties::default(), body(0, 0))]);
+    publish_all(
+        &source,
+        "amq.fanout",
+        "q",
+        [(BasicProperties::default().with_expiration("3600000".into()), body(0, 0))],
+    );
     assert!(fails(restore(&target, &back_up(&source), &[])).contains("could push those of queue 'q' out"));
 }

@@ -8,7 +8,7 @@ use backup::definitions::items;
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
-use queue::{Overflow, QueueId, QueueLimits};
+use queue::{Figures, Overflow, QueueId, QueueLimits};
 use serde_json::{Value, json};
 use shovel::{SHOVEL, STOPPED, local_ends};
 use topology::{QueueRecord, QueueSettings, Topology};
@@ -108,6 +108,11 @@ fn drops_head(limits: &QueueLimits, (messages, bytes): (u64, u64)) -> bool {
             || limits.max_length_bytes.is_some_and(|max| bytes > max))
 }
 
+/// The messages and bytes of a queue after these are added.
+fn size_with(current: &Figures, (messages, bytes): (u64, u64)) -> (u64, u64) {
+    (messages.saturating_add(total(&current.counts)), bytes.saturating_add(current.ready_bytes + current.unacked_bytes))
+}
+
 fn scopes<'a>(
     plan: &'a RestorePlan,
     document: &'a Value,
@@ -163,6 +168,7 @@ impl Admin {
             .collect();
         let (mut decisions, mut ordered) =
             (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
+        let rebuilt = self.rebuilt_vhosts(plan);
         for (name, mut scope) in scopes {
             let enables_skipping = self.node.cluster().all_support(FeatureLevel::RELAXED_VALIDATION)
                 && (skips_unsupported_policies(document, name) || !document.as_object().is_some_and(is_own_export));
@@ -177,13 +183,17 @@ impl Admin {
             };
             let mut refusals = Vec::new();
             candidates.retain(|it| it.refusal(&self.node).map(|refusal| refusals.push(refusal)).is_none());
-            let (policies, omissions) = self.order_policies(&mut forecast.policies, candidates, &targets).await?;
+            // A refused policy can be the exemption from another one.
+            let is_rebuilt = rebuilt.contains(name) && refusals.is_empty();
+            let (policies, omissions) =
+                self.order_policies(&mut forecast.policies, candidates, &targets, is_rebuilt).await?;
             for Candidate { section, item, .. } in policies {
                 ordered.entry(section.to_owned()).or_default().push(item.clone());
             }
             let (intended, settings) = (forecast.settings(&scope.added), forecast.settings(&[]));
-            for (queue, _) in settings.iter().filter(|(queue, actual)| removes_more(&intended[*queue], actual)) {
-                for entry in scope.sources.get(&Hop::Queue((*queue).into())).into_iter().flatten() {
+            for entry in &scope.filled {
+                let queue = entry.name.as_str();
+                if settings.get(queue).is_some_and(|actual| removes_more(&intended[queue], actual)) {
                     let omitted = [&refusals[..], &omissions[..]].concat().join("; ");
                     let reason = format!("need a policy that cannot be restored: {omitted}; set that policy first");
                     decisions.reject(entry, false, &reason)?;
@@ -200,22 +210,40 @@ impl Admin {
             items.extend(ordered.remove(section).unwrap_or_default());
         }
         if let Some(Value::Array(parameters)) = document.get_mut("parameters") {
-            parameters
-                .retain(|it| self.shovel_conflict(it, &targets).map(|text| decisions.report_omission(text)).is_none());
+            parameters.retain(|it| {
+                self.shovel_conflict(it, &targets, &rebuilt).map(|text| decisions.report_omission(text)).is_none()
+            });
         }
         decisions.report.accepted.retain(|id| decisions.accepted.contains(id));
         Ok(())
     }
 
-    /// Describes a parameter if it starts a shovel from or to an existing queue that is not among the `targets` of the restore.
-    fn shovel_conflict(&self, parameter: &Value, targets: &BTreeSet<QueueId>) -> Option<String> {
+    /// The virtual hosts whose applications have reconnected to a new cluster, and have declared a queue of the backup there.
+    /// Their policies and shovels are missing because the cluster is new, not because an operator has removed them.
+    fn rebuilt_vhosts<'a>(&self, plan: &'a RestorePlan) -> BTreeSet<&'a str> {
+        if matches!(plan.if_exists, IfExists::Skip | IfExists::Merge) || plan.manifest.cluster_id == self.cluster_id() {
+            return BTreeSet::new();
+        }
+        let declared = plan.manifest.queues.iter().filter(|entry| self.target_of(plan, entry).is_some());
+        declared.map(|entry| entry.vhost.as_str()).collect()
+    }
+
+    /// Describes a parameter if it starts a shovel from or to an existing queue that is neither among the `targets` of the restore nor in
+    /// a `rebuilt` virtual host.
+    fn shovel_conflict(
+        &self,
+        parameter: &Value,
+        targets: &BTreeSet<QueueId>,
+        rebuilt: &BTreeSet<&str>,
+    ) -> Option<String> {
         let (value, name, vhost) = (&parameter["value"], parameter["name"].as_str()?, parameter["vhost"].as_str()?);
         if parameter["component"] != SHOVEL || value[STOPPED] == true {
             return None;
         }
         let queue = [("src-uri", "src-queue"), ("dest-uri", "dest-queue")].into_iter().find_map(|(uri, queue)| {
             let (queue, ends) = (value[queue].as_str()?, local_ends(vhost, &json!({uri: value[uri]})));
-            let mut vhosts = ends.iter().filter_map(|(vhost, _)| self.node.vhost(vhost));
+            let protected = ends.iter().filter(|(vhost, _)| !rebuilt.contains(vhost.as_str()));
+            let mut vhosts = protected.filter_map(|(vhost, _)| self.node.vhost(vhost));
             vhosts
                 .any(|vhost| vhost.read().find_queue(queue).is_some_and(|it| !targets.contains(&it.id)))
                 .then_some(queue)
@@ -226,7 +254,8 @@ impl Admin {
         ))
     }
 
-    /// Rejects the entries that could push live messages out of a queue. It assumes that each message takes every possible route.
+    /// Rejects the entries that could push live messages out of a queue. It assumes that each message that can leave its queue
+    /// without a consumer takes every possible route.
     async fn check_length_limits(
         &mut self,
         scope: &Scope<'_>,
@@ -239,10 +268,21 @@ impl Admin {
         let records: Vec<_> = limited.iter().filter_map(|(name, _)| kept(name)).cloned().collect();
         let figures = self.figures_of(&records).await;
         let may_omit = matches!(decisions.plan.if_exists, IfExists::Skip | IfExists::Merge);
+        let figures_of =
+            |name: &str| kept(name).map_or(Some(Figures::default()), |queue| figures.get(&queue.id).copied());
+        let stays_queued = |entry: &QueueEntry, decisions: &Decisions<'_>| {
+            let Some(QueueSettings { limits, .. }) = settings.get(entry.name.as_str()) else { return false };
+            let size =
+                figures_of(&entry.name).map_or((u64::MAX, u64::MAX), |it| size_with(&it, decisions.incoming(&[entry])));
+            entry.kind == QueueKind::Queue
+                && decisions.plan.without_ttl.contains(&entry.id)
+                && limits.message_ttl_ms.is_none()
+                && !drops_head(limits, size)
+        };
         for (&name, QueueSettings { limits, .. }) in limited {
             let target = Hop::Queue(name.into());
             let own = scope.sources.get(&target).map_or(&[][..], Vec::as_slice);
-            let current = kept(name).map_or(Some(Default::default()), |queue| figures.get(&queue.id).copied());
+            let current = figures_of(name);
             // The messages of an interrupted restore are not live.
             let restored: u64 =
                 own.iter().map(|it| it.live.count() - decisions.plan.remaining(it, decisions.report).0).sum();
@@ -256,15 +296,15 @@ impl Admin {
             }
             let upstream = routes.upstream_of(&target).into_iter().filter_map(|hop| scope.sources.get(hop));
             let mut entries: Vec<&QueueEntry> = upstream.flatten().copied().collect();
-            entries.retain(|entry| decisions.incoming(&[entry]).0 > 0);
+            entries.retain(|entry| {
+                decisions.incoming(&[entry]).0 > 0 && (entry.name == name || !stays_queued(entry, decisions))
+            });
             if entries.is_empty() {
                 continue;
             }
             let name = name.escape_debug();
             let current = current.with_context(|| format!("queue '{name}' does not respond"))?;
-            let (messages, bytes) = decisions.incoming(&entries);
-            let bytes = bytes.saturating_add(current.ready_bytes + current.unacked_bytes);
-            if drops_head(limits, (messages.saturating_add(total(&current.counts)), bytes)) {
+            if drops_head(limits, size_with(&current, decisions.incoming(&entries))) {
                 let reason =
                     format!("could push those of queue '{name}' out; raise its length limit or drain it first");
                 entries.into_iter().try_for_each(|entry| decisions.reject(entry, may_omit, &reason))?;

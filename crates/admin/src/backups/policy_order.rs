@@ -1,6 +1,7 @@
 //! Selects the policies that a restore imports, and their order.
 //!
 //! A restored policy must not change a protected queue. The settings are compared as a whole, so the rule also covers future settings.
+//! In a rebuilt virtual host, a queue without a policy gets that of the backup if its messages are within the limits.
 //!
 //! Each policy takes effect as soon as it is set. A general limit that precedes its exemption would empty the exempt queues, so every
 //! intermediate state is checked.
@@ -9,7 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use amqp::FieldTable;
-use queue::QueueId;
+use queue::{Figures, QueueId, QueueLimits};
+use runtime::clock;
 use serde_json::{Map, Value};
 use topology::policy::{Applied, Author, OPERATOR_POLICY, POLICY, Policy};
 use topology::{QueueRecord, QueueSettings, Topology};
@@ -62,6 +64,22 @@ impl Behaviour {
     }
 }
 
+/// Whether a queue keeps its messages and accepts another one when its limits change. An unknown age exceeds every TTL.
+fn is_within(figures: &Figures, old: &QueueLimits, new: &QueueLimits) -> bool {
+    let age_ms = figures.head_enqueued_at_ms.map_or(u64::MAX, |time| clock::latest_ms().saturating_sub(time));
+    let unused_ms = if figures.counts.consumers > 0 { 0 } else { u64::MAX };
+    [
+        (total(&figures.counts), old.max_length, new.max_length),
+        (figures.ready_bytes + figures.unacked_bytes, old.max_length_bytes, new.max_length_bytes),
+        (age_ms, old.message_ttl_ms, new.message_ttl_ms),
+        (unused_ms, old.expires_ms, new.expires_ms),
+    ]
+    .into_iter()
+    .all(|(value, before, after)| {
+        (before == after && old.overflow == new.overflow) || after.is_none_or(|limit| value < limit)
+    })
+}
+
 /// A policy of the backup, with the existing objects that it can affect.
 pub(super) struct Candidate<'a> {
     pub(super) section: &'a str,
@@ -109,23 +127,35 @@ impl<'a> Candidate<'a> {
 
 impl Admin {
     /// Sets the harmless candidates in `policies`. Returns them in a safe order, and a description of each other one.
-    /// `targets` has the existing queues that the restore fills.
+    /// `targets` has the existing queues that the restore fills. With `is_rebuilt`, other queues can get their first policy.
     pub(super) async fn order_policies<'a>(
         &mut self,
         policies: &mut Topology,
         mut candidates: Vec<Candidate<'a>>,
         targets: &BTreeSet<QueueId>,
+        is_rebuilt: bool,
     ) -> anyhow::Result<(Vec<Candidate<'a>>, Vec<String>)> {
         candidates.sort_by(|a, b| b.priority().total_cmp(&a.priority()));
         let (mut accepted, mut omissions) = (Vec::new(), Vec::new());
         // An import sets the operator policies first.
         for author in [Author::Operator, Author::User] {
             let mut pending: Vec<_> = candidates.extract_if(.., |it| it.restored.author == author).collect();
+            let lacks_policy = |queue: &QueueRecord| {
+                let applied = policies.policies_for_queue(queue.kind, &queue.name);
+                if author == Author::User { applied.policy.is_none() } else { applied.operator.is_none() }
+            };
+            let queues = pending.iter().flat_map(|it| &it.queues);
+            let mut unconfigured: BTreeSet<_> =
+                queues.filter(|it| is_rebuilt && lacks_policy(it)).map(|it| it.id).collect();
             // One policy can make another one harmless.
             loop {
                 let (count, mut harms) = (pending.len(), Vec::new());
                 for candidate in std::mem::take(&mut pending) {
-                    if let Some(harm) = self.try_policy(policies, &candidate, targets).await? {
+                    if let Some(harm) = self.try_policy(policies, &candidate, targets, &unconfigured).await? {
+                        // These queues must not get a policy of lower priority instead.
+                        for queue in &candidate.queues {
+                            unconfigured.remove(&queue.id);
+                        }
                         harms.push(harm);
                         pending.push(candidate);
                     } else {
@@ -147,6 +177,7 @@ impl Admin {
         policies: &mut Topology,
         candidate: &Candidate<'_>,
         targets: &BTreeSet<QueueId>,
+        unconfigured: &BTreeSet<QueueId>,
     ) -> anyhow::Result<Option<String>> {
         let RestoredPolicy { author, policy, .. } = &candidate.restored;
         let queues = Vec::from_iter(candidate.queues.iter().map(|it| (it, Behaviour::of_queue(policies, it))));
@@ -158,9 +189,17 @@ impl Admin {
             .cloned()
             .collect();
         let counts = self.counts(&changed).await?;
-        // An empty reply queue must not block a policy for all queues.
+        let figures = self.figures_of(&changed).await;
         let queue = changed.iter().zip(counts).find(|(queue, counts)| {
-            (queue.durable && !targets.contains(&queue.id)) || total(&counts.unwrap_or_default()) > 0
+            let is_empty = total(&counts.unwrap_or_default()) == 0;
+            if unconfigured.contains(&queue.id) {
+                let limits = policies.settings_for(queue.kind, &queue.name, &queue.arguments).limits;
+                let figures = figures.get(&queue.id).filter(|_| !queue.id.is_stream());
+                let fits = |it: &Figures| total(&it.counts) == 0 || is_within(it, &queue.settings.limits, &limits);
+                return !is_empty && !figures.is_some_and(fits);
+            }
+            // An empty reply queue must not block a policy for all queues.
+            (queue.durable && !targets.contains(&queue.id)) || !is_empty
         });
         let exchange = exchanges
             .into_iter()
