@@ -1,9 +1,9 @@
 //! A restore into a new cluster whose applications have already reconnected.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warrenmq_tests::Node;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{table, text};
+use warrenmq_tests::{Node, eventually};
 
 use crate::safeguards::{back_up, start};
 use crate::{assert_holds, declare, fails, fill, restore, succeeds};
@@ -19,9 +19,11 @@ fn early_messages_and_new_queues_get_the_policy_of_the_backup() {
         declare(target, queue, FieldTable::default());
     }
     fill(target, "q", 3..4, 1000);
-    // At least one of these nodes does not lead the queue.
-    succeeds(restore(cluster.node(1), &path, &["--if-exists", "append", "--dry-run"]));
-    succeeds(restore(target, &path, &["--if-exists", "append"]));
+    // At least one of these nodes does not lead the queue. If its statistics arrive late, the restore refuses and changes nothing.
+    eventually("the restore is accepted", || {
+        restore(cluster.node(1), &path, &["--if-exists", "append", "--dry-run"]).status.success()
+    });
+    eventually("the restore is accepted", || restore(target, &path, &["--if-exists", "append"]).status.success());
     assert_eq!(target.ctl_ok(&["list_queues", "-s", "policy"]), "all\nall\n");
     assert_holds(target, "q", [3, 0, 1, 2], 1000);
 }
