@@ -50,7 +50,7 @@ pub struct Figures {
     pub bodies_in_memory: u64,
     /// The timestamp property of the oldest message.
     pub head_timestamp: Option<u64>,
-    /// The enqueue time of the oldest message. It is not sent to other nodes.
+    /// The enqueue time of the oldest message. Nodes of release 0.1.0 do not report it.
     pub head_enqueued_at_ms: Option<u64>,
     /// Dead-lettered messages that their target queues have not confirmed yet. They are included in [`Counts::delayed`].
     pub dead_letters: u64,
