@@ -48,7 +48,7 @@ impl Behaviour {
     }
 
     /// Whether `new` is the same, apart from routes that did not exist.
-    fn is_kept_by(mut self, new: &Self) -> bool {
+    fn survives_in(mut self, new: &Self) -> bool {
         if self.settings.dead_letter_exchange.is_none() {
             self.settings.dead_letter_exchange.clone_from(&new.settings.dead_letter_exchange);
             self.settings.dead_letter_routing_key.clone_from(&new.settings.dead_letter_routing_key);
@@ -185,7 +185,7 @@ impl Admin {
         policies.set_policy(*author, policy.clone());
         let changed: Vec<_> = queues
             .into_iter()
-            .filter_map(|(it, old)| (!old.is_kept_by(&Behaviour::of_queue(policies, it))).then_some(it))
+            .filter_map(|(it, old)| (!old.survives_in(&Behaviour::of_queue(policies, it))).then_some(it))
             .cloned()
             .collect();
         let counts = self.counts(&changed).await?;
@@ -203,7 +203,7 @@ impl Admin {
         });
         let exchange = exchanges
             .into_iter()
-            .find_map(|(it, old)| (!old.is_kept_by(&Behaviour::of_exchange(policies, it))).then_some(it));
+            .find_map(|(it, old)| (!old.survives_in(&Behaviour::of_exchange(policies, it))).then_some(it));
         let harm = match (queue, exchange) {
             (Some((queue, _)), _) => format!("would change the settings of queue '{}'", queue.name.escape_debug()),
             (_, Some((name, _))) => format!("would change the routes of exchange '{}'", name.escape_debug()),
