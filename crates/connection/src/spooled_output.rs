@@ -14,7 +14,7 @@ const BLOCK_BYTES: usize = 32 * 1024;
 
 /// The offloaded part of an outbox.
 pub(crate) struct SpooledOutput {
-    /// Its file stays open, because a failure to open it again would close the connection.
+    /// Its file is closed after each use, because the connection limit allows for only one file descriptor per client.
     spool: Spool,
     /// The disk space of `spool`.
     reservations: Vec<Reservation>,
@@ -39,6 +39,7 @@ impl SpooledOutput {
         let before = outbox.resident_bytes();
         let Some(reservation) = node.alarms().reserve_spool_space(before as u64) else { return };
         outbox.offload(BLOCK_BYTES, |block| self.spool.append(block));
+        self.spool.close();
         if outbox.resident_bytes() < before {
             self.reservations.push(reservation);
         }
@@ -48,6 +49,7 @@ impl SpooledOutput {
     pub(crate) fn refill(&mut self, outbox: &mut Outbox) -> io::Result<()> {
         if outbox.starts_offloaded() {
             outbox.reload(self.spool.read_block()?.into());
+            self.spool.close();
         }
         Ok(())
     }
