@@ -5,6 +5,7 @@
 //!
 //! This crate does not know the protocol on top. [`Settings`] has its path, subprotocols and framing.
 
+mod fragment;
 mod read_limit;
 mod relay;
 mod request;
@@ -21,6 +22,7 @@ use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
+use crate::fragment::FragmentedInput;
 use crate::read_limit::{Progress, ReadLimit};
 
 /// Largest head of a request, in bytes: browsers send their cookies, too.
@@ -88,7 +90,7 @@ pub enum Error {
 /// An upgraded connection.
 #[derive(Debug)]
 pub struct Client {
-    stream: WebSocketStream<ReadLimit<TokioIo<Upgraded>>>,
+    stream: WebSocketStream<FragmentedInput<ReadLimit<TokioIo<Upgraded>>>>,
     progress: Progress,
     framing: Framing,
     authorization: Option<HeaderValue>,
@@ -119,8 +121,10 @@ where
     timeout(settings.handshake_timeout, connection).await.map_err(|_| Error::Late)??;
     let (upgrade, authorization) = upgrade.try_recv().map_err(|_| Error::NotAsked)?;
     let limit = Some(settings.max_message_bytes);
-    let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
+    let config =
+        WebSocketConfig::default().read_buffer_size(fragment::READ_BYTES).max_message_size(limit).max_frame_size(limit);
     let (socket, progress) = ReadLimit::new(TokioIo::new(upgrade.await?), settings.max_message_bytes);
+    let socket = FragmentedInput::new(socket, settings.max_message_bytes);
     let stream = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
     Ok(Client { stream, progress, framing: settings.framing, authorization })
 }

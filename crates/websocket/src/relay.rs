@@ -13,10 +13,12 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Error, Message, Utf8Bytes};
 
 use crate::Framing;
+use crate::fragment::{FRAGMENT_BYTES, fragments};
 use crate::read_limit::Progress;
 
-/// Bytes that are buffered in each direction. When a buffer is full, its source is not read.
-pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
+/// Bytes that are buffered in each direction. When a buffer is full, its source is not read. One buffer fits into one frame, so the output
+/// of [`Framing::Binary`] is never fragmented.
+pub(crate) const BUFFER_BYTES: usize = FRAGMENT_BYTES;
 /// How long a client may take to read the remaining output and to complete the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval of pings to a client whose input the server does not take. Only a failed write shows that such a client has disconnected.
@@ -95,7 +97,9 @@ where
                 }
                 drop(answered.take());
                 while let Some(message) = next_message(&mut buffer, framing) {
-                    sink.feed(message).await?;
+                    for fragment in fragments(message) {
+                        sink.feed(fragment).await?;
+                    }
                 }
                 sink.flush().await?;
             }
@@ -138,6 +142,10 @@ fn next_message(output: &mut BytesMut, framing: Framing) -> Option<Message> {
         Framing::Frames { length, prefer_text } => (length(output)?, prefer_text),
     };
     let bytes = output.split_to(length).freeze();
+    if length > BUFFER_BYTES {
+        // The buffer has grown for this message, and is freed with it.
+        *output = BytesMut::from(&output[..]);
+    }
     let text = prefer_text.then(|| Utf8Bytes::try_from(bytes.clone()).ok()).flatten();
     Some(text.map_or(Message::Binary(bytes), Message::Text))
 }

@@ -6,9 +6,11 @@ use amq_protocol::protocol::BasicProperties;
 use serde_json::{Value, json};
 use warrenmq_tests::bytes::publish_bytes;
 use warrenmq_tests::methods::{consume, publish, queue_declare};
+use warrenmq_tests::stomp::{self, Stomp};
+use warrenmq_tests::web_socket::WebSocket;
 use warrenmq_tests::wire10::{self, ZERO, frame, list};
 use warrenmq_tests::workers::{LARGE_BYTES, fill};
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
 const NO_CACHE: &str = "body_budget.absolute = 0\n";
 /// Less than one large message, and more than the deliveries of one connection.
@@ -52,6 +54,50 @@ fn unread_deliveries_move_to_disk_and_arrive_intact() {
     assert!(worker.delivery().body == body);
     eventually("the file is deleted", || node.spilled_bytes() == 0);
     assert_eq!(worker.ready("jobs"), 0);
+}
+
+#[test]
+fn output_on_disk_takes_no_file_descriptors() {
+    const WORKERS: usize = 30;
+    const BODY_BYTES: usize = 1 << 20;
+    let node = Node::start_with("tcp_listen_options.sndbuf = 8192\n");
+    let mut publisher = Wire::open(&node);
+    let start_worker = |number: usize| {
+        let (mut worker, queue) = (Wire::open(&node), format!("jobs-{number}"));
+        publisher.call(queue_declare(&queue));
+        publisher.publish("", &queue, &vec![0; BODY_BYTES]);
+        publisher.has_ready(&queue, 1);
+        worker.call(consume(&queue, "worker"));
+        worker
+    };
+    let _workers: Vec<_> = (0..WORKERS).map(start_worker).collect();
+    let before = node.open_files();
+    node.ctl_ok(&SET_ALARM);
+    eventually("each worker has a file", || {
+        let files = std::fs::read_dir(node.data_dir().join("spill")).into_iter().flatten().flatten();
+        files.filter(|file| file.path().extension().is_some_and(|it| it == "spool")).count() == WORKERS
+    });
+    eventually("the files are closed", || node.open_files() < before + WORKERS / 2);
+}
+
+#[test]
+fn idle_websocket_clients_do_not_keep_the_buffers_of_large_messages() {
+    const CLIENTS: usize = 24;
+    let (node, body) = (stomp::start(NO_CACHE), "x".repeat(3 << 20));
+    let address = Http::told(&node, "STOMP over WebSocket").address;
+    let echo = |number: usize| {
+        let mut client = Stomp::over(WebSocket::open(address, "/ws", "").expect("an upgrade")).logged_in("");
+        let topic = format!("/topic/{number}");
+        client.call("SUBSCRIBE", &format!("id:s\ndestination:{topic}")).publish(&topic, &body);
+        assert!(client.message().text() == body);
+        client
+    };
+    let _first = echo(0);
+    let limit = node.resident_bytes() + (CLIENTS * body.len() * 2 / 3) as u64;
+    let _clients: Vec<_> = (1..=CLIENTS).map(echo).collect();
+    // Near its watermark, the node returns freed pages to the system.
+    node.set_watermark(1);
+    eventually("the buffers are freed", || node.resident_bytes() < limit);
 }
 
 #[test]
