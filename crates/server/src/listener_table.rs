@@ -132,7 +132,11 @@ fn stomp(config: &Config) -> Adapter {
         protocol: Protocol::Session(ListenerProtocol::Stomp(Arc::new(config.stomp.settings.clone()))),
         subprotocols: &["v12.stomp", "v11.stomp", "v10.stomp"],
         negotiation: Negotiation::Optional,
-        framing: Framing::Frames { length: stomp::server_frame_length, prefer_text: !config.stomp.binary_messages },
+        framing: Framing::Frames {
+            length: stomp::server_frame_length,
+            take_announcement: stomp::take_announcement,
+            prefer_text: !config.stomp.binary_messages,
+        },
         max_message_bytes: config.stomp.settings.max_frame_bytes,
     }
 }

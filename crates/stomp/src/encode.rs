@@ -2,13 +2,17 @@
 
 use std::fmt::{Display, Write as _};
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::{Buf as _, BufMut as _, BytesMut};
 use memchr::memmem;
 
 /// What follows a body. Like RabbitMQ, the server adds a line feed, which some clients expect.
 pub const FRAME_END: &[u8] = b"\0\n";
 /// The start of the last header line of a frame that has a body.
 const CONTENT_LENGTH: &str = "content-length:";
+/// The start of an [announcement](announce_frame). No frame starts with it.
+const ANNOUNCEMENT: &str = "#";
+/// A frame with a body up to this size is not announced, because the WebSocket relay buffers as much anyway.
+const MAX_UNANNOUNCED_BYTES: usize = 64 * 1024;
 
 /// Writes one frame.
 #[derive(Debug)]
@@ -70,6 +74,28 @@ impl<'a> FrameWriter<'a> {
         }
         self.0.put_slice(text);
     }
+}
+
+/// Inserts a line for the WebSocket relay before a large frame, whose command and headers are `out[start..]`.
+///
+/// The line has the frame's length and whether it is valid UTF-8, so that the relay can forward the frame without buffering all of it.
+pub fn announce_frame(out: &mut BytesMut, start: usize, body: &[u8]) {
+    if body.len() > MAX_UNANNOUNCED_BYTES {
+        let head_bytes = out.len() - start;
+        let is_text = str::from_utf8(&out[start..]).is_ok() && str::from_utf8(body).is_ok();
+        let _ = writeln!(out, "{ANNOUNCEMENT}{} {is_text}", head_bytes + body.len() + FRAME_END.len());
+        out[start..].rotate_left(head_bytes);
+    }
+}
+
+/// Removes a complete [announcement](announce_frame) from the start of `output`, and returns its values.
+pub fn take_announcement(output: &mut BytesMut) -> Option<(usize, bool)> {
+    let rest = output.strip_prefix(ANNOUNCEMENT.as_bytes())?;
+    let end = memchr::memchr(b'\n', rest)?;
+    let (length, is_text) = str::from_utf8(&rest[..end]).ok()?.split_once(' ')?;
+    let values = (length.parse().ok()?, is_text.parse().ok()?);
+    output.advance(ANNOUNCEMENT.len() + end + 1);
+    Some(values)
 }
 
 /// The length of the first frame or heartbeat in the output of [`FrameWriter`], or `None` if it is incomplete.

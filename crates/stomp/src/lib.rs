@@ -16,6 +16,6 @@ pub mod options;
 
 pub use decode::{DecodeError, Decoder, MAX_HEADERS, padding};
 pub use destination::{Destination, TEMP_QUEUE_PREFIX, subscription_queue_name};
-pub use encode::{FRAME_END, FrameWriter, server_frame_length};
+pub use encode::{FRAME_END, FrameWriter, announce_frame, server_frame_length, take_announcement};
 pub use frame::{Frame, Header, Rejection};
 pub use negotiate::{Heartbeats, SUPPORTED_VERSIONS, Version};

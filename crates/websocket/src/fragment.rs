@@ -7,11 +7,13 @@ use std::io::{self, Cursor};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::frame::{Frame, FrameHeader};
+
+use crate::Framing;
 
 /// The largest payload of a fragment. It is a multiple of 4, so the masking key of a frame also applies to each of its fragments.
 pub(crate) const FRAGMENT_BYTES: usize = 64 * 1024;
@@ -29,6 +31,33 @@ pub(crate) fn fragments(message: Message) -> impl Iterator<Item = Message> {
         let opcode = OpCode::Data(std::mem::replace(&mut kind, Data::Continue));
         (!payload.is_empty()).then(|| Message::Frame(Frame::message(payload, opcode, rest.is_empty())))
     })
+}
+
+/// An outgoing message that is forwarded as it arrives. If the client does not read, the rest stays with the server, which can move it to disk.
+#[derive(Debug, Default)]
+pub(crate) struct AnnouncedMessage {
+    /// The type of the message, until its first fragment is sent.
+    kind: Option<Data>,
+    /// Zero between messages.
+    unsent_bytes: usize,
+}
+
+impl AnnouncedMessage {
+    /// Returns `None` if the server's output is empty, or does not continue with an announced message.
+    pub(crate) fn next_fragment(&mut self, output: &mut BytesMut, framing: Framing) -> Option<Message> {
+        if self.unsent_bytes == 0 {
+            let Framing::Frames { take_announcement, prefer_text, .. } = framing else { return None };
+            let (unsent_bytes, is_text) = take_announcement(output)?;
+            *self = Self { kind: Some(if is_text && prefer_text { Data::Text } else { Data::Binary }), unsent_bytes };
+        }
+        if output.is_empty() {
+            return None;
+        }
+        let payload = output.split_to(output.len().min(self.unsent_bytes).min(FRAGMENT_BYTES)).freeze();
+        self.unsent_bytes -= payload.len();
+        let opcode = OpCode::Data(self.kind.take().unwrap_or(Data::Continue));
+        Some(Message::Frame(Frame::message(payload, opcode, self.unsent_bytes == 0)))
+    }
 }
 
 /// A socket whose incoming data frames are read as fragments. The library joins them in a buffer that it frees with the message.

@@ -12,6 +12,7 @@ mod request;
 
 use std::time::Duration;
 
+use bytes::BytesMut;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::upgrade::Upgraded;
@@ -67,6 +68,8 @@ pub enum Framing {
     Frames {
         /// Returns the length of the first frame in the server's output, or `None` if it is incomplete.
         length: fn(&[u8]) -> Option<usize>,
+        /// Removes the announcement that can precede a large frame. Returns the frame's length and whether it is valid UTF-8.
+        take_announcement: fn(&mut BytesMut) -> Option<(usize, bool)>,
         /// Whether frames that are valid UTF-8 are sent as text.
         prefer_text: bool,
     },

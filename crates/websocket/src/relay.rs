@@ -13,7 +13,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Error, Message, Utf8Bytes};
 
 use crate::Framing;
-use crate::fragment::{FRAGMENT_BYTES, fragments};
+use crate::fragment::{AnnouncedMessage, FRAGMENT_BYTES, fragments};
 use crate::read_limit::Progress;
 
 /// Bytes that are buffered in each direction. When a buffer is full, its source is not read. One buffer fits into one frame, so the output
@@ -87,7 +87,7 @@ where
             None
         };
         let outward = async {
-            let mut buffer = BytesMut::new();
+            let (mut buffer, mut announced) = (BytesMut::new(), AnnouncedMessage::default());
             loop {
                 buffer.reserve(BUFFER_BYTES);
                 let read = from_server.read_buf(&mut buffer).await;
@@ -96,7 +96,11 @@ where
                     return sink.send(close(CloseCode::Normal, "")).await;
                 }
                 drop(answered.take());
-                while let Some(message) = next_message(&mut buffer, framing) {
+                loop {
+                    while let Some(fragment) = announced.next_fragment(&mut buffer, framing) {
+                        sink.feed(fragment).await?;
+                    }
+                    let Some(message) = next_message(&mut buffer, framing) else { break };
                     for fragment in fragments(message) {
                         sink.feed(fragment).await?;
                     }
@@ -139,7 +143,7 @@ fn next_message(output: &mut BytesMut, framing: Framing) -> Option<Message> {
     let (length, prefer_text) = match framing {
         _ if output.is_empty() => return None,
         Framing::Binary => (output.len(), false),
-        Framing::Frames { length, prefer_text } => (length(output)?, prefer_text),
+        Framing::Frames { length, prefer_text, .. } => (length(output)?, prefer_text),
     };
     let bytes = output.split_to(length).freeze();
     if length > BUFFER_BYTES {
@@ -179,7 +183,7 @@ mod tests {
     fn each_complete_frame_becomes_a_message_that_is_text_if_possible() {
         let length = |bytes: &[u8]| Some(bytes.iter().position(|byte| *byte == b';')? + 1);
         let mut output = BytesMut::from(&b"a;\xff;b"[..]);
-        let framing = Framing::Frames { length, prefer_text: true };
+        let framing = Framing::Frames { length, take_announcement: |_| None, prefer_text: true };
         let messages: Vec<_> = std::iter::from_fn(|| next_message(&mut output, framing)).collect();
         assert_eq!(messages, [Message::text("a;"), Message::binary(&b"\xff;"[..])]);
         assert_eq!(output, "b");

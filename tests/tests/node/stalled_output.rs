@@ -57,6 +57,20 @@ fn unread_deliveries_move_to_disk_and_arrive_intact() {
 }
 
 #[test]
+fn an_unread_web_stomp_message_moves_to_disk_and_arrives_intact() {
+    let (node, body) = (stomp::start(NO_CACHE), "€".repeat(LARGE_BYTES / 3));
+    let socket = WebSocket::open(Http::told(&node, "STOMP over WebSocket").address, "/ws", "").expect("an upgrade");
+    let (mut client, mut publisher) = (Stomp::over(socket).logged_in(""), Wire::open(&node));
+    publisher.call(queue_declare("jobs").with(|m| m.durable = true));
+    publisher.publish("", "jobs", &body).publish("", "jobs", "next");
+    publisher.has_ready("jobs", 2);
+    node.ctl_ok(&SET_ALARM);
+    client.send("SUBSCRIBE", "id:s\ndestination:/amq/queue/jobs", "");
+    await_spooling(&node);
+    assert!(client.message().text() == body && client.message().text() == "next");
+}
+
+#[test]
 fn output_on_disk_takes_no_file_descriptors() {
     const WORKERS: usize = 30;
     const BODY_BYTES: usize = 1 << 20;

@@ -108,7 +108,9 @@ impl State {
     ) {
         let mode = self.subscriptions.delivered(tag, delivery);
         let id = format!("{tag}{ID_SEPARATOR}{}{ID_SEPARATOR}{delivery}", self.session_id);
-        let mut frame = FrameWriter::new(outbox.buffer(), "MESSAGE");
+        let out = outbox.buffer();
+        let start = out.len();
+        let mut frame = FrameWriter::new(out, "MESSAGE");
         subscriptions::id_of(tag).into_iter().for_each(|subscription| frame.header("subscription", subscription));
         frame.header("message-id", &id);
         if mode != AckMode::Auto && self.version == Version::V1_2 {
@@ -120,7 +122,10 @@ impl State {
         if message.body_len() < amqp::COPY_BELOW {
             frame.finish(message.body_bytes());
         } else {
-            frame.end_headers(message.body_len());
+            let out = frame.end_headers(message.body_len());
+            if self.is_websocket {
+                stomp::announce_frame(out, start, message.body_bytes());
+            }
             outbox.bytes(message.body());
             outbox.buffer().extend_from_slice(FRAME_END);
         }
