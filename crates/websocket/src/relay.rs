@@ -13,10 +13,12 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Error, Message, Utf8Bytes};
 
 use crate::Framing;
+use crate::fragment::{AnnouncedMessage, FRAGMENT_BYTES, fragments};
 use crate::read_limit::Progress;
 
-/// Bytes that are buffered in each direction. When a buffer is full, its source is not read.
-pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
+/// Bytes that are buffered in each direction. When a buffer is full, its source is not read. One buffer fits into one frame, so the output
+/// of [`Framing::Binary`] is never fragmented.
+pub(crate) const BUFFER_BYTES: usize = FRAGMENT_BYTES;
 /// How long a client may take to read the remaining output and to complete the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval of pings to a client whose input the server does not take. Only a failed write shows that such a client has disconnected.
@@ -85,7 +87,7 @@ where
             None
         };
         let outward = async {
-            let mut buffer = BytesMut::new();
+            let (mut buffer, mut announced) = (BytesMut::new(), AnnouncedMessage::default());
             loop {
                 buffer.reserve(BUFFER_BYTES);
                 let read = from_server.read_buf(&mut buffer).await;
@@ -94,8 +96,14 @@ where
                     return sink.send(close(CloseCode::Normal, "")).await;
                 }
                 drop(answered.take());
-                while let Some(message) = next_message(&mut buffer, framing) {
-                    sink.feed(message).await?;
+                loop {
+                    while let Some(fragment) = announced.next_fragment(&mut buffer, framing) {
+                        sink.feed(fragment).await?;
+                    }
+                    let Some(message) = next_message(&mut buffer, framing) else { break };
+                    for fragment in fragments(message) {
+                        sink.feed(fragment).await?;
+                    }
                 }
                 sink.flush().await?;
             }
@@ -135,9 +143,13 @@ fn next_message(output: &mut BytesMut, framing: Framing) -> Option<Message> {
     let (length, prefer_text) = match framing {
         _ if output.is_empty() => return None,
         Framing::Binary => (output.len(), false),
-        Framing::Frames { length, prefer_text } => (length(output)?, prefer_text),
+        Framing::Frames { length, prefer_text, .. } => (length(output)?, prefer_text),
     };
     let bytes = output.split_to(length).freeze();
+    if length > BUFFER_BYTES {
+        // The buffer has grown for this message, and is freed with it.
+        *output = BytesMut::from(&output[..]);
+    }
     let text = prefer_text.then(|| Utf8Bytes::try_from(bytes.clone()).ok()).flatten();
     Some(text.map_or(Message::Binary(bytes), Message::Text))
 }
@@ -171,7 +183,7 @@ mod tests {
     fn each_complete_frame_becomes_a_message_that_is_text_if_possible() {
         let length = |bytes: &[u8]| Some(bytes.iter().position(|byte| *byte == b';')? + 1);
         let mut output = BytesMut::from(&b"a;\xff;b"[..]);
-        let framing = Framing::Frames { length, prefer_text: true };
+        let framing = Framing::Frames { length, take_announcement: |_| None, prefer_text: true };
         let messages: Vec<_> = std::iter::from_fn(|| next_message(&mut output, framing)).collect();
         assert_eq!(messages, [Message::text("a;"), Message::binary(&b"\xff;"[..])]);
         assert_eq!(output, "b");
