@@ -71,7 +71,9 @@ def run_state(node: Node, client: Client, state: str, count: int) -> None:
     def message(number: int) -> bytes:
         headers = {"x-deduplication-header": str(number)} if state == "deduplicated" else None
         priority = number % 10 if state == "priorities" else None
-        return amqp.message("q", size=BODY_BYTES, headers=headers, priority=priority)
+        frames = amqp.message("q", size=BODY_BYTES, headers=headers, priority=priority)
+        # Each body ends with its number. Identical reads share one buffer, which would hide their memory use.
+        return frames[:-9] + pack(">Q", number) + frames[-1:]
 
     fill(client, count, message)
     if state in ("unacknowledged", "requeued", "retried", "dead-lettered"):
