@@ -3,9 +3,11 @@
 //! A *mover* holds its messages as a channel holds those of a `basic.get`, but no client has seen them. They therefore return to their
 //! position without the redelivered flag and without a failure. Picking is not logged.
 
+use std::collections::BTreeSet;
+
 use crate::host::{Context, Pause};
 use crate::slot::State;
-use crate::{Admission, ConsumerId, Intervals, Machine, Outcome};
+use crate::{Admission, ConsumerId, Intervals, Machine, Outcome, Sequence};
 
 impl ConsumerId {
     const MOVER: u32 = u32::MAX;
@@ -31,9 +33,10 @@ impl Machine {
         cx: &mut Context<'_, A>,
     ) -> Result<(), Pause> {
         let has_limit = self.settings.rule(|limits| limits.max_length_bytes).is_some();
-        for sequence in sequences.iter().take_while(|_| has_limit) {
+        let wanted: BTreeSet<Sequence> = sequences.iter().take_while(|_| has_limit).collect();
+        for &sequence in &wanted {
             if self.slots.get(sequence.0).is_none() && self.contains(sequence) {
-                self.load(sequence, cx)?;
+                self.index_chunk(sequence, |it| wanted.contains(&it), cx)?;
             }
         }
         Ok(())
@@ -66,7 +69,7 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Message, QueueId, Sequence, Settings, Stamp};
+    use crate::{Message, QueueId, Settings, Stamp};
 
     const MOVER: ConsumerId = ConsumerId { connection: 1, local: ConsumerId::MOVER };
     const OTHER: ConsumerId = ConsumerId { connection: 2, local: 1 };

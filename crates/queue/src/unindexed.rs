@@ -82,6 +82,24 @@ impl Unindexed {
 }
 
 impl Machine {
+    /// Reads the chunk of `wanted`, and gives exact slots to the selected messages in it. It caches no bodies.
+    ///
+    /// Work without a time slice must use this instead of [`Self::load`], because eviction runs only after the turn.
+    pub(crate) fn index_chunk<A: Admission>(
+        &mut self,
+        wanted: Sequence,
+        is_selected: impl Fn(Sequence) -> bool,
+        cx: &mut Context<'_, A>,
+    ) -> Result<(), Pause> {
+        let chunk = self.locations.find(wanted.0).expect("an uncached message has a location");
+        for (sequence, loaded) in self.read(&chunk, cx)? {
+            if is_selected(sequence) {
+                self.index(sequence, &loaded, &chunk);
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the estimated sizes by exact ones. It reads the chunks whose total does not tell the size.
     pub(crate) fn measure<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         while !self.unindexed.unmeasured.is_empty() {

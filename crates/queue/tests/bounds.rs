@@ -507,3 +507,13 @@ fn parked_letters_hold_no_memory_do_not_stop_deliveries_and_are_retried() {
     leader.execute(Op::Purge { queue: QUEUE, token: None });
     assert_eq!((fail_all(&mut leader).0.len(), leader.figures().dead_letters), (0, 0));
 }
+
+#[test]
+fn picking_under_a_limit_in_bytes_reads_each_chunk_once_and_caches_nothing() {
+    let limits = QueueLimits { max_length_bytes: Some(1 << 30), ..QueueLimits::default() };
+    let mut leader = Leader::new(limits, Host::default(), 1000, 10);
+    let sequences = (0..1000).step_by(2).map(Sequence).collect();
+    leader.execute(Op::Pick { queue: QUEUE, mover: ConsumerId::mover(1), sequences, token: Token(1) });
+    assert_eq!((leader.host.reads, leader.shard.cached_bodies()), (100, 0));
+    assert_eq!((leader.figures().counts.unacked, leader.figures().ready_bytes), (500, 500 * 8));
+}
