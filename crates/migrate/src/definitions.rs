@@ -23,13 +23,14 @@ pub(crate) const STREAM: &str = "stream";
 pub(crate) enum Section {
     Vhosts,
     Users,
-    Permissions,
     GlobalParameters,
     Parameters,
     Policies,
     Exchanges,
     /// RabbitMQ 4.3 requires the exchange to exist.
     TopicPermissions,
+    /// A user without topic permissions can use every topic. Permissions are therefore created after them, and deleted before them.
+    Permissions,
     Queues,
     Bindings,
 }
@@ -38,12 +39,12 @@ impl Section {
     pub(crate) const ALL: [Self; 10] = [
         Self::Vhosts,
         Self::Users,
-        Self::Permissions,
         Self::GlobalParameters,
         Self::Parameters,
         Self::Policies,
         Self::Exchanges,
         Self::TopicPermissions,
+        Self::Permissions,
         Self::Queues,
         Self::Bindings,
     ];

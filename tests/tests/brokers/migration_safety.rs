@@ -337,3 +337,24 @@ fn a_refused_topic_permission_denies_access_and_a_rollback_keeps_the_original() 
     exits_with(&mut command(&old.url(), api, &new, &["--back", "--finish"]), 0);
     assert_eq!(Http::of(&old).get("/api/topic-permissions")[0]["write"], LONG_PATTERN);
 }
+
+#[test]
+fn a_user_has_topic_permissions_whenever_it_has_access() {
+    let [old, new] = two();
+    let assert_order = |node: &Node, actions: [&str; 2]| {
+        let position = |action: &str| {
+            let action = format!(r#"action="{action}""#);
+            node.log().lines().position(|line| line.contains(&action) && line.contains("tenant"))
+        };
+        eventually("the audit trail has both changes", || actions.iter().all(|action| position(action).is_some()));
+        assert!(position(actions[0]) < position(actions[1]), "expected the order {actions:?}");
+    };
+    old.ctl_ok(&["add_user", "tenant", "p"]);
+    old.ctl_ok(&["set_permissions", "tenant", ".*", ".*", ".*"]);
+    old.ctl_ok(&["set_topic_permissions", "tenant", "amq.topic", "^own", "^own"]);
+    run(&old, &new, &["--finish"], 0);
+    assert_order(&new, ["topic_permission.set", "permission.set"]);
+    new.ctl_ok(&["delete_user", "tenant"]);
+    run(&old, &new, &["--back", "--finish"], 0);
+    assert_order(&old, ["permission.clear", "topic_permission.clear"]);
+}
