@@ -184,3 +184,47 @@ fn a_node_with_a_generated_secret_accepts_no_remote_command() {
     assert_eq!(remote(&name, &cookie, &["add_vhost", "remote"]).status.code(), Some(69));
     eventually("the refusal is logged", || node.log().contains("refused a remote CLI connection"));
 }
+
+/// Pings a node from a host that has this `rabbitmq-env.conf` and this `rabbitmq.conf`.
+fn ping_with_files(name: &str, environment: &str, config: &str) -> Output {
+    let host = tempfile::tempdir().expect("a temporary directory");
+    let mut command = Command::new(binary());
+    for (variable, content) in [("RABBITMQ_CONF_ENV_FILE", environment), ("RABBITMQ_CONFIG_FILE", config)] {
+        let path = host.path().join(format!("{variable}.conf"));
+        std::fs::write(&path, content).expect("written");
+        command.env(variable, path);
+    }
+    command.args(["ctl", "-n", name, "--erlang-cookie", COOKIE, "ping"]).output().expect("the binary runs")
+}
+
+#[test]
+fn the_cli_uses_the_tls_settings_of_its_erlang_arguments() {
+    let (file, key) = (tempfile::NamedTempFile::new().expect("a file"), rcgen::KeyPair::generate().expect("a key"));
+    let params = rcgen::CertificateParams::new(["localhost".to_owned()]).expect("a name");
+    let certificate = params.self_signed(&key).expect("a certificate");
+    std::fs::write(&file, format!("{}{}", certificate.pem(), key.serialize_pem())).expect("written");
+    let path = file.path().display();
+    let tls = format!("-proto_dist inet_tls -ssl_dist_opt client_cacertfile {path} client_certfile {path}");
+    let (_node, name) = start_with(Some(("RABBITMQ_SERVER_ERL_ARGS", &format!("-setcookie {COOKIE} {tls}"))));
+    let output = ping_with_files(&name, &format!("CTL_ERL_ARGS='{tls} server_certfile /absent'"), "");
+    assert!(output.status.success(), "{output:?}");
+    assert!(!ping_with_files(&name, "", "").status.success());
+}
+
+#[test]
+fn the_cli_does_not_connect_in_plain_text_if_its_tls_settings_are_unusable() {
+    let (_node, name) = start(Some(COOKIE));
+    assert!(ping_with_files(&name, "", "").status.success());
+    let keys =
+        ["cacertfile", "certfile", "keyfile"].map(|key| format!("cluster.ssl_options.{key} = $(UNSET)/absent\n"));
+    for (environment, config, reason) in [
+        ("CTL_ERL_ARGS='-proto_dist inet_tls'", "", "cacertfile"),
+        ("SERVER_ERL_ARGS='-proto_dist inet_tls -ssl_dist_optfile /absent'", "", "/absent"),
+        ("CTL_ERL_ARGS=\"-pa `erl` -proto_dist inet_tls\"", "", "shell code"),
+        ("", keys.concat().as_str(), "/absent"),
+    ] {
+        let output = ping_with_files(&name, environment, config);
+        let has_reason = String::from_utf8_lossy(&output.stderr).contains(reason);
+        assert!(!output.status.success() && has_reason, "{environment}{config}: {output:?}");
+    }
+}

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use broker::LinkTls;
+
 use super::distribution::INTERFACE_KEY;
 use super::keys::Draft;
 use super::references::without_line_end;
@@ -16,6 +18,7 @@ const ADVANCED_CONFIG_FILE: &str = "RABBITMQ_ADVANCED_CONFIG_FILE";
 const CONFIG_FILE: &str = "RABBITMQ_CONFIG_FILE";
 const CONFIG_FILES: &str = "RABBITMQ_CONFIG_FILES";
 const CONF_ENV_FILE: &str = "RABBITMQ_CONF_ENV_FILE";
+const CTL_ERL_ARGS: &str = "RABBITMQ_CTL_ERL_ARGS";
 const DATA_DIR: &str = "WARRENMQ_DATA_DIR";
 const DEFAULT_PASS: &str = "RABBITMQ_DEFAULT_PASS";
 const DEFAULT_USER: &str = "RABBITMQ_DEFAULT_USER";
@@ -333,7 +336,30 @@ impl Environment {
 
     /// The value of `-setcookie` in the CLI's Erlang arguments.
     pub(crate) fn cli_cookie_argument(&self) -> Option<&str> {
-        arguments::cookie(self.get("RABBITMQ_CTL_ERL_ARGS")?)
+        arguments::cookie(self.get(CTL_ERL_ARGS)?)
+    }
+
+    /// The TLS settings in the CLI's Erlang arguments, or else in the node's.
+    ///
+    /// # Errors
+    /// The arguments are invalid, or request TLS with unusable settings. The CLI must not connect without encryption then.
+    pub(crate) fn cli_tls(&self) -> Result<Option<LinkTls>, ConfigError> {
+        let has_own = self.get(CTL_ERL_ARGS).is_some_and(|text| text.contains("-proto_dist"));
+        let of_node = ERL_ARGS.into_iter().filter(|_| !has_own);
+        let mut draft = Draft::default();
+        for name in ERL_FLAGS.into_iter().chain(of_node).chain([CTL_ERL_ARGS]) {
+            arguments::apply(self.get(name).unwrap_or_default(), &self.place(name), &mut draft, &mut Vec::new())?;
+        }
+        draft.distribution.finish(&mut draft.config.cluster)?;
+        let is_overridden = has_own && self.is_of_process(CTL_ERL_ARGS);
+        let computed = self.shell_code.iter().find(|(_, code)| code.contains("inet_tls") || code.contains("inet6_tls"));
+        match (draft.config.cluster.tls.from_erlang, computed) {
+            (None, Some((place, _))) if !is_overridden => {
+                let text = "inter-node TLS depends on shell code, which the CLI does not run. Use a plain assignment";
+                Err(ConfigError::new(place.clone(), text))
+            }
+            (tls, _) => Ok(tls),
+        }
     }
 
     /// The variables that are set and count, by name, without secrets.

@@ -176,6 +176,10 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     entries.retain(|entry| !replaced.iter().any(|list| entry.key.starts_with(list)));
     for entry in &mut entries {
         let applied = references::resolve(entry, &values, &|name| environment.variable(name));
+        if applied.is_err() && entry.key_text().starts_with("cluster.ssl_options.") {
+            // The CLI ignores this error. It must fail on the unresolved path instead of connecting without TLS.
+            let _ = draft.apply(entry);
+        }
         let applied = applied.and_then(|()| draft.apply(entry));
         note(applied.map(|warning| {
             warnings.extend(warning.map(|warning| ConfigError::new(entry.place.clone(), warning)));

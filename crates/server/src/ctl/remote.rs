@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
-use broker::{CommandConnection, Credentials};
+use broker::{CommandConnection, Credentials, LinkTls};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::config::{Config, Environment, node_address};
@@ -25,7 +25,7 @@ impl Remote {
         if !name.contains('@') && peers.iter().all(|(peer, _)| peer != name) {
             return None;
         }
-        let (configured, tls) = (config.cluster.secret_file.clone(), node_settings::link_tls(config));
+        let (configured, tls) = (config.cluster.secret_file.clone(), client_tls(config, environment));
         let tls = tls.map_err(|error| error.to_string());
         let of_node = environment.cookie_argument().filter(|_| cookie_file().is_none());
         let of_environment = environment.erlang_cookie().or(environment.cli_cookie_argument()).or(of_node);
@@ -61,6 +61,14 @@ impl Remote {
         std::thread::Builder::new().name("relay".into()).spawn(move || runtime.block_on(relay))?;
         Ok(near)
     }
+}
+
+/// The CLI's TLS settings. `cluster.ssl_options` overrides the Erlang arguments.
+fn client_tls(config: &Config, environment: &Environment) -> anyhow::Result<Option<LinkTls>> {
+    let of_node = node_settings::link_tls(config)?;
+    let tls = if config.cluster.tls.certificate.is_some() { of_node } else { environment.cli_tls()? };
+    // The CLI accepts no connections, and its host may not have the server's key.
+    Ok(tls.map(|tls| LinkTls { server: tls.client.clone(), client: tls.client }))
 }
 
 /// Copies bytes in both directions until the node has closed the connection. It passes on the end of the requests, because a response
