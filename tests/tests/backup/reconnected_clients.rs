@@ -31,25 +31,64 @@ fn early_messages_and_new_queues_get_the_policy_of_the_backup() {
 #[test]
 fn early_messages_beyond_a_limit_block_its_policy_and_those_of_lower_priority() {
     let (target, source) = (start(FieldTable::default()), Node::start());
-    declare(&source, "shared", FieldTable::default());
-    declare(&target, "shared", FieldTable::default());
+    declare(&source, "q", FieldTable::default());
     source.ctl_ok(&["set_policy", "general", "^q", r#"{"max-length": 9}"#]);
-    for key in ["max-length", "max-length-bytes", "message-ttl", "expires"] {
-        source.ctl_ok(&["set_policy", "--priority", "1", "own", "^q$", &format!(r#"{{"{key}": 1}}"#)]);
-        let error = fails(restore(&target, &back_up(&source), &[]));
+    for (key, value) in [("max-length", 1), ("max-length-bytes", 1), ("message-ttl", 1), ("expires", 3_600_000)] {
+        source.ctl_ok(&["set_policy", "--priority", "1", "own", "^q$", &format!(r#"{{"{key}": {value}}}"#)]);
+        let error = fails(restore(&target, &back_up(&source), &["--if-exists", "append"]));
         assert!(error.contains("policy 'own'") && error.contains("policy 'general'"), "{key}: {error}");
     }
     assert_holds(&target, "q", 0..3, 1000);
 }
 
 #[test]
-fn early_messages_do_not_block_the_shovel_of_their_queue() {
+fn only_append_restores_the_shovel_of_a_queue_with_early_messages() {
     let (source, target) = (Node::start(), start(FieldTable::default()));
     declare(&source, "q", FieldTable::default());
     let shovel = r#"{"src-uri": "amqp://", "src-queue": "q", "dest-uri": "amqp://", "dest-queue": "sent"}"#;
     source.ctl_ok(&["set_parameter", "shovel", "forward", shovel]);
-    succeeds(restore(&target, &back_up(&source), &[]));
+    let path = back_up(&source);
+    assert!(fails(restore(&target, &path, &[])).contains("shovel 'forward'"));
+    succeeds(restore(&target, &path, &["--if-exists", "append"]));
     assert!(target.ctl_ok(&["list_parameters"]).contains("forward"));
+}
+
+#[test]
+fn a_shared_queue_name_does_not_expose_other_queues_to_the_policies_of_another_cluster() {
+    let (source, target) = (Node::start(), start(FieldTable::default()));
+    declare(&source, "shared", FieldTable::default());
+    for queue in ["shared", "idle", "instance"] {
+        declare(&target, queue, FieldTable::default());
+    }
+    source.ctl_ok(&["set_policy", "ttl", "^q$", r#"{"message-ttl": 3600000}"#]);
+    source.ctl_ok(&["set_policy", "expiry", "^idle$", r#"{"expires": 3600000}"#]);
+    source.ctl_ok(&["set_policy", "length", "^instance$", r#"{"max-length": 9}"#]);
+    let path = back_up(&source);
+    for mode in ["fail", "append", "replace"] {
+        let error = fails(restore(&target, &path, &["--if-exists", mode, "--dry-run"]));
+        for expected in ["settings of queue 'q'", "settings of queue 'idle'", "existing queue 'instance'"] {
+            assert!(error.contains(expected), "{mode}: {error}");
+        }
+    }
+    declare(&source, "q", FieldTable::default());
+    assert!(fails(restore(&target, &back_up(&source), &[])).contains("settings of queue 'q'"));
+    assert!(!target.ctl_ok(&["list_policies"]).contains("3600000"));
+}
+
+#[test]
+fn a_bounded_dead_letter_queue_blocks_messages_that_other_restored_ones_displace() {
+    let (source, target) = (Node::start(), start(table([("x-max-length", AMQPValue::LongInt(5))])));
+    for (queue, next, limit) in [("retry", "work", "x-message-ttl"), ("work", "q", "x-max-length-bytes")] {
+        let limit = (limit, AMQPValue::LongInt(100_000));
+        declare(
+            &source,
+            queue,
+            table([("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text(next)), limit]),
+        );
+    }
+    fill(&source, "work", 0..9, 1000);
+    fill(&source, "retry", 0..1, 99_000);
+    assert!(fails(restore(&target, &back_up(&source), &[])).contains("could push those of queue 'q' out"));
 }
 
 #[test]

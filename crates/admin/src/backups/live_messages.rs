@@ -8,7 +8,7 @@ use backup::definitions::items;
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
-use queue::{Figures, Overflow, QueueId, QueueLimits};
+use queue::{Figures, Overflow, QueueLimits};
 use serde_json::{Value, json};
 use shovel::{SHOVEL, STOPPED, local_ends};
 use topology::{QueueRecord, QueueSettings, Topology};
@@ -17,7 +17,7 @@ use super::forecast::{
     Forecast, Hop, POLICY_SECTIONS, RestoredPolicy, Routes, removes_more, skips_unsupported_policies,
 };
 use super::plan::total;
-use super::policy_order::Candidate;
+use super::policy_order::{Candidate, Targets};
 use crate::Admin;
 use crate::policy_selection::is_own_export;
 
@@ -85,6 +85,25 @@ impl Decisions<'_> {
                 self.report.notes.push(format!(
                     "warning: {entry} can drop restored messages, because it has a lower TTL or limit, or another dead letter \
                      route, than in the backup; check its policies and arguments"
+                ));
+            }
+        }
+    }
+
+    /// Warns about each durable queue that is not among the `targets` and gets stricter settings.
+    fn warn_of_limited_queues(
+        &mut self,
+        vhost: &str,
+        scope: &Scope<'_>,
+        settings: &BTreeMap<&str, QueueSettings>,
+        targets: &Targets,
+    ) {
+        for queue in scope.kept.values().filter(|queue| queue.durable && !targets.contains(queue.id)) {
+            if settings.get(&*queue.name).is_some_and(|new| removes_more(&queue.settings, new)) {
+                let [name, vhost] = [&*queue.name, vhost].map(str::escape_debug);
+                self.report.notes.push(format!(
+                    "warning: a restored policy gives the existing queue '{name}' in vhost '{vhost}' a TTL, a limit or another \
+                     dead letter route"
                 ));
             }
         }
@@ -163,9 +182,19 @@ impl Admin {
         let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
         let entries = plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id) && !it.live.is_empty());
         let scopes = scopes(plan, document, entries);
-        let targets: BTreeSet<_> = (plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id)))
-            .filter_map(|entry| Some(self.target_of(plan, entry)?.id))
-            .collect();
+        let existing_id = |entry: &QueueEntry| Some(self.target_of(plan, entry)?.id);
+        // A shared queue name does not prove that this cluster succeeds that of the backup. It can be an unrelated live cluster.
+        let adopts = plan.if_exists == IfExists::Append && plan.manifest.cluster_id != self.cluster_id();
+        let targets = Targets {
+            filled: plan
+                .manifest
+                .queues
+                .iter()
+                .filter(|it| accepted.contains(&it.id))
+                .filter_map(existing_id)
+                .collect(),
+            adopted: plan.manifest.queues.iter().filter(|_| adopts).filter_map(existing_id).collect(),
+        };
         let (mut decisions, mut ordered) =
             (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
         let rebuilt = self.rebuilt_vhosts(plan);
@@ -203,6 +232,7 @@ impl Admin {
             omissions.into_iter().for_each(|omission| decisions.report_omission(omission));
             self.check_length_limits(&scope, &settings, &forecast.routes(&settings), &mut decisions).await?;
             decisions.warn_of_stricter_settings(name, &scope, &settings);
+            decisions.warn_of_limited_queues(name, &scope, &settings, &targets);
         }
         for section in POLICY_SECTIONS {
             let Some(Value::Array(items)) = document.get_mut(section) else { continue };
@@ -210,16 +240,15 @@ impl Admin {
             items.extend(ordered.remove(section).unwrap_or_default());
         }
         if let Some(Value::Array(parameters)) = document.get_mut("parameters") {
-            parameters.retain(|it| {
-                self.shovel_conflict(it, &targets, &rebuilt).map(|text| decisions.report_omission(text)).is_none()
-            });
+            parameters
+                .retain(|it| self.shovel_conflict(it, &targets).map(|text| decisions.report_omission(text)).is_none());
         }
         decisions.report.accepted.retain(|id| decisions.accepted.contains(id));
         Ok(())
     }
 
     /// The virtual hosts whose applications have reconnected to a new cluster, and have declared a queue of the backup there.
-    /// Their policies and shovels are missing because the cluster is new, not because an operator has removed them.
+    /// Their policies are missing because the cluster is new, not because an operator has removed them.
     fn rebuilt_vhosts<'a>(&self, plan: &'a RestorePlan) -> BTreeSet<&'a str> {
         if matches!(plan.if_exists, IfExists::Skip | IfExists::Merge) || plan.manifest.cluster_id == self.cluster_id() {
             return BTreeSet::new();
@@ -228,24 +257,17 @@ impl Admin {
         declared.map(|entry| entry.vhost.as_str()).collect()
     }
 
-    /// Describes a parameter if it starts a shovel from or to an existing queue that is neither among the `targets` of the restore nor in
-    /// a `rebuilt` virtual host.
-    fn shovel_conflict(
-        &self,
-        parameter: &Value,
-        targets: &BTreeSet<QueueId>,
-        rebuilt: &BTreeSet<&str>,
-    ) -> Option<String> {
+    /// Describes a parameter if it starts a shovel from or to an existing queue that is not among the `targets` of the restore.
+    fn shovel_conflict(&self, parameter: &Value, targets: &Targets) -> Option<String> {
         let (value, name, vhost) = (&parameter["value"], parameter["name"].as_str()?, parameter["vhost"].as_str()?);
         if parameter["component"] != SHOVEL || value[STOPPED] == true {
             return None;
         }
         let queue = [("src-uri", "src-queue"), ("dest-uri", "dest-queue")].into_iter().find_map(|(uri, queue)| {
             let (queue, ends) = (value[queue].as_str()?, local_ends(vhost, &json!({uri: value[uri]})));
-            let protected = ends.iter().filter(|(vhost, _)| !rebuilt.contains(vhost.as_str()));
-            let mut vhosts = protected.filter_map(|(vhost, _)| self.node.vhost(vhost));
+            let mut vhosts = ends.iter().filter_map(|(vhost, _)| self.node.vhost(vhost));
             vhosts
-                .any(|vhost| vhost.read().find_queue(queue).is_some_and(|it| !targets.contains(&it.id)))
+                .any(|vhost| vhost.read().find_queue(queue).is_some_and(|it| !targets.contains(it.id)))
                 .then_some(queue)
         })?;
         let [name, vhost, queue] = [name, vhost, queue].map(str::escape_debug);
@@ -270,14 +292,28 @@ impl Admin {
         let may_omit = matches!(decisions.plan.if_exists, IfExists::Skip | IfExists::Merge);
         let figures_of =
             |name: &str| kept(name).map_or(Some(Figures::default()), |queue| figures.get(&queue.id).copied());
-        let stays_queued = |entry: &QueueEntry, decisions: &Decisions<'_>| {
+        let sources_of = |name: &str| -> Vec<&QueueEntry> {
+            let target = Hop::Queue(name.into());
+            routes
+                .upstream_of(&target)
+                .into_iter()
+                .filter_map(|hop| scope.sources.get(hop))
+                .flatten()
+                .copied()
+                .collect()
+        };
+        let mut inflows = BTreeMap::new();
+        let mut stays_queued = |entry: &QueueEntry, decisions: &Decisions<'_>| {
             let Some(QueueSettings { limits, .. }) = settings.get(entry.name.as_str()) else { return false };
-            let size =
-                figures_of(&entry.name).map_or((u64::MAX, u64::MAX), |it| size_with(&it, decisions.incoming(&[entry])));
+            // Dead-lettered and delayed messages also count towards the queue's limit.
+            let mut size = || {
+                let inflow = *inflows.entry(entry.id).or_insert_with(|| decisions.incoming(&sources_of(&entry.name)));
+                figures_of(&entry.name).map_or((u64::MAX, u64::MAX), |it| size_with(&it, inflow))
+            };
             entry.kind == QueueKind::Queue
                 && decisions.plan.without_ttl.contains(&entry.id)
                 && limits.message_ttl_ms.is_none()
-                && !drops_head(limits, size)
+                && !(drops_head(limits, (u64::MAX, u64::MAX)) && drops_head(limits, size()))
         };
         for (&name, QueueSettings { limits, .. }) in limited {
             let target = Hop::Queue(name.into());
@@ -294,8 +330,7 @@ impl Admin {
                 decisions.report.notes.extend(excess.map(warn));
                 continue;
             }
-            let upstream = routes.upstream_of(&target).into_iter().filter_map(|hop| scope.sources.get(hop));
-            let mut entries: Vec<&QueueEntry> = upstream.flatten().copied().collect();
+            let mut entries = sources_of(name);
             entries.retain(|entry| {
                 decisions.incoming(&[entry]).0 > 0 && (entry.name == name || !stays_queued(entry, decisions))
             });

@@ -1,7 +1,7 @@
 //! Selects the policies that a restore imports, and their order.
 //!
 //! A restored policy must not change a protected queue. The settings are compared as a whole, so the rule also covers future settings.
-//! In a rebuilt virtual host, a queue without a policy gets that of the backup if its messages are within the limits.
+//! In a rebuilt virtual host, a queue without a policy gets that of the backup if it is empty, or adopted and within the limits.
 //!
 //! Each policy takes effect as soon as it is set. A general limit that precedes its exemption would empty the exempt queues, so every
 //! intermediate state is checked.
@@ -80,6 +80,20 @@ fn is_within(figures: &Figures, old: &QueueLimits, new: &QueueLimits) -> bool {
     })
 }
 
+/// The existing queues that a restore can affect.
+pub(super) struct Targets {
+    /// The restore fills these queues.
+    pub(super) filled: BTreeSet<QueueId>,
+    /// The operator has chosen to continue another cluster's queues in these, so its policies and shovels apply to their messages.
+    pub(super) adopted: BTreeSet<QueueId>,
+}
+
+impl Targets {
+    pub(super) fn contains(&self, queue: QueueId) -> bool {
+        self.filled.contains(&queue) || self.adopted.contains(&queue)
+    }
+}
+
 /// A policy of the backup, with the existing objects that it can affect.
 pub(super) struct Candidate<'a> {
     pub(super) section: &'a str,
@@ -127,12 +141,12 @@ impl<'a> Candidate<'a> {
 
 impl Admin {
     /// Sets the harmless candidates in `policies`. Returns them in a safe order, and a description of each other one.
-    /// `targets` has the existing queues that the restore fills. With `is_rebuilt`, other queues can get their first policy.
+    /// With `is_rebuilt`, protected queues can get their first policy.
     pub(super) async fn order_policies<'a>(
         &mut self,
         policies: &mut Topology,
         mut candidates: Vec<Candidate<'a>>,
-        targets: &BTreeSet<QueueId>,
+        targets: &Targets,
         is_rebuilt: bool,
     ) -> anyhow::Result<(Vec<Candidate<'a>>, Vec<String>)> {
         candidates.sort_by(|a, b| b.priority().total_cmp(&a.priority()));
@@ -176,7 +190,7 @@ impl Admin {
         &mut self,
         policies: &mut Topology,
         candidate: &Candidate<'_>,
-        targets: &BTreeSet<QueueId>,
+        targets: &Targets,
         unconfigured: &BTreeSet<QueueId>,
     ) -> anyhow::Result<Option<String>> {
         let RestoredPolicy { author, policy, .. } = &candidate.restored;
@@ -194,12 +208,16 @@ impl Admin {
             let is_empty = total(&counts.unwrap_or_default()) == 0;
             if unconfigured.contains(&queue.id) {
                 let limits = policies.settings_for(queue.kind, &queue.name, &queue.arguments).limits;
+                if queue.durable && !targets.adopted.contains(&queue.id) {
+                    let is_unused = counts.unwrap_or_default().consumers == 0 && !targets.contains(queue.id);
+                    return !is_empty || (is_unused && limits.expires_ms != queue.settings.limits.expires_ms);
+                }
                 let figures = figures.get(&queue.id).filter(|_| !queue.id.is_stream());
                 let fits = |it: &Figures| total(&it.counts) == 0 || is_within(it, &queue.settings.limits, &limits);
                 return !is_empty && !figures.is_some_and(fits);
             }
             // An empty reply queue must not block a policy for all queues.
-            (queue.durable && !targets.contains(&queue.id)) || !is_empty
+            (queue.durable && !targets.filled.contains(&queue.id)) || !is_empty
         });
         let exchange = exchanges
             .into_iter()
