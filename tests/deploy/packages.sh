@@ -63,6 +63,15 @@ END
   id=$(readelf --notes "$root/usr/bin/warrenmq" | sed -n 's/.*Build ID: //p')
   tar --list --file "$packages"/warrenmq-*-symbols-"$(uname -m)".tar.gz ".build-id/${id:0:2}/${id:2}.debug"
 
+  # An upgrade takes over another user's directory. It must not chown the node's own files, which can disappear meanwhile.
+  # The read-only mount makes such a chown fail every time.
+  mount --mkdir -t tmpfs -o ro snapshot "$root/var/lib/warrenmq/snapshot"
+  touch "$root/var/log/warrenmq/old.log"
+  chown root "$root/var/log/warrenmq"
+  inside dpkg --install /tmp/warrenmq.deb
+  [ "$(inside stat -c %U /var/log/warrenmq/old.log)" = rabbitmq ]
+  umount "$root/var/lib/warrenmq/snapshot"
+
   # RabbitMQ cannot start while these files exist. A new installation restores them.
   echo '# edited' >>"$config"
   inside apt-get install --yes /tmp/rabbitmq-server.deb
