@@ -23,6 +23,7 @@ def render(values: str) -> dict[str, Any]:
     ("values", "named"),
     [
         ("backup.keep=0", "keep"),
+        ("storage.diskFreeLimit=1.5Gi", "diskFreeLimit"),
         ("tls.secret=x", "secret"),
         ("tls.only=true", "tls.secretName"),
         ("config=heartbeat:30", "heartbeat"),

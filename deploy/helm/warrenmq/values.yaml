@@ -33,7 +33,7 @@ resources:
 storage:
   size: 20Gi
   className: ""
-  # Publishers are blocked below this much free space, so it must be well below the size.
+  # Publishers are blocked below this much free space, so it must be well below the size. Use a whole number with a unit.
   diskFreeLimit: 2GB
 
 tls:
@@ -41,7 +41,8 @@ tls:
   secretName: ""
   # Closes the plain AMQP, stream, MQTT and STOMP ports, and removes the plain HTTP API from the service.
   only: false
-  # Requires clients of these TLS ports to present a certificate from the CA in the Secret's ca.crt.
+  # Requires a client certificate from the CA in the Secret's ca.crt on the TLS ports of AMQP, streams, MQTT and STOMP.
+  # It does not apply to the HTTP API.
   verifyClients: false
   # A Secret with tls.crt, tls.key and ca.crt for inter-node connections and backups. Use a dedicated CA.
   interNodeSecretName: ""
