@@ -51,6 +51,15 @@ impl Machine {
             || (self.locations.marks().timed && self.locations.find(sequence.0).is_some_and(|chunk| chunk.marks.timed))
     }
 
+    /// Reads a message to learn its deadline. One `basic.get` can skip a whole expired backlog, so it caches no bodies for that.
+    fn read_stamp<A: Admission>(&mut self, sequence: Sequence, cx: &mut Context<'_, A>) -> Result<(), Pause> {
+        if self.need_upkeep().letters.is_getting {
+            self.index_chunk(sequence, |_| true, cx)
+        } else {
+            self.load(sequence, cx)
+        }
+    }
+
     /// Removes the expired messages at the head of each lane. `fresh_too` includes those that were enqueued in this turn.
     pub(crate) fn expire<A: Admission>(&mut self, fresh_too: bool, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         let Some(upkeep) = &self.upkeep else { return Ok(()) };
@@ -60,7 +69,7 @@ impl Machine {
             && let Some((found, head)) = self.ready.head_from(from)
         {
             if self.has_unknown_deadline(head) {
-                self.load(head, cx)?;
+                self.read_stamp(head, cx)?;
             } else if !self.is_due(head) {
                 lane = self.lane_after(found);
             } else if fresh_too || head < fresh_from {
@@ -81,7 +90,7 @@ impl Machine {
             let Some(head) = timed.or_else(|| groups.next().filter(|&next| self.is_stale(next))) else { break };
             cx.spend(1)?;
             if self.lacks_stamp(head) {
-                self.load(head, cx)?;
+                self.read_stamp(head, cx)?;
             } else if self.is_due(head) {
                 self.unlink(head);
                 self.dispose(head, Reason::Expired);

@@ -509,6 +509,27 @@ fn parked_letters_hold_no_memory_do_not_stop_deliveries_and_are_retried() {
 }
 
 #[test]
+fn a_get_does_not_cache_the_expired_backlog_that_it_skips() {
+    const EXPIRED: u64 = 900;
+    let limits = QueueLimits { message_ttl_ms: Some(100), dead_letters: true, ..QueueLimits::default() };
+    let host = Host { body_bytes: 100_000, ..Host::default() };
+    let mut leader = Leader::new(limits, host, EXPIRED, 1);
+    leader.now = 200;
+    leader.shard.set_now(leader.now);
+    let mut effects = leader.execute(Op::Get { queue: QUEUE, holder: WORKER, no_ack: true, token: Token(1) });
+    assert!(matches!(effects.pop(), Some(Effect::Reply { reply: Reply::Get(None), .. })));
+    assert_eq!(leader.figures().dead_letters, EXPIRED);
+    assert!(leader.shard.cached_bodies() < EXPIRED / 4, "{} bodies are cached", leader.shard.cached_bodies());
+
+    for number in 0..EXPIRED {
+        effects.extend(leader.turn());
+        let Effect::DeadLetter(letter) = effects.remove(0) else { panic!("expected a dead letter") };
+        assert!(letter.message.body_bytes().starts_with(&number.to_le_bytes()));
+        effects.extend(leader.execute(Op::DeadLetterDone { queue: QUEUE, sequences: Intervals::one(letter.sequence) }));
+    }
+}
+
+#[test]
 fn picking_under_a_limit_in_bytes_reads_each_chunk_once_and_caches_nothing() {
     let limits = QueueLimits { max_length_bytes: Some(1 << 30), ..QueueLimits::default() };
     let mut leader = Leader::new(limits, Host::default(), 1000, 10);
