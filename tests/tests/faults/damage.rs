@@ -412,6 +412,13 @@ fn accepted(file: usize, damage: impl FnOnce(&[u8]) -> Damage) -> (Node, u64, Pa
     }
     c.all_confirmed(1..=12_000);
     drop(c);
+    // Without the snapshot, the loss of the first file would also move the queue to another virtual host.
+    eventually("a metadata snapshot contains the queue", || {
+        let snapshots = files_in(&node.data_dir());
+        let mut contents =
+            of_kind(&snapshots, "replicated-metadata").filter_map(|path| fs::read(node.data_dir().join(path)).ok());
+        contents.any(|bytes| bytes.windows(6).any(|name| name == b"orders"))
+    });
     node.terminate();
     assert!(node.wait().success());
     let files = files_in(&node.data_dir());
@@ -454,7 +461,6 @@ fn a_flipped_bit_in_the_log_costs_its_frame_and_the_log_names_queue_and_number()
     assert!(path.exists(), "nothing is written over it");
 }
 
-/// It cost everything, though the others were there. With the first one the record of the queue is gone, too.
 #[test]
 fn a_missing_log_file_costs_what_was_in_it() {
     for file in [0, 1] {

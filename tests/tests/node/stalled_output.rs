@@ -79,7 +79,7 @@ fn output_on_disk_takes_no_file_descriptors() {
     let start_worker = |number: usize| {
         let (mut worker, queue) = (Wire::open(&node), format!("jobs-{number}"));
         publisher.call(queue_declare(&queue));
-        publisher.publish("", &queue, &vec![0; BODY_BYTES]);
+        publisher.publish("", &queue, vec![0; BODY_BYTES]);
         publisher.has_ready(&queue, 1);
         worker.call(consume(&queue, "worker"));
         worker

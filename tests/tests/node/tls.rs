@@ -382,6 +382,8 @@ fn the_http_api_is_served_over_tls() {
         .as_array()
         .expect("a list")
         .iter()
+        // A single node has this listener only if no other process uses the default port.
+        .filter(|one| one["protocol"] != "clustering")
         .map(|one| (one["protocol"].as_str(), one["tls"].as_bool()))
         .collect();
     assert_eq!(protocols, [(Some("amqp"), Some(false)), (Some("amqp/ssl"), Some(true)), (Some("https"), Some(true))]);

@@ -54,11 +54,14 @@ pub(super) fn interrupted_restore(round: &mut Round<'_>) {
 fn run(endpoint: &Endpoint, words: &[&str], path: &Path, timeout: Duration) -> bool {
     let mut command = Command::new(node::binary());
     command.args(words).arg(path).arg("--data-dir").arg(&endpoint.data_dir);
-    let (mut child, started) = (command.stderr(Stdio::null()).spawn().expect("the binary runs"), Instant::now());
+    let (mut child, started) = (command.stderr(Stdio::piped()).spawn().expect("the binary runs"), Instant::now());
     while child.try_wait().expect("it is a child").is_none() && started.elapsed() < timeout {
         std::thread::sleep(POLL_INTERVAL);
     }
     let _ = child.kill();
     // A fault can leave the restore of an earlier round unfinished. A backup reports that, but has the messages of this round.
-    matches!(child.wait().expect("it is a child").code(), Some(0 | EXIT_INCOMPLETE))
+    // A backup that reports corrupt messages can lack them.
+    let output = child.wait_with_output().expect("it is a child");
+    let omits_messages = String::from_utf8_lossy(&output.stderr).contains("corrupt");
+    output.status.success() || output.status.code() == Some(EXIT_INCOMPLETE) && !omits_messages
 }
