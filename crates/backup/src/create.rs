@@ -14,7 +14,7 @@ use tempfile::TempPath;
 
 use crate::arguments::{BackupArgs, BackupCommand, Connect, NodeArgs};
 use crate::directory::DirectoryWriter;
-use crate::frame::{Header, Kind, MAGIC, Reader, Writer};
+use crate::frame::{Header, Kind, MAGIC, Reader, Span, Writer};
 use crate::progress::{Progress, report, size};
 use crate::protocol::{BACKUP, Report, Stored};
 use crate::source::read_file_manifest;
@@ -26,6 +26,8 @@ const FILE_EXTENSION: &str = "wmqbackup";
 const EXIT_INCOMPLETE: u8 = 3;
 /// The longest pause for `--max-rate`. The node cancels a backup that accepts no data for five minutes.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// How long a failed command waits for the node to cancel the backup. A node of an earlier release continues to send.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Added to the nice value of the threads that copy. They get a third of a client thread's share of a busy CPU.
 const NICE_INCREMENT: i32 = 5;
 
@@ -154,7 +156,20 @@ pub fn run(args: &BackupArgs, connect: Connect) -> anyhow::Result<ExitCode> {
     let path = args.to.as_deref().context("--to is required")?;
     let socket = connect(&args.node, BACKUP)?;
     lower_priority();
-    Ok(if receive(args, path, socket)? == (0, false) { ExitCode::SUCCESS } else { EXIT_INCOMPLETE.into() })
+    let outcome = receive(args, path, &socket).inspect_err(|error| _ = cancel(&socket, error))?;
+    Ok(if outcome == (0, false) { ExitCode::SUCCESS } else { EXIT_INCOMPLETE.into() })
+}
+
+/// Sends the cause of a failure to the node, which records it for monitoring.
+fn cancel(mut socket: &UnixStream, error: &anyhow::Error) -> io::Result<()> {
+    socket.set_write_timeout(Some(CANCEL_TIMEOUT))?;
+    socket.set_read_timeout(Some(CANCEL_TIMEOUT))?;
+    let text = format!("{error:#}").into_bytes();
+    Writer::new(socket).write(&Header::new(Kind::Error, Span::default(), &text)?, &text)?;
+    // Closing a TCP connection with unread input could discard the frame.
+    let (deadline, mut discarded) = (Instant::now() + CANCEL_TIMEOUT, [0; 8192]);
+    while socket.read(&mut discarded)? > 0 && Instant::now() < deadline {}
+    Ok(())
 }
 
 /// Writes a full backup of the node at the other end of `socket` to a file.
@@ -164,17 +179,17 @@ pub fn run(args: &BackupArgs, connect: Connect) -> anyhow::Result<ExitCode> {
 pub fn export(path: &Path, socket: UnixStream) -> anyhow::Result<()> {
     let node = NodeArgs::default();
     let args = BackupArgs { command: None, to: None, full: true, replace: true, max_rate: None, quiet: true, node };
-    let (missing, _) = receive(&args, path, socket)?;
+    let (missing, _) = receive(&args, path, &socket).inspect_err(|error| _ = cancel(&socket, error))?;
     ensure!(missing == 0, "{missing} messages are corrupt");
     Ok(())
 }
 
 /// Stores a backup, and returns the number of corrupt messages that it lacks and whether a restore was unfinished.
-fn receive(args: &BackupArgs, path: &Path, socket: UnixStream) -> anyhow::Result<(u64, bool)> {
+fn receive(args: &BackupArgs, path: &Path, socket: &UnixStream) -> anyhow::Result<(u64, bool)> {
     let place = if path == Path::new("-") { "standard output".to_owned() } else { path.display().to_string() };
     let mut target = Target::open(path, args.replace)?;
     let directory = if let Target::Directory(directory) = &target { Some(directory) } else { None };
-    let (mut requests, mut frames) = (Writer::new(&socket), Reader::new(&socket));
+    let (mut requests, mut frames) = (Writer::new(socket), Reader::new(socket));
     let base = directory.filter(|_| !args.full).and_then(|directory| directory.base());
     // If the node has closed the connection, its reason is the next frame.
     let _ = requests.json(Kind::Manifest, &base);

@@ -1,6 +1,7 @@
 //! Frames: the checksummed units of backup files and of the protocol between the commands and a node.
 
-use std::io::{self, BufReader, Read, Seek, Write};
+use std::io::{self, BufRead as _, BufReader, Read, Seek, Write};
+use std::os::unix::net::UnixStream;
 
 use anyhow::{Context as _, bail, ensure};
 use serde::Serialize;
@@ -294,6 +295,19 @@ impl<R: Read> Reader<R> {
 
     pub(crate) fn position(&self) -> u64 {
         self.position
+    }
+}
+
+impl Reader<&UnixStream> {
+    /// Whether the peer has sent data or closed the connection. It does not wait. No other thread may use the socket meanwhile.
+    ///
+    /// # Errors
+    /// The socket's blocking mode cannot be changed.
+    pub fn is_readable(&mut self) -> io::Result<bool> {
+        self.input.get_ref().set_nonblocking(true)?;
+        let would_block = self.input.fill_buf().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        self.input.get_ref().set_nonblocking(false)?;
+        Ok(!would_block)
     }
 }
 

@@ -31,6 +31,8 @@ pub(super) enum Messages {
 /// The frames that go to the command.
 struct Output<'a> {
     writer: Writer<BufWriter<&'a UnixStream>>,
+    /// The command sends nothing during the transfer unless it fails.
+    requests: Reader<&'a UnixStream>,
     node: &'a Node,
     had_disk_space: bool,
     missing: Missing,
@@ -55,6 +57,9 @@ impl Output<'_> {
                 "the node ran out of disk space, and cancelled the backup to free its log files",
             ));
         }
+        if self.requests.is_readable()? {
+            return Err(io::Error::other("the backup command has cancelled the backup"));
+        }
         self.writer.write(header, payload)
     }
 }
@@ -68,9 +73,9 @@ pub(super) fn send(
     pinned: PinnedFiles,
 ) -> anyhow::Result<()> {
     backup::lower_priority();
-    let disconnected = "the backup command has disconnected";
+    let failed = "the backup command has failed";
     let mut requests = Reader::new(socket);
-    let base: Option<Manifest> = requests.json(Kind::Manifest).context(disconnected)?;
+    let base: Option<Manifest> = requests.json(Kind::Manifest).context(failed)?;
     if let Some(base) = base.filter(|base| base.cluster_id == manifest.cluster_id && base.validate().is_ok()) {
         let previous: BTreeMap<u64, &QueueEntry> = base.queues.iter().map(|queue| (queue.id, queue)).collect();
         for (entry, source) in manifest.queues.iter_mut().zip(&sources) {
@@ -79,22 +84,17 @@ pub(super) fn send(
         }
     }
     let writer = Writer::new(BufWriter::new(socket));
-    let mut output = Output { writer, node, had_disk_space: Output::has_disk_space(node), missing: Missing::new() };
-    output.writer.json(Kind::Manifest, &manifest)?;
-    // Queues come first, so that the log is pinned no longer than necessary.
-    send_queues(&manifest.queues, &sources, &mut output)?;
-    drop(pinned);
-    for (entry, source) in manifest.queues.iter().zip(sources) {
-        if let Messages::Stream(copy) = source {
-            send_stream(entry, &copy, &mut output).with_context(|| format!("cannot back up {entry}"))?;
+    let mut output =
+        Output { writer, requests, node, had_disk_space: Output::has_disk_space(node), missing: Missing::new() };
+    if let Err(error) = send_frames(&manifest, sources, pinned, &mut output) {
+        // A failed write is only a consequence if the command has reported an error or exited.
+        if output.requests.is_readable()? {
+            output.requests.json::<Stored>(Kind::Control).context(failed)?;
         }
+        return Err(error);
     }
-    if !output.missing.is_empty() {
-        output.writer.json(Kind::Missing, &output.missing)?;
-    }
-    output.writer.end()?;
 
-    let Stored { bytes } = requests.json(Kind::Control).context(disconnected)?;
+    let Stored { bytes } = output.requests.json(Kind::Control).context(failed)?;
     let (backup, missing) =
         (LastBackup { created_ms: manifest.created_ms, bytes }, output.missing.values().map(|it| it.count()).sum());
     if manifest.has_unfinished_restore {
@@ -110,6 +110,29 @@ pub(super) fn send(
         backup.store(node.store().dir()).context("cannot record the backup in the data directory")?;
     }
     Ok(Writer::new(socket).json(Kind::Control, &Report::default())?)
+}
+
+/// Sends the manifest, the messages and the end frame.
+fn send_frames(
+    manifest: &Manifest,
+    sources: Vec<Messages>,
+    pinned: PinnedFiles,
+    output: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    output.writer.json(Kind::Manifest, manifest)?;
+    // Queues come first, so that the log is pinned no longer than necessary.
+    send_queues(&manifest.queues, &sources, output)?;
+    drop(pinned);
+    for (entry, source) in manifest.queues.iter().zip(sources) {
+        if let Messages::Stream(copy) = source {
+            send_stream(entry, &copy, output).with_context(|| format!("cannot back up {entry}"))?;
+        }
+    }
+    if !output.missing.is_empty() {
+        output.writer.json(Kind::Missing, &output.missing)?;
+    }
+    output.writer.end()?;
+    Ok(())
 }
 
 /// Whether the previous backup has all messages of a queue below `previous.next`.
