@@ -150,6 +150,37 @@ fn interrupt_and_repeat(options: &[&str]) {
     assert_holds(&target, "q", (0..partial as usize).chain([1000]).chain(partial as usize..300), BYTES);
 }
 
+#[track_caller]
+fn assert_reported(node: &Node, cause: &str) {
+    eventually("the cause is reported", || node.ctl_ok(&["problems", "--formatter", "json"]).contains(cause));
+}
+
+#[test]
+fn the_node_reports_why_the_command_has_refused_its_target() {
+    let ((node, path), other) = (node_with("", 100), Node::start());
+    fs::write(&path, "notes").expect("written");
+    fails(backup(&node, &path, &[]));
+    assert_reported(&node, "is not a backup");
+    succeeds(backup(&other, &path, &["--replace"]));
+    fails(backup(&node, &path, &[]));
+    assert_reported(&node, "holds the backup of another cluster");
+}
+
+#[test]
+fn the_disk_check_of_a_restore_includes_the_write_ahead_log() {
+    let Some(disk) = SmallDisk::mount(32) else { return };
+    let (source, path) = node_with("", 300);
+    succeeds(backup(&source, &path, &[]));
+    let config = Setup::config("message_log.file_size = 2MiB\ndisk_free_limit.absolute = 4MB\n");
+    let target = Node::start_as(Setup { data_dir: Some(disk.data_dir()), ..config });
+    succeeds(restore(&target, &path, &["--dry-run"]));
+    // This leaves 9 MB above the limit for 6 MB of messages.
+    disk.fill(13_000_000);
+    eventually("the node measures its disk", || !restore(&target, &path, &["--dry-run"]).status.success());
+    let error = fails(restore(&target, &path, &[]));
+    assert!(error.contains("disk space") && error.contains("Nothing has changed"), "{error}");
+}
+
 #[test]
 fn a_full_backup_disk_leaves_the_previous_backup_usable() {
     let Some(disk) = SmallDisk::mount(2) else { return };
@@ -163,6 +194,7 @@ fn a_full_backup_disk_leaves_the_previous_backup_usable() {
         assert!(error.contains("No space left") && error.contains(path.to_str().expect("UTF-8")), "{error}");
         assert_eq!(verified(path)["messages"], 10);
         assert_eq!(disk.free_bytes(), free_bytes, "the incomplete files are deleted");
+        assert_reported(&node, &format!("{}: No space left", path.display()));
     }
     assert_holds(&node, "q", 0..200, BYTES);
 }

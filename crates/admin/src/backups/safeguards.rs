@@ -12,6 +12,10 @@ use topology::{DestinationKind, QueueRecord, Topology};
 
 use crate::Admin;
 
+/// The write-ahead log files that a large restore needs in addition to its messages. The log preallocates one file, and only if there is
+/// room for another. It also keeps two files of entries that are already in stream segments.
+const WORKING_LOG_FILES: u64 = 4;
+
 /// The auto-delete exchanges that the deletion of a queue can delete.
 fn dependent_exchanges(topology: &Topology, queue: &QueueRecord) -> BTreeSet<String> {
     let is_auto_delete = |name: &&str| topology.find_exchange(name).is_some_and(|exchange| exchange.auto_delete);
@@ -31,14 +35,16 @@ impl Admin {
     pub(super) async fn check_disk_space(&mut self, plan: &RestorePlan, report: &Report) -> anyhow::Result<()> {
         let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
         let entries = plan.manifest.queues.iter().filter(|entry| accepted.contains(&entry.id));
-        let needed = entries.map(|entry| plan.remaining(entry, report).1).fold(0, u64::saturating_add);
+        let bytes = entries.map(|entry| plan.remaining(entry, report).1).fold(0, u64::saturating_add);
+        let working_bytes = WORKING_LOG_FILES * u64::from(self.node.shards().settings().log_file_bytes);
+        let needed = bytes.saturating_add(bytes.min(working_bytes));
         for node in self.node_figures().await {
             let number = |field: &str| node.get(field).and_then(Value::as_u64);
             let Some((free, limit)) = number("disk_free").zip(number("disk_free_limit")) else { continue };
             let (name, available) = (node["name"].as_str().unwrap_or_default(), free.saturating_sub(limit));
             ensure!(
                 needed <= available,
-                "the messages need {needed} bytes of disk space, and node {name} has {available} above its limit. Free disk space, \
+                "the restore needs {needed} bytes of disk space, and node {name} has {available} above its limit. Free disk space, \
                  for example by purging the queues to be replaced, or select fewer queues. Nothing has changed"
             );
         }
