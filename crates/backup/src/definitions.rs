@@ -260,6 +260,25 @@ pub(crate) fn stop_links(document: &mut Value) {
     }
 }
 
+/// Removes the items that would change a shovel, upstream or upstream set that is not stopped in `existing`, and describes each.
+/// Such a change can end a link, which deletes its internal queue with the messages in it.
+pub fn withhold_link_changes(document: &mut Value, existing: &Value) -> Vec<String> {
+    let active = items(existing, "parameters").iter().filter(|item| is_link(item) && item["value"]["stopped"] != true);
+    let active: BTreeMap<String, &Value> = active.map(|link| (describe_link(link), link)).collect();
+    let mut withheld = Vec::new();
+    retain(document, "parameters", |item| {
+        let link = describe_link(item);
+        let is_change = active.get(&link).is_some_and(|current| !is_same(current, item));
+        withheld.extend(is_change.then_some(link));
+        !is_change
+    });
+    withheld
+}
+
+fn describe_link(link: &Value) -> String {
+    format!("{} ({})", text(link, "component"), key_of(link, &["name", "vhost"]))
+}
+
 /// Describes the shovels and federation upstreams that are not stopped, and whose URIs name a host.
 pub(crate) fn remote_links(document: &Value) -> impl Iterator<Item = String> {
     let has_host = |uri: &str| {
@@ -271,8 +290,7 @@ pub(crate) fn remote_links(document: &Value) -> impl Iterator<Item = String> {
         let mut uris = uris.into_iter().flat_map(|uri| uri.as_array().map_or(std::slice::from_ref(uri), Vec::as_slice));
         is_link(link) && link["value"]["stopped"] != true && uris.any(|uri| uri.as_str().is_some_and(has_host))
     };
-    let describe = |link: &Value| format!("{} ({})", text(link, "component"), key_of(link, &["name", "vhost"]));
-    items(document, "parameters").iter().filter(is_remote).map(describe)
+    items(document, "parameters").iter().filter(is_remote).map(describe_link)
 }
 
 /// Moves the limits of virtual hosts that have no queue limit yet into `last`. A virtual host can have more queues than a limit that was

@@ -5,7 +5,8 @@
 //! restore:  command → RestorePlan    node → Report    command → blocks, end    node → Report
 //! ```
 //!
-//! The node can send an error frame in place of any frame, and then closes the connection.
+//! The node can send an error frame in place of any frame, and then closes the connection. The backup command can send one at any
+//! time, which cancels the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,8 @@ pub enum IfExists {
     Skip,
     /// Add the messages after the existing ones. Not for streams.
     Append,
-    /// Delete its messages first, and keep its bindings. Also overwrite users, permissions, policies and parameters that differ.
+    /// Delete its messages first, and keep its bindings. Also overwrite users, permissions, policies and parameters that differ,
+    /// except active shovels and federation upstreams.
     Replace,
     /// Append where that is possible, and report the other queues as problems. No definition is overwritten, and none is
     /// added that affects existing queues or users.

@@ -70,6 +70,28 @@ fn a_shovel_of_a_skipped_queue_is_restored_only_stopped() {
 }
 
 #[test]
+fn active_shovels_and_upstreams_stay_unchanged() {
+    let node = start(FieldTable::default());
+    let set = |component, value| node.ctl_ok(&["set_parameter", component, "link", value]);
+    set("shovel", r#"{"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}"#);
+    set("federation-upstream", r#"{"uri": "amqp://"}"#);
+    set("federation-upstream-set", r#"[{"upstream": "retired"}]"#);
+    let path = back_up(&node);
+    set("federation-upstream-set", r#"[{"upstream": "link"}]"#);
+    let before = node.ctl_ok(&["list_parameters"]);
+    let kept = |output: String| output.matches("stays active").count();
+    assert_eq!(kept(fails(restore(&node, &path, &["--if-exists", "replace"]))), 1);
+    assert_eq!(kept(fails(restore(&node, &path, &["--if-exists", "replace", "--stop-links"]))), 3);
+    assert_eq!(kept(succeeds(restore(&node, &path, &["--if-exists", "skip", "--stop-links"]))), 3);
+    assert_eq!(node.ctl_ok(&["list_parameters"]), before);
+    node.ctl_ok(&["clear_parameter", "federation-upstream-set", "link"]);
+    set("federation-upstream", r#"{"uri": "amqp://", "stopped": true}"#);
+    succeeds(restore(&node, &path, &["--if-exists", "replace"]));
+    let after = node.ctl_ok(&["list_parameters"]);
+    assert!(after.contains("retired") && !after.contains("stopped"), "{after}");
+}
+
+#[test]
 fn revoked_access_can_be_left_out() {
     let node = start(FieldTable::default());
     node.ctl_ok(&["add_user", "former", "password"]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use backup::block::BLOCK_BYTES;
-use backup::definitions::{add_routes, items, reconcile, withhold_privileged};
+use backup::definitions::{add_routes, items, reconcile, withhold_link_changes, withhold_privileged};
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
@@ -292,6 +292,17 @@ impl Admin {
         let is_empty = self.node.directory().queue_count() == 0 && items(&existing, "exchanges").is_empty();
         let may_overwrite =
             (is_empty && if_exists != IfExists::Merge || if_exists == IfExists::Replace) && !plan.selects_queues;
+        if !is_empty {
+            for link in withhold_link_changes(document, &existing) {
+                if may_overwrite {
+                    report.problems.push(format!(
+                        "{link}, which stays active with its current definition; delete it first, or use --no-links"
+                    ));
+                } else {
+                    report.notes.push(format!("warning: the existing {link} stays active with its current definition"));
+                }
+            }
+        }
         let deleted: BTreeSet<_> =
             replaced.deleted.iter().map(|entry| (entry.vhost.as_str(), entry.name.as_str())).collect();
         if let Some(queues) = existing["queues"].as_array_mut() {
