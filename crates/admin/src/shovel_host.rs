@@ -256,6 +256,11 @@ impl Host for ShovelHost {
         vhost.map_or(0, |vhost| vhost.read().version())
     }
 
+    fn is_durable_auto_delete(&self, vhost: &str, queue: &str) -> bool {
+        let vhost = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost));
+        vhost.is_some_and(|vhost| vhost.read().find_queue(queue).is_some_and(|it| it.durable && it.auto_delete))
+    }
+
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding> {
         let Some(vhost) = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost)) else { return Vec::new() };
         let topology = vhost.read();

@@ -53,14 +53,15 @@ impl Machine {
         Ok(arrival)
     }
 
-    /// Ends a consumer, and requeues what a consumer or holder has if `requeue` is set. Returns whether it was a consumer.
+    /// Ends a consumer, and requeues what a consumer or holder has if `requeue` is set. Returns whether it was a consumer
+    /// that counts for auto-delete.
     pub fn detach(&mut self, consumer: ConsumerId, requeue: bool) -> bool {
         self.detach_with(consumer, requeue.then_some(Outcome::Fail))
     }
 
     /// Like [`Machine::detach`], with the outcome of the requeued deliveries.
     pub(crate) fn detach_with(&mut self, consumer: ConsumerId, requeue: Option<Outcome>) -> bool {
-        let was_consumer = self.consumers.remove(consumer).is_some();
+        let was_consumer = self.consumers.remove(consumer).is_some() && consumer.counts_for_auto_delete();
         let Some(outcome) = requeue else { return was_consumer };
         let mut held = self.holders.messages(consumer, &self.slots);
         let is_large = self.holders.count(consumer) > REQUEUE_AT_ONCE;

@@ -1,10 +1,20 @@
 //! When a queue was last used, for queue expiry and auto-delete.
 
-use crate::{FailoverTimeouts, Journal, Machine};
+use crate::{ConsumerId, FailoverTimeouts, Journal, Machine};
 
 /// A use is logged as lasting for this fraction of the queue's expiry, so that frequent uses share one record. The next leader keeps
 /// the queue at most that much longer.
 const USE_ROUNDED_TO: u64 = 16;
+
+impl ConsumerId {
+    /// The reserved number of a shovel's consumer on a durable auto-delete queue. The queue outlives this consumer, because the shovel
+    /// reconnects. A leader of an earlier release treats it as any other consumer.
+    pub const SHOVEL: u32 = u32::MAX - 1;
+
+    pub(crate) fn counts_for_auto_delete(self) -> bool {
+        self.local != Self::SHOVEL
+    }
+}
 
 impl Machine {
     /// Records a use, such as the start or end of a consumer.
@@ -14,6 +24,13 @@ impl Machine {
         let expires_ms = self.settings.rule(|limits| limits.expires_ms);
         let auto_delete = self.settings.auto_delete;
         if !self.settings.durable {
+            return;
+        }
+        if auto_delete && self.consumers.len() > 0 && !self.consumers.ids().any(ConsumerId::counts_for_auto_delete) {
+            // Without a record, the next leader waits for a first consumer, and counts an expiry from its election.
+            if (1..Journal::DELETED).contains(&upkeep.used_until_ms) || upkeep.used_until_ms == Journal::IN_USE {
+                self.log_use(0);
+            }
             return;
         }
         let was_consumed = upkeep.used_until_ms == Journal::IN_USE;
@@ -78,6 +95,24 @@ impl Machine {
 mod tests {
     use super::*;
     use crate::{QueueId, QueueLimits, Settings};
+
+    #[test]
+    fn a_new_leader_keeps_an_auto_delete_queue_whose_last_consumer_was_a_shovel() {
+        let settings = Settings { durable: true, auto_delete: true, ..Settings::default() };
+        let [client, shovel] = [1, ConsumerId::SHOVEL].map(|local| ConsumerId { connection: 1, local });
+        for (first_to_end, is_kept) in [(client, true), (shovel, false)] {
+            let mut machine = Machine::new(QueueId(1), settings.clone());
+            for consumer in [client, shovel] {
+                machine.attach(consumer, crate::ConsumerSpec::default()).expect("no consumer is exclusive");
+                machine.used(100);
+            }
+            machine.detach(first_to_end, true);
+            machine.used(200);
+            machine.reset(settings.clone());
+            machine.begin((300, 300), 0, false, FailoverTimeouts::DEFAULT);
+            assert_eq!(machine.abandoned_at().is_none(), is_kept);
+        }
+    }
 
     #[test]
     fn a_new_leader_does_not_count_an_expiry_from_a_cleared_policy() {

@@ -142,6 +142,9 @@ pub trait Host: Network {
     /// Goes up when exchanges, queues or bindings of a virtual host change.
     fn version(&self, vhost: &str) -> u64;
 
+    /// Whether a queue exists, and is both durable and auto-delete.
+    fn is_durable_auto_delete(&self, vhost: &str, queue: &str) -> bool;
+
     /// The bindings from an exchange.
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding>;
 

@@ -11,6 +11,7 @@
 //!
 //! The node is behind the [`Host`] trait. The caller decides which shovels run where, and who may define them.
 
+mod auto_delete;
 mod bridge;
 mod check;
 mod client;

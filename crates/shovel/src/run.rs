@@ -7,6 +7,7 @@ use amqp::methods::{AMQPClass, basic, confirm, exchange, queue};
 use amqp::{FieldTable, Name, short_string};
 use tokio::sync::watch;
 
+use crate::auto_delete::AutoDeleteSource;
 use crate::bridge::Bridges;
 use crate::client::{CHANNEL, Client, unexpected};
 use crate::definition::{AckMode, Definition, DeleteAfter, Destination, Source};
@@ -90,6 +91,11 @@ pub(crate) async fn run(
         "shovel connected"
     );
     let consumer_tag = Name::new(from.consumer_name.as_deref().unwrap_or(CONSUMER_TAG))?;
+    let auto_delete = AutoDeleteSource::find(&**host, from, &source);
+    let mut arguments = from.consumer_arguments.clone();
+    if auto_delete.is_some() {
+        AutoDeleteSource::mark_consumer(&mut arguments);
+    }
     let consume = basic::Consume {
         queue: short_string(&queue)?,
         consumer_tag: consumer_tag.to_short(),
@@ -97,7 +103,7 @@ pub(crate) async fn run(
         no_ack: ack_mode == AckMode::NoAck,
         exclusive: false,
         nowait: from.address.is_some(),
-        arguments: shovel.source.consumer_arguments.clone(),
+        arguments,
     };
     source.send(CHANNEL, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume)));
     if from.address.is_none() {
@@ -111,7 +117,13 @@ pub(crate) async fn run(
         requeues: ack_mode != AckMode::NoAck && from.address.is_none(),
         consumer_tag,
     };
-    let transfer = Transfer::new(source, destination, plan, Arc::clone(&status.progress)).run(stop);
+    let transfer = async {
+        let outcome = Transfer::new(source, destination, plan, Arc::clone(&status.progress)).run(stop).await?;
+        if let Some(queue) = &auto_delete {
+            queue.release(key, outcome).await;
+        }
+        Ok::<_, Error>(outcome)
+    };
     let Some((lifetime, vhost)) = from.lifetime.zip(key.vhost.as_ref()) else { return transfer.await };
     let delete = async {
         tracing::info!(shovel = key.name, vhost, "deleting shovel: src-delete-after-duration has elapsed");

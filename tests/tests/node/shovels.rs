@@ -338,3 +338,31 @@ fn a_shovel_among_definitions_finds_their_queues_as_they_are_defined() {
     c.publish("", "from", "m");
     eventually("it is moved", || ready(&node, "to") == 1);
 }
+
+#[test]
+fn an_auto_delete_source_stays_until_it_is_empty_and_its_shovel_is_deleted() {
+    let node = Node::start();
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("auto").with(|m| (m.durable, m.auto_delete) = (true, true)));
+    client.publish("", "auto", "kept").has_ready("auto", 1);
+    client.close();
+    node.ctl_ok(&["pause_queue", "auto"]);
+    let value = json!({"src-uri": "amqp://", "src-queue": "auto", "dest-uri": "amqp://", "dest-queue": "in", "reconnect-delay": 0.1});
+    let consumers = || node.ctl_ok(&["list_queues", "name", "consumers"]);
+    shovel(&node, "s", &value);
+    for (runs, command) in
+        (1..).zip([["restart_shovel", "s"], ["close_all_connections", "test"], ["delete_shovel", "s"]])
+    {
+        eventually("the shovel consumes", || {
+            node.log().matches("shovel connected").count() >= runs && consumers().contains("auto\t1")
+        });
+        assert_eq!(ready(&node, "auto"), 1);
+        node.ctl_ok(&command);
+    }
+    eventually("the shovel reports the queue", || node.log().contains("auto-delete source queue remains"));
+    node.ctl_ok(&["resume_queue", "auto"]);
+    shovel(&node, "s", &value);
+    eventually("the message arrives", || ready(&node, "in") == 1);
+    node.ctl_ok(&["delete_shovel", "s"]);
+    eventually("the empty queue is deleted", || !consumers().contains("auto"));
+}

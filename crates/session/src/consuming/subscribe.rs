@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use amqp::{FieldTable, MethodId, ReplyCode};
 use inboxes::{Limit, Limiter, Requester, ShardInput, Share, names};
-use queue::{ConsumerSpec, Op};
+use queue::{ConsumerId, ConsumerSpec, Op};
 use topology::auth::{Permission, Resource};
 use topology::{QueueKind, integer, strip_crlf, type_name};
 
@@ -23,6 +23,12 @@ use crate::request::SubscribeSpec;
 
 fn refused(code: ReplyCode, text: impl Into<String>) -> Refusal {
     Refusal::new(code, text, MethodId::BASIC_CONSUME)
+}
+
+/// Whether an in-process shovel asks to keep its auto-delete source queue.
+fn is_shovel(cx: &Context, spec: &SubscribeSpec) -> bool {
+    spec.arguments.inner().contains_key("x-internal-shovel")
+        && cx.handle.info.get().is_some_and(|it| it.local.is_none())
 }
 
 impl Consuming {
@@ -87,7 +93,11 @@ impl Consuming {
             refused(ReplyCode::PreconditionFailed, text)
         })?;
         let (prefetch, shared_prefetch) = (channel.prefetch, channel.limiter.as_deref().map_or(0, Limiter::limit));
-        let local = self.new_consumer_number();
+        let local = match self.new_consumer_number() {
+            // A number is never reused, so only the first consumer can have the reserved one.
+            1 if record.durable && record.auto_delete && is_shovel(cx, &spec) => ConsumerId::SHOVEL,
+            local => local,
+        };
         let window = if prefetch > 0 { prefetch } else { shared_prefetch };
         let open_stream = || StreamReader::open(cx, local, &mut spec, window, &record).map(Box::new);
         let stream = (record.kind == QueueKind::Stream).then(open_stream).transpose()?;
