@@ -325,6 +325,11 @@ impl Starting {
         (output.status.code().expect("it ends by itself"), String::from_utf8(said).expect("text"))
     }
 
+    /// Whether [`Self::end`] would return at once.
+    pub fn has_ended(&self) -> bool {
+        self.started.is_finished()
+    }
+
     /// Waits until it is ready, or has ended.
     #[track_caller]
     pub fn end(self) -> Result<Node, Refusal> {

@@ -127,7 +127,10 @@ impl Broker {
         } else if self.has_majority_without_this_node() {
             None
         } else {
-            Some("the other running nodes would not be a majority without this one, so nothing was changed")
+            Some(
+                "the other running nodes would not be a majority without this one, so nothing was changed. Run start_app, and \
+                 start the nodes that are down or remove them with forget_cluster_node",
+            )
         }
     }
 

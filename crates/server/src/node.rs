@@ -247,11 +247,18 @@ pub(crate) async fn run(
 ///
 /// # Errors
 /// It cannot start, or there is no majority of the nodes.
-pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<Removal> {
     let broker = Broker::start(settings(config)?)?;
+    let no_majority = || {
+        format!(
+            "a majority of the cluster's nodes is not reachable. Start the other nodes ({}). If they are permanently lost, \
+             `warrenmq recover` keeps this node's data in service",
+            broker.admin().other_members().join(", ")
+        )
+    };
     let left = async {
         tokio::select! {
-            ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.context("a majority of the cluster's nodes is not reachable")??,
+            ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.ok().with_context(no_majority)??,
             // Others have forgotten it already.
             _ = broker.node().dismissed() => return Ok(()),
         }
@@ -259,7 +266,16 @@ pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<()> {
     };
     let left = left.await;
     broker.node().close().await;
-    left
+    left?;
+    Ok(if broker.node().cluster().is_excluded_by_recovery() { Removal::ByRecovery } else { Removal::Replicated })
+}
+
+/// How a node's membership ended.
+pub(crate) enum Removal {
+    /// A majority removed the node, so the cluster has all its confirmed messages.
+    Replicated,
+    /// Another node was recovered without it, and can lack confirmed messages.
+    ByRecovery,
 }
 
 /// What `warrenmq ctl` can ask of the node beside the broker. No secrets are in it.

@@ -9,21 +9,23 @@ mod former_cluster;
 mod join;
 mod reload;
 mod repair;
+mod stored;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::{Broker, Caller, FormerCluster};
-use tokio::sync::{Mutex, watch};
+use broker::{Caller, FormerCluster};
+use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::reload::Reloader;
+use self::stored::Stored;
 use crate::config::{Config, ListenAddress};
 use crate::ctl::{Control, Listener, Names};
 use crate::listeners;
-use crate::node;
+use crate::node::{self, Removal};
 use crate::node_settings;
 use crate::phase::Phase;
 use crate::shutdown::Shutdown;
@@ -89,21 +91,13 @@ pub(crate) struct Supervisor {
 
 #[derive(Debug)]
 enum State {
-    /// A broker is starting or serving clients. `before` describes the data of the previous broker.
+    /// A broker is starting or serving clients. `before` describes the data of the previous broker, and is complete only if there was none.
     Running {
         stop: watch::Sender<bool>,
         ended: JoinHandle<anyhow::Result<()>>,
         before: Stored,
     },
     Stopped(Stored),
-}
-
-/// A summary of a stopped broker's data.
-#[derive(Debug, Default)]
-struct Stored {
-    /// The other nodes of its cluster.
-    others: Vec<String>,
-    durable_queues: usize,
 }
 
 /// Sets the phase to `Stopped` when a broker ends for any reason.
@@ -189,7 +183,7 @@ impl Supervisor {
     /// Completes a reset that was interrupted.
     async fn end_reset(&self) {
         match self.leave().await {
-            Ok(()) => tracing::warn!("completed an interrupted reset; the node starts with no data"),
+            Ok(_) => tracing::warn!("completed an interrupted reset; the node starts with no data"),
             Err(error) => tracing::error!(
                 "cannot complete an interrupted reset, because the node cannot leave its cluster: {error:#}"
             ),
@@ -380,7 +374,7 @@ impl Supervisor {
     async fn launch(&self) -> Done {
         let mut state = self.state.lock().await;
         let State::Stopped(before) = &mut *state else { return Done::Before };
-        let before = std::mem::take(before);
+        let before = Stored { is_complete: broker::is_unused(&self.config.data_dir), ..std::mem::take(before) };
         self.close_cli_listener().await;
         let (stop, shutdown) = self.shutdown.with_order();
         let (mut config, files) = (self.effective_config(), self.files.clone());
@@ -418,7 +412,10 @@ impl Supervisor {
         // The summary is known once the broker has read its data. If that failed, the previous summary still applies.
         let stored = phase.wait_for(|phase| !phase.is_early()).await;
         let stored = stored.ok().and_then(|phase| phase.broker().map(Stored::by));
-        let stored = stored.unwrap_or_else(|| std::mem::take(before));
+        let stored = match stored {
+            Some(stored) => Stored { is_complete: stored.is_complete || before.is_complete, ..stored },
+            None => std::mem::take(before),
+        };
         self.phase.send_replace(Phase::Stopped);
         stop.send_replace(true);
         let ended = ended.await;
@@ -427,26 +424,28 @@ impl Supervisor {
         Ok(Done::Now)
     }
 
-    /// Removes the node from its cluster and deletes its data.
+    /// Locks the state for a command that can delete data. A repair holds the lock between two brokers, and the node still counts as running.
+    async fn lock_unless_starting(&self) -> Result<MutexGuard<'_, State>, Refused> {
+        if self.phase().is_early() { Err(Refused::Running) } else { Ok(self.state.lock().await) }
+    }
+
+    /// Removes the node from its cluster and deletes its data. Returns a notice if the data was kept.
     ///
     /// # Errors
     /// The broker is running, a majority of the cluster is unavailable, or the data cannot be deleted.
-    pub(crate) async fn reset(&self) -> Result<(), Refused> {
-        let mut state = self.state.lock().await;
-        let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
-        if stored.others.is_empty() {
+    pub(crate) async fn reset(&self) -> Result<Option<String>, Refused> {
+        let mut state = self.lock_unless_starting().await?;
+        let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
+        self.complete_summary(stored).await?;
+        let notice = if stored.others.is_empty() {
             self.erase()?;
+            None
         } else {
-            self.leave().await.map_err(|error| {
-                Refused::Because(format!(
-                    "this node cannot leave its cluster: {error:#}. Start the other nodes ({}), or use force_reset and then run \
-                     forget_cluster_node on one of them. If they are permanently lost, `warrenmq recover` keeps this node's data in service",
-                    stored.others.join(", ")
-                ))
-            })?;
-        }
-        *state = State::Stopped(Stored::default());
-        Ok(())
+            // Each error names its own remedy. `force_reset` is none: this node can have the only copy of a queue, or a needed vote.
+            self.leave().await.context("this node cannot leave its cluster")?
+        };
+        *state = State::Stopped(Stored::EMPTY);
+        Ok(notice)
     }
 
     /// Empties the node without contacting its cluster. The data may be the last copy, so it is moved to a subdirectory unless
@@ -455,32 +454,39 @@ impl Supervisor {
     /// # Errors
     /// The broker is running, or the data cannot be moved or deleted.
     pub(crate) async fn force_reset(&self, delete_data: bool) -> Result<Option<String>, Refused> {
-        let mut state = self.state.lock().await;
+        let mut state = self.lock_unless_starting().await?;
         let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
-        let notice = if delete_data || stored.others.is_empty() && stored.durable_queues == 0 {
+        let notice = if delete_data || stored.is_complete && stored.others.is_empty() && stored.durable_queues == 0 {
             self.erase()?;
             None
         } else {
-            let dir = &self.config.data_dir;
-            remove_marker(dir);
-            let kept = broker::retire(dir).with_context(|| format!("cannot move the data in {}", dir.display()))?;
-            tracing::warn!(directory = %kept.display(), "force_reset moved this node's data to a subdirectory");
-            Some(format!(
-                "The node's data was moved to {}, because it may be the last copy. Delete that directory when you no longer need it.",
-                kept.display()
-            ))
+            Some(self.retire("force_reset")?)
         };
-        *state = State::Stopped(Stored::default());
+        *state = State::Stopped(Stored::EMPTY);
         Ok(notice)
     }
 
-    /// Removes the node from its cluster, and empties its data directory.
-    async fn leave(&self) -> anyhow::Result<()> {
+    /// Removes the node from its cluster, and empties its data directory. Returns a notice if the data was kept.
+    async fn leave(&self) -> anyhow::Result<Option<String>> {
         self.close_cli_listener().await;
         let config = self.effective_config();
         let ended = spawn_with_runtime(move |runtime| runtime.block_on(node::leave_cluster(&config)));
-        ended.await.context("the broker panicked")??;
-        self.erase()
+        match ended.await.context("the broker panicked")?? {
+            Removal::Replicated => self.erase().map(|()| None),
+            Removal::ByRecovery => self.retire("reset").map(Some),
+        }
+    }
+
+    /// Moves the node's data to a subdirectory, and returns a notice that names it.
+    fn retire(&self, command: &str) -> anyhow::Result<String> {
+        let dir = &self.config.data_dir;
+        remove_marker(dir);
+        let kept = broker::retire(dir).with_context(|| format!("cannot move the data in {}", dir.display()))?;
+        tracing::warn!(directory = %kept.display(), "{command} moved this node's data to a subdirectory");
+        Ok(format!(
+            "The node's data was moved to {}, because it may be the last copy. Delete that directory when you no longer need it.",
+            kept.display()
+        ))
     }
 
     fn erase(&self) -> anyhow::Result<()> {
@@ -490,17 +496,10 @@ impl Supervisor {
     }
 }
 
-impl Stored {
-    fn by(broker: &Arc<Broker>) -> Self {
-        let admin = broker.admin();
-        Self { others: admin.other_members(), durable_queues: admin.durable_queue_count() }
-    }
-}
-
 /// Runs a function on its own thread and runtime, and then shuts the runtime down.
-fn spawn_with_runtime(
-    run: impl FnOnce(&tokio::runtime::Runtime) -> anyhow::Result<()> + Send + 'static,
-) -> JoinHandle<anyhow::Result<()>> {
+fn spawn_with_runtime<T: Send + 'static>(
+    run: impl FnOnce(&tokio::runtime::Runtime) -> anyhow::Result<T> + Send + 'static,
+) -> JoinHandle<anyhow::Result<T>> {
     tokio::task::spawn_blocking(move || {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;

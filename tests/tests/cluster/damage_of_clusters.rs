@@ -111,6 +111,18 @@ fn a_corrupt_majority_refuses_to_start_and_keeps_its_data() {
         let config = Some(format!("{CONFIG}cluster_formation.discovery_retry_limit = 3\n"));
         Starting::begin(Setup { config, ..cluster.setup(number).clone() })
     });
+    // A reset does not delete the data of a node that waits for its repair.
+    std::thread::scope(|scope| {
+        for start in &starts {
+            scope.spawn(move || {
+                eventually("the node exits", || {
+                    let (code, said) = start.ctl(&["reset"]);
+                    assert_ne!(code, 0, "{said}");
+                    start.has_ended()
+                });
+            });
+        }
+    });
     for (start, file) in starts.into_iter().zip(&corrupt) {
         let refusal = start.end().err().expect("the only intact node is no majority");
         for expected in ["cannot repair this node", file.to_str().expect("ASCII"), "`warrenmq recover`"] {

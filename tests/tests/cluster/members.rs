@@ -255,7 +255,10 @@ fn a_node_leaves_without_the_others_only_by_force() {
     let node = cluster.node(b);
     node.ctl_ok(&["stop_app"]);
     let (code, said) = node.ctl_fails(&["reset"]);
-    assert!(code == 69 && said.contains("Start the other nodes (a@one), or use force_reset"), "{code} {said}");
+    assert!(
+        code == 69 && said.contains("Start the other nodes (a@one)") && !said.contains("force_reset"),
+        "{code} {said}"
+    );
     node.ctl_ok(&["force_reset"]);
     node.ctl_ok(&["start_app"]);
     are_complete(node, &["b@two"]);

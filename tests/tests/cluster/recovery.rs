@@ -276,7 +276,7 @@ fn the_node_with_the_only_copy_of_a_queue_is_not_removed() {
     let (_, said) = cluster.node(1).ctl_fails(&["forget_cluster_node", "a@localhost"]);
     assert!(said.contains("was not removed"), "{said}");
     let (_, said) = cluster.node(0).ctl_fails(&["reset"]);
-    assert!(said.contains("nothing was changed"), "{said}");
+    assert!(said.contains("nothing was changed") && !said.contains("force_reset"), "{said}");
     cluster.node(0).ctl_ok(&["start_app"]);
     Wire::open(cluster.node(1)).has_ready("queue", BACKLOG.try_into().expect("it is small"));
 }
@@ -346,6 +346,23 @@ fn a_former_member_is_refused_and_keeps_its_newer_data() {
 }
 
 #[test]
+fn a_reset_keeps_the_newer_data_of_a_former_member() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.stop(0);
+    fill(cluster.node(1), "orders", "quorum", 7);
+    cluster.node(1).ctl_ok(&["stop_app"]);
+    cluster.kill(2);
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    let notice = cluster.node(1).ctl_ok(&["reset"]);
+    assert!(notice.contains("before-reset-1"), "{notice}");
+    let copy = data_dir(&cluster, 1).join("before-reset-1");
+    assert_recovers(&cluster, &copy);
+    Wire::open(&Node::start_as(Setup::on(&copy))).has_ready("orders", 7);
+}
+
+#[test]
 fn a_replacement_that_was_started_before_the_recovery_joins_afterwards() {
     let mut cluster = Cluster::start();
     fill(cluster.node(0), "orders", "quorum", 10);
@@ -384,6 +401,30 @@ fn force_reset_keeps_the_last_copy_unless_it_is_told_to_delete_it() {
     node.ctl_ok(&["stop_app"]);
     node.ctl_ok(&["force_reset", "--force"]);
     assert!(!kept.join("log").exists() && !kept.join("before-reset-1").exists());
+}
+
+#[test]
+fn a_node_that_is_stopped_during_its_start_does_not_count_as_empty() {
+    let mut cluster = Cluster::empty();
+    let (a, b) = (cluster.start_single("a"), cluster.start_single("b"));
+    // These definitions delay the replay of the queue's declaration.
+    let exchange = |n| serde_json::json!({"vhost": "/", "name": format!("e{n}"), "type": "direct", "durable": true});
+    let definitions = serde_json::json!({"exchanges": Vec::from_iter((0..2000).map(exchange))});
+    let file = cluster.node(a).directory().join("definitions.json");
+    std::fs::write(&file, definitions.to_string()).expect("the directory is writable");
+    cluster.node(a).ctl_ok(&["import_definitions", file.to_str().expect("the path is UTF-8")]);
+    fill(cluster.node(a), "orders", "classic", 1);
+    cluster.kill(a);
+    for (command, expected) in
+        [(&["join_cluster", cluster.address(b)][..], "1 durable queues"), (&["force_reset"][..], "before-reset-1")]
+    {
+        let starting = Starting::begin(cluster.setup(a).clone());
+        eventually("the broker stops", || starting.ctl(&["stop_app"]).0 == 0);
+        let (_, said) = starting.ctl(command);
+        starting.ctl(&["start_app"]);
+        drop(starting.end());
+        assert!(said.contains(expected), "{said}");
+    }
 }
 
 #[test]

@@ -59,6 +59,7 @@ pub(super) async fn answer(
     }
     let failed = |error: anyhow::Error| Refusal { kind: "unavailable", text: format!("{error:#}") };
     let audit = |action| actor.record(action, "", &supervisor.config().node_name);
+    let with_notice = |notice: Option<String>| notice.map_or(Answer::Done, |text| Answer::Value(text.into()));
     match request.command.as_str() {
         "stop_app" => supervisor.stop().await.map(|_| Answer::Done).map_err(failed),
         "start_app" => {
@@ -67,12 +68,9 @@ pub(super) async fn answer(
             let is_there = supervisor.phase().app().is_some();
             is_there.then_some(Answer::Done).ok_or(Refusal { kind: "unavailable", text: stopped })
         }
-        "reset" => Ok(audited(audit("node.reset"), supervisor.reset()).await.map(|()| Answer::Done)?),
+        "reset" => Ok(with_notice(audited(audit("node.reset"), supervisor.reset()).await?)),
         "force_reset" => {
-            Ok(match audited(audit("node.force_reset"), supervisor.force_reset(request.has("force"))).await? {
-                Some(notice) => Answer::Value(notice.into()),
-                None => Answer::Done,
-            })
+            Ok(with_notice(audited(audit("node.force_reset"), supervisor.force_reset(request.has("force"))).await?))
         }
         "join_cluster" => Ok(match supervisor.join(request.argument(0)?).await? {
             Done::Now => {

@@ -132,7 +132,7 @@ impl Supervisor {
             })?;
             broker::retire(dir).with_context(|| format!("cannot move the data in {}", dir.display()))?;
         }
-        *state = State::Stopped(Stored::default());
+        *state = State::Stopped(Stored::EMPTY);
         remove_marker(dir);
         self.rejoin(former)
     }

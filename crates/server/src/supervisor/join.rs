@@ -27,8 +27,9 @@ impl Supervisor {
         }
         let explain = |error| self.explain_join_error(error, target, own);
         let join_stopped = async {
-            let state = self.state.lock().await;
-            let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
+            let mut state = self.lock_unless_starting().await?;
+            let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
+            self.complete_summary(stored).await?;
             if stored.has_member(target) {
                 return Ok(Done::Before);
             }

@@ -1,0 +1,65 @@
+//! What a stopped node knows about its data. `reset`, `force_reset` and `join_cluster` decide from it what they may delete.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use broker::Broker;
+
+use super::{Supervisor, spawn_with_runtime};
+use crate::config::Config;
+use crate::node_settings;
+
+/// How long a command waits for a node to apply its log. A node that needs other nodes for that can wait forever.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A summary of a stopped broker's data. The default means that nothing is known.
+#[derive(Debug, Default)]
+pub(super) struct Stored {
+    /// The other nodes of its cluster.
+    pub(super) others: Vec<String>,
+    pub(super) durable_queues: usize,
+    /// Whether the broker had applied its metadata log. Otherwise the data can have more nodes and queues.
+    pub(super) is_complete: bool,
+}
+
+impl Stored {
+    pub(super) const EMPTY: Self = Self { others: Vec::new(), durable_queues: 0, is_complete: true };
+
+    pub(super) fn by(broker: &Arc<Broker>) -> Self {
+        let (node, admin) = (broker.node(), broker.admin());
+        // This is read first, because the broker is still running. A node with peers has no log until their cluster has formed.
+        let is_complete = node.directory().knows_metadata() || node.cluster().is_forming();
+        Self { others: admin.other_members(), durable_queues: admin.durable_queue_count(), is_complete }
+    }
+
+    /// Runs a broker without clients or shovels until it has applied its log.
+    async fn load(config: &Config) -> anyhow::Result<Self> {
+        let broker = Broker::start(node_settings::settings(config)?)?;
+        let ready = tokio::time::timeout(LOAD_TIMEOUT, broker.node().ready()).await;
+        let stored = Self::by(&broker);
+        broker.node().close().await;
+        if !stored.is_complete {
+            ready.context("the node did not become ready")??;
+        }
+        Ok(stored)
+    }
+}
+
+impl Supervisor {
+    /// Reads the data of a stopped node whose broker ended too early to tell whether it has peers or queues.
+    ///
+    /// # Errors
+    /// The data cannot be loaded.
+    pub(super) async fn complete_summary(&self, stored: &mut Stored) -> anyhow::Result<()> {
+        if stored.is_complete || !stored.others.is_empty() {
+            return Ok(());
+        }
+        self.close_cli_listener().await;
+        let config = self.effective_config();
+        let loaded = spawn_with_runtime(move |runtime| runtime.block_on(Stored::load(&config)));
+        let loaded = loaded.await.context("the broker panicked")?;
+        *stored = loaded.context("this node cannot check what its data contains, so nothing was changed")?;
+        Ok(())
+    }
+}
