@@ -101,7 +101,8 @@ impl Admin {
                     self.authorize_dead_lettering(user, vhost, name, &arguments).await?;
                 }
                 self.check_update(vhost, &record, &arguments).await?;
-                let update = AdminOp::UpdateQueue { name: name.into(), arguments, previous: record.arguments.clone() };
+                let update =
+                    AdminOp::UpdateQueue { name: name.into(), arguments, previous: (*record.arguments).clone() };
                 if self.change(vhost, update).await? == Applied::Unchanged {
                     // Another update was applied first.
                     continue;

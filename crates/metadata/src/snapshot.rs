@@ -160,7 +160,7 @@ impl Builder {
 /// The changes that follow the declaration of a queue with its current arguments.
 fn changes_since_declaration(queue: &QueueRecord) -> impl Iterator<Item = Op> {
     let name = || Box::from(&*queue.name);
-    let update = |previous| AdminOp::UpdateQueue { name: name(), arguments: queue.arguments.clone(), previous };
+    let update = |previous| AdminOp::UpdateQueue { name: name(), arguments: (*queue.arguments).clone(), previous };
     let pause = queue.is_paused.then(|| AdminOp::SetQueuePaused { name: name(), is_paused: true });
     queue.previous_arguments.clone().map(update).into_iter().chain(pause).map(Op::from)
 }

@@ -115,7 +115,7 @@ impl Topology {
                 durable: true,
                 exclusive_owner: None,
                 auto_delete: false,
-                arguments: FieldTable::default(),
+                arguments: Arc::default(),
                 previous_arguments: None,
                 is_paused: false,
                 kind: QueueKind::Classic,

@@ -13,6 +13,7 @@ use super::arguments::{self, IMPLICIT_TYPE, QUEUE_TYPE};
 use super::bindings::Destination;
 use super::dispatch::MQTT_QUEUE_PREFIX;
 use super::policies::SortedNames;
+use super::queue_update::is_identical;
 use super::shrink::shrink_if_sparse;
 use super::{ConnectionId, QueueSettings, RESERVED_PREFIX, Topology, equivalence, field_value, method};
 use crate::policy::Applied;
@@ -112,7 +113,7 @@ pub struct QueueRecord {
     /// Goes with its last consumer.
     pub auto_delete: bool,
     /// Its arguments, as declared or last updated.
-    pub arguments: FieldTable,
+    pub arguments: Arc<FieldTable>,
     /// Its arguments before the last update. A declaration can match either set.
     pub previous_arguments: Option<FieldTable>,
     /// It delivers no messages.
@@ -135,7 +136,7 @@ impl QueueRecord {
     /// The arguments that recreate this record from a snapshot.
     #[must_use]
     pub fn stored_arguments(&self) -> FieldTable {
-        let mut stored = self.arguments.clone();
+        let mut stored = FieldTable::clone(&self.arguments);
         if self.has_implicit_type {
             arguments::make_type_implicit(&mut stored);
         }
@@ -216,6 +217,16 @@ impl Queues {
 
     pub(super) fn get(&self, id: QueueId) -> &Arc<QueueRecord> {
         self.by_id.get(&id).expect("bindings lead to queues that exist")
+    }
+
+    /// Reuses the table of a recent queue with identical arguments. Even a table with one entry takes over 600 bytes.
+    fn share_arguments(&self, arguments: FieldTable) -> Arc<FieldTable> {
+        /// Covers a few kinds of clients that declare their queues at the same time.
+        const RECENT_QUEUES: usize = 8;
+        let mut recent =
+            self.by_id.range(..QueueId(0).of_stream()).rev().take(RECENT_QUEUES).map(|(_, it)| &it.arguments);
+        let shared = recent.find(|other| ***other == arguments && is_identical(other, &arguments));
+        shared.cloned().unwrap_or_else(|| Arc::new(arguments))
     }
 
     fn insert(&mut self, record: &Arc<QueueRecord>) {
@@ -367,7 +378,7 @@ impl Topology {
             durable: d.is_durable(),
             exclusive_owner: d.owner(),
             auto_delete: d.auto_delete,
-            arguments: arguments.into(),
+            arguments: self.queues.share_arguments(arguments.into()),
             previous_arguments: None,
             is_paused: false,
             kind,
@@ -395,7 +406,7 @@ impl Topology {
         let mut arguments = record.arguments.inner().clone();
         arguments.remove(EXPIRES);
         arguments.extend(expires_ms.map(|ms| (EXPIRES.into(), amqp::AMQPValue::LongLongInt(ms))));
-        let arguments = FieldTable::from(arguments);
+        let arguments = self.queues.share_arguments(arguments.into());
         let settings = QueueSettings::new(record.kind, &arguments, &record.policies.definition());
         Some(Arc::new(QueueRecord { arguments, settings, ..QueueRecord::clone(record) }))
     }

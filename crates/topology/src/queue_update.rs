@@ -91,7 +91,7 @@ impl Topology {
         let changes_consumer_timeouts =
             (kind, settings.consumer_timeout_ms) != (current.kind, current.settings.consumer_timeout_ms);
         let has_implicit_type = current.has_implicit_type && !arguments.inner().contains_key(QUEUE_TYPE);
-        let (arguments, previous_arguments) = (arguments.clone(), Some(previous.clone()));
+        let (arguments, previous_arguments) = (Arc::new(arguments.clone()), Some(previous.clone()));
         let record = QueueRecord {
             arguments,
             previous_arguments,
@@ -133,7 +133,7 @@ impl Topology {
 }
 
 /// Compares the encodings, because a table with a NaN is not equal to itself.
-fn is_identical(one: &FieldTable, other: &FieldTable) -> bool {
+pub(super) fn is_identical(one: &FieldTable, other: &FieldTable) -> bool {
     let [one, other] = [one, other].map(|table| {
         let mut encoded = BytesMut::new();
         encode_table(table, &mut encoded);

@@ -106,7 +106,7 @@ impl Forecast {
     /// `added` has the definitions that the restore imports into this virtual host, each with its section. With `enables_skipping`,
     /// the import switches to RabbitMQ's rule for the policies of other queue types if that is safe.
     pub(super) fn new(current: &Topology, added: &[(&str, &Value)], enables_skipping: bool) -> Self {
-        let queues = current.queues().map(|it| (it.name.to_string(), (it.kind, it.arguments.clone()))).collect();
+        let queues = current.queues().map(|it| (it.name.to_string(), (it.kind, (*it.arguments).clone()))).collect();
         let exchanges = current
             .exchanges()
             .map(|it| (it.name.to_string(), (it.kind.name().to_owned(), it.arguments.clone())))
