@@ -1,5 +1,6 @@
 //! Brokers that are one cluster, or can become one.
 
+use crate::model::proxy::Proxies;
 use crate::network::Network;
 use crate::{Node, Setup, eventually};
 use std::ffi::OsString;
@@ -66,7 +67,20 @@ impl Cluster {
         Cluster::start_at(&addresses, config, change)
     }
 
-    /// The same, each at its place in a network.
+    /// Starts three nodes whose links pass through proxies. `change` adjusts each setup.
+    #[track_caller]
+    pub fn start_with_proxies(config: &str, change: impl Fn(&mut Setup)) -> (Cluster, Proxies) {
+        let addresses = NAMES.map(|_| free_address());
+        let proxies = Proxies::start_named(&NAMES, addresses.into());
+        let cluster = Cluster::start_at(&addresses.map(|it| it.to_string()), config, |_, setup| {
+            let flag = setup.arguments.iter().position(|it| it == "--peers").expect("the node has peers");
+            setup.arguments[flag + 1] = proxies.peers().into();
+            change(setup);
+        });
+        (cluster, proxies)
+    }
+
+    /// Starts three nodes, each on its own host of a network.
     #[track_caller]
     pub fn start_in(network: &Network) -> Cluster {
         let addresses = [0, 1, 2].map(|number| format!("{}:{PORT}", network.host(number).address));

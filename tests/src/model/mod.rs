@@ -23,7 +23,7 @@ pub mod history;
 mod member;
 pub mod message;
 mod profile;
-mod proxy;
+pub mod proxy;
 mod scenarios;
 pub(crate) mod shim;
 pub mod topology;

@@ -18,7 +18,7 @@ const READ_BYTES: usize = 64 * 1024;
 const RESET_DELAY: Duration = Duration::from_millis(500);
 
 /// A direction between two nodes: the sender and the receiver.
-pub(super) type Direction = (usize, usize);
+pub type Direction = (usize, usize);
 
 #[derive(Default)]
 struct Shared {
@@ -27,13 +27,14 @@ struct Shared {
     changed: Condvar,
     /// The address at which each node listens for its peers.
     targets: Vec<SocketAddr>,
+    names: &'static [&'static str],
     /// Each socket that was opened, with the direction of the bytes that the proxy reads from it.
     sockets: Mutex<Vec<(Direction, Weak<TcpStream>)>>,
     stopped: OnceLock<()>,
 }
 
 /// One proxy for each node.
-pub(super) struct Proxies {
+pub struct Proxies {
     shared: Arc<Shared>,
     addresses: Vec<SocketAddr>,
 }
@@ -41,12 +42,17 @@ pub(super) struct Proxies {
 impl Proxies {
     /// No proxies: the nodes, which listen at `addresses`, reach each other directly.
     pub(super) fn direct(addresses: Vec<SocketAddr>) -> Proxies {
-        Proxies { shared: Arc::default(), addresses }
+        Proxies { shared: Arc::new(Shared { names: &NAMES, ..Shared::default() }), addresses }
     }
 
     /// Starts a proxy for each of the nodes that listen at `targets`.
     pub(super) fn start(targets: Vec<SocketAddr>) -> Proxies {
-        let (shared, mut addresses) = (Arc::new(Shared { targets, ..Shared::default() }), Vec::new());
+        Proxies::start_named(&NAMES, targets)
+    }
+
+    /// Starts the proxies of nodes with these names.
+    pub(crate) fn start_named(names: &'static [&'static str], targets: Vec<SocketAddr>) -> Proxies {
+        let (shared, mut addresses) = (Arc::new(Shared { targets, names, ..Shared::default() }), Vec::new());
         for node in 0..shared.targets.len() {
             let (listener, shared) = (free_port(), Arc::clone(&shared));
             addresses.push(listener.local_addr().expect("the listener is bound"));
@@ -56,17 +62,18 @@ impl Proxies {
     }
 
     /// The value of `--peers` that routes all links through the proxies.
-    pub(super) fn peers(&self) -> String {
-        let peers = NAMES.iter().zip(&self.addresses).map(|(name, address)| format!("{name}={address}"));
+    pub(crate) fn peers(&self) -> String {
+        let peers = self.shared.names.iter().zip(&self.addresses).map(|(name, address)| format!("{name}={address}"));
         peers.collect::<Vec<_>>().join(",")
     }
 
     /// Blocks these directions until as many calls of [`Proxies::unblock`] have named them.
-    pub(super) fn block(&self, directions: &[Direction]) {
+    pub fn block(&self, directions: &[Direction]) {
         lock(&self.shared.blocked).extend(directions);
     }
 
-    pub(super) fn unblock(&self, directions: &[Direction]) {
+    /// Lets the bytes of these directions pass again.
+    pub fn unblock(&self, directions: &[Direction]) {
         let mut blocked = lock(&self.shared.blocked);
         for direction in directions {
             let position = blocked.iter().position(|other| other == direction).expect("the direction is blocked");
@@ -118,7 +125,7 @@ fn relay(mut client: TcpStream, to: usize, shared: &Shared) -> io::Result<()> {
     hello.resize(3 + usize::from(u16::from_le_bytes([hello[0], hello[1]])), 0);
     client.read_exact(&mut hello[3..])?;
     // `warrenmq recover` is not a node, and connects under another name.
-    let from = NAMES.iter().position(|name| hello.ends_with(name.as_bytes())).unwrap_or(to);
+    let from = shared.names.iter().position(|name| hello.ends_with(name.as_bytes())).unwrap_or(to);
     shared.await_open((from, to));
     let mut server = TcpStream::connect(shared.targets[to])?;
     client.set_nodelay(true)?;

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use rustix::process::Signal;
+use warrenmq_tests::Wire;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::consume;
+use warrenmq_tests::model::proxy::Proxies;
 use warrenmq_tests::mqtt::{Connect, LISTENERS, Publish, enable, kind};
-use warrenmq_tests::{Wire, eventually};
 
 fn start() -> Cluster {
     Cluster::start_as(LISTENERS, |_, setup| enable(setup))
@@ -63,16 +64,13 @@ fn unacknowledged_messages_of_a_frozen_node_arrive_before_newer_ones() {
 
 #[test]
 fn a_resumed_session_is_served_while_its_queue_has_another_consumer() {
-    let mut cluster = start();
+    let cluster = start();
     cluster.is_whole();
     Connect::persistent("valve").to(cluster.node(0)).subscribed("setpoint", 1).disconnect();
     let mut other = Wire::open(cluster.node(0));
     other.call(consume("mqtt-subscription-valveqos1", "other"));
     Connect::clean("p").to(cluster.node(0)).publish(&Publish::new("setpoint", "held", 1));
     other.delivery();
-    // A session waits for its queue only while a node is down.
-    cluster.kill(2);
-    eventually("the node is down", || !cluster.node(0).ctl(&["await_online_nodes", "3", "-t", "1"]).status.success());
     let mut device = Connect::persistent("valve").to(cluster.node(0)).subscribed("setpoint", 1);
     device.ping();
     let consumers = cluster.node(0).ctl_ok(&["-s", "list_consumers", "queue_name"]);
@@ -215,4 +213,58 @@ fn an_mqtt_3_publisher_is_answered_or_disconnected_when_the_node_of_its_subscrib
     publisher.send_message(&Publish::new("t", "", 1));
     cluster.kill(failing);
     assert!(matches!(publisher.response(), None | Some((kind::PUBACK, _))));
+}
+
+/// A cluster that does not take a stalled link for a failure. The first node number is that of the metadata leader.
+fn start_with_slow_links() -> (Cluster, Proxies, [usize; 3]) {
+    let (cluster, links) =
+        Cluster::start_with_proxies(&format!("{LISTENERS}cluster.election_timeout = 10000\n"), enable);
+    cluster.is_whole();
+    let leader = metadata_leader(&cluster);
+    (cluster, links, [0, 1, 2].map(|offset| (leader + offset) % 3))
+}
+
+#[test]
+fn a_will_on_a_slow_link_does_not_follow_the_messages_of_the_next_connection() {
+    let (cluster, links, [leader, near, far]) = start_with_slow_links();
+    let mut dashboard = Connect::clean("dashboard").to(cluster.node(far)).subscribed("status", 1);
+    let connect = Connect::clean("device").will("status", 0);
+    let device = connect.to(cluster.node(near));
+    links.block(&[(leader, far)]);
+    device.hang_up();
+    let mut device = connect.to(cluster.node(near));
+    device.publish(&Publish::new("status", "online", 1));
+    links.unblock(&[(leader, far)]);
+    Connect::clean("p").to(cluster.node(leader)).publish(&Publish::new("status", "end", 1));
+    assert_eq!(dashboard.texts(3), ["status device", "status online", "status end"]);
+}
+
+#[test]
+fn a_will_does_not_overtake_the_last_message_on_a_slow_link() {
+    let (cluster, links, [_, near, far]) = start_with_slow_links();
+    let mut dashboard = Connect::clean("dashboard").to(cluster.node(far)).subscribed("status", 1);
+    let [mut device, idle] = ["device", "idle"].map(|id| Connect::clean(id).will("status", 0).to(cluster.node(near)));
+    links.block(&[(near, far)]);
+    device.publish(&Publish::new("status", "online", 0));
+    device.hang_up();
+    idle.hang_up();
+    assert_eq!(dashboard.receive().text(), "status idle");
+    links.unblock(&[(near, far)]);
+    assert_eq!(dashboard.texts(2), ["status online", "status device"]);
+}
+
+#[test]
+fn messages_that_are_requeued_over_a_slow_link_arrive_before_newer_ones() {
+    let (cluster, links, [new, old, queue_leader]) = start_with_slow_links();
+    let connect = Connect::persistent("valve");
+    connect.to(cluster.node(queue_leader)).subscribed("setpoint", 1).disconnect();
+    let mut publisher = Connect::clean("p").to(cluster.node(queue_leader));
+    (0..12).for_each(|number| _ = publisher.publish(&Publish::new("setpoint", number.to_string(), 1)));
+    let mut device = connect.to(cluster.node(old));
+    device.peek();
+    links.block(&[(old, queue_leader)]);
+    let mut device = connect.to(cluster.node(new));
+    device.ping();
+    links.unblock(&[(old, queue_leader)]);
+    assert_eq!(device.texts(12), Vec::from_iter((0..12).map(|number| format!("setpoint {number}"))));
 }

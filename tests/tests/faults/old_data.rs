@@ -388,6 +388,20 @@ fn the_queue_history_of_an_mqtt_session_is_restored() {
     assert_eq!(device.receive().text(), "v1.0/cmd open");
 }
 
+/// The message with packet identifier 1 was purged before its PUBREC. The log also has the client's Maximum Packet Size.
+#[test]
+fn an_interrupted_qos_2_exchange_is_restored() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("mqtt-interrupted", "alone", &data);
+    let mut setup = Setup { config: Some(mqtt::LISTENERS.to_owned()), ..Setup::on(&data) };
+    mqtt::enable(&mut setup);
+    let node = Node::start_as(setup);
+    let mut device = Connect::persistent("device").to(&node);
+    device.send_message(&Publish::new("t", "next", 0));
+    assert_eq!(device.expect(mqtt::kind::PUBREL), [0, 1]);
+}
+
 /// The state of `early` is in the snapshots, and that of `late` in the log. For each, a publisher's message was enqueued without a PUBREC,
 /// and a member of a shared subscription has not answered another message.
 #[test]

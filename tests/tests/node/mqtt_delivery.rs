@@ -4,7 +4,7 @@ use serde_json::json;
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{queue_bind, queue_declare};
 use warrenmq_tests::mqtt::{Connect, Publish, kind, number_property, packet, start, string};
-use warrenmq_tests::{Http, Node, Wire, With};
+use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
 fn user_property(name: &str, value: &str) -> Vec<u8> {
     [vec![0x26], string(name), string(value)].concat()
@@ -68,8 +68,9 @@ fn a_message_that_exceeds_the_maximum_packet_size_is_dead_lettered() {
     let node = start("");
     node.ctl_ok(&["set_policy", "keep", "shared$", r#"{"dead-letter-exchange": "amq.fanout"}"#]);
     let mut operator = bind_queue(&node, "large", "amq.fanout", "");
-    let small = Connect { properties: number_property(39, 100), ..Connect::clean("small") };
-    let mut member = small.to(&node).subscribed("$share/g/t", 1);
+    Connect::persistent("offline").to(&node).subscribed("$share/g/t", 1).disconnect();
+    let small = |id| Connect { properties: number_property(39, 100), ..Connect::clean(id) };
+    let [mut member, _other] = ["first", "second"].map(|id| small(id).to(&node).subscribed("$share/g/t", 1));
     member.publish(&Publish::new("t", [0; 200], 1));
     operator.has_ready("large", 1);
 }
@@ -129,4 +130,69 @@ fn a_long_search_for_retained_messages_is_divided_into_turns() {
     client.expect(kind::PINGRESP);
     assert_eq!(client.arrived(), 0, "the PINGREQ is handled before the search ends");
     assert_eq!(client.receive().text(), "last m");
+}
+
+#[test]
+fn a_shared_message_that_is_too_large_for_one_member_goes_to_another() {
+    let node = start("");
+    for qos in [1, 2] {
+        let small = Connect::persistent("small").with(|it| it.properties.extend(number_property(39, 100)));
+        let [mut small, mut large] =
+            [small, Connect::clean("large")].map(|it| it.to(&node).subscribed("$share/g/t", qos));
+        // These exceed the window of the other member.
+        (0..15).for_each(|number| _ = small.publish(&Publish::new("t", [number; 200], qos)));
+        let received = Vec::from_iter((0..15).map(|_| large.receive().payload[0]));
+        assert_eq!(received.with(|it| it.sort_unstable()), Vec::from_iter(0..15));
+        large.disconnect();
+    }
+}
+
+#[test]
+fn a_takeover_during_an_alarm_handles_the_packets_that_have_arrived() {
+    let node = start("");
+    let mut observer = Connect::clean("observer").to(&node).subscribed("seen/#", 1);
+    let mut old = Connect::persistent("device").will("seen/will", 0).to(&node);
+    node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", "1"]);
+    old.send(&[Publish::new("seen/reading", "", 0).bytes(5), vec![kind::DISCONNECT, 0]].concat());
+    eventually("the device is blocked", || node.ctl_ok(&["list_connections", "state"]).contains("blocked"));
+    let mut new = Connect::persistent("device").to(&node);
+    node.ctl_ok(&["set_vm_memory_high_watermark", "0.9"]);
+    new.publish(&Publish::new("seen/next", "", 1));
+    assert_eq!(observer.receive().text(), "seen/reading ");
+    assert_eq!(observer.receive().text(), "seen/next ");
+}
+
+#[track_caller]
+fn publish_routed(node: &Node, exchange: &str, key: &str) {
+    let message = json!({"routing_key": key, "payload": "m", "payload_encoding": "string", "properties": {}});
+    let response = Http::of(node).ask("POST", &format!("/api/exchanges/%2F/{exchange}/publish"), &message.to_string());
+    assert_eq!(response.json()["routed"], true, "{key}");
+}
+
+#[test]
+fn a_routed_message_is_dropped_only_if_it_is_a_false_match_of_a_filter() {
+    const QUEUE: &str = "mqtt-subscription-site/1qos1";
+    let node = start(WITH_API);
+    let mut device = Connect::persistent("site/1").to(&node).subscribed("dev/+/cmd", 1).subscribed("v1.0/t", 1);
+    Wire::open(&node).call(queue_bind(QUEUE, "amq.topic", "fleet.#"));
+    publish_routed(&node, "amq.topic", "v1/0.t");
+    device.publish(&Publish::new("dev/a.cmd", "false match", 1));
+    publish_routed(&node, "amq.topic", "dev.a/b.cmd");
+    publish_routed(&node, "amq.default", QUEUE);
+    device.publish(&Publish::new("fleet/v1.2", "m", 1));
+    device.publish(&Publish::new("v1.0/t", "m", 1));
+    for topic in ["dev/a/b/cmd", QUEUE, "fleet/v1.2", "v1.0/t"] {
+        assert_eq!(device.receive().topic, topic);
+    }
+}
+
+#[test]
+fn a_recreated_shared_queue_with_a_dot_receives_messages_of_other_protocols() {
+    let node = start(WITH_API);
+    Connect::persistent("worker").to(&node).subscribed("$share/g/v1.0/t", 1).disconnect();
+    node.ctl_ok(&["delete_queue", "mqtt-subscription-$share/g/v1.0/t-shared"]);
+    let mut worker = Connect::persistent("worker").to(&node);
+    worker.ping();
+    publish_routed(&node, "amq.topic", "v1.0.t");
+    assert_eq!(worker.receive().text(), "v1.0/t m");
 }

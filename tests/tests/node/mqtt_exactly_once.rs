@@ -157,3 +157,24 @@ fn a_full_queue_does_not_duplicate_a_message_for_another_subscriber() {
     assert_no_backlog(&node, subscriber);
     Wire::open(&node).has_ready("full", 3);
 }
+
+#[test]
+fn the_exchange_of_a_message_that_has_left_its_queue_is_released() {
+    const QUEUE: &str = "mqtt-subscription-tillqos1";
+    let node = start("");
+    let connect = Connect::persistent("till").with(|it| it.properties.extend([33, 0, 1]));
+    let mut till = connect.to(&node).subscribed("payments", 2);
+    pay(&node, "purged", 2);
+    let purged = till.peek();
+    till.hang_up();
+    Wire::open(&node).has_ready(QUEUE, 1);
+    node.ctl_ok(&["purge_queue", QUEUE]);
+    connect.to(&node).disconnect();
+    let mut till = connect.to(&node);
+    pay(&node, "next", 2);
+    assert_eq!(till.expect(kind::PUBREL), purged.id.to_be_bytes());
+    till.ping();
+    assert_eq!(till.arrived(), 0, "the window has one place");
+    till.send_ack(kind::PUBCOMP, purged.id);
+    assert_eq!(till.receive().text(), "payments next");
+}

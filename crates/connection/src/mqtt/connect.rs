@@ -14,7 +14,7 @@ use session::{Confirm, Credentials, ErrorKind, OpenSpec, Output, Refusal, Sessio
 use super::access::{self, Requirement};
 use super::exactly_once::{ExactlyOnce, Origin};
 use super::progress::ProgressTracker;
-use super::wills::next_output;
+use super::wills::{self, next_output};
 use super::{Adapter, CANCEL_WILL, CHANNEL, CLAIM, Phase, RECEIVE_MAXIMUM, Stop, key_mapping, propose, queue_history};
 use crate::protocol;
 
@@ -262,6 +262,8 @@ impl Adapter<'_> {
                     }
                 }
                 access::check_limits(session, &self.mqtt.client_id, connecting.will.as_ref())?;
+                session.open_unlimited_channel(CHANNEL);
+                session.enable_confirms(CHANNEL)?;
                 connecting.waiting_since = now;
                 self.wire.handshake_timeout = now.duration_since(session.created_at()) + CLUSTER_TIMEOUT;
                 Step::Claim
@@ -300,12 +302,21 @@ impl Adapter<'_> {
                 Step::Claim
             }
             Step::AwaitWill => {
-                let pending = session.vhost().mqtt().pending_wills_of(&self.mqtt.client_id).next().map(|(id, _)| id);
-                let Some(connection) = pending else { return self.accept() };
+                let pending = session
+                    .vhost()
+                    .mqtt()
+                    .pending_wills_of(&self.mqtt.client_id)
+                    .next()
+                    .map(|(id, it)| (id, it.will.clone()));
+                let Some((connection, will)) = pending else { return self.accept() };
                 if connecting.keep_waiting(now) {
                     return Err(Stop::Later);
                 }
                 // After the CONNACK, the will would report a connected client as offline.
+                let relayed = wills::relay(session, &(self.mqtt.client_id.clone(), connection, will));
+                if let Some(number) = relayed.map_err(Stop::Retry)? {
+                    self.mqtt.inbound.published = number;
+                }
                 let op = MqttOp::WillPublished { client_id: self.mqtt.client_id.clone(), connection };
                 propose(session, op, Some(CANCEL_WILL));
                 Step::AwaitResponse
@@ -372,8 +383,6 @@ impl Adapter<'_> {
         }
         let was_forced = connecting.force;
         self.mqtt.farewell.will_key = connecting.will.as_ref().map(|will| will_key(self.session, will).into());
-        self.session.open_unlimited_channel(CHANNEL);
-        self.session.enable_confirms(CHANNEL)?;
         self.session.set_prefetch(CHANNEL, self.mqtt.outbound.window().into())?;
         self.load_queue_history();
         // The client must subscribe again after the loss of a queue. The other queue keeps its messages.
@@ -411,6 +420,7 @@ impl Adapter<'_> {
             self.send_ack(Ack { kind: AckKind::Release, packet_id, reason: Reason::SUCCESS });
         }
         exchanges.into_iter().flat_map(|it| it.assigned).for_each(|assignment| self.resume_assigned(assignment));
+        self.load_interrupted();
     }
 
     pub(super) fn disconnect(&mut self, reason: Reason, expiry_secs: Option<u32>) -> Result<(), Stop> {
@@ -479,6 +489,7 @@ impl Adapter<'_> {
     fn disconnect_op(&mut self) -> Option<MqttOp> {
         std::mem::take(&mut self.mqtt.farewell.is_claimed).then_some(())?;
         self.save_retained_progress(None);
+        self.save_interrupted();
         if self.saves_progress() {
             self.propose_save(None);
         }

@@ -4,6 +4,9 @@
 //! the message is sent again, on any node, without being stored.
 
 mod assigned;
+mod interrupted;
+mod oversized;
+mod unmatched;
 
 use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
@@ -19,6 +22,7 @@ use runtime::clock;
 use rustc_hash::FxHashMap;
 use session::{Delivered, Tags, delivery_cost};
 
+use self::oversized::Oversized;
 use super::exactly_once::Origin;
 use super::progress::checksum;
 use super::retained_progress::RetainedProgress;
@@ -84,6 +88,8 @@ pub(super) struct Outbound {
     retained_progress: Option<Box<RetainedProgress>>,
     /// Consecutive delivery tags that are acknowledged and not settled yet.
     acknowledged: Option<(u64, u64)>,
+    /// Exists once a message of a shared subscription has exceeded `max_packet_bytes`.
+    oversized: Option<Box<Oversized>>,
     max_aliases: u16,
     aliases: HashMap<Box<str>, u16>,
     /// A delivery was dropped, so its bytes will not be reported as written.
@@ -103,6 +109,7 @@ impl Default for Outbound {
             retained: VecDeque::new(),
             retained_progress: None,
             acknowledged: None,
+            oversized: None,
             max_aliases: 0,
             aliases: HashMap::new(),
             has_dropped: false,
@@ -190,14 +197,18 @@ impl Adapter<'_> {
         }
     }
 
-    /// Returns `false` if the delivery has to wait, because it would overtake an assigned message.
+    /// Returns `false` if the delivery has to wait, because it would overtake an assigned message or exceed the window.
     #[inline]
     fn send_delivery(&mut self, delivered: &Delivered<&Message>, place: Option<Place>) -> bool {
+        if self.release_interrupted(delivered) && !self.mqtt.outbound.has_room() {
+            return false;
+        }
         let mut topic = std::mem::take(&mut self.mqtt.outbound.topic);
         let tag =
             if Some(delivered.consumer) == self.mqtt.subscriptions.queue_consumers[0] { 0 } else { delivered.tag };
         let outgoing = self.outgoing(delivered, place, tag, &mut topic);
         let is_sent = match outgoing {
+            Ok(ref outgoing) if self.leave_to_other_member(delivered.consumer, outgoing) => false,
             Ok(ref outgoing @ Outgoing { source: Some((position, origin)), .. })
                 if self.needs_assignment(origin, delivered.message) && self.assign(outgoing, position) =>
             {
@@ -280,36 +291,13 @@ impl Adapter<'_> {
                 }
             }
         }
-        if !is_matched && !stored.has_exact_topic {
-            let subscriptions = &self.mqtt.subscriptions;
-            let shared = subscriptions.shared.iter().filter(|shared| shared.consumer == delivered.consumer);
-            let shared = shared.filter_map(|shared| Some((topic::plain_filter(&shared.filter)?, shared.options)));
-            let own = queue.into_iter().flat_map(|queue| subscriptions.of_queue(queue));
-            let keys = mapping(&self.mqtt.node).keys;
-            let aliased =
-                own.chain(shared).find_map(|(filter, options)| Some((keys.match_alias(filter, topic)?, options)));
-            if let Some((name, options)) = aliased {
-                // Between MQTT clients, a dot is not a separator.
-                if stored.is_marked {
-                    return Err(Outcome::Ack);
-                }
-                let qos = if queue == Some(0) { Qos::AtMostOnce } else { options.qos };
-                (*topic, is_matched, granted) = (name, true, Some(qos));
-                if options.id != 0 && is_v5 {
-                    Property::SubscriptionId(options.id).encode(&mut properties);
-                }
+        if !is_matched {
+            let options = self.match_routing_key(delivered.consumer, (exchange, key), &stored, topic);
+            let (qos, id) = options.ok_or(Outcome::Ack)?;
+            granted = Some(if queue == Some(0) { Qos::AtMostOnce } else { qos });
+            if id != 0 && is_v5 {
+                Property::SubscriptionId(id).encode(&mut properties);
             }
-        }
-        // The exchange matches more than MQTT does for these topics. Any other message is in the queue for a reason: it preceded an
-        // UNSUBSCRIBE, or an operator has bound the queue.
-        if !is_matched
-            && !stored.has_exact_topic
-            && !topic.starts_with('$')
-            && !key.contains(['/', '+'])
-            && !key.is_empty()
-            && self.may_read_without_subscription(exchange, key)
-        {
-            granted = Some(if queue == Some(0) { Qos::AtMostOnce } else { Qos::AtLeastOnce });
         }
         let qos = granted.filter(|_| !topic.is_empty()).ok_or(Outcome::Ack)?.min(stored.qos);
         let packet_id =
@@ -333,14 +321,6 @@ impl Adapter<'_> {
         let origin = if queue.is_some() { Origin::Session } else { Origin::Shared };
         let source = position.filter(|_| qos == Qos::ExactlyOnce).map(|position| (position, origin));
         Ok(Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, source, properties, payload: stored.payload })
-    }
-
-    /// A resumed session can have messages of a subscription that another user has ended. No check at CONNECT covers those.
-    #[cold]
-    fn may_read_without_subscription(&self, exchange: &str, key: &str) -> bool {
-        !self.mqtt.farewell.is_resumed
-            || exchange != self.settings().exchange
-            || self.session.authorize_topic_read(exchange, key).is_ok()
     }
 
     /// Writes a PUBLISH, for which the window must have room. Returns `false` if it is too large for the client, and dead-letters it.
@@ -430,6 +410,7 @@ impl Adapter<'_> {
     fn note_received(&mut self, packet_id: u16, tag: u64, reason: Reason) {
         let is_saved = self.saves_progress();
         let state = self.exactly_once();
+        state.interrupted.remove(&packet_id);
         let Some((position, _)) = state.unreceived.remove(&packet_id) else { return };
         if tag == 0 {
             // The client can answer the PUBLISH of an earlier connection.
@@ -472,6 +453,7 @@ impl Adapter<'_> {
         if !matches!(self.mqtt.phase, Phase::Connected) {
             return;
         }
+        self.requeue_oversized();
         self.send_assigned();
         while self.mqtt.outbound.has_room()
             && let Some((delivered, place)) = self.mqtt.outbound.waiting.pop_front()

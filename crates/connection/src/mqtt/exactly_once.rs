@@ -44,6 +44,8 @@ pub(super) struct ExactlyOnce {
     pub(super) delivered_before: BTreeSet<u16>,
     /// Messages from queues to the client, until PUBREC.
     pub(super) unreceived: BTreeMap<u16, (QueuePosition, Origin)>,
+    /// The identifiers of earlier connections' messages without a PUBREC, until the session's queue repeats or skips them.
+    pub(super) interrupted: BTreeSet<u16>,
     /// Oldest first.
     pub(super) unsent: VecDeque<Unsent>,
     pub(super) progress: ProgressTracker,

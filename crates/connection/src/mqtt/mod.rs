@@ -149,7 +149,7 @@ pub(crate) struct Mqtt {
     exactly_once: Option<Box<ExactlyOnce>>,
     subscriptions: Subscriptions,
     request: Option<Box<Request>>,
-    /// Starts the consumer of a resumed session whose queue still has that of a failed node. Packets are read between its attempts.
+    /// Starts the consumer of a resumed session whose queue still has that of the previous connection. Packets are read between its attempts.
     deferred: Option<Box<Request>>,
     takeover: Option<Box<Takeover>>,
 }
@@ -275,8 +275,11 @@ impl Protocol for Mqtt {
             Phase::Connecting(connecting) => connecting.poll_at(),
             Phase::Connected if self.takeover.is_some() => self.takeover.as_deref().map(Takeover::closes_at),
             Phase::Connected if self.outbound.can_send_retained(wire) => Some(session.now()),
-            Phase::Connected if self.request.is_some() || self.awaits_retry => None,
-            Phase::Connected => self.deferred.as_ref().and_then(|request| request.start_at()),
+            Phase::Connected if self.request.is_some() || self.awaits_retry => self.outbound.requeue_at(),
+            Phase::Connected => {
+                let start_at = self.deferred.as_ref().and_then(|request| request.start_at());
+                start_at.into_iter().chain(self.outbound.requeue_at()).min()
+            }
             Phase::AwaitingConnect | Phase::Closing => None,
         }
     }

@@ -58,7 +58,7 @@ impl Held {
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
     /// The number of publishes on the channel.
-    published: u64,
+    pub(super) published: u64,
     acks: VecDeque<AwaitedAck>,
     /// Bounded by one read, because the connection is not read while it holds messages.
     held: VecDeque<Held>,

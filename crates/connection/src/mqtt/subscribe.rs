@@ -18,7 +18,7 @@ use super::{Adapter, CHANNEL, REQUEST, Stop, access, mapping, propose};
 
 /// The most shared subscriptions of a session. Each has a durable queue, and a delivery searches them one by one.
 const MAX_SHARED: usize = 1000;
-/// How long a resumed session waits until its queue has dropped the consumer of a failed node.
+/// How long a resumed session waits until its queue has dropped the consumer of the previous connection.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -130,7 +130,8 @@ impl Adapter<'_> {
     /// Restores the subscriptions of a resumed session from the bindings of its queues, and starts its consumers.
     pub(super) fn resume_subscriptions(&mut self, stored: &metadata::mqtt::Session, was_forced: bool) {
         let cluster = self.mqtt.node.cluster();
-        let may_have_consumer = was_forced || cluster.nodes().iter().any(|node| !node.is_running);
+        // The previous connection's node may have failed, or its link to the queue's leader may be slow.
+        let may_have_consumer = was_forced || cluster.members().len() > 1;
         let deadline = self.session.now() + cluster.timeouts().scale(RELEASE_TIMEOUT);
         let shared = stored.shared.iter().filter_map(|(filter, options)| {
             Some((filter.clone(), Some(SubscriptionOptions::from_byte(options.flags, options.id).ok()?)))
@@ -266,11 +267,13 @@ impl Adapter<'_> {
                 // A resumption needs only the permission to read.
                 let is_bound = request.kind == Kind::Resume && {
                     let topology = self.session.vhost().read();
-                    topology.bindings_with_key(&binding.source, &name, &binding.key).next().is_some()
+                    topology.bindings_with_key(&binding.source, &name, &binding.key).any(|it| !it.is_mqtt_alias())
                 };
-                request.actions.extend((!is_bound).then_some(Action::Bind(binding, permission_key)));
-                let alias = self.alias_binding(&name, plain)?.filter(|_| request.kind != Kind::Resume);
-                request.actions.extend(alias.map(|(alias, key)| Action::Bind(alias, key)));
+                if !is_bound {
+                    // The alias comes first, because the other binding marks the subscription as complete.
+                    let bindings = self.alias_binding(&name, plain)?.into_iter().chain([(binding, permission_key)]);
+                    request.actions.extend(bindings.map(|(binding, key)| Action::Bind(binding, key)));
+                }
                 request.actions.extend((!exists).then_some(Action::Consume(name, None)));
             }
             (options, false) => self.plan_bindings(request, plain, options, exists)?,

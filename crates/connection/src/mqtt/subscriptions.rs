@@ -93,11 +93,19 @@ impl Subscriptions {
     }
 
     /// The filters and options of the subscriptions that are or were bound to one of the session's queues.
-    pub(super) fn of_queue(&self, queue: usize) -> impl Iterator<Item = (&str, SubscriptionOptions)> {
+    fn of_queue(&self, queue: usize) -> impl Iterator<Item = (&str, SubscriptionOptions)> {
         self.own
             .iter()
             .filter(move |it| it.is_moved || queue_index(it.options.qos) == queue)
             .map(|it| (&*it.filter, it.options))
+    }
+
+    /// The filters and options of the subscriptions that a consumer's messages can belong to.
+    pub(super) fn of_consumer(&self, consumer: u32) -> impl Iterator<Item = (&str, SubscriptionOptions)> {
+        let queue = self.queue_consumers.iter().position(|it| *it == Some(consumer));
+        let shared = self.shared.iter().filter(move |shared| shared.consumer == consumer);
+        let shared = shared.filter_map(|shared| Some((topic::plain_filter(&shared.filter)?, shared.options)));
+        queue.into_iter().flat_map(|queue| self.of_queue(queue)).chain(shared)
     }
 
     #[inline]

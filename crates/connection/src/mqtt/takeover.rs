@@ -39,6 +39,10 @@ impl Adapter<'_> {
             .takeover
             .get_or_insert_with(|| Box::new(Takeover { quiet_at: now + QUIET_PERIOD, deadline: now + DRAIN_TIMEOUT }));
         self.mqtt.outbound.limit_window(0);
+        // The client has given up this connection, so its last packets may pass an alarm.
+        if self.mqtt.node.alarms().block_publishers() {
+            self.session.unblock_disconnected();
+        }
     }
 
     /// Postpones a takeover, because more input may follow.

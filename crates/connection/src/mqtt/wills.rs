@@ -1,18 +1,23 @@
-//! Publishes the wills that are due. Only the metadata leader does so, whichever node the client was connected to.
+//! Publishes the wills that are due. The metadata leader does so, whichever node the client was connected to.
 //!
 //! Batches run concurrently, and each will is removed as soon as its own queues have confirmed it. A slow queue therefore delays no
 //! other will.
+//!
+//! A new connection of the client [relays](relay) a will that is slow. Both copies have the same publish identifier, so a shard accepts
+//! only the first one, which precedes the messages of the new connection.
 
 use std::future::poll_fn;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use inboxes::FeatureLevel;
 use metadata::Vhost;
 use metadata::mqtt::{MqttOp, Will};
 use mqtt::convert::{Mapping, Publisher};
 use mqtt::{Message, Properties, Qos};
 use node::Node;
+use queue::{PublishId, PublishIdentity};
 use runtime::clock;
 use rustc_hash::{FxHashMap, FxHashSet};
 use session::{AlarmPolicy, Confirm, Options, Output, Session};
@@ -30,6 +35,8 @@ const BATCH: usize = 1000;
 const MAX_BATCHES: usize = 256;
 /// How long the queues may take to confirm a batch. It is published again after that.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number in the publish identifier of a will. Its connection numbers the other messages from 0.
+const WILL_NUMBER: u64 = u64::MAX;
 
 /// A will with its client identifier and connection.
 type DueWill = (Box<str>, u64, Will);
@@ -144,26 +151,15 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
     }
     session.enable_confirms(CHANNEL).ok()?;
     let mut unconfirmed = FxHashMap::default();
-    for due @ (client_id, _, will) in due {
+    for due in due {
         if !is_pending(session, due) {
             continue;
         }
-        let (message, mapping, mut key) =
-            (message_of(will), Mapping { exchange: &will.exchange, ..mapping(node) }, String::new());
-        mapping.keys.routing_key(message.topic, &mut key);
-        let is_marked = session.vhost().read().has_mqtt_aliases();
-        let publisher =
-            Publisher { client_id, has_no_local: false, is_annotated: settings.annotates_client_id, is_marked };
-        let properties = mapping.to_stored(&message, publisher, clock::latest_ms);
         session.begin_input();
-        match publish_stored(session, mapping, &key, &message, &properties, None) {
-            Ok(published) => _ = unconfirmed.insert(published.number, due),
-            Err(session::Error::Refused(refusal)) => {
-                tracing::warn!(client_id = &**client_id, reason = refusal.text(), "discarded an MQTT will");
-                remove(session, due);
-            }
-            // The node is no longer sure to be the leader.
-            Err(session::Error::Retry(_)) => return None,
+        // A retry means that the node is no longer sure to be the leader.
+        match route(session, due).ok()? {
+            Some(number) => _ = unconfirmed.insert(number, due),
+            None => remove(session, due),
         }
     }
     while !unconfirmed.is_empty() {
@@ -174,6 +170,35 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
         }
     }
     Some(())
+}
+
+/// Sends a will to its queues. Returns its publish number, or `None` if it is refused.
+fn route(session: &mut Session, (client_id, connection, will): &DueWill) -> Result<Option<u64>, session::Retry> {
+    let node = Arc::clone(session.node());
+    let (message, mapping, mut key) =
+        (message_of(will), Mapping { exchange: &will.exchange, ..mapping(&node) }, String::new());
+    mapping.keys.routing_key(message.topic, &mut key);
+    let is_marked = session.vhost().read().has_mqtt_aliases();
+    let is_annotated = node.settings().mqtt.annotates_client_id;
+    let publisher = Publisher { client_id, has_no_local: false, is_annotated, is_marked };
+    let properties = mapping.to_stored(&message, publisher, clock::latest_ms);
+    let identity =
+        PublishIdentity { id: PublishId { connection: *connection, number: WILL_NUMBER }, completed_below: 0 };
+    let identity = node.cluster().all_support(FeatureLevel::EXACTLY_ONCE).then_some(&identity);
+    match publish_stored(session, mapping, &key, &message, &properties, identity) {
+        Ok(published) => Ok(Some(published.number)),
+        Err(session::Error::Refused(refusal)) => {
+            tracing::warn!(client_id = &**client_id, reason = refusal.text(), "discarded an MQTT will");
+            Ok(None)
+        }
+        Err(session::Error::Retry(retry)) => Err(retry),
+    }
+}
+
+/// Publishes the pending will of an earlier connection through the client's new one. Returns its publish number if it was published.
+pub(super) fn relay(session: &mut Session, due: &DueWill) -> Result<Option<u64>, session::Retry> {
+    let is_idempotent = session.node().cluster().all_support(FeatureLevel::EXACTLY_ONCE);
+    if is_idempotent && is_permitted(session, due) { route(session, due) } else { Ok(None) }
 }
 
 /// Drives a session without a client until it has an output. It must have no consumers.

@@ -122,7 +122,7 @@ impl Step<'_> {
             }
             MqttOp::Retain { ref topic, ref retained, limits } => self.retain(topic, retained.as_ref(), limits)?,
             MqttOp::RestoreSession { ref client_id, ref session } => {
-                session.shared.keys().for_each(|filter| self.join(filter));
+                session.shared.keys().for_each(|filter| self.join(client_id, filter));
                 self.replace_will(client_id, None);
                 self.state.reserved_will_bytes += session.reserved_will_bytes();
                 self.state.sessions.insert(client_id.clone(), session.clone());
@@ -150,6 +150,18 @@ impl Step<'_> {
             MqttOp::SaveQueueHistory { ref client_id, connection, history } => {
                 self.owned_or_restored(client_id, connection)?;
                 self.state.queue_histories.insert(client_id.clone(), history);
+            }
+            MqttOp::SaveInterrupted { ref client_id, connection, ref packet_ids } => {
+                self.owned_or_restored(client_id, connection)?;
+                if packet_ids.is_empty() {
+                    self.state.interrupted.remove(client_id);
+                } else {
+                    self.state.interrupted.insert(client_id.clone(), packet_ids.clone());
+                }
+            }
+            MqttOp::SetPacketLimit { ref client_id, connection, max_bytes } => {
+                self.owned_or_restored(client_id, connection)?;
+                self.state.packet_limits.insert(client_id.clone(), max_bytes);
             }
             MqttOp::SaveProgress { ref client_id, connection, ref packet_ids, ref progress, ref assigned } => {
                 self.owned_or_restored(client_id, connection)?.packet_ids = packet_ids.clone();
@@ -241,6 +253,7 @@ impl Step<'_> {
         let has_queues = self.has_queues(client_id);
         let Some(session) = self.state.sessions.get_mut(client_id) else { return };
         let Some(owner) = session.owner.take() else { return };
+        self.state.packet_limits.remove(client_id);
         session.disconnected_at_ms = now_ms;
         session.had_queues |= has_queues;
         let expiry_secs = session.expiry_secs;
@@ -270,28 +283,30 @@ impl Step<'_> {
         self.state.users.remove(client_id);
         self.state.queue_histories.remove(client_id);
         self.state.exchanges.remove(client_id);
-        session.iter().flat_map(|session| session.shared.keys()).for_each(|filter| self.leave(filter));
+        self.state.interrupted.remove(client_id);
+        self.state.packet_limits.remove(client_id);
+        session.iter().flat_map(|session| session.shared.keys()).for_each(|filter| self.leave(client_id, filter));
         session_queues(client_id).iter().for_each(|name| self.delete_queue(name));
     }
 
     fn share(&mut self, client_id: &str, connection: u64, filter: &str, options: Option<SharedOptions>) -> Option<()> {
         let shared = &mut self.owned(client_id, connection)?.shared;
         match options {
-            Some(options) => shared.insert(filter.into(), options).is_none().then(|| self.join(filter)),
-            None => shared.remove(filter).map(|_| self.leave(filter)),
+            Some(options) => shared.insert(filter.into(), options).is_none().then(|| self.join(client_id, filter)),
+            None => shared.remove(filter).map(|_| self.leave(client_id, filter)),
         };
         Some(())
     }
 
-    fn join(&mut self, filter: &str) {
-        *self.state.shared_members.entry(filter.into()).or_default() += 1;
+    fn join(&mut self, client_id: &str, filter: &str) {
+        self.state.shared_members.entry(filter.into()).or_default().insert(client_id.into());
     }
 
     /// A shared subscription ends with its last session.
-    fn leave(&mut self, filter: &str) {
+    fn leave(&mut self, client_id: &str, filter: &str) {
         let Some(members) = self.state.shared_members.get_mut(filter) else { return };
-        *members -= 1;
-        if *members == 0 {
+        members.remove(client_id);
+        if members.is_empty() {
             self.state.shared_members.remove(filter);
             self.delete_queue(&shared_queue(filter));
         }

@@ -213,8 +213,12 @@ impl Session {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MqttState {
     sessions: BTreeMap<Box<str>, Session>,
-    /// The number of sessions that have each shared subscription.
-    shared_members: BTreeMap<Box<str>, usize>,
+    /// The client identifiers of the sessions that have each shared subscription.
+    shared_members: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
+    /// The known Maximum Packet Sizes, by client identifier. Each has a connected session.
+    packet_limits: BTreeMap<Box<str>, u32>,
+    /// By client identifier. Each has a session, and none is empty.
+    interrupted: BTreeMap<Box<str>, Box<[u16]>>,
     /// By client identifier. Each has a session, and none is empty.
     retained_cursors: BTreeMap<Box<str>, RetainedCursors>,
     /// The user of the last connection, by client identifier. Each has a session.
@@ -280,6 +284,22 @@ impl MqttState {
     #[must_use]
     pub fn has_members(&self, filter: &str) -> bool {
         self.shared_members.contains_key(filter)
+    }
+
+    /// Whether a shared subscription has another connected member that is not known to refuse a packet of this size.
+    #[must_use]
+    pub fn other_member_accepts(&self, filter: &str, client_id: &str, packet_bytes: usize) -> bool {
+        self.shared_members.get(filter).into_iter().flatten().any(|member| {
+            **member != *client_id
+                && self.packet_limits.get(member).is_none_or(|max| packet_bytes <= *max as usize)
+                && self.session(member).is_some_and(|session| session.owner.is_some())
+        })
+    }
+
+    /// The packet identifiers of [`MqttOp::SaveInterrupted`].
+    #[must_use]
+    pub fn interrupted(&self, client_id: &str) -> &[u16] {
+        self.interrupted.get(client_id).map(|ids| &**ids).unwrap_or_default()
     }
 
     /// The unfinished QoS 2 exchanges.
@@ -401,7 +421,19 @@ impl MqttState {
             connection: None,
             history,
         });
+        let interrupted = self.interrupted.iter().map(|(client_id, ids)| MqttOp::SaveInterrupted {
+            client_id: client_id.clone(),
+            connection: None,
+            packet_ids: ids.clone(),
+        });
+        let packet_limits = self.packet_limits.iter().map(|(client_id, &max_bytes)| MqttOp::SetPacketLimit {
+            client_id: client_id.clone(),
+            connection: None,
+            max_bytes,
+        });
         sessions
+            .chain(interrupted)
+            .chain(packet_limits)
             .chain(histories)
             .chain(wills)
             .chain(retained)

@@ -11,7 +11,7 @@ use crate::OwnerNode;
 use crate::op::{Input, OpError, text};
 
 pub(crate) const FIRST_KIND: u8 = 32;
-pub(crate) const LAST_KIND: u8 = 46;
+pub(crate) const LAST_KIND: u8 = 48;
 
 /// A change of the MQTT state. It requires `FeatureLevel::MQTT`.
 ///
@@ -73,6 +73,10 @@ pub enum MqttOp {
     Assign { client_id: Box<str>, connection: Option<u64>, assignment: Assignment },
     /// Replaces the history of a session's queues. It requires `FeatureLevel::EXACTLY_ONCE`.
     SaveQueueHistory { client_id: Box<str>, connection: Option<u64>, history: QueueHistory },
+    /// Replaces the packet identifiers of the QoS 2 messages from the session's queue that have no PUBREC.
+    SaveInterrupted { client_id: Box<str>, connection: Option<u64>, packet_ids: Box<[u16]> },
+    /// Records the Maximum Packet Size of a session's connection, until that ends.
+    SetPacketLimit { client_id: Box<str>, connection: Option<u64>, max_bytes: u32 },
 }
 
 /// A value with a binary encoding. Integers are little-endian.
@@ -173,6 +177,8 @@ ops! {
     44 SaveProgress { client_id, connection, packet_ids, progress, assigned }
     45 Assign { client_id, connection, assignment }
     46 SaveQueueHistory { client_id, connection, history }
+    47 SaveInterrupted { client_id, connection, packet_ids }
+    48 SetPacketLimit { client_id, connection, max_bytes }
 }
 
 fn put_length(length: usize, out: &mut BytesMut) {

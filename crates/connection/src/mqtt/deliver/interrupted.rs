@@ -1,0 +1,57 @@
+//! QoS 2 exchanges whose connection ended before the PUBREC.
+//!
+//! The session's queue normally repeats the PUBLISH. If a TTL, a length limit or a purge has removed the message, the client needs a
+//! PUBREL instead. Otherwise it would ignore the next message with that packet identifier.
+
+use std::collections::BTreeSet;
+
+use metadata::mqtt::MqttOp;
+use mqtt::{Ack, AckKind, Reason};
+use queue::Message;
+use session::Delivered;
+
+use super::LAST_DERIVED_ID;
+use crate::mqtt::exactly_once::Origin;
+use crate::mqtt::{Adapter, propose};
+
+impl Adapter<'_> {
+    pub(in crate::mqtt) fn load_interrupted(&mut self) {
+        let ids: BTreeSet<u16> =
+            self.session.vhost().mqtt().interrupted(&self.mqtt.client_id).iter().copied().collect();
+        if !ids.is_empty() && !self.mqtt.has_lost_queue {
+            self.exactly_once().interrupted = ids;
+        }
+    }
+
+    /// Stores the packet identifiers at the end of the connection.
+    pub(in crate::mqtt) fn save_interrupted(&mut self) {
+        let Some(state) = self.mqtt.exactly_once.as_ref().filter(|_| self.saves_progress()) else { return };
+        let own =
+            state.unreceived.iter().filter(|(id, (_, origin))| **id <= LAST_DERIVED_ID && *origin == Origin::Session);
+        let ids: BTreeSet<u16> = own.map(|(id, _)| id).chain(&state.interrupted).copied().collect();
+        let packet_ids: Box<[u16]> = ids.into_iter().collect();
+        if *packet_ids != *self.session.vhost().mqtt().interrupted(&self.mqtt.client_id) {
+            let (client_id, connection) = (self.mqtt.client_id.clone(), Some(self.session.handle().id.0));
+            propose(self.session, MqttOp::SaveInterrupted { client_id, connection, packet_ids }, None);
+        }
+    }
+
+    /// Releases the remaining exchanges at the queue's first new message, which follows all repeated ones. Returns whether any remained.
+    #[inline]
+    pub(super) fn release_interrupted(&mut self, delivered: &Delivered<&Message>) -> bool {
+        let Some(state) = self.mqtt.exactly_once.as_mut().filter(|state| !state.interrupted.is_empty()) else {
+            return false;
+        };
+        if delivered.redelivered || Some(delivered.consumer) != self.mqtt.subscriptions.queue_consumers[1] {
+            return false;
+        }
+        for packet_id in std::mem::take(&mut state.interrupted) {
+            if !self.mqtt.outbound.in_flight.contains_key(&packet_id) {
+                self.mqtt.outbound.resume_released(packet_id);
+                self.exactly_once().released.insert(packet_id);
+                self.send_ack(Ack { kind: AckKind::Release, packet_id, reason: Reason::SUCCESS });
+            }
+        }
+        true
+    }
+}
