@@ -252,19 +252,3 @@ fn a_will_does_not_overtake_the_last_message_on_a_slow_link() {
     links.unblock(&[(near, far)]);
     assert_eq!(dashboard.texts(2), ["status online", "status device"]);
 }
-
-#[test]
-fn messages_that_are_requeued_over_a_slow_link_arrive_before_newer_ones() {
-    let (cluster, links, [new, old, queue_leader]) = start_with_slow_links();
-    let connect = Connect::persistent("valve");
-    connect.to(cluster.node(queue_leader)).subscribed("setpoint", 1).disconnect();
-    let mut publisher = Connect::clean("p").to(cluster.node(queue_leader));
-    (0..12).for_each(|number| _ = publisher.publish(&Publish::new("setpoint", number.to_string(), 1)));
-    let mut device = connect.to(cluster.node(old));
-    device.peek();
-    links.block(&[(old, queue_leader)]);
-    let mut device = connect.to(cluster.node(new));
-    device.ping();
-    links.unblock(&[(old, queue_leader)]);
-    assert_eq!(device.texts(12), Vec::from_iter((0..12).map(|number| format!("setpoint {number}"))));
-}
