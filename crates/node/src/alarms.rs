@@ -8,6 +8,7 @@ use inboxes::{Connections, Event};
 use parking_lot::Mutex;
 use serde_json::json;
 use shards::Shards;
+use tokio::sync::Semaphore;
 
 use crate::settings::Settings;
 use crate::transaction_memory::abort_threshold;
@@ -31,6 +32,10 @@ const ALARM_BUDGET_DIVISOR: u64 = 8;
 const DISCONNECTED_ALLOWANCE_BYTES: u64 = 1 << 20;
 /// Spooled output takes at most this multiple of the watermark. Connections can share a message in memory, but each has its own file.
 const MAX_SPOOLED_WATERMARKS: u64 = 16;
+/// The read-ahead of waiting stream consumers takes at most this fraction of the watermark, which leaves room for the body cache.
+const READ_AHEAD_DIVISOR: u64 = 8;
+/// The most background reads for stream consumers at a time. That many keep a disk busy, and their results take about 16 MiB.
+const MAX_STREAM_READS: usize = 32;
 /// What a node tells others that it is short of; they block publishers, too.
 const MEMORY_SHORT: u8 = 1;
 const DISK_SHORT: u8 = 2;
@@ -68,7 +73,10 @@ pub struct Alarms {
     announced: Mutex<[bool; 2]>,
     /// The sum of all [`Reservation`]s of disk space.
     spooled_bytes: Arc<AtomicU64>,
-    /// The sum of all [`Reservation`]s of memory.
+    /// The sum of all [`Reservation`]s of read-ahead.
+    read_ahead_bytes: Arc<AtomicU64>,
+    stream_reads: Arc<Semaphore>,
+    /// The sum of all [`Reservation`]s of memory that is about to be allocated.
     reserved_bytes: Arc<AtomicU64>,
     /// How much more may be reserved before memory use is measured again.
     headroom_bytes: AtomicU64,
@@ -84,7 +92,8 @@ pub struct Alarms {
     pub(crate) transaction_abort_bytes: AtomicU64,
 }
 
-/// Memory that is about to be allocated, or disk space for spooled output. It counts against its limit until this value is dropped.
+/// Memory that is about to be allocated, a stream consumer's read-ahead, or disk space for spooled output. It counts against its limit
+/// until this value is dropped.
 #[derive(Debug)]
 pub struct Reservation {
     bytes: u64,
@@ -92,6 +101,13 @@ pub struct Reservation {
 }
 
 impl Reservation {
+    /// Adds `bytes` to `total`, unless the sum exceeds `limit`.
+    fn within(limit: u64, total: &Arc<AtomicU64>, bytes: u64) -> Option<Self> {
+        let sum = total.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let reservation = Self { bytes, total: Arc::clone(total) };
+        (sum <= limit).then_some(reservation)
+    }
+
     /// Its size.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -120,6 +136,8 @@ impl Alarms {
             is_above_watermark: Mutex::new(false),
             announced: Mutex::new([false; 2]),
             spooled_bytes: Arc::default(),
+            read_ahead_bytes: Arc::default(),
+            stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             reserved_bytes: Arc::default(),
             headroom_bytes: AtomicU64::new(0),
             purged_bytes: AtomicU64::new(0),
@@ -259,9 +277,18 @@ impl Alarms {
         let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).ok()?;
         let room = free.saturating_sub(self.settings.disk_free_limit_bytes.bytes()).saturating_sub(bytes);
         let limit = room.min(self.settings.memory_high_watermark_bytes.bytes().saturating_mul(MAX_SPOOLED_WATERMARKS));
-        let total = self.spooled_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let reservation = Reservation { bytes, total: Arc::clone(&self.spooled_bytes) };
-        (total <= limit).then_some(reservation)
+        Reservation::within(limit, &self.spooled_bytes, bytes)
+    }
+
+    /// Counts the data that a waiting stream consumer has read ahead. After `None`, the consumer must free it.
+    pub fn reserve_read_ahead(&self, bytes: u64) -> Option<Reservation> {
+        let limit = self.settings.memory_high_watermark_bytes.bytes() / READ_AHEAD_DIVISOR;
+        Reservation::within(limit, &self.read_ahead_bytes, bytes)
+    }
+
+    /// The permits for the background reads of stream consumers. They bound the read-ahead that is not reserved yet.
+    pub fn stream_reads(&self) -> &Arc<Semaphore> {
+        &self.stream_reads
     }
 
     /// Sets and clears all alarms by the current limits, and reports them to the other nodes. Returns when the next check is due.

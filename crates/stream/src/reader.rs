@@ -255,6 +255,12 @@ impl Reader {
         Ok(())
     }
 
+    /// The size of the buffer that [`Reader::release_buffer`] frees.
+    #[must_use]
+    pub fn buffer_bytes(&self) -> usize {
+        self.ahead.1.len()
+    }
+
     /// Frees the bytes that were read ahead. The position does not change.
     pub fn release_buffer(&mut self) {
         (self.ahead, self.ahead_bytes) = ((0, Bytes::new()), LEAST_AHEAD);

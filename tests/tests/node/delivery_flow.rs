@@ -10,6 +10,7 @@ use warrenmq_tests::methods::{ack, channel_close, consume, publish, qos, queue_d
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::stream_client::Message;
 use warrenmq_tests::wire10::{self, NULL, YES, ZERO, frame, list, node_at, string};
 use warrenmq_tests::workers::{self, LARGE_BYTES, REPLY_BYTES, fill};
 use warrenmq_tests::{Http, Node, Wire, With, eventually};
@@ -70,8 +71,8 @@ fn a_client_that_never_reads_its_returns_is_not_read() {
 }
 
 #[test]
-fn stream_consumers_without_credit_do_not_keep_the_memory_alarm_set() {
-    const MESSAGES: u64 = 3000;
+fn stream_consumers_without_credit_do_not_raise_the_memory_alarm() {
+    const MESSAGES: u64 = 1000;
     let node = Node::start();
     let mut publisher = Wire::open(&node);
     publisher.call(
@@ -88,15 +89,43 @@ fn stream_consumers_without_credit_do_not_keep_the_memory_alarm_set() {
     let (mut idle, mut reader) = (Wire::open(&node), Wire::open(&node));
     idle.call(qos(1));
     reader.call(qos(1));
-    subscribe(&mut reader, "reader");
     node.ctl_ok(&["set_vm_memory_high_watermark", "absolute", &(node.resident_bytes() + 80_000_000).to_string()]);
     (0..600).for_each(|number| subscribe(&mut idle, &number.to_string()));
-    eventually("the alarm has been set", || node.log().contains("resource limit alarm set"));
-    eventually("the alarm has cleared", || !node.ctl_ok(&["status"]).contains("emory alarm"));
+    // All consumers read their chunks again at the same time.
+    for number in 2..=10 {
+        idle.send(ack(0).with(|m| m.multiple = true));
+        (0..600).for_each(|_| assert_eq!(idle.delivery().body, body(number)));
+    }
+    assert!(!node.log().contains("resource limit alarm set"));
+    // The budget is used up, so this consumer has only copies of its next messages. An alarm frees those too.
+    subscribe(&mut reader, "reader");
     for number in 2..=MESSAGES {
+        if number == MESSAGES - 300 {
+            node.set_watermark(1);
+        }
         reader.send(ack(number - 1));
         assert_eq!(reader.delivery().body, body(number));
     }
+}
+
+#[test]
+fn stream_consumers_with_a_filter_do_not_keep_the_chunks_that_they_skip() {
+    let node = Node::start_with(WITH_STREAMS);
+    let mut publisher = StreamClient::open(&node);
+    publisher.create("s");
+    publisher.publisher(1, "", "s");
+    for (id, (value, bytes)) in (0..80).zip([("rare", 10), ("bulk", 70_000)].into_iter().cycle()) {
+        publisher.publish_filtered(1, vec![Message { id, filter_value: Some(value), body: &vec![b'x'; bytes] }]);
+    }
+    let (mut client, idle_bytes) = (Wire::open(&node), node.resident_bytes());
+    client.call(qos(1));
+    for number in 0..100 {
+        let arguments = table([("x-stream-offset", text("first")), ("x-stream-filter", text("rare"))]);
+        client.call(consume("s", &number.to_string()).with(|m| m.arguments = arguments));
+        assert_eq!(client.delivery().body.len(), 10);
+    }
+    let grown_bytes = node.resident_bytes().saturating_sub(idle_bytes);
+    assert!(grown_bytes < 100_000_000, "memory use grew by {grown_bytes} bytes");
 }
 
 #[test]

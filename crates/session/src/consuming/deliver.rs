@@ -195,11 +195,11 @@ impl Consuming {
         let consumer = self.consumers.get_mut(&number)?;
         let stream = consumer.stream.as_mut()?;
         let (offset, message) = match stream.take(&cx.handle) {
-            Ok(None) if cx.node.alarms().is_memory_short() => {
-                stream.release_read_ahead();
+            Ok(Some(next)) => next,
+            Ok(None) => {
+                stream.limit_read_ahead(cx.node.alarms());
                 return None;
             }
-            Ok(next) => next?,
             Err(error) => {
                 self.cancel_reader(cx, number, &error);
                 return None;

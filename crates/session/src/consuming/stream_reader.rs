@@ -7,16 +7,19 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{self, Poll, Wake, Waker};
+use std::time::Duration;
 use std::{fmt, io, vec};
 
 use amqp::{AMQPValue, FieldTable, MethodId, ReplyCode};
 use amqp10::filter::Filters;
 use bytes::Bytes;
 use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, Waiter};
+use node::{Alarms, Reservation};
 use queue::{Message, QueueId, Reply, Token};
 use runtime::{background, clock};
 use shards::convert;
 use stream::{Entries, Entry, FilterSpec, OffsetSpec, ReadError, Reader};
+use tokio::sync::{Semaphore, oneshot};
 use topology::{QueueRecord, age_ms, integer, type_name};
 
 use crate::context::Context;
@@ -28,6 +31,10 @@ const OFFSET: &str = "x-stream-offset";
 /// A background read ends at this many bytes or chunks, which bounds the memory of a consumer.
 const READ_AHEAD_BYTES: usize = 256 * 1024;
 const READ_AHEAD_CHUNKS: usize = 256;
+/// A waiting consumer keeps this many bytes without a reservation, so that it does not read a chunk again for each small message.
+const UNRESERVED_BYTES: usize = 8 * 1024;
+/// A finished read returns its permit after this time at the latest, so that a stalled connection does not stop the reads of others.
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How many more messages the client accepts.
 #[derive(Debug)]
@@ -73,9 +80,16 @@ pub(super) struct StreamReader {
     name: Arc<str>,
     /// `None` while a background thread reads, because it may have to wait for the disk.
     reader: Option<Reader>,
+    read_permits: Arc<Semaphore>,
+    /// Dropping it returns the permit of the last background read, or cancels a read that still waits for one.
+    read_guard: Option<oneshot::Sender<()>>,
+    /// Covers the buffers that the consumer had when it last began to wait.
+    reservation: Option<Reservation>,
+    /// Copies of messages from freed chunks, with their offsets. They follow `next`, and precede `batch`, `chunk` and `ahead`.
+    copies: VecDeque<(u64, Bytes)>,
     /// The chunks from background reads, with their first offsets.
     ahead: VecDeque<(u64, Bytes)>,
-    /// Earlier messages are skipped, because a reader starts with a whole chunk.
+    /// Earlier messages of a chunk are skipped, because a reader starts with a whole chunk.
     first_offset: u64,
     filters: Filters,
     credit: Credit,
@@ -83,6 +97,8 @@ pub(super) struct StreamReader {
     /// The rest of the current chunk, and the offset of its next message.
     chunk: Bytes,
     next_offset: u64,
+    /// The full size of the current chunk, which stays allocated while `chunk` or `batch` has a part of it.
+    chunk_bytes: usize,
     /// The rest of the current sub-entry batch.
     batch: vec::IntoIter<Bytes>,
     /// A message that waits for credit.
@@ -154,10 +170,15 @@ impl StreamReader {
             filters: std::mem::take(&mut spec.filters),
             next_offset: reader.next_offset(),
             reader: Some(reader),
+            read_permits: Arc::clone(cx.node.alarms().stream_reads()),
+            read_guard: None,
+            reservation: None,
+            copies: VecDeque::new(),
             ahead: VecDeque::new(),
             credit,
             start: if needs_barrier { Start::NeedsBarrier(from) } else { Start::Positioned },
             chunk: Bytes::new(),
+            chunk_bytes: 0,
             batch: Vec::new().into_iter(),
             next: None,
             window_end: 0,
@@ -205,7 +226,8 @@ impl StreamReader {
 
     /// The offset of the next message, or the offset from which it is searched.
     pub(super) fn next_offset(&self) -> u64 {
-        self.next.as_ref().map_or(self.next_offset, |(offset, _)| *offset)
+        let buffered = self.copies.front().map_or(self.next_offset, |(offset, _)| *offset);
+        self.next.as_ref().map_or(buffered, |(offset, _)| *offset)
     }
 
     pub(super) fn filters(&self) -> &Filters {
@@ -224,23 +246,65 @@ impl StreamReader {
         self.ahead.extend(chunks);
     }
 
+    /// The consumer has to wait. It keeps its buffers only if the node's read-ahead budget has room for them.
+    pub(super) fn limit_read_ahead(&mut self, alarms: &Alarms) {
+        self.reservation = None;
+        if alarms.is_memory_short() {
+            return self.release_read_ahead();
+        }
+        let Some(reader) = &self.reader else { return };
+        let current = if self.chunk.is_empty() && self.batch.len() == 0 { 0 } else { self.chunk_bytes };
+        let bytes = reader.buffer_bytes() + current + self.ahead.iter().map(|(_, data)| data.len()).sum::<usize>();
+        if bytes > UNRESERVED_BYTES {
+            self.reservation = alarms.reserve_read_ahead(bytes as u64);
+            if self.reservation.is_none() {
+                self.keep_first_messages();
+            }
+        }
+    }
+
+    /// Replaces the buffers by copies of their first messages.
+    fn keep_first_messages(&mut self) {
+        let (mut copies, mut bytes, mut first_dropped) = (VecDeque::new(), 0, None);
+        while let Some((offset, message)) = self.next_buffered() {
+            bytes += message.len() + size_of::<(u64, Bytes)>();
+            // A consumer would starve if others filled the connection's window during each read of a large message.
+            let awaits_window = copies.is_empty() && !self.credit.is_exhausted();
+            if bytes > UNRESERVED_BYTES && !awaits_window {
+                first_dropped = Some(offset);
+                break;
+            }
+            copies.push_back((offset, Bytes::copy_from_slice(&message)));
+        }
+        self.free_buffers(first_dropped);
+        self.copies = copies;
+    }
+
     /// Frees what was read ahead, unless a read is in progress. It is read again when it is needed.
     pub(super) fn release_read_ahead(&mut self) {
-        let has_any = self.next.is_some() || self.batch.len() > 0 || !self.chunk.is_empty() || !self.ahead.is_empty();
-        let offset = self.next_offset();
-        let Some(reader) = &mut self.reader else { return };
-        reader.release_buffer();
-        if has_any {
-            if reader.seek(OffsetSpec::Offset(offset)).is_err() {
-                return;
-            }
-            (self.first_offset, self.next_offset, self.next) = (self.first_offset.max(offset), offset, None);
+        if self.reader.is_some() {
+            let next = self.next.take().map(|(offset, _)| offset);
+            let first_dropped = next.or_else(|| self.next_buffered().map(|(offset, _)| offset));
+            self.free_buffers(first_dropped);
         }
-        (self.ahead, self.chunk, self.batch) = Default::default();
+    }
+
+    /// Frees all buffers, and moves the reader back to the first undelivered message that they had.
+    fn free_buffers(&mut self, first_dropped: Option<u64>) {
+        let reader = self.reader.as_mut().expect("no read is in progress");
+        reader.release_buffer();
+        if let Some(offset) = first_dropped {
+            reader.seek(OffsetSpec::Offset(offset)).expect("only a seek to a timestamp reads the disk");
+            (self.first_offset, self.next_offset) = (offset, offset);
+        }
+        (self.copies, self.batch, self.chunk, self.ahead, self.reservation) = Default::default();
     }
 
     /// Takes the next message with its offset, if the consumer has credit and the connection has room for it.
     pub(super) fn take(&mut self, handle: &ConnectionHandle) -> Result<Option<(u64, Message)>, ReadError> {
+        if self.reader.is_some() {
+            self.read_guard = None;
+        }
         if !matches!(self.start, Start::Started) || self.credit.is_exhausted() {
             return Ok(None);
         }
@@ -264,19 +328,34 @@ impl StreamReader {
     /// Fills `self.next`. If no message is available, an event follows when there is one.
     fn find_next(&mut self) -> Result<(), ReadError> {
         while self.next.is_none() {
-            let Some(message) = self.batch.next().or_else(|| self.next_in_chunk()) else {
-                if self.chunk.is_empty() && self.batch.len() == 0 && !self.read_chunk()? {
-                    break;
+            if let Some((offset, message)) = self.next_buffered() {
+                if self.matches(&message) {
+                    self.next = Some((offset, convert::take(&message, &self.name, offset)));
                 }
-                continue;
-            };
-            let offset = self.next_offset;
-            self.next_offset += 1;
-            if offset >= self.first_offset && self.matches(&message) {
-                self.next = Some((offset, convert::take(&message, &self.name, offset)));
+            } else if !self.read_chunk()? {
+                break;
             }
         }
         Ok(())
+    }
+
+    /// Takes the next message that has already been read, with its offset.
+    fn next_buffered(&mut self) -> Option<(u64, Bytes)> {
+        if let Some(copy) = self.copies.pop_front() {
+            return Some(copy);
+        }
+        loop {
+            if let Some(message) = self.batch.next().or_else(|| self.next_in_chunk()) {
+                let offset = self.next_offset;
+                self.next_offset += 1;
+                if offset >= self.first_offset {
+                    return Some((offset, message));
+                }
+            } else if self.chunk.is_empty() && self.batch.len() == 0 {
+                (self.next_offset, self.chunk) = self.ahead.pop_front()?;
+                self.chunk_bytes = self.chunk.len();
+            }
+        }
     }
 
     /// Consumes one entry of the current chunk. Returns `None` at its end, and after opening a batch.
@@ -306,14 +385,20 @@ impl StreamReader {
             || decoded().is_ok_and(|message| self.filters.want(&message, clock::now_ms().cast_signed()))
     }
 
-    /// Makes the next chunk the current one. Returns `false` if there is none yet.
-    fn read_chunk(&mut self) -> Result<bool, ReadError> {
-        if let Some((first_offset, data)) = self.ahead.pop_front() {
-            (self.next_offset, self.chunk) = (first_offset, data);
-            return Ok(true);
-        }
-        if let Some(mut reader) = self.reader.take_if(|reader| !reader.is_near_end()) {
-            let signal = Arc::clone(&self.signal);
+    /// Sends the next chunks to the connection as an event, once the node has a permit for the read.
+    fn read_in_background(&mut self, mut reader: Reader) {
+        let (signal, permits) = (Arc::clone(&self.signal), Arc::clone(&self.read_permits));
+        let (guard, mut guard_dropped) = oneshot::channel();
+        self.read_guard = Some(guard);
+        // The budget does not count a reader that waits for a permit.
+        reader.release_buffer();
+        tokio::spawn(async move {
+            let _permit = tokio::select! {
+                biased;
+                _ = &mut guard_dropped => return,
+                permit = permits.acquire() => permit,
+            };
+            let (finish, finished) = oneshot::channel::<()>();
             background::run(move || {
                 let mut chunks = Vec::new();
                 let end = read_ahead(&mut reader, &mut chunks);
@@ -321,11 +406,21 @@ impl StreamReader {
                     let read = Box::new(ReadAhead { consumer: signal.consumer, reader, chunks, end });
                     handle.mailbox.send(Event::StreamRead(read));
                 }
+                drop(finish);
             });
+            let _ = finished.await;
+            let _ = tokio::time::timeout(PERMIT_TIMEOUT, guard_dropped).await;
+        });
+    }
+
+    /// Reads the next chunk into `ahead`. Returns `false` if there is none yet.
+    fn read_chunk(&mut self) -> Result<bool, ReadError> {
+        if let Some(reader) = self.reader.take_if(|reader| !reader.is_near_end()) {
+            self.read_in_background(reader);
         }
         let Some(reader) = &mut self.reader else { return Ok(false) };
         if let Some(chunk) = reader.next_chunk()? {
-            (self.chunk, self.next_offset) = (chunk.read()?, chunk.header().first_offset);
+            self.ahead.push_back((chunk.header().first_offset, chunk.read()?));
             return Ok(true);
         }
         let waker = Waker::from(Arc::clone(&self.signal));
@@ -341,7 +436,11 @@ fn read_ahead(reader: &mut Reader, chunks: &mut Vec<(u64, Bytes)>) -> Result<(),
     let mut bytes = 0;
     while bytes < READ_AHEAD_BYTES && chunks.len() < READ_AHEAD_CHUNKS {
         let Some(chunk) = reader.next_chunk()? else { break };
-        let data = chunk.read()?;
+        let mut data = chunk.read()?;
+        if data.len() < reader.buffer_bytes() {
+            // A slice would keep the reader's whole buffer allocated, including the chunks that a filter has skipped.
+            data = Bytes::copy_from_slice(&data);
+        }
         bytes += data.len();
         chunks.push((chunk.header().first_offset, data));
     }
