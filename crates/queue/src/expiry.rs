@@ -9,6 +9,11 @@ use crate::ready::RETURNED;
 use crate::slot::Slot;
 use crate::{Admission, Chunk, LETTERS_IN_FLIGHT, Machine, Message, Overflow, Reason, Sequence, Stamp};
 
+/// A queue may exceed `max-length` by this many messages until its next time slice, so that a short overload leaves its size exact.
+const TOLERATED_EXCESS: u64 = 100;
+/// Each new message allows this many drops outside the time slice. With more than one, an existing excess shrinks.
+const DROPS_PER_ENQUEUE: u64 = 2;
+
 /// Whether a message has been dead-lettered before. This crate does not parse properties, so it looks for the encoded header name.
 fn has_death_history(message: &Message) -> bool {
     const NAME: &[u8] = b"\x07x-death";
@@ -62,6 +67,18 @@ impl Machine {
 
     /// Removes the expired messages at the head of each lane. `fresh_too` includes those that were enqueued in this turn.
     pub(crate) fn expire<A: Admission>(&mut self, fresh_too: bool, cx: &mut Context<'_, A>) -> Result<(), Pause> {
+        let result = self.expire_heads(fresh_too, cx);
+        // With one lane and no consumer to take it, the head of an overlong queue is removed whether it has expired or not.
+        if result == Err(Pause::SliceOver)
+            && self.ready.len() == self.ready.normal.len()
+            && self.consumers.next().is_none()
+        {
+            self.drop_excess_unread();
+        }
+        result
+    }
+
+    fn expire_heads<A: Admission>(&mut self, fresh_too: bool, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         let Some(upkeep) = &self.upkeep else { return Ok(()) };
         let (fresh_from, mut lane) = (upkeep.fresh_from, Some(RETURNED));
         while let Some(from) = lane
@@ -156,6 +173,40 @@ impl Machine {
     /// Removes expired messages, and then the head while the queue is too long.
     pub(crate) fn enforce_limits<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         self.expire(true, cx)?;
+        let result = self.drop_excess(cx);
+        if result == Err(Pause::SliceOver) {
+            self.drop_excess_unread();
+        }
+        result
+    }
+
+    /// Enforces `max-length` after the time slice has ended. Enqueues have no time slice, so a wide fan-out would otherwise add
+    /// messages faster than the shard drops them. The work is proportional to the enqueues of this turn, and reads nothing.
+    #[cold]
+    fn drop_excess_unread(&mut self) {
+        let max = self.settings.rule(|limits| limits.max_length.filter(|_| limits.overflow == Overflow::DropHead));
+        let (Some(max), Some(upkeep)) = (max, &self.upkeep) else { return };
+        if self.settings.dead_letters() || self.groups().is_some() || !self.is_prepared() || self.awaits_log() {
+            return;
+        }
+        let mut drops = DROPS_PER_ENQUEUE * self.next.0.saturating_sub(upkeep.fresh_from.0);
+        while drops > 0
+            && self.ready.len().saturating_sub(max) > TOLERATED_EXCESS
+            && let Some(head) = self.ready.head()
+        {
+            if self.slots.get(head.0).is_none() {
+                self.unindexed.mark_estimated(self.next);
+                // The message can turn out to be in another state or lane.
+                self.ensure_slot(head);
+                continue;
+            }
+            self.unlink(head);
+            self.dispose(head, Reason::MaxLen);
+            drops -= 1;
+        }
+    }
+
+    fn drop_excess<A: Admission>(&mut self, cx: &mut Context<'_, A>) -> Result<(), Pause> {
         if self.settings.rule(|limits| limits.max_length_bytes).is_some_and(|max| self.ready_body_bytes() > max / 2) {
             self.measure(cx)?;
         }

@@ -30,6 +30,11 @@ impl Unindexed {
         Self { unmeasured: 0..end.0, estimated: Pool { count, bytes }, measured: Pool::default() }
     }
 
+    /// Counts the sizes of all messages as an estimate. `end` is above their numbers.
+    pub(crate) fn mark_estimated(&mut self, end: Sequence) {
+        *self = Self::estimated(end, self.count(), self.bytes());
+    }
+
     #[inline]
     pub(crate) fn count(&self) -> u64 {
         self.estimated.count + self.measured.count

@@ -276,6 +276,43 @@ fn a_backlog_expires_in_steps() {
 }
 
 #[test]
+fn a_length_limit_keeps_up_with_more_enqueues_than_a_time_slice_can_read() {
+    const MAX_LENGTH: u64 = 1000;
+    for (message_ttl_ms, max_length_bytes) in [(None, None), (Some(1_000_000), None), (None, Some(8 * MAX_LENGTH))] {
+        let limits =
+            QueueLimits { max_length: Some(MAX_LENGTH), message_ttl_ms, max_length_bytes, ..QueueLimits::default() };
+        let mut leader = Leader::new(limits, Host::default(), 0, 1);
+        for number in 0..5000 {
+            let LoadedMessage { message, stamp, .. } = leader.host.message(number.into());
+            let (targets, chunk) =
+                (&[QUEUE], Chunk { count: 1, bytes: 12, body_bytes: 8, file: 2, ..Chunk::default() });
+            let chunk = Chunk { offset: number * 64, length: 50, ..chunk };
+            let committed = CommittedMessage {
+                targets,
+                message,
+                stamp,
+                chunk,
+                may_cache: false,
+                may_deliver: true,
+                origin: (0, 0, 0),
+            };
+            leader.shard.enqueue_logged(committed, &mut leader.host, &mut Vec::new());
+            if number % 500 == 499 {
+                let reads = leader.host.reads;
+                leader.turn();
+                assert!(leader.host.reads - reads < 100, "the reads stay within the time slice");
+                let ready = leader.figures().counts.ready;
+                assert!(ready <= MAX_LENGTH + 100, "{ready} messages are ready");
+            }
+        }
+        leader.finish();
+        assert_eq!(leader.figures().ready_bytes, 8 * MAX_LENGTH);
+        leader.consume(QUEUE, 0);
+        assert!(leader.finish().1.into_iter().eq(5000 - MAX_LENGTH..5000));
+    }
+}
+
+#[test]
 fn a_large_requeue_proceeds_in_steps_and_keeps_the_order() {
     let mut leader = Leader::new(QueueLimits::default(), Host::default(), MESSAGES, 100);
     leader.consume(QUEUE, 0);
