@@ -29,7 +29,8 @@ const FREE_AT_ONCE: usize = 16 * 1024;
 /// The queues of a shard.
 #[derive(Debug, Default)]
 pub struct Shard {
-    queues: FxHashMap<QueueId, Entry>,
+    /// An entry is large, and more than half of the table can be empty.
+    queues: FxHashMap<QueueId, Box<Entry>>,
     /// Queues that may have work in this turn. An existing queue is here or in `in_turn` exactly if its entry is `dirty`.
     dirty: Vec<QueueId>,
     /// Queues that continue after those in `dirty`.
@@ -238,7 +239,7 @@ impl Shard {
     /// Takes back letters in flight for a later retry.
     pub fn park_letters(&mut self, letters: Vec<FailedLetter>) {
         for FailedLetter { queue, sequence, accepted_by } in letters {
-            let Some(Entry { machine, .. }) = self.queues.get_mut(&queue) else { continue };
+            let Some(Entry { machine, .. }) = self.queues.get_mut(&queue).map(Box::as_mut) else { continue };
             let before = machine.letter_bytes();
             machine.park_letter(sequence, accepted_by, self.work.now);
             self.work.letter_bytes -= before - machine.letter_bytes();
@@ -319,7 +320,7 @@ impl Shard {
             self.queues.entry(queue).or_insert_with(|| {
                 let mut machine = Machine::new(queue, settings);
                 machine.used(latest);
-                Entry::new(machine)
+                Box::new(Entry::new(machine))
             });
             return self.mark(queue);
         }
@@ -473,7 +474,8 @@ impl Shard {
     /// Deletes a queue. A non-durable one continues to send its letters, although clients no longer find it.
     fn delete(&mut self, queue: QueueId, effects: &mut Vec<Effect>) {
         let must_drain = |entry: &&mut Entry| !entry.machine.settings().durable && entry.machine.is_sending_letters();
-        let Some(Entry { machine, is_draining, .. }) = self.queues.get_mut(&queue).filter(must_drain) else {
+        let Some(Entry { machine, is_draining, .. }) = self.queues.get_mut(&queue).map(Box::as_mut).filter(must_drain)
+        else {
             return self.drop_queue(queue, effects);
         };
         *is_draining = true;

@@ -44,12 +44,17 @@ impl Shard {
             machine.uncached() == 0 && machine.is_prepared() && !machine.is_indexing_groups()
         };
         self.paused.is_empty()
-            && self.dirty.iter().copied().chain(queues).all(|queue| self.queues.get(&queue).is_none_or(is_cached))
+            && self
+                .dirty
+                .iter()
+                .copied()
+                .chain(queues)
+                .all(|queue| self.queues.get(&queue).map(Box::as_ref).is_none_or(is_cached))
     }
 
     /// Adds a queue that does not exist.
     pub fn restore(&mut self, queue: QueueId, machine: Machine) {
-        self.queues.insert(queue, Entry::new(machine));
+        self.queues.insert(queue, Box::new(Entry::new(machine)));
     }
 
     /// The queues.
@@ -65,7 +70,7 @@ impl Shard {
     /// Settles deliveries at once; their removal waits in the journal. Returns whether any of the messages is uncommitted, so that its
     /// removal reaches the journal only with its commit.
     pub fn settle(&mut self, queue: QueueId, consumer: ConsumerId, sequences: &Intervals, outcome: Outcome) -> bool {
-        let Some(Entry { machine, .. }) = self.queues.get_mut(&queue) else { return false };
+        let Some(Entry { machine, .. }) = self.queues.get_mut(&queue).map(Box::as_mut) else { return false };
         machine.set_now(self.work.now);
         let early = machine.early.is_some().then(|| machine.settle_early(consumer, sequences, outcome));
         machine.settle(consumer, early.as_ref().map_or(sequences, |(resolved, _)| resolved), outcome);

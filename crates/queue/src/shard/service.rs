@@ -267,7 +267,7 @@ impl Shard {
     pub(super) fn mark(&mut self, queue: QueueId) {
         let Some(entry) = self.queues.get_mut(&queue) else { return };
         entry.recount(&mut self.cached_bodies);
-        let Entry { machine, .. } = entry;
+        let Entry { machine, .. } = &mut **entry;
         machine.release_spilled(&mut self.work.releases);
         if machine.can_deliver() || machine.has_upkeep() || machine.consumers.has_news() || machine.can_deliver_early()
         {
