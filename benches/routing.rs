@@ -6,6 +6,7 @@ use amqp::{AMQPValue, FieldTable};
 use broker::topology::{ConnectionId, ExchangeDeclare, HeaderSource, NoHeaders, QueueDeclare, RouteSet, Topology};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use queue::QueueId;
+use topology::QueueLocation;
 
 const CONNECTION: ConnectionId = ConnectionId(1);
 const EXCHANGE: &str = "events";
@@ -50,7 +51,7 @@ impl Host {
             arguments: &FieldTable::default(),
             connection: CONNECTION,
         };
-        self.topology.create_queue(QueueId(self.queues), 0, &declare);
+        self.topology.create_queue(QueueId(self.queues), QueueLocation::LocalMemory(0), &declare);
     }
 
     fn bind(&mut self, queue: &str, key: &str, arguments: &FieldTable) {

@@ -7,6 +7,7 @@ use storage::{
     FileId, FileKind, FileNumber, GroupId, Index, IndexRun, Interval, QueueKey, RUN_BYTES, Run, SegmentNumber,
     StorageError, StoredEntry,
 };
+use topology::ShardId;
 
 use crate::annotations::annotations;
 use crate::entry::{self, LogOp};
@@ -32,7 +33,11 @@ pub struct Recovered {
 ///
 /// # Errors
 /// A log that cannot be read, or a snapshot that is damaged while the log no longer has what led to it.
-pub fn replay(store: &Store, durable_shard: u32, queues: Vec<(QueueId, Settings)>) -> Result<Recovered, StorageError> {
+pub fn replay(
+    store: &Store,
+    durable_shard: ShardId,
+    queues: Vec<(QueueId, Settings)>,
+) -> Result<Recovered, StorageError> {
     let log = store.log();
     let group = shard_group(durable_shard);
     let status = log.status(group);
@@ -57,7 +62,7 @@ pub fn replay(store: &Store, durable_shard: u32, queues: Vec<(QueueId, Settings)
 /// A log that cannot be read, or messages that are nowhere.
 pub fn replay_own(
     store: &Store,
-    durable_shard: u32,
+    durable_shard: ShardId,
     applied: u64,
     shard: &mut Shard,
     runs: &mut Runs,
@@ -95,7 +100,7 @@ pub fn replay_own(
 /// A log that cannot be read.
 pub fn replay_replica(
     store: &Store,
-    durable_shard: u32,
+    durable_shard: ShardId,
     applied: u64,
     shard: &mut Shard,
     runs: &mut Runs,
@@ -117,7 +122,7 @@ pub fn replay_replica(
     }
     if !has_state {
         tracing::error!(
-            shard = durable_shard,
+            shard = durable_shard.0,
             "shard snapshot is lost; rebuilding its queues from the stored messages, so acknowledged messages may be \
              redelivered"
         );
@@ -156,7 +161,7 @@ struct Restored {
 
 fn restore(
     store: &Store,
-    durable_shard: u32,
+    durable_shard: ShardId,
     queues: Vec<(QueueId, Settings)>,
     compacted: u64,
 ) -> Result<Restored, StorageError> {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use queue::{Intervals, Machine, QueueId, Settings, Shard};
 use rustc_hash::FxHashMap;
 use storage::{Index, StorageError, StoredEntry};
+use topology::ShardId;
 
 use crate::entry::{self, LogOp};
 use crate::snapshot;
@@ -123,19 +124,19 @@ pub struct Orphan {
     /// The queue.
     pub id: QueueId,
     /// The shard that has its messages.
-    pub durable_shard: u32,
+    pub shard: ShardId,
     /// As messages say that were published to it by its name.
     pub name: Option<String>,
 }
 
 /// The last entry that is in the stored state of a durable shard, and the queues that are in it.
-pub(crate) type SavedQueues = fn(&Store, u32) -> Result<(u64, Vec<QueueId>), StorageError>;
+pub(crate) type SavedQueues = fn(&Store, ShardId) -> Result<(u64, Vec<QueueId>), StorageError>;
 
 /// The same of a node that is alone. A damaged state has none.
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn saved_queues(store: &Store, durable_shard: u32) -> Result<(u64, Vec<QueueId>), StorageError> {
+pub fn saved_queues(store: &Store, durable_shard: ShardId) -> Result<(u64, Vec<QueueId>), StorageError> {
     let path = snapshot::path(store.dir(), durable_shard);
     match storage::read_checksummed(&**store.fs(), &path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(StorageError::io("read", path)(error)),
@@ -157,8 +158,8 @@ pub fn orphans(
     is_lost: &dyn Fn(QueueId) -> bool,
 ) -> Result<Vec<Orphan>, StorageError> {
     let mut found = BTreeMap::new();
-    for durable_shard in 0..durable_shards {
-        let orphan = |id| Orphan { id, durable_shard, name: None };
+    for durable_shard in ShardId::all(durable_shards) {
+        let orphan = |id| Orphan { id, shard: durable_shard, name: None };
         let (applied, queues) = saved_queues(store, durable_shard)?;
         found.extend(queues.into_iter().filter(|&id| is_lost(id)).map(|id| (id, orphan(id))));
         let (log, group) = (store.log(), shard_group(durable_shard));

@@ -22,6 +22,7 @@ use queue::{
     Shard,
 };
 use storage::{FileSystem, StorageError, varint};
+use topology::ShardId;
 
 use crate::annotations::annotations;
 use crate::entry;
@@ -95,7 +96,7 @@ impl SavedQueue {
 }
 
 /// Where the snapshot of a shard lies.
-pub fn path(dir: &Path, durable_shard: u32) -> PathBuf {
+pub fn path(dir: &Path, durable_shard: ShardId) -> PathBuf {
     dir.join(format!("shard-{durable_shard}.snapshot"))
 }
 

@@ -44,7 +44,7 @@ pub fn remove_spill_files(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<()
 pub struct Spill {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    shard: u32,
+    shard_index: u32,
     /// The chunks that have live messages or are referenced, by ID.
     chunks: BTreeMap<u64, Extent>,
     /// The files that have such chunks, by number.
@@ -131,11 +131,11 @@ struct FileUse {
 
 impl Spill {
     /// The spill files of a shard in a data directory. Nothing is created before the first write.
-    pub fn new(fs: Arc<dyn FileSystem>, data_dir: &Path, shard: u32) -> Self {
+    pub fn new(fs: Arc<dyn FileSystem>, data_dir: &Path, shard_index: u32) -> Self {
         Self {
             fs,
             dir: data_dir.join(SPILL),
-            shard,
+            shard_index,
             chunks: BTreeMap::new(),
             files: BTreeMap::new(),
             current: None,
@@ -407,7 +407,7 @@ impl Spill {
     }
 
     fn path(&self, file: u64) -> PathBuf {
-        self.dir.join(format!("{}-{file}.spill", self.shard))
+        self.dir.join(format!("{}-{file}.spill", self.shard_index))
     }
 
     fn report<T>(&mut self, result: io::Result<T>, failure: &'static str) -> Option<T> {

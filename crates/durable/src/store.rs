@@ -12,6 +12,7 @@ use storage::{
     Segments, Snapshots, StorageError, StoredEntry, Ticket, Written,
 };
 use stream::Streams;
+use topology::ShardId;
 
 use crate::rejoin::{self, COMMITTED, PENDING_REPAIR, PendingRepair, QUARANTINE_PREFIX};
 
@@ -24,8 +25,13 @@ const MAX_REASON_BYTES: u64 = 4096;
 pub const METADATA: GroupId = GroupId(0);
 
 /// The group of a durable shard.
-pub fn shard_group(durable_shard: u32) -> GroupId {
-    GroupId(durable_shard + 1)
+pub fn shard_group(shard: ShardId) -> GroupId {
+    GroupId(shard.0 + 1)
+}
+
+/// The durable shard of a Raft group, or `None` for the metadata.
+pub fn group_shard(group: GroupId) -> Option<ShardId> {
+    group.0.checked_sub(1).map(ShardId)
 }
 
 /// Reads the entries of a group behind `applied`, up to `last`.

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::forwarding::ShardSlot;
 use crate::handle::ConnectionHandle;
 
 /// How far a consumer can fall behind the leading one. This bounds the bytes for which a consumer that was idle has precedence. It
@@ -30,7 +31,7 @@ pub enum Waiter {
     /// A parked consumer, by its number within the connection.
     Consumer(u32),
     /// The forwarder of a shard, which withholds credit from the shard's leader.
-    Shard(u32),
+    Shard(ShardSlot),
 }
 
 #[derive(Debug, Default)]

@@ -15,7 +15,6 @@ use rustc_hash::FxHashMap;
 
 use crate::handle::{ConnectionHandle, Event};
 use crate::names;
-use crate::wire::NodeMessage;
 
 /// The prefix of all addresses.
 pub const ADDRESS_PREFIX: &str = "amq.rabbitmq.reply-to.";
@@ -147,10 +146,10 @@ impl DirectReplies {
     }
 
     /// The unanswered queries to a node, with their numbers.
-    pub fn questions_to(&self, node: MemberId) -> Vec<(u64, NodeMessage)> {
+    pub fn questions_to(&self, node: MemberId) -> Vec<(u64, ReplyKey)> {
         let questions = self.questions.lock();
         let to_node = questions.open.iter().filter(|(_, question)| question.node == node);
-        to_node.map(|(&number, question)| (number, NodeMessage::IsRequester { number, key: question.key.0 })).collect()
+        to_node.map(|(&number, question)| (number, question.key)).collect()
     }
 
     /// Whether the responders of this requester must pause.

@@ -18,6 +18,7 @@ use topology::auth::{LoginError, User};
 use crate::delivery_window::Schedule;
 use crate::description::{ConnectionInfo, Description};
 use crate::direct_replies::{PausedResponder, ReplyKey};
+use crate::forwarding::ShardSlot;
 
 /// An event for a connection.
 #[derive(Debug)]
@@ -26,9 +27,9 @@ pub enum Event {
     /// A message for a consumer.
     Deliver(Delivery),
     /// All ops of a batch took effect.
-    BatchDone { shard: u32, number: u64 },
+    BatchDone { shard: ShardSlot, number: u64 },
     /// A full queue rejected a publish of a batch. This precedes `BatchDone`.
-    Rejected { shard: u32, number: u64, publish: u64 },
+    Rejected { shard: ShardSlot, number: u64, publish: u64 },
     /// The reply to an op.
     Reply { token: Token, reply: Reply },
     /// A metadata change was applied or refused.

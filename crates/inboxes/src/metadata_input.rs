@@ -46,13 +46,25 @@ pub enum MetadataInput {
     /// What another node says of how far the metadata is.
     Progress(cluster::MemberId, Progress),
     /// What another node says about what exchanges remember.
-    ExchangeStateSync(cluster::MemberId, crate::wire::ExchangeStateSync),
+    ExchangeStateSync(cluster::MemberId, ExchangeStateSync),
     /// A run of another node has ended.
     IncarnationEnded,
     /// The snapshot on disk is corrupt and must be stored again.
     StoreSnapshot,
     /// A snapshot up to this entry is on disk, or cannot be.
     Stored(Index, Result<(), StorageError>),
+}
+
+/// Replicates the state of deduplication and recent-history exchanges.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the text of a variant says what its fields are")]
+pub enum ExchangeStateSync {
+    /// Requests the state of all exchanges.
+    Request,
+    /// State of one exchange in this virtual host.
+    State { vhost: Box<str>, state: topology::ExchangeState },
+    /// Ends the response to a request.
+    Done,
 }
 
 /// What nodes tell each other about how far the metadata is. Times are of the clock of the node that wants a lease.

@@ -9,9 +9,9 @@ use queue::{Batch, ConsumerId, FailedLetter, Figures, Look, Op, QueueId, Sequenc
 use runtime::{Mailbox, clock};
 use storage::{Placed, StorageError};
 
+use crate::forwarding::Request;
 use crate::handle::{ConnectionHandle, Event};
 use crate::limiter::Share;
-use crate::wire::Request;
 
 /// What a shard can be sent.
 #[derive(Debug)]

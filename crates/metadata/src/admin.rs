@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use amqp::{Exception, MethodId, ReplyCode};
 use queue::QueueId;
-use topology::PolicyChange;
 use topology::auth::AuthError;
 use topology::policy::{Author, OPERATOR_POLICY, POLICY, Policy};
+use topology::{PolicyChange, QueueLocation};
 
 use crate::admin_op::AdminOp;
 use crate::apply::Applied;
@@ -22,7 +22,7 @@ use crate::vhost_defaults::LIMITS;
 #[derive(Debug, Default)]
 pub struct SideEffects {
     /// Queues without a name any more, by shard.
-    pub orphans: Vec<(u32, QueueId)>,
+    pub orphans: Vec<(QueueLocation, QueueId)>,
     /// Connections of this virtual host or user are to be closed.
     pub gone: Option<Gone>,
     /// The effect of a policy on existing queues.

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use amqp::{Exception, FieldTable, MethodId};
 use queue::QueueId;
-use topology::{ConnectionId, Declared, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, QueueRecord, Topology};
+use topology::{
+    ConnectionId, Declared, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, QueueLocation, QueueRecord, Topology,
+};
 
 use crate::cluster_op::{ClusterOp, OwnerNode};
 use crate::op::{Binding, DeclareQueue, Op};
@@ -32,7 +34,6 @@ pub enum Applied {
 pub(crate) fn apply(
     topology: &mut Topology,
     op: &Op,
-    local_shards: u32,
     created: &mut dyn FnMut(&Arc<QueueRecord>),
 ) -> Result<Applied, Exception> {
     let before = topology.version();
@@ -78,9 +79,9 @@ pub(crate) fn apply(
                 topology.unbind_exchange(destination, source, routing_key, arguments)?;
             }
         }
-        Op::DeclareQueue(declare) => declare_queue(topology, declare, local_shards, created)?,
+        Op::DeclareQueue(declare) => declare_queue(topology, declare, created)?,
         Op::DeclareDelays { id, shard, exchange } => {
-            topology.create_delays(exchange, *id, local_shards + shard).iter().for_each(created);
+            topology.create_delays(exchange, *id, *shard).iter().for_each(created);
         }
         Op::DeleteQueue { id } => {
             topology.delete_queue(*id);
@@ -127,7 +128,6 @@ fn declare_exchange(
 fn declare_queue(
     topology: &mut Topology,
     declare: &DeclareQueue,
-    local_shards: u32,
     created: &mut dyn FnMut(&Arc<QueueRecord>),
 ) -> Result<(), Exception> {
     let request = QueueDeclare {
@@ -144,14 +144,14 @@ fn declare_queue(
         let declared = topology.check_declare_queue(&request)?;
         debug_assert!(matches!(declared, Declared::Existing(_)));
     } else {
-        created(&topology.create_queue(declare.id, local_shards + declare.shard, &request));
+        created(&topology.create_queue(declare.id, QueueLocation::Durable(declare.shard), &request));
     }
     Ok(())
 }
 
 /// Applies a change in a cluster, where all that is in a topology comes from the log. Returns the queues that went by it as well.
 ///
-/// A new queue gets the identity `durable_id` or `local_id`. `place_of` says on which shard of this node a home is.
+/// A new queue gets the identity `durable_id` or `local_id`. `location_of` locates the in-memory queues of an owner node.
 ///
 /// # Errors
 /// As `apply`.
@@ -160,8 +160,7 @@ pub fn apply_in_cluster(
     op: &Op,
     durable_id: QueueId,
     local_id: QueueId,
-    first_durable: u32,
-    place_of: &dyn Fn(&OwnerNode) -> u32,
+    location_of: &dyn Fn(&OwnerNode) -> QueueLocation,
     created: &mut dyn FnMut(&Arc<QueueRecord>, Option<&OwnerNode>),
 ) -> Result<(Applied, Vec<Arc<QueueRecord>>), Exception> {
     let before = topology.version();
@@ -191,10 +190,10 @@ pub fn apply_in_cluster(
         }
         Op::DeclareQueue(declare) => {
             let declare = DeclareQueue { id: durable_id, ..declare.clone() };
-            declare_queue(topology, &declare, first_durable, &mut |record| created(record, None))?;
+            declare_queue(topology, &declare, &mut |record| created(record, None))?;
         }
         Op::DeclareDelays { shard, exchange, .. } => {
-            topology.create_delays(exchange, durable_id, first_durable + shard).iter().for_each(|it| created(it, None));
+            topology.create_delays(exchange, durable_id, *shard).iter().for_each(|it| created(it, None));
         }
         Op::DeleteQueue { id } => gone.extend(topology.delete_queue(*id)),
         Op::Cluster(change) => match &**change {
@@ -215,7 +214,7 @@ pub fn apply_in_cluster(
                 if topology.find_queue(&declare.name).is_some() {
                     topology.check_declare_queue(&request)?;
                 } else {
-                    created(&topology.create_queue(local_id, place_of(home), &request), Some(home));
+                    created(&topology.create_queue(local_id, location_of(home), &request), Some(home));
                 }
             }
             _ => {}

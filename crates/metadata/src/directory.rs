@@ -11,7 +11,7 @@ use queue::QueueId;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use topology::auth::AccessControl;
-use topology::{QueueRecord, Topology};
+use topology::{QueueLocation, QueueRecord, Topology};
 
 use crate::admin_op::VhostInfo;
 use crate::events::{EventExchange, Events};
@@ -114,11 +114,11 @@ impl Directory {
     }
 
     /// The queues on a shard, and how they behave.
-    pub fn queues_of_shard(&self, shard: u32) -> Vec<(QueueId, queue::Settings)> {
+    pub fn queues_at(&self, location: QueueLocation) -> Vec<(QueueId, queue::Settings)> {
         let mut queues = Vec::new();
         for vhost in self.vhosts() {
             let topology = vhost.read();
-            let of_shard = topology.all_queues().filter(|record| record.shard == shard);
+            let of_shard = topology.all_queues().filter(|record| record.location == location);
             queues.extend(of_shard.map(|record| (record.id, record.machine_settings())));
         }
         queues

@@ -4,6 +4,7 @@ use amqp::FieldTable;
 use proptest::prelude::*;
 use queue::QueueId;
 use storage::Index;
+use topology::QueueLocation;
 use topology::auth::{Access, Permission, Resource};
 
 use crate::admin::{self, Gone};
@@ -101,7 +102,7 @@ fn users_and_what_belongs_to_them_come_and_go() {
 }
 
 /// A durable queue without arguments.
-fn create_queue(topology: &mut topology::Topology, id: u64, shard: u32, name: &str) {
+fn create_queue(topology: &mut topology::Topology, id: u64, index: u32, name: &str) {
     let arguments = FieldTable::default();
     let declare = topology::QueueDeclare {
         name,
@@ -113,7 +114,7 @@ fn create_queue(topology: &mut topology::Topology, id: u64, shard: u32, name: &s
         arguments: &arguments,
         connection: topology::ConnectionId(0),
     };
-    topology.create_queue(QueueId(id), shard, &declare);
+    topology.create_queue(QueueId(id), QueueLocation::LocalMemory(index), &declare);
 }
 
 #[test]

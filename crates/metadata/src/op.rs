@@ -40,7 +40,7 @@ use amqp::table::{TableError, check_entries, encode_table};
 use amqp::{FieldTable, LimitError, MethodId, RawTable};
 use bytes::BytesMut;
 use queue::QueueId;
-use topology::ExchangeKind;
+use topology::{ExchangeKind, ShardId};
 
 use crate::admin_op::{self, AdminOp};
 use crate::cluster_op::{self, ClusterOp};
@@ -162,7 +162,7 @@ pub enum Op {
         /// The identity of the first one. Given when the change is written.
         id: QueueId,
         /// The durable shard that they live on. Given when the change is written.
-        shard: u32,
+        shard: ShardId,
         /// The name of the exchange.
         exchange: Box<str>,
     },
@@ -198,7 +198,7 @@ pub struct DeclareQueue {
     pub id: QueueId,
     /// The durable shard that it lives on. Given when the change is written, and kept, so that a queue can live elsewhere than others
     /// that were made like it.
-    pub shard: u32,
+    pub shard: ShardId,
     /// Its name.
     pub name: Box<str>,
     /// Goes with its last consumer.
@@ -254,7 +254,7 @@ impl Op {
 
     /// Name, identity and shard of the queue that it makes, if it makes one.
     #[must_use]
-    pub fn new_queue(&self) -> Option<(&str, QueueId, u32)> {
+    pub fn new_queue(&self) -> Option<(&str, QueueId, ShardId)> {
         match self {
             Self::DeclareQueue(declare) => Some((&declare.name, declare.id, declare.shard)),
             Self::DeclareDelays { id, shard, exchange } => Some((exchange, *id, *shard)),
@@ -343,7 +343,7 @@ impl Op {
             }
             Self::DeclareQueue(declare) => {
                 out.extend_from_slice(&declare.id.0.to_le_bytes());
-                out.extend_from_slice(&declare.shard.to_le_bytes());
+                out.extend_from_slice(&declare.shard.0.to_le_bytes());
                 put_name(&declare.name, out);
                 out.extend_from_slice(&[flag(declare.auto_delete, AUTO_DELETE)]);
                 encode_table(&declare.arguments, out);
@@ -351,7 +351,7 @@ impl Op {
             Self::DeleteQueue { id } => out.extend_from_slice(&id.0.to_le_bytes()),
             Self::DeclareDelays { id, shard, exchange } => {
                 out.extend_from_slice(&id.0.to_le_bytes());
-                out.extend_from_slice(&shard.to_le_bytes());
+                out.extend_from_slice(&shard.0.to_le_bytes());
                 put_name(exchange, out);
             }
             Self::Cluster(change) => change.encode(out),
@@ -445,7 +445,9 @@ fn decode_change(input: &mut Input<'_>) -> Result<Change, OpError> {
         6 => Op::UnbindExchange(input.binding()?),
         7 => Op::DeclareQueue(input.queue()?),
         8 => Op::DeleteQueue { id: QueueId(input.u64()?) },
-        DECLARE_DELAYS => Op::DeclareDelays { id: QueueId(input.u64()?), shard: input.u32()?, exchange: input.name()? },
+        DECLARE_DELAYS => {
+            Op::DeclareDelays { id: QueueId(input.u64()?), shard: ShardId(input.u32()?), exchange: input.name()? }
+        }
         cluster_op::DECLARE_EXCHANGE..=cluster_op::REMOVE_NODE => ClusterOp::decode(kind, input)?.into(),
         mqtt::FIRST_KIND..=mqtt::LAST_KIND => MqttOp::decode(kind, input)?.into(),
         admin_op::FIRST_KIND.. => AdminOp::decode(kind, input)?.into(),
@@ -524,7 +526,7 @@ impl<'a> Input<'a> {
     pub(crate) fn queue(&mut self) -> Result<DeclareQueue, OpError> {
         Ok(DeclareQueue {
             id: QueueId(self.u64()?),
-            shard: self.u32()?,
+            shard: ShardId(self.u32()?),
             name: self.name()?,
             auto_delete: self.flags(AUTO_DELETE)? != 0,
             arguments: self.table()?,

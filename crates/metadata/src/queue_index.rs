@@ -71,9 +71,11 @@ mod tests {
             arguments: &FieldTable::default(),
             connection: ConnectionId(1),
         };
-        first.apply(Cause::Elsewhere, |topology| topology.create_queue(QueueId(1), 0, &declare));
-        second.replay(|topology| topology.create_queue(QueueId(2), 0, &declare));
-        let delays = first.replay(|topology| topology.create_delays("later", QueueId(3), 0)[1].id);
+        first.apply(Cause::Elsewhere, |topology| {
+            topology.create_queue(QueueId(1), QueueLocation::LocalMemory(0), &declare)
+        });
+        second.replay(|topology| topology.create_queue(QueueId(2), QueueLocation::LocalMemory(0), &declare));
+        let delays = first.replay(|topology| topology.create_delays("later", QueueId(3), ShardId(0))[1].id);
         let found = || [QueueId(1), QueueId(2), delays].map(|id| directory.vhost_of(id).map(|it| it.name().to_owned()));
         assert_eq!(found(), ["first", "second", "first"].map(|name| Some(name.to_owned())));
 

@@ -5,6 +5,7 @@ use durable::{METADATA, Orphan};
 use queue::{QueueId, Settings};
 use rustc_hash::FxHashSet;
 use storage::{Index, LoadedSnapshot, Log, Snapshots, StorageError};
+use topology::ShardId;
 
 use crate::apply::apply;
 use crate::cluster_op::ClusterOp;
@@ -62,7 +63,7 @@ pub enum RecoveryError {
         /// The queue.
         name: Box<str>,
         /// Its shard, from 0.
-        shard: u32,
+        shard: ShardId,
         /// The number of shards.
         shards: u32,
     },
@@ -89,7 +90,6 @@ pub fn recover(
     log: &Log,
     snapshots: &Snapshots,
     directory: &Directory,
-    local_shards: u32,
     durable_shards: u32,
     accept_damage: bool,
     orphans: &FindOrphans<'_>,
@@ -97,7 +97,7 @@ pub fn recover(
     let status = log.status(METADATA);
     let (compacted, last) = status.map_or((Index(0), Index(0)), |status| (status.compacted.0, status.last));
     let lost = LostEntries { up_to: Index(0), between: Vec::new(), behind: last };
-    let mut replay = Replay { directory, local_shards, durable_shards, ids: FxHashSet::default(), lost };
+    let mut replay = Replay { directory, durable_shards, ids: FxHashSet::default(), lost };
     let loaded = match snapshots.load(snapshot::NAME) {
         Err(StorageError::Damaged(damage)) if compacted == Index(0) => {
             tracing::error!(error = %damage, "all metadata snapshots are corrupt; recovering from the complete write-ahead log");
@@ -161,11 +161,12 @@ fn missing(loaded: Option<&LoadedSnapshot>) -> String {
 }
 
 /// The queues of all virtual hosts by shard.
-pub fn recovered_queues(directory: &Directory, local_shards: u32, durable_shards: u32) -> RecoveredQueues {
+pub fn recovered_queues(directory: &Directory, durable_shards: u32) -> RecoveredQueues {
     let mut queues: RecoveredQueues = (0..durable_shards).map(|_| Vec::new()).collect();
     for vhost in directory.vhosts() {
         for record in vhost.read().all_queues() {
-            queues[(record.shard - local_shards) as usize].push((record.id, record.machine_settings()));
+            let Some(shard) = record.location.shard() else { continue };
+            queues[shard.index()].push((record.id, record.machine_settings()));
         }
     }
     queues.iter_mut().for_each(|queues| queues.sort_unstable_by_key(|(id, _)| *id));
@@ -209,7 +210,7 @@ pub fn record_for(directory: &Directory, orphan: &Orphan) -> Change {
         vhost,
         "queue definition is lost; recreated the queue without its arguments and bindings"
     );
-    let (id, shard, mut arguments) = (orphan.id, orphan.durable_shard, FieldTable::default());
+    let (id, shard, mut arguments) = (orphan.id, orphan.shard, FieldTable::default());
     // The TTL of a message can be a delay, after which the lost definition would have routed the message.
     arguments.insert(topology::IGNORE_TTL.into(), AMQPValue::Boolean(true));
     let declare = DeclareQueue { id, shard, name: name.into(), auto_delete: false, arguments };
@@ -219,7 +220,6 @@ pub fn record_for(directory: &Directory, orphan: &Orphan) -> Change {
 /// The application of what was written before.
 struct Replay<'a> {
     directory: &'a Directory,
-    local_shards: u32,
     durable_shards: u32,
     /// Of all queues that were ever made, or are known to have been deleted.
     ids: FxHashSet<QueueId>,
@@ -285,7 +285,7 @@ impl Replay<'_> {
         }
         if let Some((name, id, shard)) = change.op.new_queue() {
             let shards = self.durable_shards;
-            if shard >= shards {
+            if shard.0 >= shards {
                 return Err(RecoveryError::Shards { name: name.into(), shard, shards });
             }
             if !self.ids.insert(id) {
@@ -303,7 +303,7 @@ impl Replay<'_> {
         let Some(vhost) = self.directory.vhost(&change.vhost) else { return Ok(()) };
         // Exchanges that are used up now were deleted by a change of their own, if they were not in use in memory.
         vhost.replay(|topology| {
-            let _ = apply(topology, &change.op, self.local_shards, &mut |_| {});
+            let _ = apply(topology, &change.op, &mut |_| {});
         });
         Ok(())
     }

@@ -14,7 +14,7 @@ use queue::QueueId;
 use rustc_hash::FxHashMap;
 use storage::Index;
 use topology::auth::Permission;
-use topology::{BindingView, DestinationKind, QueueRecord, Topology};
+use topology::{BindingView, DestinationKind, QueueRecord, ShardId, Topology};
 
 use crate::admin_op::{AdminOp, VhostInfo};
 use crate::cluster_op::{ClusterOp, OwnerNode};
@@ -27,15 +27,14 @@ pub(crate) const NAME: &str = "metadata";
 /// A snapshot in the making.
 pub struct Builder {
     out: BytesMut,
-    local_shards: u32,
 }
 
 impl Builder {
-    /// Of the state after this entry. Durable shards are counted behind `local_shards` others.
-    pub fn new(applied: Index, local_shards: u32) -> Self {
+    /// Of the state after this entry.
+    pub fn new(applied: Index) -> Self {
         let mut out = BytesMut::from(&[ENTRY_FORMAT][..]);
         out.extend_from_slice(&applied.0.to_le_bytes());
-        Self { out, local_shards }
+        Self { out }
     }
 
     /// Adds all that is in a directory. Users come before their permissions and parameters, policies before what they count for.
@@ -83,14 +82,15 @@ impl Builder {
                 arguments: exchange.declared_arguments(),
             });
         }
+        let shard_of = |queue: &QueueRecord| queue.location.shard().expect("a durable queue is on a durable shard");
         for first in topology.first_delays() {
-            let (id, shard) = (first.id, first.shard - self.local_shards);
+            let (id, shard) = (first.id, shard_of(first));
             put(Op::DeclareDelays { id, shard, exchange: first.name.as_ref().into() });
         }
         for queue in topology.queues().filter(|queue| queue.durable) {
             put(Op::DeclareQueue(DeclareQueue {
                 id: queue.id,
-                shard: queue.shard - self.local_shards,
+                shard: shard_of(queue),
                 name: queue.name.as_ref().into(),
                 auto_delete: queue.auto_delete,
                 arguments: queue.stored_arguments(),
@@ -124,7 +124,7 @@ impl Builder {
                 let Some(home) = homes.get(&queue.id) else { continue };
                 let declare = DeclareQueue {
                     id: queue.id,
-                    shard: 0,
+                    shard: ShardId::default(),
                     name: queue.name.as_ref().into(),
                     auto_delete: queue.auto_delete,
                     arguments: queue.stored_arguments(),

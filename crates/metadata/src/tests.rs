@@ -5,13 +5,12 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use queue::QueueId;
 use storage::Index;
-use topology::{ConnectionId, ExchangeDeclare, ExchangeKind, QueueDeclare, Topology};
+use topology::{ConnectionId, ExchangeDeclare, ExchangeKind, QueueDeclare, QueueLocation, ShardId, Topology};
 
 use crate::apply::{Applied, apply};
 use crate::op::{Binding, Change, DeclareQueue, ENTRY_FORMAT, Op, decode_entry};
 use crate::snapshot;
 
-const LOCAL_SHARDS: u32 = 2;
 const DURABLE_SHARDS: u32 = 3;
 const ME: ConnectionId = ConnectionId(7);
 
@@ -34,7 +33,7 @@ fn declare_exchange(name: &str) -> Op {
 fn declare_queue(name: &str) -> Op {
     Op::DeclareQueue(DeclareQueue {
         id: QueueId(0),
-        shard: 0,
+        shard: ShardId(0),
         name: name.into(),
         auto_delete: false,
         arguments: FieldTable::default(),
@@ -59,16 +58,16 @@ fn durable(topology: &Topology) -> Vec<String> {
     // Places are used again, so exchanges have no order.
     all.sort();
     let queues = topology.queues().filter(|queue| queue.durable);
-    all.extend(queues.map(|queue| format!("queue {} {:?} on {}", queue.name, queue.id, queue.shard)));
+    all.extend(queues.map(|queue| format!("queue {} {:?} on {:?}", queue.name, queue.id, queue.location)));
     all.extend(
-        topology.first_delays().map(|queue| format!("delays of {} {:?} on {}", queue.name, queue.id, queue.shard)),
+        topology.first_delays().map(|queue| format!("delays of {} {:?} on {:?}", queue.name, queue.id, queue.location)),
     );
     all.extend(topology.durable_bindings().map(|binding| format!("{binding:?}")));
     all
 }
 
 fn apply_to(topology: &mut Topology, op: &Op) -> Result<Applied, amqp::Exception> {
-    apply(topology, op, LOCAL_SHARDS, &mut |_| {})
+    apply(topology, op, &mut |_| {})
 }
 
 // ---- live, again, and from a snapshot ---------------------------------------------------------------------------------
@@ -100,7 +99,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(name, if_unused)| Step::Change(Op::DeleteExchange { name: name.into(), if_unused })),
         3 => queue().prop_map(|name| Step::Change(declare_queue(name))),
         1 => exchange().prop_map(|name| {
-            Step::Change(Op::DeclareDelays { id: QueueId(0), shard: 0, exchange: name.into() })
+            Step::Change(Op::DeclareDelays { id: QueueId(0), shard: ShardId(0), exchange: name.into() })
         }),
         1 => queue().prop_map(Step::DeleteQueue),
         5 => to_queue().prop_map(|binding| Step::Change(Op::BindQueue(binding))),
@@ -143,7 +142,11 @@ impl Live {
                     connection: ME,
                 };
                 if self.topology.find_queue("mine").is_none() {
-                    self.topology.create_queue(QueueId(1 << 63 | self.entries.len() as u64), 0, &exclusive);
+                    self.topology.create_queue(
+                        QueueId(1 << 63 | self.entries.len() as u64),
+                        QueueLocation::LocalMemory(0),
+                        &exclusive,
+                    );
                 }
                 let _ = self.topology.bind_queue("mine", exchange, "k", &FieldTable::default(), ME);
             }
@@ -173,7 +176,7 @@ impl Live {
         }
         let place = self.entries.len();
         if let Op::DeclareQueue(DeclareQueue { id, shard, .. }) | Op::DeclareDelays { id, shard, .. } = &mut op {
-            (*id, *shard) = (QueueId((place as u64 + 1) << 16), place as u32 % DURABLE_SHARDS);
+            (*id, *shard) = (QueueId((place as u64 + 1) << 16), ShardId(place as u32 % DURABLE_SHARDS));
         }
         let mut entry = BytesMut::from(&[ENTRY_FORMAT][..]);
         change(op.clone()).encode(&mut entry);
@@ -182,7 +185,7 @@ impl Live {
     }
 
     fn snapshot(&self) -> Bytes {
-        let mut builder = snapshot::Builder::new(Index(self.entries.len() as u64), LOCAL_SHARDS);
+        let mut builder = snapshot::Builder::new(Index(self.entries.len() as u64));
         builder.add(&self.topology);
         builder.finish()
     }
@@ -265,7 +268,7 @@ fn only_durable_things_are_looked_at() {
         arguments: &none,
         connection: ME,
     };
-    topology.create_queue(QueueId(1 << 63), 0, &queue);
+    topology.create_queue(QueueId(1 << 63), QueueLocation::LocalMemory(0), &queue);
     let refused = |topology: &mut Topology, op: Op| apply_to(topology, &op).expect_err("refused").reply_text();
     let bind = |to: &str, from: &str| binding(to, from, "k");
     let text = "NOT_FOUND - no exchange 'x' in vhost '/'";

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use queue::QueueId;
 use runtime::clock;
 use rustc_hash::FxHashMap;
-use topology::Topology;
+use topology::{QueueLocation, Topology};
 
 use crate::admin_op::VhostInfo;
 use crate::events::{Cause, Events};
@@ -199,11 +199,11 @@ impl Vhost {
     }
 
     /// It is deleted. Returns the queues that were in it, by shard.
-    pub(crate) fn end(&self) -> Vec<(u32, QueueId)> {
+    pub(crate) fn end(&self) -> Vec<(QueueLocation, QueueId)> {
         let topology = self.topology.write();
         self.ended.store(true, Ordering::Release);
         self.queue_index.remove_all(&topology);
-        topology.all_queues().map(|queue| (queue.shard, queue.id)).collect()
+        topology.all_queues().map(|queue| (queue.location, queue.id)).collect()
     }
 
     /// Goes up with every change of the topology.

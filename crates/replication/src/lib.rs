@@ -1,44 +1,50 @@
-//! Drives the consensus core: inter-node connections, cluster formation and joining.
+//! Connects a node to its cluster, and drives its Raft groups.
 //!
-//! [`Cluster`] owns the [`Node`](cluster::Node) and the connections, and forwards their output to the mailboxes of the
-//! shards and the metadata task. Its methods run the core's turn on the caller's thread, so a batch reaches the log
-//! without waking another task.
+//! Each part uses only those below it:
+//!
+//! | Part | Responsibility |
+//! |---|---|
+//! | [`Driver`] | Runs the inter-node connections and the timer, and passes their events to the other parts |
+//! | [`ClusterTime`] | Agrees on the time with the other nodes |
+//! | [`Membership`] | Formation, joining, placement, removal and recovery |
+//! | [`Groups`] | Runs the turns of [`cluster::Node`]; a [`GroupHandle`] gives access to one group |
+//! | [`LogHost`] | Runs lightly loaded client connections on the log thread |
+//! | [`Peers`] | This node's identity, and the liveness and feature levels of the others; sends messages and requests |
+//! | [`ShardTable`], [`MetadataHandle`] | The mailboxes of the shards and of the metadata task |
 
-mod alternate_port;
 mod driver;
-mod exchange_state_sync;
-mod feature_levels;
-mod invitation;
-mod joining;
-mod link;
+#[doc(hidden)]
+pub mod fuzzing;
+mod groups;
 mod link_tls;
 mod log_host;
-mod pause_detector;
-mod questions;
-mod quorum_check;
-mod remote_commands;
-mod run_histories;
+mod membership;
+mod metadata_handle;
+mod peers;
 mod settings;
 mod start_error;
-pub mod stored_formation;
-mod time_agreement;
+mod table;
+mod time;
 mod timeouts;
+mod transport;
+mod wire;
 
-pub use driver::{
-    Cluster, ClusterNode, INCOMING_GROUP_OFFSET, Inboxes, InlineLimits, InlineTurn, MAX_ADDRESS_BYTES,
-    MAX_MESSAGE_BYTES, MAX_OTHER_NODES, Payload, ShardLoad, record_truncation,
-};
+pub use driver::Driver;
+pub use groups::{GroupHandle, Groups, INCOMING_GROUP_OFFSET, MAX_MESSAGE_BYTES};
 pub use inboxes::FeatureLevel;
-pub use invitation::{Caller, FormerCluster, asked_to_join, is_name_of};
-pub use joining::{JoinError, RunningNode, check_join, join_cluster, member_among_peers, running_nodes};
-pub use link::Credentials;
 pub use link_tls::{LinkIdentity, LinkTls};
 pub use log_host::LogHost;
-pub use questions::{FETCH_QUESTION, MAX_QUESTIONS, Question, STREAM_QUESTION};
-pub use quorum_check::{HealthyCluster, QuorumCheck, QuorumError};
-pub use remote_commands::CommandConnection;
-pub use settings::ClusterSettings;
+pub use membership::invitation::{Caller, FormerCluster, asked_to_join};
+pub use membership::joining::{JoinError, RunningNode, check_join, join_cluster, member_among_peers, running_nodes};
+pub use membership::quorum_check::{HealthyCluster, QuorumCheck, QuorumError};
+pub use membership::stored_formation::{self, StoredFormation, store_joined};
+pub use membership::{ClusterNode, MAX_ADDRESS_BYTES, Membership, record_truncation};
+pub use metadata_handle::MetadataHandle;
+pub use peers::{IncomingRequest, MAX_QUEUED_REQUESTS, PeerState, Peers};
+pub use settings::{ClusterSettings, is_name_of};
 pub use start_error::{DataLoss, StartError};
-pub use stored_formation::{StoredFormation, store_joined};
-pub use time_agreement::{CLOCK_TOLERANCE_MS, ClockStatus};
+pub use table::{InlineLimits, InlineTurn, ShardLoad, ShardTable};
+pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, ClusterTime};
 pub use timeouts::Timeouts;
+pub use transport::{CommandConnection, Credentials};
+pub use wire::{NodeMessage, PeerRequest, encode_batch};

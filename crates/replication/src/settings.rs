@@ -1,31 +1,31 @@
-//! What a node has to know to be one of several.
+//! The cluster configuration of a node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::link_tls::LinkTls;
 
-/// What a node has to know to be one of several.
+/// The cluster configuration of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterSettings {
     /// This node's name in `peers`.
     pub name: String,
-    /// Where this node listens for the others. `None`: it has no links, and is alone.
+    /// The address of the inter-node listener. `None` for a single node without links.
     pub listen: Option<SocketAddr>,
     /// A second port on which this node and its peers listen.
     pub alternate_port: Option<u16>,
-    /// Where they reach it: `HOST:PORT`.
+    /// The address that this node announces, as `HOST:PORT`.
     pub address: String,
-    /// The nodes that the cluster begins with, by name, this one among them. Without any it begins as a cluster of one, which others can join.
+    /// The names and addresses of the initial members, including this node. If it is empty, the node forms a cluster of one.
     /// An address is resolved each time it is used.
     pub peers: Vec<(String, String)>,
-    /// The one of them that begins the cluster, for the others to join. `None`: a majority begins it together.
+    /// The peer that founds the cluster. With `None`, a majority founds it together.
     pub founder: Option<String>,
     /// A file with the secret that all nodes know.
     pub secret_file: PathBuf,
-    /// Where the certificates are, if links have TLS.
+    /// The certificates for inter-node TLS.
     pub tls: Option<LinkTls>,
-    /// Who is away for so long, in milliseconds, gives its votes to others, if there are more nodes than voters.
+    /// After this downtime in milliseconds, a member's votes move to other nodes, if there are more nodes than voters.
     pub lost_after_ms: u64,
     /// How long a majority waits for the remaining voters after a restart of all nodes, in milliseconds.
     pub full_restart_timeout_ms: u64,
@@ -34,7 +34,7 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// Those of a node that nobody can reach: a cluster of one.
+    /// The settings of a single node without links.
     pub fn alone(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -51,8 +51,14 @@ impl ClusterSettings {
         }
     }
 
-    /// Whether other nodes may come.
+    /// Whether the node accepts inter-node connections.
     pub fn has_links(&self) -> bool {
         self.listen.is_some()
     }
+}
+
+/// Whether a list of peers means this node. It can name the node without its host.
+#[must_use]
+pub fn is_name_of(listed: &str, node: &str) -> bool {
+    listed == node || node.split_once('@').is_some_and(|(short, _)| short == listed)
 }

@@ -67,7 +67,7 @@ impl Choice {
     pub(super) fn collect(&self, keys: &[&str], dice: &mut Dice, found: &mut Found) -> bool {
         found.varies |= self.by != By::RoutingKey;
         let count = match self.by {
-            By::ChanceNearby => self.nearby(found.elsewhere_from).count(),
+            By::ChanceNearby => self.nearby().count(),
             By::Chance | By::RoutingKey => self.bindings.len(),
         };
         if count == 0 {
@@ -75,18 +75,15 @@ impl Choice {
         }
         let target = match self.by {
             By::Chance => &self.bindings[dice.below(count)].1,
-            By::ChanceNearby => {
-                self.nearby(found.elsewhere_from).nth(dice.below(count)).expect("the index is below the count")
-            }
+            By::ChanceNearby => self.nearby().nth(dice.below(count)).expect("the index is below the count"),
             By::RoutingKey => &self.bindings[remainder(stable_hash(keys[0].as_bytes()), count)].1,
         };
         target.collect(found);
         true
     }
 
-    fn nearby(&self, elsewhere_from: u32) -> impl Iterator<Item = &Target> {
-        let is_nearby =
-            move |target: &&Target| !matches!(target, Target::Queue(queue) if queue.shard >= elsewhere_from);
+    fn nearby(&self) -> impl Iterator<Item = &Target> {
+        let is_nearby = |target: &&Target| !matches!(target, Target::Queue(queue) if queue.location.is_remote());
         self.bindings.iter().map(|(_, target)| target).filter(is_nearby)
     }
 

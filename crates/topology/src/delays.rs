@@ -14,6 +14,7 @@ use amqp::FieldTable;
 use queue::{Order, QueueId, QueueLimits};
 
 use super::headers::{HeaderSource, HeaderValue};
+use super::location::{QueueLocation, ShardId};
 use super::{ExchangeKind, QueueKind, QueueRecord, QueueSettings, Topology, field_value};
 use crate::policy::Applied;
 
@@ -102,7 +103,7 @@ impl Delays {
 impl Topology {
     /// Makes the queues for what a delayed exchange of this name holds back; `id` and `shard` are those of the first. Nothing, if they are
     /// there.
-    pub fn create_delays(&mut self, exchange: &str, id: QueueId, shard: u32) -> &[Arc<QueueRecord>] {
+    pub fn create_delays(&mut self, exchange: &str, id: QueueId, shard: ShardId) -> &[Arc<QueueRecord>] {
         if self.delays.by_exchange.contains_key(exchange) {
             return &[];
         }
@@ -119,7 +120,7 @@ impl Topology {
                 previous_arguments: None,
                 is_paused: false,
                 kind: QueueKind::Classic,
-                shard,
+                location: QueueLocation::Durable(shard),
                 policies: Applied::default(),
                 settings: settings(range),
                 delays: Some(range),

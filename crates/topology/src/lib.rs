@@ -33,6 +33,7 @@ mod hash_ring;
 mod header_index;
 mod headers;
 mod history;
+mod location;
 mod long_durations;
 mod placement;
 mod policies;
@@ -85,6 +86,7 @@ pub use self::happenings::{BindingFacts, ExchangeFacts, Happening, argument_term
 pub use self::hash_ring::select_hashing;
 pub use self::headers::{HeaderSource, HeaderValue, MessageHeaders, NoHeaders};
 pub use self::history::{History, Remembered};
+pub use self::location::{QueueLocation, ShardId};
 pub use self::long_durations::{long_duration_argument, long_duration_key};
 pub use self::placement::LeaderLocator;
 pub use self::policies::{PolicyChange, TypeConflict};

@@ -12,6 +12,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::arguments::{self, IMPLICIT_TYPE, QUEUE_TYPE};
 use super::bindings::Destination;
 use super::dispatch::MQTT_QUEUE_PREFIX;
+use super::location::QueueLocation;
 use super::policies::SortedNames;
 use super::shrink::shrink_if_sparse;
 use super::{ConnectionId, QueueSettings, RESERVED_PREFIX, Topology, equivalence, field_value, method};
@@ -121,8 +122,8 @@ pub struct QueueRecord {
     pub kind: QueueKind,
     /// The queue comes from a broker that listed it without `x-queue-type`, so the HTTP API does not add that argument.
     pub has_implicit_type: bool,
-    /// The shard that it lives on.
-    pub shard: u32,
+    /// The shard that owns it.
+    pub location: QueueLocation,
     /// The policies that count for it.
     pub policies: Applied,
     /// What is in force: its arguments and policies together.
@@ -351,7 +352,7 @@ impl Topology {
     ///
     /// # Panics
     /// When the identity is that of another queue.
-    pub fn create_queue(&mut self, id: QueueId, shard: u32, d: &QueueDeclare<'_>) -> Arc<QueueRecord> {
+    pub fn create_queue(&mut self, id: QueueId, location: QueueLocation, d: &QueueDeclare<'_>) -> Arc<QueueRecord> {
         if let Some(record) = self.find_queue(d.name) {
             return Arc::clone(record);
         }
@@ -372,7 +373,7 @@ impl Topology {
             is_paused: false,
             kind,
             has_implicit_type,
-            shard,
+            location,
             policies,
             settings,
             delays: None,

@@ -38,8 +38,6 @@ pub struct RouteSet {
 /// What routing tables have named so far.
 #[derive(Debug, Default)]
 pub(super) struct Found {
-    /// Queues on shards from this one on are in the memory of other nodes.
-    pub(super) elsewhere_from: u32,
     pub(super) queues: UniqueList<Arc<QueueRecord>>,
     pub(super) exchanges: UniqueList<ExchangeId>,
     /// Another message with the same routing keys may go elsewhere.
@@ -78,16 +76,10 @@ impl Default for RouteSet {
 }
 
 impl RouteSet {
-    /// An empty set, of a node that is alone.
+    /// An empty set.
     #[must_use]
     pub fn new() -> Self {
-        Self::near(u32::MAX)
-    }
-
-    /// An empty set, where queues on shards from this one on are in the memory of other nodes.
-    #[must_use]
-    pub fn near(elsewhere_from: u32) -> Self {
-        Self { found: Found { elsewhere_from, ..Found::default() }, scratch: Scratch::default() }
+        Self { found: Found::default(), scratch: Scratch::default() }
     }
 
     /// Empties the set, for the next message.
@@ -215,7 +207,7 @@ impl Topology {
         routes: &mut RouteSet,
     ) {
         let Some(exchange) = self.exchanges.find(exchange).map(|id| self.exchanges.get(id)) else { return };
-        let mut found = Found { elsewhere_from: routes.found.elsewhere_from, ..Found::default() };
+        let mut found = Found::default();
         exchange.table.collect(&[routing_key], headers, &mut routes.scratch, &mut found);
         for queue in found.queues.as_slice().iter().filter(|queue| queue.name.starts_with(queue_prefix)) {
             routes.found.queues.insert(queue);

@@ -2,7 +2,7 @@
 
 use amqp::{AMQPValue, FieldTable};
 use queue::QueueId;
-use topology::{ConnectionId, QueueDeclare};
+use topology::{ConnectionId, QueueDeclare, QueueLocation};
 
 use super::*;
 use crate::events::{Cause, Events};
@@ -65,7 +65,9 @@ fn declare(vhost: &Vhost, id: u64, name: &str) {
         arguments: &FieldTable::default(),
         connection: ConnectionId(0),
     };
-    vhost.apply(Cause::Elsewhere, |topology| topology.create_queue(QueueId(id), 0, &declare));
+    vhost.apply(Cause::Elsewhere, |topology| {
+        topology.create_queue(QueueId(id), QueueLocation::LocalMemory(0), &declare)
+    });
 }
 
 fn session(vhost: &Vhost) -> Session {

@@ -64,7 +64,7 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
         (any::<u64>(), any::<u32>(), name(), any::<bool>(), table()).prop_map(
             |(id, shard, name, auto_delete, arguments)| Op::DeclareQueue(DeclareQueue {
                 id: QueueId(id),
-                shard,
+                shard: ShardId(shard),
                 name,
                 auto_delete,
                 arguments
@@ -73,7 +73,7 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
         any::<u64>().prop_map(|id| Op::DeleteQueue { id: QueueId(id) }),
         (any::<u64>(), any::<u32>(), name()).prop_map(|(id, shard, exchange)| Op::DeclareDelays {
             id: QueueId(id),
-            shard,
+            shard: ShardId(shard),
             exchange
         }),
         any::<u64>().prop_map(|run| ClusterOp::OwnerGone { run }.into()),
@@ -81,7 +81,7 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
             ClusterOp::AddNode { member, node: cluster_op::NodeRecord { name, address } }.into()
         }),
         (name(), any::<u64>(), 1u64.., table()).prop_map(|(name, run, connection, arguments)| {
-            let declare = DeclareQueue { id: QueueId(run), shard: 0, name, auto_delete: true, arguments };
+            let declare = DeclareQueue { id: QueueId(run), shard: ShardId(0), name, auto_delete: true, arguments };
             let home = cluster_op::OwnerNode { run, member: connection };
             ClusterOp::DeclareQueue { declare, home, owner: Some(topology::ConnectionId(connection)) }.into()
         }),
@@ -122,7 +122,8 @@ fn changes_with(name: &str, arguments: &FieldTable) -> Vec<Change> {
         routing_key,
         arguments: arguments(),
     };
-    let queue = || DeclareQueue { id: QueueId(1), shard: 0, name: name(), auto_delete: false, arguments: arguments() };
+    let queue =
+        || DeclareQueue { id: QueueId(1), shard: ShardId(0), name: name(), auto_delete: false, arguments: arguments() };
     let (kind, auto_delete, internal) = (ExchangeKind::Direct, false, false);
     let ops = [
         Op::DeclareExchange { name: name(), kind, auto_delete, internal, arguments: arguments() },

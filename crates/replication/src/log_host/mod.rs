@@ -15,14 +15,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use inboxes::{ShardInput, ShardSlot};
 use runtime::Mailbox;
 use storage::Log;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
+use topology::ShardId;
 
-pub(crate) use self::tenant::HostTenant;
+use self::tenant::HostTenant;
+use crate::peers::Peers;
+use crate::table::{InlineLimits, ShardTable};
 
+/// These limits are high, because the log thread has to write the output of hosted connections in any case.
+const INLINE_LIMITS: InlineLimits = InlineLimits { steps: 1024, bytes: 512 * 1024 };
 /// Connections are evicted when the log thread has been away from their sockets for one or two of these intervals.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -31,7 +37,7 @@ thread_local! {
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The part of the host that other threads use.
+/// The only interface to hosting.
 pub struct LogHost {
     log: Log,
     /// The log thread's runtime, once it has accepted connections.
@@ -43,7 +49,7 @@ pub struct LogHost {
     /// Counts how often the log thread has begun and ended polling. It is odd during polling.
     phase: AtomicU64,
     /// The durable shards that have batches of hosted connections. It is emptied after each round of polls.
-    due_shards: Mailbox<u32>,
+    due_shards: Mailbox<ShardId>,
 }
 
 /// A hosted task, which ends when this is dropped.
@@ -68,6 +74,16 @@ impl LogHost {
             phase: AtomicU64::new(0),
             due_shards: Mailbox::default(),
         }
+    }
+
+    /// The log thread's side of the host. No connection is hosted unless the log writer runs it.
+    pub fn tenant(self: &Arc<Self>, peers: &Arc<Peers>, table: &Arc<ShardTable>) -> Box<dyn storage::Tenant> {
+        Box::new(HostTenant::new(Arc::clone(self), Arc::downgrade(peers), Arc::downgrade(table)))
+    }
+
+    /// The limits of the turn after a sync, if any connection is hosted.
+    pub(crate) fn inline_limits(&self) -> Option<InlineLimits> {
+        (self.connections() > 0).then_some(INLINE_LIMITS)
     }
 
     /// Whether the log thread accepts connections.
@@ -98,14 +114,15 @@ impl LogHost {
         }
     }
 
-    /// Whether the caller runs on the log thread as a hosted connection.
-    pub fn is_caller_hosted() -> bool {
-        IS_POLLING.get()
-    }
-
-    /// Has the log thread run a durable shard's turn after the current round of polls. Only a hosted connection may call this.
-    pub fn request_turn(&self, durable_shard: u32) {
-        self.due_shards.send(durable_shard);
+    /// Sends a connection's input to a shard. For a hosted caller and a durable shard, the log thread runs the shard's turn
+    /// after the current round of polls. Otherwise the shard's task is woken.
+    #[inline]
+    pub fn send(&self, table: &ShardTable, slot: ShardSlot, input: ShardInput) {
+        let Some(shard) = table.shard_id(slot).filter(|_| IS_POLLING.get()) else {
+            return table.mailbox(slot).send(input);
+        };
+        table.mailbox(slot).put(input);
+        self.due_shards.send(shard);
     }
 
     /// Evicts all connections, and refuses new ones.

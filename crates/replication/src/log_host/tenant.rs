@@ -12,8 +12,9 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::Sleep;
 
 use super::policy::{Policy, WINDOW};
-use super::{IS_POLLING, LogHost};
-use crate::Cluster;
+use super::{INLINE_LIMITS, IS_POLLING, LogHost};
+use crate::peers::Peers;
+use crate::table::ShardTable;
 
 /// Connections are evicted when none has had durable traffic for this long, so that an idle node's watchdog sleeps.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,9 +22,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLLS_PER_ROUND: u32 = 256;
 
 /// Runs hosted connections on the log thread.
-pub(crate) struct HostTenant {
+pub(super) struct HostTenant {
     host: Arc<LogHost>,
-    cluster: Weak<Cluster>,
+    peers: Weak<Peers>,
+    table: Weak<ShardTable>,
+    workers: Handle,
     /// Created on the log thread, because a runtime must not be dropped in an asynchronous context.
     runtime: Option<(Runtime, Pin<Box<Sleep>>)>,
     policy: Policy,
@@ -31,17 +34,20 @@ pub(crate) struct HostTenant {
     window: (Instant, Duration),
     /// When a hosted connection last had durable traffic, or none was hosted.
     active_at: Instant,
-    due_shards: Vec<u32>,
+    due_shards: Vec<topology::ShardId>,
 }
 
 impl HostTenant {
-    /// Starts the watchdog on `workers`.
-    pub(crate) fn new(host: Arc<LogHost>, cluster: Weak<Cluster>, workers: &Handle) -> Self {
+    /// Starts the watchdog on the current runtime.
+    pub(super) fn new(host: Arc<LogHost>, peers: Weak<Peers>, table: Weak<ShardTable>) -> Self {
+        let workers = Handle::current();
         workers.spawn(Arc::clone(&host).watch());
         let (now, policy) = (Instant::now(), Policy::default());
         Self {
             host,
-            cluster,
+            peers,
+            table,
+            workers,
             runtime: None,
             policy,
             window: (now, Duration::ZERO),
@@ -59,7 +65,7 @@ impl HostTenant {
         let (started_at, cpu_time_before) = std::mem::replace(&mut self.window, (now, cpu_time));
         let is_allowed = self.policy.end_window(now - started_at, cpu_time.saturating_sub(cpu_time_before));
         // With other nodes, a commit arrives on a worker, and the log thread must be free for the entries of other leaders.
-        let is_alone = self.cluster.upgrade().is_some_and(|cluster| cluster.links.read().is_empty());
+        let is_alone = self.peers.upgrade().is_some_and(|peers| peers.connected().is_empty());
         if self.host.connections() == 0 {
             self.active_at = now;
         }
@@ -98,7 +104,7 @@ impl Tenant for HostTenant {
         }
         let now = Instant::now();
         self.decide(now);
-        let Self { host, cluster, runtime: Some((runtime, timer)), due_shards, active_at, .. } = self else {
+        let Self { host, table, workers, runtime: Some((runtime, timer)), due_shards, active_at, .. } = self else {
             return false;
         };
         timer.as_mut().reset((now + timeout).into());
@@ -107,10 +113,14 @@ impl Tenant for HostTenant {
                 *active_at = now;
                 due_shards.sort_unstable();
                 due_shards.dedup();
-                let cluster = cluster.upgrade();
-                due_shards
-                    .drain(..)
-                    .for_each(|shard| cluster.iter().for_each(|cluster| cluster.run_turn_inline(shard)));
+                let table = table.upgrade();
+                for shard in due_shards.drain(..) {
+                    let Some(table) = &table else { break };
+                    match table.local_replica(shard) {
+                        Some(replica) => replica.take_turn(table.durable_mailbox(shard), workers, INLINE_LIMITS),
+                        None => table.durable_mailbox(shard).wake(),
+                    }
+                }
             }
             if poll_writer(context).is_ready() { Poll::Ready(()) } else { timer.as_mut().poll(context) }
         };

@@ -142,7 +142,7 @@ fn many_queues_and_bindings_cost_the_same_each() {
     let mut routes = RouteSet::new();
     for n in 0..MANY {
         let name = format!("q{n}");
-        topology.create_queue(QueueId(n), 0, &queue(&name));
+        topology.create_queue(QueueId(n), QueueLocation::LocalMemory(0), &queue(&name));
         topology.bind_queue(&name, "amq.fanout", "", &none(), ME).expect("bound");
         topology.bind_queue(&name, "amq.topic", &format!("a.{n}.#"), &none(), ME).expect("bound");
     }

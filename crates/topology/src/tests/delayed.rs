@@ -13,7 +13,7 @@ fn with(kind: &str) -> Vhost {
     let arguments = delayed(kind);
     let declare = ExchangeDeclare { arguments: &arguments, ..exchange("x", "x-delayed-message") };
     v.topology.declare_exchange(&declare).expect("declared");
-    assert_eq!(v.topology.create_delays("x", QueueId(1 << 16), 0).len(), 6);
+    assert_eq!(v.topology.create_delays("x", QueueId(1 << 16), ShardId(0)).len(), 6);
     v
 }
 
@@ -47,7 +47,7 @@ fn the_queues_of_an_exchange_are_nobodys_and_go_with_it() {
     let ids: Vec<QueueId> = v.topology.delays_of("x").expect("made").iter().map(|queue| queue.id).collect();
     assert_eq!((v.topology.queue_count(), v.topology.queues().count()), (0, 0));
     assert!(v.topology.find_queue("x").is_none() && v.topology.find_queue_by_id(ids[3]).is_some());
-    assert!(v.topology.create_delays("x", QueueId(2 << 16), 0).is_empty(), "they are there");
+    assert!(v.topology.create_delays("x", QueueId(2 << 16), ShardId(0)).is_empty(), "they are there");
     v.topology.delete_exchange("x", false).expect("deleted");
     assert_eq!(v.topology.take_orphans().iter().map(|queue| queue.id).collect::<Vec<_>>(), ids);
     assert!(v.topology.delays_of("x").is_none() && v.topology.find_queue_by_id(ids[3]).is_none());

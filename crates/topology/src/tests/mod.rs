@@ -41,7 +41,7 @@ impl Vhost {
             Declared::Existing(record) => Ok(record),
             Declared::New => {
                 self.next_id += 1;
-                Ok(self.topology.create_queue(QueueId(self.next_id), 0, &d))
+                Ok(self.topology.create_queue(QueueId(self.next_id), QueueLocation::LocalMemory(0), &d))
             }
         }
     }

@@ -221,8 +221,8 @@ fn access_to_a_missing_queue_is_not_found() {
 fn a_name_that_is_taken_keeps_its_record() {
     let mut v = Vhost::new();
     let id = v.queue("q");
-    let second = v.topology.create_queue(QueueId(77), 3, &queue("q"));
-    assert_eq!((second.id, second.shard), (id, 0));
+    let second = v.topology.create_queue(QueueId(77), QueueLocation::LocalMemory(3), &queue("q"));
+    assert_eq!((second.id, second.location), (id, QueueLocation::LocalMemory(0)));
     assert!(v.topology.find_queue_by_id(QueueId(77)).is_none());
 }
 
@@ -391,7 +391,7 @@ fn arguments_are_compared_in_the_order_of_the_type() {
 fn a_stream_has_settings_of_its_own_and_says_what_is_wrong_with_them() {
     let arguments = table([stream(), ("x-max-age", text("7D")), ("x-max-length-bytes", int(1))]);
     let d = QueueDeclare { durable: true, arguments: &arguments, ..queue("s") };
-    let record = Vhost::new().topology.create_queue(QueueId(9), 4, &d);
+    let record = Vhost::new().topology.create_queue(QueueId(9), QueueLocation::LocalMemory(4), &d);
     assert!(record.id.is_stream() && record.machine_settings().limits.is_none());
     assert_eq!(record.settings.stream.max_age_ms, Some(7 * 86_400_000));
     let mut v = Vhost::new();
@@ -426,10 +426,10 @@ fn a_stream_has_settings_of_its_own_and_says_what_is_wrong_with_them() {
 fn record_says_what_was_declared() {
     let mut v = Vhost::new();
     let d = QueueDeclare { durable: true, auto_delete: true, ..queue("q") };
-    let record = v.topology.create_queue(QueueId(9), 4, &d);
-    assert_eq!((record.id, &*record.name, record.shard), (QueueId(9), "q", 4));
+    let record = v.topology.create_queue(QueueId(9), QueueLocation::LocalMemory(4), &d);
+    assert_eq!((record.id, &*record.name, record.location), (QueueId(9), "q", QueueLocation::LocalMemory(4)));
     assert_eq!((record.durable, record.auto_delete, record.exclusive_owner), (true, true, None));
     let d = QueueDeclare { durable: true, exclusive: true, ..queue("e") };
-    let record = v.topology.create_queue(QueueId(10), 4, &d);
+    let record = v.topology.create_queue(QueueId(10), QueueLocation::LocalMemory(4), &d);
     assert_eq!((record.durable, record.exclusive_owner), (false, Some(ME)), "it ends with its connection");
 }

@@ -197,12 +197,10 @@ fn random_exchanges_spread_by_chance_and_their_routes_are_good_once() {
 #[test]
 fn local_random_leaves_out_what_is_in_the_memory_of_other_nodes() {
     let mut v = with("x-local-random", &none()).expect("declared");
-    for (id, shard, name) in [(100, 2, "here"), (101, 3, "there"), (102, 1, "here, too")] {
-        v.topology.create_queue(QueueId(id), shard, &queue(name));
+    let mut reached_after_binding = |id, location, name| {
+        v.topology.create_queue(QueueId(id), location, &queue(name));
         v.bind(name, "x", "", &none());
-    }
-    let reached = |elsewhere_from: u32| {
-        let mut routes = RouteSet::near(elsewhere_from);
+        let mut routes = RouteSet::new();
         let mut reached = BTreeSet::new();
         for _ in 0..200 {
             routes.clear();
@@ -211,9 +209,9 @@ fn local_random_leaves_out_what_is_in_the_memory_of_other_nodes() {
         }
         reached.into_iter().collect::<Vec<_>>()
     };
-    assert_eq!(reached(3), ["here", "here, too"]);
-    assert_eq!(reached(4), ["here", "here, too", "there"]);
-    assert!(reached(1).is_empty());
+    assert!(reached_after_binding(100, QueueLocation::RemoteMemory(7), "remote").is_empty());
+    assert_eq!(reached_after_binding(101, QueueLocation::LocalMemory(0), "local"), ["local"]);
+    assert_eq!(reached_after_binding(102, QueueLocation::Durable(ShardId(1)), "durable"), ["durable", "local"]);
 }
 
 #[test]

@@ -1,0 +1,245 @@
+//! Keeps one connection to each other node, whichever of the two opens it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::MemberId;
+use cluster::formation::Id;
+use cluster::link::{Established, HandshakeError, Inbox, Local, Role, Secret};
+use cluster::wire::{Class, encode_user};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::Driver;
+use crate::membership::invitation::FormerCluster;
+use crate::transport::{
+    CloseOnDrop, Credentials, HANDSHAKE_TIMEOUT, Link, LinkError, Listeners, Reader, Side, Writer, handshake,
+    remote_commands,
+};
+use crate::wire::NodeMessage;
+
+/// The pause between two connection attempts. It is short, so that a restarted node rejoins quickly.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
+/// The most concurrent incoming handshakes. Each holds a socket and half a kilobyte.
+const MAX_HANDSHAKES: usize = 64;
+
+impl Driver {
+    /// Accepts and opens links until the node exits.
+    pub async fn run_links(self: Arc<Self>, listener: TcpListener, credentials: Credentials) {
+        let listener = Listeners::new(listener, credentials.alternate_port).await;
+        tokio::spawn(Arc::clone(&self).connect_to_neighbours(credentials.clone()));
+        let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+        loop {
+            let accepted = listener.accept().await;
+            let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await else { return };
+            match accepted {
+                Ok((socket, peer)) => {
+                    let (driver, credentials) = (Arc::clone(&self), credentials.clone());
+                    tokio::spawn(async move {
+                        driver.authenticate(socket, Role::Listener, credentials, peer, permit).await;
+                    });
+                }
+                Err(error) => {
+                    tracing::error!(%error, "cannot accept an inter-node connection");
+                    tokio::time::sleep(CONNECT_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// The configured or former peers at whose addresses a node of another cluster is running.
+    pub fn foreign_nodes(&self) -> Vec<Box<str>> {
+        self.foreign_nodes.lock().iter().cloned().collect()
+    }
+
+    /// Keeps one connector task running for each neighbour.
+    async fn connect_to_neighbours(self: Arc<Self>, credentials: Credentials) {
+        let mut connectors: BTreeMap<Box<str>, JoinHandle<()>> = BTreeMap::new();
+        loop {
+            for name in self.membership.neighbours().into_keys() {
+                if connectors.get(&name).is_none_or(JoinHandle::is_finished) {
+                    let connector = tokio::spawn(Arc::clone(&self).keep_connected(name.clone(), credentials.clone()));
+                    connectors.insert(name, connector);
+                }
+            }
+            // The timeout covers a connector that ended just as its node rejoined the cluster.
+            let _ = timeout(self.peers.timeouts().silence(), self.membership.members_changed()).await;
+        }
+    }
+
+    /// Connects to a node whenever it has no link, for as long as it is a neighbour.
+    async fn keep_connected(self: Arc<Self>, name: Box<str>, credentials: Credentials) {
+        let handshakes = Arc::new(Semaphore::new(1));
+        let mut is_logged = false;
+        // The node with the smaller name connects first, which avoids most simultaneous connections.
+        if *self.peers.settings().name > *name && self.membership.is_expected() {
+            tokio::time::sleep(CONNECT_INTERVAL * 4).await;
+        }
+        while let Some(address) = self.membership.neighbours().remove(&name) {
+            let is_connected = self.peers.list().iter().any(|peer| *peer.name == *name && peer.is_up);
+            let mut is_foreign = false;
+            if !is_connected {
+                match timeout(self.peers.timeouts().scale(HANDSHAKE_TIMEOUT), credentials.connect(&address)).await {
+                    Ok(Ok(socket)) => {
+                        is_logged = false;
+                        let peer = socket.peer_addr();
+                        if let (Ok(peer), Ok(permit)) = (peer, Arc::clone(&handshakes).acquire_owned().await) {
+                            let this = Arc::clone(&self);
+                            is_foreign =
+                                this.authenticate(socket, Role::Connector, credentials.clone(), peer, permit).await;
+                        }
+                    }
+                    Ok(Err(error)) if !is_logged => {
+                        is_logged = true;
+                        tracing::info!(node = &*name, address = &*address, %error, "cannot connect to node; retrying");
+                    }
+                    _ => {}
+                }
+            }
+            match is_foreign {
+                true => _ = self.foreign_nodes.lock().insert(name.clone()),
+                false => _ = self.foreign_nodes.lock().remove(&name),
+            }
+            tokio::time::sleep(CONNECT_INTERVAL).await;
+        }
+        self.foreign_nodes.lock().remove(&name);
+    }
+
+    fn identity(&self, cluster: Id) -> Local {
+        Local { node: self.peers.node_id(), cluster, name: self.peers.settings().name.clone() }
+    }
+
+    /// Authenticates the peer, and runs the link until one side closes it. Returns whether the cluster IDs or the secrets differ.
+    async fn authenticate(
+        self: Arc<Self>,
+        socket: TcpStream,
+        role: Role,
+        credentials: Credentials,
+        peer: SocketAddr,
+        permit: OwnedSemaphorePermit,
+    ) -> bool {
+        // The handshake refuses another cluster before it is authenticated, so a node that looks for its former cluster names none.
+        let is_looking = role == Role::Listener && self.membership.is_looking_for_former_cluster();
+        // A recovered node does the same, so that it can tell former members why they are refused.
+        let (own, former_ids) = (self.membership.formation().cluster_id(), self.membership.formation().former_ids());
+        let accepts_any = is_looking || role == Role::Listener && !former_ids.is_empty();
+        let local = self.identity(if accepts_any { [0; 16] } else { own });
+        match timeout(self.peers.timeouts().scale(HANDSHAKE_TIMEOUT), credentials.open(socket, role, local.clone()))
+            .await
+        {
+            Ok(Ok((reader, writer, established))) if established.is_cli => {
+                remote_commands::accept(peer, reader, writer, established);
+            }
+            Ok(Ok((reader, writer, established))) if former_ids.contains(&established.cluster) => {
+                self.refuse_former_member(reader, writer, &established).await;
+            }
+            Ok(Ok((mut reader, _writer, established)))
+                if accepts_any && ![own, [0; 16]].contains(&established.cluster) =>
+            {
+                let former = FormerCluster::of_caller(&mut reader, established, &local).await;
+                if !former.is_some_and(|former| is_looking && self.membership.offer_former_cluster(former)) {
+                    tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "inter-node handshake failed");
+                }
+            }
+            Ok(Ok((reader, writer, established))) => {
+                drop(permit);
+                self.foreign_nodes.lock().remove(established.name.as_str());
+                self.run_link(reader, writer, role, established).await;
+            }
+            Ok(Err(LinkError::Probe)) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(%peer, %error, "inter-node handshake failed");
+                // An immediate retry would be refused again.
+                tokio::time::sleep(HANDSHAKE_TIMEOUT / 5).await;
+                return matches!(error, LinkError::Refused(HandshakeError::OtherCluster | HandshakeError::Refused));
+            }
+            Err(_) => tracing::warn!(%peer, "inter-node handshake timed out"),
+        }
+        false
+    }
+
+    /// Tells a node with a former cluster ID that it is not a member. Everything that it sends is discarded.
+    async fn refuse_former_member(&self, mut reader: Reader, writer: Writer, established: &Established) {
+        tracing::warn!(node = established.name, "refused a node that belongs to the cluster from before the recovery");
+        let link = Link::new(established.node, writer);
+        for message in
+            [NodeMessage::Formation(self.membership.formation().announcement().into()), NodeMessage::Forgotten]
+        {
+            link.send(encode_user(message.encode(), Class::User));
+        }
+        // Closing the socket first could reset the connection before the peer has read the messages.
+        let mut sink = tokio::io::sink();
+        let closed = timeout(HANDSHAKE_TIMEOUT, tokio::io::copy(&mut reader, &mut sink));
+        tokio::select! {
+            _ = closed => {}
+            _ = link.write() => {}
+        }
+    }
+
+    /// Runs a link over any byte stream. The simulator uses it in place of a socket.
+    pub async fn link_over(
+        self: Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+        role: Role,
+        secret: Secret,
+    ) {
+        let (reader, writer) = tokio::io::split(stream);
+        let (mut reader, mut writer): (Reader, Writer) = (Box::new(reader), Box::new(writer));
+        let local = self.identity(self.membership.formation().cluster_id());
+        let result =
+            timeout(HANDSHAKE_TIMEOUT, handshake(&mut reader, &mut writer, Side::Node(role), local, secret)).await;
+        if let Ok(Ok(established)) = result {
+            self.run_link(reader, writer, role, established).await;
+        }
+    }
+
+    async fn run_link(self: Arc<Self>, mut reader: Reader, writer: Writer, role: Role, established: Established) {
+        let member = MemberId::of(established.node);
+        let initiator = if role == Role::Connector { self.peers.node_id() } else { established.node };
+        let link = Link::new(initiator, writer);
+        let socket_guard = CloseOnDrop(Arc::clone(&link));
+        if !self.link_up(&link, &established) {
+            return;
+        }
+        let mut writing = tokio::spawn(Arc::clone(&link).write());
+        let mut inbox = Inbox::default();
+        inbox.input(&established.rest);
+        let closed_by_peer = loop {
+            if self.receive_all(member, established.node, &mut inbox).is_none() {
+                tracing::error!(
+                    node = established.name,
+                    "cannot decode an inter-node message; closing the inter-node connection"
+                );
+                break false;
+            }
+            let mut space = inbox.space();
+            tokio::select! {
+                biased;
+                read = timeout(self.peers.timeouts().silence(), reader.read_buf(&mut space)) => match read {
+                    Ok(Ok(0) | Err(_)) => break true,
+                    Ok(Ok(_)) => {}
+                    // A running node sends its status every second.
+                    Err(_) => break false,
+                },
+                _ = &mut writing => break !link.is_closed(),
+            }
+        };
+        link.close();
+        writing.abort();
+        drop(socket_guard);
+        self.link_down(&link, &established, closed_by_peer);
+    }
+
+    /// Handles all complete messages. Returns `None` if one is malformed.
+    fn receive_all(&self, from: MemberId, node: Id, inbox: &mut Inbox) -> Option<()> {
+        while let Some((class, bytes)) = inbox.next_message().ok()? {
+            self.receive(from, node, class, &bytes)?;
+        }
+        Some(())
+    }
+}

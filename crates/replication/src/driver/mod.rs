@@ -1,0 +1,222 @@
+//! Passes timer ticks, link changes and received messages to the parts that handle them.
+
+mod connections;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::MemberId;
+use cluster::formation::Id;
+use cluster::link::Established;
+use cluster::wire::{Class, PeerMessage, encode_user};
+use inboxes::{DirectReplies, FeatureLevel, MetadataInput, ReplyKey, ShardAddress, ShardInput};
+use parking_lot::Mutex;
+use topology::QueueLocation;
+
+use crate::groups::Groups;
+use crate::membership::Membership;
+use crate::membership::quorum_check::quorum_response;
+use crate::peers::{IncomingRequest, Peers};
+use crate::time::ClusterTime;
+use crate::transport::Link;
+use crate::wire::{NodeMessage, PeerRequest};
+
+/// How often a node broadcasts its status, which is also the heartbeat of its links.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The tasks of the replication layer: its timer and its inter-node connections.
+pub struct Driver {
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    membership: Arc<Membership>,
+    time: ClusterTime,
+    direct_replies: Arc<DirectReplies>,
+    /// Held until all parts know of a link change, so that a link's end is never reported after its successor's start.
+    /// Locked before everything else.
+    link_changes: Mutex<()>,
+    /// The neighbours whose last handshake failed because of a different cluster ID or secret.
+    foreign_nodes: Mutex<BTreeSet<Box<str>>>,
+    /// The resource alarms in this node's status. The caller of [`Self::set_alarms`] defines the bits.
+    alarms: AtomicU8,
+}
+
+impl Driver {
+    /// The caller spawns [`Self::run_timer`] and [`Self::run_links`].
+    pub fn new(membership: Arc<Membership>, direct_replies: Arc<DirectReplies>) -> Self {
+        let groups = Arc::clone(membership.groups());
+        Self {
+            peers: Arc::clone(groups.peers()),
+            time: ClusterTime::new(Arc::clone(&groups)),
+            groups,
+            membership,
+            direct_replies,
+            link_changes: Mutex::default(),
+            foreign_nodes: Mutex::default(),
+            alarms: AtomicU8::new(0),
+        }
+    }
+
+    /// The agreement on the cluster time.
+    pub fn time(&self) -> &ClusterTime {
+        &self.time
+    }
+
+    /// Runs the Raft ticks, the status broadcast and failure detection until the node exits.
+    pub async fn run_timer(self: Arc<Self>) {
+        let Self { peers, groups, membership, .. } = &*self;
+        let mut status_sent_at = Duration::ZERO;
+        loop {
+            peers.record_tick();
+            if peers.now() >= status_sent_at + STATUS_INTERVAL {
+                status_sent_at = peers.now();
+                peers.broadcast(&self.status());
+                membership.update_lost_voters();
+                self.time.update_time();
+            }
+            if groups.tick(STATUS_INTERVAL).await {
+                membership.restart_guard().poll_voter_wait(membership.formation());
+                groups.update_term_starts();
+                peers.expire_dead_nodes(|member| {
+                    groups.table().broadcast(|| ShardInput::ForwarderLost(member));
+                    groups.metadata().send(MetadataInput::IncarnationEnded);
+                });
+            }
+        }
+    }
+
+    /// Announces this node's resource alarms, so that the other nodes also block publishers.
+    pub fn set_alarms(&self, alarms: u8) {
+        if self.alarms.swap(alarms, Ordering::AcqRel) != alarms {
+            self.peers.broadcast(&self.status());
+        }
+    }
+
+    /// The resource alarms that this node announces.
+    pub fn own_alarms(&self) -> u8 {
+        self.alarms.load(Ordering::Acquire)
+    }
+
+    fn status(&self) -> NodeMessage {
+        NodeMessage::NodeStatus {
+            run: self.peers.incarnation(),
+            alarms: self.own_alarms(),
+            level: FeatureLevel::CURRENT,
+            others: self.peers.known_levels(),
+            histories: self.membership.restart_guard().histories(),
+            has_data: self.groups.has_entries(durable::METADATA),
+        }
+    }
+
+    /// Starts to use an authenticated link. Returns `false` if another link to the node takes precedence.
+    fn link_up(&self, link: &Arc<Link>, Established { node, name, .. }: &Established) -> bool {
+        let Self { peers, groups, membership, .. } = self;
+        let (member, _in_order) = (MemberId::of(*node), self.link_changes.lock());
+        if !peers.add_link(*node, name, link) {
+            return false;
+        }
+        tracing::info!(node = name, %member, "node up: this node is now linked to it");
+        peers.send(member, &self.status());
+        peers.send(member, &membership.introduction(name));
+        peers.send(member, &NodeMessage::Formation(membership.formation().announcement().into()));
+        // Queries on the previous link may have been lost.
+        for (number, ReplyKey(key)) in self.direct_replies.questions_to(member) {
+            peers.send(member, &NodeMessage::IsRequester { number, key });
+        }
+        groups.with_node(|node, now| node.link_up(member, now));
+        groups.table().broadcast(|| ShardInput::Link { member, is_up: true });
+        groups.metadata().send(MetadataInput::Link(member));
+        true
+    }
+
+    /// Reports the end of a link, unless it has been replaced.
+    fn link_down(&self, link: &Arc<Link>, Established { node, name, .. }: &Established, closed_by_peer: bool) {
+        let (member, _in_order) = (MemberId::of(*node), self.link_changes.lock());
+        if !self.peers.remove_link(member, link, closed_by_peer) {
+            return;
+        }
+        tracing::warn!(node = name, %member, closed_by_peer, "node down: the inter-node connection is gone");
+        self.groups.with_node(|node, now| node.link_down(member, closed_by_peer, now));
+        self.membership.formation().link_down(*node);
+        for (number, _) in self.direct_replies.questions_to(member) {
+            self.direct_replies.answered(number, false);
+        }
+        self.groups.table().broadcast(|| ShardInput::Link { member, is_up: false });
+        self.groups.reschedule_tick();
+    }
+
+    /// Handles a message from the member `from`, whose UUID is `node`. Returns `None` if it is malformed.
+    fn receive(&self, from: MemberId, node: Id, class: Class, bytes: &Bytes) -> Option<()> {
+        let Self { peers, groups, membership, direct_replies, .. } = self;
+        let message = cluster::wire::decode(bytes, from, peers.me()).ok()?;
+        if class != Class::User {
+            groups.receive(from, message);
+            return Some(());
+        }
+        let PeerMessage::User(bytes) = message else { return None };
+        let (table, metadata) = (groups.table(), groups.metadata());
+        let mailbox = |address, memory| match address {
+            ShardAddress::Memory => Some(table.mailbox(table.slot(memory))),
+            ShardAddress::Durable(id) => (id.index() < table.shard_ids().len()).then(|| table.durable_mailbox(id)),
+        };
+        match NodeMessage::decode(&bytes).ok()? {
+            NodeMessage::ToLeader { shard, session, request } => {
+                mailbox(shard, QueueLocation::LocalMemory(0))?.send(ShardInput::Forwarded { from, session, request });
+            }
+            NodeMessage::ToForwarder { shard, session, events } => {
+                mailbox(shard, QueueLocation::RemoteMemory(from.raw()))?.send(ShardInput::FromLeader {
+                    from,
+                    session,
+                    events,
+                });
+            }
+            NodeMessage::Changes(changes) => metadata.send(MetadataInput::Forwarded(changes)),
+            NodeMessage::Progress(progress) => metadata.send(MetadataInput::Progress(from, progress)),
+            NodeMessage::ExchangeStateSync(message) => metadata.send(MetadataInput::ExchangeStateSync(from, message)),
+            NodeMessage::Formation(state) => membership.announcement_received(node, &state).then_some(())?,
+            NodeMessage::Forgotten => membership.dismissal_received(from),
+            NodeMessage::NodeStatus { run, alarms, level, others, histories, .. } => {
+                let previous = peers.update(from, |peer| {
+                    peer.alarms = alarms;
+                    std::mem::replace(&mut peer.incarnation, run)
+                });
+                peers.levels_received(from, level, &others);
+                membership.restart_guard().histories_received(from, &histories);
+                self.time.request_clock(from);
+                if previous != 0 && previous != run {
+                    metadata.send(MetadataInput::IncarnationEnded);
+                }
+            }
+            NodeMessage::Nodes(nodes) => {
+                if let Some((_, address)) = nodes.into_iter().next() {
+                    peers.update(from, |peer| peer.address = address);
+                }
+            }
+            NodeMessage::Request { number, request: PeerRequest::Quorum(body) } => {
+                let piece = quorum_response(groups, &body);
+                peers.send(from, &NodeMessage::Response { number, is_last: true, piece });
+            }
+            NodeMessage::Request { number, request } => {
+                peers.request_received(IncomingRequest { from, number, request })
+            }
+            NodeMessage::Response { number, is_last, piece } => peers.response_received(from, number, is_last, &piece),
+            NodeMessage::ClockRequest { sent_ms } => self.time.report_clock(from, sent_ms),
+            NodeMessage::ClockReport(report) => self.time.clock_reported(from, report),
+            NodeMessage::IsRequester { number, key } => {
+                let response = NodeMessage::RequesterIs { number, exists: direct_replies.is_live(ReplyKey(key)) };
+                // If the link is replaced in the meantime, the other node repeats its query.
+                let (response, link) = (response.encode(), peers.link(from).as_ref().map(Arc::downgrade));
+                direct_replies.when_ready(ReplyKey(key), move || {
+                    if let Some(link) = link.and_then(|link| link.upgrade()) {
+                        link.send(encode_user(response, Class::User));
+                    }
+                });
+            }
+            NodeMessage::RequesterIs { number, exists } => direct_replies.answered(number, exists),
+            NodeMessage::DirectReply { key, message } => _ = direct_replies.deliver(ReplyKey(key), &message),
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,81 @@
+//! The interface between a state machine and its Raft group.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::{GroupView, Node, ProposeError, Proposed};
+use inboxes::Payload;
+use runtime::Mailbox;
+use storage::{Admission, GroupId, Index};
+
+use super::Groups;
+
+/// One Raft group. Its events arrive in the mailbox of its state machine.
+#[derive(Clone)]
+pub struct GroupHandle {
+    pub(super) groups: Arc<Groups>,
+    pub(super) id: GroupId,
+}
+
+impl GroupHandle {
+    /// The group's number.
+    pub fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// See [`Groups::view`].
+    pub fn view(&self) -> Option<GroupView> {
+        self.groups.view(self.id)
+    }
+
+    /// See [`Groups::has_lease`].
+    pub fn has_lease(&self) -> bool {
+        self.groups.has_lease(self.id)
+    }
+
+    /// Proposes entries in order until one is refused. Accepted entries are removed, and reported to `each`.
+    pub fn propose(&self, entries: &mut VecDeque<Payload>, mut each: impl FnMut(Proposed)) -> Result<(), ProposeError> {
+        let proposed = self.groups.with_group(self.id, Mailbox::send, |group, _| {
+            while let Some(entry) = entries.front() {
+                let Payload { messages, ops } = entry.clone();
+                let bytes = messages.len() + ops.len();
+                each(match messages.is_empty() {
+                    true => group.propose(ops, Bytes::new())?,
+                    false => group.propose(messages, ops)?,
+                });
+                self.groups.catch_up_limit.count_proposed(self.id, bytes);
+                entries.pop_front();
+            }
+            Ok(())
+        });
+        proposed.unwrap_or(Err(ProposeError::NoGroup))
+    }
+
+    /// Reports that the state machine has applied the entries up to this index.
+    pub fn applied(&self, up_to: Index) {
+        self.groups.with_group(self.id, Mailbox::send, |group, _| group.applied(up_to));
+    }
+
+    /// Lets the log drop the entries up to this index, which a stored snapshot covers.
+    pub fn compact(&self, up_to: Index) {
+        // The log requests compaction again for as long as it is too large.
+        if self.groups.catch_up_limit.is_delaying(self.id, self.groups.peers.now())
+            && self.groups.log.admission() != Admission::CriticalOnly
+        {
+            return;
+        }
+        self.groups.with_node(|node, now| node.compact(self.id, up_to, now));
+    }
+
+    /// Answers [`cluster::Event::Superseded`].
+    pub fn superseded_saved(&self, is_saved: bool) {
+        self.groups.with_node(|node, _| node.superseded_saved(self.id, is_saved));
+    }
+
+    /// Calls the Raft node, for snapshot and leadership transfers. This blocks all groups.
+    pub fn with_node<R>(&self, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
+        self.groups.with_node(call)
+    }
+}

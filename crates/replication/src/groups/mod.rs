@@ -1,0 +1,229 @@
+//! Drives the Raft groups of a node.
+//!
+//! Each method runs the resulting Raft turn on the caller's thread, so a proposal reaches the log without waking another task.
+
+mod handle;
+mod log_catch_up;
+mod term_starts;
+mod turns;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cluster::{ClusterError, Config, GroupStart, GroupView, MemberId, Node};
+use durable::{METADATA, Store, shard_group};
+use parking_lot::{Mutex, RwLock};
+use rustc_hash::FxHashMap;
+use storage::{GroupId, Latencies, LatencyCounts, Log};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use topology::ShardId;
+
+pub use self::handle::GroupHandle;
+use self::log_catch_up::CatchUpLimit;
+use self::term_starts::StoredTermStarts;
+use crate::log_host::LogHost;
+use crate::metadata_handle::MetadataHandle;
+use crate::peers::Peers;
+use crate::table::ShardTable;
+
+/// The largest message body in a cluster. It equals the default limit of a single node.
+pub const MAX_MESSAGE_BYTES: u64 = 128 << 20;
+/// A replica logs the messages of an incoming snapshot under its group's number plus this offset.
+pub const INCOMING_GROUP_OFFSET: u32 = 1 << 16;
+/// The room in a log entry for everything except its message body.
+const ENTRY_OVERHEAD_BYTES: usize = 1 << 20;
+/// How often a starting node checks whether it has replayed its log.
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The Raft tick of a node without links. It only retries writes that the log has refused.
+const SINGLE_NODE_TICK: Duration = Duration::from_millis(250);
+
+/// The Raft groups of this node.
+pub struct Groups {
+    /// For the tasks that a turn spawns.
+    this: Weak<Self>,
+    /// The runtime of those tasks. A turn can run on the log thread, which is outside of it.
+    runtime: Handle,
+    peers: Arc<Peers>,
+    table: Arc<ShardTable>,
+    metadata: Arc<MetadataHandle>,
+    log: Log,
+    log_host: Arc<LogHost>,
+    max_entry_bytes: usize,
+    /// `None` until this node is in a cluster. A turn of one group holds the read lock and the group's own lock. A turn of all
+    /// groups holds the write lock. Locked before everything in `peers` and `table`.
+    node: RwLock<Option<Node>>,
+    /// Notified when the next tick may be due earlier than the timer expects.
+    deadline_changed: Notify,
+    catch_up_limit: CatchUpLimit,
+    term_starts: Arc<StoredTermStarts>,
+    /// The groups without a known leader, and when they lost it.
+    leaderless: Mutex<FxHashMap<GroupId, Duration>>,
+    /// The durations of the leaderless periods that have ended.
+    elections: Latencies,
+}
+
+impl Groups {
+    /// Subscribes to the completed writes of `store`. The groups open when the node joins its cluster.
+    pub fn new(peers: Arc<Peers>, table: ShardTable, store: &Store, max_message_bytes: u64) -> Arc<Self> {
+        let max_message_bytes = usize::try_from(max_message_bytes).unwrap_or(usize::MAX);
+        let groups = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            runtime: Handle::current(),
+            metadata: Arc::new(MetadataHandle::new(peers.started())),
+            catch_up_limit: CatchUpLimit::new(table.shard_ids().len() + 1),
+            peers,
+            table: Arc::new(table),
+            log: store.log().clone(),
+            log_host: Arc::new(LogHost::new(store.log().clone())),
+            max_entry_bytes: max_message_bytes.saturating_add(ENTRY_OVERHEAD_BYTES),
+            node: RwLock::default(),
+            deadline_changed: Notify::new(),
+            term_starts: Arc::new(StoredTermStarts::new(store.snapshots().clone())),
+            leaderless: Mutex::default(),
+            elections: Latencies::default(),
+        });
+        store.listen(&(Arc::clone(&groups) as Arc<dyn storage::Completion>));
+        groups
+    }
+
+    /// Opens the groups. `prepare` runs before their first turn.
+    pub(crate) fn open(&self, starts: &[GroupStart], prepare: impl FnOnce(&mut Node)) -> Result<(), ClusterError> {
+        let peers = &self.peers;
+        let mut config =
+            Config { seed: peers.incarnation(), max_entry_bytes: self.max_entry_bytes, ..Config::default() };
+        config.tick =
+            if peers.has_links() { peers.election_timeout() / config.election_ticks } else { SINGLE_NODE_TICK };
+        // The lock precedes the first write, whose completion must find the node.
+        let mut locked = self.node.write();
+        let node = locked.insert(Node::open(peers.me(), config, self.log.clone(), starts, peers.now())?);
+        self.term_starts.load(node);
+        prepare(node);
+        peers.connected().into_iter().for_each(|member| node.link_up(member, peers.now()));
+        drop(locked);
+        self.with_node(|_, _| ());
+        self.reschedule_tick();
+        Ok(())
+    }
+
+    /// The nodes to which the groups replicate.
+    pub fn peers(&self) -> &Arc<Peers> {
+        &self.peers
+    }
+
+    /// The recipients of the shard groups' events.
+    pub fn table(&self) -> &Arc<ShardTable> {
+        &self.table
+    }
+
+    /// The recipient of the metadata group's events.
+    pub fn metadata(&self) -> &Arc<MetadataHandle> {
+        &self.metadata
+    }
+
+    /// The handle for a group's state machine. It has no effect while the group is not open.
+    pub fn handle(self: &Arc<Self>, id: GroupId) -> GroupHandle {
+        GroupHandle { groups: Arc::clone(self), id }
+    }
+
+    /// All groups of the cluster: the metadata, then the durable shards.
+    pub fn ids(&self) -> impl Iterator<Item = GroupId> + use<> {
+        std::iter::once(METADATA).chain(self.table.shard_ids().map(shard_group))
+    }
+
+    /// Calls the Raft node without a turn. Returns `None` until the groups are open.
+    pub(crate) fn inspect<R>(&self, call: impl FnOnce(&Node) -> R) -> Option<R> {
+        self.node.read().as_ref().map(call)
+    }
+
+    /// The Raft state of a group, or `None` if it is not open on this node.
+    pub fn view(&self, group: GroupId) -> Option<GroupView> {
+        self.node.read().as_ref()?.view(group)
+    }
+
+    /// The Raft state of this node's replica of a shard.
+    pub fn status(&self, shard: ShardId) -> Option<GroupView> {
+        self.view(shard_group(shard))
+    }
+
+    /// Whether this node leads a group under a valid lease, so that no other leader can be active.
+    pub fn has_lease(&self, group: GroupId) -> bool {
+        self.node.read().as_ref().is_some_and(|node| node.lease_until(group) > self.peers.now())
+    }
+
+    /// Whether this node has ever logged an entry of a group.
+    pub(crate) fn has_entries(&self, group: GroupId) -> bool {
+        self.log.status(group).is_some_and(|status| status.last.0 > 0)
+    }
+
+    /// The durations for which groups had no leader.
+    pub fn elections(&self) -> LatencyCounts {
+        self.elections.read()
+    }
+
+    /// Hosts connections on the log thread.
+    pub fn log_host(&self) -> &Arc<LogHost> {
+        &self.log_host
+    }
+
+    /// The names of the nodes whose disks are stalled.
+    pub fn slow_disks(&self) -> Vec<String> {
+        let name = |member| self.peers.name_of(member).unwrap_or_else(|| self.peers.settings().name.clone());
+        self.inspect(Node::stalled).unwrap_or_default().into_iter().map(name).collect()
+    }
+
+    /// Whether a member is stopping gracefully, or is in maintenance mode.
+    pub fn is_draining(&self, member: MemberId) -> bool {
+        self.node.read().as_ref().is_some_and(|node| node.is_draining(member))
+    }
+
+    /// Transfers all leaderships to other nodes, and waits up to `timeout` for that.
+    pub async fn drain(&self, timeout: Duration) {
+        let deadline = self.peers.now() + timeout;
+        while self.with_node(|node, _| (node.drain(), node.is_drained()).1) == Some(false)
+            && self.peers.now() < deadline
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Lets this node lead again after [`Self::drain`].
+    pub fn revive(&self) {
+        self.with_node(|node, _| node.revive());
+    }
+
+    /// Waits until the shards whose only member is this node have applied their logs. Returns whether there are such shards.
+    pub async fn wait_for_replay(&self) -> bool {
+        let groups = self.table.shard_ids().map(shard_group);
+        let ends = groups.filter_map(|group| {
+            let view = self.view(group)?;
+            (view.configuration.members() == [self.peers.me()]).then_some((group, view.last))
+        });
+        let ends: Vec<_> = ends.collect();
+        for &(group, end) in &ends {
+            while self.view(group).is_some_and(|view| view.applied < end && !view.failed) {
+                tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
+            }
+        }
+        !ends.is_empty()
+    }
+
+    /// Waits for the next Raft tick and runs it. While the groups are not open, it returns `false` within `idle_timeout`.
+    pub(crate) async fn tick(&self, idle_timeout: Duration) -> bool {
+        let deadline = self.inspect(Node::deadline);
+        let delay = deadline.map_or(idle_timeout, |deadline| deadline.saturating_sub(self.peers.now()));
+        let _ = tokio::time::timeout(delay, self.deadline_changed.notified()).await;
+        deadline.is_some() && self.with_node(|node, now| node.tick(now)).is_some()
+    }
+
+    pub(crate) fn reschedule_tick(&self) {
+        self.deadline_changed.notify_one();
+    }
+
+    /// Records the current terms of the groups that lack a member, and stores any change.
+    pub(crate) fn update_term_starts(&self) {
+        if let Some(starts) = self.inspect(Node::record_term_starts) {
+            self.term_starts.store(&starts);
+        }
+    }
+}

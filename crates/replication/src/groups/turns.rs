@@ -1,0 +1,141 @@
+//! Raft turns: their locks, and the recipients of their outputs.
+
+use std::time::Duration;
+
+use cluster::wire::PeerMessage;
+use cluster::{LockedGroup, MemberId, Node, Outputs};
+use durable::{METADATA, group_shard};
+use inboxes::{MetadataInput, ShardInput};
+use runtime::{AbortOnPanic, Mailbox};
+use storage::{Completion, GroupId, StorageError, Ticket, Written};
+
+use super::{Groups, INCOMING_GROUP_OFFSET};
+use crate::table::InlineLimits;
+
+/// More work means load, and the log thread is then needed for writing.
+const INLINE_LIMITS: InlineLimits = InlineLimits { steps: 16, bytes: 64 * 1024 };
+
+/// Adds an input to a shard's mailbox, with or without waking its task.
+type Deliver = fn(&Mailbox<ShardInput>, ShardInput);
+
+impl Groups {
+    /// Calls the Raft node and runs a turn, which blocks all groups. Returns `None` until the groups are open.
+    pub(crate) fn with_node<R>(&self, call: impl FnOnce(&mut Node, Duration) -> R) -> Option<R> {
+        let _abort_on_panic = AbortOnPanic::new();
+        let mut node = self.node.write();
+        let node = node.as_mut()?;
+        let now = self.peers.now();
+        if node.has_deferred() {
+            self.dispatch(node.turn(now), Mailbox::send);
+        }
+        let result = call(node, now);
+        // The lock is still held, so that events arrive in order.
+        self.dispatch(node.turn(now), Mailbox::send);
+        Some(result)
+    }
+
+    /// Calls one group and runs its turn, concurrently with other groups.
+    pub(super) fn with_group<R>(
+        &self,
+        group: GroupId,
+        deliver: Deliver,
+        call: impl FnOnce(&mut LockedGroup<'_>, Duration) -> R,
+    ) -> Option<R> {
+        let _abort_on_panic = AbortOnPanic::new();
+        let (result, has_deferred) = {
+            let node = self.node.read();
+            let node = node.as_ref()?;
+            let mut group = node.lock_group(group)?;
+            let now = self.peers.now();
+            let result = call(&mut group, now);
+            group.turn(now, |outputs| self.dispatch(outputs, deliver));
+            (result, node.has_deferred())
+        };
+        if has_deferred {
+            self.with_node(|_, _| ());
+        }
+        Some(result)
+    }
+
+    /// Passes a Raft message from another node to its groups.
+    pub(crate) fn receive(&self, from: MemberId, message: PeerMessage) {
+        match message.sole_group() {
+            Some(group) => self.with_group(group, Mailbox::send, |group, now| group.receive(from, message, now)),
+            None => self.with_node(|node, now| node.receive_decoded(from, message, now)),
+        };
+    }
+
+    fn dispatch(&self, outputs: Outputs, deliver: Deliver) {
+        let Outputs { sends, events, fetches, .. } = outputs;
+        if !sends.is_empty() {
+            self.peers.send_raft(sends);
+        }
+        for (group, event) in events {
+            self.time_election(group, &event);
+            match group_shard(group) {
+                None => self.metadata.send(MetadataInput::Group(event)),
+                Some(shard) => deliver(self.table.durable_mailbox(shard), ShardInput::Group(event)),
+            }
+        }
+        for (group, fetch) in fetches {
+            let Some(groups) = self.this.upgrade() else { continue };
+            self.runtime.spawn(groups.read_for_follower(group, fetch.from, fetch.max_bytes));
+        }
+    }
+
+    /// Measures for how long a group has no leader.
+    fn time_election(&self, group: GroupId, event: &cluster::Event) {
+        match event {
+            cluster::Event::Following { leader: None, .. } => {
+                let since = self.peers.now();
+                self.leaderless.lock().entry(group).or_insert(since);
+            }
+            cluster::Event::Following { .. } | cluster::Event::Leading { .. } => {
+                if let Some(since) = self.leaderless.lock().remove(&group) {
+                    self.elections.count(self.peers.now().saturating_sub(since));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The shard that writes an incoming snapshot under this number; `None` for the number of a Raft group.
+    fn snapshot_receiver(&self, group: GroupId) -> Option<&Mailbox<ShardInput>> {
+        let group = GroupId(group.0.checked_sub(INCOMING_GROUP_OFFSET)?);
+        Some(self.table.durable_mailbox(group_shard(group)?))
+    }
+}
+
+/// A completed write runs its group's turn immediately, on the log thread.
+impl Completion for Groups {
+    fn written(&self, written: Written<'_>) {
+        if let Some(inbox) = self.snapshot_receiver(written.group) {
+            return inbox.send(ShardInput::Written(written.placed.to_vec()));
+        }
+        let replica = || group_shard(written.group).and_then(|shard| Some((shard, self.table.local_replica(shard)?)));
+        let limits = self.log_host.inline_limits().or(written.is_calm.then_some(INLINE_LIMITS));
+        let limits = limits.filter(|limits| written.placed.len() <= limits.steps);
+        let replica = limits.and_then(|_| replica());
+        let deliver = if replica.is_some() { Mailbox::put } else { Mailbox::send };
+        self.with_group(written.group, deliver, |group, now| group.written(written.up_to, written.placed, now));
+        if let Some(((shard, replica), limits)) = replica.zip(limits) {
+            replica.take_turn(self.table.durable_mailbox(shard), &self.runtime, limits);
+        }
+    }
+
+    fn failed(&self, group: GroupId, ticket: Ticket, error: &StorageError) {
+        if let Some(inbox) = self.snapshot_receiver(group) {
+            return inbox.send(ShardInput::Failed(error.clone()));
+        }
+        self.with_node(|node, now| {
+            node.write_failed(group, ticket, error);
+            // Changes of the metadata are small, and some were applied already.
+            if error.is_full()
+                && group != METADATA
+                && let Err(error) = node.withdraw_refused(group, now)
+            {
+                tracing::error!(%group, %error, "disk is full; a Raft group is waiting for free space");
+            }
+        });
+    }
+}

@@ -1,0 +1,167 @@
+//! Handles authenticated callers from outside this node's cluster: nodes that want to join, and a former cluster.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use cluster::MemberId;
+use cluster::formation::Id;
+use cluster::link::{Established, HandshakeError, Local, Role};
+use storage::StorageError;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::Membership;
+use super::joining::{Introduction, membership, read_introduction};
+use super::stored_formation::{Contacts, store_joined};
+use crate::settings::{ClusterSettings, is_name_of};
+use crate::start_error::StartError;
+use crate::transport::{
+    Credentials, HANDSHAKE_TIMEOUT, LinkError, Listeners, Reader, remote_commands, temporary_identity,
+};
+
+/// The most concurrent handshakes. Each holds a socket and half a kilobyte.
+const MAX_HANDSHAKES: usize = 16;
+/// The pause after a failed handshake or accept.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
+
+/// A node that has connected and knows the secret.
+#[derive(Debug)]
+pub enum Caller {
+    /// A node with this name that does not know this one as a member.
+    Newcomer(String),
+    /// A member of a cluster that lists this node.
+    FormerCluster(FormerCluster),
+}
+
+/// A cluster that lists this node as a member, although this node's data directory does not belong to it.
+#[derive(Clone, Debug)]
+pub struct FormerCluster {
+    /// The member that connected.
+    pub node: String,
+    /// The cluster has a member with this node's name. Otherwise it may be newer than this node's data.
+    pub is_member: bool,
+    id: Id,
+    pub(crate) contacts: Contacts,
+    has_met_peers: bool,
+}
+
+impl FormerCluster {
+    /// Reads the introduction of a node that has connected. `None`: it has no cluster, or that does not list `local`.
+    pub(crate) async fn of_caller(reader: &mut Reader, established: Established, local: &Local) -> Option<Self> {
+        let node = established.name.clone();
+        let read = read_introduction(reader, established, MemberId::of(local.node));
+        let Introduction { cluster: id, contacts, has_met_peers, .. } =
+            timeout(HANDSHAKE_TIMEOUT, read).await.ok()?.ok()??;
+        let is_member = membership(&contacts, &local.name)?;
+        Some(Self { node, is_member, id, contacts, has_met_peers })
+    }
+
+    /// Whether `own` has to join this cluster. Of two nodes that have always run alone and list each other, exactly one gives way. A node
+    /// that has had peers is not provisional, even if it is the last member of its cluster.
+    fn takes_precedence_over(&self, own: &Membership) -> bool {
+        let is_unused = own.is_unused.load(Ordering::Acquire);
+        match (self.has_met_peers, own.peers.has_met_peers()) {
+            (true, _) if is_unused => true,
+            (true, false) => self.is_member,
+            (_, true) => false,
+            (false, false) => {
+                own.peers.settings().peers.iter().any(|(name, _)| is_name_of(name, &self.node))
+                    && self.node < own.peers.settings().name
+            }
+        }
+    }
+
+    /// Makes the node of an empty data directory join this cluster when it starts.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn rejoin(&self, data_dir: &Path) -> Result<(), StorageError> {
+        let (snapshots, _lock) = durable::open_snapshots(data_dir)?;
+        store_joined(&snapshots, self.id, &self.contacts)
+    }
+}
+
+impl Membership {
+    /// Returns when this node is the only member of its cluster, and a member of another cluster that lists it connects.
+    pub async fn former_cluster(&self) -> FormerCluster {
+        self.await_former_cluster(false).await
+    }
+
+    /// The same for a cluster of any size that has never served a client.
+    pub async fn former_cluster_of_unused(&self) -> FormerCluster {
+        self.await_former_cluster(true).await
+    }
+
+    /// Whether a caller from another cluster can claim this node.
+    pub(crate) fn is_looking_for_former_cluster(&self) -> bool {
+        let most_members = if self.is_unused.load(Ordering::Acquire) { usize::MAX } else { 1 };
+        self.former_cluster.receiver_count() > 0 && (1..=most_members).contains(&self.peers.members().len())
+    }
+
+    /// Reports a caller's cluster to the subscriber if this node has to join it. Returns whether it did.
+    pub(crate) fn offer_former_cluster(&self, former: FormerCluster) -> bool {
+        former.takes_precedence_over(self).then(|| self.former_cluster.send_replace(Some(former))).is_some()
+    }
+
+    async fn await_former_cluster(&self, is_unused: bool) -> FormerCluster {
+        self.is_unused.store(is_unused, Ordering::Release);
+        let mut found = self.former_cluster.subscribe();
+        let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
+        found.expect("the sender lives as long as the cluster")
+    }
+}
+
+/// Waits for a node that knows the secret, and closes its connection. The caller retries until this node is in cluster mode.
+///
+/// # Errors
+/// The secret or the certificates cannot be used, or the address not be listened on.
+pub async fn asked_to_join(settings: &ClusterSettings) -> Result<Caller, StartError> {
+    let credentials = Credentials::load(settings)?;
+    let Some(address) = settings.listen else { return std::future::pending().await };
+    let cannot_listen = |source| StartError::Listen { address, source };
+    let listener = TcpListener::bind(address).await.map_err(cannot_listen)?;
+    let listener = Listeners::new(listener, settings.alternate_port).await;
+    let local = temporary_identity(settings)?;
+    let mut handshakes = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
+                Ok((socket, peer)) => _ = handshakes.spawn(identify(socket, peer, credentials.clone(), local.clone())),
+                Err(_) => tokio::time::sleep(REFUSAL_PAUSE).await,
+            },
+            Some(caller) = handshakes.join_next() => if let Ok(Some(caller)) = caller {
+                return Ok(caller);
+            },
+        }
+    }
+}
+
+/// Returns `None` if the caller is not a node, or has another secret.
+async fn identify(socket: TcpStream, peer: SocketAddr, credentials: Credentials, local: Local) -> Option<Caller> {
+    match timeout(HANDSHAKE_TIMEOUT, credentials.open(socket, Role::Listener, local.clone())).await {
+        Ok(Ok((reader, writer, established))) if established.is_cli => {
+            remote_commands::accept(peer, reader, writer, established);
+            None
+        }
+        Ok(Ok((.., established))) if established.cluster == [0; 16] => Some(Caller::Newcomer(established.name)),
+        Ok(Ok((mut reader, _writer, established))) => {
+            let name = established.name.clone();
+            let former = FormerCluster::of_caller(&mut reader, established, &local).await;
+            Some(former.map_or(Caller::Newcomer(name), Caller::FormerCluster))
+        }
+        Ok(Err(LinkError::Probe)) => None,
+        Ok(Err(error)) => {
+            if matches!(error, LinkError::Refused(HandshakeError::Secret)) {
+                tracing::warn!(%peer, %error, "inter-node handshake failed");
+            } else {
+                tracing::debug!(%peer, %error, "inter-node handshake failed");
+            }
+            tokio::time::sleep(REFUSAL_PAUSE).await;
+            None
+        }
+        Err(_) => None,
+    }
+}

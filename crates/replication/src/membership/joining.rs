@@ -1,0 +1,299 @@
+//! Joins a stopped node to a cluster. The node requests the cluster's ID and addresses from one member, and stores them in a
+//! new data directory. At its next start, it connects to all members and is admitted.
+//!
+//! The old data is deleted after the response. A crash at that point leaves an empty directory that has joined no cluster.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use cluster::MemberId;
+use cluster::formation::{Announcement, Id, Standing};
+use cluster::link::{Established, HandshakeError, Inbox, Local, Role};
+use cluster::wire::PeerMessage;
+use durable::{erase, open_snapshots};
+use storage::StorageError;
+use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
+
+use super::quorum_check::is_unlisted;
+use super::stored_formation::{Contacts, store_joined};
+use crate::settings::{ClusterSettings, is_name_of};
+use crate::start_error::StartError;
+use crate::transport::{Credentials, HANDSHAKE_TIMEOUT, LinkError, Reader, temporary_identity};
+use crate::wire::{MAX_NODES, NodeMessage};
+
+/// A configured peer that does not respond within this time counts as stopped.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a single node may take to restart in cluster mode after the first request.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause between two requests during that restart.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Why a node has not joined.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum JoinError {
+    /// No node responds at the address.
+    #[error("{address}: {reason}")]
+    Unreachable {
+        /// The address of the other node.
+        address: String,
+        /// What happened.
+        reason: String,
+    },
+    /// The secrets differ.
+    #[error("{address} has a different cluster secret; cluster.secret_file must have the same content on all nodes")]
+    Secret {
+        /// The address of the other node.
+        address: String,
+    },
+    /// The other node has no cluster yet.
+    #[error("{address} has not formed its cluster yet; it is waiting for its configured peers")]
+    NoCluster {
+        /// The address of the other node.
+        address: String,
+    },
+    /// This node's configuration or data directory cannot be used.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+impl From<StorageError> for JoinError {
+    fn from(error: StorageError) -> Self {
+        Self::Start(error.into())
+    }
+}
+
+/// Joins the cluster of the node at `address`, and deletes this node's data. The broker must be stopped.
+///
+/// # Errors
+/// The node has not joined. Its data is unchanged unless the disk has failed.
+pub async fn join_cluster(own: &ClusterSettings, data_dir: &Path, address: &str) -> Result<(), JoinError> {
+    let (cluster, contacts) = find_cluster(own, address).await?;
+    erase(data_dir).map_err(StorageError::io("empty", data_dir))?;
+    let (snapshots, _lock) = open_snapshots(data_dir)?;
+    Ok(store_joined(&snapshots, cluster, &contacts)?)
+}
+
+/// Checks that the node at `address` can be joined, without changing this node.
+///
+/// # Errors
+/// As [`join_cluster`].
+pub async fn check_join(own: &ClusterSettings, address: &str) -> Result<(), JoinError> {
+    find_cluster(own, address).await.map(drop)
+}
+
+async fn find_cluster(own: &ClusterSettings, address: &str) -> Result<(Id, Contacts), JoinError> {
+    let credentials = Credentials::load(own)?;
+    let local = temporary_identity(own)?;
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    let mut was_closed = false;
+    let answered = loop {
+        let asked =
+            timeout(HANDSHAKE_TIMEOUT, request_introduction(local.clone(), &credentials, address, &mut was_closed))
+                .await;
+        let answered = asked.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()));
+        if matches!(answered, Ok(Some(_))) || !was_closed || Instant::now() >= deadline {
+            break answered;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    let address = address.to_owned();
+    let Introduction { cluster, mut contacts, .. } = match answered {
+        Ok(Some(answer)) => answer,
+        Ok(None) => return Err(JoinError::NoCluster { address }),
+        Err(LinkError::Refused(HandshakeError::Refused | HandshakeError::Secret)) => {
+            return Err(JoinError::Secret { address });
+        }
+        Err(error) => return Err(JoinError::Unreachable { address, reason: error.to_string() }),
+    };
+    if let Some((_, first)) = contacts.first_mut() {
+        // The announced address may not resolve here, but the operator's address does.
+        *first = address.into();
+    }
+    Ok((cluster, contacts))
+}
+
+/// `None` if an introduction does not list this node. Otherwise, whether it lists it as a member and not only as a configured peer.
+pub(crate) fn membership(contacts: &Contacts, own: &str) -> Option<bool> {
+    contacts.iter().filter(|(name, _)| is_name_of(name, own)).map(|(_, address)| !address.is_empty()).max()
+}
+
+/// The first configured peer that reports a cluster that is not among `own_ids`.
+/// A hand-over resolves two conflicts, which therefore do not count: this node `is_provisional` and the other cluster lists it as a
+/// member, or this node was recovered and the other one has always been alone.
+///
+/// # Errors
+/// The secret or the certificates cannot be used.
+pub fn member_among_peers(
+    own: &ClusterSettings,
+    own_ids: &[Id],
+    is_provisional: bool,
+) -> Result<Option<String>, StartError> {
+    if own.peers.is_empty() {
+        return Ok(None);
+    }
+    let credentials = Credentials::load(own)?;
+    let local = temporary_identity(own)?;
+    let look = async {
+        for (name, address) in own.peers.iter().filter(|(name, _)| *name != own.name) {
+            let mut was_closed = false;
+            let asked = request_introduction(local.clone(), &credentials, address, &mut was_closed);
+            if let Ok(Ok(Some(other))) = timeout(PEER_TIMEOUT, asked).await
+                && !own_ids.contains(&other.cluster)
+                && !(is_provisional && membership(&other.contacts, &own.name) == Some(true))
+                && (own_ids.len() == 1 || other.has_met_peers)
+            {
+                return Some(name.clone());
+            }
+        }
+        None
+    };
+    // The caller is on a runtime thread, where `block_on` is not allowed.
+    std::thread::scope(|scope| {
+        let asked = scope.spawn(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            Ok(runtime.block_on(look))
+        });
+        asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// A node that has answered a probe.
+#[derive(Clone, Debug)]
+pub struct RunningNode {
+    /// Its member ID.
+    pub id: MemberId,
+    /// Its name.
+    pub name: String,
+    /// It has received the cluster's metadata. Older releases do not report that.
+    pub has_data: bool,
+    /// The given members that it does not list. Older releases do not report them.
+    pub unlisted: Vec<MemberId>,
+}
+
+/// The nodes of a cluster that run at these addresses, or at the addresses that those nodes report. Each is asked about `members`.
+///
+/// # Errors
+/// The secret or the certificates cannot be used, or a running node does not accept them.
+pub async fn running_nodes(
+    own: &ClusterSettings,
+    cluster: Id,
+    addresses: Vec<String>,
+    members: &[MemberId],
+) -> Result<Vec<RunningNode>, StartError> {
+    let credentials = Credentials::load(own)?;
+    let (mut probed, mut running) = (BTreeSet::new(), Vec::<RunningNode>::new());
+    let mut probes = tokio::task::JoinSet::new();
+    let (mut unprobed, max_addresses) = (addresses.clone(), addresses.len() + MAX_NODES);
+    loop {
+        for address in unprobed.drain(..) {
+            if !address.is_empty() && probed.len() < max_addresses && probed.insert(address.clone()) {
+                let probe = probe(credentials.clone(), temporary_identity(own)?, address.clone(), cluster);
+                probes.spawn(async move { (address, timeout(HANDSHAKE_TIMEOUT, probe).await) });
+            }
+        }
+        let Some(joined) = probes.join_next().await else { return Ok(running) };
+        let (address, result) = joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        match result {
+            // A node can have several addresses.
+            Ok(Ok(Some((mut node, contacts)))) if running.iter().all(|known| known.id != node.id) => {
+                unprobed.extend(contacts.into_iter().map(|(_, address)| address.into()));
+                for &member in members {
+                    if is_unlisted(credentials.clone(), temporary_identity(own)?, address.clone(), member).await {
+                        node.unlisted.push(member);
+                    }
+                }
+                running.push(node);
+            }
+            // A proxy can accept and close a connection for a node that is down. Any other reply comes from a running process, such as
+            // a node with other TLS settings.
+            Ok(Err(LinkError::Io(error))) if error.kind() != std::io::ErrorKind::InvalidData => {}
+            Ok(Err(refusal)) => return Err(StartError::Links(refusal.to_string())),
+            Ok(Ok(_)) | Err(_) => {}
+        }
+    }
+}
+
+/// The node at `address` with the addresses that it knows, if it belongs to `cluster`.
+async fn probe(
+    credentials: Credentials,
+    local: Local,
+    address: String,
+    cluster: Id,
+) -> Result<Option<(RunningNode, Contacts)>, LinkError> {
+    let (socket, me) = (credentials.connect(&address).await?, MemberId::of(local.node));
+    let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
+    let (id, name) = (MemberId::of(established.node), established.name.clone());
+    let introduction = read_introduction(&mut reader, established, me).await?.filter(|it| it.cluster == cluster);
+    Ok(introduction.map(|it| (RunningNode { id, name, has_data: it.has_data, unlisted: Vec::new() }, it.contacts)))
+}
+
+/// Requests a node's cluster ID and known addresses. `was_closed` is set if the node authenticates but does not respond.
+async fn request_introduction(
+    local: Local,
+    credentials: &Credentials,
+    address: &str,
+    was_closed: &mut bool,
+) -> Result<Option<Introduction>, LinkError> {
+    let me = MemberId::of(local.node);
+    let socket = credentials.connect(address).await?;
+    // Dropping the writer would end the link.
+    let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
+    *was_closed = true;
+    let introduction = read_introduction(&mut reader, established, me).await?;
+    *was_closed = false;
+    Ok(introduction)
+}
+
+/// What a cluster member says about itself when it connects.
+pub(crate) struct Introduction {
+    pub(crate) cluster: Id,
+    pub(crate) contacts: Contacts,
+    /// It has been connected to another member, or runs a release that does not say.
+    pub(crate) has_met_peers: bool,
+    pub(crate) has_data: bool,
+}
+
+/// Reads the first messages of a link: the other node's cluster and the nodes that it knows. `None`: it has no cluster.
+pub(crate) async fn read_introduction(
+    reader: &mut Reader,
+    established: Established,
+    me: MemberId,
+) -> Result<Option<Introduction>, LinkError> {
+    let Established { node, rest, .. } = established;
+    let (mut inbox, mut buffer) = (Inbox::default(), vec![0; 4096]);
+    inbox.input(&rest);
+    let (mut standing, mut nodes, mut has_met_peers, mut has_data) = (None, None, true, false);
+    let unreadable = |_| std::io::Error::other("cannot decode the peer's response");
+    loop {
+        while let Some((_, bytes)) = inbox.next_message().map_err(unreadable)? {
+            let Ok(PeerMessage::User(bytes)) = cluster::wire::decode(&bytes, MemberId::of(node), me) else { continue };
+            match NodeMessage::decode(&bytes) {
+                Ok(NodeMessage::Formation(sent)) => {
+                    standing = Announcement::decode(&sent, node).ok().map(|sent| sent.standing)
+                }
+                Ok(NodeMessage::Nodes(sent)) => nodes = Some(sent),
+                Ok(NodeMessage::NodeStatus { others, histories, has_data: reported, .. }) => {
+                    has_data = reported;
+                    has_met_peers = !others.is_empty() || histories.is_empty();
+                }
+                _ => {}
+            }
+        }
+        if let (Some(standing), Some(nodes)) = (&standing, &mut nodes) {
+            return Ok(match standing {
+                Standing::Member(cluster) => {
+                    Some(Introduction { cluster: *cluster, contacts: std::mem::take(nodes), has_met_peers, has_data })
+                }
+                _ => None,
+            });
+        }
+        match reader.read(&mut buffer).await? {
+            0 => return Err(std::io::Error::other("the peer closed the connection").into()),
+            count => inbox.input(&buffer[..count]),
+        }
+    }
+}

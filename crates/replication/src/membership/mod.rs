@@ -1,0 +1,242 @@
+//! Which cluster this node belongs to, and which nodes are its members.
+
+pub(crate) mod invitation;
+pub(crate) mod joining;
+mod placement;
+pub(crate) mod quorum_check;
+mod restart_guard;
+mod run_histories;
+pub mod stored_formation;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use cluster::formation::Id;
+use cluster::placement::{Assignment, Rules};
+use cluster::{ClusterError, GroupStart, MemberId};
+use metadata::NodeRecord;
+use parking_lot::{Mutex, RwLock};
+use storage::{Snapshots, StorageError};
+use tokio::sync::{Notify, watch};
+
+use self::invitation::FormerCluster;
+pub use self::placement::ClusterNode;
+use self::restart_guard::RestartGuard;
+pub use self::restart_guard::record_truncation;
+use self::stored_formation::StoredFormation;
+use crate::groups::Groups;
+use crate::peers::Peers;
+use crate::settings::is_name_of;
+use crate::wire::{MAX_NODES, NodeMessage};
+
+/// The longest address of a node. The metadata stores it as a short string.
+pub const MAX_ADDRESS_BYTES: usize = 255;
+
+/// This node's membership of its cluster.
+pub struct Membership {
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    formation: StoredFormation,
+    restart_guard: RestartGuard,
+    /// `None` until this node's metadata is current.
+    rules: RwLock<Option<Rules>>,
+    /// The members that have been down for so long that other nodes get their votes.
+    lost: RwLock<BTreeSet<MemberId>>,
+    /// The placement by group number, computed from the members, `rules` and `lost`. Locked before the Raft groups.
+    assignments: Mutex<Vec<Assignment>>,
+    /// Notified when [`Self::neighbours`] may have changed.
+    members_changed: Notify,
+    /// The node that has reported this node's removal from the cluster. It is never reset.
+    dismissed_by: watch::Sender<Option<String>>,
+    /// That node was recovered without this one. It is set before `dismissed_by`.
+    is_excluded_by_recovery: AtomicBool,
+    /// Another cluster that lists this node as a member. It is looked for only while there is a subscriber.
+    former_cluster: watch::Sender<Option<FormerCluster>>,
+    /// The subscriber of `former_cluster` has never served a client.
+    is_unused: AtomicBool,
+}
+
+impl Membership {
+    /// Loads the stored membership, and records the start of this incarnation.
+    ///
+    /// # Errors
+    /// The record is corrupt, or is from a later release.
+    pub fn load(groups: Arc<Groups>, snapshots: &Snapshots) -> Result<Self, StorageError> {
+        let peers = Arc::clone(groups.peers());
+        Ok(Self {
+            formation: StoredFormation::load(peers.settings(), peers.node_id(), snapshots.clone())?,
+            restart_guard: RestartGuard::new(Arc::clone(&groups), snapshots.clone()),
+            peers,
+            groups,
+            rules: RwLock::default(),
+            lost: RwLock::default(),
+            assignments: Mutex::default(),
+            members_changed: Notify::new(),
+            dismissed_by: watch::Sender::default(),
+            is_excluded_by_recovery: AtomicBool::new(false),
+            former_cluster: watch::Sender::default(),
+            is_unused: AtomicBool::new(false),
+        })
+    }
+
+    /// The Raft groups whose members this manages.
+    pub fn groups(&self) -> &Arc<Groups> {
+        &self.groups
+    }
+
+    /// The cluster's identity and founders.
+    pub fn formation(&self) -> &StoredFormation {
+        &self.formation
+    }
+
+    pub(crate) fn restart_guard(&self) -> &RestartGuard {
+        &self.restart_guard
+    }
+
+    /// Waits until this node is in a cluster, and opens its Raft groups.
+    ///
+    /// # Errors
+    /// The disk has failed, or the log lacks entries that this node has acknowledged.
+    pub async fn join(&self, mut starts: Vec<GroupStart>) -> Result<(), ClusterError> {
+        let members = self.formation.wait(&self.peers).await?;
+        for start in &mut starts {
+            start.bootstrap = Some(members.clone());
+            start.force_sole_voter = self.formation.is_recovering();
+        }
+        self.restart_guard.open_groups(&starts)
+    }
+
+    /// Takes the members from the applied metadata.
+    pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
+        self.peers.set_members(nodes);
+        self.members_changed.notify_one();
+        self.update_placement();
+    }
+
+    pub(crate) async fn members_changed(&self) {
+        self.members_changed.notified().await;
+    }
+
+    /// The names of the other members. Until a leader is elected, which applies the log, they may be known only from the
+    /// time when this node founded or joined the cluster.
+    pub fn others(&self) -> Vec<String> {
+        let mut names: Vec<String> = self.peers.member_records().values().map(|node| node.name.to_string()).collect();
+        if names.is_empty() {
+            names.extend(self.formation.founders().into_iter().map(|(_, name)| name));
+            names.extend(self.formation.contacts().into_iter().map(|(name, _)| name.into()));
+        }
+        names.retain(|name| *name != self.peers.settings().name);
+        names.sort();
+        names
+    }
+
+    /// The names and addresses of the nodes that this node connects to.
+    pub fn neighbours(&self) -> BTreeMap<Box<str>, Box<str>> {
+        let nodes = self.peers.member_records();
+        let mut neighbours: BTreeMap<Box<str>, Box<str>> = if nodes.is_empty() {
+            self.formation.contacts().into_iter().collect()
+        } else {
+            nodes.values().map(|node| (node.name.clone(), node.address.clone())).collect()
+        };
+        neighbours.retain(|_, address| !address.is_empty());
+        // A configured address overrides the one that a node announces.
+        let configured = self.peers.settings().peers.iter();
+        neighbours.extend(configured.map(|(name, address)| (name.as_str().into(), address.as_str().into())));
+        neighbours.remove(self.peers.settings().name.as_str());
+        neighbours
+    }
+
+    /// Whether the other nodes know this one, and will connect to it.
+    pub(crate) fn is_expected(&self) -> bool {
+        !self.peers.settings().peers.is_empty() || self.peers.member_records().contains_key(&self.peers.me().raw())
+    }
+
+    /// The node list for a new link, from which a joining node learns all addresses. If the recipient is configured but is not a
+    /// member, its own address is empty. A recovered cluster counts all configured nodes as members.
+    pub(crate) fn introduction(&self, recipient: &str) -> NodeMessage {
+        let is_recovered = !self.formation.former_ids().is_empty();
+        let is_non_member = |name: &str| {
+            let nodes = self.peers.member_records();
+            !is_recovered
+                && is_name_of(name, recipient)
+                && !nodes.is_empty()
+                && nodes.values().all(|node| *node.name != *name)
+        };
+        let neighbours = self.neighbours().into_iter().map(|(name, address)| {
+            let address = if is_non_member(&name) { Box::default() } else { address };
+            (name, address)
+        });
+        let NodeRecord { name, address } = self.peers.own_record();
+        let nodes = std::iter::once((name, address)).chain(neighbours);
+        NodeMessage::Nodes(nodes.filter(|(_, address)| address.len() <= MAX_ADDRESS_BYTES).take(MAX_NODES).collect())
+    }
+
+    /// Handles a node's formation state. Returns `false` if it is malformed.
+    pub(crate) fn announcement_received(&self, node: Id, announcement: &Bytes) -> bool {
+        let (from, cluster) = (MemberId::of(node), StoredFormation::announced_cluster(announcement));
+        self.peers.update(from, |peer| peer.cluster = cluster);
+        // A new node may have met a former member first.
+        if cluster.is_some_and(|cluster| self.formation.former_ids().contains(&cluster)) {
+            self.peers.send(from, &NodeMessage::Forgotten);
+        }
+        self.formation.receive(node, announcement)
+    }
+
+    /// Notifies a node of its removal from the cluster, unless a group still needs it.
+    pub fn dismiss(&self, member: MemberId) {
+        let is_needed = self
+            .groups
+            .ids()
+            .filter_map(|group| self.groups.view(group))
+            .any(|view| view.configuration.contains(member) || view.configuration.is_empty());
+        if !is_needed {
+            self.peers.send(member, &NodeMessage::Forgotten);
+        }
+    }
+
+    /// Waits until this node has been removed from the cluster. Returns the name of the node that reported it.
+    pub async fn dismissed(&self) -> String {
+        let mut dismissed_by = self.dismissed_by.subscribe();
+        let by = dismissed_by.wait_for(Option::is_some).await;
+        by.ok().and_then(|by| by.clone()).unwrap_or_default()
+    }
+
+    /// Whether the node that [`Self::dismissed`] names was recovered without this one.
+    pub fn is_excluded_by_recovery(&self) -> bool {
+        self.is_excluded_by_recovery.load(Ordering::Acquire)
+    }
+
+    /// Handles another node's notice that this one is not a member.
+    pub(crate) fn dismissal_received(&self, from: MemberId) {
+        let (name, announced) = self.peers.update(from, |peer| (peer.name.clone(), peer.cluster));
+        // Only a recovered node completes a handshake with a node of another cluster ID.
+        if let Some(recovered) = announced.filter(|cluster| *cluster != self.formation.cluster_id()) {
+            if self.formation.founders().is_empty() && !self.groups.ids().any(|group| self.groups.has_entries(group)) {
+                return self.join_recovered(&name, recovered);
+            }
+            self.is_excluded_by_recovery.store(true, Ordering::Release);
+        }
+        self.dismissed_by.send_replace(Some(name));
+    }
+
+    /// A replacement node that was started before the recovery has nothing to lose. It reconnects with the new cluster ID.
+    fn join_recovered(&self, node: &str, cluster: [u8; 16]) {
+        match self.formation.join_instead(cluster) {
+            Ok(()) => tracing::info!(node, "this node has no data yet; joining the recovered cluster"),
+            Err(error) => tracing::error!(node, %error, "cannot join the recovered cluster; retrying"),
+        }
+        self.peers.close_links();
+    }
+
+    /// Completes a recovery. The metadata must list no other member.
+    ///
+    /// # Errors
+    /// The record cannot be written. The next start repeats the recovery.
+    pub fn end_recovery(&self) -> Result<(), StorageError> {
+        self.formation.end_recovery()?;
+        self.update_placement();
+        Ok(())
+    }
+}

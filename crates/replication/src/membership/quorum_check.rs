@@ -1,0 +1,239 @@
+//! Checks whether a cluster works without one of its members. A stopped node does this before it gives up corrupt Raft state.
+//!
+//! The node connects with a random ID, so it takes no part in Raft. A node of an earlier release treats the request as an
+//! unknown admin request and responds with JSON, which counts as no response.
+//!
+//! | Message | Contents, little-endian |
+//! |---|---|
+//! | Request | The byte 3, the member ID (u64) |
+//! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that the responder leads without it |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::MemberId;
+use cluster::formation::Id;
+use cluster::link::{Inbox, Local, Role};
+use cluster::wire::{Class, PeerMessage, encode_user};
+use storage::{GroupId, Snapshots, StorageError};
+use tokio::io::AsyncReadExt as _;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::invitation::{Caller, asked_to_join};
+use super::run_histories::RunHistories;
+use super::stored_formation::{Contacts, StoredFormation, store_joined};
+use crate::groups::Groups;
+use crate::settings::ClusterSettings;
+use crate::start_error::StartError;
+use crate::transport::{Credentials, HANDSHAKE_TIMEOUT, Link, temporary_identity};
+use crate::wire::{MAX_NODES, NodeMessage, PeerRequest, QUORUM_TAG, RunHistory};
+
+/// The pause between two rounds of requests.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a node must keep its corrupt data.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum QuorumError {
+    /// No node has responded, or none lists this node.
+    #[error("no running node confirms that this node is a member of its cluster")]
+    NoPeer,
+    /// Some Raft groups have no leader.
+    #[error("the running nodes are not a majority without this node")]
+    NoQuorum,
+    /// This node may have committed entries that the cluster lacks.
+    #[error("another node runs on an older copy of its data directory")]
+    RestoredPeer,
+    /// The secret, the certificates or the data directory cannot be used.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+/// A cluster in which every Raft group has a leader and a majority without the member that asked.
+#[derive(Debug)]
+pub struct HealthyCluster {
+    id: Id,
+    contacts: Contacts,
+}
+
+impl HealthyCluster {
+    /// Makes the node that owns `snapshots` join this cluster when it starts.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn store_joined(&self, snapshots: &Snapshots) -> Result<(), StorageError> {
+        store_joined(snapshots, self.id, &self.contacts)
+    }
+}
+
+/// What a stopped cluster member knows about its peers without reading its log.
+pub struct QuorumCheck {
+    own: ClusterSettings,
+    member: MemberId,
+    histories: RunHistories,
+    /// Addresses by node name.
+    addresses: BTreeMap<Box<str>, Box<str>>,
+}
+
+struct Response {
+    sender: MemberId,
+    cluster: Id,
+    contacts: Contacts,
+    histories: Vec<(u64, RunHistory)>,
+    is_member: bool,
+    groups: Vec<u32>,
+}
+
+impl QuorumCheck {
+    /// Returns `None` for a node that has never had peers, or that `warrenmq recover` has separated from them.
+    #[must_use]
+    pub fn new(own: &ClusterSettings, node: Id, snapshots: &Snapshots) -> Option<Self> {
+        let member = MemberId::of(node);
+        let histories = RunHistories::load(member.raw(), snapshots.clone());
+        // The record can be the corrupt file.
+        let formation = StoredFormation::load(own, node, snapshots.clone()).ok();
+        if !own.has_links() || formation.as_ref().is_some_and(StoredFormation::is_recovering) {
+            return None;
+        }
+        let mut addresses: BTreeMap<_, _> = formation.iter().flat_map(StoredFormation::contacts).collect();
+        addresses.extend(own.peers.iter().map(|(name, address)| (name.as_str().into(), address.as_str().into())));
+        addresses.remove(own.name.as_str());
+        let has_peers = !addresses.is_empty() || histories.knows_peers();
+        has_peers.then(|| Self { own: own.clone(), member, histories, addresses })
+    }
+
+    /// Whether the node has been connected to a peer. It has had a log since then.
+    #[must_use]
+    pub fn has_met_peers(&self) -> bool {
+        self.histories.knows_peers()
+    }
+
+    /// Repeats the check until the metadata and all `durable_shards` pass it. Without a `limit`, it waits indefinitely.
+    ///
+    /// # Errors
+    /// The result of the last round.
+    pub async fn wait(mut self, durable_shards: u32, limit: Option<Duration>) -> Result<HealthyCluster, QuorumError> {
+        let (credentials, local) = (Credentials::load(&self.own)?, temporary_identity(&self.own)?);
+        let started = Instant::now();
+        // The stored addresses can be incomplete. Members connect to this node, and tell it the others.
+        let own = self.own.clone();
+        let mut listener = Box::pin(async {
+            loop {
+                match asked_to_join(&own).await {
+                    Ok(Caller::FormerCluster(former)) => break former.contacts,
+                    Ok(Caller::Newcomer(_)) => {}
+                    Err(_) => break Vec::new(),
+                }
+            }
+        });
+        let mut is_listening = true;
+        loop {
+            let mut requests = JoinSet::new();
+            for address in self.addresses.values() {
+                let request = request(credentials.clone(), local.clone(), address.to_string(), self.member);
+                requests.spawn(timeout(HANDSHAKE_TIMEOUT, request));
+            }
+            let responses = requests.join_all().await.into_iter().flatten().flatten();
+            let responses = responses.filter(|response| response.is_member).collect();
+            match self.evaluate(responses, durable_shards) {
+                Err(QuorumError::NoPeer | QuorumError::NoQuorum) if limit.is_none_or(|it| started.elapsed() < it) => {}
+                result => return result,
+            }
+            tokio::select! {
+                contacts = &mut listener, if is_listening => {
+                    is_listening = false;
+                    self.add_addresses(contacts);
+                }
+                () = sleep(RETRY_INTERVAL) => {}
+            }
+        }
+    }
+
+    fn add_addresses(&mut self, contacts: Contacts) {
+        for (name, address) in contacts {
+            if *name != *self.own.name && self.addresses.len() < MAX_NODES {
+                self.addresses.entry(name).or_insert(address);
+            }
+        }
+    }
+
+    fn evaluate(&mut self, responses: Vec<Response>, durable_shards: u32) -> Result<HealthyCluster, QuorumError> {
+        let id = responses.first().ok_or(QuorumError::NoPeer)?.cluster;
+        let mut groups = BTreeSet::new();
+        for response in responses.into_iter().filter(|response| response.cluster == id) {
+            self.histories.receive(response.sender.raw(), &response.histories, |_| true);
+            self.add_addresses(response.contacts);
+            groups.extend(response.groups);
+        }
+        if self.histories.has_restored_peer() {
+            return Err(QuorumError::RestoredPeer);
+        }
+        if !(0..=durable_shards).all(|group| groups.contains(&group)) {
+            return Err(QuorumError::NoQuorum);
+        }
+        Ok(HealthyCluster { id, contacts: self.addresses.clone().into_iter().collect() })
+    }
+}
+
+/// Whether the node at `address` responds that `member` does not belong to its cluster.
+pub(crate) async fn is_unlisted(credentials: Credentials, local: Local, address: String, member: MemberId) -> bool {
+    let response = timeout(HANDSHAKE_TIMEOUT, request(credentials, local, address, member)).await;
+    matches!(response, Ok(Some(Response { is_member: false, .. })))
+}
+
+/// Asks one node. Returns `None` if it is unreachable, or runs an earlier release.
+async fn request(credentials: Credentials, local: Local, address: String, member: MemberId) -> Option<Response> {
+    let (socket, own_id) = (credentials.connect(&address).await.ok()?, local.node);
+    let (mut reader, writer, established) = credentials.open(socket, Role::Connector, local).await.ok()?;
+    let link = Link::new(own_id, writer);
+    let request = PeerRequest::Quorum(Bytes::copy_from_slice(&member.raw().to_le_bytes()));
+    link.send(encode_user(NodeMessage::Request { number: 0, request }.encode(), Class::User));
+    let read = async {
+        let (sender, mut inbox, mut buffer) = (MemberId::of(established.node), Inbox::default(), vec![0; 4096]);
+        inbox.input(&established.rest);
+        let (mut cluster, mut contacts, mut histories) = (None, Vec::new(), Vec::new());
+        loop {
+            while let Some((_, bytes)) = inbox.next_message().ok()? {
+                let message = cluster::wire::decode(&bytes, sender, MemberId::of(own_id));
+                let Ok(PeerMessage::User(bytes)) = message else { continue };
+                // A node sends the first three messages before it reads a request.
+                match NodeMessage::decode(&bytes) {
+                    Ok(NodeMessage::NodeStatus { histories: sent, .. }) => histories = sent,
+                    Ok(NodeMessage::Nodes(sent)) => contacts = sent,
+                    Ok(NodeMessage::Formation(sent)) => cluster = StoredFormation::announced_cluster(&sent),
+                    Ok(NodeMessage::Response { piece, .. }) => {
+                        let (is_member, groups) = piece.strip_prefix(&[QUORUM_TAG])?.split_first()?;
+                        let groups = groups.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
+                        let is_member = *is_member == 1;
+                        return Some(Response { sender, cluster: cluster?, contacts, histories, is_member, groups });
+                    }
+                    _ => {}
+                }
+            }
+            let count = reader.read(&mut buffer).await.ok().filter(|count| *count > 0)?;
+            inbox.input(&buffer[..count]);
+        }
+    };
+    tokio::select! {
+        response = read => response,
+        _ = link.write() => None,
+    }
+}
+
+/// Responds to the body of a request.
+pub(crate) fn quorum_response(groups: &Groups, request: &[u8]) -> Bytes {
+    let peers = groups.peers();
+    let member = request.first_chunk().and_then(|id| MemberId::from_raw(u64::from_le_bytes(*id)));
+    let Some(member) = member.filter(|member| peers.members().contains(member)) else {
+        return Bytes::from_static(&[QUORUM_TAG, 0]);
+    };
+    let connected = peers.connected();
+    let is_available = |voter: MemberId| voter != member && (voter == peers.me() || connected.contains(&voter));
+    let has_quorum = |group: &GroupId| {
+        groups.has_lease(*group) && groups.view(*group).is_some_and(|view| view.configuration.quorum(is_available))
+    };
+    let healthy = groups.ids().filter(has_quorum);
+    [QUORUM_TAG, 1].into_iter().chain(healthy.flat_map(|group| group.0.to_le_bytes())).collect()
+}

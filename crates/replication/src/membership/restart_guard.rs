@@ -1,0 +1,166 @@
+//! Protects committed entries after a restart, when this node's disk or a peer's may be out of date.
+//!
+//! The node waits a bounded time for all voters before its first elections. It also distrusts leaders that may have been
+//! elected with the vote of a restored peer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{ClusterError, GroupStart, MemberId, Node, StartRisk};
+use parking_lot::Mutex;
+use runtime::background;
+use storage::Snapshots;
+
+use super::run_histories::RunHistories;
+use super::stored_formation::StoredFormation;
+use crate::groups::Groups;
+use crate::peers::Peers;
+use crate::wire::RunHistory;
+
+/// An empty snapshot. It exists from the truncation of the log until every group has recovered from it.
+const TRUNCATED: &str = "truncated";
+/// A node that truncated its log waits this many times as long. It has evidence of a loss, which a restart alone is not.
+const TRUNCATED_LOG_FACTOR: u32 = 3;
+/// Voters that start together report within this time, so a shorter wait is not logged.
+const LOG_AFTER: Duration = Duration::from_secs(2);
+
+/// Records that recovery has truncated the log, so that a further restart does not forget it.
+pub fn record_truncation(snapshots: &Snapshots) {
+    if let Err(error) = snapshots.store(TRUNCATED, &[]) {
+        tracing::warn!(%error, "cannot record the truncation of the write-ahead log");
+    }
+}
+
+/// A wait that is in progress.
+struct VoterWait {
+    risk: StartRisk,
+    /// Since when the voters that are present could have elected a leader.
+    majority_since: Option<Duration>,
+    is_logged: bool,
+}
+
+pub(crate) struct RestartGuard {
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    snapshots: Snapshots,
+    histories: Arc<RunHistories>,
+    /// Set from the opening of the groups until their first elections. Locked before the Raft groups.
+    voter_wait: Mutex<Option<VoterWait>>,
+}
+
+impl RestartGuard {
+    pub(super) fn new(groups: Arc<Groups>, snapshots: Snapshots) -> Self {
+        let peers = Arc::clone(groups.peers());
+        let histories = Arc::new(RunHistories::load(peers.me().raw(), snapshots.clone()));
+        if peers.has_links() {
+            histories.begin(peers.incarnation());
+        }
+        Self { peers, groups, snapshots, histories, voter_wait: Mutex::default() }
+    }
+
+    /// Opens the groups, and restricts their first elections.
+    pub(super) fn open_groups(&self, starts: &[GroupStart]) -> Result<(), ClusterError> {
+        let mut voter_wait = self.voter_wait.lock();
+        self.groups.open(starts, move |node| {
+            let is_truncated = !matches!(self.snapshots.load(TRUNCATED), Ok(None));
+            let risk = if is_truncated { StartRisk::TruncatedLog } else { StartRisk::Restart };
+            node.await_voters(Some(risk));
+            *voter_wait = Some(VoterWait { risk, majority_since: None, is_logged: false });
+            self.watch_superseded(node);
+            if self.histories.has_restored_peer() {
+                node.distrust_leaders();
+            }
+        })
+    }
+
+    /// Ends the wait when it is complete, needless or timed out.
+    pub(crate) fn poll_voter_wait(&self, formation: &StoredFormation) {
+        let mut slot = self.voter_wait.lock();
+        let Some(wait) = slot.as_mut() else { return };
+        let awaited = self.groups.inspect(Node::awaited_voters).flatten();
+        let is_truncated = wait.risk == StartRisk::TruncatedLog;
+        if let Some(awaited) = awaited.filter(|_| is_truncated || !self.histories.has_uninterrupted_peer()) {
+            let now = self.peers.now();
+            wait.majority_since = awaited.has_majority.then(|| wait.majority_since.unwrap_or(now));
+            let Some(waited) = wait.majority_since.map(|since| now - since) else { return };
+            let factor = if is_truncated { TRUNCATED_LOG_FACTOR } else { 1 };
+            let timeout = Duration::from_millis(self.peers.settings().full_restart_timeout_ms) * factor;
+            let nodes =
+                || awaited.absent.iter().map(|member| self.name_of(*member, formation)).collect::<Vec<_>>().join(", ");
+            let are_replaced =
+                !awaited.absent.is_empty() && awaited.absent.iter().all(|it| self.is_replaced(*it, formation));
+            if waited < timeout && !are_replaced {
+                if waited >= LOG_AFTER && !std::mem::replace(&mut wait.is_logged, true) {
+                    tracing::warn!(
+                        nodes = nodes(),
+                        timeout_s = timeout.as_secs(),
+                        "waiting for the remaining voters before the first election, because they may have newer data"
+                    );
+                }
+                return;
+            }
+            tracing::warn!(nodes = nodes(), "electing leaders without the remaining voters");
+        }
+        *slot = None;
+        drop(slot);
+        self.save_histories();
+        self.groups.with_node(|node, _| node.await_voters(None));
+        if is_truncated && let Err(error) = self.snapshots.remove(TRUNCATED) {
+            tracing::warn!(%error, "cannot delete the record of a log truncation");
+        }
+    }
+
+    /// Whether a node with the member's name has connected under another ID, because it has lost its disk.
+    fn is_replaced(&self, member: MemberId, formation: &StoredFormation) -> bool {
+        let name = self.name_of(member, formation);
+        self.peers.list().iter().any(|peer| peer.is_up && peer.member != member && peer.name == name)
+    }
+
+    fn name_of(&self, member: MemberId, formation: &StoredFormation) -> String {
+        let known = self.peers.member_records().get(&member.raw()).map(|node| node.name.to_string());
+        let founder = || formation.founders().into_iter().find(|(founder, _)| *founder == member).map(|(_, name)| name);
+        known.or_else(founder).unwrap_or_else(|| member.to_string())
+    }
+
+    /// The run histories for a status message.
+    pub(crate) fn histories(&self) -> Vec<(u64, RunHistory)> {
+        self.histories.announcement()
+    }
+
+    /// Takes the run histories in a status message.
+    pub(crate) fn histories_received(&self, from: MemberId, histories: &[(u64, RunHistory)]) {
+        let members = self.peers.members();
+        let is_member = |raw| members.iter().any(|member| member.raw() == raw);
+        if let Some(member) = self.histories.receive(from.raw(), histories, is_member) {
+            let peer = self.peers.list().into_iter().find(|peer| peer.member.raw() == member);
+            let node = peer.map_or_else(|| member.to_string(), |peer| peer.name);
+            tracing::warn!(node, "a peer runs on an older copy of its data directory");
+        }
+        self.groups.inspect(|node| self.watch_superseded(node));
+        if self.histories.has_restored_peer() {
+            self.groups.with_node(|node, _| node.distrust_leaders());
+            if self.groups.inspect(Node::is_history_confirmed) == Some(true) {
+                self.histories.accept_restore();
+            }
+        }
+        self.save_histories();
+    }
+
+    /// Stores the peers' histories if they have changed. That waits for the first elections: after a further restart, a peer that is
+    /// still waiting would otherwise look as if it had kept running.
+    fn save_histories(&self) {
+        let is_open = self.groups.inspect(|_| ()).is_some();
+        let has_elected = is_open && self.voter_wait.lock().is_none();
+        if has_elected && self.histories.take_unsaved() {
+            let histories = Arc::clone(&self.histories);
+            background::run(move || histories.save());
+        }
+    }
+
+    /// A peer that has restarted may run on a copy of its disk that was taken while it ran. Its history does not show that.
+    fn watch_superseded(&self, node: &Node) {
+        if self.histories.has_restarted_peer() {
+            self.groups.ids().for_each(|group| node.report_superseded(group));
+        }
+    }
+}

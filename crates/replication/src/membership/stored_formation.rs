@@ -1,0 +1,400 @@
+//! Stores the state of cluster formation, whose rules are in [`cluster::formation`].
+//!
+//! | bytes of the snapshot `cluster` | field |
+//! |---|---|
+//! | 1 | 1: agreed to a proposed cluster; 2: founded it; 3: joined it; 4: recovery from a lost majority is pending; 5: recovered |
+//! | .. | 1 and 2: the agreement. 3: the cluster ID, then names and addresses of its nodes, each with a length (1). 4 and 5: the cluster ID, then the IDs that the cluster had before |
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::formation::{Action, Agreement, Announcement, Formation, Founder, Id, Standing};
+use cluster::{ClusterError, Configuration, MemberId};
+use durable::METADATA;
+use parking_lot::Mutex;
+use storage::{Log, Snapshots, StorageError};
+
+use crate::peers::Peers;
+use crate::settings::ClusterSettings;
+use crate::wire::NodeMessage;
+
+pub(crate) const NAME: &str = "cluster";
+const AGREED: u8 = 1;
+const FOUNDED: u8 = 2;
+const JOINED: u8 = 3;
+const RECOVERING: u8 = 4;
+const RECOVERED: u8 = 5;
+/// Former cluster IDs that are remembered, one for each recovery. Nodes with an older ID are refused without an explanation.
+const MAX_FORMER_IDS: usize = 16;
+/// The most agreements of other nodes that are kept. There is usually one, or two after a failed attempt.
+const MAX_AGREEMENTS: usize = 16;
+/// How often a forming node checks for its next action.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The cluster that this node belongs to, or its progress in forming one.
+pub struct StoredFormation {
+    own: Founder,
+    /// The names of the configured founders.
+    list: Vec<String>,
+    /// The node searches for an existing cluster before it founds one alone.
+    searches_first: bool,
+    snapshots: Snapshots,
+    /// A change of cluster is on disk before it appears here.
+    state: Mutex<State>,
+    /// The agreements of other nodes. They can name this node as a founder before it has agreed itself.
+    agreements: Mutex<Vec<Agreement>>,
+    /// A pending request from [`Self::form_without_peers`].
+    may_found_alone: AtomicBool,
+}
+
+enum State {
+    Forming(Formation),
+    /// `founders` are the initial voters of all groups. The list is empty on a node that joined later.
+    Member {
+        cluster: Id,
+        founders: Vec<Founder>,
+        /// The members at the time when this node joined.
+        contacts: Contacts,
+    },
+    /// The sole survivor of a cluster that lost its majority.
+    Recovered {
+        cluster: Id,
+        /// The IDs that the former members still have, newest first.
+        former: Vec<Id>,
+        /// The former members have not been removed from the Raft groups and the metadata yet.
+        is_pending: bool,
+    },
+}
+
+/// Nodes by name, with their addresses.
+pub(crate) type Contacts = Vec<(Box<str>, Box<str>)>;
+
+/// Makes the node of a new data directory join a cluster when it starts.
+///
+/// # Errors
+/// The record cannot be written.
+pub fn store_joined(snapshots: &Snapshots, cluster: Id, contacts: &Contacts) -> Result<(), StorageError> {
+    let mut bytes = [&[JOINED], &cluster[..]].concat();
+    for text in contacts.iter().flat_map(|(name, address)| [name, address]) {
+        bytes.push(u8::try_from(text.len()).expect("names and addresses are short"));
+        bytes.extend_from_slice(text.as_bytes());
+    }
+    snapshots.store(NAME, &[bytes.into()]).map(drop)
+}
+
+/// Makes a node the sole founder of a cluster.
+///
+/// # Errors
+/// The record cannot be written.
+pub fn found_alone(snapshots: &Snapshots, name: &str, node: Id) -> Result<(), StorageError> {
+    let agreement = Agreement::of(vec![Founder { name: name.to_owned(), node }]);
+    snapshots.store(NAME, &[[&[FOUNDED], &agreement.encode()[..]].concat().into()]).map(drop)
+}
+
+/// Whether the node has founded a cluster. It has had a log since then.
+#[must_use]
+pub fn is_founded(snapshots: &Snapshots) -> bool {
+    snapshots.load(NAME).ok().flatten().is_some_and(|loaded| loaded.contents.first() == Some(&FOUNDED))
+}
+
+fn store_recovered(snapshots: &Snapshots, kind: u8, cluster: Id, former: &[Id]) -> Result<(), StorageError> {
+    let record = [Bytes::from([&[kind], &cluster[..], former.as_flattened()].concat())];
+    // A corrupt snapshot falls back to the previous one, which must not undo or repeat the recovery.
+    snapshots.store(NAME, &record)?;
+    snapshots.store(NAME, &record).map(drop)
+}
+
+fn read_recovered(bytes: &[u8], is_pending: bool) -> Option<State> {
+    let ([cluster, former @ ..], []) = bytes.as_chunks() else { return None };
+    Some(State::Recovered { cluster: *cluster, former: former.to_vec(), is_pending })
+}
+
+fn read_joined(bytes: &[u8]) -> Option<State> {
+    let (cluster, mut rest) = bytes.split_first_chunk()?;
+    let mut text = || {
+        let (&length, after) = rest.split_first()?;
+        let (text, after) = after.split_at_checked(length.into())?;
+        rest = after;
+        Some(Box::from(std::str::from_utf8(text).ok()?))
+    };
+    let mut contacts = Vec::new();
+    while let Some(name) = text() {
+        contacts.push((name, text()?));
+    }
+    Some(State::Member { cluster: *cluster, founders: Vec::new(), contacts })
+}
+
+impl StoredFormation {
+    /// Loads the stored state.
+    ///
+    /// # Errors
+    /// The record is corrupt, or is from a later release.
+    pub fn load(settings: &ClusterSettings, node: Id, snapshots: Snapshots) -> Result<Self, StorageError> {
+        let own = Founder { name: settings.name.clone(), node };
+        let list = match &settings.founder {
+            Some(founder) => vec![founder.clone()],
+            None => settings.peers.iter().map(|(name, _)| name.clone()).collect(),
+        };
+        let searches_first = settings.founder.is_some() && settings.peers.len() > 1;
+        let formation = |agreement| formation(&own, &list, searches_first, agreement);
+        let damaged = || StorageError::damaged("snapshots/cluster", 0, "the cluster membership record is unreadable");
+        let state = match snapshots.load(NAME)? {
+            None => formation(None),
+            Some(loaded) => match loaded.contents.split_first() {
+                Some((&AGREED, rest)) => formation(Some(Agreement::decode(rest).map_err(|_| damaged())?)),
+                Some((&FOUNDED, rest)) => founded(&Agreement::decode(rest).map_err(|_| damaged())?),
+                Some((&JOINED, rest)) => read_joined(rest).ok_or_else(damaged)?,
+                Some((&kind @ (RECOVERING | RECOVERED), rest)) => {
+                    read_recovered(rest, kind == RECOVERING).ok_or_else(damaged)?
+                }
+                _ => return Err(damaged()),
+            },
+        };
+        let (state, may_found_alone) = (Mutex::new(state), AtomicBool::new(false));
+        Ok(Self { own, list, searches_first, snapshots, state, agreements: Mutex::default(), may_found_alone })
+    }
+
+    /// The cluster ID; zeros during formation.
+    pub fn cluster_id(&self) -> Id {
+        match &*self.state.lock() {
+            State::Forming(_) => [0; 16],
+            State::Member { cluster, .. } | State::Recovered { cluster, .. } => *cluster,
+        }
+    }
+
+    /// The IDs that the cluster had before this node recovered it from a lost majority.
+    pub fn former_ids(&self) -> Vec<Id> {
+        match &*self.state.lock() {
+            State::Recovered { former, .. } => former.clone(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether this node must make itself the only member before it admits other nodes.
+    pub fn is_recovering(&self) -> bool {
+        matches!(&*self.state.lock(), State::Recovered { is_pending: true, .. })
+    }
+
+    /// Makes the next start of this stopped node a recovery. The new cluster ID keeps the former members from replicating with it.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn begin_recovery(self, new_id: Id) -> Result<(), StorageError> {
+        let former: Vec<Id> = [self.cluster_id()].into_iter().chain(self.former_ids()).take(MAX_FORMER_IDS).collect();
+        store_recovered(&self.snapshots, RECOVERING, new_id, &former)
+    }
+
+    /// Records that this node has become the only member. Other nodes can join from now on.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub(crate) fn end_recovery(&self) -> Result<(), StorageError> {
+        let (cluster, former) = (self.cluster_id(), self.former_ids());
+        store_recovered(&self.snapshots, RECOVERED, cluster, &former)?;
+        *self.state.lock() = State::Recovered { cluster, former, is_pending: false };
+        Ok(())
+    }
+
+    /// Makes a node that has not received any data yet wait for admission to another cluster.
+    pub(crate) fn join_instead(&self, cluster: Id) -> Result<(), StorageError> {
+        let contacts = self.contacts();
+        store_joined(&self.snapshots, cluster, &contacts)?;
+        *self.state.lock() = State::Member { cluster, founders: Vec::new(), contacts };
+        Ok(())
+    }
+
+    /// Whether there is no cluster yet.
+    pub fn is_forming(&self) -> bool {
+        matches!(&*self.state.lock(), State::Forming(_))
+    }
+
+    /// Whether this node is the only one of its cluster, as far as its log remembers.
+    ///
+    /// # Errors
+    /// The log's record cannot be read.
+    pub fn is_alone(&self, log: &Log) -> Result<bool, ClusterError> {
+        let members = cluster::stored_members(log, METADATA)?;
+        Ok(self.is_recovering() || members.map_or(self.founders().len(), |members| members.members().len()) == 1)
+    }
+
+    /// The nodes that founded the cluster, if this is one of them.
+    pub fn founders(&self) -> Vec<(MemberId, String)> {
+        match &*self.state.lock() {
+            State::Forming(_) => Vec::new(),
+            State::Member { founders, .. } => {
+                founders.iter().map(|founder| (MemberId::of(founder.node), founder.name.clone())).collect()
+            }
+            State::Recovered { .. } => vec![(MemberId::of(self.own.node), self.own.name.clone())],
+        }
+    }
+
+    /// Nodes that are known from the time when this one joined the cluster.
+    pub fn contacts(&self) -> Contacts {
+        match &*self.state.lock() {
+            State::Forming(_) | State::Recovered { .. } => Vec::new(),
+            State::Member { contacts, .. } => contacts.clone(),
+        }
+    }
+
+    /// The cluster that another node announces as its own.
+    pub(crate) fn announced_cluster(announcement: &Bytes) -> Option<Id> {
+        // The link has authenticated the sender.
+        let sender = announcement.get(1..17)?.try_into().ok()?;
+        match Announcement::decode(announcement, sender).ok()?.standing {
+            Standing::Member(cluster) => Some(cluster),
+            _ => None,
+        }
+    }
+
+    /// This node's formation state, encoded for other nodes.
+    pub(crate) fn announcement(&self) -> Vec<u8> {
+        let announcement = match &*self.state.lock() {
+            State::Forming(formation) => formation.announcement(),
+            State::Member { cluster, .. } | State::Recovered { cluster, .. } => {
+                let blank = Formation::new(self.own.clone(), self.list.clone(), None).announcement();
+                Announcement { standing: Standing::Member(*cluster), ..blank }
+            }
+        };
+        announcement.encode()
+    }
+
+    /// Handles another node's announcement. Returns `false` if it is malformed.
+    pub(crate) fn receive(&self, from: Id, announcement: &Bytes) -> bool {
+        let Ok(announcement) = Announcement::decode(announcement, from) else { return false };
+        if let Standing::Agreed(agreement) = &announcement.standing {
+            let mut agreements = self.agreements.lock();
+            if !agreements.contains(agreement) && agreements.len() < MAX_AGREEMENTS {
+                agreements.push(agreement.clone());
+            }
+        }
+        if let State::Forming(formation) = &mut *self.state.lock() {
+            formation.heard(announcement);
+        }
+        true
+    }
+
+    pub(crate) fn link_down(&self, node: Id) {
+        if let State::Forming(formation) = &mut *self.state.lock() {
+            formation.lost(node);
+        }
+    }
+
+    /// Waits until this node is in a cluster. Returns the initial voters of its groups, which are empty for a joining node.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub(crate) async fn wait(&self, peers: &Peers) -> Result<Configuration, StorageError> {
+        loop {
+            let is_alone = self.may_found_alone.swap(false, Ordering::Relaxed) && peers.connected().is_empty();
+            let action = match &mut *self.state.lock() {
+                State::Member { founders, .. } => {
+                    return Ok(Configuration::of_voters(founders.iter().map(|founder| MemberId::of(founder.node))));
+                }
+                State::Recovered { .. } => return Ok(Configuration::of_voters([peers.me()])),
+                State::Forming(formation) => {
+                    formation.poll(peers.now()).or_else(|| is_alone.then(|| self.begin_alone(formation))?)
+                }
+            };
+            if let Some(action) = action {
+                self.act(action)?;
+                peers.broadcast(&NodeMessage::Formation(self.announcement().into()));
+            } else {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Makes this node the only founder, unless it has agreed to another cluster.
+    fn begin_alone(&self, formation: &mut Formation) -> Option<Action> {
+        if formation.announcement().standing != Standing::Free {
+            return None;
+        }
+        let agreement = Agreement::of(vec![self.own.clone()]);
+        // A peer that connects before the record is stored must not propose a cluster that includes this node.
+        formation.agreed(agreement.clone());
+        Some(Action::Begin(agreement))
+    }
+
+    /// Makes a new node create the cluster without a majority of its listed peers. The request lapses if a peer is
+    /// connected. The caller must have established that no peer is running, or two clusters can result.
+    pub fn form_without_peers(&self) {
+        self.may_found_alone.store(true, Ordering::Relaxed);
+    }
+
+    /// What the founders of a cluster agreed to, if this node is one of them.
+    fn founders_of(&self, cluster: Id) -> Option<Agreement> {
+        let agreements = self.agreements.lock();
+        agreements.iter().find(|it| it.cluster == cluster && it.founders.contains(&self.own)).cloned()
+    }
+
+    fn act(&self, action: Action) -> Result<(), StorageError> {
+        let store = |kind: u8, rest: &[u8]| self.snapshots.store(NAME, &[[&[kind], rest].concat().into()]);
+        match action {
+            Action::Agree(agreement) => {
+                store(AGREED, &agreement.encode())?;
+                if let State::Forming(formation) = &mut *self.state.lock() {
+                    formation.agreed(agreement);
+                }
+            }
+            Action::Begin(agreement) => {
+                store(FOUNDED, &agreement.encode())?;
+                let names: Vec<&str> = agreement.founders.iter().map(|founder| founder.name.as_str()).collect();
+                tracing::info!(nodes = names.join(", "), "cluster formed");
+                *self.state.lock() = founded(&agreement);
+            }
+            Action::Join(cluster) if self.founders_of(cluster).is_some() => {
+                let agreement = self.founders_of(cluster).expect("the entry was found above");
+                return self.act(Action::Begin(agreement));
+            }
+            Action::Join(cluster) => {
+                store(JOINED, &cluster)?;
+                tracing::info!("found an existing cluster; requesting to join it");
+                *self.state.lock() = State::Member { cluster, founders: Vec::new(), contacts: Vec::new() };
+            }
+            Action::StartOver(_) => {
+                // The agreed cluster can no longer form, and this node has no data in it.
+                self.snapshots.remove(NAME)?;
+                *self.state.lock() = formation(&self.own, &self.list, self.searches_first, None);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn formation(own: &Founder, list: &[String], searches_first: bool, agreement: Option<Agreement>) -> State {
+    let formation = Formation::new(own.clone(), list.to_vec(), agreement);
+    State::Forming(if searches_first { formation.patient() } else { formation })
+}
+
+fn founded(agreement: &Agreement) -> State {
+    State::Member { cluster: agreement.cluster, founders: agreement.founders.clone(), contacts: Vec::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_recovery_record_has_a_stable_format() {
+        let snapshots = Snapshots::open(Arc::new(storage::SimFs::new(1)), "snapshots".as_ref(), [7; 16]).unwrap();
+        let load = || StoredFormation::load(&ClusterSettings::alone("a"), [7; 16], snapshots.clone());
+        let stored = || snapshots.load(NAME).unwrap().unwrap().contents.to_vec();
+        store_joined(&snapshots, [1; 16], &Vec::new()).unwrap();
+
+        load().unwrap().begin_recovery([2; 16]).unwrap();
+        assert_eq!(stored(), [&[4][..], &[2; 16], &[1; 16]].concat());
+        assert!(load().unwrap().is_recovering());
+        load().unwrap().begin_recovery([3; 16]).unwrap();
+        load().unwrap().end_recovery().unwrap();
+        assert_eq!(stored(), [&[5][..], &[3; 16], &[2; 16], &[1; 16]].concat());
+        let recovered = load().unwrap();
+        assert!(!recovered.is_recovering());
+        assert_eq!((recovered.cluster_id(), recovered.former_ids()), ([3; 16], vec![[2; 16], [1; 16]]));
+
+        snapshots.store(NAME, &[Bytes::from_static(&[5; 20])]).unwrap();
+        assert!(load().is_err(), "a truncated ID is corruption");
+    }
+}

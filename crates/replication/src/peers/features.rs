@@ -1,0 +1,126 @@
+//! Feature negotiation: which messages and operations the other nodes can decode.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use cluster::MemberId;
+use inboxes::FeatureLevel;
+use runtime::background;
+
+use super::{PeerState, Peers};
+
+impl Peers {
+    /// The last known level of each other node, by raw member ID.
+    pub(crate) fn known_levels(&self) -> Vec<(u64, FeatureLevel)> {
+        self.levels.known.read().list()
+    }
+
+    /// Whether this node has ever been connected to another member.
+    pub(crate) fn has_met_peers(&self) -> bool {
+        !self.known_levels().is_empty()
+    }
+
+    /// Whether a node has this level. Check it before sending a message that older nodes cannot decode.
+    ///
+    /// A node announces its level in the first message of each link. For a node that is down, the last known level counts.
+    pub fn peer_supports(&self, member: MemberId, level: FeatureLevel) -> bool {
+        member == self.me || self.levels.known.read().of(member.raw()) >= level
+    }
+
+    /// Whether every member has this level, including members that are down. Check it before proposing a log entry that older nodes cannot
+    /// decode. The answer is `false` until the members are known. Costs one atomic load.
+    ///
+    /// Nodes can answer differently at the same moment, so the effect of applying an entry must never depend on the answer.
+    pub fn all_support(&self, level: FeatureLevel) -> bool {
+        !self.has_links() || FeatureLevel(self.common_level.load(Ordering::Acquire)) >= level
+    }
+
+    /// Whether a member has announced a lower level. A member whose level is unknown does not count.
+    pub fn has_member_known_below(&self, level: FeatureLevel) -> bool {
+        let nodes = self.members.read();
+        let known = self.levels.known.read();
+        nodes.keys().any(|member| *member != self.me.raw() && known.is_below(*member, level))
+    }
+
+    /// The name of a member that is not known to have this level.
+    pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
+        let nodes = self.members.read();
+        let known = self.levels.known.read();
+        let mut others = nodes.iter().filter(|(member, _)| **member != self.me.raw());
+        others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
+    }
+
+    /// Checks that every member can apply a change whose `setting` has a duration that does not fit into 32 bits.
+    ///
+    /// # Errors
+    /// The reason, with the name of a node that must be upgraded first.
+    pub fn check_long_duration(&self, setting: &str) -> Result<(), String> {
+        let Some(node) = self.member_below(FeatureLevel::LONG_DURATIONS) else { return Ok(()) };
+        Err(format!(
+            "'{setting}' is above {}: node {node} runs a release that does not support longer durations, or has not connected yet",
+            u32::MAX
+        ))
+    }
+
+    /// Checks that every member accepts a value of `setting` that requires [`FeatureLevel::RELAXED_VALIDATION`].
+    ///
+    /// # Errors
+    /// The reason, with the name of a node that must be upgraded first.
+    pub fn check_relaxed_value(&self, setting: &str) -> Result<(), String> {
+        let Some(node) = self.member_below(FeatureLevel::RELAXED_VALIDATION) else { return Ok(()) };
+        Err(format!("node {node} runs a release that rejects this value of '{setting}', or has not connected yet"))
+    }
+
+    /// Checks that every member has the level that a feature requires.
+    ///
+    /// # Errors
+    /// The reason, with the name of a node that must be upgraded first.
+    pub fn require_level(&self, level: FeatureLevel, feature: &str) -> Result<(), String> {
+        let Some(node) = self.member_below(level) else { return Ok(()) };
+        Err(format!("node {node} runs a release that does not support {feature}, or has not connected yet"))
+    }
+
+    /// The name of a connected node below [`FeatureLevel::STREAMS`]. It cannot decode AMQP 1.0 messages or [`queue::Op::Pick`].
+    pub fn earlier_node(&self) -> Option<Box<str>> {
+        if self.all_support(FeatureLevel::STREAMS) {
+            return None;
+        }
+        let is_earlier =
+            |peer: &&PeerState| peer.has_announced() && !self.peer_supports(peer.member, FeatureLevel::STREAMS);
+        self.list().iter().find(is_earlier).map(|peer| peer.name.as_str().into())
+    }
+
+    /// Records the levels in a node's status message.
+    pub(crate) fn levels_received(&self, from: MemberId, level: FeatureLevel, others: &[(u64, FeatureLevel)]) {
+        let changed = {
+            let nodes = self.members.read();
+            let is_member = |member| member != self.me.raw() && nodes.contains_key(&member);
+            self.levels.known.write().update(from.raw(), level, others, is_member)
+        };
+        self.update_common_level();
+        if self.levels.is_unsaved.swap(false, Ordering::AcqRel) || changed {
+            let levels = Arc::clone(&self.levels);
+            background::run(move || levels.save());
+        }
+    }
+
+    /// Recomputes the lowest level. Connected nodes count as well: this node may not have applied their membership yet.
+    pub(super) fn update_common_level(&self) {
+        let connected: Vec<u64> =
+            self.states.read().iter().filter(|peer| peer.has_announced()).map(|peer| peer.member.raw()).collect();
+        let nodes = self.members.read();
+        // The write lock orders concurrent updates.
+        let known = self.levels.known.write();
+        let others = nodes.keys().chain(&connected).filter(|member| **member != self.me.raw());
+        let own = if nodes.is_empty() { FeatureLevel::BASE } else { FeatureLevel::CURRENT };
+        let lowest = others.map(|member| known.of(*member)).fold(own, Ord::min);
+        self.common_level.store(lowest.0, Ordering::Release);
+    }
+}
+
+impl PeerState {
+    /// The node is connected and has sent a status message.
+    pub(crate) fn has_announced(&self) -> bool {
+        self.is_up && self.incarnation != 0
+    }
+}

@@ -1,0 +1,375 @@
+//! This node's identity and clock, and its links to the other nodes.
+
+mod features;
+mod pause_detector;
+mod requests;
+mod stored_levels;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::MemberId;
+use cluster::formation::Id;
+use cluster::wire::{Class, Outgoing, encode_user};
+use inboxes::{ExchangeStateSync, ReplyKey, names};
+use metadata::{NodeRecord, OwnerNode};
+use parking_lot::{RwLock, RwLockReadGuard};
+use rustc_hash::FxHashMap;
+use storage::Snapshots;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use topology::ExchangeState;
+
+use self::pause_detector::PauseDetector;
+use self::requests::Requests;
+pub use self::requests::{IncomingRequest, MAX_QUEUED_REQUESTS};
+use self::stored_levels::StoredLevels;
+use crate::settings::ClusterSettings;
+use crate::table::ShardTable;
+use crate::timeouts::Timeouts;
+use crate::transport::Link;
+use crate::wire::NodeMessage;
+
+/// After a pause of this length, received events may be stale. A new leader waits only slightly longer for its forwarders.
+const SHORT_PAUSE: Duration = Duration::from_millis(200);
+/// This long after a pause, every task has processed its input from before the pause.
+const RESUME_PERIOD: Duration = Duration::from_secs(1);
+
+/// A node that has connected since this node started. It need not be a member.
+#[derive(Clone, Debug)]
+pub struct PeerState {
+    /// Its identity in Raft groups.
+    pub member: MemberId,
+    /// Its node name.
+    pub name: String,
+    /// The address that it has announced; empty until then.
+    pub address: Box<str>,
+    /// It has a link.
+    pub is_up: bool,
+    /// The cluster that it has announced as its own, or wants to join.
+    pub cluster: Option<Id>,
+    /// The incarnation in its last status message; 0 before the first one.
+    pub(crate) incarnation: u64,
+    /// The resource alarms in that message.
+    pub(crate) alarms: u8,
+    /// When it will be declared dead. `None` while it is up, and after that declaration.
+    dead_at: Option<Duration>,
+    /// When its last link ended.
+    disconnected_at: Duration,
+}
+
+/// This node and the nodes that it communicates with.
+pub struct Peers {
+    settings: ClusterSettings,
+    /// The UUID of this node's data directory.
+    node_id: Id,
+    /// Derived from `node_id`.
+    me: MemberId,
+    /// Differs for each start of the node, and is never 0.
+    incarnation: u64,
+    /// The origin of [`Self::now`].
+    started: Instant,
+    /// The current link to each connected node.
+    links: RwLock<FxHashMap<MemberId, Arc<Link>>>,
+    /// One element per node, in the order of their first links.
+    states: RwLock<Vec<PeerState>>,
+    /// The members by raw ID, from the applied metadata. Empty until that is known. Locked before `levels`.
+    members: RwLock<BTreeMap<u64, NodeRecord>>,
+    /// The feature levels of the other nodes.
+    levels: Arc<StoredLevels>,
+    /// The lowest feature level among the members and the connected nodes.
+    common_level: AtomicU8,
+    requests: Requests,
+    /// The next unused number for a forwarding session.
+    next_session: AtomicU64,
+    /// Detects a [`SHORT_PAUSE`].
+    pauses: PauseDetector,
+    /// Detects pauses during which the other nodes may have elected new leaders.
+    long_pauses: PauseDetector,
+}
+
+impl Peers {
+    /// Starts without links. The admin requests of other nodes go to `admin_requests`.
+    pub fn new(
+        settings: ClusterSettings,
+        node_id: Id,
+        incarnation: u64,
+        snapshots: Snapshots,
+        admin_requests: mpsc::Sender<IncomingRequest>,
+    ) -> Self {
+        // A connected follower waits one election timeout from the last heartbeat, which may precede the pause.
+        let until_replaced = Duration::from_millis(settings.election_timeout_ms) * 3 / 4;
+        Self {
+            settings,
+            node_id,
+            me: MemberId::of(node_id),
+            incarnation,
+            started: Instant::now(),
+            links: RwLock::default(),
+            states: RwLock::default(),
+            members: RwLock::default(),
+            levels: Arc::new(StoredLevels::load(snapshots)),
+            common_level: AtomicU8::new(0),
+            requests: Requests::new(admin_requests),
+            next_session: AtomicU64::new(1),
+            pauses: PauseDetector::new(SHORT_PAUSE),
+            long_pauses: PauseDetector::new(until_replaced),
+        }
+    }
+
+    pub(crate) fn settings(&self) -> &ClusterSettings {
+        &self.settings
+    }
+
+    pub(crate) fn node_id(&self) -> Id {
+        self.node_id
+    }
+
+    pub(crate) fn started(&self) -> Instant {
+        self.started
+    }
+
+    /// This node's identity in Raft groups.
+    pub fn me(&self) -> MemberId {
+        self.me
+    }
+
+    /// Identifies this node's lifetime from start to exit.
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    /// This incarnation, as the owner of in-memory queues.
+    pub fn owner_node(&self) -> OwnerNode {
+        OwnerNode { run: self.incarnation, member: self.me.raw() }
+    }
+
+    /// This node's name and address.
+    pub fn own_record(&self) -> NodeRecord {
+        NodeRecord { name: self.settings.name.as_str().into(), address: self.settings.address.as_str().into() }
+    }
+
+    /// Whether this node accepts inter-node connections.
+    pub fn has_links(&self) -> bool {
+        self.settings.has_links()
+    }
+
+    /// The Raft clock: the monotonic time since this node started.
+    pub fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// How long a leader may be silent before it is replaced.
+    pub fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.election_timeout_ms)
+    }
+
+    /// The failure-detection timeouts.
+    pub fn timeouts(&self) -> Timeouts {
+        Timeouts { election: self.election_timeout() }
+    }
+
+    /// A new number for a session between a forwarder and a leader.
+    pub fn next_session(&self) -> u64 {
+        self.next_session.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Records that this node is not paused. It is called on every Raft tick.
+    pub(crate) fn record_tick(&self) {
+        self.pauses.record_tick(self.now());
+        self.long_pauses.record_tick(self.now());
+    }
+
+    /// When this node last resumed from a pause. Events from before that time may be stale.
+    pub fn resumed_at(&self) -> Duration {
+        self.pauses.resumed_at(self.now())
+    }
+
+    /// Whether this node has just resumed from a pause during which it may have lost its leaderships. `known` is the last
+    /// resumption that the caller has seen, and is updated.
+    pub fn resumed_from_pause(&self, known: &mut Duration) -> bool {
+        if !self.has_links() {
+            return false;
+        }
+        let now = self.now();
+        let resumed_at = self.long_pauses.resumed_at(now);
+        std::mem::replace(known, resumed_at) != resumed_at && now < resumed_at + RESUME_PERIOD
+    }
+
+    /// All members, including this node.
+    pub fn members(&self) -> Vec<MemberId> {
+        self.members.read().keys().copied().filter_map(MemberId::from_raw).collect()
+    }
+
+    pub(crate) fn member_records(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NodeRecord>> {
+        self.members.read()
+    }
+
+    pub(crate) fn set_members(&self, members: &BTreeMap<u64, NodeRecord>) {
+        self.members.write().clone_from(members);
+        self.update_common_level();
+    }
+
+    /// The nodes that have connected since this node started.
+    pub fn list(&self) -> Vec<PeerState> {
+        self.states.read().clone()
+    }
+
+    /// The name of a node in [`Self::list`].
+    pub fn name_of(&self, member: MemberId) -> Option<String> {
+        self.states.read().iter().find(|peer| peer.member == member).map(|peer| peer.name.clone())
+    }
+
+    /// The nodes that have a link.
+    pub fn connected(&self) -> Vec<MemberId> {
+        self.states.read().iter().filter(|peer| peer.is_up).map(|peer| peer.member).collect()
+    }
+
+    /// The union of the connected nodes' resource alarms.
+    pub fn alarms_of_others(&self) -> u8 {
+        self.states.read().iter().filter(|peer| peer.is_up).fold(0, |all, peer| all | peer.alarms)
+    }
+
+    /// The connected nodes that may have issued a direct reply-to key. A key has only a hash of its node, so two can match.
+    pub fn issuers_of(&self, key: ReplyKey) -> Vec<MemberId> {
+        let is_issuer = |peer: &&PeerState| peer.is_up && key.0.starts_with(&names::node_mark(peer.member));
+        self.states.read().iter().filter(is_issuer).map(|peer| peer.member).collect()
+    }
+
+    /// Sends a message. It is lost if the link is down or ends, so a sender that needs delivery repeats it on the next link.
+    pub fn send(&self, member: MemberId, message: &NodeMessage) {
+        self.send_encoded(member, message.encode());
+    }
+
+    /// Like [`Self::send`], for a message that is already encoded.
+    pub fn send_encoded(&self, member: MemberId, parts: Vec<Bytes>) {
+        if let Some(link) = self.links.read().get(&member) {
+            link.send(encode_user(parts, Class::User));
+        }
+    }
+
+    /// Sends a message to all connected nodes.
+    pub fn broadcast(&self, message: &NodeMessage) {
+        self.connected().into_iter().for_each(|member| self.send(member, message));
+    }
+
+    /// Broadcasts new state of an exchange. `state` is called only if a node is connected.
+    pub fn send_exchange_state(&self, vhost: &str, state: impl FnOnce() -> ExchangeState) {
+        if !self.connected().is_empty() {
+            let update = ExchangeStateSync::State { vhost: vhost.into(), state: state() };
+            self.broadcast(&NodeMessage::ExchangeStateSync(update));
+        }
+    }
+
+    pub(crate) fn send_raft(&self, messages: Vec<(MemberId, Outgoing)>) {
+        let links = self.links.read();
+        for (to, message) in messages {
+            if let Some(link) = links.get(&to) {
+                link.send(message);
+            }
+        }
+    }
+
+    pub(crate) fn link(&self, member: MemberId) -> Option<Arc<Link>> {
+        self.links.read().get(&member).cloned()
+    }
+
+    pub(crate) fn close_links(&self) {
+        self.links.read().values().for_each(|link| link.close());
+    }
+
+    /// Makes `link` the current link to a node. Returns `false` if the existing link takes precedence.
+    pub(crate) fn add_link(&self, node: Id, name: &str, link: &Arc<Link>) -> bool {
+        let (member, mut links) = (MemberId::of(node), self.links.write());
+        // If both nodes have connected simultaneously, both keep the same connection.
+        if links.get(&member).is_some_and(|other| other.initiator != link.initiator)
+            && cluster::link::keeps_connection_of(self.node_id, node) != link.initiator
+        {
+            return false;
+        }
+        if let Some(old) = links.insert(member, Arc::clone(link)) {
+            old.close();
+        }
+        drop(links);
+        self.update(member, |peer| (peer.is_up, peer.dead_at, peer.name) = (true, None, name.to_owned()));
+        true
+    }
+
+    /// Marks a node as down, unless `link` has been replaced. Returns whether it did. It must not overlap with [`Self::add_link`].
+    pub(crate) fn remove_link(&self, member: MemberId, link: &Arc<Link>, closed_by_peer: bool) -> bool {
+        let is_current = self.link(member).is_some_and(|current| Arc::ptr_eq(&current, link));
+        if is_current {
+            self.links.write().remove(&member);
+            let (now, timeout) = (self.now(), self.timeouts().node_dead(closed_by_peer));
+            self.update(member, |peer| {
+                (peer.is_up, peer.dead_at, peer.disconnected_at) = (false, Some(now + timeout), now)
+            });
+        }
+        is_current
+    }
+
+    /// Changes the state of a node, which is added if it is unknown.
+    pub(crate) fn update<R>(&self, member: MemberId, change: impl FnOnce(&mut PeerState) -> R) -> R {
+        let mut states = self.states.write();
+        let index = states.iter().position(|peer| peer.member == member).unwrap_or(states.len());
+        if index == states.len() {
+            states.push(PeerState {
+                member,
+                name: String::new(),
+                address: Box::default(),
+                is_up: false,
+                cluster: None,
+                incarnation: 0,
+                alarms: 0,
+                dead_at: None,
+                disconnected_at: Duration::ZERO,
+            });
+        }
+        change(&mut states[index])
+    }
+
+    /// For how long a node has had no link.
+    pub(crate) fn downtime(&self, member: MemberId) -> Duration {
+        match self.states.read().iter().find(|peer| peer.member == member) {
+            Some(peer) if peer.is_up => Duration::ZERO,
+            Some(peer) => self.now().saturating_sub(peer.disconnected_at),
+            None => self.now(),
+        }
+    }
+
+    /// Declares the nodes dead whose timeout has expired. A node cannot come up again while `report` runs.
+    pub(crate) fn expire_dead_nodes(&self, report: impl Fn(MemberId)) {
+        let is_dead = |peer: &PeerState| peer.dead_at.is_some_and(|at| at <= self.now());
+        if !self.states.read().iter().any(is_dead) {
+            return;
+        }
+        for peer in self.states.write().iter_mut().filter(|peer| is_dead(peer)) {
+            peer.dead_at = None;
+            report(peer.member);
+        }
+    }
+
+    /// Forgets the dead nodes whose raw member ID is not in use, and frees their slots in `table`.
+    pub fn forget_unused(&self, table: &ShardTable, is_in_use: impl Fn(u64) -> bool) {
+        let mut states = self.states.write();
+        states.retain(|peer| peer.is_up || peer.dead_at.is_some() || is_in_use(peer.member.raw()));
+        table.retain_remote_slots(|owner| states.iter().any(|peer| peer.member.raw() == owner) || is_in_use(owner));
+    }
+
+    /// Whether an incarnation has ended, as far as this node can tell.
+    pub fn has_ended(&self, owner: OwnerNode) -> bool {
+        if owner.member == self.me.raw() {
+            return owner.run != self.incarnation;
+        }
+        let had_time_to_connect = self.now() > self.timeouts().node_dead(false);
+        let peers = self.states.read();
+        match peers.iter().find(|peer| peer.member.raw() == owner.member) {
+            Some(peer) if peer.is_up => peer.incarnation != 0 && peer.incarnation != owner.run,
+            Some(peer) => peer.dead_at.is_none() && (peer.incarnation != 0 || had_time_to_connect),
+            None => had_time_to_connect,
+        }
+    }
+}

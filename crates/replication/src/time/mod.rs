@@ -1,0 +1,182 @@
+//! Samples the clocks of the other nodes, and sets this node's cluster time.
+//!
+//! A node sends a clock request whenever it receives a status message, so it samples each peer once per second.
+
+mod agreement;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{Configuration, MemberId};
+use durable::METADATA;
+use inboxes::FeatureLevel;
+use parking_lot::Mutex;
+use runtime::clock;
+
+use self::agreement::{Bounds, Samples, TimeAgreement};
+pub use self::agreement::{CLOCK_TOLERANCE_MS, ClockStatus};
+use crate::groups::Groups;
+use crate::peers::Peers;
+use crate::wire::{ClockReport, NodeMessage};
+
+/// An older sample is ignored. This is shorter than the delay of a step, so one sample cannot cause a step.
+const MAX_SAMPLE_AGE_MS: u64 = 5000;
+/// Reported times are capped at the largest time that queues can store.
+const MAX_TIME_MS: u64 = (1 << 48) - 1;
+/// How often a starting node checks whether it has enough samples.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often it logs that it has not.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The last clock report of a peer.
+#[derive(Debug)]
+struct Sample {
+    system: Bounds,
+    confirmed: Option<Bounds>,
+    is_outlier: bool,
+    /// The monotonic time of its arrival.
+    received_ms: u64,
+}
+
+/// The samples and their result.
+#[derive(Debug, Default)]
+struct TimeState {
+    agreement: TimeAgreement,
+    samples: BTreeMap<MemberId, Sample>,
+    /// The outliers that the consensus core knows of.
+    outliers: BTreeSet<MemberId>,
+}
+
+/// This node's part in the agreement on the cluster time.
+pub struct ClusterTime {
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    /// Locked before the Raft groups.
+    state: Mutex<TimeState>,
+}
+
+impl ClusterTime {
+    pub(crate) fn new(groups: Arc<Groups>) -> Self {
+        let time = Self { peers: Arc::clone(groups.peers()), groups, state: Mutex::default() };
+        time.update_time();
+        time
+    }
+
+    /// Whether this node has learned the cluster time. Until then it must not write a timestamp.
+    pub fn has_time(&self) -> bool {
+        self.state.lock().agreement.time().is_some()
+    }
+
+    /// Waits for [`Self::has_time`].
+    pub async fn wait_for_time(&self) {
+        let mut warn_at = self.peers.now() + WARNING_INTERVAL;
+        loop {
+            self.update_time();
+            if self.has_time() {
+                return;
+            }
+            if self.peers.now() >= warn_at {
+                warn_at += WARNING_INTERVAL;
+                tracing::warn!("still waiting for the clocks of a majority of the cluster's nodes");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// How this node's clocks differ from those of the majority.
+    pub fn clock_status(&self) -> ClockStatus {
+        self.state.lock().agreement.status()
+    }
+
+    pub(crate) fn request_clock(&self, member: MemberId) {
+        if self.peers.peer_supports(member, FeatureLevel::CLOCKS) {
+            self.peers.send(member, &NodeMessage::ClockRequest { sent_ms: clock::monotonic_ms() });
+        }
+    }
+
+    pub(crate) fn report_clock(&self, member: MemberId, sent_ms: u64) {
+        let report = {
+            let agreement = &self.state.lock().agreement;
+            let confirmed_ms = agreement.is_confirmed().then(clock::now_ms);
+            ClockReport {
+                sent_ms,
+                system_ms: clock::system_ms(),
+                confirmed_ms,
+                is_outlier: agreement.status().is_outlier,
+            }
+        };
+        self.peers.send(member, &NodeMessage::ClockReport(report));
+    }
+
+    pub(crate) fn clock_reported(&self, from: MemberId, report: ClockReport) {
+        let ClockReport { sent_ms, system_ms, confirmed_ms, is_outlier } = report;
+        let received_ms = clock::monotonic_ms();
+        // The peer read its clock at some moment between the request and the response.
+        let bounds = |time_ms: u64| Bounds {
+            earliest: time_ms.min(MAX_TIME_MS).saturating_sub(received_ms),
+            latest: time_ms.min(MAX_TIME_MS).saturating_sub(sent_ms.min(received_ms)),
+        };
+        let sample = Sample { system: bounds(system_ms), confirmed: confirmed_ms.map(bounds), is_outlier, received_ms };
+        self.state.lock().samples.insert(from, sample);
+        self.update_time();
+    }
+
+    /// Sets the cluster time from the current samples, and tells the consensus core which nodes should not lead.
+    pub(crate) fn update_time(&self) {
+        let configuration = match self.peers.has_links() {
+            true => self.groups.view(METADATA).map(|view| view.configuration).unwrap_or_default(),
+            false => Configuration::of_voters([self.peers.me()]),
+        };
+        let is_legacy =
+            |member| configuration.contains(member) && !self.peers.peer_supports(member, FeatureLevel::CLOCKS);
+        let legacy_members =
+            self.peers.list().iter().filter(|peer| peer.has_announced() && is_legacy(peer.member)).count();
+
+        let mut state = self.state.lock();
+        let (system_ms, monotonic_ms) = (clock::system_ms(), clock::monotonic_ms());
+        state.samples.retain(|_, sample| monotonic_ms <= sample.received_ms + MAX_SAMPLE_AGE_MS);
+        let own = system_ms.saturating_sub(monotonic_ms);
+        let clock_of = |voter: &MemberId| match *voter == self.peers.me() {
+            true => Some(Bounds::exact(own)),
+            false => state.samples.get(voter).map(|sample| sample.system),
+        };
+        let of_members = state.samples.iter().filter(|(member, _)| configuration.contains(**member));
+        let samples = Samples {
+            own,
+            voters: configuration.voters.len(),
+            clocks: configuration.voters.iter().filter_map(clock_of).collect(),
+            confirmed: of_members.filter_map(|(_, sample)| sample.confirmed).collect(),
+            legacy_members,
+        };
+        let before = state.agreement.status();
+        state.agreement.update(monotonic_ms, &samples);
+        let time = state.agreement.time().unwrap_or(Bounds::exact(0));
+        clock::set_offsets(time.earliest, time.latest);
+        log_change(before, state.agreement.status());
+        self.update_outliers(&mut state);
+    }
+
+    fn update_outliers(&self, state: &mut TimeState) {
+        let peers = state.samples.iter().filter(|(_, sample)| sample.is_outlier).map(|(member, _)| *member);
+        let all = peers.chain(state.agreement.status().is_outlier.then_some(self.peers.me()));
+        // A node of an earlier release would transfer the leadership back.
+        let outliers: BTreeSet<MemberId> = all.filter(|_| self.peers.all_support(FeatureLevel::CLOCKS)).collect();
+        if outliers != state.outliers
+            && self.groups.with_node(|node, now| node.set_clock_outliers(outliers.clone(), now)).is_some()
+        {
+            state.outliers = outliers;
+        }
+    }
+}
+
+fn log_change(before: ClockStatus, status: ClockStatus) {
+    let ClockStatus { skew_ms, uncertainty_ms, lead_ms, is_outlier } = status;
+    if is_outlier && !before.is_outlier {
+        tracing::warn!(skew_ms, lead_ms, "the clock of this node differs from the majority; transferring leadership");
+    } else if uncertainty_ms > 0 && before.uncertainty_ms == 0 {
+        tracing::warn!(uncertainty_ms, "no majority of the nodes agrees on the time; messages expire late");
+    } else if !is_outlier && uncertainty_ms == 0 && (before.is_outlier || before.uncertainty_ms > 0) {
+        tracing::info!("the clock of this node agrees with the majority");
+    }
+}

@@ -1,0 +1,178 @@
+//! The sending side of an inter-node connection.
+//!
+//! Messages wait in an outbox that a writer task drains. If the outbox is empty, the sender writes a short message to the
+//! socket itself, because most short messages are responses that another node is waiting for.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io::IoSlice;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::{Buf, Bytes};
+use cluster::link::{Outbox, OutboxLimits};
+use cluster::wire::{Class, Outgoing};
+use parking_lot::Mutex;
+use tokio::io::AsyncWrite;
+use tokio::sync::Notify;
+
+use super::handshake::Writer;
+
+/// The most bytes that leave the outbox at a time.
+const WRITE_BYTES: usize = 256 * 1024;
+/// The most buffers in one system call.
+const MAX_IO_SLICES: usize = 64;
+/// The largest message that its sender writes. Copying a larger one would delay the sender.
+const SHORT_BYTES: usize = 4096;
+
+/// The sending side of a link.
+pub(crate) struct Link {
+    outbox: Mutex<Outbox>,
+    /// Locked before `outbox`.
+    socket: Mutex<Sending>,
+    /// Wakes the writer task.
+    ready: Notify,
+    /// This node has closed the link.
+    closed: AtomicBool,
+    /// The UUID of the node that opened the connection. It decides between two simultaneous connections.
+    pub(crate) initiator: [u8; 16],
+}
+
+/// The socket, and the buffers that have left the outbox but are not written yet.
+struct Sending {
+    /// `None` after the link has ended.
+    writer: Option<Writer>,
+    parts: VecDeque<Bytes>,
+    /// The writer task has registered its waker with the socket. A sender must not replace that waker.
+    is_awaited: bool,
+}
+
+/// Closes the socket when the link's task ends, even if other references to the link remain.
+pub(crate) struct CloseOnDrop(pub(crate) Arc<Link>);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.socket.lock().writer = None;
+    }
+}
+
+impl Link {
+    pub(crate) fn new(initiator: [u8; 16], writer: Writer) -> Arc<Self> {
+        // User messages must not be dropped. The flow control of client connections bounds them.
+        let limits = OutboxLimits([4 << 20, 32 << 20, usize::MAX / 2, 8 << 20]);
+        Arc::new(Self {
+            outbox: Mutex::new(Outbox::new(limits)),
+            socket: Mutex::new(Sending { writer: Some(writer), parts: VecDeque::new(), is_awaited: false }),
+            ready: Notify::new(),
+            closed: AtomicBool::new(false),
+            initiator,
+        })
+    }
+
+    /// Writes or queues a message.
+    pub(crate) fn send(&self, message: Outgoing) {
+        let (is_users, is_short) = (message.class == Class::User, message.len() <= SHORT_BYTES);
+        let was_empty = {
+            let mut outbox = self.outbox.lock();
+            let was_empty = outbox.waiting() == 0;
+            if !outbox.push(message) && is_users {
+                tracing::error!("inter-node message is too large; closing the inter-node connection");
+                self.close();
+            }
+            was_empty
+        };
+        if !(is_short && was_empty && self.write_now()) {
+            self.ready.notify_one();
+        }
+    }
+
+    /// Drains the outbox on this thread. Returns `false` if work remains for the writer task.
+    fn write_now(&self) -> bool {
+        let Some(mut socket) = self.socket.try_lock() else { return false };
+        if socket.is_awaited || self.is_closed() {
+            return false;
+        }
+        let mut context = Context::from_waker(Waker::noop());
+        matches!(self.poll_socket(&mut socket, &mut context), Poll::Ready(Ok(())))
+    }
+
+    /// The bytes in the outbox.
+    pub(crate) fn waiting(&self) -> usize {
+        self.outbox.lock().waiting()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.ready.notify_one();
+    }
+
+    /// The writer task. It runs until the link is closed.
+    pub(crate) async fn write(self: Arc<Self>) -> std::io::Result<()> {
+        while !self.is_closed() {
+            poll_fn(|context| {
+                if self.is_closed() {
+                    return Poll::Ready(Ok(()));
+                }
+                let mut socket = self.socket.lock();
+                let written = self.poll_socket(&mut socket, context);
+                socket.is_awaited = written.is_pending();
+                written
+            })
+            .await?;
+            self.ready.notified().await;
+        }
+        Ok(())
+    }
+
+    /// Drains the outbox with vectored writes.
+    fn poll_socket(&self, socket: &mut Sending, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        let Sending { writer: Some(writer), parts, .. } = socket else { return Poll::Ready(Ok(())) };
+        loop {
+            if parts.is_empty() {
+                self.take_parts(parts);
+            }
+            if parts.is_empty() {
+                // TLS may have buffered data.
+                return Pin::new(writer).poll_flush(context);
+            }
+            let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
+            let count = parts.len().min(MAX_IO_SLICES);
+            for (slice, part) in slices.iter_mut().zip(&*parts) {
+                *slice = IoSlice::new(part);
+            }
+            let mut written = ready!(Pin::new(&mut *writer).poll_write_vectored(context, &slices[..count]))?;
+            if written == 0 {
+                return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
+            }
+            while let Some(part) = parts.front_mut()
+                && written > 0
+            {
+                let piece = written.min(part.len());
+                part.advance(piece);
+                written -= piece;
+                if part.is_empty() {
+                    parts.pop_front();
+                }
+            }
+        }
+    }
+
+    fn take_parts(&self, parts: &mut VecDeque<Bytes>) {
+        let mut outbox = self.outbox.lock();
+        let mut bytes = 0;
+        while bytes < WRITE_BYTES {
+            let fragment = outbox.next_fragment();
+            if fragment.is_empty() {
+                return;
+            }
+            bytes += fragment.iter().map(Bytes::len).sum::<usize>();
+            parts.extend(fragment);
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Authenticated TCP and TLS connections on the inter-node port.
+
+mod alternate_port;
+mod handshake;
+mod link;
+pub(crate) mod remote_commands;
+
+pub(crate) use self::alternate_port::Listeners;
+pub use self::handshake::Credentials;
+pub(crate) use self::handshake::{HANDSHAKE_TIMEOUT, LinkError, Reader, Side, Writer, handshake, temporary_identity};
+pub(crate) use self::link::{CloseOnDrop, Link};
+pub use self::remote_commands::CommandConnection;
