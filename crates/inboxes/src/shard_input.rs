@@ -1,4 +1,4 @@
-//! What the task of a shard can be sent, and how it waits for that.
+//! The inputs of a shard's task, grouped by the part that receives them.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -8,71 +8,99 @@ use durable::{Files, Guard, Moved};
 use queue::{Batch, ConsumerId, FailedLetter, Figures, Look, Op, QueueId, Sequence};
 use runtime::{Mailbox, clock};
 use storage::{Placed, StorageError};
+use tokio::sync::oneshot::Sender;
 
+use crate::forwarding::Request;
 use crate::handle::{ConnectionHandle, Event};
 use crate::limiter::Share;
-use crate::wire::Request;
 
-/// What a shard can be sent.
+/// An input of a shard's task. All inputs share one mailbox, so they keep their order.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the text of a variant says what its fields are")]
+#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum ShardInput {
-    /// Ops of a connection.
-    Batch(Batch),
-    /// Ops that nobody waits for.
-    Ops(Vec<Op>),
-    /// A connection that will send batches; comes before its first one.
-    Register(Arc<ConnectionHandle>),
-    /// A connection is gone; comes after its last batch.
-    Unregister(u64),
-    /// A consumer shares a limit with the others of its channel.
-    Limit(ConsumerId, Share),
-    /// To a durable shard: what came from another node, and takes the place of its state, is on disk so far.
-    Written(Vec<Placed>),
-    /// To a durable shard: that could not be written.
-    Failed(StorageError),
-    /// To a durable shard: a snapshot of its state after this entry is stored; `None`: it could not be.
-    SnapshotStored { applied: Option<u64> },
-    /// To a durable shard: the log wants to be rid of old entries.
-    MakeSnapshot,
-    /// To a durable shard: these files are to go.
-    Leave { files: Files, guard: Guard },
-    /// To a durable shard: messages are copied, or (`None`) could not be.
-    Moved { moved: Option<Moved>, guard: Guard },
-    /// To a replica: what becomes of its group.
-    Group(cluster::Event),
-    /// Another node asks something for its clients.
-    Forwarded { from: MemberId, session: u64, request: Request },
-    /// The host of a shard says something to connections of this node.
+    /// For the forwarder, or for the queues of an in-memory shard on this node.
+    Client(ClientInput),
+    /// For the forwarder: the leader's events for connections of this node.
     FromLeader { from: MemberId, session: u64, events: Vec<(u64, Event)> },
-    /// There is a new link to a node, or there is none any more.
-    Link { member: MemberId, is_up: bool },
-    /// A node has been away for so long that its clients are taken for gone.
-    ForwarderLost(MemberId),
-    /// Dead letters that this node's shard has sent, and must send again later.
+    /// For the leader.
+    Leader(LeaderInput),
+    /// For the leader: dead letters that it must send again later.
     FailedLetters(Vec<FailedLetter>),
-    /// The transient queues of a node were deleted from the metadata.
-    OwnerGone,
-    /// Tell the numbers of the queues that are decided about here: of these, or of all.
-    Survey(Option<Arc<[QueueId]>>, tokio::sync::oneshot::Sender<Vec<(QueueId, Figures)>>),
-    /// Tell what messages a queue has from a sequence on, if it is decided about here.
-    Look(QueueId, Sequence, tokio::sync::oneshot::Sender<Option<Look>>),
-    /// Lists up to this many message groups of a queue. Only its leader responds, after it has applied all changed settings.
-    MessageGroups(QueueId, usize, tokio::sync::oneshot::Sender<Option<queue::GroupListing>>),
-    /// Report the size of each of these queues, if this node leads the shard.
-    StorageBytes(Vec<QueueId>, tokio::sync::oneshot::Sender<Vec<u64>>),
-    /// To a durable shard: see whether the log takes submissions again.
-    Retry,
-    /// To a durable shard: tell when all that came before is in the log's hands.
-    Flush(tokio::sync::oneshot::Sender<()>),
-    /// To a durable shard: a batch with a message, and who is told when this node has applied it. A follower hears that a batch is done
-    /// before that.
-    ReadBarrier(Box<Batch>, tokio::sync::oneshot::Sender<()>),
-    /// To a durable shard: start a capture for a backup, and report when it has started. It ends when the sender drops it.
-    Capture(std::sync::Weak<durable::Capture>, tokio::sync::oneshot::Sender<()>),
+    /// For the leader. Other nodes drop the query, which closes its response channel.
+    Query(Query),
+    /// For this node's replica of a durable shard.
+    Replica(ReplicaInput),
+    /// For all parts: an inter-node connection has opened or closed.
+    Link { member: MemberId, is_up: bool },
+    /// Starts a turn, in which the shard checks the conditions that it waits for.
+    Wake,
 }
 
-/// Waits until there is something in a shard's inbox, or it is time to look at the queues.
+/// An input from a client of this node.
+#[derive(Debug)]
+pub enum ClientInput {
+    /// The ops of a connection.
+    Batch(Batch),
+    /// Ops whose completion is not reported.
+    Ops(Vec<Op>),
+    /// Precedes the first batch of a connection.
+    Register(Arc<ConnectionHandle>),
+    /// Follows the last batch of a connection.
+    Unregister(u64),
+    /// Sets a consumer's link credit, or the prefetch that it shares with its channel.
+    Limit(ConsumerId, Share),
+}
+
+/// An input about the forwarder on another node.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum LeaderInput {
+    /// A request in a forwarding session.
+    Forwarded { from: MemberId, session: u64, request: Request },
+    /// The node is considered dead, so the deliveries of its clients are requeued.
+    ForwarderLost(MemberId),
+}
+
+/// A read-only request about queues.
+#[derive(Debug)]
+pub enum Query {
+    /// The statistics of these queues, or of all.
+    Survey(Option<Arc<[QueueId]>>, Sender<Vec<(QueueId, Figures)>>),
+    /// The messages of a queue from a sequence on.
+    Look(QueueId, Sequence, Sender<Option<Look>>),
+    /// Up to this many message groups of a queue. The leader responds after it has applied all changed settings.
+    MessageGroups(QueueId, usize, Sender<Option<queue::GroupListing>>),
+    /// The size of each of these queues.
+    StorageBytes(Vec<QueueId>, Sender<Vec<u64>>),
+}
+
+/// An input about the Raft group or the stored data of a durable shard.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum ReplicaInput {
+    /// An event of the Raft group.
+    Group(cluster::Event),
+    /// Messages of an incoming full transfer are on disk.
+    Written(Vec<Placed>),
+    /// Messages of an incoming full transfer could not be written.
+    WriteFailed(StorageError),
+    /// Requests a snapshot, so that the log can drop old entries.
+    MakeSnapshot,
+    /// The snapshot that ends with this entry is on disk. `None` means that the write failed.
+    SnapshotStored { applied: Option<u64> },
+    /// Requests that the live messages are copied out of these files.
+    Compact { files: Files, guard: Guard },
+    /// Compaction or a repair has copied messages. `None` means that it failed.
+    Moved { moved: Option<Moved>, guard: Guard },
+    /// Responds when the results of all earlier inputs have been proposed.
+    Flush(Sender<()>),
+    /// A batch with a message. Responds when this replica has applied it, which on a follower is after the batch is done.
+    ReadBarrier(Box<Batch>, Sender<()>),
+    /// Starts a capture for a backup, and then responds. The capture ends when the sender drops it.
+    Capture(std::sync::Weak<durable::Capture>, Sender<()>),
+}
+
+/// Waits until a shard's mailbox has an input, or until the deadline in cluster time.
 pub async fn work_or_time(inbox: &Mailbox<ShardInput>, timer: &mut clock::Timer, deadline_ms: Option<u64>) {
     let mut ready = std::pin::pin!(poll_fn(|context| inbox.poll_ready(context)));
     match deadline_ms {
