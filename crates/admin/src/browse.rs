@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use cluster::MemberId;
 use durable::{read_to_look, shard_group};
-use inboxes::ShardInput;
+use inboxes::{Query, ShardInput};
 use queue::{Look, Message, QueueId, Seen, Sequence, Sight, Stamp, Standing};
 use serde_json::{Value, json};
 use shards::{Shards, split_envelope};
@@ -196,7 +196,7 @@ pub(crate) async fn look_at(
     from: Sequence,
 ) -> Result<Option<Look>, Elsewhere> {
     let (answer, answered) = oneshot::channel();
-    shards.shard(shard).send(ShardInput::Look(queue, from, answer));
+    shards.shard(shard).send(ShardInput::Query(Query::Look(queue, from, answer)));
     timeout(STEP_PATIENCE, answered).await.map_err(|_| Elsewhere)?.map_err(|_| Elsewhere)
 }
 

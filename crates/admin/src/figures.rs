@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use inboxes::{ConnectionHandle, ShardInput};
+use inboxes::{ConnectionHandle, Query, ShardInput};
 use metadata::{Happened, Tally};
 use node::Node;
 use queue::{Figures, QueueId};
@@ -256,7 +256,7 @@ impl Admin {
     pub(crate) async fn own_queue_figures(&self, only: Option<Arc<[QueueId]>>) -> Vec<(QueueId, Figures)> {
         let ask = |shard| {
             let (answer, answered) = oneshot::channel();
-            self.node.shards().shard(shard).send(ShardInput::Survey(only.clone(), answer));
+            self.node.shards().shard(shard).send(ShardInput::Query(Query::Survey(only.clone(), answer)));
             answered
         };
         let asked: Vec<_> = (0..self.node.shards().first_remote_shard()).map(ask).collect();

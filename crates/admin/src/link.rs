@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp::Exception;
-use inboxes::{ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput};
+use inboxes::{ClientInput, ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput};
 use metadata::{Applied, Before, Change};
 use node::ANSWER_PATIENCE;
 use node::audit::Actor;
@@ -133,12 +133,12 @@ impl Link {
     fn send(&mut self, shard: u32, ops: Vec<Op>) {
         let connection = self.handle.id.0;
         if !self.shards.contains_key(&shard) {
-            self.node.shards().shard(shard).send(ShardInput::Register(Arc::clone(&self.handle)));
+            self.node.shards().shard(shard).send(ShardInput::Client(ClientInput::Register(Arc::clone(&self.handle))));
         }
         let number = self.shards.entry(shard).or_default();
         *number += 1;
         let batch = Batch { connection, number: *number, urgent: false, ops, buffers: Vec::new() };
-        self.node.shards().shard(shard).send(ShardInput::Batch(batch));
+        self.node.shards().shard(shard).send(ShardInput::Client(ClientInput::Batch(batch)));
     }
 
     fn take_token(&mut self) -> Token {
@@ -185,7 +185,7 @@ impl Drop for Link {
     fn drop(&mut self) {
         self.handle.is_released.store(true, Ordering::SeqCst);
         for shard in self.shards.keys() {
-            self.node.shards().shard(*shard).send(ShardInput::Unregister(self.handle.id.0));
+            self.node.shards().shard(*shard).send(ShardInput::Client(ClientInput::Unregister(self.handle.id.0)));
         }
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use inboxes::{Event, ShardInput};
+use inboxes::{Event, Query, ShardInput};
 use metadata::Vhost;
 use node::Node;
 use queue::QueueId;
@@ -82,7 +82,9 @@ pub(crate) async fn own_report(node: &Node, selection: &VhostSelection) -> Repor
         if queues.is_empty() {
             _ = respond.send(Vec::new());
         } else {
-            shards.shard(shard).send(ShardInput::StorageBytes(queues.iter().map(|(id, _)| *id).collect(), respond));
+            shards
+                .shard(shard)
+                .send(ShardInput::Query(Query::StorageBytes(queues.iter().map(|(id, _)| *id).collect(), respond)));
         }
         pending.push((shard, queues, response));
     }

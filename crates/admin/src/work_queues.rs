@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use amqp::{AMQPValue, FieldTable};
-use inboxes::{FeatureLevel, ShardInput};
+use inboxes::{FeatureLevel, Query, ShardInput};
 use metadata::{AdminOp, Applied};
 use queue::{GroupCounts, GroupListing, QueueId};
 use serde::{Deserialize, Serialize};
@@ -206,7 +206,11 @@ impl Admin {
             return None;
         }
         let (shard, (sender, receiver)) = (self.node.directory().queue_record(queue)?.shard, oneshot::channel());
-        self.node.shards().shard(shard).send(ShardInput::MessageGroups(queue, count.min(MAX_LISTED_GROUPS), sender));
+        self.node.shards().shard(shard).send(ShardInput::Query(Query::MessageGroups(
+            queue,
+            count.min(MAX_LISTED_GROUPS),
+            sender,
+        )));
         let listing = timeout(ATTEMPT_TIMEOUT, receiver).await.ok()?.ok()?;
         Some(LeaderResponse { listing: listing.map(Into::into) })
     }

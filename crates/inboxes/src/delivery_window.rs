@@ -255,7 +255,7 @@ mod tests {
         assert!(handle.is_wave_due());
         assert_eq!(handle.take_wave(), [Waiter::Consumer(7)]);
         assert!(!handle.is_wave_due());
-        assert!(handle.park(Waiter::Shard(1), 0), "no write follows");
+        assert!(handle.park(Waiter::Shard(ShardSlot::from_index(1)), 0), "no write follows");
     }
 
     #[test]

@@ -38,7 +38,7 @@ fn policy(name: &str, definition: &str) -> AdminOp {
 
 /// All of it, as text.
 fn contents(directory: &Directory) -> Vec<String> {
-    let mut builder = snapshot::Builder::new(Index(7), 2);
+    let mut builder = snapshot::Builder::new(Index(7));
     builder.add_directory(directory);
     let bytes = builder.finish();
     let (_, index, changes) = snapshot::decode(&bytes).expect("it was just written");
@@ -58,7 +58,7 @@ proptest! {
                 let _ = apply(&live, vhost, op);
             }
         }
-        let mut builder = snapshot::Builder::new(Index(7), 2);
+        let mut builder = snapshot::Builder::new(Index(7));
         builder.add_directory(&live);
         let bytes = builder.finish();
         let (_, _, changes) = snapshot::decode(&bytes).expect("it was just written");
@@ -127,7 +127,7 @@ fn a_deleted_vhost_takes_all_that_is_in_it() {
     let vhost = directory.vhost("v").expect("it was made");
     vhost.replay(|topology| create_queue(topology, 5, 3, "q"));
     let (_, side_effects) = admin::apply(&directory, "v", &AdminOp::DeleteVhost).expect("deleted");
-    assert_eq!(side_effects.orphans, [(3, QueueId(5))]);
+    assert_eq!(side_effects.orphans, [(QueueLocation::LocalMemory(3), QueueId(5))]);
     assert!(vhost.is_ended());
     apply(&directory, "v", AdminOp::PutVhost(VhostInfo::default())).expect("made");
     assert!(directory.access().permissions("v", "u").is_none());

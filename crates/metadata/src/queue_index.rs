@@ -48,7 +48,7 @@ impl QueueIndex {
 #[cfg(test)]
 mod tests {
     use amqp::FieldTable;
-    use topology::{ConnectionId, QueueDeclare};
+    use topology::{ConnectionId, QueueDeclare, QueueLocation, ShardId};
 
     use super::*;
     use crate::Directory;

@@ -569,7 +569,7 @@ impl ReplicatedMetadata {
             }
         }
         if let Some(member) = MemberId::from_raw(home.member).filter(|_| run != self.cluster.incarnation()) {
-            self.shards.shard(self.cluster.transient_shard_of(member)).send(inboxes::ShardInput::OwnerGone);
+            self.shards.shard(self.cluster.transient_shard_of(member)).send(inboxes::ShardInput::Wake);
         }
         Applied::Changed
     }

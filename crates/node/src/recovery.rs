@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster::{Configuration, MemberId, PROPOSED_TAG};
 use durable::{METADATA, Store};
-use inboxes::{MetadataInput, ShardInput};
+use inboxes::{MetadataInput, Query, ShardInput};
 use metadata::{Change, ClusterOp};
 use replication::{ClusterSettings, StartError, StoredFormation};
 use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
@@ -181,7 +181,7 @@ impl Node {
         for shard in 0..self.settings.durable_shards {
             let queues = loop {
                 let (reply, response) = tokio::sync::oneshot::channel();
-                self.shards.shard(self.shards.durable_shard(shard)).send(ShardInput::Survey(None, reply));
+                self.shards.shard(self.shards.durable_shard(shard)).send(ShardInput::Query(Query::Survey(None, reply)));
                 match response.await {
                     Ok(queues) => break queues,
                     // Only a leader responds.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use inboxes::{ConnectionHandle, Event, ShardInput};
+use inboxes::{ClientInput, ConnectionHandle, Event, ReplicaInput, ShardInput};
 use queue::{Batch, Enqueue, MessageRef, Op, QueueId, Targets};
 use rustc_hash::FxHashMap;
 use shards::Shards;
@@ -120,7 +120,7 @@ impl StreamClient {
         self.end_chunk(stream);
         let staged = self.staged.remove(&stream.shard).expect("the boundary is staged");
         let (batch, (done, applied)) = (self.batch_of(stream.shard, staged), oneshot::channel());
-        self.shards.shard(stream.shard).send(ShardInput::ReadBarrier(Box::new(batch), done));
+        self.shards.shard(stream.shard).send(ShardInput::Replica(ReplicaInput::ReadBarrier(Box::new(batch), done)));
         matches!(tokio::time::timeout(CATCH_UP_PATIENCE, applied).await, Ok(Ok(())))
     }
 
@@ -169,7 +169,7 @@ impl StreamClient {
     fn batch_of(&mut self, shard: u32, staged: Staged) -> Batch {
         if !self.registered.contains(&shard) {
             self.registered.push(shard);
-            self.shards.shard(shard).send(ShardInput::Register(Arc::clone(&self.handle)));
+            self.shards.shard(shard).send(ShardInput::Client(ClientInput::Register(Arc::clone(&self.handle))));
         }
         let number = self.next_batch;
         self.next_batch += 1;
@@ -220,7 +220,7 @@ impl StreamClient {
 impl Drop for StreamClient {
     fn drop(&mut self) {
         for shard in &self.registered {
-            self.shards.shard(*shard).send(ShardInput::Unregister(self.handle.id.0));
+            self.shards.shard(*shard).send(ShardInput::Client(ClientInput::Unregister(self.handle.id.0)));
         }
     }
 }

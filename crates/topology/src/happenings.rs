@@ -205,7 +205,7 @@ mod tests {
             arguments: &arguments,
             connection,
         };
-        topology.create_queue(QueueId(7), QueueLocation::LocalMemory(0), &queue);
+        topology.create_queue(QueueId(7), crate::QueueLocation::LocalMemory(0), &queue);
         topology.bind_queue("q", "x", "", &arguments, connection).expect("bound");
         topology.bind_queue("q", "x", "", &arguments, connection).expect("it is there");
         assert_eq!(told(&mut topology), ["+x x", "+q q", "+b x>q"]);

@@ -12,7 +12,7 @@ use backup::block::for_each_item;
 use backup::definitions::{defer_queue_limits, keep_pauses, remove_transient_queues, split_off_links};
 use backup::frame::{Kind, Reader, Span};
 use backup::protocol::{IfExists, Report, RestorePlan};
-use inboxes::{ConnectionHandle, Event, FeatureLevel, ShardInput};
+use inboxes::{ClientInput, ConnectionHandle, Event, FeatureLevel, ShardInput};
 use node::Node;
 use queue::Batch;
 use stream::{Record, StoredChunk};
@@ -263,13 +263,17 @@ impl Publisher {
             self.wait_until_at_most(window).await?;
             let inbox = self.node.shards().shard(target.shard);
             if self.registered.insert(target.shard) {
-                inbox.send(ShardInput::Register(Arc::clone(&self.handle)));
+                inbox.send(ShardInput::Client(ClientInput::Register(Arc::clone(&self.handle))));
             }
             let bytes = batch.buffers.iter().map(bytes::Bytes::len).sum::<usize>().max(MIN_BATCH_BYTES);
             self.last_number += 1;
             self.in_flight.insert(self.last_number, (Arc::clone(target), bytes));
             self.in_flight_bytes += bytes;
-            inbox.send(ShardInput::Batch(Batch { connection: self.handle.id.0, number: self.last_number, ..batch }));
+            inbox.send(ShardInput::Client(ClientInput::Batch(Batch {
+                connection: self.handle.id.0,
+                number: self.last_number,
+                ..batch
+            })));
         }
         Ok(())
     }
@@ -325,7 +329,7 @@ impl Publisher {
 impl Drop for Publisher {
     fn drop(&mut self) {
         for shard in &self.registered {
-            self.node.shards().shard(*shard).send(ShardInput::Unregister(self.handle.id.0));
+            self.node.shards().shard(*shard).send(ShardInput::Client(ClientInput::Unregister(self.handle.id.0)));
         }
     }
 }

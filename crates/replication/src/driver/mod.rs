@@ -12,7 +12,7 @@ use cluster::MemberId;
 use cluster::formation::Id;
 use cluster::link::Established;
 use cluster::wire::{Class, PeerMessage, encode_user};
-use inboxes::{DirectReplies, FeatureLevel, MetadataInput, ReplyKey, ShardAddress, ShardInput};
+use inboxes::{DirectReplies, FeatureLevel, LeaderInput, MetadataInput, ReplyKey, ShardAddress, ShardInput};
 use parking_lot::Mutex;
 use topology::QueueLocation;
 
@@ -80,7 +80,7 @@ impl Driver {
                 membership.restart_guard().poll_voter_wait(membership.formation());
                 groups.update_term_starts();
                 peers.expire_dead_nodes(|member| {
-                    groups.table().broadcast(|| ShardInput::ForwarderLost(member));
+                    groups.table().broadcast(|| ShardInput::Leader(LeaderInput::ForwarderLost(member)));
                     groups.metadata().send(MetadataInput::IncarnationEnded);
                 });
             }
@@ -163,7 +163,11 @@ impl Driver {
         };
         match NodeMessage::decode(&bytes).ok()? {
             NodeMessage::ToLeader { shard, session, request } => {
-                mailbox(shard, QueueLocation::LocalMemory(0))?.send(ShardInput::Forwarded { from, session, request });
+                mailbox(shard, QueueLocation::LocalMemory(0))?.send(ShardInput::Leader(LeaderInput::Forwarded {
+                    from,
+                    session,
+                    request,
+                }));
             }
             NodeMessage::ToForwarder { shard, session, events } => {
                 mailbox(shard, QueueLocation::RemoteMemory(from.raw()))?.send(ShardInput::FromLeader {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster::wire::PeerMessage;
 use cluster::{LockedGroup, MemberId, Node, Outputs};
 use durable::{METADATA, group_shard};
-use inboxes::{MetadataInput, ShardInput};
+use inboxes::{MetadataInput, ReplicaInput, ShardInput};
 use runtime::{AbortOnPanic, Mailbox};
 use storage::{Completion, GroupId, StorageError, Ticket, Written};
 
@@ -74,7 +74,9 @@ impl Groups {
             self.time_election(group, &event);
             match group_shard(group) {
                 None => self.metadata.send(MetadataInput::Group(event)),
-                Some(shard) => deliver(self.table.durable_mailbox(shard), ShardInput::Group(event)),
+                Some(shard) => {
+                    deliver(self.table.durable_mailbox(shard), ShardInput::Replica(ReplicaInput::Group(event)))
+                }
             }
         }
         for (group, fetch) in fetches {
@@ -110,7 +112,7 @@ impl Groups {
 impl Completion for Groups {
     fn written(&self, written: Written<'_>) {
         if let Some(inbox) = self.snapshot_receiver(written.group) {
-            return inbox.send(ShardInput::Written(written.placed.to_vec()));
+            return inbox.send(ShardInput::Replica(ReplicaInput::Written(written.placed.to_vec())));
         }
         let replica = || group_shard(written.group).and_then(|shard| Some((shard, self.table.local_replica(shard)?)));
         let limits = self.log_host.inline_limits().or(written.is_calm.then_some(INLINE_LIMITS));
@@ -125,7 +127,7 @@ impl Completion for Groups {
 
     fn failed(&self, group: GroupId, ticket: Ticket, error: &StorageError) {
         if let Some(inbox) = self.snapshot_receiver(group) {
-            return inbox.send(ShardInput::Failed(error.clone()));
+            return inbox.send(ShardInput::Replica(ReplicaInput::WriteFailed(error.clone())));
         }
         self.with_node(|node, now| {
             node.write_failed(group, ticket, error);

@@ -23,8 +23,7 @@ use topology::ExchangeState;
 use self::events::{put_event, read_event};
 use self::fields::{Reader, Writer};
 use self::ops::{put_op, read_op};
-pub(crate) use self::run_history::REMEMBERED_RUNS;
-pub use self::run_history::RunHistory;
+pub(crate) use self::run_history::{REMEMBERED_RUNS, RunHistory};
 
 /// A smaller message body is copied into the output. A larger one is referenced.
 const COPY_BELOW_BYTES: usize = 4096;

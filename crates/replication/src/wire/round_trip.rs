@@ -186,7 +186,7 @@ fn assert_decodes_to_itself(message: &NodeMessage) {
     assert_eq!(format!("{:?}", sent(message)), format!("{message:?}"));
 }
 
-fn address(group: u32) -> ShardAddress {
+fn shard_address(group: u32) -> ShardAddress {
     durable::group_shard(storage::GroupId(group)).map_or(ShardAddress::Memory, ShardAddress::Durable)
 }
 
@@ -224,7 +224,7 @@ proptest! {
 
     #[test]
     fn events_decode_to_themselves(events in events(), group: u32, session in number()) {
-        assert_decodes_to_itself(&NodeMessage::ToForwarder { shard: address(group), session, events });
+        assert_decodes_to_itself(&NodeMessage::ToForwarder { shard: shard_address(group), session, events });
     }
 
     #[test]
@@ -240,7 +240,7 @@ proptest! {
         let others = [
             NodeMessage::Changes(bytes.clone()),
             NodeMessage::Formation(bytes.clone()),
-            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, crate::RunHistory::default().with_run(first))], has_data: key[2] > 127 },
+            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, RunHistory::default().with_run(first))], has_data: key[2] > 127 },
             NodeMessage::DirectReply { key, message },
             NodeMessage::Progress(Progress::Applied(first)),
             NodeMessage::Progress(Progress::Question { asked_at_us: first, applied: second }),
@@ -254,9 +254,9 @@ proptest! {
             NodeMessage::IsRequester { number: first, key },
             NodeMessage::RequesterIs { number: first, exists: flag },
             NodeMessage::ClockRequest { sent_ms: first },
-            NodeMessage::ClockReport(crate::ClockReport { sent_ms: first, system_ms: second, confirmed_ms: flag.then_some(first | 1), is_outlier: flag }),
+            NodeMessage::ClockReport(ClockReport { sent_ms: first, system_ms: second, confirmed_ms: flag.then_some(first | 1), is_outlier: flag }),
         ];
-        let to_leader = requests.into_iter().map(|request| NodeMessage::ToLeader { shard: address(consumer.local), session: second, request });
+        let to_leader = requests.into_iter().map(|request| NodeMessage::ToLeader { shard: shard_address(consumer.local), session: second, request });
         to_leader.chain(others).for_each(|message| assert_decodes_to_itself(&message));
     }
 }

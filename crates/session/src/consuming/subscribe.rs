@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use amqp::{FieldTable, MethodId, ReplyCode};
-use inboxes::{Limit, Limiter, Requester, ShardInput, Share, names};
+use inboxes::{ClientInput, Limit, Limiter, Requester, ShardInput, Share, names};
 use queue::{ConsumerSpec, Op};
 use topology::auth::{Permission, Resource};
 use topology::{QueueKind, integer, strip_crlf, type_name};
@@ -54,7 +54,8 @@ impl Consuming {
         let shared = || self.channels[&consumer.channel].limiter.clone().map(Limit::Channel);
         let Some(limit) = consumer.credit.clone().map(Limit::Link).or_else(shared) else { return };
         cx.staging.register(consumer.shard, cx.node.shards(), &cx.handle);
-        let input = ShardInput::Limit(cx.consumer_id(number), Share { limit, no_ack: consumer.no_ack });
+        let input =
+            ShardInput::Client(ClientInput::Limit(cx.consumer_id(number), Share { limit, no_ack: consumer.no_ack }));
         cx.node.shards().shard(consumer.shard).send(input);
     }
 

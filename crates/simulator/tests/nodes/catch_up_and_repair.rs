@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use durable::{Files, Guard};
-use inboxes::ShardInput;
+use inboxes::{ReplicaInput, ShardInput};
 use runtime::simulated;
 use shards::IntegrityCounts;
 use storage::{FileSystem as _, GroupId, Index};
@@ -160,7 +160,11 @@ fn a_segment_rewrite_keeps_its_messages_when_the_node_loses_leadership() {
     simulated::fix_work_duration(Some(Duration::from_millis(REWRITE_MS)));
     scenario.world.process(host).expect("the node runs").within(|process| {
         let files = Files::Segments(process.node.store().segments().of_group(group_of(queue)));
-        process.node.shards().shard(queue.shard).send(ShardInput::Leave { files, guard: Guard::default() });
+        process
+            .node
+            .shards()
+            .shard(queue.shard)
+            .send(ShardInput::Replica(ReplicaInput::Compact { files, guard: Guard::default() }));
     });
     scenario.step();
     simulated::fix_work_duration(None);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use amqp::FieldTable;
 use durable::METADATA;
 use durable::moving::{Files, Guard};
-use inboxes::{MetadataInput, ShardInput};
+use inboxes::{MetadataInput, ReplicaInput, ShardInput};
 use metadata::{Change, ClusterOp, DeclareQueue};
 use queue::{Outcome, QueueId};
 use runtime::simulated;
@@ -102,7 +102,12 @@ fn copies_that_lack_an_uncommitted_settlement_do_not_count_after_the_lead_is_los
     simulated::fix_work_duration(Some(Duration::from_millis(CUT_OFF_MS - 2 * STORED_MS)));
     let files = Files::Log(FileNumber(0)..=FileNumber(1000));
     let process = scenario.world.process(leader).expect("it lives");
-    process.within(|it| it.node.shards().shard(queue.shard).send(ShardInput::Leave { files, guard: Guard::default() }));
+    process.within(|it| {
+        it.node
+            .shards()
+            .shard(queue.shard)
+            .send(ShardInput::Replica(ReplicaInput::Compact { files, guard: Guard::default() }))
+    });
     scenario.pass(2);
     simulated::fix_work_duration(None);
     scenario.pass(CUT_OFF_MS - 2 * STORED_MS);

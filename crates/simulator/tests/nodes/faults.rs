@@ -1,7 +1,7 @@
 //! The injected faults. A cluster must survive each of them without data loss.
 
 use durable::shard_group;
-use inboxes::ShardInput;
+use inboxes::{ReplicaInput, ShardInput};
 use storage::{GroupId, SimRng};
 
 use crate::wire::Wire;
@@ -156,7 +156,9 @@ impl World {
         let node = &process.node;
         process.within(|_| {
             (0..SHARDS).for_each(|shard| {
-                node.shards().shard(node.shards().durable_shard(shard)).send(ShardInput::MakeSnapshot)
+                node.shards()
+                    .shard(node.shards().durable_shard(shard))
+                    .send(ShardInput::Replica(ReplicaInput::MakeSnapshot))
             });
         });
     }
