@@ -4,4 +4,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|payload: &[u8]| inboxes::fuzzing::cluster_note(payload));
+fuzz_target!(|payload: &[u8]| replication::fuzzing::cluster_note(payload));

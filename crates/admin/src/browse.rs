@@ -13,11 +13,12 @@ use cluster::MemberId;
 use durable::{read_to_look, shard_group};
 use inboxes::{Query, ShardInput};
 use queue::{Look, Message, QueueId, Seen, Sequence, Sight, Stamp, Standing};
+use replication::PeerRequest;
 use serde_json::{Value, json};
 use shards::{Shards, split_envelope};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
-use topology::{QueueKind, QueueRecord, values};
+use topology::{QueueKind, QueueLocation, QueueRecord, values};
 
 use crate::message_filter::MessageFilter;
 use crate::request::{BrowseRequest, Request};
@@ -191,12 +192,12 @@ pub(crate) struct Elsewhere;
 /// One step of a look at a queue of this node. `Ok(None)`: there is no such queue.
 pub(crate) async fn look_at(
     shards: &Shards,
-    shard: u32,
+    location: QueueLocation,
     queue: QueueId,
     from: Sequence,
 ) -> Result<Option<Look>, Elsewhere> {
     let (answer, answered) = oneshot::channel();
-    shards.shard(shard).send(ShardInput::Query(Query::Look(queue, from, answer)));
+    shards.mailbox(shards.table().slot(location)).send(ShardInput::Query(Query::Look(queue, from, answer)));
     timeout(STEP_PATIENCE, answered).await.map_err(|_| Elsewhere)?.map_err(|_| Elsewhere)
 }
 
@@ -224,7 +225,7 @@ impl Admin {
             if record.kind == QueueKind::Stream {
                 return self.browse_stream(&record, browse).await;
             }
-            let page = match self.host_of(record.shard) {
+            let page = match self.host_of(record.location) {
                 Some(host) => self.browse_there(host, question.clone()).await,
                 None => self.browse_here(&record, browse).await.ok(),
             };
@@ -238,23 +239,20 @@ impl Admin {
         )))
     }
 
-    /// The other node that decides about a shard's queues; `None`: this one, or nobody.
-    pub(crate) fn host_of(&self, shard: u32) -> Option<MemberId> {
-        let cluster = self.node.cluster();
-        if self.node.shards().is_elsewhere(shard) {
-            return cluster
-                .peers()
-                .iter()
-                .map(|peer| peer.member)
-                .find(|&member| cluster.transient_shard_of(member) == shard);
+    /// The other node that leads a location. `None` if this node leads it, or the leader is unknown.
+    pub(crate) fn host_of(&self, location: QueueLocation) -> Option<MemberId> {
+        match location {
+            QueueLocation::LocalMemory(_) => None,
+            QueueLocation::RemoteMemory(owner) => MemberId::from_raw(owner),
+            QueueLocation::Durable(shard) => {
+                self.node.groups().status(shard)?.leader.filter(|&leader| leader != self.node.peers().me())
+            }
         }
-        let durable_shard = shard.checked_sub(self.node.shards().durable_shard(0))?;
-        cluster.view(shard_group(durable_shard))?.leader.filter(|&leader| leader != cluster.me())
     }
 
     async fn browse_there(&self, host: MemberId, question: Bytes) -> Option<Page> {
-        let cluster = self.node.cluster();
-        let answer = timeout(ANSWER_PATIENCE, cluster.ask(host, question)).await.ok()??;
+        let answer =
+            timeout(ANSWER_PATIENCE, self.node.peers().request(host, PeerRequest::Admin(question))).await.ok()??;
         page_from_json(&serde_json::from_slice(&answer).ok()?)
     }
 
@@ -265,7 +263,7 @@ impl Admin {
         let (Some(filter), Ok(record)) = (filter, self.find_queue(&vhost, &queue)) else {
             return Value::Null;
         };
-        if self.host_of(record.shard).is_some() {
+        if self.host_of(record.location).is_some() {
             return Value::Null;
         }
         let browse = Browse { from, count, payload_bytes, filter };
@@ -280,7 +278,7 @@ impl Admin {
         let mut is_first = true;
         while let Some(from) = page.next.filter(|_| is_first || Instant::now() < deadline) {
             is_first = false;
-            let Some(look) = look_at(self.node.shards(), record.shard, record.id, Sequence(from)).await? else {
+            let Some(look) = look_at(self.node.shards(), record.location, record.id, Sequence(from)).await? else {
                 return Ok(Page::default());
             };
             page.next = look.next.map(|next| next.0);
@@ -321,7 +319,7 @@ impl Admin {
             Seen::OnDisk { chunk, messages } => (*chunk, messages),
         };
         let (node, queue) = (std::sync::Arc::clone(&self.node), record.id);
-        let group = shard_group(record.shard.checked_sub(node.shards().durable_shard(0))?);
+        let group = shard_group(record.location.shard()?);
         let reading = tokio::task::spawn_blocking(move || read_to_look(node.store(), group, queue, &chunk));
         let messages = reading.await.ok()?.ok()?;
         let sights = messages.into_iter().filter_map(|(number, message, stamp)| {

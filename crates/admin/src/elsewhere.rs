@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::MemberId;
-use replication::Question;
+use replication::{IncomingRequest, PeerRequest};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use storage::GroupId;
@@ -60,20 +60,21 @@ impl Admin {
     /// # Errors
     /// The node is down, refuses the command, or does not respond within `limit`.
     pub async fn order(&self, node: &str, order: Value, limit: Duration) -> Result<Value, OrderError> {
-        let cluster = self.node.cluster();
-        let found = cluster.nodes().into_iter().find(|other| other.name == node && other.member != cluster.me());
+        let peers = self.node.peers();
+        let found =
+            self.node.membership().nodes().into_iter().find(|other| other.name == node && other.member != peers.me());
         let member = found.filter(|other| other.is_running).ok_or(OrderError::NotThere)?.member;
         let order = Request::Order(order).encode();
         if order.len() > MAX_ORDER_BYTES {
             return Err(OrderError::TooLong);
         }
         let gone = async {
-            while cluster.connected().contains(&member) {
+            while peers.connected().contains(&member) {
                 tokio::time::sleep(LIVENESS_INTERVAL).await;
             }
         };
         let answer = tokio::select! {
-            answer = timeout(limit, cluster.ask(member, order)) => answer.ok().flatten(),
+            answer = timeout(limit, peers.request(member, PeerRequest::Admin(order))) => answer.ok().flatten(),
             () = gone => None,
         };
         match answer.and_then(|bytes| serde_json::from_slice(&bytes).ok()) {
@@ -86,8 +87,7 @@ impl Admin {
     /// Sends a request to all other nodes. A node that is down or times out is added to [`Admin::silent_nodes`].
     pub(crate) async fn ask_others(&mut self, request: &Request) -> Vec<Value> {
         let is_quick = self.is_in_a_hurry || matches!(request, Request::Group { .. });
-        let cluster = self.node.cluster();
-        let others = cluster.nodes().into_iter().filter(|node| node.member != cluster.me());
+        let others = self.node.membership().nodes().into_iter().filter(|node| node.member != self.node.peers().me());
         let has_timed_out = |name: &String| self.is_in_a_hurry && self.silent.contains(name);
         let (others, down): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running && !has_timed_out(&node.name));
         self.silent.extend(down.into_iter().map(|node| node.name));
@@ -105,8 +105,8 @@ impl Admin {
     ) -> Vec<(MemberId, Value)> {
         let request = request.encode();
         let send = |&(member, _): &(MemberId, String)| {
-            let (cluster, request) = (Arc::clone(self.node.cluster()), request.clone());
-            tokio::spawn(async move { timeout(limit, cluster.ask(member, request)).await.ok().flatten() })
+            let (peers, request) = (Arc::clone(self.node.peers()), PeerRequest::Admin(request.clone()));
+            tokio::spawn(async move { timeout(limit, peers.request(member, request)).await.ok().flatten() })
         };
         let pending: Vec<_> = nodes.iter().map(send).collect();
         let mut responses = Vec::new();
@@ -188,14 +188,14 @@ impl Admin {
 }
 
 /// Responds to the requests of other nodes until the node stops.
-pub async fn answer_others(shared: Arc<Administration>, mut questions: mpsc::Receiver<Question>) {
+pub async fn answer_others(shared: Arc<Administration>, mut questions: mpsc::Receiver<IncomingRequest>) {
     let request_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let order_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_ORDERS));
     while let Some(question) = questions.recv().await {
         let mut permit = Arc::clone(&request_permits).acquire_owned().await.ok();
         let (shared, order_permits) = (Arc::clone(&shared), Arc::clone(&order_permits));
         tokio::spawn(async move {
-            let request = serde_json::from_slice(&question.question).ok();
+            let request = serde_json::from_slice(question.request.body()).ok();
             if matches!(request, Some(Request::Order(_))) {
                 permit = order_permits.try_acquire_owned().ok();
             }
@@ -204,7 +204,7 @@ pub async fn answer_others(shared: Arc<Administration>, mut questions: mpsc::Rec
                 // The request is from a later release, or too many commands are running.
                 _ => Value::Null,
             };
-            shared.node.cluster().answer(&question, response.to_string().into()).await;
+            shared.node.peers().respond(&question, response.to_string().into()).await;
         });
     }
 }

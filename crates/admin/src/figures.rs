@@ -60,7 +60,7 @@ impl Admin {
     /// This node.
     pub(crate) fn own_figures(&self) -> Row {
         let (node, settings) = (&self.node, self.node.settings());
-        let own_name = node.cluster().own_record().name;
+        let own_name = node.peers().own_record().name;
         let alarms = self.local_alarms();
         let mut connections = node.connections().all();
         connections.retain(|handle| handle.info.get().is_some());
@@ -256,10 +256,10 @@ impl Admin {
     pub(crate) async fn own_queue_figures(&self, only: Option<Arc<[QueueId]>>) -> Vec<(QueueId, Figures)> {
         let ask = |shard| {
             let (answer, answered) = oneshot::channel();
-            self.node.shards().shard(shard).send(ShardInput::Query(Query::Survey(only.clone(), answer)));
+            self.node.shards().mailbox(shard).send(ShardInput::Query(Query::Survey(only.clone(), answer)));
             answered
         };
-        let asked: Vec<_> = (0..self.node.shards().first_remote_shard()).map(ask).collect();
+        let asked: Vec<_> = self.node.shards().table().own_slots().map(ask).collect();
         let deadline = Instant::now() + SURVEY_PATIENCE;
         let mut all = Vec::new();
         for answered in asked {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster::GroupView;
 use durable::METADATA;
+use inboxes::ShardSlot;
 use shards::Place;
 use storage::GroupId;
 
@@ -82,22 +83,23 @@ impl Admin {
     /// Whether this node is connected to the leader, or to a majority of the voters, of every Raft group.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
-        let cluster = self.node.cluster();
-        let connected = cluster.connected();
-        let is_reachable = |member| member == cluster.me() || connected.contains(&member);
+        let peers = self.node.peers();
+        let groups = self.node.groups();
+        let connected = peers.connected();
+        let is_reachable = |member| member == peers.me() || connected.contains(&member);
         // Any replica of the metadata can be the only voter of a group that this node has not received.
         let reaches_all =
-            || cluster.view(METADATA).is_some_and(|it| it.configuration.members().into_iter().all(is_reachable));
+            || groups.view(METADATA).is_some_and(|it| it.configuration.members().into_iter().all(is_reachable));
         let has_quorum = |GroupView { leader, configuration, .. }: GroupView| {
             leader.is_some_and(is_reachable)
                 || if configuration.is_empty() { reaches_all() } else { configuration.quorum(is_reachable) }
         };
-        self.groups().all(|group| cluster.view(group).is_some_and(has_quorum))
+        self.groups().all(|group| groups.view(group).is_some_and(has_quorum))
     }
 
     /// The metadata group and the groups of the durable shards.
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (0..=self.node.settings().durable_shards).map(GroupId)
+        self.node.groups().ids()
     }
 
     /// How many queues have no leader that this node can reach.
@@ -105,8 +107,11 @@ impl Admin {
     pub fn unavailable_queue_count(&self) -> usize {
         let shards: Vec<Availability> = self.places().iter().map(availability).collect();
         let vhosts = self.node.directory().vhosts();
-        let is_unavailable = |shard: u32| shards.get(shard as usize) != Some(&Availability::Running);
-        vhosts.iter().map(|vhost| vhost.read().queues().filter(|queue| is_unavailable(queue.shard)).count()).sum()
+        let is_unavailable = |shard: ShardSlot| shards.get(shard.index()) != Some(&Availability::Running);
+        vhosts
+            .iter()
+            .map(|vhost| vhost.read().queues().filter(|queue| is_unavailable(self.node.shards().slot(&queue))).count())
+            .sum()
     }
 }
 

@@ -10,6 +10,7 @@ use metadata::Change;
 use node::placement::choose_leader;
 use replication::FeatureLevel;
 use tokio::time::{Instant, sleep};
+use topology::ShardId;
 
 use crate::{Admin, AdminError};
 
@@ -30,22 +31,23 @@ impl Admin {
     /// # Errors
     /// The metadata cannot be changed.
     pub async fn rebalance(&mut self) -> Result<(), AdminError> {
-        let cluster = self.node.cluster();
-        if cluster.members().len() < 2 || !cluster.all_support(FeatureLevel::LARGE_CLUSTERS) {
+        let peers = self.node.peers();
+        if peers.members().len() < 2 || !peers.all_support(FeatureLevel::LARGE_CLUSTERS) {
             return Ok(());
         }
         let loads = self.shard_loads().await;
-        let (cluster, shards) = (self.node.cluster(), self.node.settings().durable_shards);
-        let (nodes, current) = (cluster.members(), cluster.preferred_leaders());
+        let shards = self.node.settings().durable_shards;
+        let (nodes, current) = (peers.members(), self.node.membership().preferred_leaders());
         let rules = Rules { leaders: BTreeMap::new(), ..cluster.placement_rules() };
         let default: Vec<MemberId> =
             rules.assign(shards, &nodes, &[].into()).iter().skip(1).map(|group| group.leader).collect();
         let current = if current.len() == default.len() { &current } else { &default };
         let leaders = rebalance(&nodes, &loads, &default, current);
         // Without a recorded choice, the leaders adapt when a node joins.
-        let choices = (0..).zip(&leaders).map(|(shard, leader)| (shard, (leaders != default).then_some(*leader)));
+        let choices =
+            (0..).map(ShardId).zip(&leaders).map(|(shard, leader)| (shard, (leaders != default).then_some(*leader)));
         self.choose_leaders(choices.collect()).await?;
-        self.await_leaders(&(0..).zip(leaders).collect::<Vec<_>>()).await;
+        self.await_leaders(&(0..).map(ShardId).zip(leaders).collect::<Vec<_>>()).await;
         Ok(())
     }
 
@@ -57,9 +59,9 @@ impl Admin {
         let record = self.find_queue(vhost, queue)?;
         let refused =
             |reason: &str| AdminError::Refused(format!("cannot transfer leadership to node {node}: {reason}"));
-        let shard = record.shard.checked_sub(self.node.shards().durable_shard(0)).filter(|_| record.durable);
+        let shard = record.location.shard();
         let shard = shard.ok_or_else(|| refused("a non-durable or exclusive queue stays on its node"))?;
-        let nodes = self.node.cluster().nodes();
+        let nodes = self.node.membership().nodes();
         let target = nodes.iter().find(|it| it.name == node).ok_or_else(|| refused("it is not a cluster member"))?;
         if nodes.len() == 1 {
             return Ok(());
@@ -67,12 +69,13 @@ impl Admin {
         if !target.is_running || target.is_draining {
             return Err(refused("it is down or in maintenance mode"));
         }
-        if let Some(old) = self.node.cluster().member_below(FeatureLevel::LARGE_CLUSTERS) {
+        if let Some(old) = self.node.peers().member_below(FeatureLevel::LARGE_CLUSTERS) {
             return Err(refused(&format!("node {old} must be upgraded first")));
         }
-        let (before, rules) = (self.node.cluster().preferred_leaders(), self.node.cluster().placement_rules());
+        let (before, rules) = (self.node.membership().preferred_leaders(), self.node.membership().placement_rules());
         // The other shards keep their leaders, although the default would compensate for this one.
-        let mut choices: BTreeMap<u32, Option<MemberId>> = (0..).zip(before.into_iter().map(Some)).collect();
+        let mut choices: BTreeMap<ShardId, Option<MemberId>> =
+            (0..).map(ShardId).zip(before.into_iter().map(Some)).collect();
         choices.insert(shard, Some(target.member));
         self.choose_leaders(choices.clone()).await?;
         if self.await_leaders(&[(shard, target.member)]).await {
@@ -85,8 +88,8 @@ impl Admin {
 
     /// The load of each durable shard: its share of all queues plus its share of the publish rate.
     async fn shard_loads(&self) -> Vec<u64> {
-        let shards = 0..self.node.settings().durable_shards;
-        let loads: Vec<_> = shards.map(|shard| self.node.cluster().shard_load(shard)).collect();
+        let table = self.node.shards().table();
+        let loads: Vec<_> = table.shard_ids().map(|shard| table.load(shard)).collect();
         let before: Vec<u64> = loads.iter().map(|load| load.messages()).collect();
         sleep(SAMPLE_TIME).await;
         let samples: Vec<(u64, u64)> =
@@ -97,7 +100,7 @@ impl Admin {
         samples.into_iter().map(load).collect()
     }
 
-    async fn choose_leaders(&mut self, choices: BTreeMap<u32, Option<MemberId>>) -> Result<(), AdminError> {
+    async fn choose_leaders(&mut self, choices: BTreeMap<ShardId, Option<MemberId>>) -> Result<(), AdminError> {
         let change = |(shard, leader)| Change { vhost: "".into(), op: choose_leader(shard, leader).into() };
         for result in self.link.changes(choices.into_iter().map(change).collect()).await {
             result?;
@@ -106,15 +109,14 @@ impl Admin {
     }
 
     /// Waits until each shard is led by its node, or that node is unavailable. Returns whether all shards are led by their nodes.
-    async fn await_leaders(&self, leaders: &[(u32, MemberId)]) -> bool {
-        let cluster = self.node.cluster();
+    async fn await_leaders(&self, leaders: &[(ShardId, MemberId)]) -> bool {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
-            let is_led = |(shard, leader): &&(u32, MemberId)| {
-                cluster.view(shard_group(*shard)).is_some_and(|view| view.leader == Some(*leader))
+            let is_led = |(shard, leader): &&(ShardId, MemberId)| {
+                self.node.groups().status(*shard).is_some_and(|view| view.leader == Some(*leader))
             };
             let pending: Vec<MemberId> = leaders.iter().filter(|it| !is_led(it)).map(|(_, leader)| *leader).collect();
-            let nodes = cluster.nodes();
+            let nodes = self.node.membership().nodes();
             let can_progress = nodes.iter().any(|it| pending.contains(&it.member) && it.is_running && !it.is_draining);
             if !can_progress || Instant::now() >= deadline {
                 return pending.is_empty();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp::Exception;
-use inboxes::{ClientInput, ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput};
+use inboxes::{ClientInput, ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput, ShardSlot};
 use metadata::{Applied, Before, Change};
 use node::ANSWER_PATIENCE;
 use node::audit::Actor;
@@ -33,7 +33,7 @@ pub(crate) struct Link {
     actor: Actor,
     next_token: u64,
     /// Shards that know the link, with the number of the last batch.
-    shards: FxHashMap<u32, u64>,
+    shards: FxHashMap<ShardSlot, u64>,
 }
 
 impl Link {
@@ -82,7 +82,7 @@ impl Link {
                 let reply_to = self.reply_to();
                 let record = audit::of_change(&self.actor, &self.node, &change);
                 before.push((Before::of(self.node.directory(), &change), record));
-                self.node.cluster().metadata().send(MetadataInput::Change { change, reply_to: Some(reply_to) });
+                self.node.metadata().send(MetadataInput::Change { change, reply_to: Some(reply_to) });
             }
             for (answer, (before, record)) in self.answers(first).await.into_iter().zip(before) {
                 let result = match answer {
@@ -108,13 +108,13 @@ impl Link {
     /// Asks shards, and answers in the order of the questions; `None` where a shard does not.
     pub(crate) async fn ask(
         &mut self,
-        questions: impl IntoIterator<Item = (u32, impl FnOnce(Token) -> Op)>,
+        questions: impl IntoIterator<Item = (ShardSlot, impl FnOnce(Token) -> Op)>,
     ) -> Vec<Option<Reply>> {
         let mut replies = Vec::new();
         let mut questions = questions.into_iter().peekable();
         while questions.peek().is_some() {
             let first = self.next_token;
-            let mut by_shard: FxHashMap<u32, Vec<Op>> = FxHashMap::default();
+            let mut by_shard: FxHashMap<ShardSlot, Vec<Op>> = FxHashMap::default();
             for (shard, question) in questions.by_ref().take(IN_FLIGHT) {
                 let token = self.take_token();
                 by_shard.entry(shard).or_default().push(question(token));
@@ -130,15 +130,15 @@ impl Link {
         replies
     }
 
-    fn send(&mut self, shard: u32, ops: Vec<Op>) {
+    fn send(&mut self, shard: ShardSlot, ops: Vec<Op>) {
         let connection = self.handle.id.0;
         if !self.shards.contains_key(&shard) {
-            self.node.shards().shard(shard).send(ShardInput::Client(ClientInput::Register(Arc::clone(&self.handle))));
+            self.node.shards().mailbox(shard).send(ShardInput::Client(ClientInput::Register(Arc::clone(&self.handle))));
         }
         let number = self.shards.entry(shard).or_default();
         *number += 1;
         let batch = Batch { connection, number: *number, urgent: false, ops, buffers: Vec::new() };
-        self.node.shards().shard(shard).send(ShardInput::Client(ClientInput::Batch(batch)));
+        self.node.shards().mailbox(shard).send(ShardInput::Client(ClientInput::Batch(batch)));
     }
 
     fn take_token(&mut self) -> Token {
@@ -185,7 +185,7 @@ impl Drop for Link {
     fn drop(&mut self) {
         self.handle.is_released.store(true, Ordering::SeqCst);
         for shard in self.shards.keys() {
-            self.node.shards().shard(*shard).send(ShardInput::Client(ClientInput::Unregister(self.handle.id.0)));
+            self.node.shards().mailbox(*shard).send(ShardInput::Client(ClientInput::Unregister(self.handle.id.0)));
         }
     }
 }

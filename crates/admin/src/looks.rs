@@ -124,7 +124,8 @@ impl Admin {
             let name: Arc<str> = vhost.name().into();
             for record in vhost.read().queues() {
                 if let Some(figures) = all.get(&record.id) {
-                    let counted_by = places.get(record.shard as usize).and_then(|place| place.leader.as_deref());
+                    let counted_by =
+                        places.get(self.node.shards().slot(&record).index()).and_then(|place| place.leader.as_deref());
                     each(&name, &QueueNumbers { counted_by, ..QueueNumbers::of(record, figures) });
                     continue;
                 }
@@ -157,7 +158,7 @@ impl Admin {
     /// The leader of each durable shard.
     #[must_use]
     pub fn shard_leaders(&self) -> Vec<Option<String>> {
-        let places = self.places().into_iter().skip(self.node.shards().durable_shard(0) as usize);
+        let places = self.places().into_iter().skip(self.node.shards().table().memory_slots().len());
         places.take(self.node.settings().durable_shards as usize).map(|place| place.leader).collect()
     }
 
@@ -188,13 +189,13 @@ impl Admin {
     /// The number of direct replies that this node has dropped.
     #[must_use]
     pub fn dropped_direct_replies(&self) -> u64 {
-        self.node.cluster().direct_replies().dropped()
+        self.node.direct_replies().dropped()
     }
 
     /// Whether other nodes have queues and connections, too.
     #[must_use]
     pub fn has_other_nodes(&self) -> bool {
-        self.node.cluster().nodes().len() > 1
+        self.node.membership().nodes().len() > 1
     }
 }
 

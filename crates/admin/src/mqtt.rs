@@ -66,7 +66,7 @@ impl Admin {
             return Err(AdminError::NotFound(format!("no MQTT session '{client_id}' in vhost '{vhost}'")));
         }
         let (connection, now_ms) = (self.node.connections().new_id().0, clock::now_ms());
-        let owner = Owner { connection, node: self.node.cluster().home() };
+        let owner = Owner { connection, node: self.node.peers().owner_node() };
         let ops = [
             MqttOp::Connect {
                 client_id: client_id.into(),

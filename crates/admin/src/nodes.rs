@@ -54,7 +54,7 @@ impl Admin {
     /// The cluster's nodes, sorted by name, as far as this node knows them without asking. A single node lists itself.
     #[must_use]
     pub fn nodes(&self) -> Vec<Row> {
-        self.node.cluster().nodes().iter().map(|node| self.node_row(node)).collect()
+        self.node.membership().nodes().iter().map(|node| self.node_row(node)).collect()
     }
 
     fn node_row(&self, node: &ClusterNode) -> Row {
@@ -63,14 +63,14 @@ impl Admin {
             ("running", node.is_running.into()),
             ("maintenance", node.is_draining.into()),
             ("durable_shards_led", node.leads.into()),
-            ("is_self", (node.member == self.node.cluster().me()).into()),
+            ("is_self", (node.member == self.node.peers().me()).into()),
         ])
     }
 
     /// The rows of [`Self::nodes`] with replication progress. `replication_lag` and `has_all_data` are null if unknown.
     pub async fn nodes_with_progress(&mut self) -> Vec<Row> {
         let progress = self.settled_progress().await;
-        let metadata_leader = self.node.cluster().view(METADATA).and_then(|view| view.leader);
+        let metadata_leader = self.node.groups().view(METADATA).and_then(|view| view.leader);
         let described = |node: &ClusterNode| {
             let has_all_data = progress.has_all_data(node.member).filter(|_| node.is_running);
             let has_all_data = has_all_data.map(|has_all| has_all && node.has_assigned_roles);
@@ -83,30 +83,29 @@ impl Admin {
             ]));
             described
         };
-        self.node.cluster().nodes().iter().map(described).collect()
+        self.node.membership().nodes().iter().map(described).collect()
     }
 
     /// The name of each node, and the committed log entries that it lacks, if that is known.
     pub async fn replication_lags(&mut self) -> Vec<(String, Option<u64>)> {
         let progress = self.progress().await;
-        let nodes = self.node.cluster().nodes().into_iter();
+        let nodes = self.node.membership().nodes().into_iter();
         nodes.map(|node| (node.name, progress.lag(node.member, node.is_running))).collect()
     }
 
     /// The names of the other members of this node's cluster, whether it is ready or not.
     #[must_use]
     pub fn other_members(&self) -> Vec<String> {
-        self.node.cluster().others()
+        self.node.membership().others()
     }
 
     /// The nodes that a cluster will have, or has, as one of them knows it before it is ready: by name, and whether there is a link.
     #[must_use]
     pub fn expected_nodes(&self) -> Vec<Row> {
-        let cluster = self.node.cluster();
-        let peers = cluster.peers();
+        let peers = self.node.peers().list();
         let is_linked = |name: &str| peers.iter().any(|peer| peer.is_up && peer.name == name);
-        let others = cluster.neighbours().into_keys().map(|name| (is_linked(&name), false, name));
-        let mut nodes: Vec<_> = others.chain([(true, true, cluster.own_record().name)]).collect();
+        let others = self.node.membership().neighbours().into_keys().map(|name| (is_linked(&name), false, name));
+        let mut nodes: Vec<_> = others.chain([(true, true, self.node.peers().own_record().name)]).collect();
         nodes.sort_by(|one, other| one.2.cmp(&other.2));
         let row = |(is_linked, is_self, name): (bool, bool, Box<str>)| {
             row([("name", Value::from(&*name)), ("running", is_linked.into()), ("is_self", is_self.into())])
@@ -119,7 +118,7 @@ impl Admin {
     /// # Errors
     /// There is no such node, it is running, or this node is alone.
     pub async fn forget_node(&mut self, name: &str) -> Result<(), AdminError> {
-        let nodes = self.node.cluster().nodes();
+        let nodes = self.node.membership().nodes();
         let not_there = "{:not_a_cluster_node, 'The node selected is not in the cluster.'}";
         let found = nodes.into_iter().find(|node| node.name == name);
         let ClusterNode { member, is_running, .. } = found.ok_or_else(|| AdminError::NotFound(not_there.to_owned()))?;
@@ -137,11 +136,12 @@ impl Admin {
         self.forget(member).await?;
         record.succeeded();
         // A group that still counts the node as a voter loses its majority if the operator stops the next node.
-        let (cluster, deadline) = (self.node.cluster(), Instant::now() + REMOVAL_TIMEOUT);
+        let groups = self.node.groups();
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
         let has_vote = |view: GroupView| view.configuration.is_joint() || view.configuration.voters.contains(&member);
         // The node can start again while it is a replica of the metadata.
-        let has_metadata = || cluster.view(METADATA).is_some_and(|view| view.configuration.contains(member));
-        while has_metadata() || self.groups().filter_map(|group| cluster.view(group)).any(has_vote) {
+        let has_metadata = || groups.view(METADATA).is_some_and(|view| view.configuration.contains(member));
+        while has_metadata() || self.groups().filter_map(|group| groups.view(group)).any(has_vote) {
             if Instant::now() >= deadline {
                 tracing::warn!(
                     node = name,
@@ -165,7 +165,7 @@ impl Admin {
     /// that before.
     pub async fn drain(&self) {
         self.node.close_to_clients(true);
-        self.node.cluster().drain(DRAIN_PATIENCE).await;
+        self.node.groups().drain(DRAIN_PATIENCE).await;
         let closed = self.node.connections().close(MAINTENANCE, |_| true);
         tracing::warn!(
             closed_connections = closed,
@@ -176,7 +176,7 @@ impl Admin {
     /// Ends maintenance.
     pub fn revive(&self) {
         self.node.close_to_clients(false);
-        self.node.cluster().revive();
+        self.node.groups().revive();
         tracing::info!("node was revived from maintenance (drain) mode and accepts clients again");
     }
 
@@ -192,10 +192,9 @@ impl Admin {
             return Vec::new();
         }
         let progress = self.settled_progress().await;
-        let cluster = self.node.cluster();
         let is_critical = |group: GroupId| {
-            cluster.view(group).is_none_or(|GroupView { configuration, .. }| {
-                !configuration.quorum(|member| member != cluster.me() && progress.is_caught_up(group, member))
+            self.node.groups().view(group).is_none_or(|GroupView { configuration, .. }| {
+                !configuration.quorum(|member| member != self.node.peers().me() && progress.is_caught_up(group, member))
             })
         };
         let node = &self.node.settings().node_name;
@@ -214,14 +213,9 @@ impl Admin {
             rows.push(component("rabbitmq_metadata", reason));
         }
         let critical: Vec<bool> =
-            (0..self.node.settings().durable_shards).map(|shard| is_critical(shard_group(shard))).collect();
-        let first = self.node.shards().durable_shard(0);
+            self.node.shards().table().shard_ids().map(|shard| is_critical(shard_group(shard))).collect();
         let is_endangered = |record: &QueueRecord| {
-            record
-                .shard
-                .checked_sub(first)
-                .and_then(|shard| critical.get(shard as usize))
-                .is_some_and(|critical| *critical)
+            record.location.shard().and_then(|shard| critical.get(shard.index())).is_some_and(|critical| *critical)
         };
         // Upgrade scripts search the list for quorum queues, so classic queues must not displace them.
         for kind in [QueueKind::Quorum, QueueKind::Stream, QueueKind::Classic] {
@@ -270,8 +264,9 @@ impl Admin {
             None => self.node.directory().vhosts(),
         };
         let places = self.places();
-        let is_led =
-            |record: &QueueRecord| places.get(record.shard as usize).map(availability) == Some(Availability::Running);
+        let is_led = |record: &QueueRecord| {
+            places.get(self.node.shards().slot(&record).index()).map(availability) == Some(Availability::Running)
+        };
         let mut lines = Vec::new();
         for vhost in vhosts {
             let topology = vhost.read();
@@ -296,7 +291,7 @@ impl Admin {
         let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
         let record =
             found.read().find_queue(queue).cloned().ok_or_else(|| AdminError::NotFound("not_found".to_owned()))?;
-        let shard = record.shard.checked_sub(self.node.shards().durable_shard(0)).filter(|_| record.durable);
+        let shard = record.location.shard();
         let in_memory =
             || AdminError::Refused("Cannot get quorum status of a non-durable or exclusive queue".to_owned());
         let shard = shard.ok_or_else(in_memory)?;
@@ -327,14 +322,14 @@ impl Admin {
         let status = status.as_ref();
         let last = status.map_or(0, |status| status.last.0);
         let compacted = status.map_or(0, |status| status.compacted.0.0);
-        let cluster = self.node.cluster();
-        let view = cluster.view(group)?;
+        let peers = self.node.peers();
+        let view = self.node.groups().view(group)?;
         let state = match &view {
             view if view.leading => "leader",
-            view if view.configuration.learners.contains(&cluster.me()) => "learner",
+            view if view.configuration.learners.contains(&peers.me()) => "learner",
             _ => "follower",
         };
-        let (name, committed, term) = (cluster.own_record().name, view.committed.0, view.term.0);
+        let (name, committed, term) = (peers.own_record().name, view.committed.0, view.term.0);
         let membership = if state == "learner" { "non_voter" } else { "voter" };
         Some(row([
             ("Node Name", (*name).into()),
@@ -360,7 +355,8 @@ impl Admin {
             self.nodes().iter().map(|node| (node["name"].as_str().unwrap_or_default().to_owned(), [0; 3])).collect();
         for vhost in self.node.directory().vhosts() {
             for record in vhost.read().queues().filter(|record| record.durable) {
-                let leader = places.get(record.shard as usize).and_then(|place| place.leader.as_ref());
+                let leader =
+                    places.get(self.node.shards().slot(&record).index()).and_then(|place| place.leader.as_ref());
                 if let Some((_, counts)) = counts.iter_mut().find(|(name, _)| Some(name) == leader) {
                     let column = match record.kind {
                         QueueKind::Quorum => 0,
@@ -381,7 +377,7 @@ impl Admin {
     /// Where each shard's queues are, indexed by shard. A leader that this node cannot reach is omitted.
     pub(crate) fn places(&self) -> Vec<Place> {
         let mut places = self.node.shards().places();
-        let nodes = self.node.cluster().nodes();
+        let nodes = self.node.membership().nodes();
         let is_down = |name: &String| nodes.iter().any(|node| node.name == *name && !node.is_running);
         for place in &mut places {
             place.online.retain(|name| !is_down(name));

@@ -55,13 +55,12 @@ impl Admin {
         let figures: FxHashMap<QueueId, Figures> = self.own_queue_figures(None).await.into_iter().collect();
         let mut queues = Vec::with_capacity(figures.len());
         let now_ms = runtime::clock::now_ms();
-        let first_durable = self.node.shards().durable_shard(0);
         for vhost in self.node.directory().vhosts() {
             let name: Arc<str> = vhost.name().into();
             for record in vhost.read().queues() {
                 if let Some(&figures) = figures.get(&record.id) {
                     let (vhost, name) = (Arc::clone(&name), Arc::clone(&record.name));
-                    let group = record.shard.checked_sub(first_durable).filter(|_| record.durable);
+                    let group = record.location.shard();
                     let group = group.map(|durable_shard| shard_group(durable_shard).0);
                     let segments = self.node.shards().stream_status(record.id).map_or(0, |stream| stream.segments);
                     let (kind, durable) = (record.kind, record.durable);
@@ -92,9 +91,9 @@ impl Admin {
     /// This node's replicas: that of the metadata, and those of the durable shards.
     #[must_use]
     pub fn own_replicas(&self) -> Vec<OwnReplica> {
-        let groups = (0..self.node.settings().durable_shards).map(shard_group);
+        let groups = self.node.shards().table().shard_ids().map(shard_group);
         let replica = |group: GroupId| {
-            let view = self.node.cluster().view(group);
+            let view = self.node.groups().view(group);
             let counts = view.map(|view| view.counts).unwrap_or_default();
             Some(OwnReplica { group: group.0, row: self.own_replica(group)?, counts })
         };
@@ -104,7 +103,7 @@ impl Admin {
     /// The largest difference between this node's clocks and those of the majority, in milliseconds.
     #[must_use]
     pub fn clock_skew_ms(&self) -> u64 {
-        let status = self.node.cluster().clock_status();
+        let status = self.node.time().clock_status();
         status.skew_ms.max(status.uncertainty_ms).max(status.lead_ms)
     }
 
@@ -132,7 +131,7 @@ impl Admin {
     /// What the cluster is known by for good: that of a node that is alone is its own.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        let id = self.node.cluster().id();
+        let id = self.node.membership().formation().cluster_id();
         format!("rabbitmq-cluster-id-{}", id.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
     }
 }

@@ -226,10 +226,10 @@ pub(crate) fn set_parameter(node: &Node, component: &str, name: &str, value: &Va
         let value = with_integer_priority(value);
         let policy = Policy::from_value(name, &value, author).map_err(AdminError::Invalid)?;
         if let Some(key) = topology::long_duration_key(policy.definition()) {
-            node.cluster().check_long_duration(key).map_err(AdminError::Invalid)?;
+            node.peers().check_long_duration(key).map_err(AdminError::Invalid)?;
         }
         if let Some(key) = policy.definition().keys().find(|key| topology::is_dispatch_key(key)) {
-            node.cluster().require_level(inboxes::FeatureLevel::WORK_QUEUES, key).map_err(AdminError::Invalid)?;
+            node.peers().require_level(inboxes::FeatureLevel::WORK_QUEUES, key).map_err(AdminError::Invalid)?;
         }
         check_relaxed(node, policy.relaxed_setting())?;
         return checked(component, name, &value);
@@ -250,7 +250,7 @@ pub(crate) fn set_parameter(node: &Node, component: &str, name: &str, value: &Va
 
 /// Checks that every member of the cluster accepts a setting whose value earlier releases reject.
 pub(crate) fn check_relaxed(node: &Node, setting: Option<&str>) -> Result<(), AdminError> {
-    setting.map_or(Ok(()), |setting| node.cluster().check_relaxed_value(setting).map_err(AdminError::Invalid))
+    setting.map_or(Ok(()), |setting| node.peers().check_relaxed_value(setting).map_err(AdminError::Invalid))
 }
 
 /// Checks that every member of the cluster can apply these virtual host limits.
@@ -260,7 +260,7 @@ pub(crate) fn check_storage_limit(node: &Node, limits: &Value) -> Result<(), Adm
 
 /// Checks that every member of the cluster has the feature level for work queues.
 pub(crate) fn check_work_queues(node: &Node, feature: &str) -> Result<(), AdminError> {
-    let Some(member) = node.cluster().member_below(inboxes::FeatureLevel::WORK_QUEUES) else { return Ok(()) };
+    let Some(member) = node.peers().member_below(inboxes::FeatureLevel::WORK_QUEUES) else { return Ok(()) };
     Err(AdminError::Invalid(format!(
         "node {member} runs a release that does not support {feature}, or has not connected yet"
     )))

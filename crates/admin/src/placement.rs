@@ -14,10 +14,13 @@ impl Admin {
     /// `node_tags` by node name, and `warnings`.
     #[must_use]
     pub fn placement(&self) -> Value {
-        let (cluster, directory) = (self.node.cluster(), self.node.directory());
-        let published = PublishedSettings::read(directory, cluster);
-        let (nodes, rules, zone_tag) = (cluster.nodes(), cluster.placement_rules(), published.zone_tag(directory));
-        let views = (0..=self.node.settings().durable_shards).filter_map(|group| cluster.view(GroupId(group)));
+        let membership = self.node.membership();
+        let directory = self.node.directory();
+        let published = PublishedSettings::read(directory, self.node.peers());
+        let (nodes, rules, zone_tag) =
+            (membership.nodes(), membership.placement_rules(), published.zone_tag(directory));
+        let views =
+            (0..=self.node.settings().durable_shards).filter_map(|group| self.node.groups().view(GroupId(group)));
         let groups: Vec<Configuration> = views.map(|view| view.configuration).collect();
         let voters = groups.iter().map(|group| group.voters.len()).min().unwrap_or(0);
 
@@ -35,7 +38,7 @@ impl Admin {
         let zones: BTreeMap<&str, &str> =
             nodes.iter().filter_map(|node| Some((node.name.as_str(), &**rules.zones.get(&node.member)?))).collect();
         let tags = nodes.iter().filter_map(|node| {
-            let own = (node.member == cluster.me()).then_some(&self.node.settings().placement);
+            let own = (node.member == self.node.peers().me()).then_some(&self.node.settings().placement);
             Some((node.name.as_str(), &own.or(published.0.get(&node.member))?.tags))
         });
         json!({

@@ -29,7 +29,7 @@ fn vhosts_with_policies(document: &Map<String, Value>) -> BTreeSet<Option<&str>>
 impl Admin {
     /// Switches a virtual host to RabbitMQ's rule if that is safe. Call it before a policy is set.
     pub(crate) async fn update_policy_selection(&mut self, vhost: &str) -> Result<(), AdminError> {
-        let is_due = self.node.cluster().all_support(FeatureLevel::RELAXED_VALIDATION)
+        let is_due = self.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)
             && self.node.vhost(vhost).is_some_and(|vhost| {
                 let topology = vhost.read();
                 !topology.skips_unsupported_policies() && topology.can_skip_unsupported_policies()

@@ -95,10 +95,9 @@ impl Progress {
 impl Admin {
     /// The response to another node: group, term, commit index and matched indexes of each group that this node leads.
     pub(crate) fn own_progress(&self) -> Value {
-        let cluster = self.node.cluster();
         let report = |group: GroupId| {
-            let view = cluster.view(group).filter(|view| view.leading)?;
-            let members = view.matched.iter().copied().chain([(cluster.me(), view.committed)]);
+            let view = self.node.groups().view(group).filter(|view| view.leading)?;
+            let members = view.matched.iter().copied().chain([(self.node.peers().me(), view.committed)]);
             let matched: Vec<[u64; 2]> = members.map(|(member, index)| [member.raw(), index.0]).collect();
             Some(json!([group.0, view.term.0, view.committed.0, matched]))
         };
@@ -128,7 +127,7 @@ impl Admin {
 
     async fn update_progress(&mut self, progress: &mut Progress) {
         let mut responses = self.ask_members(&Request::Progress).await;
-        responses.push((self.node.cluster().me(), self.own_progress()));
+        responses.push((self.node.peers().me(), self.own_progress()));
         progress.responsive = responses.iter().map(|(member, _)| *member).collect();
         let has_older_node = responses.iter().any(|(_, response)| response.is_null());
         for (_, response) in responses {
@@ -141,8 +140,8 @@ impl Admin {
             }
         }
         if has_older_node {
-            let cluster = Arc::clone(self.node.cluster());
-            for group in self.groups().filter(|&group| cluster.view(group).is_some_and(|view| !view.leading)) {
+            let groups = Arc::clone(self.node.groups());
+            for group in self.groups().filter(|&group| groups.view(group).is_some_and(|view| !view.leading)) {
                 if let Some(report) = self.report_from_replicas(group).await {
                     progress.add(group, report);
                 }
@@ -153,7 +152,7 @@ impl Admin {
     /// Builds a report from the `quorum_status` rows of a group, because an earlier release does not report as a leader.
     async fn report_from_replicas(&mut self, group: GroupId) -> Option<GroupReport> {
         let mut rows = self.ask_members(&Request::Group { group: group.0 }).await;
-        rows.push((self.node.cluster().me(), json!([self.own_replica(group)])));
+        rows.push((self.node.peers().me(), json!([self.own_replica(group)])));
         let number = |rows: &Value, field: &str| rows[0][field].as_u64().unwrap_or(0);
         let leaders = rows.iter().map(|(_, rows)| rows).filter(|rows| rows[0]["Raft State"] == "leader");
         let leader = leaders.max_by_key(|rows| number(rows, "Term"))?;
@@ -164,9 +163,10 @@ impl Admin {
 
     /// Asks the other running members. One that has already timed out is not asked again.
     async fn ask_members(&mut self, request: &Request) -> Vec<(MemberId, Value)> {
-        let cluster = self.node.cluster();
-        let mut nodes = cluster.nodes();
-        nodes.retain(|node| node.member != cluster.me() && node.is_running && !self.silent.contains(&node.name));
+        let mut nodes = self.node.membership().nodes();
+        nodes.retain(|node| {
+            node.member != self.node.peers().me() && node.is_running && !self.silent.contains(&node.name)
+        });
         let limit = if self.is_in_a_hurry { crate::elsewhere::SHORT_TIMEOUT } else { RESPONSE_TIMEOUT };
         self.ask_nodes(nodes.into_iter().map(|node| (node.member, node.name)).collect(), request, limit).await
     }

@@ -52,8 +52,8 @@ impl Administration {
 
     /// Says whether a shovel runs on this node, by virtual host and name, as all nodes decide it.
     fn placement(&self) -> impl Fn(&str, &str) -> bool {
-        let me = self.node.cluster().me();
-        let mut nodes = self.node.cluster().nodes();
+        let me = self.node.peers().me();
+        let mut nodes = self.node.membership().nodes();
         let all = nodes.len();
         nodes.retain(|node| node.is_running);
         // The others may run it, and without them there is no queue to take from.
@@ -111,8 +111,8 @@ impl Administration {
                         ..new_link(LinkKind::Queue, &vhost, &queue.name, policy, &queue.arguments)
                     };
                     // Where the queue is it is known at once what it wants.
-                    let is_led_here =
-                        !self.node.shards().is_elsewhere(queue.shard) && self.node.shards().has_queues_of(queue.shard);
+                    let is_led_here = !queue.location.is_remote()
+                        && self.node.shards().has_queues_of(self.node.shards().slot(&queue));
                     add(&queue.policies, link, is_led_here);
                 }
             }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use durable::shard_group;
 use inboxes::ProtocolKind;
 use metadata::{Change, Op};
 use runtime::background;
@@ -143,8 +142,7 @@ impl Admin {
 
     fn own_stream_copy(&self, record: &QueueRecord) -> Row {
         let status = self.node.shards().stream(record).status();
-        let group = record.shard.checked_sub(self.node.shards().durable_shard(0)).map(shard_group);
-        let view = group.and_then(|group| self.node.cluster().view(group));
+        let view = record.location.shard().and_then(|shard| self.node.groups().status(shard));
         let role = if view.as_ref().is_some_and(|view| view.leading) { "writer" } else { "replica" };
         // Readers see only what is committed, and it is all that the files have.
         let last = status.next_offset.checked_sub(1).map_or(json!(-1), Value::from);

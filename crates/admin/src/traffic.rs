@@ -259,11 +259,11 @@ impl Admin {
         OwnWork {
             log: node.store().log().usage(),
             log_file_bytes: node.settings().log_file_bytes.into(),
-            hosted_connections: node.cluster().log_host().connections(),
+            hosted_connections: node.groups().log_host().connections(),
             segments: node.store().segments().number() as u64,
             dead_letters: node.counters().dead_letters.read(),
             confirms: node.counters().confirm_latencies.read(),
-            elections: node.cluster().elections(),
+            elections: node.groups().elections(),
             protocols: node.counters().protocols.read(node.connections()),
             stream_errors: self.shared.streaming.errors.by_name(),
             stream_clients: self.shared.streaming.clients(),

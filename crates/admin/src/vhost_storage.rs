@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use inboxes::{Event, Query, ShardInput};
+use inboxes::{Event, Query, ShardInput, ShardSlot};
 use metadata::Vhost;
 use node::Node;
 use queue::QueueId;
@@ -67,11 +67,11 @@ pub(crate) struct Report {
 /// Measures the queues that this node leads.
 pub(crate) async fn own_report(node: &Node, selection: &VhostSelection) -> Report {
     let (shards, vhosts) = (node.shards(), selection.resolve(node));
-    let led = (0..shards.first_remote_shard()).filter(|&shard| shards.has_queues_of(shard));
-    let mut queues: BTreeMap<u32, Vec<(QueueId, &str)>> = led.map(|shard| (shard, Vec::new())).collect();
+    let led = shards.table().own_slots().filter(|&shard| shards.has_queues_of(shard));
+    let mut queues: BTreeMap<ShardSlot, Vec<(QueueId, &str)>> = led.map(|shard| (shard, Vec::new())).collect();
     for vhost in &vhosts {
         for record in vhost.read().all_queues() {
-            if let Some(of_shard) = queues.get_mut(&record.shard) {
+            if let Some(of_shard) = queues.get_mut(&shards.slot(record)) {
                 of_shard.push((record.id, vhost.name()));
             }
         }
@@ -83,7 +83,7 @@ pub(crate) async fn own_report(node: &Node, selection: &VhostSelection) -> Repor
             _ = respond.send(Vec::new());
         } else {
             shards
-                .shard(shard)
+                .mailbox(shard)
                 .send(ShardInput::Query(Query::StorageBytes(queues.iter().map(|(id, _)| *id).collect(), respond)));
         }
         pending.push((shard, queues, response));
@@ -93,8 +93,8 @@ pub(crate) async fn own_report(node: &Node, selection: &VhostSelection) -> Repor
     for (shard, queues, response) in pending {
         let sizes = timeout_at(deadline, response).await.ok().and_then(Result::ok);
         let added_to = |usage: Usage| Some(add_queues(node, usage, &queues, sizes.as_deref()?));
-        match shard.checked_sub(shards.durable_shard(0)) {
-            Some(durable) => report.durable.extend(added_to(Usage::new()).map(|usage| (durable, usage))),
+        match shards.table().shard_id(shard) {
+            Some(durable) => report.durable.extend(added_to(Usage::new()).map(|usage| (durable.0, usage))),
             None => report.transient = report.transient.take().and_then(added_to),
         }
     }
@@ -130,8 +130,8 @@ impl ClusterUsage {
     /// Returns whether every shard and every running node has a report.
     async fn poll(&mut self, admin: &mut Admin, selection: &VhostSelection) -> bool {
         let node = Arc::clone(&admin.node);
-        let me = node.cluster().me();
-        let others = node.cluster().nodes().into_iter().filter(|other| other.is_running && other.member != me);
+        let me = node.peers().me();
+        let others = node.membership().nodes().into_iter().filter(|other| other.is_running && other.member != me);
         let others: Vec<_> = others.map(|other| (other.member, other.name)).collect();
         // The non-durable queues of a node that is down have no successor, and no consumer could drain them.
         self.transient.retain(|&id, _| id == me.raw() || others.iter().any(|(member, _)| member.raw() == id));
@@ -211,7 +211,7 @@ impl Admin {
         }
         // A node that has timed out during this request would delay it again.
         let has_timed_out =
-            self.node.cluster().nodes().iter().any(|it| it.is_running && self.silent.contains(&it.name));
+            self.node.membership().nodes().iter().any(|it| it.is_running && self.silent.contains(&it.name));
         let mut usage = ClusterUsage::default();
         if !unpolled.is_empty() && !has_timed_out && usage.poll(self, selection).await {
             known.extend(unpolled.iter().map(|vhost| (vhost.name().to_owned(), usage.bytes(vhost.name()))));

@@ -58,7 +58,7 @@ impl Admin {
         let definitions =
             settings.vhost_defaults.policies.iter().filter_map(|it| it.value.get("definition")?.as_object());
         for key in definitions.filter_map(topology::long_duration_key) {
-            let checked = self.node.cluster().check_long_duration(key);
+            let checked = self.node.peers().check_long_duration(key);
             checked.map_err(|reason| AdminError::Invalid(format!("default_policies: {reason}")))?;
         }
         let changes = settings.vhost_defaults.changes(name, &settings.logins, self.node.directory());

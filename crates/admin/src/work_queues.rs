@@ -6,6 +6,7 @@ use amqp::{AMQPValue, FieldTable};
 use inboxes::{FeatureLevel, Query, ShardInput};
 use metadata::{AdminOp, Applied};
 use queue::{GroupCounts, GroupListing, QueueId};
+use replication::PeerRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
@@ -167,7 +168,7 @@ impl Admin {
     }
 
     pub(crate) fn require_work_queues(&self, feature: &str) -> Result<(), AdminError> {
-        self.node.cluster().require_level(FeatureLevel::WORK_QUEUES, feature).map_err(AdminError::Invalid)
+        self.node.peers().require_level(FeatureLevel::WORK_QUEUES, feature).map_err(AdminError::Invalid)
     }
 
     /// Waits until the leader of a queue has applied a completed metadata change.
@@ -184,11 +185,12 @@ impl Admin {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         while Instant::now() < deadline {
             let record = self.find_queue(vhost, name)?;
-            let response = match self.host_of(record.shard) {
+            let response = match self.host_of(record.location) {
                 None => self.respond_as_leader(record.id, count).await,
                 Some(leader) => {
                     let request = Request::MessageGroups { queue: record.id.0, count }.encode();
-                    let response = timeout(ATTEMPT_TIMEOUT, self.node.cluster().ask(leader, request)).await;
+                    let response =
+                        timeout(ATTEMPT_TIMEOUT, self.node.peers().request(leader, PeerRequest::Admin(request))).await;
                     response.ok().flatten().and_then(|bytes| serde_json::from_slice(&bytes).ok())
                 }
             };
@@ -205,8 +207,9 @@ impl Admin {
         if !self.node.catch_up(ATTEMPT_TIMEOUT).await {
             return None;
         }
-        let (shard, (sender, receiver)) = (self.node.directory().queue_record(queue)?.shard, oneshot::channel());
-        self.node.shards().shard(shard).send(ShardInput::Query(Query::MessageGroups(
+        let (shard, (sender, receiver)) =
+            (self.node.shards().slot(&*self.node.directory().queue_record(queue)?), oneshot::channel());
+        self.node.shards().mailbox(shard).send(ShardInput::Query(Query::MessageGroups(
             queue,
             count.min(MAX_LISTED_GROUPS),
             sender,

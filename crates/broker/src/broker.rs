@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use admin::{Admin, AdminError, Administration, answer_others};
 use node::{Node, Settings};
-use replication::{JoinError, MAX_QUESTIONS, StartError};
+use replication::{JoinError, MAX_QUEUED_REQUESTS, StartError};
 use runtime::abort_on_panic;
 use session::publish_events;
 use stream_connection::Streaming;
@@ -39,7 +39,7 @@ impl Broker {
     /// # Errors
     /// As [`Node::start`].
     pub fn start_telling(settings: Settings, claimed: impl FnOnce()) -> Result<Arc<Self>, StartError> {
-        let (questions, asked) = mpsc::channel(MAX_QUESTIONS);
+        let (questions, asked) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let node = Node::start(settings, questions, claimed)?;
         let streaming = Arc::new(Streaming::new(Arc::clone(&node)));
         let administration = Arc::new(Administration::new(Arc::clone(&node), Arc::clone(&streaming)));
@@ -91,7 +91,6 @@ impl Broker {
     /// # Errors
     /// There is no majority of nodes, or it does not do without this one yet.
     pub async fn leave_cluster(&self) -> Result<(), AdminError> {
-        let cluster = self.node.cluster();
         let mark = |is_leaving| {
             let marked = durable::mark_leaving(&self.settings().data_dir, is_leaving);
             marked.map_err(|error| AdminError::Unavailable(format!("{}: {error}", self.settings().data_dir.display())))
@@ -107,11 +106,11 @@ impl Broker {
             }
         }
         mark(true)?;
-        if let Err(error) = self.admin().forget(cluster.me()).await {
+        if let Err(error) = self.admin().forget(self.node.peers().me()).await {
             mark(false)?;
             return Err(error);
         }
-        let left = tokio::time::timeout(LEAVE_PATIENCE, cluster.dismissed()).await;
+        let left = tokio::time::timeout(LEAVE_PATIENCE, self.node.membership().dismissed()).await;
         let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other nodes. \
                       Repeat reset until it succeeds";
         left.map(drop).map_err(|_| AdminError::Unavailable(needed.to_owned()))
@@ -119,7 +118,7 @@ impl Broker {
 
     /// Why the cluster cannot continue without this node yet.
     fn obstacle_to_leaving(&self) -> Option<&'static str> {
-        if self.node.cluster().has_joining_voter() {
+        if self.node.membership().has_joining_voter() {
             Some(
                 "another node is still receiving the cluster's data, so nothing was changed. Run start_app, and wait until \
                  cluster_status reports `has all data` for the running nodes",
@@ -133,12 +132,12 @@ impl Broker {
 
     /// Whether most of the other voters of every Raft group are connected.
     fn has_majority_without_this_node(&self) -> bool {
-        let cluster = self.node.cluster();
-        let connected = cluster.connected();
-        let groups = (0..self.settings().durable_shards).map(durable::shard_group).chain([durable::METADATA]);
-        cluster.members() == [cluster.me()]
-            || groups.filter_map(|group| cluster.view(group)).all(|view| {
-                let others = || view.configuration.voters.iter().filter(|&&voter| voter != cluster.me());
+        let peers = self.node.peers();
+        let connected = peers.connected();
+        let groups = self.node.groups().ids();
+        peers.members() == [peers.me()]
+            || groups.filter_map(|group| self.node.groups().view(group)).all(|view| {
+                let others = || view.configuration.voters.iter().filter(|&&voter| voter != peers.me());
                 // A node that has not received a group cannot be one of its voters.
                 view.configuration.is_empty()
                     || 2 * others().filter(|voter| connected.contains(voter)).count() > others().count()

@@ -121,7 +121,7 @@ impl<P: Protocol> SharedTask<P> {
     async fn run_hosted(self: &Arc<Self>) {
         let (host, moves) = {
             let task = self.0.lock();
-            (Arc::clone(task.connection.session.node().cluster().log_host()), task.moves)
+            (Arc::clone(task.connection.session.node().groups().log_host()), task.moves)
         };
         let (this, workers) = (Arc::downgrade(self), Handle::current());
         let hosted = poll_fn(move |context| {
@@ -220,7 +220,7 @@ impl<P: Protocol> ConnectionTask<P> {
     /// Whether to move to the log thread. The relay of a pipe would stay on the workers.
     fn wants_host(&self) -> bool {
         self.traffic.has_become_light()
-            && self.connection.session.node().cluster().log_host().is_open()
+            && self.connection.session.node().groups().log_host().is_open()
             && !matches!(self.stream, Some(Socket::Pipe(_)))
     }
 

@@ -87,7 +87,7 @@ pub fn held_back(routes: &RouteSet, envelope: &[u8], properties: Properties<'_>,
         let properties = with_delay_over(properties, delay.ms);
         let delayed = DelayedMessage { due_ms, is_history_of_client, properties: &properties, body };
         let (range, record) = delayed.pack(envelope, now_ms);
-        HeldBack { route: Route::to(&[Arc::clone(&delay.ranges[range])]), record }
+        HeldBack { route: Route::to(&[Arc::clone(&delay.ranges[range])], self.shards.table()), record }
     };
     routes.delays().iter().map(pack).collect()
 }

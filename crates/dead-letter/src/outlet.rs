@@ -64,7 +64,7 @@ impl Outlet {
     pub fn new(shards: &Arc<Shards>, connection: u64) -> Self {
         Self {
             staging: Staging::new(connection),
-            routes: RouteSet::near(shards.first_remote_shard()),
+            routes: RouteSet::new(),
             keys: Vec::new(),
             targets: None,
             skips_delayed: false,
@@ -113,11 +113,11 @@ impl Outlet {
             return Reached::Dropped;
         }
         // One copy frees as much as it takes. More would use up the space that compaction needs.
-        let copies = || targets.iter().filter(|target| self.shards.is_durable(target.shard)).count();
+        let copies = || targets.iter().filter(|target| target.location.is_durable()).count();
         if self.shards.body_cache().is_any_disk_short() && copies() > 1 {
             return Reached::Postponed;
         }
-        let histories = Route::found(&self.routes, version);
+        let histories = Route::found(&self.routes, version, self.shards.table());
         self.keys = self.routes.take_claims().into_iter().map(Claim::keep).collect();
         if let Some(named) = self.targets.as_mut().filter(|_| !delayed.is_empty()) {
             named.push((DELAYED_EXCHANGES, name));
@@ -138,7 +138,7 @@ impl Outlet {
             });
         }
         let Some(named) = &mut self.targets else {
-            self.stage(&Route::to(&targets), record, name);
+            self.stage(&Route::to(&targets, self.shards.table()), record, name);
             return Reached::Queues;
         };
         let Record { bytes, envelope_bytes, properties_bytes } = record;
@@ -146,7 +146,7 @@ impl Outlet {
         for (place, target) in (1..).zip(&targets) {
             let name = place << TARGET_SHIFT | name;
             named.push((target.id, name));
-            let route = Route::to(std::slice::from_ref(target));
+            let route = Route::to(std::slice::from_ref(target), self.shards.table());
             self.staging.enqueue_shared(&route, &message, envelope_bytes, properties_bytes, name);
         }
         Reached::Queues
@@ -180,7 +180,7 @@ impl Outlet {
         if let Some(vhost) = vhost {
             keys.into_iter()
                 .map(Kept::arrived)
-                .for_each(|it| self.shards.cluster().send_exchange_state(vhost.name(), || it));
+                .for_each(|it| self.shards.peers().send_exchange_state(vhost.name(), || it));
         }
     }
 }

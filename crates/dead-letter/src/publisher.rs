@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use amqp::{Properties, PropertiesBuilder};
-use inboxes::{ConnectionHandle, Event, ShardInput};
+use inboxes::{ConnectionHandle, Event, ShardInput, ShardSlot};
 use metadata::Vhost;
 use queue::{FailedLetter, Intervals, Letter, Op, QueueId, Reason};
 use runtime::{Mailbox, clock};
@@ -108,7 +108,7 @@ impl DeadLetterPublisher {
             }
             if !self.waiting.is_empty()
                 && self.in_flight_bytes < IN_FLIGHT_BYTES
-                && self.lease.is_current(self.shards.cluster())
+                && self.lease.is_current(self.shards.metadata())
             {
                 while !self.waiting.is_empty() && self.in_flight_bytes < IN_FLIGHT_BYTES {
                     self.turn();
@@ -166,7 +166,7 @@ impl DeadLetterPublisher {
             let is_postponed = Cell::new(false);
             let is_skipped = |target: &QueueRecord| {
                 let is_accepted = due.letter.accepted_by.contains(&target.id);
-                let must_wait = !is_accepted && is_exhausted && !shards.is_durable(target.shard);
+                let must_wait = !is_accepted && is_exhausted && !target.location.is_durable();
                 is_postponed.set(is_postponed.get() || must_wait);
                 is_accepted || must_wait
             };
@@ -232,10 +232,10 @@ impl DeadLetterPublisher {
                 return Reached::Dropped;
             };
             // Both queues are on one shard, and in its log the message leaves the one when it comes to the other: a crash in between does not double it.
-            debug_assert_eq!(next.shard, record.shard, "an exchange has its ranges on one shard");
-            self.outlet.stage(&Route::to(&[next]), packed, name);
+            debug_assert_eq!(next.location, record.location, "an exchange has its ranges on one shard");
+            self.outlet.stage(&Route::to(&[next], self.shards.table()), packed, name);
             let (queue, sequences) = (letter.queue, Intervals::one(letter.sequence));
-            self.outlet.staging.op(record.shard, Op::DeadLetterDone { queue, sequences });
+            self.outlet.staging.op(self.shards.slot(&record), Op::DeadLetterDone { queue, sequences });
             return Reached::NextRange;
         }
         let properties = Properties::from_raw_trusted(delayed.properties);
@@ -255,8 +255,8 @@ impl DeadLetterPublisher {
 
     /// All that was published in a turn is where it was to go, or was refused.
     fn arrived(&mut self, turn: u64, refused: &FxHashSet<u64>) {
-        let mut done: BTreeMap<(u32, QueueId), Intervals> = BTreeMap::new();
-        let mut failed: BTreeMap<u32, Vec<FailedLetter>> = BTreeMap::new();
+        let mut done: BTreeMap<(ShardSlot, QueueId), Intervals> = BTreeMap::new();
+        let mut failed: BTreeMap<ShardSlot, Vec<FailedLetter>> = BTreeMap::new();
         for (name, sent) in (1..).zip(self.sent.remove(&turn).unwrap_or_default()) {
             let Sent { kind, due, is_at_least_once, is_incomplete, is_moved, keys, targets } = sent;
             let Letter { queue, sequence, reason, mut accepted_by, .. } = due.letter;
@@ -275,7 +275,7 @@ impl DeadLetterPublisher {
             }
         }
         for (shard, letters) in failed {
-            self.shards.shard(shard).send(ShardInput::FailedLetters(letters));
+            self.shards.mailbox(shard).send(ShardInput::FailedLetters(letters));
         }
         for ((shard, queue), sequences) in done {
             self.shards.send_ops(shard, vec![Op::DeadLetterDone { queue, sequences }]);

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use inboxes::{Connections, Event};
 use parking_lot::Mutex;
+use replication::Driver;
 use serde_json::json;
 use shards::Shards;
 
@@ -55,6 +56,7 @@ pub enum AlarmResource {
 pub struct Alarms {
     settings: Arc<Settings>,
     shards: Arc<Shards>,
+    driver: Arc<Driver>,
     connections: Arc<Connections>,
     memory_alarm: AtomicBool,
     disk_alarm: AtomicBool,
@@ -107,11 +109,17 @@ impl Drop for Reservation {
 
 impl Alarms {
     /// None is on.
-    pub(crate) fn new(settings: Arc<Settings>, shards: Arc<Shards>, connections: Arc<Connections>) -> Self {
+    pub(crate) fn new(
+        settings: Arc<Settings>,
+        shards: Arc<Shards>,
+        driver: Arc<Driver>,
+        connections: Arc<Connections>,
+    ) -> Self {
         let [memory_alarm, disk_alarm, hanging_disk_alarm] = [false; 3].map(AtomicBool::new);
         Self {
             settings,
             shards,
+            driver,
             connections,
             memory_alarm,
             disk_alarm,
@@ -138,9 +146,8 @@ impl Alarms {
 
     /// The same, without those of other nodes.
     pub fn local(&self) -> [(&'static str, bool); 3] {
-        let cluster = self.shards.cluster();
         [("memory", MEMORY_SHORT), ("disk", DISK_SHORT), ("frozen disk", DISK_HANGS)]
-            .map(|(name, alarm)| (name, cluster.own_alarms() & alarm != 0))
+            .map(|(name, alarm)| (name, self.driver.own_alarms() & alarm != 0))
     }
 
     /// Whether publishers are to be blocked.
@@ -167,7 +174,7 @@ impl Alarms {
     pub fn admit_disconnected(&self) -> bool {
         self.disconnected_bytes.load(Ordering::Relaxed) < DISCONNECTED_ALLOWANCE_BYTES
             && !self.shards.store().is_full()
-            && self.shards.cluster().alarms_of_others() & LOG_FULL == 0
+            && self.shards.peers().alarms_of_others() & LOG_FULL == 0
     }
 
     /// Counts what a disconnected client has published.
@@ -230,7 +237,7 @@ impl Alarms {
         let other_bytes = used.saturating_sub(self.transaction_bytes.load(Ordering::Relaxed));
         self.check_transactions(*is_above && other_bytes < limit / 100 * MEMORY_ALARM_END_PERCENT);
         let is_short = *is_above || self.is_forced(MEMORY_SHORT);
-        let others = self.shards.cluster().alarms_of_others();
+        let others = self.shards.peers().alarms_of_others();
         self.set_alarm(&self.memory_alarm, is_short || others & MEMORY_SHORT != 0, "memory", limit);
         (is_short, used > limit / 100 * MEMORY_NEAR_PERCENT)
     }
@@ -280,7 +287,7 @@ impl Alarms {
         self.shards.body_cache().set_disk_short(disk_is_short);
         self.shards.store().log().set_space_low(disk_is_short);
         self.shards.body_cache().set_cluster_alarms(self.memory_alarm.load(Ordering::Relaxed), self.is_disk_short());
-        let others = self.shards.cluster().alarms_of_others();
+        let others = self.shards.peers().alarms_of_others();
         let disk_hangs = self.check_answers(others);
         for ((known, now), source) in announced.iter_mut().zip([memory_is_short, disk_is_short]).zip(["memory", "disk"])
         {
@@ -299,7 +306,7 @@ impl Alarms {
             (disk_hangs, DISK_HANGS),
             (self.shards.store().is_full(), LOG_FULL),
         ];
-        self.shards.cluster().set_alarms(alarms.into_iter().map(|(is_on, bit)| u8::from(is_on) * bit).sum());
+        self.driver.set_alarms(alarms.into_iter().map(|(is_on, bit)| u8::from(is_on) * bit).sum());
         if is_near { CHECK_INTERVAL_NEAR } else { CHECK_INTERVAL }
     }
 
@@ -322,7 +329,7 @@ impl Alarms {
         let limit = self.settings.disk_free_limit_bytes.bytes();
         self.shards.integrity().set_disk_free_limit(limit);
         let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).unwrap_or(u64::MAX);
-        let others = self.shards.cluster().alarms_of_others();
+        let others = self.shards.peers().alarms_of_others();
         let is_short = free < limit || self.shards.store().is_full() || self.is_forced(DISK_SHORT);
         self.set_alarm(&self.disk_alarm, is_short || others & DISK_SHORT != 0, "disk", limit);
         is_short

@@ -1,71 +1,62 @@
-//! What exchanges remember ([`ExchangeStates`]), between nodes.
+//! Replicates the state of deduplication and recent-history exchanges.
 //!
-//! Each node has all of it in its own memory, so that no publish waits for another node. What is new is told to all that there is a link to. A node that
-//! starts, or has a new link, asks for everything: what was said meanwhile is lost. So a key that came through one node is known to the others a
-//! moment after its message has arrived, and stays known as long as one of them runs.
+//! Each node has the whole state in memory, so a publish never waits for another node. Updates are broadcast and can be lost,
+//! so a node requests the whole state at startup and on each new link. The state survives as long as one node runs.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::MemberId;
-use inboxes::{ExchangeStateSync, NodeMessage};
-use metadata::Directory;
-use runtime::MessageMemory;
+use inboxes::ExchangeStateSync;
+use replication::{NodeMessage, Peers};
+use shards::Shards;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
-use topology::ExchangeState as ExchangeStates;
 
-use crate::driver::Cluster;
+/// How long a starting node waits for the state. Millions of keys take less.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a node that starts waits for what others remember. Millions of keys take less; who is silent for longer is not there.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Transfers of the whole state.
+#[derive(Debug)]
+pub(crate) struct ExchangeStateTransfer {
+    /// One permit for each complete response.
+    responses: Semaphore,
+}
 
-impl Cluster {
-    /// Tells other nodes, if there are any, what an exchange remembers from now on.
-    pub fn send_exchange_state(&self, vhost: &str, state: impl FnOnce() -> ExchangeStates) {
-        if !self.connected().is_empty() {
-            self.tell_all(&NodeMessage::ExchangeStateSync(ExchangeStateSync::Told {
-                vhost: vhost.into(),
-                state: state(),
-            }));
-        }
+impl ExchangeStateTransfer {
+    pub(crate) fn new() -> Self {
+        Self { responses: Semaphore::new(0) }
     }
 
-    /// Asks the other nodes what their exchanges remember, and waits for the answers.
-    pub async fn fetch_exchange_states(&self) {
-        let others = self.connected();
+    /// Requests the state from all connected nodes, and waits for their responses.
+    pub(crate) async fn fetch(&self, peers: &Peers) {
+        let others = peers.connected();
         others
             .iter()
-            .for_each(|&member| self.tell(member, NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask).encode()));
-        let answers = u32::try_from(others.len()).expect("the node count is small");
-        if timeout(PATIENCE, self.exchange_states_received.acquire_many(answers)).await.is_err() {
+            .for_each(|&member| peers.send(member, &NodeMessage::ExchangeStateSync(ExchangeStateSync::Request)));
+        let count = u32::try_from(others.len()).expect("the node count is small");
+        if timeout(FETCH_TIMEOUT, self.responses.acquire_many(count)).await.is_err() {
             tracing::warn!("timed out fetching deduplication and recent-history exchange state from other nodes");
         }
     }
 
-    /// Another node says something about what exchanges remember. To be called when this node knows the exchanges.
-    pub fn receive_exchange_state(
-        &self,
-        from: MemberId,
-        message: ExchangeStateSync,
-        directory: &Directory,
-        memory: &Arc<MessageMemory>,
-    ) {
+    /// Handles a message from another node. This node must know the exchanges.
+    pub(crate) fn receive(&self, from: MemberId, message: ExchangeStateSync, shards: &Shards) {
+        let respond = |message| shards.peers().send(from, &NodeMessage::ExchangeStateSync(message));
         match message {
-            ExchangeStateSync::Ask => {
-                for vhost in directory.vhosts() {
+            ExchangeStateSync::Request => {
+                for vhost in shards.directory().vhosts() {
                     for state in vhost.read().exchange_states() {
-                        let told = ExchangeStateSync::Told { vhost: vhost.name().into(), state };
-                        self.tell(from, NodeMessage::ExchangeStateSync(told).encode());
+                        respond(ExchangeStateSync::State { vhost: vhost.name().into(), state });
                     }
                 }
-                self.tell(from, NodeMessage::ExchangeStateSync(ExchangeStateSync::Done).encode());
+                respond(ExchangeStateSync::Done);
             }
-            ExchangeStateSync::Told { vhost, state } => {
-                if let Some(vhost) = directory.vhost(&vhost) {
-                    vhost.read().learn(&state, |bytes| memory.hold(bytes));
+            ExchangeStateSync::State { vhost, state } => {
+                if let Some(vhost) = shards.directory().vhost(&vhost) {
+                    vhost.read().learn(&state, |bytes| shards.memory().hold(bytes));
                 }
             }
-            ExchangeStateSync::Done => self.exchange_states_received.add_permits(1),
+            ExchangeStateSync::Done => self.responses.add_permits(1),
         }
     }
 }

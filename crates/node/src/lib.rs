@@ -6,6 +6,7 @@ mod adjustable;
 mod alarms;
 pub mod audit;
 mod cluster_limits;
+mod exchange_state;
 mod first_changes;
 mod lone_data;
 mod metadata_task;

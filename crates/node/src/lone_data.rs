@@ -13,12 +13,10 @@ use queue::QueueId;
 use replication::{ClusterSettings, StartError, StoredFormation, member_among_peers, stored_formation};
 use shards::replica_snapshot::{self, Runs};
 use storage::Index;
+use topology::ShardId;
 
 use crate::metadata_task::store_replicated;
 use crate::settings::Settings;
-
-/// Durable queues are counted behind this many other shards in what is read: no more than a name for them.
-const LOCAL_SHARDS: u32 = 1;
 
 /// Sees to it that the data directory is one of the cluster that the node is to be in. Comes before anything is written to the log.
 ///
@@ -54,19 +52,19 @@ fn convert(settings: &Settings, wanted: &ClusterSettings, store: &Store) -> Resu
     let (log, snapshots, shards) = (store.log(), store.snapshots(), settings.durable_shards);
     let orphans = |is_lost: &dyn Fn(QueueId) -> bool| durable::orphans(store, shards, durable::saved_queues, is_lost);
     let accept_damage = settings.accept_damage;
-    let applied = metadata::recover(log, snapshots, &directory, LOCAL_SHARDS, shards, accept_damage, &orphans)?;
-    let queues = metadata::recovered_queues(&directory, LOCAL_SHARDS, shards);
-    for (durable_shard, queues) in (0..).zip(queues) {
+    let applied = metadata::recover(log, snapshots, &directory, shards, accept_damage, &orphans)?;
+    let queues = metadata::recovered_queues(&directory, shards);
+    for (durable_shard, queues) in ShardId::all(shards).zip(queues) {
         let Recovered { shard, last, lost } = durable::replay(store, durable_shard, queues)?;
         lost.into_iter().for_each(|(queue, messages)| directory.report_lost(queue, messages));
         let state = replica_snapshot::encode(&shard, &Runs::default(), &Vec::new(), last);
         snapshot::store_at(&**store.fs(), store.dir(), &replica_snapshot::path(store.dir(), durable_shard), &state)?;
     }
-    store_replicated(snapshots, &directory, LOCAL_SHARDS, applied)?;
+    store_replicated(snapshots, &directory, applied)?;
     stored_formation::found_alone(snapshots, &wanted.name, store.node_id())?;
     tracing::info!("upgraded the data directory format; older releases can no longer read it");
     // Of no use any more. What cannot be removed now takes some space.
-    let old = (0..shards).map(|durable_shard| snapshot::path(store.dir(), durable_shard));
+    let old = ShardId::all(shards).map(|durable_shard| snapshot::path(store.dir(), durable_shard));
     old.for_each(|path| drop(store.fs().remove(&path)));
     drop(metadata::remove_alone(snapshots));
     Ok(())

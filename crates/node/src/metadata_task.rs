@@ -35,14 +35,14 @@ use amqp::Exception;
 use bytes::Bytes;
 use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError, SnapshotId};
 use durable::METADATA;
-use inboxes::{Connections, ExchangeStateSync, MetadataInput, NodeMessage, Progress};
+use inboxes::{Connections, ExchangeStateSync, MetadataInput, Payload, Progress};
 use metadata::events::{Cause, NODE_USER};
 use metadata::{
     AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, admin, apply_in_cluster,
     local_queue,
 };
 use queue::{Op as QueueOp, QueueId};
-use replication::{Cluster, Payload};
+use replication::{GroupHandle, NodeMessage, Peers};
 use runtime::Mailbox;
 use shards::Shards;
 use storage::Index;
@@ -57,6 +57,7 @@ use self::pending::{Kept, Validity, withdrawn};
 use self::placement::PlacementState;
 use self::queue_limits::DeclaredQueues;
 use self::state::Replicated;
+use crate::exchange_state::ExchangeStateTransfer;
 use crate::first_changes::first_changes;
 use crate::settings::Settings;
 
@@ -84,7 +85,9 @@ pub(crate) struct ReplicatedMetadata {
     settings: Arc<Settings>,
     shards: Arc<Shards>,
     connections: Arc<Connections>,
-    cluster: Arc<Cluster>,
+    peers: Arc<Peers>,
+    group: GroupHandle,
+    exchange_states: Arc<ExchangeStateTransfer>,
     inbox: Arc<Mailbox<MetadataInput>>,
     state: Replicated,
     next: u64,
@@ -135,16 +138,19 @@ impl ReplicatedMetadata {
         settings: Arc<Settings>,
         shards: Arc<Shards>,
         connections: Arc<Connections>,
+        exchange_states: Arc<ExchangeStateTransfer>,
         state: Replicated,
     ) -> Self {
         shards.metadata_restored();
-        let cluster = Arc::clone(shards.cluster());
-        let (inbox, saved) = (Arc::clone(shards.cluster().metadata()), state.applied);
+        let (peers, group) = (Arc::clone(shards.peers()), shards.groups().handle(METADATA));
+        let (inbox, saved) = (Arc::clone(shards.metadata().mailbox()), state.applied);
         Self {
             settings,
             shards,
             connections,
-            cluster,
+            peers,
+            group,
+            exchange_states,
             inbox,
             state,
             next: 1,
@@ -214,20 +220,18 @@ impl ReplicatedMetadata {
                 self.compaction.tell_again();
                 if self.leads {
                     let known = Progress::KnownToAll(self.known_to_all.0);
-                    self.cluster.tell(member, NodeMessage::Progress(known).encode());
+                    self.peers.send(member, &NodeMessage::Progress(known));
                 }
                 if self.leader == Some(member) {
                     self.greet_leader();
                     self.send_all_again();
                 }
                 if self.shards.directory().knows_metadata() {
-                    self.cluster.tell(member, NodeMessage::ExchangeStateSync(ExchangeStateSync::Ask).encode());
+                    self.peers.send(member, &NodeMessage::ExchangeStateSync(ExchangeStateSync::Request));
                 }
             }
-            MetadataInput::ExchangeStateSync(from, recall) => {
-                self.cluster.receive_exchange_state(from, recall, self.shards.directory(), self.shards.memory())
-            }
-            MetadataInput::CatchUp(reply_to) => self.lease.wait(self.cluster.now(), reply_to),
+            MetadataInput::ExchangeStateSync(from, recall) => self.exchange_states.receive(from, recall, &self.shards),
+            MetadataInput::CatchUp(reply_to) => self.lease.wait(self.peers.now(), reply_to),
             MetadataInput::Progress(from, progress) => self.progress(from, progress),
             MetadataInput::Group(event) => self.group_event(event),
             MetadataInput::StoreSnapshot => self.save(),
@@ -252,7 +256,7 @@ impl ReplicatedMetadata {
             self.close_mqtt_without_leader(now);
         }
         self.look_after_leases();
-        self.cluster.set_propagating(!self.answers.is_known(self.state.applied));
+        self.shards.metadata().set_propagating(!self.answers.is_known(self.state.applied));
         let gathered = std::mem::take(&mut self.gathered);
         if self.leads {
             self.propose(gathered);
@@ -261,7 +265,7 @@ impl ReplicatedMetadata {
             for (position, item) in (1..).zip(&gathered) {
                 changes.extend_from_slice(item);
                 if changes.len() > ENTRY_BYTES || position == gathered.len() {
-                    self.cluster.tell(leader, NodeMessage::Changes(std::mem::take(&mut changes).into()).encode());
+                    self.peers.send(leader, &NodeMessage::Changes(std::mem::take(&mut changes).into()));
                 }
             }
         }
@@ -319,7 +323,7 @@ impl ReplicatedMetadata {
             return;
         }
         let (made, mut proposed) = (Vec::from_iter(self.entries.iter().cloned()), Vec::new());
-        match self.cluster.propose(METADATA, &mut self.entries, |each| proposed.push(each)) {
+        match self.group.propose(&mut self.entries, |each| proposed.push(each)) {
             Ok(()) => self.apply_early(&proposed, &made),
             Err(ProposeError::Busy | ProposeError::Transferring) => {}
             Err(error) => {
@@ -334,22 +338,22 @@ impl ReplicatedMetadata {
     fn group_event(&mut self, event: GroupEvent) {
         match event {
             GroupEvent::Committed { entries, up_to } => {
-                self.cluster.set_propagating(true);
+                self.shards.metadata().set_propagating(true);
                 self.compaction.applied(entries.iter().map(|entry| entry.payload.len()).sum());
                 for entry in entries {
                     self.apply_entry(entry.index, &entry.payload);
                 }
                 self.state.applied = up_to;
                 self.shards.directory().set_metadata_applied(up_to.0);
-                self.cluster.applied(METADATA, up_to);
+                self.group.applied(up_to);
                 self.tell_leader(Progress::Applied(up_to.0));
             }
             GroupEvent::Leading { term, lease } => {
                 tracing::info!(%term, "this node is now the metadata leader");
-                self.cluster.lead_metadata(lease);
+                self.shards.metadata().set_leader_lease(lease);
                 (self.leads, self.leader, self.leads_since) = (true, None, Instant::now());
                 self.withdraw_conclusions();
-                self.holders.begin(self.cluster.now(), self.lease_time());
+                self.holders.begin(self.peers.now(), self.lease_time());
                 self.declared_queues.clear();
                 self.known_to_all = Index(0);
                 if self.shards.directory().is_new() && !self.settings.begins_empty {
@@ -362,9 +366,9 @@ impl ReplicatedMetadata {
                 }
                 if self.state.nodes.is_empty() {
                     // Each node corrects its own address later. Until then, `warrenmq recover` needs the configured one.
-                    let (mut addresses, own) = (self.cluster.neighbours(), self.cluster.own_record());
+                    let (mut addresses, own) = (self.shards.membership().neighbours(), self.peers.own_record());
                     addresses.insert(own.name, own.address);
-                    let mut founders = self.cluster.founders();
+                    let mut founders = self.shards.membership().formation().founders();
                     founders.retain(|(member, _)| !self.state.forgotten.contains(&member.raw()));
                     for (member, name) in founders {
                         let address = addresses.remove(name.as_str()).unwrap_or_default();
@@ -372,8 +376,7 @@ impl ReplicatedMetadata {
                         self.keep(&of_nobody(ClusterOp::AddNode { member: member.raw(), node }), None);
                     }
                 }
-                if self.cluster.has_links() && self.shards.directory().parameters().get("", "", CLUSTER_NAME).is_none()
-                {
+                if self.peers.has_links() && self.shards.directory().parameters().get("", "", CLUSTER_NAME).is_none() {
                     // One for all: each has its own in the configuration, if it says nothing.
                     let value = serde_json::Value::from(self.settings.cluster_name.as_str()).to_string().into();
                     let op = AdminOp::SetParameter { component: "".into(), name: CLUSTER_NAME.into(), value };
@@ -389,14 +392,14 @@ impl ReplicatedMetadata {
                 std::mem::take(&mut self.early).into_iter().for_each(|input| self.take(input));
             }
             GroupEvent::Following { leader, .. } => {
-                self.cluster.lead_metadata(LeaseTerm::default());
+                self.shards.metadata().set_leader_lease(LeaseTerm::default());
                 self.leads = false;
                 self.withdraw_conclusions();
                 self.entries.clear();
                 self.gathered.clear();
                 self.declared_queues.clear();
                 self.early.clear();
-                self.leader = leader.filter(|&leader| leader != self.cluster.me());
+                self.leader = leader.filter(|&leader| leader != self.peers.me());
                 self.tell_nodes();
                 self.greet_leader();
                 self.send_all_again();
@@ -432,7 +435,7 @@ impl ReplicatedMetadata {
                 continue;
             }
             *last = number;
-            let is_own = run == self.cluster.incarnation();
+            let is_own = run == self.peers.incarnation();
             let reply_to = self.kept.front().filter(|kept| is_own && kept.number == number);
             let reply_to =
                 reply_to.and_then(|kept| kept.reply_to.as_ref()).map(|reply_to| Arc::clone(&reply_to.handle));
@@ -511,20 +514,19 @@ impl ReplicatedMetadata {
         {
             return Ok(self.apply_mqtt(&vhost, op, cause));
         }
-        let Self { shards, cluster, state, .. } = self;
-        let place_of = |home: &OwnerNode| state::shard_of_owner(shards, home, id);
+        let Self { shards, peers, state, .. } = self;
+        let location_of = |home: &OwnerNode| state::location_of_owner(shards, home, id);
         let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {
             if let Some(home) = home {
                 state.homes.insert(record.id, *home);
             }
             shards.configure_stream(record);
-            if home.is_none_or(|home| home.run == cluster.incarnation()) {
+            if home.is_none_or(|home| home.run == peers.incarnation()) {
                 shards.queue_created(&vhost, record);
             }
         };
-        let first_durable = shards.durable_shard(0);
         let result = vhost.apply(cause, |topology| {
-            apply_in_cluster(topology, &change.op, id, local_queue(id), first_durable, &place_of, &mut created)
+            apply_in_cluster(topology, &change.op, id, local_queue(id), &location_of, &mut created)
         });
         let (applied, gone) = result?;
         gone.iter().for_each(|record| self.forget(record));
@@ -536,9 +538,9 @@ impl ReplicatedMetadata {
         self.shards.queue_deleted(record.id);
         let home = self.state.homes.remove(&record.id);
         topology::shrink_if_sparse(&mut self.state.homes);
-        if home.is_none_or(|home| home.run == self.cluster.incarnation()) {
+        if home.is_none_or(|home| home.run == self.peers.incarnation()) {
             let delete = QueueOp::Delete { queue: record.id, if_unused: false, if_empty: false, token: None };
-            self.shards.send_ops(record.shard, vec![delete]);
+            self.shards.send_ops(self.shards.slot(record), vec![delete]);
         }
     }
 
@@ -568,8 +570,8 @@ impl ReplicatedMetadata {
                 owner.mailbox.send(inboxes::Event::Close(EXCLUSIVE_QUEUE_LOST.into()));
             }
         }
-        if let Some(member) = MemberId::from_raw(home.member).filter(|_| run != self.cluster.incarnation()) {
-            self.shards.shard(self.cluster.transient_shard_of(member)).send(inboxes::ShardInput::Wake);
+        if let Some(member) = MemberId::from_raw(home.member).filter(|_| run != self.peers.incarnation()) {
+            self.shards.mailbox(self.shards.table().remote_slot(member)).send(inboxes::ShardInput::Wake);
         }
         Applied::Changed
     }

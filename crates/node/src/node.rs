@@ -8,18 +8,19 @@ use std::time::{Duration, Instant};
 use amqp::{Exception, MethodId, ReplyCode};
 use dead_letter::DeadLetterCounts;
 use durable::Store;
-use inboxes::MetadataInput;
 use inboxes::{ConnectionHandle, Connections, Event, ReplyTo};
+use inboxes::{DirectReplies, MetadataInput};
 use metadata::events::Events;
 use metadata::{CLUSTER_NAME, Churn, Directory, Vhost};
 use parking_lot::Mutex;
 use queue::{QueueId, Token};
-use replication::Cluster;
+use replication::{ClusterTime, Driver, Groups, Membership, MetadataHandle, Peers};
 use shards::Shards;
 use topology::auth::AccessControl;
-use topology::{QueueDeclare, Topology};
+use topology::{QueueDeclare, ShardId, Topology};
 
 use crate::alarms::Alarms;
+use crate::exchange_state::ExchangeStateTransfer;
 use crate::quota::Quotas;
 use crate::settings::Settings;
 
@@ -56,7 +57,9 @@ pub struct Node {
     pub(crate) settings: Arc<Settings>,
     pub(crate) store: Arc<Store>,
     pub(crate) directory: Arc<Directory>,
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) driver: Arc<Driver>,
+    pub(crate) direct_replies: Arc<DirectReplies>,
+    pub(crate) exchange_states: Arc<ExchangeStateTransfer>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) alarms: Arc<Alarms>,
@@ -89,10 +92,46 @@ impl Node {
         &self.directory
     }
 
-    /// This node among others.
+    /// This node's identity, and its links to the other nodes.
     #[inline]
-    pub fn cluster(&self) -> &Arc<Cluster> {
-        &self.cluster
+    pub fn peers(&self) -> &Arc<Peers> {
+        self.shards.peers()
+    }
+
+    /// The Raft groups.
+    #[inline]
+    pub fn groups(&self) -> &Arc<Groups> {
+        self.shards.groups()
+    }
+
+    /// The cluster's members and their placement.
+    #[inline]
+    pub fn membership(&self) -> &Arc<Membership> {
+        self.shards.membership()
+    }
+
+    /// The mailbox and the lease of the metadata task.
+    #[inline]
+    pub fn metadata(&self) -> &MetadataHandle {
+        self.shards.metadata()
+    }
+
+    /// The tasks of the replication layer.
+    #[inline]
+    pub fn driver(&self) -> &Arc<Driver> {
+        &self.driver
+    }
+
+    /// The agreement on the cluster time.
+    #[inline]
+    pub fn time(&self) -> &ClusterTime {
+        self.driver.time()
+    }
+
+    /// The consumers of direct replies.
+    #[inline]
+    pub fn direct_replies(&self) -> &Arc<DirectReplies> {
+        &self.direct_replies
     }
 
     /// Where the queues are.
@@ -134,8 +173,8 @@ impl Node {
     /// Returns the reason when another node reports that this one is no longer a member. The node must then stop. The reason is
     /// stored, because dismissed nodes can be a majority of their old configuration when they restart.
     pub async fn dismissed(&self) -> String {
-        let (this, other) = (&self.settings.node_name, self.cluster.dismissed().await);
-        let reason = match self.cluster.is_excluded_by_recovery() {
+        let (this, other) = (&self.settings.node_name, self.membership().dismissed().await);
+        let reason = match self.membership().is_excluded_by_recovery() {
             true => crate::recovery::exclusion_message(this, &other),
             false => format!(
                 "Node {this} thinks it's clustered with node {other}, but {other} disagrees: this node was removed from \
@@ -177,12 +216,12 @@ impl Node {
     }
 
     /// The durable shard for a queue that is being declared; 0, which is ignored, for a transient queue.
-    pub fn shard_for_new_queue(&self, topology: &Topology, declare: &QueueDeclare<'_>) -> u32 {
+    pub fn shard_for_new_queue(&self, topology: &Topology, declare: &QueueDeclare<'_>) -> ShardId {
         if !declare.is_durable() {
-            return 0;
+            return ShardId::default();
         }
         let locator = topology.leader_locator(declare.name, declare.arguments);
-        self.cluster.shard_for_new_queue(locator.unwrap_or(self.settings.leader_locator))
+        self.membership().shard_for_new_queue(locator.unwrap_or(self.settings.leader_locator))
     }
 
     /// The name of the cluster, the same on all nodes: the configuration has the first one.
@@ -209,7 +248,7 @@ impl Node {
     /// Refuses new clients and transfers leadership. From then on, the end of a consumer removes no message from a durable queue.
     pub async fn begin_stop(&self) {
         self.close_to_clients(true);
-        self.cluster.drain(DRAIN_PATIENCE).await;
+        self.groups().drain(DRAIN_PATIENCE).await;
     }
 
     /// Closes all client connections with `320 CONNECTION_FORCED`, and waits up to `timeout` for them to end.
@@ -248,7 +287,7 @@ impl Node {
     /// Returns, with the reason, when this node has to stop because it cannot go on.
     pub async fn has_failed(&self) -> String {
         let why = self.shards.failure().wait().await;
-        match self.cluster.others().is_empty() {
+        match self.membership().others().is_empty() {
             false => format!("this cluster node has failed: {why}"),
             true => format!("this node has failed: {why}"),
         }
@@ -257,14 +296,14 @@ impl Node {
     /// Waits until this node has all metadata changes that any node has acknowledged, and returns whether it has. After a timeout,
     /// further calls return `false` at once until the node reaches the metadata leader again.
     pub async fn catch_up(&self, timeout: Duration) -> bool {
-        if self.cluster.is_up_to_date() {
+        if self.metadata().is_up_to_date() {
             return true;
         }
         if self.overdue_catch_up.lock().as_ref().is_some_and(|handle| handle.mailbox.is_empty()) {
             return false;
         }
         let handle = ConnectionHandle::new(self.connections.new_id());
-        self.cluster.metadata().send(MetadataInput::CatchUp(ReplyTo { handle: Arc::clone(&handle), token: Token(1) }));
+        self.metadata().send(MetadataInput::CatchUp(ReplyTo { handle: Arc::clone(&handle), token: Token(1) }));
         let answered = poll_fn(|context| handle.mailbox.poll_ready(context));
         let is_current = tokio::time::timeout(timeout, answered).await.is_ok();
         if !is_current {
@@ -279,7 +318,7 @@ impl Node {
     /// It takes longer than [`ANSWER_PATIENCE`].
     pub async fn wait_for_metadata(&self) -> Result<(), Exception> {
         let (handle, mut events) = (ConnectionHandle::new(self.connections.new_id()), Vec::new());
-        self.cluster.metadata().send(MetadataInput::Barrier(ReplyTo { handle: Arc::clone(&handle), token: Token(1) }));
+        self.metadata().send(MetadataInput::Barrier(ReplyTo { handle: Arc::clone(&handle), token: Token(1) }));
         let answered = poll_fn(|context| handle.mailbox.poll_take(context, &mut events));
         let _ = tokio::time::timeout(ANSWER_PATIENCE, answered).await;
         match events.pop() {

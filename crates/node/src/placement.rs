@@ -9,8 +9,9 @@ use cluster::placement::{MIN_VOTERS, Rules};
 use cluster::{MAX_MEMBERS, MemberId};
 use durable::shard_group;
 use metadata::{AdminOp, Directory, PLACEMENT};
-use replication::{Cluster, FeatureLevel};
+use replication::{FeatureLevel, Peers};
 use serde_json::{Value, json};
+use topology::ShardId;
 
 /// A node's tags are published in one parameter of at most 64 KiB.
 pub const MAX_NODE_TAGS: usize = 32;
@@ -54,7 +55,7 @@ fn node_key(member: MemberId) -> Box<str> {
     format!("{NODE_PREFIX}{member}").into()
 }
 
-fn leader_key(shard: u32) -> Box<str> {
+fn leader_key(shard: ShardId) -> Box<str> {
     format!("{LEADER_PREFIX}{shard}").into()
 }
 
@@ -66,7 +67,7 @@ pub(crate) fn unpublish(directory: &Directory, member: MemberId) -> Option<Admin
 }
 
 /// The change that chooses the leader of a durable shard. `None` restores the default.
-pub fn choose_leader(shard: u32, leader: Option<MemberId>) -> AdminOp {
+pub fn choose_leader(shard: ShardId, leader: Option<MemberId>) -> AdminOp {
     let (component, name) = (PLACEMENT.into(), leader_key(shard));
     match leader {
         Some(leader) => AdminOp::SetParameter { component, name, value: leader.raw().to_string().into() },
@@ -80,8 +81,8 @@ pub struct PublishedSettings(pub BTreeMap<MemberId, PlacementSettings>);
 
 impl PublishedSettings {
     /// Reads them from the metadata.
-    pub fn read(directory: &Directory, cluster: &Cluster) -> Self {
-        let members = cluster.members();
+    pub fn read(directory: &Directory, peers: &Peers) -> Self {
+        let members = peers.members();
         let parameters = directory.parameters();
         let of =
             |member| Some((member, PlacementSettings::from_json(parameters.get("", PLACEMENT, &node_key(member))?)));
@@ -111,12 +112,12 @@ impl PublishedSettings {
         own: &PlacementSettings,
         shards: u32,
         directory: &Directory,
-        cluster: &Cluster,
+        peers: &Peers,
     ) -> Rules {
         let level = FeatureLevel::LARGE_CLUSTERS;
         // The level of a joining node is briefly unknown, which must not change the voters.
-        let stays_enabled = !self.0.is_empty() && !cluster.has_member_known_below(level);
-        if !stays_enabled && !cluster.all_support(level) {
+        let stays_enabled = !self.0.is_empty() && !peers.has_member_known_below(level);
+        if !stays_enabled && !peers.all_support(level) {
             return Rules { voters: own.voters.or(Some(MIN_VOTERS)), leads_by_number: true, ..Rules::default() };
         }
         let zone = |(member, node): (&MemberId, &PlacementSettings)| {
@@ -130,7 +131,7 @@ impl PublishedSettings {
         Rules {
             voters: if self.0.is_empty() { own.voters } else { self.0.values().filter_map(|node| node.voters).max() },
             zones: self.0.iter().filter_map(zone).collect(),
-            leaders: (0..shards).filter_map(leader).collect(),
+            leaders: ShardId::all(shards).filter_map(leader).collect(),
             leads_by_number: false,
         }
     }

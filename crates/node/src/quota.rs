@@ -17,7 +17,7 @@ use inboxes::{ConnectionHandle, ConnectionInfo, Connections, Event, OpenConnecti
 use metadata::{Applied, Directory};
 use parking_lot::Mutex;
 use queue::Token;
-use replication::Cluster;
+use replication::{PeerRequest, Peers};
 use serde_json::{Value, json};
 use topology::ConnectionId;
 
@@ -107,7 +107,7 @@ pub struct Question {
 pub struct Quotas {
     settings: Arc<Settings>,
     directory: Arc<Directory>,
-    cluster: Arc<Cluster>,
+    peers: Arc<Peers>,
     connections: Arc<Connections>,
     /// Locked with the connections, behind them.
     claims: Mutex<Claims>,
@@ -117,10 +117,10 @@ impl Quotas {
     pub(crate) fn new(
         settings: Arc<Settings>,
         directory: Arc<Directory>,
-        cluster: Arc<Cluster>,
+        peers: Arc<Peers>,
         connections: Arc<Connections>,
     ) -> Self {
-        Self { settings, directory, cluster, connections, claims: Mutex::default() }
+        Self { settings, directory, peers, connections, claims: Mutex::default() }
     }
 
     /// Opens a connection, as far as limits allow. With a question the other nodes are to be asked before the client is told
@@ -211,13 +211,13 @@ impl Quotas {
     }
 
     async fn usage_of_others(&self, question: &Question) -> Usage {
-        let cluster = &self.cluster;
+        let peers = &self.peers;
         let Question { ticket, vhost, user, .. } = question;
         let Ticket { time, member } = *ticket;
         let asked: Bytes =
             json!({"about": "usage", "vhost": vhost, "user": user, "time": time, "member": member}).to_string().into();
         let mut usage = Usage::default();
-        for answer in cluster.ask_connected(asked, PATIENCE).await {
+        for answer in peers.request_all(PeerRequest::Admin(asked), PATIENCE).await {
             let counts = serde_json::from_slice::<[u64; 3]>(&answer);
             let [connections_of_vhost, connections_of_user, channels_of_user] = counts.unwrap_or_default();
             usage = usage.plus(Usage { connections_of_vhost, connections_of_user, channels_of_user });
@@ -237,8 +237,8 @@ impl Quotas {
         if !is_limited {
             return None;
         }
-        let cluster = &self.cluster;
-        let ticket = self.claims.lock().add(cluster.me().raw(), connection, kind);
+        let peers = &self.peers;
+        let ticket = self.claims.lock().add(peers.me().raw(), connection, kind);
         Some(Question { ticket, kind, vhost, user })
     }
 

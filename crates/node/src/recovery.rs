@@ -156,19 +156,20 @@ pub(crate) fn exclusion_message(this: &str, survivor: &str) -> String {
 impl Node {
     /// Removes the former members. The node is the sole voter of all groups and has applied its whole metadata log.
     pub(crate) async fn complete_recovery(&self) -> Result<(), StartError> {
-        let former: Vec<_> = self.cluster.nodes().into_iter().filter(|it| it.member != self.cluster.me()).collect();
+        let former: Vec<_> =
+            self.membership().nodes().into_iter().filter(|it| it.member != self.peers().me()).collect();
         let removals = former.iter().map(|node| ClusterOp::RemoveNode { member: node.member.raw() });
         // The log can contain the removal of this node, for example after an interrupted reset.
-        let addition = ClusterOp::AddNode { member: self.cluster.me().raw(), node: self.cluster.own_record() };
+        let addition = ClusterOp::AddNode { member: self.peers().me().raw(), node: self.peers().own_record() };
         for op in removals.chain([addition]) {
             let change = Change { vhost: "".into(), op: op.into() };
-            self.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
+            self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
         // A queue's ID is the index of its declaration. A shard may have queues whose declarations this node never received, and a new
         // queue with such an ID would inherit their messages. Each barrier uses up one index.
         let last_declaration = self.last_declaration_in_shards().await;
         while self.wait_for_metadata().await.is_err() || self.directory.metadata_applied() < last_declaration {}
-        self.cluster.end_recovery()?;
+        self.membership().end_recovery()?;
         let removed: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
         tracing::warn!(removed = removed.join(", "), "recovery is complete: this node is the only cluster member");
         crate::audit::Actor::internal().record("cluster.recover", "", "").with("removed", removed).succeeded();
@@ -178,10 +179,10 @@ impl Node {
     /// The highest metadata index that declared a queue of a durable shard.
     async fn last_declaration_in_shards(&self) -> u64 {
         let mut highest = 0;
-        for shard in 0..self.settings.durable_shards {
+        for shard in self.shards.table().durable_slots() {
             let queues = loop {
                 let (reply, response) = tokio::sync::oneshot::channel();
-                self.shards.shard(self.shards.durable_shard(shard)).send(ShardInput::Query(Query::Survey(None, reply)));
+                self.shards.mailbox(shard).send(ShardInput::Query(Query::Survey(None, reply)));
                 match response.await {
                     Ok(queues) => break queues,
                     // Only a leader responds.

@@ -6,17 +6,18 @@ use std::time::{Duration, Instant};
 
 use dead_letter::DeadLetterPublisher;
 use durable::Store;
-use inboxes::{Connections, ShardInput};
+use inboxes::Connections;
 use parking_lot::Mutex;
 use replication::{
-    Cluster, ClusterSettings, Credentials, Inboxes, MAX_OTHER_NODES, Question, StartError, StoredFormation,
+    ClusterSettings, Credentials, Driver, Groups, IncomingRequest, Membership, Peers, ShardTable, StartError,
 };
-use runtime::{Mailbox, abort_on_panic};
-use shards::{LogKeeper, RemoteTransientQueues, ShardSettings, Shards, keep_streams, run_local_shard, start_replica};
+use runtime::abort_on_panic;
+use shards::{LogKeeper, ShardSettings, Shards, keep_streams, start_memory_shards, start_replica};
 use storage::{DiskFs, FileSystem, LogOptions, SlowSync, StorageError, Verify};
 use tokio::sync::mpsc;
 
 use crate::alarms::{Alarms, watch};
+use crate::exchange_state::ExchangeStateTransfer;
 use crate::metadata_task::ReplicatedMetadata;
 use crate::metadata_task::state::restore_replicated;
 use crate::node::{Counters, Node, Recovered};
@@ -38,14 +39,14 @@ fn listen(address: std::net::SocketAddr) -> Result<tokio::net::TcpListener, Star
 }
 
 impl Node {
-    /// Starts a node: its shards run from now on. What other nodes ask for their operators goes to `questions`.
+    /// Starts a node: its shards run from now on. What other nodes ask for their operators goes to `admin_requests`.
     /// `claimed` is called when the data directory is this node's, and no other can use it; to read it can take long.
     ///
     /// # Errors
     /// A data directory that cannot be opened; a default user whose password or permissions are not valid.
     pub fn start(
         settings: Settings,
-        questions: mpsc::Sender<Question>,
+        admin_requests: mpsc::Sender<IncomingRequest>,
         claimed: impl FnOnce(),
     ) -> Result<Arc<Self>, StartError> {
         let disk: Arc<dyn FileSystem> = match settings.sync_delay {
@@ -65,7 +66,7 @@ impl Node {
             replication::record_truncation(store.snapshots());
         }
         crate::lone_data::prepare(&settings, &wanted, &store)?;
-        Self::start_in_cluster(settings, &wanted, store, writer, questions).map_err(StartError::of_replica)
+        Self::start_in_cluster(settings, &wanted, store, writer, admin_requests).map_err(StartError::of_replica)
     }
 
     /// Starts a node that is one of several.
@@ -74,7 +75,7 @@ impl Node {
         wanted: &ClusterSettings,
         store: Store,
         mut writer: storage::Writer,
-        questions: mpsc::Sender<Question>,
+        admin_requests: mpsc::Sender<IncomingRequest>,
     ) -> Result<Arc<Self>, StartError> {
         let links = match wanted.listen {
             Some(address) => Some((listen(address)?, Credentials::load(wanted)?)),
@@ -82,12 +83,12 @@ impl Node {
         };
         let mut run = [0; 8];
         getrandom::fill(&mut run).map_err(|error| StartError::Links(error.to_string()))?;
-        let node = Self::assemble(settings, wanted, store, u64::from_le_bytes(run).max(1), questions)?;
-        writer.set_tenant(node.cluster.log_tenant());
+        let node = Self::assemble(settings, wanted, store, u64::from_le_bytes(run).max(1), admin_requests)?;
+        writer.set_tenant(node.groups().log_host().tenant(node.peers(), node.shards.table()));
         node.store.start(writer)?;
         abort_on_panic::spawn(watch(Arc::clone(&node.alarms)));
         if let Some((listener, credentials)) = links {
-            abort_on_panic::spawn(Arc::clone(&node.cluster).keep_links(listener, credentials));
+            abort_on_panic::spawn(Arc::clone(&node.driver).run_links(listener, credentials));
         }
         Ok(node)
     }
@@ -103,62 +104,46 @@ impl Node {
         wanted: &ClusterSettings,
         store: Store,
         run: u64,
-        questions: mpsc::Sender<Question>,
+        admin_requests: mpsc::Sender<IncomingRequest>,
     ) -> Result<Arc<Self>, StartError> {
         if wanted.has_links() {
             // A message is in one entry of a replicated log, and that in one message between nodes.
             settings.max_message_bytes = settings.max_message_bytes.min(replication::MAX_MESSAGE_BYTES);
         }
-        let durable_shards = settings.durable_shards;
         // A cluster member has one local shard, so that other nodes need not know its number of cores.
-        let (local_shards, others) = match (wanted.has_links(), settings.shards) {
-            (true, _) => (1, MAX_OTHER_NODES),
-            (false, 0) => (u32::try_from(std::thread::available_parallelism().map_or(1, usize::from)).unwrap_or(1), 0),
-            (false, shards) => (u32::try_from(shards).unwrap_or(1), 0),
+        let memory_shards = match (wanted.has_links(), settings.shards) {
+            (true, _) => 1,
+            (false, 0) => std::thread::available_parallelism().map_or(1, usize::from),
+            (false, shards) => shards,
         };
-        let shards: Vec<Arc<Mailbox<ShardInput>>> =
-            (0..local_shards + durable_shards + others).map(|_| Arc::default()).collect();
-        let cluster = Cluster::new(
-            wanted.clone(),
-            store.node_id(),
-            run,
-            settings.max_message_bytes,
-            store.log().clone(),
-            StoredFormation::load(wanted, store.node_id(), store.snapshots().clone())?,
-            Inboxes {
-                metadata: Arc::default(),
-                shards: shards.clone(),
-                local_shards,
-                durable_shards,
-                direct_replies: Arc::default(),
-                questions,
-            },
-        );
-        cluster.limit_log_catch_up(settings.integrity.catch_up_bytes_per_second);
-        let completion = Arc::clone(&cluster) as Arc<dyn storage::Completion>;
-        store.listen(&completion);
+        let table = ShardTable::new(memory_shards, settings.durable_shards, wanted.has_links());
+        let peers =
+            Arc::new(Peers::new(wanted.clone(), store.node_id(), run, store.snapshots().clone(), admin_requests));
+        let groups = Groups::new(Arc::clone(&peers), table, &store, settings.max_message_bytes);
+        groups.limit_log_catch_up(settings.integrity.catch_up_bytes_per_second);
+        let (membership, direct_replies) = (Arc::new(Membership::load(groups, store.snapshots())?), Arc::default());
+        let driver = Arc::new(Driver::new(Arc::clone(&membership), Arc::clone(&direct_replies)));
         let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));
         let Settings { log_file_bytes, deliver_before_sync, integrity, .. } = settings;
-        let of_shards = ShardSettings {
-            local_shards,
-            durable_shards,
-            body_budget_bytes: settings.body_budget(),
-            log_file_bytes,
-            deliver_before_sync,
-            integrity,
-        };
-        let shards =
-            Arc::new(Shards::new(of_shards, Arc::clone(&store), Arc::clone(&directory), Arc::clone(&cluster), shards));
+        let of_shards =
+            ShardSettings { body_budget_bytes: settings.body_budget(), log_file_bytes, deliver_before_sync, integrity };
+        let shards = Arc::new(Shards::new(of_shards, Arc::clone(&store), Arc::clone(&directory), membership));
         let (settings, connections) = (Arc::new(settings), Arc::new(Connections::new(run)));
-        let quotas =
-            Quotas::new(Arc::clone(&settings), Arc::clone(&directory), Arc::clone(&cluster), Arc::clone(&connections));
+        let quotas = Quotas::new(Arc::clone(&settings), Arc::clone(&directory), peers, Arc::clone(&connections));
         let node = Arc::new(Self {
-            alarms: Arc::new(Alarms::new(Arc::clone(&settings), Arc::clone(&shards), Arc::clone(&connections))),
+            alarms: Arc::new(Alarms::new(
+                Arc::clone(&settings),
+                Arc::clone(&shards),
+                Arc::clone(&driver),
+                Arc::clone(&connections),
+            )),
             quotas: Arc::new(quotas),
             settings,
             store,
             directory,
-            cluster,
+            driver,
+            direct_replies,
+            exchange_states: Arc::new(ExchangeStateTransfer::new()),
             shards,
             connections,
             counters: Counters::default(),
@@ -174,12 +159,12 @@ impl Node {
 
     /// Reads the stored states, and starts the tasks that own them.
     fn restore(&self) -> Result<(), StartError> {
-        let Self { settings, cluster, shards, connections, .. } = self;
-        let ShardSettings { local_shards, durable_shards, .. } = *shards.settings();
+        let Self { settings, shards, connections, .. } = self;
+        let formation = self.membership().formation();
         let accept_damage = self.settings.accept_damage;
-        if accept_damage && !cluster.is_recovering() {
+        if accept_damage && !formation.is_recovering() {
             let members = cluster::stored_members(self.store.log(), durable::METADATA)?;
-            if members.map_or(cluster.founders().len(), |members| members.members().len()) > 1 {
+            if members.map_or(formation.founders().len(), |members| members.members().len()) > 1 {
                 let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the \
                      lost data; start this node without it, and it repairs itself. If the other nodes are permanently lost, \
                      keep the data directory, run `warrenmq recover`, and then start with --accept-damage";
@@ -189,10 +174,15 @@ impl Node {
         if let Err(error) = durable::remove_spill_files(&**self.store.fs(), self.store.dir()) {
             tracing::warn!(%error, "cannot delete the spill files of the previous run");
         }
-        runtime::abort_on_panic::spawn(shards::run_eviction(Arc::clone(shards)));
+        runtime::abort_on_panic::spawn(shards::run_eviction(Arc::clone(shards.context())));
         let state = restore_replicated(shards)?;
-        let mut metadata =
-            ReplicatedMetadata::new(Arc::clone(settings), Arc::clone(shards), Arc::clone(connections), state);
+        let mut metadata = ReplicatedMetadata::new(
+            Arc::clone(settings),
+            Arc::clone(shards),
+            Arc::clone(connections),
+            Arc::clone(&self.exchange_states),
+            state,
+        );
         if accept_damage {
             metadata.pass_over_damage()?;
         }
@@ -206,14 +196,14 @@ impl Node {
             force_sole_voter: false,
         };
         let mut groups = vec![start(durable::METADATA, metadata.applied())];
-        let replicas = shards::replica_snapshot::restore_all(&self.store, durable_shards, cluster.me())?;
+        let replicas = shards::replica_snapshot::restore_all(&self.store, settings.durable_shards, self.peers().me())?;
         // Before replicas run, which write files of the same names.
         let streams = self.store.streams();
         match accept_damage {
             true => streams.keep_others().map_err(StorageError::io("read", self.store.dir()))?,
             false => streams.forget_others(),
         }
-        for (durable_shard, restored) in (0..).zip(replicas) {
+        for (durable_shard, restored) in shards.table().shard_ids().zip(replicas) {
             lost.extend(restored.lost.iter().map(|(&queue, &messages)| (queue, messages)));
             groups.push(start(durable::shard_group(durable_shard), storage::Index(restored.applied)));
             start_replica(shards, durable_shard, restored);
@@ -223,20 +213,15 @@ impl Node {
         self.store.log().remember_accepted()?;
         self.store.log().accounting_complete();
         abort_on_panic::spawn(metadata.run());
-        for shard in 0..local_shards {
-            abort_on_panic::spawn(run_local_shard(Arc::clone(shards), shard));
-        }
-        for shard in shards.first_remote_shard()..shards.shard_count() {
-            abort_on_panic::spawn(RemoteTransientQueues::new(Arc::clone(shards), Arc::clone(cluster), shard).run());
-        }
+        start_memory_shards(shards);
         abort_on_panic::spawn(
             DeadLetterPublisher::new(Arc::clone(shards), connections.new_id(), Arc::clone(&self.counters.dead_letters))
                 .run(),
         );
         abort_on_panic::spawn(LogKeeper::new(Arc::clone(shards)).run());
-        abort_on_panic::spawn(keep_streams(Arc::clone(shards)));
+        abort_on_panic::spawn(keep_streams(Arc::clone(shards.context())));
         shards::start_integrity_tasks(shards);
-        abort_on_panic::spawn(Arc::clone(cluster).tick());
+        abort_on_panic::spawn(Arc::clone(&self.driver).run_timer());
         Ok(())
     }
 
@@ -246,11 +231,11 @@ impl Node {
     /// # Errors
     /// This node cannot take part.
     pub async fn ready(self: &Arc<Self>) -> Result<(), StartError> {
-        let cluster = &self.cluster;
-        let Recovered { groups, lost } = std::mem::take(&mut *self.recovered.lock());
-        cluster.join(groups).await.map_err(|error| StartError::from(error).of_replica())?;
+        let groups = self.groups();
+        let Recovered { groups: starts, lost } = std::mem::take(&mut *self.recovered.lock());
+        self.membership().join(starts).await.map_err(|error| StartError::from(error).of_replica())?;
         while let Err(error) = self.wait_for_metadata().await {
-            match cluster.slow_disks() {
+            match groups.slow_disks() {
                 slow if slow.is_empty() => {
                     tracing::warn!(%error, "still waiting for a majority of the cluster's nodes")
                 }
@@ -259,15 +244,15 @@ impl Node {
                 }
             }
         }
-        cluster.wait_for_time().await;
-        if cluster.read_own_log().await {
+        self.time().wait_for_time().await;
+        if groups.wait_for_replay().await {
             // What lived in the memory of the run before is on its way out: nobody is to find it.
             while self.wait_for_metadata().await.is_err() {}
         }
         lost.into_iter().for_each(|(queue, messages)| self.directory.report_lost(queue, messages));
-        cluster.fetch_exchange_states().await;
+        self.exchange_states.fetch(self.peers()).await;
         self.shards.metadata_known();
-        if cluster.is_recovering() {
+        if self.membership().formation().is_recovering() {
             self.complete_recovery().await?;
         }
         Ok(())

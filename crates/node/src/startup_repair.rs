@@ -49,7 +49,7 @@ pub async fn repair(settings: &Settings, loss: &DataLoss, timeout: Option<Durati
     let switch = || {
         let rejoin = Rejoin::begin(dir)?;
         cluster.store_joined(&rejoin.snapshots()?)?;
-        for shard in 0..settings.durable_shards {
+        for shard in topology::ShardId::all(settings.durable_shards) {
             shards::replica_snapshot::checkpoint_streams(&DiskFs, dir, &rejoin.staging_dir(), shard)?;
         }
         rejoin.commit(file, detail)

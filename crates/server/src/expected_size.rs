@@ -40,9 +40,11 @@ pub(crate) async fn wait(config: &Config, broker: &Broker, on_wait: impl FnOnce(
     if !broker::is_awaiting_nodes(&config.data_dir) {
         return Ok(());
     }
-    let (cluster, needed) = (broker.node().cluster(), majority(config));
-    let has_majority =
-        || needed == 1 || cluster.nodes().iter().filter(|node| node.has_assigned_roles).count() >= needed;
+    let needed = majority(config);
+    let has_majority = || {
+        needed == 1
+            || broker.node().membership().nodes().iter().filter(|node| node.has_assigned_roles).count() >= needed
+    };
     if !has_majority() {
         tracing::info!(
             "waiting until {needed} nodes have joined before serving clients; to run fewer nodes, lower \
@@ -61,5 +63,5 @@ pub(crate) async fn claimed(config: &Config, broker: &Broker) -> Claim {
     if !broker::is_awaiting_nodes(&config.data_dir) {
         return std::future::pending().await;
     }
-    Claim(broker.node().cluster().former_cluster_of_unused().await)
+    Claim(broker.node().membership().former_cluster_of_unused().await)
 }

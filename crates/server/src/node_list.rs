@@ -42,12 +42,12 @@ impl Probe {
 
 /// Makes a new node create the cluster once the timeout has passed and all its peers are down. Runs until it is dropped.
 pub(crate) async fn form_alone_if_peers_are_down(broker: &Broker, config: &Config) -> Infallible {
-    let cluster = broker.node().cluster();
+    let formation = broker.node().membership().formation();
     if let (Some(wait), Some(own)) = (config.cluster.form_alone_after, &broker.settings().cluster) {
         let is_first = own.peers.first().is_some_and(|(name, _)| *name == own.name);
         sleep(if is_first { wait } else { wait.saturating_mul(LATER_NODE_FACTOR) }).await;
         let mut logged = None;
-        while cluster.is_forming() {
+        while formation.is_forming() {
             let mut probes = JoinSet::new();
             for (name, address) in own.peers.iter().filter(|(name, _)| *name != own.name).cloned() {
                 probes.spawn(async move { (name, probe(&address).await) });
@@ -55,12 +55,12 @@ pub(crate) async fn form_alone_if_peers_are_down(broker: &Broker, config: &Confi
             let uncertain = probes.join_all().await.into_iter().filter(|(_, probe)| !probe.is_down(is_first));
             let mut uncertain: Vec<String> = uncertain.map(|(name, _)| name).collect();
             uncertain.sort();
-            let is_new = logged.as_ref() != Some(&uncertain) && cluster.is_forming();
+            let is_new = logged.as_ref() != Some(&uncertain) && formation.is_forming();
             if uncertain.is_empty() {
                 if is_new {
                     tracing::warn!("no other listed node is running; creating the cluster with this node alone");
                 }
-                cluster.form_without_peers();
+                formation.form_without_peers();
             } else if is_new {
                 let nodes = uncertain.join(", ");
                 tracing::warn!(nodes, "still waiting to form the cluster: other listed nodes may be running");

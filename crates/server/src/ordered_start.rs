@@ -21,7 +21,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn detect_deadlock(config: &Config, broker: &Broker) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let peers = broker.node().cluster().neighbours();
+        let peers = broker.node().membership().neighbours();
         let Some(first_pod) = &config.cluster.founder else { return std::future::pending().await };
         if !precedes_majority(&config.node_name, first_pod, &peers) {
             continue;

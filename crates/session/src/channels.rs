@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use amqp::{MethodId, ReplyCode};
+use inboxes::ShardSlot;
 use queue::{QueueId, Token};
 use rustc_hash::FxHashMap;
 
@@ -58,7 +59,7 @@ pub(crate) struct PendingGet {
     pub(crate) name: Box<str>,
     pub(crate) queue: QueueId,
     pub(crate) queue_kind: topology::QueueKind,
-    pub(crate) shard: u32,
+    pub(crate) shard: ShardSlot,
     pub(crate) holder: u32,
     pub(crate) no_ack: bool,
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use amqp::{MethodId, ReplyCode};
-use inboxes::{ConnectionHandle, Freshness, MetadataInput, ReplyTo};
+use inboxes::{ConnectionHandle, Freshness, MetadataInput, ReplyTo, ShardSlot};
 use metadata::{Change, Tally, Vhost};
 use node::Node;
 use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Token};
@@ -151,7 +151,7 @@ impl Context {
 
     /// Counts a direct reply to this connection that was dropped.
     pub(crate) fn count_dropped_reply(&self, reason: &str) {
-        self.node.cluster().direct_replies().count_drop(Some(&self.handle), reason);
+        self.node.direct_replies().count_drop(Some(&self.handle), reason);
     }
 
     // ---- the metadata lease -----------------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ impl Context {
     /// Checks that this node has applied every metadata change that any client has been told about.
     #[inline]
     pub(crate) fn check_lease(&mut self) -> Result {
-        self.is_lease_checked = self.is_lease_checked || self.node.cluster().is_up_to_date();
+        self.is_lease_checked = self.is_lease_checked || self.node.metadata().is_up_to_date();
         if self.is_lease_checked { Ok(()) } else { Err(Wait::Metadata.into()) }
     }
 
@@ -183,14 +183,14 @@ impl Context {
     // ---- requests that wait -----------------------------------------------------------------------------------------
 
     /// Stages an op whose reply the channel waits for.
-    pub(crate) fn ask_shard(&mut self, channel: u16, pending: Pending, shard: u32, op: impl FnOnce(Token) -> Op) {
+    pub(crate) fn ask_shard(&mut self, channel: u16, pending: Pending, shard: ShardSlot, op: impl FnOnce(Token) -> Op) {
         let token = self.channels.begin(channel, pending);
         self.staging.op(shard, op(token));
     }
 
     /// Sends a request to the metadata store. Its result arrives as an event with this token.
     pub(crate) fn ask_metadata(&self, token: Token, input: impl FnOnce(ReplyTo) -> MetadataInput) {
-        self.node.cluster().metadata().send(input(ReplyTo { handle: Arc::clone(&self.handle), token }));
+        self.node.metadata().send(input(ReplyTo { handle: Arc::clone(&self.handle), token }));
     }
 
     /// Proposes a metadata change. The channel waits until it has been applied.
@@ -209,7 +209,7 @@ impl Context {
     /// Replies to a request that had nothing to change. Another client may have made the change a moment ago, so the reply waits
     /// until every node has applied it.
     pub(crate) fn reply_unchanged(&mut self, channel: u16, reply: Reply) {
-        if !self.node.cluster().is_propagating() {
+        if !self.node.metadata().is_propagating() {
             return self.reply(channel, reply);
         }
         let token = self.channels.begin(channel, Pending::Change(Box::new(reply)));
@@ -223,7 +223,7 @@ impl Context {
     }
 
     /// Makes this turn end only when these shards have committed everything that the node sent them earlier.
-    pub(crate) fn await_commits(&mut self, shards: impl IntoIterator<Item = u32>) {
+    pub(crate) fn await_commits(&mut self, shards: impl IntoIterator<Item = ShardSlot>) {
         let consumer = self.consumer_id(0);
         for shard in shards {
             // This op settles nothing. Only its position in the log matters.
@@ -236,7 +236,7 @@ impl Context {
     /// Deletes an exclusive queue of this connection without waiting.
     pub(crate) fn delete_own_queue(&self, queue: &QueueRecord) {
         let change = Change { vhost: self.vhost().name().into(), op: metadata::Op::DeleteQueue { id: queue.id } };
-        self.node.cluster().metadata().send(MetadataInput::Change { change, reply_to: None });
+        self.node.metadata().send(MetadataInput::Change { change, reply_to: None });
     }
 }
 

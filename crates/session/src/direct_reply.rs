@@ -14,8 +14,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use amqp::{MethodId, Properties, PropertiesBuilder, ReplyCode};
-use inboxes::{Event, NodeMessage, ReplyKey, RequesterQuestion};
+use inboxes::{Event, ReplyKey, RequesterQuestion};
 use queue::{Message, Token};
+use replication::NodeMessage;
 use shards::Record;
 
 use crate::channels::Pending;
@@ -99,10 +100,11 @@ pub(crate) fn address_request<'a>(record: &mut Record, address: impl FnOnce() ->
 pub(crate) fn send(cx: &mut Context, keys: &[ReplyKey], (envelope, properties, body): (&[u8], &[u8], &[u8])) -> bool {
     let (mut message, mut is_sent) = (None, false);
     for &key in keys {
-        let (cluster, replies) = (cx.node.cluster(), cx.node.cluster().direct_replies());
+        let peers = cx.node.peers();
+        let replies = cx.node.direct_replies();
         let is_local = replies.is_live(key);
         // For a requester on another node, only the reachability of that node is known.
-        if !is_local && !cluster.may_have_requester(&key.0) {
+        if !is_local && peers.issuers_of(key).is_empty() {
             continue;
         }
         let message = message.get_or_insert_with(|| Message::from_parts(envelope, properties, body));
@@ -113,7 +115,9 @@ pub(crate) fn send(cx: &mut Context, keys: &[ReplyKey], (envelope, properties, b
             }
             continue;
         }
-        cluster.pass_reply(key.0, message);
+        for node in peers.issuers_of(key) {
+            peers.send(node, &NodeMessage::DirectReply { key: key.0, message: message.clone() });
+        }
         is_sent = true;
         if let Some(key) = cx.responding.count_remote(key, delivery_cost(message)) {
             cx.responding.awaited += 1;
@@ -127,7 +131,7 @@ pub(crate) fn send(cx: &mut Context, keys: &[ReplyKey], (envelope, properties, b
 fn pause_for_local(cx: &mut Context, key: ReplyKey) {
     cx.responding.awaited += 1;
     let responder = Arc::downgrade(&cx.handle);
-    cx.node.cluster().direct_replies().when_ready(key, move || {
+    cx.node.direct_replies().when_ready(key, move || {
         if let Some(responder) = responder.upgrade() {
             responder.mailbox.send(Event::Reply { token: REQUESTER_READY, reply: queue::Reply::Gone });
         }
@@ -136,23 +140,23 @@ fn pause_for_local(cx: &mut Context, key: ReplyKey) {
 
 /// Asks the node of a requester whether it exists. A reply with this token always follows.
 fn query_remote(cx: &Context, key: ReplyKey, token: Token) {
-    let cluster = cx.node.cluster();
-    let Some(node) = cluster.maker_of(&key.0) else {
+    let peers = cx.node.peers();
+    let Some(node) = peers.issuers_of(key).first().copied() else {
         return cx.handle.mailbox.send(Event::Reply { token, reply: queue::Reply::Gone });
     };
-    let number = cluster.direct_replies().ask(RequesterQuestion { node, key, reply_to: Arc::clone(&cx.handle), token });
-    cluster.tell(node, NodeMessage::IsRequester { number, key: key.0 }.encode());
+    let number = cx.node.direct_replies().ask(RequesterQuestion { node, key, reply_to: Arc::clone(&cx.handle), token });
+    peers.send(node, &NodeMessage::IsRequester { number, key: key.0 });
     // If the inter-node connection was lost before the request was recorded, nothing else answers it.
-    if !cluster.connected().contains(&node) {
-        cluster.direct_replies().answered(number, false);
+    if !peers.connected().contains(&node) {
+        cx.node.direct_replies().answered(number, false);
     }
 }
 
 /// Declares the pseudo-queue or an address. Clients do this to find out whether a requester still exists.
 pub(crate) fn declare(cx: &mut Context, channel: u16, name: &str) -> Result<(), Refusal> {
-    let (cluster, key) = (cx.node.cluster(), ReplyKey::of_address(name));
-    let is_local = name == REPLY_TO_QUEUE || key.is_some_and(|key| cluster.direct_replies().is_live(key));
-    let Some(key) = key.filter(|key| !is_local && cluster.may_have_requester(&key.0)) else {
+    let key = ReplyKey::of_address(name);
+    let is_local = name == REPLY_TO_QUEUE || key.is_some_and(|key| cx.node.direct_replies().is_live(key));
+    let Some(key) = key.filter(|key| !is_local && !cx.node.peers().issuers_of(*key).is_empty()) else {
         return declared(cx, channel, name, is_local);
     };
     let token = cx.channels.begin(channel, Pending::FindRequester(name.into()));

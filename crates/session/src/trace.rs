@@ -55,10 +55,10 @@ fn trace(cx: &mut Context, channel: u16, key: &str, (envelope, raw, body): Parts
 
 /// Publishes a message of the node itself to an internal exchange.
 pub(crate) fn publish_internal(cx: &mut Context, exchange: &str, key: &str, properties: &[u8], body: &[u8]) {
-    let mut queues = RouteSet::near(cx.node.shards().first_remote_shard());
+    let mut queues = RouteSet::new();
     let headers = MessageHeaders(Properties::from_raw_trusted(properties));
     cx.vhost().read().route_internally(exchange, &[key], &headers, &mut queues);
-    let route = Route::to(queues.as_slice());
+    let route = Route::to(queues.as_slice(), cx.node.shards().table());
     if !route.shards.is_empty()
         && let Ok(record) = new_record(exchange, key, properties, body)
     {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use replication::PeerRequest;
 use serde_json::{Value, json};
 use stream_protocol::Code;
 use stream_protocol::answer::{self, Endpoint, Place};
@@ -67,7 +68,7 @@ impl Streaming {
     }
 
     fn name_in_cluster(&self) -> String {
-        self.node.cluster().own_record().name.to_string()
+        self.node.peers().own_record().name.to_string()
     }
 
     /// Where clients find each node that says so.
@@ -77,7 +78,7 @@ impl Streaming {
             Some((_, others)) => others,
             None => {
                 let question = json!({"about": "stream_endpoint"}).to_string().into();
-                let answers = self.node.cluster().ask_connected(question, PATIENCE).await;
+                let answers = self.node.peers().request_all(PeerRequest::Admin(question), PATIENCE).await;
                 let others: BTreeMap<String, Addresses> =
                     answers.iter().filter_map(|answer| addresses_of(&serde_json::from_slice(answer).ok()?)).collect();
                 *self.endpoints.others.lock() = Some((Instant::now(), others.clone()));

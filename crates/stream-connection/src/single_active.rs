@@ -12,6 +12,7 @@ use durable::METADATA;
 use inboxes::Notice;
 use node::Node;
 use parking_lot::{Mutex, MutexGuard};
+use replication::PeerRequest;
 use runtime::Mailbox;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -74,7 +75,7 @@ enum Decides {
 }
 
 fn who_decides(node: &Node) -> Decides {
-    match node.cluster().view(METADATA) {
+    match node.groups().view(METADATA) {
         Some(view) if view.leading => Decides::This,
         Some(view) => view.leader.map_or(Decides::Nobody, Decides::Other),
         None => Decides::Nobody,
@@ -170,7 +171,7 @@ impl SingleActive {
             Decides::Other(member) => member,
         };
         let question = json!({"about": "stream_consumers", "node": own_number(node), "groups": groups});
-        let answer = node.cluster().ask(member, question.to_string().into()).await?;
+        let answer = node.peers().request(member, PeerRequest::Admin(question.to_string().into())).await?;
         let chosen: Vec<Value> = serde_json::from_slice(&answer).ok()?;
         let mut own = self.own.lock();
         for (key, chosen) in keys.iter().zip(&chosen) {
@@ -210,7 +211,7 @@ impl SingleActive {
 
     /// The state for a decision, without what an earlier term left and without the consumers of silent nodes.
     fn deciding(&self, node: &Node) -> MutexGuard<'_, Deciding> {
-        let term = node.cluster().view(METADATA).map_or(0, |view| view.term.0);
+        let term = node.groups().view(METADATA).map_or(0, |view| view.term.0);
         let mut deciding = self.deciding.lock();
         if deciding.term != term {
             *deciding = Deciding { term, ..Deciding::default() };
@@ -229,7 +230,7 @@ impl Deciding {
     /// Whether all other nodes, if there are any, have had the time to say who reads.
     fn may_begin(&mut self, node: &Node) -> bool {
         let has_waited = self.since.get_or_insert_with(Instant::now).elapsed() > SILENCE;
-        has_waited || node.cluster().members().len() <= 1
+        has_waited || node.peers().members().len() <= 1
     }
 }
 
@@ -252,7 +253,7 @@ impl OwnGroup {
 }
 
 fn own_number(node: &Node) -> u64 {
-    node.cluster().me().raw()
+    node.peers().me().raw()
 }
 
 fn question(key: &GroupKey, group: &OwnGroup) -> Value {

@@ -128,7 +128,7 @@ impl Connection {
         // A barrier is a log entry, and none is written during a disk alarm.
         !shards.needs_stream_barrier(stream, from)
             || self.node.alarms().is_disk_short()
-            || shards.stream_barrier(self.node.connections().new_id(), stream.shard, stream.id).await
+            || shards.stream_barrier(self.node.connections().new_id(), shards.slot(stream), stream.id).await
     }
 
     /// Begins a subscription to a stream that the user may read. Its number is free.

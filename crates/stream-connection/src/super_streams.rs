@@ -147,7 +147,7 @@ impl Connection {
         let names: Vec<String> = {
             let topology = self.vhost().read();
             topology.find_exchange(super_stream).ok_or(Code::StreamDoesNotExist)?;
-            let mut routes = RouteSet::near(self.node.shards().first_remote_shard());
+            let mut routes = RouteSet::new();
             topology.route_internally(super_stream, &[routing_key], &NoHeaders, &mut routes);
             let streams = routes.as_slice().iter().filter(|queue| queue.kind == QueueKind::Stream);
             streams.map(|queue| queue.name.to_string()).collect()

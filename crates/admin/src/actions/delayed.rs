@@ -131,8 +131,8 @@ impl Run<'_> {
     /// Deletes or reschedules the messages that can be picked. Returns the first of the others.
     async fn apply(&mut self, record: &QueueRecord, mut messages: Vec<Waiting>) -> Result<Option<Sequence>, String> {
         let node = Arc::clone(&self.admin.node);
-        let group = durable::shard_group(record.shard - node.shards().durable_shard(0));
-        let leadership = || node.cluster().view(group).map(|view| (view.term, view.leading));
+        let shard = record.location.shard();
+        let leadership = || node.groups().status(shard?).map(|view| (view.term, view.leading));
         let (leadership_at_pick, picked_at) = (leadership(), Instant::now());
 
         let sequence = |waiting: &Waiting| Sequence(waiting.message.sequence);
@@ -153,7 +153,7 @@ impl Run<'_> {
 
         let is_leader = leadership_at_pick.is_some_and(|(_, is_leader)| is_leader);
         let is_pick_intact = leadership() == leadership_at_pick
-            && (is_leader || picked_at.elapsed() < node.cluster().timeouts().scale(PICK_LIFETIME));
+            && (is_leader || picked_at.elapsed() < node.peers().timeouts().scale(PICK_LIFETIME));
         self.count(&messages, is_pick_intact);
         Ok(wanted.into_iter().find(|it| picked.binary_search(it).is_err()))
     }

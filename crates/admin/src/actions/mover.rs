@@ -10,7 +10,7 @@ use std::sync::Arc;
 use amqp::{Properties, PropertiesBuilder};
 use dead_letter::death::DEATHS;
 use dead_letter::{Outgoing, Outlet, Reached};
-use inboxes::{ConnectionHandle, Event};
+use inboxes::{ConnectionHandle, Event, ShardSlot};
 use metadata::Vhost;
 use node::Node;
 use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Reply, Sequence, Token};
@@ -61,7 +61,7 @@ pub(super) struct Mover {
     replies: BTreeMap<u64, Reply>,
     next_token: u64,
     /// What may be out with it, by shard and queue.
-    held: Option<(u32, QueueId, Vec<Sequence>)>,
+    held: Option<(ShardSlot, QueueId, Vec<Sequence>)>,
     stop: Arc<Stop>,
 }
 
@@ -91,21 +91,23 @@ impl Mover {
         wanted: &[Sequence],
     ) -> Result<Option<Vec<Sequence>>, String> {
         debug_assert!(self.held.is_none(), "the previous batch is settled");
-        if let Some(node) = self.node.cluster().earlier_node() {
+        if let Some(node) = self.node.peers().earlier_node() {
             return Err(format!("node {node} runs an older release that cannot move messages; upgrade it first"));
         }
         let (queue, token) = (record.id, self.next_token);
         self.next_token += 1;
         let (mover, sequences) = (ConsumerId::mover(self.handle.id.0), wanted.iter().copied().collect());
         // From here on it may have them, whether or not there is an answer.
-        self.held = Some((record.shard, queue, wanted.to_vec()));
-        self.outlet.staging.op(record.shard, Op::Pick { queue, mover, sequences, token: Token(token) });
+        self.held = Some((self.node.shards().slot(&record), queue, wanted.to_vec()));
+        self.outlet
+            .staging
+            .op(self.node.shards().slot(&record), Op::Pick { queue, mover, sequences, token: Token(token) });
         self.flush(false);
         loop {
             match self.replies.remove(&token) {
                 Some(Reply::Picked(picked)) => {
                     let picked: Vec<Sequence> = picked.iter().collect();
-                    self.held = Some((record.shard, queue, picked.clone()));
+                    self.held = Some((self.node.shards().slot(&record), queue, picked.clone()));
                     return Ok(Some(picked));
                 }
                 Some(_) => {
@@ -173,8 +175,11 @@ impl Mover {
         to: &Arc<QueueRecord>,
         message: Record,
     ) {
-        self.outlet.stage(&Route::to(std::slice::from_ref(to)), message, sequence.0 + 1);
-        self.outlet.staging.op(from.shard, Op::DeadLetterDone { queue: from.id, sequences: Intervals::one(sequence) });
+        self.outlet.stage(&Route::to(std::slice::from_ref(to), self.node.shards().table()), message, sequence.0 + 1);
+        self.outlet.staging.op(
+            self.node.shards().slot(&from),
+            Op::DeadLetterDone { queue: from.id, sequences: Intervals::one(sequence) },
+        );
     }
 
     /// Waits until the staged replacements are committed, and releases the other picked messages.
@@ -210,7 +215,7 @@ impl Mover {
                     properties_bytes: u32::try_from(properties.len())
                         .expect("the message's size was validated when it was published"),
                 };
-                self.outlet.stage(&Route::to(std::slice::from_ref(record)), staged, name);
+                self.outlet.stage(&Route::to(std::slice::from_ref(record), self.node.shards().table()), staged, name);
                 Reached::Queues
             }
         }

@@ -57,10 +57,10 @@ impl Admin {
         for (vhost, record) in records.iter().filter(|(_, record)| self.node.directory().vhost_of(record.id).is_some())
         {
             let is_defined = record.delays.is_some() || defined.contains(&(vhost.as_str(), &*record.name));
-            if !is_defined || !shards.is_durable(record.shard) {
+            let Some(shard) = record.location.shard().filter(|_| is_defined) else {
                 manifest.transient_queues += 1;
                 continue;
-            }
+            };
             let mut entry = entry_of(vhost, record);
             sources.push(if record.id.is_stream() {
                 let stream = shards.stream(record);
@@ -76,7 +76,7 @@ impl Admin {
                 (entry.live, entry.next) = (Ranges(queue.live), queue.next_sequence);
                 let attempts = queue.attempts.into_iter();
                 entry.attempts = attempts.map(|(first, end, it)| (first, end, it.acquired, it.failed)).collect();
-                Messages::Queue { group: shard_group(record.shard - shards.durable_shard(0)), chunks: queue.chunks }
+                Messages::Queue { group: shard_group(shard), chunks: queue.chunks }
             });
             manifest.queues.push(entry);
         }

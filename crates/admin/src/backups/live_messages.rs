@@ -199,7 +199,7 @@ impl Admin {
             (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
         let rebuilt = self.rebuilt_vhosts(plan);
         for (name, mut scope) in scopes {
-            let enables_skipping = self.node.cluster().all_support(FeatureLevel::RELAXED_VALIDATION)
+            let enables_skipping = self.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)
                 && (skips_unsupported_policies(document, name) || !document.as_object().is_some_and(is_own_export));
             let (mut forecast, mut candidates) = {
                 let (vhost, missing) = (self.node.vhost(name), Topology::new(name));

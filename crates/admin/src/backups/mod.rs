@@ -115,7 +115,7 @@ impl Admin {
 
     /// Waits until this node has all messages and definitions that were committed before the call.
     async fn read_barrier(&self) -> anyhow::Result<()> {
-        if let Some(node) = self.node.cluster().member_below(inboxes::FeatureLevel::STREAMS) {
+        if let Some(node) = self.node.peers().member_below(inboxes::FeatureLevel::STREAMS) {
             anyhow::bail!("node {node} runs a release that does not support online backups, or has not connected yet");
         }
         let is_current = self.node.shards().read_barrier(|| self.node.connections().new_id()).await

@@ -63,8 +63,7 @@ impl Admin {
 
     /// Whether a queue can hold the messages of an entry.
     pub(super) fn is_compatible(&self, plan: &RestorePlan, entry: &QueueEntry, record: &QueueRecord) -> bool {
-        self.node.shards().is_durable(record.shard)
-            && (plan.is_import || record.id.is_stream() == (entry.kind == QueueKind::Stream))
+        record.location.is_durable() && (plan.is_import || record.id.is_stream() == (entry.kind == QueueKind::Stream))
     }
 
     /// The longest block that fits into a log entry.
@@ -75,7 +74,7 @@ impl Admin {
     /// Checks what does not depend on the node's queues.
     pub(super) fn check_plan(&self, plan: &RestorePlan) -> anyhow::Result<()> {
         plan.manifest.validate()?;
-        if let Some(node) = self.node.cluster().member_below(FeatureLevel::RESTORE) {
+        if let Some(node) = self.node.peers().member_below(FeatureLevel::RESTORE) {
             anyhow::bail!("node {node} runs a release that cannot restore backups, or has not connected yet");
         }
         let parameters = items(&plan.manifest.definitions, "parameters");
@@ -102,7 +101,7 @@ impl Admin {
         let targets: Vec<_> = entries.iter().map(|entry| self.target_of(plan, entry)).collect();
         let count = |record: &Arc<QueueRecord>| {
             let queue = record.id;
-            (record.shard, move |token| Op::Count { queue, token })
+            (self.node.shards().slot(&record), move |token| Op::Count { queue, token })
         };
         let questions: Vec<_> = targets.iter().flatten().map(count).collect();
         let mut replies = self.link.ask(questions).await.into_iter();

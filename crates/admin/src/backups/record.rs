@@ -65,7 +65,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.node.cluster().metadata().send(MetadataInput::Change { change: change(&self.name, None), reply_to: None });
+        self.node.metadata().send(MetadataInput::Change { change: change(&self.name, None), reply_to: None });
     }
 }
 
@@ -88,7 +88,7 @@ impl Admin {
 
     fn is_live(&self, claim: &Value) -> bool {
         let owner = claim["run"].as_u64().zip(claim["member"].as_u64());
-        owner.is_some_and(|(run, member)| !self.node.cluster().is_over(OwnerNode { run, member }))
+        owner.is_some_and(|(run, member)| !self.node.peers().has_ended(OwnerNode { run, member }))
     }
 
     /// The node on which a restore is running.
@@ -101,7 +101,7 @@ impl Admin {
     ///
     /// A restore proceeds when its own claim is applied and it sees no other. Of several claims, those with higher names withdraw.
     pub(super) async fn claim_restore(&mut self) -> anyhow::Result<Claim> {
-        let OwnerNode { run, member } = self.node.cluster().home();
+        let OwnerNode { run, member } = self.node.peers().owner_node();
         let claim = Claim { node: Arc::clone(&self.node), name: format!("{CLAIM_PREFIX}{run:020}") };
         let value = json!({"run": run, "member": member, "node": self.node.settings().node_name});
         self.link.change(change(&claim.name, Some(value))).await.context("cannot record the restore")?;

@@ -12,7 +12,7 @@ use backup::block::for_each_item;
 use backup::definitions::{defer_queue_limits, keep_pauses, remove_transient_queues, split_off_links};
 use backup::frame::{Kind, Reader, Span};
 use backup::protocol::{IfExists, Report, RestorePlan};
-use inboxes::{ClientInput, ConnectionHandle, Event, FeatureLevel, ShardInput};
+use inboxes::{ClientInput, ConnectionHandle, Event, FeatureLevel, ShardInput, ShardSlot};
 use node::Node;
 use queue::Batch;
 use stream::{Record, StoredChunk};
@@ -71,7 +71,7 @@ impl Admin {
         self.add_pending_routes(&mut plan);
         keep_pauses(&mut plan.manifest.definitions, &existing);
         let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete).await?;
-        let outdated = self.node.cluster().member_below(FeatureLevel::RELAXED_VALIDATION);
+        let outdated = self.node.peers().member_below(FeatureLevel::RELAXED_VALIDATION);
         if let Some(node) = &outdated
             && plan.manifest.queues.iter().any(|entry| !entry.attempts.is_empty())
         {
@@ -198,7 +198,7 @@ fn receive(
 struct Publisher {
     node: Arc<Node>,
     handle: Arc<ConnectionHandle>,
-    registered: BTreeSet<u32>,
+    registered: BTreeSet<ShardSlot>,
     last_number: u64,
     /// The uncommitted batches by number, with their queues and sizes.
     in_flight: BTreeMap<u64, (Arc<QueueRecord>, usize)>,
@@ -261,8 +261,8 @@ impl Publisher {
         self.wait_for_alarms().await?;
         for batch in batches {
             self.wait_until_at_most(window).await?;
-            let inbox = self.node.shards().shard(target.shard);
-            if self.registered.insert(target.shard) {
+            let inbox = self.node.shards().mailbox(self.node.shards().slot(&target));
+            if self.registered.insert(self.node.shards().slot(&target)) {
                 inbox.send(ShardInput::Client(ClientInput::Register(Arc::clone(&self.handle))));
             }
             let bytes = batch.buffers.iter().map(bytes::Bytes::len).sum::<usize>().max(MIN_BATCH_BYTES);
@@ -329,7 +329,7 @@ impl Publisher {
 impl Drop for Publisher {
     fn drop(&mut self) {
         for shard in &self.registered {
-            self.node.shards().shard(*shard).send(ShardInput::Client(ClientInput::Unregister(self.handle.id.0)));
+            self.node.shards().mailbox(*shard).send(ShardInput::Client(ClientInput::Unregister(self.handle.id.0)));
         }
     }
 }

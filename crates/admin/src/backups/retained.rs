@@ -37,7 +37,7 @@ impl Admin {
         let (mut kept, mut refused) = (0, 0);
         let limits = self.node.settings().mqtt.retained_limits;
         let is_supported =
-            self.node.cluster().all_support(FeatureLevel::MQTT) && self.node.settings().mqtt.stores_retained;
+            self.node.peers().all_support(FeatureLevel::MQTT) && self.node.settings().mqtt.stores_retained;
         for messages in manifest.retained.chunks(MESSAGES_PER_STEP) {
             let mut changes = Vec::new();
             for message in messages.iter().filter(|it| it.expires_at_ms.is_none_or(|at| at > clock::now_ms())) {

@@ -21,8 +21,8 @@ const MAX_ERROR_CHARS: usize = 500;
 /// Does not wait for the commit, because a backup must also work while the cluster's disks are full.
 fn record(node: &Node, name: &str, value: Option<Value>) {
     // Earlier releases would list and export the record as a parameter.
-    if node.cluster().member_below(FeatureLevel::RELAXED_VALIDATION).is_none() {
-        node.cluster().metadata().send(MetadataInput::Change { change: change(name, value), reply_to: None });
+    if node.peers().member_below(FeatureLevel::RELAXED_VALIDATION).is_none() {
+        node.metadata().send(MetadataInput::Change { change: change(name, value), reply_to: None });
     }
 }
 

@@ -74,7 +74,7 @@ impl Admin {
         if client_id.len() > MAX_CLIENT_ID_BYTES || !shared_subscriptions.keys().all(is_filter) {
             return Err(invalid("the client ID or a shared subscription is invalid"));
         }
-        if !self.node.cluster().all_support(FeatureLevel::MQTT) {
+        if !self.node.peers().all_support(FeatureLevel::MQTT) {
             return Err(invalid("MQTT is unavailable until all nodes of the cluster have been upgraded"));
         }
         let found = self.node.vhost(&vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.clone()))?;

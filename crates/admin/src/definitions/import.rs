@@ -410,7 +410,6 @@ impl Admin {
         debug_assert!(matches!(checked, Declared::New));
         drop(topology);
         self.node.shards().check_queue_support(&name, &arguments)?;
-        let cluster = self.node.cluster();
         let declare = DeclareQueue {
             id: QueueId(0),
             shard: self.node.shard_for_new_queue(&vhost.read(), &request),
@@ -420,7 +419,7 @@ impl Admin {
         };
         let op = match request.durable {
             true => Op::DeclareQueue(declare),
-            false => ClusterOp::DeclareQueue { declare, home: cluster.home(), owner: None }.into(),
+            false => ClusterOp::DeclareQueue { declare, home: self.node.peers().owner_node(), owner: None }.into(),
         };
         let ops = std::iter::once(op).chain(self.queue_state_changes(item, &request)?.into_iter().map(Op::from));
         Ok(ops.map(|op| Step::Change(Change { vhost: vhost_name.into(), op })).collect())
@@ -445,7 +444,7 @@ impl Admin {
             topology::remove_invalid_alternate(&mut arguments, name);
         }
         arguments.insert(DECLARED_BY.into(), amqp::AMQPValue::LongString(self.link.user().into()));
-        let is_supported = self.node.cluster().all_support(inboxes::FeatureLevel::LARGE_CLUSTERS);
+        let is_supported = self.node.peers().all_support(inboxes::FeatureLevel::LARGE_CLUSTERS);
         topology::select_hashing(text(item, "type")?, &mut arguments, is_supported);
         let declare = ExchangeDeclare {
             name: &name,
@@ -466,7 +465,7 @@ impl Admin {
         let mut steps = Vec::new();
         if kind == ExchangeKind::Delayed && topology.delays_of(&name).is_none() {
             // Without its internal queues, a delayed exchange would route messages immediately.
-            let shard = self.node.cluster().shard_for_new_queue(self.node.settings().leader_locator);
+            let shard = self.node.membership().shard_for_new_queue(self.node.settings().leader_locator);
             let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.as_ref().into() };
             steps.push(Step::Change(Change { vhost: vhost_name.into(), op }));
         }

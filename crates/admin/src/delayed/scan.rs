@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dead_letter::delayed_message::DelayedMessage;
 use queue::{Message, QueueId, Sequence, Standing};
+use replication::PeerRequest;
 use runtime::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -92,11 +93,12 @@ impl Admin {
             if self.node.directory().vhost_of(record.id).is_none() {
                 return Err(AdminError::NotFound(format!("exchange '{}' was deleted", record.name)));
             }
-            let step = match self.host_of(record.shard) {
+            let step = match self.host_of(record.location) {
                 None => self.scan_here(&request).await,
                 Some(leader) => {
                     let encoded = Request::ScanDelayed(request.clone()).encode();
-                    let response = self.node.cluster().request_data(leader, encoded, RESPONSE_TIMEOUT).await;
+                    let response =
+                        self.node.peers().request_data(leader, PeerRequest::Admin(encoded), RESPONSE_TIMEOUT).await;
                     response.and_then(|bytes| Step::from_json(serde_json::from_slice(&bytes).ok()?))
                 }
             };
@@ -122,7 +124,7 @@ impl Admin {
         let filter = DelayedFilter::read(request.filter.as_object()?).ok()?;
         let record = self.node.directory().vhost_of(queue)?.read().find_queue_by_id(queue).cloned()?;
         let _permit = PAGES.acquire().await.ok()?;
-        let look = look_at(self.node.shards(), record.shard, queue, Sequence(sequences.start)).await.ok()??;
+        let look = look_at(self.node.shards(), record.location, queue, Sequence(sequences.start)).await.ok()??;
         let mut all = Vec::new();
         for seen in look.seen.iter().chain(&look.settled) {
             all.extend(self.read(&record, &look, seen).await?);

@@ -8,7 +8,7 @@ use crate::Admin;
 impl Admin {
     /// The problems of this node's system clock and cluster time.
     pub(super) fn problems_of_clock(&self) -> Vec<Problem> {
-        let ClockStatus { skew_ms, uncertainty_ms, lead_ms, is_outlier } = self.node.cluster().clock_status();
+        let ClockStatus { skew_ms, uncertainty_ms, lead_ms, is_outlier } = self.node.time().clock_status();
         let node = self.own_name().unwrap_or_default();
         let mut problems = Vec::new();
         if skew_ms > CLOCK_TOLERANCE_MS {

@@ -19,7 +19,7 @@ impl Admin {
             weight: 0,
         };
         let mut problems = Vec::new();
-        for other in self.node.cluster().foreign_nodes() {
+        for other in self.node.driver().foreign_nodes() {
             problems.push(problem(
                 "split_cluster",
                 Severity::Critical,
@@ -29,7 +29,7 @@ impl Admin {
                 "Do not reset a node. If the secrets are the same, follow \"Two clusters\" in the disaster recovery guide",
             ));
         }
-        let members = self.node.cluster().nodes();
+        let members = self.node.membership().nodes();
         let listed = self.node.settings().cluster.iter().flat_map(|own| &own.peers).map(|(name, _)| name);
         for name in
             listed.filter(|name| members.len() > 1 && !members.iter().any(|it| replication::is_name_of(name, &it.name)))

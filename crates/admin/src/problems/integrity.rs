@@ -21,7 +21,7 @@ impl Admin {
             since_ms,
             weight: 0,
         };
-        let next_step = match self.node.cluster().members().len() {
+        let next_step = match self.node.peers().members().len() {
             ..=1 => {
                 "No other node has a copy of the data. Check the disk, and restore a backup if the messages are needed. \
                  To discard data that the disk cannot read, restart the node once with --accept-damage"

@@ -127,7 +127,7 @@ impl Admin {
         let mut all = self.own_problems().await;
         all.extend(worst(self.problems_of_cluster().await));
         // A node of an earlier release does not check its own clock.
-        let (has_time, asked_at_ms) = (self.node.cluster().has_time(), clock::now_ms());
+        let (has_time, asked_at_ms) = (self.node.time().has_time(), clock::now_ms());
         let answers = self.ask_others(&Request::Problems).await;
         let answered_at_ms = clock::now_ms();
         let mut apart = Vec::new();
@@ -167,7 +167,7 @@ impl Admin {
     /// The response to another node.
     pub(crate) async fn answer_problems(&mut self) -> Value {
         let problems = self.own_problems().await;
-        let now_ms = self.node.cluster().has_time().then(clock::now_ms);
+        let now_ms = self.node.time().has_time().then(clock::now_ms);
         json!({"node": self.own_name(), "problems": problems, "now": now_ms})
     }
 
@@ -186,8 +186,7 @@ impl Admin {
     /// The problems that this node observes in the cluster.
     async fn problems_of_cluster(&mut self) -> Vec<Problem> {
         let progress = self.settled_progress().await;
-        let cluster = self.node.cluster();
-        let (nodes, has_quorum) = (cluster.nodes(), self.has_quorum());
+        let (nodes, has_quorum) = (self.node.membership().nodes(), self.has_quorum());
         let mut problems = self.problems_of_restores();
         problems.extend(self.problems_of_backups());
         problems.extend(self.problems_of_storage_limits());
@@ -213,7 +212,7 @@ impl Admin {
             since_ms: None,
             weight: 0,
         }));
-        let has_metadata_leader = cluster.view(METADATA).is_some_and(|view| view.leader.is_some());
+        let has_metadata_leader = self.node.groups().view(METADATA).is_some_and(|view| view.leader.is_some());
         if !has_quorum || !has_metadata_leader || self.shard_leaders().contains(&None) {
             let running = nodes.iter().filter(|node| node.is_running).count();
             let next_step = match has_quorum {

@@ -87,7 +87,7 @@ impl Adapter<'_> {
             Failure::of_session(Condition::InvalidField, text)
         };
         let state = DeliveryState::decode(disposition.state).map_err(amqp10::Fault::from)?.ok_or_else(unknown)?;
-        let is_supported = || self.session.node().cluster().all_support(FeatureLevel::ANNOTATIONS);
+        let is_supported = || self.session.node().peers().all_support(FeatureLevel::ANNOTATIONS);
         let added = match state {
             DeliveryState::Modified { annotations, .. } if is_supported() => added(annotations),
             _ => None,

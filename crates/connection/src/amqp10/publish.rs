@@ -184,7 +184,7 @@ impl Adapter<'_> {
             bad_address(Error::new(Condition::InvalidField, text))
         })?;
         record.properties_bytes = from_client(message, &mut record.bytes);
-        if self.session.node().cluster().earlier_node().is_some() {
+        if self.session.node().peers().earlier_node().is_some() {
             drop_sections(&mut record);
         }
         if message.properties.user_id.is_some() {

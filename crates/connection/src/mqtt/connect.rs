@@ -101,7 +101,7 @@ impl Adapter<'_> {
         let connect = Connect::decode(body)?;
         // Global parameters select the virtual host.
         self.session.check_lease()?;
-        if !self.mqtt.node.cluster().all_support(FeatureLevel::MQTT) {
+        if !self.mqtt.node.peers().all_support(FeatureLevel::MQTT) {
             let text = "MQTT is unavailable until all nodes of the cluster have been upgraded";
             return Err(refused(Reason::SERVER_UNAVAILABLE, text));
         }
@@ -269,7 +269,7 @@ impl Adapter<'_> {
             Step::Claim => {
                 let op = MqttOp::Connect {
                     client_id: self.mqtt.client_id.clone(),
-                    owner: Owner { connection: session.handle().id.0, node: self.mqtt.node.cluster().home() },
+                    owner: Owner { connection: session.handle().id.0, node: self.mqtt.node.peers().owner_node() },
                     clean_start: connecting.clean_start,
                     force: connecting.force,
                     expiry_secs: self.mqtt.farewell.expiry_secs,
@@ -291,7 +291,7 @@ impl Adapter<'_> {
             Step::AwaitRelease(connection) => {
                 let owner = session.vhost().mqtt().session(&self.mqtt.client_id).and_then(|session| session.owner);
                 let owner = owner.filter(|owner| owner.connection == connection);
-                if owner.is_some_and(|owner| !self.mqtt.node.cluster().is_over(owner.node))
+                if owner.is_some_and(|owner| !self.mqtt.node.peers().has_ended(owner.node))
                     && connecting.keep_waiting(now)
                 {
                     return Err(Stop::Later);
@@ -398,7 +398,7 @@ impl Adapter<'_> {
             exchanges.iter_mut().for_each(|it| it.progress.pending = Box::default());
         }
         self.mqtt.tracks_progress = exchanges.is_some()
-            || self.mqtt.farewell.expiry_secs > 0 && self.mqtt.node.cluster().all_support(FeatureLevel::EXACTLY_ONCE);
+            || self.mqtt.farewell.expiry_secs > 0 && self.mqtt.node.peers().all_support(FeatureLevel::EXACTLY_ONCE);
         let progress = exchanges.as_ref().map(|it| ProgressTracker::resumed(&it.progress, self.settings().prefetch));
         if progress.is_some() || packet_ids != PacketIds::default() {
             self.mqtt.exactly_once = Some(Box::new(ExactlyOnce::resumed(&packet_ids, progress)));
@@ -507,7 +507,7 @@ impl Adapter<'_> {
 
 /// Ties a session and its will to their user. A user of an external backend is unrelated to an internal user of the same name.
 fn record_user(session: &Session, client_id: &str) {
-    if session.user().authority().is_none() && session.node().cluster().all_support(FeatureLevel::EXACTLY_ONCE) {
+    if session.user().authority().is_none() && session.node().peers().all_support(FeatureLevel::EXACTLY_ONCE) {
         let (connection, user) = (Some(session.handle().id.0), session.user().name().into());
         propose(session, MqttOp::SetUser { client_id: client_id.into(), connection, user }, None);
     }

@@ -167,7 +167,7 @@ fn mapping(node: &Node) -> Mapping<'_> {
 fn propose(session: &Session, op: MqttOp, token: Option<Token>) {
     let change = Change { vhost: session.vhost().name().into(), op: op.into() };
     let reply_to = token.map(|token| ReplyTo { handle: Arc::clone(session.handle()), token });
-    session.node().cluster().metadata().send(MetadataInput::Change { change, reply_to });
+    session.node().metadata().send(MetadataInput::Change { change, reply_to });
 }
 
 impl Mqtt {

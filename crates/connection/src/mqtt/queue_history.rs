@@ -18,7 +18,7 @@ pub(super) fn is_imported(session: &Session, client_id: &str) -> bool {
 }
 
 pub(super) fn save(session: &Session, client_id: &str, history: QueueHistory) {
-    if session.node().cluster().all_support(FeatureLevel::EXACTLY_ONCE) {
+    if session.node().peers().all_support(FeatureLevel::EXACTLY_ONCE) {
         let connection = Some(session.handle().id.0);
         propose(session, MqttOp::SaveQueueHistory { client_id: client_id.into(), connection, history }, None);
     }

@@ -129,9 +129,8 @@ impl Request {
 impl Adapter<'_> {
     /// Restores the subscriptions of a resumed session from the bindings of its queues, and starts its consumers.
     pub(super) fn resume_subscriptions(&mut self, stored: &metadata::mqtt::Session, was_forced: bool) {
-        let cluster = self.mqtt.node.cluster();
-        let may_have_consumer = was_forced || cluster.nodes().iter().any(|node| !node.is_running);
-        let deadline = self.session.now() + cluster.timeouts().scale(RELEASE_TIMEOUT);
+        let may_have_consumer = was_forced || self.mqtt.node.membership().nodes().iter().any(|node| !node.is_running);
+        let deadline = self.session.now() + self.mqtt.node.peers().timeouts().scale(RELEASE_TIMEOUT);
         let shared = stored.shared.iter().filter_map(|(filter, options)| {
             Some((filter.clone(), Some(SubscriptionOptions::from_byte(options.flags, options.id).ok()?)))
         });
@@ -195,8 +194,7 @@ impl Adapter<'_> {
 
     /// A persistent session must receive its retained messages even if this connection ends first.
     fn plan_retained_progress(&mut self, request: &mut Request) {
-        if self.mqtt.farewell.expiry_secs == 0
-            || !self.mqtt.node.cluster().all_support(FeatureLevel::RELAXED_VALIDATION)
+        if self.mqtt.farewell.expiry_secs == 0 || !self.mqtt.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)
         {
             return;
         }
@@ -353,7 +351,7 @@ impl Adapter<'_> {
     /// The binding through which other protocols reach a filter with a dot. Earlier releases would take it for a subscription.
     fn alias_binding(&self, queue: &Name, filter: &str) -> Result<Option<(BindingSpec, String)>, Stop> {
         let key = mapping(&self.mqtt.node).keys.alias_key(filter);
-        let Some(key) = key.filter(|_| self.mqtt.node.cluster().all_support(FeatureLevel::RELAXED_VALIDATION)) else {
+        let Some(key) = key.filter(|_| self.mqtt.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)) else {
             return Ok(None);
         };
         let (mut spec, permission_key) = self.binding(queue, filter, None)?;

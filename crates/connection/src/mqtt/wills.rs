@@ -40,7 +40,7 @@ pub async fn publish_wills(node: Arc<Node>) {
     let (mut batches, mut in_progress) = (JoinSet::new(), FxHashSet::<u64>::default());
     loop {
         let mut pause = CHECK_INTERVAL;
-        let is_leader = node.directory().knows_metadata() && node.cluster().leads_surely(durable::METADATA);
+        let is_leader = node.directory().knows_metadata() && node.groups().has_lease(durable::METADATA);
         for vhost in if is_leader { node.directory().vhosts() } else { Vec::new() } {
             let (now_ms, mut due) = (clock::now_ms(), Vec::<DueWill>::new());
             let state = vhost.mqtt();

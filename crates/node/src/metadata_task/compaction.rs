@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use cluster::MemberId;
 use durable::METADATA;
-use inboxes::{MetadataInput, NodeMessage, Progress};
+use inboxes::{MetadataInput, Progress};
+use replication::NodeMessage;
 use runtime::background;
 use rustc_hash::FxHashMap;
 use storage::{Admission, Index, StorageError};
@@ -81,12 +82,12 @@ impl Compaction {
 impl ReplicatedMetadata {
     /// Tells the others how far this node is, and stores the state if the log keeps files for the metadata alone.
     pub(super) fn release_log_files(&mut self) {
-        let Self { compaction, state, cluster, .. } = self;
+        let Self { compaction, state, peers, .. } = self;
         if std::mem::replace(&mut compaction.told, state.applied) != state.applied {
-            cluster.tell_all(&NodeMessage::Progress(Progress::Applied(state.applied.0)));
+            peers.broadcast(&NodeMessage::Progress(Progress::Applied(state.applied.0)));
         }
         compaction.applied_by.retain(|member, _| !state.forgotten.contains(member));
-        let mut others = state.nodes.keys().filter(|member| **member != cluster.me().raw());
+        let mut others = state.nodes.keys().filter(|member| **member != peers.me().raw());
         let all_have_it = others.all(|member| compaction.applied_by.get(member) >= Some(&compaction.saved));
         let age = compaction.saved_at.elapsed();
         let is_cheap = compaction.saved_bytes as f64 <= age.as_secs_f64() * SAVED_BYTES_PER_SECOND;
@@ -119,7 +120,7 @@ impl ReplicatedMetadata {
         self.compaction.is_saving = false;
         match result {
             // The one before stays good for a node that was away, and should the newest be damaged.
-            Ok(()) => self.cluster.compact(METADATA, std::mem::replace(&mut self.compaction.saved, index)),
+            Ok(()) => self.group.compact(std::mem::replace(&mut self.compaction.saved, index)),
             Err(error) => {
                 tracing::error!(%error, "cannot write a metadata snapshot; the write-ahead log keeps the entries")
             }

@@ -263,7 +263,13 @@ mod tests {
         };
         let (id, arguments) = (QueueId(7), FieldTable::default());
         let ops = [
-            Op::DeclareQueue(DeclareQueue { id, shard: 0, name: "deleted".into(), auto_delete: false, arguments }),
+            Op::DeclareQueue(DeclareQueue {
+                id,
+                shard: topology::ShardId(0),
+                name: "deleted".into(),
+                auto_delete: false,
+                arguments,
+            }),
             bind("kept", "deleted"),
             bind("deleted", "kept"),
             bind("kept", "kept"),

@@ -5,8 +5,8 @@
 
 use cluster::Proposed;
 use durable::METADATA;
+use inboxes::Payload;
 use metadata::{Change, ClusterOp, Op, is_durable};
-use replication::Payload;
 
 use super::items::Items;
 use super::{ReplicatedMetadata, mqtt};
@@ -18,7 +18,7 @@ impl ReplicatedMetadata {
         let is_void = |items: Items<'_>| items.flatten().all(|(.., change)| self.is_void_after_restart(&change));
         if *index == self.state.applied.max(self.applied_early).next()
             && self.state.nodes.len() == 1
-            && self.cluster.view(METADATA).is_some_and(|view| view.configuration.members().len() == 1)
+            && self.group.view().is_some_and(|view| view.configuration.members().len() == 1)
             && Items::new(&entry.ops).is_ok_and(is_void)
         {
             self.apply_entry(*index, &entry.ops);

@@ -6,8 +6,8 @@
 //! | 8, 8, .. | of each change the run of the node that asked, its number in that run, and the change as everywhere |
 
 use bytes::Bytes;
+use inboxes::Payload;
 use metadata::{Change, Changes, ClusterOp, EncodedChange, Op, OpError};
-use replication::Payload;
 
 /// The first byte of an entry; no release writes so many formats of other entries.
 pub(super) const FORMAT: u8 = 129;

@@ -16,24 +16,24 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 impl ReplicatedMetadata {
     /// Lets nodes in that ask for it, and forgets those that are gone.
     pub(super) fn reconcile_members(&mut self) {
-        self.cluster.release_removed_members();
-        let peers = self.cluster.peers();
+        self.shards.membership().release_removed_members();
+        let peers = self.peers.list();
         for peer in peers.iter().filter(|peer| peer.is_up && self.state.forgotten.contains(&peer.member.raw())) {
-            self.cluster.dismiss(peer.member);
+            self.shards.membership().dismiss(peer.member);
         }
-        self.cluster.free_places(|member| {
+        self.peers.forget_unused(self.shards.table(), |member| {
             self.state.nodes.contains_key(&member) || self.state.homes.values().any(|home| home.member == member)
         });
-        if !self.leads || self.state.nodes.is_empty() || self.cluster.is_recovering() {
+        if !self.leads || self.state.nodes.is_empty() || self.shards.membership().formation().is_recovering() {
             return;
         }
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
         let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
-        let could_reconnect = self.leads_since.elapsed() >= self.cluster.timeouts().scale(RECONNECT_GRACE);
-        let cluster = Arc::clone(&self.cluster);
+        let could_reconnect = self.leads_since.elapsed() >= self.peers.timeouts().scale(RECONNECT_GRACE);
+        let liveness = Arc::clone(&self.peers);
         let is_down = |node: OwnerNode| {
-            let is_known = could_reconnect || is_up(node.member) || node.member == cluster.me().raw();
-            is_known && cluster.is_over(node)
+            let is_known = could_reconnect || is_up(node.member) || node.member == liveness.me().raw();
+            is_known && liveness.has_ended(node)
         };
         for (run, member) in homes {
             if is_down(OwnerNode { run, member }) {
@@ -42,16 +42,16 @@ impl ReplicatedMetadata {
         }
         self.reconcile_mqtt(is_down);
         let mut changes = Vec::new();
-        let own_cluster = Some(self.cluster.id());
+        let own_cluster = Some(self.shards.membership().formation().cluster_id());
         let there = peers.iter().filter(|peer| peer.is_up && peer.cluster == own_cluster);
         let there = there.map(|peer| {
             let node = NodeRecord { name: peer.name.as_str().into(), address: peer.address.clone() };
             (peer.member.raw(), node)
         });
-        for (member, node) in there.chain([(self.cluster.me().raw(), self.cluster.own_record())]) {
+        for (member, node) in there.chain([(self.peers.me().raw(), self.peers.own_record())]) {
             let known = self.state.nodes.get(&member);
             // Others say a little later where they are reached.
-            let is_sure = known.is_none() || !node.address.is_empty() || member == self.cluster.me().raw();
+            let is_sure = known.is_none() || !node.address.is_empty() || member == self.peers.me().raw();
             let is_news = known != Some(&node) && is_sure;
             if self.state.forgotten.contains(&member) || !is_news {
                 continue;
@@ -59,7 +59,7 @@ impl ReplicatedMetadata {
             if known.is_none() {
                 // A node that returns without its data is a new member, and replaces the old member of the same name.
                 let namesakes = || self.state.nodes.iter().filter(|(_, before)| before.name == node.name);
-                let before = namesakes().find(|(old, _)| !is_up(**old) && **old != self.cluster.me().raw());
+                let before = namesakes().find(|(old, _)| !is_up(**old) && **old != self.peers.me().raw());
                 // After a power failure, the old member's connection stays open until it times out.
                 if before.is_none() && namesakes().next().is_some() {
                     if self.refused.replace(member) != Some(member) {
@@ -103,6 +103,6 @@ impl ReplicatedMetadata {
 
     /// Each node is told who belongs to the cluster: the leader of each group makes it so.
     pub(super) fn tell_nodes(&self) {
-        self.cluster.set_nodes(&self.state.nodes);
+        self.shards.membership().set_nodes(&self.state.nodes);
     }
 }

@@ -20,13 +20,13 @@ impl ReplicatedMetadata {
         if self.leads || self.leader.is_some() {
             self.had_leader_at = now;
         }
-        if now < self.had_leader_at + self.cluster.timeouts().scale(LEADERLESS_TIMEOUT) {
+        if now < self.had_leader_at + self.peers.timeouts().scale(LEADERLESS_TIMEOUT) {
             return;
         }
         self.had_leader_at = now;
         for vhost in self.shards.directory().vhosts() {
             let owners: Vec<_> = vhost.mqtt().sessions().filter_map(|(_, session)| session.owner).collect();
-            for owner in owners.iter().filter(|owner| owner.node == self.cluster.home()) {
+            for owner in owners.iter().filter(|owner| owner.node == self.peers.owner_node()) {
                 let handle = self.connections.lock().get(&owner.connection).cloned();
                 handle.inspect(|handle| handle.mailbox.send(Event::Close("this node cannot reach a majority".into())));
             }
@@ -60,7 +60,7 @@ impl ReplicatedMetadata {
 
     /// On the leader: ends the connections of nodes that are down, and removes what has expired.
     pub(super) fn reconcile_mqtt(&mut self, is_down: impl Fn(OwnerNode) -> bool) {
-        if !self.cluster.has_time() {
+        if !self.shards.time().has_time() {
             return;
         }
         let (now_ms, latest_ms) = clock::bounds_ms();

@@ -58,7 +58,7 @@ impl ReplicatedMetadata {
                 return;
             }
         };
-        let item = item(self.cluster.incarnation(), self.next, &change);
+        let item = item(self.peers.incarnation(), self.next, &change);
         self.gathered.push(item.clone());
         self.kept.push_back(Kept { number: self.next, item, reply_to, validity });
         self.next += 1;
@@ -76,7 +76,7 @@ impl ReplicatedMetadata {
     }
 
     fn withdraw(&mut self, is_obsolete: impl Fn(&Kept) -> bool) {
-        let run = self.cluster.incarnation();
+        let run = self.peers.incarnation();
         for kept in self.kept.iter_mut().filter(|kept| kept.validity != Validity::Withdrawn && is_obsolete(kept)) {
             kept.item = placeholder(run, kept.number);
             kept.validity = Validity::Withdrawn;

@@ -24,19 +24,19 @@ impl ReplicatedMetadata {
         if !directory.knows_metadata() {
             return;
         }
-        let published = PublishedSettings::read(directory, &self.cluster);
+        let published = PublishedSettings::read(directory, &self.peers);
         if self.placement.zone_tag.0 != self.state.applied {
             self.placement.zone_tag = (self.state.applied, published.zone_tag(directory));
         }
         let (zone_tag, own) = (self.placement.zone_tag.1.as_deref(), &self.settings.placement);
-        let rules = published.rules(zone_tag, own, self.settings.durable_shards, directory, &self.cluster);
-        self.cluster.set_placement_rules(rules);
+        let rules = published.rules(zone_tag, own, self.settings.durable_shards, directory, &self.peers);
+        self.shards.membership().set_placement_rules(rules);
 
         let is_pending = self.kept.front().is_some_and(|kept| kept.number <= self.placement.last_change);
-        if is_pending || !self.cluster.all_support(FeatureLevel::LARGE_CLUSTERS) {
+        if is_pending || !self.peers.all_support(FeatureLevel::LARGE_CLUSTERS) {
             return;
         }
-        let me = self.cluster.me();
+        let me = self.peers.me();
         let is_member = self.state.nodes.contains_key(&me.raw());
         let is_needed = self.state.nodes.len() > 1 || published.0.contains_key(&me);
         let is_stale = is_member && is_needed && published.0.get(&me) != Some(own);

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use cluster::MemberId;
 use durable::METADATA;
-use inboxes::{NodeMessage, Progress};
+use inboxes::Progress;
 use metadata::Applied;
+use replication::NodeMessage;
 use storage::Index;
 use tokio::time::Instant;
 
@@ -13,12 +14,12 @@ use super::{ReplicatedMetadata, leases};
 
 impl ReplicatedMetadata {
     pub(super) fn lease_time(&self) -> Duration {
-        leases::lease(self.cluster.election_timeout())
+        leases::lease(self.peers.election_timeout())
     }
 
     pub(super) fn tell_leader(&self, progress: Progress) {
         if let Some(leader) = self.leader {
-            self.cluster.tell(leader, NodeMessage::Progress(progress).encode());
+            self.peers.send(leader, &NodeMessage::Progress(progress));
         }
     }
 
@@ -37,7 +38,7 @@ impl ReplicatedMetadata {
                     // A node that catches up after a partition may have missed the announcement, and its clients wait for it.
                     if Index(index) <= self.known_to_all {
                         let known = Progress::KnownToAll(self.known_to_all.0);
-                        self.cluster.tell(from, NodeMessage::Progress(known).encode());
+                        self.peers.send(from, &NodeMessage::Progress(known));
                     }
                 }
             }
@@ -56,7 +57,7 @@ impl ReplicatedMetadata {
 
     /// When [`Self::look_after_leases`] has something to do without being told.
     pub(super) fn lease_deadline(&self) -> Option<Instant> {
-        let now = self.cluster.now();
+        let now = self.peers.now();
         let at = if self.leads {
             self.holders.deadline(self.state.applied, now)
         } else {
@@ -66,32 +67,32 @@ impl ReplicatedMetadata {
     }
 
     pub(super) fn look_after_leases(&mut self) {
-        let (now, lease, applied) = (self.cluster.now(), self.lease_time(), self.state.applied);
+        let (now, lease, applied) = (self.peers.now(), self.lease_time(), self.state.applied);
         if self.leads {
             let is_asked = self.holders.are_asking() || self.lease.is_awaited();
-            if is_asked && self.cluster.leads_surely(METADATA) {
+            if is_asked && self.group.has_lease() {
                 for (member, asked_at) in self.holders.grant(now, lease) {
                     let asked_at_us = u64::try_from(asked_at.as_micros()).unwrap_or(u64::MAX);
                     let granted = Progress::Lease { asked_at_us, applied: applied.0 };
-                    self.cluster.tell(member, NodeMessage::Progress(granted).encode());
+                    self.peers.send(member, &NodeMessage::Progress(granted));
                 }
                 self.serve(Duration::MAX);
             }
             let others = self.state.nodes.keys().copied().filter_map(MemberId::from_raw);
-            let me = self.cluster.me();
+            let me = self.peers.me();
             let known = self.holders.known_to_all(applied, others.filter(|member| *member != me), now);
             if known > self.known_to_all {
                 self.known_to_all = known;
-                self.cluster.tell_all(&NodeMessage::Progress(Progress::KnownToAll(known.0)));
+                self.peers.broadcast(&NodeMessage::Progress(Progress::KnownToAll(known.0)));
             }
             self.answers.give(known);
             return;
         }
         if let Some(until) = self.lease.renewed(applied, lease) {
-            self.cluster.set_up_to_date_until(until);
+            self.shards.metadata().set_up_to_date_until(until);
             self.serve(until);
         }
-        if self.leader.is_some() && self.lease.must_ask(now, lease, || self.cluster.take_relied_on()) {
+        if self.leader.is_some() && self.lease.must_ask(now, lease, || self.shards.metadata().take_relied_on()) {
             let asked_at_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
             self.tell_leader(Progress::Question { asked_at_us, applied: applied.0 });
         }

@@ -10,9 +10,12 @@ impl ReplicatedMetadata {
     /// Does what is to be done because of a change of the directory.
     pub(super) fn apply_side_effects(&self, side_effects: SideEffects) {
         let SideEffects { orphans, gone, policy } = side_effects;
-        for (shard, queue) in orphans {
+        for (location, queue) in orphans {
             self.shards.queue_deleted(queue);
-            self.shards.send_ops(shard, vec![Op::Delete { queue, if_unused: false, if_empty: false, token: None }]);
+            self.shards.send_ops(
+                self.shards.table().slot(location),
+                vec![Op::Delete { queue, if_unused: false, if_empty: false, token: None }],
+            );
         }
         if let Some(gone) = gone {
             self.connections.close_those_of(&gone);

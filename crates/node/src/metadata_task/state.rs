@@ -12,7 +12,7 @@ use queue::QueueId;
 use rustc_hash::FxHashMap;
 use shards::Shards;
 use storage::{Index, Snapshots, StorageError, aside};
-use topology::QueueRecord;
+use topology::{QueueLocation, QueueRecord};
 
 use super::items::Items;
 use super::{INCOMING, NAME};
@@ -38,19 +38,18 @@ pub(crate) struct Replicated {
 pub(crate) fn store_replicated(
     snapshots: &Snapshots,
     directory: &Directory,
-    first_durable: u32,
     applied: Index,
 ) -> Result<(), StorageError> {
     let state = Replicated { applied, ..Replicated::default() };
-    snapshots.store(NAME, &[encode_all(directory, first_durable, &state)]).map(drop)
+    snapshots.store(NAME, &[encode_all(directory, &state)]).map(drop)
 }
 
 pub(super) fn encode(shards: &Shards, state: &Replicated) -> Bytes {
-    encode_all(shards.directory(), shards.durable_shard(0), state)
+    encode_all(shards.directory(), state)
 }
 
 /// The state as bytes: counts and pairs of what is in no directory, then the directory as everywhere, then what lives in memory.
-fn encode_all(directory: &Directory, first_durable: u32, state: &Replicated) -> Bytes {
+fn encode_all(directory: &Directory, state: &Replicated) -> Bytes {
     let mut out = BytesMut::new();
     out.extend_from_slice(&(state.runs.len() as u64).to_le_bytes());
     for (run, number) in &state.runs {
@@ -64,7 +63,7 @@ fn encode_all(directory: &Directory, first_durable: u32, state: &Replicated) -> 
     }
     out.extend_from_slice(&(state.forgotten.len() as u64).to_le_bytes());
     state.forgotten.iter().for_each(|member| out.extend_from_slice(&member.to_le_bytes()));
-    let mut builder = snapshot::Builder::new(state.applied, first_durable);
+    let mut builder = snapshot::Builder::new(state.applied);
     builder.add_directory(directory);
     builder.add_transient(directory, &state.homes);
     builder.add_mqtt(directory);
@@ -107,12 +106,17 @@ pub(crate) fn restore_replicated(shards: &Shards) -> Result<Replicated, StorageE
     Ok(state)
 }
 
-/// The shard through which this node reaches a transient queue of `owner`.
-pub(super) fn shard_of_owner(shards: &Shards, owner: &OwnerNode, queue: QueueId) -> u32 {
+/// The location of a transient queue of `owner`.
+pub(super) fn location_of_owner(shards: &Shards, owner: &OwnerNode, queue: QueueId) -> QueueLocation {
     match MemberId::from_raw(owner.member) {
-        Some(_) if owner.run == shards.cluster().incarnation() => shards.local_shard_of(queue),
-        Some(member) => shards.cluster().transient_shard_of(member),
-        None => 0,
+        Some(_) if owner.run == shards.peers().incarnation() => shards.table().memory_location(queue),
+        Some(member) if shards.peers().has_links() => {
+            // Listings need the owner's slot even if no client uses the queue.
+            shards.table().remote_slot(member);
+            QueueLocation::RemoteMemory(owner.member)
+        }
+        // The queue is left from an earlier incarnation, and is deleted before clients are served.
+        _ => QueueLocation::LocalMemory(0),
     }
 }
 
@@ -207,16 +211,15 @@ pub(super) fn decode(shards: &Shards, contents: &[u8]) -> Option<Replicated> {
             metadata::mqtt::apply(&vhost, op, metadata::events::Cause::Elsewhere);
             continue;
         }
-        let place_of = |home: &OwnerNode| shard_of_owner(shards, home, id);
+        let location_of = |home: &OwnerNode| location_of_owner(shards, home, id);
         let homes = &mut state.homes;
         let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {
             if let Some(home) = home {
                 homes.insert(record.id, *home);
             }
         };
-        let first_durable = shards.durable_shard(0);
         let _ = vhost.apply(metadata::events::Cause::Elsewhere, |topology| {
-            apply_in_cluster(topology, &change.op, id, id, first_durable, &place_of, &mut created)
+            apply_in_cluster(topology, &change.op, id, id, &location_of, &mut created)
         });
     }
     state.applied = applied;

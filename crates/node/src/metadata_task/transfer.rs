@@ -21,7 +21,7 @@ impl ReplicatedMetadata {
         match event {
             GroupEvent::SnapshotWanted => {
                 let applied = self.state.applied;
-                let offered = self.cluster.call(|node, now| node.offer_snapshot(METADATA, applied, now)).flatten();
+                let offered = self.group.with_node(|node, now| node.offer_snapshot(METADATA, applied, now)).flatten();
                 *outgoing = offered.map(|snapshot| (snapshot, encode(&self.shards, &self.state)));
             }
             GroupEvent::SnapshotReleased { .. } => *outgoing = None,
@@ -30,11 +30,11 @@ impl ReplicatedMetadata {
                 let from = usize::try_from(offset).unwrap_or(usize::MAX).min(state.len());
                 let piece = state.slice(from..state.len().min(from + max_bytes));
                 let last = from + piece.len() == state.len();
-                self.cluster.call(|node, _| node.snapshot_piece(METADATA, to, snapshot, offset, piece, last));
+                self.group.with_node(|node, _| node.snapshot_piece(METADATA, to, snapshot, offset, piece, last));
             }
             GroupEvent::SnapshotOffered { snapshot } => {
                 *incoming = Some((snapshot, Vec::new()));
-                self.cluster.call(|node, now| node.accept_snapshot(METADATA, snapshot, 0, Bytes::new(), now));
+                self.group.with_node(|node, now| node.accept_snapshot(METADATA, snapshot, 0, Bytes::new(), now));
             }
             GroupEvent::SnapshotPiece { snapshot, bytes, last, .. } => {
                 let Some((_, state)) = incoming.as_mut().filter(|(id, _)| *id == snapshot) else { return };
@@ -47,7 +47,7 @@ impl ReplicatedMetadata {
                     }
                     *arrived = Some((snapshot, state));
                 }
-                self.cluster.call(|node, now| node.snapshot_stored(METADATA, snapshot, stored, now));
+                self.group.with_node(|node, now| node.snapshot_stored(METADATA, snapshot, stored, now));
             }
             GroupEvent::SnapshotDropped { .. } => *incoming = None,
             GroupEvent::SnapshotInstalled { index, .. } => {
@@ -63,7 +63,7 @@ impl ReplicatedMetadata {
     pub(super) fn install(&mut self, index: Index, contents: &Bytes) {
         let shards = Arc::clone(&self.shards);
         self.connections.close("this node fell too far behind the cluster and is resynchronizing", |_| true);
-        let run = self.cluster.incarnation();
+        let run = self.peers.incarnation();
         let own_queues: Vec<QueueId> =
             self.state.homes.iter().filter(|(_, home)| home.run == run).map(|(id, _)| *id).collect();
         shards.replace_metadata(|| {
@@ -74,7 +74,7 @@ impl ReplicatedMetadata {
         });
         for queue in own_queues.into_iter().filter(|queue| !self.state.homes.contains_key(queue)) {
             let delete = Op::Delete { queue, if_unused: false, if_empty: false, token: None };
-            shards.send_ops(shards.local_shard_of(queue), vec![delete]);
+            shards.send_ops(shards.table().slot(shards.table().memory_location(queue)), vec![delete]);
         }
         self.compaction.replaced(index);
         self.answer_from_afar(index);
@@ -86,7 +86,7 @@ impl ReplicatedMetadata {
 
     /// Changes of this node that the state of another contains already will not come by any more, and nobody knows what became of them.
     pub(super) fn answer_from_afar(&mut self, index: Index) {
-        let last = self.state.runs.get(&self.cluster.incarnation()).copied().unwrap_or(0);
+        let last = self.state.runs.get(&self.peers.incarnation()).copied().unwrap_or(0);
         while let Some(kept) = self.kept.pop_front_if(|kept| kept.number <= last) {
             let was_a_question =
                 matches!(Items(&kept.item).next(), Some(Ok((.., change))) if change.op == ClusterOp::Nothing.into());

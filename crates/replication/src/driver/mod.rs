@@ -43,6 +43,12 @@ pub struct Driver {
     alarms: AtomicU8,
 }
 
+impl std::fmt::Debug for Driver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Driver").field("me", &self.peers.me()).finish_non_exhaustive()
+    }
+}
+
 impl Driver {
     /// The caller spawns [`Self::run_timer`] and [`Self::run_links`].
     pub fn new(membership: Arc<Membership>, direct_replies: Arc<DirectReplies>) -> Self {

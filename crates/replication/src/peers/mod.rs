@@ -91,6 +91,12 @@ pub struct Peers {
     long_pauses: PauseDetector,
 }
 
+impl std::fmt::Debug for Peers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Peers").field("me", &self.me).finish_non_exhaustive()
+    }
+}
+
 impl Peers {
     /// Starts without links. The admin requests of other nodes go to `admin_requests`.
     pub fn new(

@@ -94,7 +94,7 @@ impl Supervisor {
         if !self.was_founded_on_empty_disk() {
             return std::future::pending().await;
         }
-        Claim(broker.node().cluster().former_cluster().await)
+        Claim(broker.node().membership().former_cluster().await)
     }
 
     /// Prepares the data directory of a stopped provisional cluster for joining `former`.

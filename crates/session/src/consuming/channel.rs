@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amqp::FieldTable;
-use inboxes::{Limiter, LinkCredit, ReplyConsumer};
+use inboxes::{Limiter, LinkCredit, ReplyConsumer, ShardSlot};
 use queue::{Outcome, QueueId};
 use rustc_hash::FxHashMap;
 use serde_json::json;
@@ -36,7 +36,7 @@ pub(super) struct Channel {
     pub(super) holder: Option<u32>,
     pub(super) counters: Breakdown<QueueId>,
     /// The durable shards in which the channel has settled messages, each once.
-    pub(super) settled_in: Vec<u32>,
+    pub(super) settled_in: Vec<ShardSlot>,
     /// The number of consumers that ended with the channel.
     pub(super) ended_consumers: usize,
 }
@@ -87,7 +87,7 @@ pub(super) struct Consumer {
     pub(super) arguments: FieldTable,
     pub(super) queue: QueueId,
     pub(super) queue_kind: topology::QueueKind,
-    pub(super) shard: u32,
+    pub(super) shard: ShardSlot,
     /// Set if its queue is a stream.
     pub(super) stream: Option<Box<StreamReader>>,
 }

@@ -72,7 +72,13 @@ impl Consuming {
             self.return_shared_prefetch(cx, channel, 1);
         }
         if let Some(record) = cx.queue_by_id(delivery.queue).filter(|_| !self.channels.is_empty()) {
-            cx.staging.settle(record.shard, delivery.queue, delivery.consumer, Outcome::Requeue, delivery.sequence);
+            cx.staging.settle(
+                cx.node.shards().slot(&record),
+                delivery.queue,
+                delivery.consumer,
+                Outcome::Requeue,
+                delivery.sequence,
+            );
         }
         cx.handle.release(delivery_cost(&delivery.message));
     }
@@ -83,7 +89,7 @@ impl Consuming {
     pub(crate) fn deliver_after_pause(&mut self, cx: &mut Context, delivery: &Delivery) -> Option<Delivered<()>> {
         // A delivery without acknowledgement has left its queue, and no other node has the queues in this node's memory.
         let is_at_risk =
-            |consumer: &&Consumer| !consumer.no_ack && consumer.shard >= cx.node.shards().local_shard_count();
+            |consumer: &&Consumer| !consumer.no_ack && !cx.node.shards().table().is_local_memory(consumer.shard);
         let Some(consumer) = self.consumers.get(&delivery.consumer.local).filter(is_at_risk) else {
             return self.deliver(cx, delivery);
         };
@@ -139,7 +145,7 @@ impl Consuming {
             name: name.into(),
             queue: record.id,
             queue_kind: record.kind,
-            shard: record.shard,
+            shard: cx.node.shards().slot(&record),
             holder,
             no_ack,
         };

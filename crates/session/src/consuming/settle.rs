@@ -130,7 +130,7 @@ impl Consuming {
     fn stage(&mut self, cx: &mut Context, number: u16, outcome: Outcome, settled: &[Unacked]) {
         let Ok(channel) = self.channel(number) else { return };
         for entry in settled {
-            let is_logged = cx.node.shards().is_durable(entry.shard) && !entry.queue.is_stream();
+            let is_logged = cx.node.shards().table().is_durable(entry.shard) && !entry.queue.is_stream();
             if is_logged && !channel.settled_in.contains(&entry.shard) {
                 channel.settled_in.push(entry.shard);
             }

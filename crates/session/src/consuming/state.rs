@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use amqp10::filter::Filters;
-use inboxes::{ChannelDescription, ConsumerDescription, Limiter};
+use inboxes::{ChannelDescription, ConsumerDescription, Limiter, ShardSlot};
 use queue::{Op, QueueId};
 use rustc_hash::FxHashMap;
 
@@ -43,7 +43,7 @@ pub(crate) struct Consuming {
 /// the messages that the others return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Holder {
-    shard: u32,
+    shard: ShardSlot,
     queue: QueueId,
     acknowledges: bool,
     consumer: u32,
@@ -143,7 +143,7 @@ impl Consuming {
     }
 
     /// All consumers with their queues.
-    pub(crate) fn queues(&self) -> impl Iterator<Item = (u32, QueueId)> {
+    pub(crate) fn queues(&self) -> impl Iterator<Item = (ShardSlot, QueueId)> {
         self.consumers.iter().map(|(&number, consumer)| (number, consumer.queue))
     }
 

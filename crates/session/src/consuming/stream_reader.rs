@@ -12,7 +12,7 @@ use std::{fmt, io, vec};
 use amqp::{AMQPValue, FieldTable, MethodId, ReplyCode};
 use amqp10::filter::Filters;
 use bytes::Bytes;
-use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, Waiter};
+use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, ShardSlot, Waiter};
 use queue::{Message, QueueId, Reply, Token};
 use runtime::{background, clock};
 use shards::convert;
@@ -173,7 +173,7 @@ impl StreamReader {
     pub(super) fn repeat_reply_after_barrier(
         &mut self,
         cx: &Context,
-        (shard, queue): (u32, QueueId),
+        (shard, queue): (ShardSlot, QueueId),
         token: Token,
         reply: Reply,
     ) {

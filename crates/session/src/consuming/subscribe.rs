@@ -56,7 +56,7 @@ impl Consuming {
         cx.staging.register(consumer.shard, cx.node.shards(), &cx.handle);
         let input =
             ShardInput::Client(ClientInput::Limit(cx.consumer_id(number), Share { limit, no_ack: consumer.no_ack }));
-        cx.node.shards().shard(consumer.shard).send(input);
+        cx.node.shards().mailbox(consumer.shard).send(input);
     }
 
     pub(crate) fn subscribe(
@@ -106,7 +106,7 @@ impl Consuming {
             arguments: spec.arguments,
             queue: record.id,
             queue_kind: record.kind,
-            shard: record.shard,
+            shard: cx.node.shards().slot(&record),
             stream,
         };
         self.consumers.insert(local, consumer);
@@ -114,7 +114,12 @@ impl Consuming {
         self.share_limit(cx, local);
         let (consumer, spec) = (cx.consumer_id(local), ConsumerSpec { no_ack, exclusive, prefetch, priority });
         let attach = |token| Op::Attach { queue: record.id, consumer, spec, token: Some(token) };
-        cx.ask_shard(number, Pending::Subscribe { queue: name, consumer: local }, record.shard, attach);
+        cx.ask_shard(
+            number,
+            Pending::Subscribe { queue: name, consumer: local },
+            cx.node.shards().slot(&record),
+            attach,
+        );
         Ok(())
     }
 
@@ -134,8 +139,7 @@ impl Consuming {
         }
         let requester = Requester { connection: Arc::clone(&cx.handle), channel: number };
         cx.handle.set_backlog_limit(backlog_limit(cx));
-        let cluster = cx.node.cluster();
-        let consumer = cluster.direct_replies().register(Arc::clone(&tag), requester, Some(cluster.me()));
+        let consumer = cx.node.direct_replies().register(Arc::clone(&tag), requester, Some(cx.node.peers().me()));
         channel.reply_consumer = Some(Box::new(consumer));
         cx.reply(number, Reply::Subscribed { tag, consumer: None });
         Ok(())

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use inboxes::ShardSlot;
 use queue::{QueueId, Sequence};
 use rustc_hash::FxHashMap;
 
@@ -18,7 +19,7 @@ const MIN_SOURCES_TO_SWEEP: usize = 16;
 pub(super) struct Unacked {
     pub(super) tag: u64,
     pub(super) queue: QueueId,
-    pub(super) shard: u32,
+    pub(super) shard: ShardSlot,
     /// The consumer, or the channel's holder for a message that was fetched without one.
     pub(super) consumer: u32,
     pub(super) sequence: Sequence,
@@ -40,7 +41,7 @@ impl Unacked {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Source {
     pub(super) queue: QueueId,
-    pub(super) shard: u32,
+    pub(super) shard: ShardSlot,
     pub(super) consumer: u32,
     /// The number of entries that refer to it.
     pub(super) deliveries: usize,
@@ -51,7 +52,7 @@ struct Sources {
     slots: Vec<Source>,
     /// The slots that are not in `index`.
     free: Vec<u32>,
-    index: FxHashMap<(u32, QueueId), u32>,
+    index: FxHashMap<(ShardSlot, QueueId), u32>,
     /// The slot that was last acquired. It is not free.
     last: usize,
     /// The size of `index` at which the sources without deliveries are removed.
@@ -358,7 +359,14 @@ mod tests {
     use super::*;
 
     fn delivery(tag: u64, consumer: u32, at_ms: u64) -> Unacked {
-        Unacked { tag, queue: QueueId(consumer.into()), shard: consumer % 3, consumer, sequence: Sequence(!tag), at_ms }
+        Unacked {
+            tag,
+            queue: QueueId(consumer.into()),
+            shard: ShardSlot::from_index(consumer as usize % 3),
+            consumer,
+            sequence: Sequence(!tag),
+            at_ms,
+        }
     }
 
     fn take_range(table: &mut UnackedTable, first: u64, last: u64) -> Vec<Unacked> {

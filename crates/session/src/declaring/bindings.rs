@@ -103,13 +103,16 @@ pub(crate) fn send_recent_history(cx: &mut Context, spec: &BindingSpec) {
     for message in topology.history_for(source, destination, *kind, key, arguments) {
         let (envelope_bytes, properties_bytes) = (message.envelope_bytes, message.properties_bytes);
         let route = match kind {
-            Queue => topology.find_queue(destination).map(|queue| Route::to(&[Arc::clone(queue)])).unwrap_or_default(),
+            Queue => topology
+                .find_queue(destination)
+                .map(|queue| Route::to(&[Arc::clone(queue)], cx.node.shards().table()))
+                .unwrap_or_default(),
             Exchange => {
                 let (envelope, properties, _) = split(&message.bytes, envelope_bytes, properties_bytes);
                 let headers = MessageHeaders(Properties::from_raw_trusted(properties));
-                let mut queues = RouteSet::near(cx.node.shards().first_remote_shard());
+                let mut queues = RouteSet::new();
                 topology.route_internally(destination, &[split_envelope(envelope).1], &headers, &mut queues);
-                Route::to(queues.as_slice())
+                Route::to(queues.as_slice(), cx.node.shards().table())
             }
         };
         cx.staging.enqueue_shared(&route, &message.bytes, envelope_bytes, properties_bytes, 0);

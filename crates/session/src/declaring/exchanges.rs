@@ -29,7 +29,7 @@ pub(crate) fn authorize(cx: &Context, permissions: &Permissions, spec: &mut Exch
     }
     topology::remove_invalid_alternate(&mut spec.arguments, "x-alternate-exchange");
     spec.arguments.insert(DECLARED_BY.into(), AMQPValue::LongString(permissions.user().name().into()));
-    let is_supported = cx.node.cluster().all_support(FeatureLevel::LARGE_CLUSTERS);
+    let is_supported = cx.node.peers().all_support(FeatureLevel::LARGE_CLUSTERS);
     topology::select_hashing(&spec.kind, &mut spec.arguments, is_supported);
     Ok(())
 }
@@ -49,7 +49,7 @@ pub(crate) fn declare(cx: &mut Context, channel: u16, spec: ExchangeSpec) -> Res
     }
     if kind == ExchangeKind::Delayed && cx.vhost().read().delays_of(name).is_none() {
         // The queues for the delayed messages are created first.
-        let shard = cx.node.cluster().shard_for_new_queue(cx.node.settings().leader_locator);
+        let shard = cx.node.membership().shard_for_new_queue(cx.node.settings().leader_locator);
         let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.into() };
         cx.change(channel, op, Pending::RedeclareExchange(Box::new(spec)));
         return Ok(());

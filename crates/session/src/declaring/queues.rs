@@ -88,7 +88,7 @@ pub(crate) fn declare(cx: &mut Context, channel: u16, declaration: Box<QueueDecl
     };
     if let Some(record) = find_existing(cx, &request)? {
         let declared = |token| Op::Declared { queue: record.id, token };
-        cx.ask_shard(channel, Pending::CountDeclared(declaration), record.shard, declared);
+        cx.ask_shard(channel, Pending::CountDeclared(declaration), cx.node.shards().slot(&record), declared);
     } else {
         let op = creation(cx, &request)?;
         cx.node.counters().churn.count(Happened::QueueCreated);
@@ -135,7 +135,7 @@ fn creation(cx: &Context, request: &QueueDeclare<'_>) -> Result<metadata::Op, Re
         return Ok(metadata::Op::DeclareQueue(declare));
     }
     let owner = request.exclusive.then_some(request.connection);
-    Ok(ClusterOp::DeclareQueue { declare, home: node.cluster().home(), owner }.into())
+    Ok(ClusterOp::DeclareQueue { declare, home: node.peers().owner_node(), owner }.into())
 }
 
 /// Completes the declaration of an existing queue.
@@ -156,7 +156,7 @@ pub(crate) fn purge(cx: &mut Context, permissions: &Permissions, channel: u16, n
         return Err(Refusal::new(ReplyCode::NotImplemented, text, operation).into());
     }
     let purge = |token| Op::Purge { queue: record.id, token: Some(token) };
-    cx.ask_shard(channel, Pending::Purge(name.into()), record.shard, purge);
+    cx.ask_shard(channel, Pending::Purge(name.into()), cx.node.shards().slot(&record), purge);
     Ok(())
 }
 
@@ -173,7 +173,7 @@ pub(crate) fn delete(cx: &mut Context, channel: u16, spec: Box<DeleteQueueSpec>)
     let (queue, if_unused, if_empty) = (record.id, spec.if_unused, spec.if_empty);
     cx.node.events().note_delete(queue, cx.handle.user());
     let delete = |token| Op::Delete { queue, if_unused, if_empty, token: Some(token) };
-    cx.ask_shard(channel, Pending::DeleteQueue(queue, spec), record.shard, delete);
+    cx.ask_shard(channel, Pending::DeleteQueue(queue, spec), cx.node.shards().slot(&record), delete);
     Ok(())
 }
 

@@ -394,7 +394,7 @@ impl Publishing {
                 key.forget();
             } else {
                 let state = key.arrived();
-                cx.node.cluster().send_exchange_state(cx.vhost().name(), || state);
+                cx.node.peers().send_exchange_state(cx.vhost().name(), || state);
             }
         }
     }
@@ -435,7 +435,7 @@ fn confirm_with_turn(cx: &mut Context, confirming: &mut Vec<u16>, channel: u16, 
 /// stands for the earlier message, which may belong to any connection.
 fn await_earlier_publishes(cx: &mut Context) {
     let shards = cx.node.shards();
-    cx.await_commits(shards.durable_shard(0)..shards.first_remote_shard());
+    cx.await_commits(shards.table().durable_slots());
 }
 
 /// Keeps the deduplication keys of a message until its turn is done. Other nodes learn of a key only after that, so they accept a

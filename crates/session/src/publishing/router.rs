@@ -41,7 +41,7 @@ impl Destinations {
     /// One queue, or none if it was deleted.
     pub(super) fn of_queue(cx: &Context, queue: &str) -> Self {
         let queues: Vec<_> = cx.vhost().read().find_queue(queue).cloned().into_iter().collect();
-        let route = Arc::new(Route::to(&queues));
+        let route = Arc::new(Route::to(&queues, cx.node.shards().table()));
         Self { queues, ..Self::of_route(route) }
     }
 }
@@ -56,7 +56,7 @@ pub(super) struct Router {
 
 impl Router {
     pub(super) fn new(cx: &Context) -> Self {
-        Self { cache: RouteCache::default(), found: RouteSet::near(cx.node.shards().first_remote_shard()) }
+        Self { cache: RouteCache::default(), found: RouteSet::new() }
     }
 
     #[inline]
@@ -111,7 +111,7 @@ impl Router {
         if let Some(KeyAlias { key, queue_prefix }) = alias {
             topology.route_alias(exchange, key, queue_prefix, &MessageHeaders(properties), &mut self.found);
         }
-        let route = Arc::new(Route::found(&self.found, topology.version()));
+        let route = Arc::new(Route::found(&self.found, topology.version(), cx.node.shards().table()));
         drop(topology);
         if is_cacheable && !self.found.varies() {
             self.cache.put(envelope, versions, Arc::clone(&route));

@@ -85,6 +85,6 @@ impl HeldPublish {
             return Arc::clone(route);
         }
         let queues: Vec<_> = queues.iter().filter_map(|queue| find(queue).cloned()).collect();
-        Arc::new(Route::to(&queues))
+        Arc::new(Route::to(&queues, cx.node.shards().table()))
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use amqp::{Exception, MethodId, ReplyCode};
-use inboxes::Event;
+use inboxes::{Event, ShardSlot};
 use metadata::Applied;
 use queue::{Delivery, Token};
 use shards::Turn;
@@ -31,7 +31,7 @@ impl Session {
     /// events from the mailbox, and pass the result to [`event`](Self::event).
     #[inline]
     pub fn was_paused(&mut self) -> bool {
-        self.cx.node.cluster().resumed_from_pause(&mut self.resumed_at)
+        self.cx.node.peers().resumed_from_pause(&mut self.resumed_at)
     }
 
     /// Handles an event from the mailbox, and returns the delivery if it is one. Take all outputs before the next event.
@@ -326,7 +326,7 @@ impl Session {
         let (mut batches, extra_copies) = (Vec::new(), cx.staging.extra_copies());
         cx.staging.flush(cx.node.shards(), &cx.handle, cx.is_urgent, |sent| {
             self.backpressure.sent(sent.bytes);
-            let is_durable = cx.node.shards().is_durable(sent.shard);
+            let is_durable = cx.node.shards().table().is_durable(sent.shard);
             self.sent_to.durable |= is_durable;
             self.sent_to.transient |= !is_durable;
             batches.push((sent.shard, sent.number, sent.bytes));
@@ -347,7 +347,7 @@ impl Session {
         }
     }
 
-    fn batch_done(&mut self, shard: u32, number: u64) {
+    fn batch_done(&mut self, shard: ShardSlot, number: u64) {
         let (bytes, done) = self.cx.turns.batch_done(shard, number);
         self.backpressure.applied(bytes, &mut self.publishing);
         if let Some(turn) = done {

@@ -163,7 +163,7 @@ fn a_segment_rewrite_keeps_its_messages_when_the_node_loses_leadership() {
         process
             .node
             .shards()
-            .shard(queue.shard)
+            .mailbox(queue.shard)
             .send(ShardInput::Replica(ReplicaInput::Compact { files, guard: Guard::default() }));
     });
     scenario.step();
@@ -189,14 +189,18 @@ fn a_replacement_reports_its_roles_as_assigned_only_when_it_votes() {
         let (mut scenario, _) = Scenario::with_one_queue(seed);
         scenario.world.wipe(2, 0);
         scenario.until(TIMEOUT_MS, "the node never gets its roles", |scenario| {
-            let Some(cluster) = scenario.world.process(2).map(|process| &process.cluster) else { return false };
-            let has_roles = cluster.nodes().iter().any(|node| node.member == cluster.me() && node.has_assigned_roles);
-            let votes =
-                |group| cluster.view(GroupId(group)).is_some_and(|it| it.configuration.voters.contains(&cluster.me()));
+            let Some(node) = scenario.world.process(2).map(|process| &process.node) else { return false };
+            let has_roles =
+                node.membership().nodes().iter().any(|it| it.member == node.peers().me() && it.has_assigned_roles);
+            let votes = |group| {
+                node.groups()
+                    .view(GroupId(group))
+                    .is_some_and(|it| it.configuration.voters.contains(&node.peers().me()))
+            };
             assert!(!has_roles || (0..=SHARDS).all(votes), "seed {seed}: another failure would stop a group");
             has_roles
         });
-        assert_eq!(scenario.world.process(2).expect("the node runs").cluster.nodes().len(), 3, "seed {seed}");
+        assert_eq!(scenario.world.process(2).expect("the node runs").node.membership().nodes().len(), 3, "seed {seed}");
     }
 }
 
@@ -205,7 +209,8 @@ fn missed_log_entries_are_rate_limited_unless_the_majority_depends_on_them() {
     for is_needed in [false, true] {
         let (mut scenario, queue) = Scenario::with_one_queue(5);
         let [leader, other, absent] = scenario.roles(queue);
-        let last = |scenario: &Scenario, host| Some(scenario.world.process(host)?.cluster.view(group_of(queue))?.last);
+        let last =
+            |scenario: &Scenario, host| Some(scenario.world.process(host)?.node.groups().view(group_of(queue))?.last);
         scenario.world.crash(absent, false);
         scenario.world.hosts[absent].start_at = u64::MAX;
         scenario.fill(leader, queue, 1500);
@@ -213,7 +218,7 @@ fn missed_log_entries_are_rate_limited_unless_the_majority_depends_on_them() {
         scenario.world.crash(leader, false);
         scenario.world.crash(other, false);
         scenario.until(TIMEOUT_MS, "no leader is elected", |scenario| {
-            scenario.world.processes().any(|it| it.cluster.view(group_of(queue)).is_some_and(|view| view.leading))
+            scenario.world.processes().any(|it| it.node.groups().view(group_of(queue)).is_some_and(|view| view.leading))
         });
         let [leader, ..] = scenario.roles(queue);
         let (other, end) = (3 - leader - absent, last(&scenario, leader));

@@ -10,6 +10,7 @@ use metadata::{Change, ClusterOp, DeclareQueue};
 use queue::{Outcome, QueueId};
 use runtime::simulated;
 use storage::FileNumber;
+use topology::ShardId;
 
 use crate::replicas;
 use crate::scenario::Scenario;
@@ -105,7 +106,7 @@ fn copies_that_lack_an_uncommitted_settlement_do_not_count_after_the_lead_is_los
     process.within(|it| {
         it.node
             .shards()
-            .shard(queue.shard)
+            .mailbox(queue.shard)
             .send(ShardInput::Replica(ReplicaInput::Compact { files, guard: Guard::default() }))
     });
     scenario.pass(2);
@@ -122,16 +123,16 @@ fn copies_that_lack_an_uncommitted_settlement_do_not_count_after_the_lead_is_los
 fn a_metadata_leader_that_returns_from_a_partition_deletes_no_queues_of_the_majority() {
     let (mut scenario, queue) = Scenario::with_one_queue(3);
     let leads = |host: &usize| {
-        scenario.world.process(*host).and_then(|it| it.cluster.view(METADATA)).is_some_and(|it| it.leading)
+        scenario.world.process(*host).and_then(|it| it.node.groups().view(METADATA)).is_some_and(|it| it.leading)
     };
     let leader = (0..3).find(leads).expect("the cluster is healthy");
     let owner = (leader + 1) % 3;
     scenario.world.process(owner).expect("it runs").within(|process| {
         let (name, arguments) = ("replies".into(), FieldTable::default());
-        let declare = DeclareQueue { id: QueueId(0), shard: 0, name, auto_delete: false, arguments };
-        let op = ClusterOp::DeclareQueue { declare, home: process.cluster.home(), owner: None }.into();
+        let declare = DeclareQueue { id: QueueId(0), shard: ShardId(0), name, auto_delete: false, arguments };
+        let op = ClusterOp::DeclareQueue { declare, home: process.node.peers().owner_node(), owner: None }.into();
         let change = Change { vhost: "/".into(), op };
-        process.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
+        process.node.metadata().send(MetadataInput::Change { change, reply_to: None });
     });
     scenario.pass(2000);
     let until = scenario.world.now + 4000;
@@ -153,7 +154,7 @@ fn a_declaration_is_answered_when_its_node_returns_from_a_partition() {
     for partition_after_ms in 0..COMMIT_MS {
         let (mut scenario, _) = Scenario::with_one_queue(3);
         let leads = |host: &usize| {
-            scenario.world.process(*host).and_then(|it| it.cluster.view(METADATA)).is_some_and(|it| it.leading)
+            scenario.world.process(*host).and_then(|it| it.node.groups().view(METADATA)).is_some_and(|it| it.leading)
         };
         let leader = (0..3).find(leads).expect("the cluster is healthy");
         let script = [Step::Declare(0), Step::Claim(0..=0)];

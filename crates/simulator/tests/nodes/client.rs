@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use amqp::{Name, Properties};
-use inboxes::Event;
+use inboxes::{Event, ShardSlot};
 use queue::{Outcome, QueueId, Sequence};
 use session::{
     Confirm, Credentials, ErrorKind, OpenSpec, Output, PublishOptions, Refusal, Reply, SubscribeSpec, Tags, new_record,
@@ -41,7 +41,7 @@ pub(super) struct QueueRef {
     /// The number from which its name is derived.
     pub(super) number: usize,
     pub(super) id: QueueId,
-    pub(super) shard: u32,
+    pub(super) shard: ShardSlot,
     /// Clients do not publish to auto-delete queues.
     pub(super) auto_delete: bool,
 }
@@ -120,7 +120,7 @@ struct Unsettled {
 struct Uncommitted {
     settled: Settled,
     channel: u16,
-    shard: u32,
+    shard: ShardSlot,
     /// The publish number of its receipt. Without a metadata lease there is none, and the next receipt for the same shard applies.
     receipt: Option<u64>,
 }
@@ -199,7 +199,7 @@ impl Client {
     /// Whether the session has carried out all requests, and would carry out the next one immediately.
     pub(super) fn is_ready(&self) -> bool {
         let session = &self.connection.session;
-        self.requests.is_empty() && session.wants_input() && session.node().cluster().is_up_to_date()
+        self.requests.is_empty() && session.wants_input() && session.node().metadata().is_up_to_date()
     }
 
     pub(super) fn awaits_reply(&self) -> bool {
@@ -242,7 +242,7 @@ impl Client {
             _ if self.state != State::Open => {}
             Mode::Scripted => {
                 // A node renews its lease only while clients check it, and requests a new one only while a client waits.
-                if !self.connection.session.node().cluster().is_up_to_date() && self.requests.is_empty() {
+                if !self.connection.session.node().metadata().is_up_to_date() && self.requests.is_empty() {
                     self.requests.push_back(Request::AwaitLease);
                 }
                 return 1;

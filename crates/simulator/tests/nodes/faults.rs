@@ -3,6 +3,7 @@
 use durable::shard_group;
 use inboxes::{ReplicaInput, ShardInput};
 use storage::{GroupId, SimRng};
+use topology::ShardId;
 
 use crate::wire::Wire;
 use crate::world::{Process, SHARDS, World};
@@ -119,7 +120,7 @@ impl World {
     /// Whether three nodes are voters of every group, and `other` is running and can admit a replacement of `host`.
     fn may_wipe(&self, host: usize, other: usize) -> bool {
         let has_all_voters = |process: &Process| {
-            let view = |group| process.cluster.view(GroupId(group));
+            let view = |group| process.node.groups().view(GroupId(group));
             (0..=SHARDS).all(|group| view(group).is_some_and(|view| view.configuration.voters.len() == 3))
         };
         self.hosts.len() == 3 && host != other && self.process(other).is_some_and(has_all_voters)
@@ -155,9 +156,9 @@ impl World {
         let Some(process) = self.process(host) else { return };
         let node = &process.node;
         process.within(|_| {
-            (0..SHARDS).for_each(|shard| {
+            ShardId::all(SHARDS).for_each(|shard| {
                 node.shards()
-                    .shard(node.shards().durable_shard(shard))
+                    .mailbox(node.shards().durable_shard(shard))
                     .send(ShardInput::Replica(ReplicaInput::MakeSnapshot))
             });
         });
@@ -166,10 +167,12 @@ impl World {
     /// Transfers the leadership of a random shard.
     fn transfer_leadership(&mut self, to: usize) {
         let group = shard_group(self.rng.below(u64::from(SHARDS)) as u32);
-        let Some(to) = self.process(to).map(|process| process.cluster.me()) else { return };
-        let leads = |process: &&Process| process.cluster.view(group).is_some_and(|view| view.leading);
+        let Some(to) = self.process(to).map(|process| process.node.peers().me()) else { return };
+        let leads = |process: &&Process| process.node.groups().view(group).is_some_and(|view| view.leading);
         if let Some(leader) = self.processes().find(leads) {
-            leader.within(|leader| leader.cluster.call(|node, _| node.transfer_leader(group, to)));
+            leader.within(|leader| {
+                leader.node.groups().handle(group).with_node(|node, _| node.transfer_leader(group, to))
+            });
         }
     }
 

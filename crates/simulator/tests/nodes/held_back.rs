@@ -8,7 +8,7 @@ use inboxes::{Event, MetadataInput};
 use metadata::{Binding, Change, Op};
 use queue::{ConsumerId, Intervals, QueueId, Reply, Sequence, Token};
 use runtime::clock;
-use topology::{ExchangeKind, QueueRecord};
+use topology::{ExchangeKind, QueueRecord, ShardId};
 
 use crate::client::QueueRef;
 use crate::scenario::{Scenario, name};
@@ -41,7 +41,7 @@ impl HeldBack {
             internal: false,
             arguments,
         };
-        let delays = Op::DeclareDelays { id: QueueId(0), shard: 0, exchange: exchange.clone() };
+        let delays = Op::DeclareDelays { id: QueueId(0), shard: ShardId(0), exchange: exchange.clone() };
         let bind = Op::BindQueue(Binding {
             destination: name(queue.number).into(),
             source: exchange,
@@ -51,9 +51,7 @@ impl HeldBack {
         for op in [declare, delays, bind] {
             let process = scenario.world.process(0).expect("all are there");
             let change = Change { vhost: "/".into(), op };
-            process.within(|process| {
-                process.node.cluster().metadata().send(MetadataInput::Change { change, reply_to: None })
-            });
+            process.within(|process| process.node.metadata().send(MetadataInput::Change { change, reply_to: None }));
         }
         scenario.pass(500);
         let process = scenario.world.process(0).expect("all are there");

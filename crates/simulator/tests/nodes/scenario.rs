@@ -9,6 +9,7 @@ use inboxes::{MetadataInput, ReplyTo};
 use metadata::{Change, DeclareQueue, Op};
 use queue::QueueId;
 use storage::GroupId;
+use topology::ShardId;
 
 use crate::checker::Checker;
 use crate::client::{Client, Mode, QueueRef};
@@ -181,7 +182,7 @@ impl Scenario {
         for group in (0..=SHARDS).map(GroupId) {
             let leads = |host: &&Host| {
                 let process = host.process.as_ref().filter(|_| host.paused_until <= *now);
-                process.is_some_and(|process| process.within(|process| process.cluster.leads_surely(group)))
+                process.is_some_and(|process| process.within(|process| process.node.groups().has_lease(group)))
             };
             assert!(hosts.iter().filter(leads).count() < 2, "two nodes lead {group}: {}", self.describe());
         }
@@ -202,7 +203,7 @@ impl Scenario {
         let declare = DeclareQueue { id: QueueId(0), shard, name: name(number).into(), auto_delete, arguments };
         let change = Change { vhost: "/".into(), op: Op::DeclareQueue(declare) };
         let process = self.world.process(host).expect("all nodes are running");
-        process.within(|process| process.node.cluster().metadata().send(MetadataInput::Change { change, reply_to }));
+        process.within(|process| process.node.metadata().send(MetadataInput::Change { change, reply_to }));
     }
 
     /// Creates a queue, and waits until every node has it.
@@ -311,8 +312,8 @@ impl Scenario {
 
     /// Whether each durable shard has exactly one leader.
     fn has_all_leaders(&self) -> bool {
-        (0..SHARDS).map(shard_group).all(|group| {
-            let leads = |process: &&Process| process.cluster.view(group).is_some_and(|view| view.leading);
+        ShardId::all(SHARDS).map(shard_group).all(|group| {
+            let leads = |process: &&Process| process.node.groups().view(group).is_some_and(|view| view.leading);
             self.world.processes().filter(leads).count() == 1
         })
     }
@@ -372,8 +373,8 @@ impl Scenario {
     pub(super) fn is_healthy(&self) -> bool {
         self.has_all_nodes()
             && self.has_all_leaders()
-            && (0..SHARDS).map(shard_group).all(|group| {
-                let views: Vec<_> = self.world.processes().filter_map(|it| it.cluster.view(group)).collect();
+            && ShardId::all(SHARDS).map(shard_group).all(|group| {
+                let views: Vec<_> = self.world.processes().filter_map(|it| it.node.groups().view(group)).collect();
                 views.iter().all(|view| (view.applied, view.last) == (views[0].last, views[0].last))
             })
     }
@@ -384,8 +385,8 @@ impl Scenario {
         self.until(RECOVERY_MS, "the snapshots are not written", |scenario| {
             let world = &scenario.world;
             let process = world.process(0).expect("all nodes are running");
-            let applied: Vec<u64> = (0..SHARDS)
-                .map(|shard| process.cluster.view(shard_group(shard)).map_or(0, |view| view.applied.0))
+            let applied: Vec<u64> = ShardId::all(SHARDS)
+                .map(|shard| process.node.groups().view(shard_group(shard)).map_or(0, |view| view.applied.0))
                 .collect();
             match world.now % 500 {
                 // The last ops of the clients may follow the first snapshot.
@@ -436,9 +437,9 @@ impl Scenario {
                 out += " not running";
                 continue;
             };
-            out += &format!(" ready {}, linked to {:?}", process.is_ready(), process.cluster.connected());
+            out += &format!(" ready {}, linked to {:?}", process.is_ready(), process.node.peers().connected());
             for group in (0..=SHARDS).map(storage::GroupId) {
-                out += &format!("\n  {group}: {:?}", process.cluster.view(group));
+                out += &format!("\n  {group}: {:?}", process.node.groups().view(group));
             }
         }
         for client in &self.clients {

@@ -309,7 +309,7 @@ impl Round {
                 let handle = ConnectionHandle::new(session.node().connections().new_id());
                 let reply_to = Some(ReplyTo { handle: Arc::clone(&handle), token: Token(1) });
                 let change = Change { vhost: VHOST.into(), op: op.into() };
-                session.node().cluster().metadata().send(MetadataInput::Change { change, reply_to });
+                session.node().metadata().send(MetadataInput::Change { change, reply_to });
                 return Ok(Some(Wait::Policy(handle)));
             }
             Step::Pause | Step::Claim(_) => unreachable!("these steps use no connection"),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use inboxes::{ConnectionHandle, Event};
+use inboxes::{ConnectionHandle, Event, ShardSlot};
 use queue::{ConsumerId, QueueId, Targets};
 use shards::{Record, Staging};
 
@@ -31,7 +31,7 @@ impl ShardClient {
         ConsumerId { connection: self.id(), local: 1 }
     }
 
-    pub(super) fn enqueue(&mut self, shard: u32, queue: QueueId, record: Record) {
+    pub(super) fn enqueue(&mut self, shard: ShardSlot, queue: QueueId, record: Record) {
         let Record { bytes, envelope_bytes, properties_bytes } = record;
         self.staging.enqueue_own(shard, Targets::One(queue), Bytes::from(bytes), envelope_bytes, properties_bytes, 0);
     }

@@ -54,7 +54,7 @@ impl Scenario {
     pub(super) fn roles(&self, queue: QueueRef) -> [usize; 3] {
         let group = group_of(queue);
         let leads = |host: usize| {
-            self.world.process(host).and_then(|it| it.cluster.view(group)).is_some_and(|view| view.leading)
+            self.world.process(host).and_then(|it| it.node.groups().view(group)).is_some_and(|view| view.leading)
         };
         let leader = (0..3).find(|&host| leads(host)).expect("the cluster is well");
         [leader, (leader + 1) % 3, (leader + 2) % 3]
@@ -62,12 +62,14 @@ impl Scenario {
 
     /// An operator moves the leader of a group.
     pub(super) fn move_leader(&mut self, group: GroupId, to: usize) {
-        let member = self.world.process(to).expect("it lives").cluster.me();
+        let member = self.world.process(to).expect("it lives").node.peers().me();
         for process in self.world.processes() {
             // Others than the leader have nothing to hand over.
-            process.within(|process| process.cluster.call(|node, _| node.transfer_leader(group, member)));
+            process.within(|process| {
+                process.node.groups().handle(group).with_node(|node, _| node.transfer_leader(group, member))
+            });
         }
-        let leads = |it: &Process| it.cluster.view(group).is_some_and(|view| view.leading);
+        let leads = |it: &Process| it.node.groups().view(group).is_some_and(|view| view.leading);
         self.until(1000, "the leader does not move", |scenario| scenario.world.process(to).is_some_and(leads));
     }
 
@@ -82,7 +84,7 @@ impl Scenario {
     pub(super) fn heal(&mut self, queue: QueueRef) {
         self.until(RETURN_MS, "not all nodes come back", |scenario| {
             let world = &scenario.world;
-            let leads = |it: &&Process| it.cluster.view(group_of(queue)).is_some_and(|view| view.leading);
+            let leads = |it: &&Process| it.node.groups().view(group_of(queue)).is_some_and(|view| view.leading);
             world.processes().filter(|it| it.is_ready()).count() == 3 && world.processes().filter(leads).count() == 1
         });
         self.pass(500);
@@ -343,7 +345,7 @@ fn an_auto_delete_queue_stays_while_a_consumer_comes_back_and_over_a_start_of_al
 fn a_leader_whose_links_are_reset_at_the_other_ends_relies_on_its_metadata_no_more_when_others_change_it() {
     for seed in 0..8 {
         let mut scenario = Scenario::with_queues(seed, 1);
-        let leads = |it: &Process| it.within(|it| it.cluster.leads_surely(METADATA));
+        let leads = |it: &Process| it.within(|it| it.node.groups().has_lease(METADATA));
         let leader = (0..3).find(|host| scenario.world.process(*host).is_some_and(leads)).expect("the cluster is well");
         let until = scenario.world.now + 3000;
         scenario.world.deafen(leader, until);
@@ -357,7 +359,7 @@ fn a_leader_whose_links_are_reset_at_the_other_ends_relies_on_its_metadata_no_mo
         });
         while scenario.world.now < until {
             let it = scenario.world.process(leader).expect("it lives");
-            let is_sure = it.within(|it| it.node.cluster().is_up_to_date());
+            let is_sure = it.within(|it| it.node.metadata().is_up_to_date());
             assert!(!is_sure || find(it, 1).is_some(), "seed {seed}: it does not know the queue, and relies on that");
             scenario.step();
         }
@@ -371,7 +373,7 @@ fn the_log_forgets_metadata_that_all_nodes_have_and_keeps_what_one_lacks() {
     let publisher = scenario.client(0);
     scenario.drainer(0, queue);
     let view = |scenario: &Scenario, host| {
-        scenario.world.process(host).and_then(|it| it.cluster.view(METADATA)).expect("it lives")
+        scenario.world.process(host).and_then(|it| it.node.groups().view(METADATA)).expect("it lives")
     };
     let work = |scenario: &mut Scenario, numbers| {
         for number in numbers {

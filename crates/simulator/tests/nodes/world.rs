@@ -14,10 +14,11 @@ use std::time::Duration;
 use cluster::link::{Role, Secret};
 use durable::{Store, shard_group};
 use node::{Node, Settings, log_options};
-use replication::{Cluster, ClusterSettings, StartError, store_joined};
+use replication::{ClusterSettings, StartError, store_joined};
 use runtime::simulated;
 use storage::{SimFs, SimRng};
 use tokio::runtime::{Builder, Runtime};
+use topology::ShardId;
 
 use crate::faults::Faults;
 use crate::wire::Wire;
@@ -82,7 +83,6 @@ impl Host {
 /// A node that runs.
 pub(super) struct Process {
     pub(super) node: Arc<Node>,
-    pub(super) cluster: Arc<Cluster>,
     writer: storage::Writer,
     /// It serves clients.
     is_ready: Arc<AtomicBool>,
@@ -128,19 +128,7 @@ impl Process {
         });
         simulated::set_clock(None);
         drop((guard, named));
-        let cluster = Arc::clone(node.cluster());
-        Self {
-            node,
-            cluster,
-            writer,
-            is_ready,
-            has_stopped,
-            clock,
-            clock_wrong_until: 0,
-            span,
-            lived_until: now,
-            runtime,
-        }
+        Self { node, writer, is_ready, has_stopped, clock, clock_wrong_until: 0, span, lived_until: now, runtime }
     }
 
     pub(super) fn is_ready(&self) -> bool {
@@ -159,7 +147,7 @@ impl Process {
 
     /// Whether it takes itself for the leader of a durable shard.
     fn leads_any(&self) -> bool {
-        (0..SHARDS).any(|shard| self.cluster.view(shard_group(shard)).is_some_and(|view| view.leading))
+        ShardId::all(SHARDS).any(|shard| self.node.groups().view(shard_group(shard)).is_some_and(|view| view.leading))
     }
 
     /// Does something as if it were one of the node's tasks.
@@ -367,14 +355,14 @@ impl World {
         }
     }
 
-    /// A node connects to another as [`Cluster::keep_links`] does.
+    /// A node connects to another as [`replication::Driver::run_links`] does.
     fn connect(&mut self, from: usize, to: usize) {
         let is_blocked = |from: usize, to: usize| self.blocked_until[from][to] > self.now;
         if from == to || is_blocked(from, to) || is_blocked(to, from) {
             return;
         }
         let (Some(maker), Some(taker)) = (self.process(from), self.process(to)) else { return };
-        let is_known = maker.cluster.connected().contains(&taker.cluster.me());
+        let is_known = maker.node.peers().connected().contains(&taker.node.peers().me());
         // The other one may try at the same time.
         let is_tried = self.wires.iter().any(|wire| wire.is_open() && wire.hosts == [from, to]);
         if is_known || is_tried {
@@ -382,9 +370,9 @@ impl World {
         }
         let (wire, [made, taken]) = Wire::new([from, to]);
         for (process, socket, role) in [(maker, made, Role::Connector), (taker, taken, Role::Listener)] {
-            let (cluster, secret) = (Arc::clone(&process.cluster), self.secret.clone());
+            let (driver, secret) = (Arc::clone(process.node.driver()), self.secret.clone());
             process.runtime.spawn(async move {
-                cluster.link_over(socket, role, secret).await;
+                driver.link_over(socket, role, secret).await;
             });
         }
         self.wires.push(wire);
@@ -393,7 +381,7 @@ impl World {
     /// Remembers when nodes were stopped, or not well connected to one that leads.
     fn look_at_links(&mut self) {
         let is_blocked = |from: usize, to: usize| self.blocked_until[from][to] >= self.now;
-        let knows = |one: &Process, other: &Process| one.cluster.connected().contains(&other.cluster.me());
+        let knows = |one: &Process, other: &Process| one.node.peers().connected().contains(&other.node.peers().me());
         let is_torn_from = |host: usize, other: usize| {
             let (Some(process), Some(leader)) = (self.process(host), self.process(other)) else { return false };
             let is_apart = is_blocked(host, other)
@@ -432,7 +420,8 @@ impl World {
 
     fn joining_host(&mut self, index: usize, other: usize) -> Host {
         let member = self.process(other).expect("it runs");
-        let (cluster, contacts) = (member.cluster.id(), vec![(NAMES[other].into(), NAMES[other].into())]);
+        let (cluster, contacts) =
+            (member.node.membership().formation().cluster_id(), vec![(NAMES[other].into(), NAMES[other].into())]);
         let host = Host { start_at: self.now, ..Host::new(Some(Vec::new()), &mut self.rng) };
         let options = log_options(&settings(&host, index));
         let (store, ..) = Store::open(Arc::new(host.fs.clone()), DATA_DIR.as_ref(), options).expect("its disk is new");
