@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Lints the files that `cargo fmt` and `cargo clippy` do not cover: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|chart|workflows|alerts
+# Lints the files that `cargo fmt` and `cargo clippy` do not cover: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|chart|workflows|alerts|structure
 #
 # With --list, prints the files instead. `./test lint` installs the linters and runs this for every language.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-language=${1:?usage: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|chart|workflows|alerts [--list]}
+language=${1:?usage: tests/lint/run.sh shell|python|go|java|javascript|fuzz|kubernetes|chart|workflows|alerts|structure [--list]}
 
 tracked() { git ls-files --cached --others --exclude-standard -- "$@"; }
 
@@ -23,6 +23,7 @@ candidates() {
     chart) tracked 'deploy/helm/*/Chart.yaml' ;;
     workflows) tracked '.github/workflows/*.yml' ;;
     alerts) tracked 'deploy/monitoring/*.test.yml' ;;
+    structure) tracked 'crates/shards/src/*.rs' 'crates/replication/src/*.rs' ;;
     *) echo "unknown language: $language" >&2 && return 2 ;;
   esac
 }
@@ -42,7 +43,7 @@ case $language in
   shell) shellcheck "${files[@]}" ;;
   python)
     ruff check --no-cache --isolated --select E,F,W,B --line-length 120 "${files[@]}"
-    mypy --strict --cache-dir /dev/null benches/growth
+    mypy --strict --cache-dir /dev/null benches/growth tests/lint/structure.py
     mypy --config-file tests/lint/mypy.ini examples/{python,reliable,celery,openstack,tracing}/*.py tests/{guides,deploy}/*.py
     ;;
   go)
@@ -65,4 +66,5 @@ case $language in
   workflows) actionlint "${files[@]}" ;;
   kubernetes) kubernetes-validate --strict "${files[@]}" ;;
   alerts) promtool test rules "${files[@]}" ;;
+  structure) python3 tests/lint/structure.py "${files[@]}" ;;
 esac

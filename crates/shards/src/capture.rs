@@ -11,12 +11,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use durable::{Capture, shard_group};
-use inboxes::ShardInput;
+use durable::Capture;
+use inboxes::{ReplicaInput, ShardInput};
 use queue::QueueId;
 use storage::FileNumber;
 use tokio::sync::oneshot;
-use topology::ConnectionId;
+use topology::{ConnectionId, ShardId};
 
 use crate::shards::Shards;
 
@@ -53,17 +53,15 @@ impl Shards {
         PinnedFiles { shards: Arc::clone(self), files }
     }
 
-    pub(crate) fn has_pinned_files(&self) -> bool {
-        *self.pins.lock() > 0
-    }
-
     /// Starts a capture on each durable shard, and waits for the snapshots. The caller passes [`Shards::read_barrier`] before it
     /// finishes the captures.
     pub async fn start_captures(&self) -> Vec<Arc<Capture>> {
         let (mut captures, mut snapshots) = (Vec::new(), Vec::new());
-        for durable_shard in 0..self.settings().durable_shards {
+        for shard_id in self.table().shard_ids() {
             let (capture, (started, snapshot)) = (Arc::default(), oneshot::channel());
-            self.shard(self.durable_shard(durable_shard)).send(ShardInput::Capture(Arc::downgrade(&capture), started));
+            self.table()
+                .durable_mailbox(shard_id)
+                .send(ShardInput::Replica(ReplicaInput::Capture(Arc::downgrade(&capture), started)));
             captures.push(capture);
             snapshots.push(snapshot);
         }
@@ -78,12 +76,12 @@ impl Shards {
     /// connection IDs. Returns `false` on timeout.
     pub async fn read_barrier(self: &Arc<Self>, new_id: impl Fn() -> ConnectionId) -> bool {
         let mut barriers = tokio::task::JoinSet::new();
-        for durable_shard in 0..self.settings().durable_shards {
+        for shard_id in self.table().shard_ids() {
             let (shards, id) = (Arc::clone(self), new_id());
             barriers.spawn(async move {
                 tokio::select! {
-                    is_passed = shards.stream_barrier(id, shards.durable_shard(durable_shard), NO_STREAM.of_stream()) => is_passed,
-                    () = shards.caught_up_with_full_log(durable_shard) => true,
+                    is_passed = shards.stream_barrier(id, shards.table().durable_slot(shard_id), NO_STREAM.of_stream()) => is_passed,
+                    () = shards.caught_up_with_full_log(shard_id) => true,
                 }
             });
         }
@@ -97,15 +95,11 @@ impl Shards {
 
     /// A full log accepts no barrier record. A leader with a lease knows the commit index without one, so a node with a full disk can
     /// still be backed up.
-    async fn caught_up_with_full_log(&self, durable_shard: u32) {
-        let (cluster, group) = (self.cluster(), shard_group(durable_shard));
+    async fn caught_up_with_full_log(&self, shard_id: ShardId) {
         let started = tokio::time::Instant::now();
         loop {
             tokio::time::sleep(APPLY_POLL_INTERVAL).await;
-            if (self.is_log_full() || started.elapsed() > STALLED_AFTER)
-                && cluster.leads_surely(group)
-                && cluster.view(group).is_some_and(|view| view.applied >= view.committed)
-            {
+            if (self.is_log_full() || started.elapsed() > STALLED_AFTER) && self.is_current_leader(shard_id) {
                 return;
             }
         }

@@ -17,7 +17,8 @@ use storage::{GroupId, Index, StorageError};
 use stream::{Entry, Record};
 use tokio::runtime::Handle;
 
-use crate::{Shards, convert};
+use crate::context::ShardContext;
+use crate::streams::convert;
 
 const DIRECTORY: &str = "discarded";
 /// Two names of 255 bytes fit into this, with every byte escaped.
@@ -69,23 +70,27 @@ fn name_file(queue: QueueId) -> String {
 }
 
 /// Answers [`cluster::Event::Superseded`]: runs `write` in the background, and then lets the group continue.
-pub fn save(shards: &Shards, group: GroupId, write: impl FnOnce(&Store) -> Result<(), StorageError> + Send + 'static) {
-    let (store, cluster, runtime) = (Arc::clone(shards.store()), Arc::clone(shards.cluster()), Handle::current());
+pub fn save(
+    context: &ShardContext,
+    group: GroupId,
+    write: impl FnOnce(&Store) -> Result<(), StorageError> + Send + 'static,
+) {
+    let (store, handle, runtime) = (Arc::clone(context.store()), context.groups().handle(group), Handle::current());
     background::run(move || match write(&store) {
-        Ok(()) => cluster.superseded_saved(group, true),
+        Ok(()) => handle.superseded_saved(true),
         Err(error) => {
             tracing::error!(%group, %error, "cannot save data that the cluster lacks; this replica waits until it can");
             runtime.spawn(async move {
                 tokio::time::sleep(RETRY_INTERVAL).await;
-                cluster.superseded_saved(group, false);
+                handle.superseded_saved(false);
             });
         }
     });
 }
 
 /// Saves the messages of these entries of a shard.
-pub(crate) fn save_messages(shards: &Shards, group: GroupId, first: Index, last: Index) {
-    save(shards, group, move |store| {
+pub(crate) fn save_messages(context: &ShardContext, group: GroupId, first: Index, last: Index) {
+    save(context, group, move |store| {
         let term = store.log().term(group, first).map_or(0, |term| term.0);
         for ((queue, is_compressed), lines) in read(store, group, first, last)? {
             let suffix = if is_compressed { "-compressed" } else { "" };

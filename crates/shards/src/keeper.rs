@@ -6,11 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use durable::{Files, Guard, shard_group};
-use inboxes::ShardInput;
+use inboxes::{ReplicaInput, ShardInput};
 use runtime::background;
 use rustc_hash::FxHashMap;
 use storage::{Admission, FileNumber, SegmentNumber, StorageError};
 use tokio::time::Instant;
+use topology::ShardId;
 
 use crate::shards::Shards;
 
@@ -123,8 +124,8 @@ impl LogKeeper {
             return false;
         }
         let guard = self.guard();
-        for durable_shard in 0..self.shards.settings().durable_shards {
-            self.send(durable_shard, Files::Log(files.clone()), &guard);
+        for shard_id in self.shards.table().shard_ids() {
+            self.send(shard_id, Files::Log(files.clone()), &guard);
         }
         self.emptied = Some((files, now));
         true
@@ -137,14 +138,14 @@ impl LogKeeper {
         self.rewritten = now;
         let guard = self.guard();
         let mut seen = FxHashMap::default();
-        for durable_shard in 0..self.shards.settings().durable_shards {
-            let due = self.shards.store().segments().rewrite_due(shard_group(durable_shard));
+        for shard_id in self.shards.table().shard_ids() {
+            let due = self.shards.store().segments().rewrite_due(shard_group(shard_id));
             seen.extend(due.iter().copied());
             // What changed since the last look is being drained.
             let unchanged = |&(segment, alive): &(SegmentNumber, u64)| self.due.get(&segment) == Some(&alive);
             let due: Vec<SegmentNumber> = due.into_iter().filter(unchanged).map(|(segment, _)| segment).collect();
             if !due.is_empty() {
-                self.send(durable_shard, Files::Segments(due), &guard);
+                self.send(shard_id, Files::Segments(due), &guard);
             }
         }
         self.due = seen;
@@ -160,9 +161,9 @@ impl LogKeeper {
         }
         let Some((groups, _)) = log.most_retentive_groups().filter(|&(_, file)| file < self.end.0) else { return };
         // Others are groups in which something waits for a moment.
-        let is_shard = |shard: &u32| *shard < self.shards.settings().durable_shards;
-        for durable_shard in groups.into_iter().filter_map(|group| group.0.checked_sub(1).filter(is_shard)) {
-            self.shards.shard(self.shards.durable_shard(durable_shard)).send(ShardInput::MakeSnapshot);
+        let is_shard = |id: &ShardId| id.index() < self.shards.table().shard_ids().len();
+        for shard_id in groups.into_iter().filter_map(durable::group_shard).filter(is_shard) {
+            self.shards.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::MakeSnapshot));
         }
     }
 
@@ -172,9 +173,9 @@ impl LogKeeper {
         guard
     }
 
-    fn send(&self, durable_shard: u32, files: Files, guard: &Guard) {
+    fn send(&self, shard_id: ShardId, files: Files, guard: &Guard) {
         let guard = Arc::clone(guard);
-        self.shards.shard(self.shards.durable_shard(durable_shard)).send(ShardInput::Leave { files, guard });
+        self.shards.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::Compact { files, guard }));
     }
 
     fn in_background<F>(&mut self, failure: &'static str, work: F)

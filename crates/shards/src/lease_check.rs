@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use inboxes::{ConnectionHandle, MetadataInput, ReplyTo};
 use queue::Token;
-use replication::Cluster;
+use replication::MetadataHandle;
 use topology::ConnectionId;
 
 /// Finds out whether this node's metadata is current, and requests the lease if it is not.
@@ -23,16 +23,16 @@ impl LeaseCheck {
     ///
     /// A lease that has expired on arrival proves nothing, because a network partition may have delayed it. Two in a row are
     /// accepted, so that a node with a slow connection makes progress.
-    pub fn is_current(&mut self, cluster: &Cluster) -> bool {
+    pub fn is_current(&mut self, metadata: &MetadataHandle) -> bool {
         let is_answered = self.request.take_if(|handle| !handle.mailbox.is_empty()).is_some();
-        if cluster.is_up_to_date() || (is_answered && self.is_repeated) {
+        if metadata.is_up_to_date() || (is_answered && self.is_repeated) {
             self.request = None;
             return true;
         }
         if self.request.is_none() {
             self.is_repeated = is_answered;
             let handle = Arc::clone(self.request.insert(ConnectionHandle::new(ConnectionId(0))));
-            cluster.metadata().send(MetadataInput::CatchUp(ReplyTo { handle, token: Token(0) }));
+            metadata.send(MetadataInput::CatchUp(ReplyTo { handle, token: Token(0) }));
         }
         false
     }
@@ -43,8 +43,8 @@ impl LeaseCheck {
     }
 
     /// Waits until the metadata is current. It is cancellation safe.
-    pub async fn wait(&mut self, cluster: &Cluster) {
-        while !self.is_current(cluster) {
+    pub async fn wait(&mut self, metadata: &MetadataHandle) {
+        while !self.is_current(metadata) {
             poll_fn(|context| self.poll_response(context)).await;
         }
     }

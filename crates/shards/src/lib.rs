@@ -5,75 +5,53 @@
 //! A durable shard is a Raft group. Each node has a `Replica`, which applies committed entries. The leader assigns
 //! messages to consumers. The other nodes are *forwarders*: they send their clients' batches to the leader and pass its
 //! events back. An in-memory queue is always led by the node where it was declared, and other nodes reach it in the
-//! same way ([`RemoteTransientQueues`]).
+//! same way.
 //!
 //! Batches are numbered within an incarnation of their node, and each log entry names the batches that it contains. A
 //! batch that is pending during a leader change is resent and takes effect once.
 
-mod body_cache;
 mod capture;
-mod catch_up_space;
-mod catching_up;
-pub mod convert;
-mod credits;
-mod dead_letter_sources;
+mod catch_up;
+mod connections;
+mod context;
 pub mod discarded;
-mod disk;
-mod entry_builder;
+mod environment;
 mod fetch;
-mod forwarded_clients;
 mod forwarder;
-mod full_log;
-mod held_inputs;
-mod idempotence;
-mod incremental;
-mod inline;
 mod integrity;
 mod keeper;
-mod leading;
+mod leader;
 mod lease_check;
-mod letters;
-mod local_shard;
-mod manifest;
-mod places;
-mod queue_settings;
+mod memory;
+mod publish_name;
 mod rate_limit;
-mod refusals;
-mod remote_transient_queues;
-mod repair;
+mod read_barrier;
 mod replica;
 pub mod replica_snapshot;
-mod routes;
+mod replica_state;
 mod routing_keys;
-mod scrubber;
-mod sequence_set;
 mod settings_gate;
-mod shard_connections;
 mod shards;
 mod staging;
-mod stream_appends;
-mod stream_barrier;
-mod stream_repair;
-mod stream_states;
-mod stream_transfer;
 mod streams;
-mod transfer;
-mod turns;
+mod task;
+#[cfg(test)]
+mod test_support;
 
-pub use body_cache::{BodyCache, run_eviction};
 pub use capture::PinnedFiles;
-pub use inline::start_replica;
-pub use integrity::{Corruption, Integrity, IntegrityCounts, IntegritySettings, start_integrity_tasks};
+pub use context::body_cache::{BodyCache, run_eviction};
+pub use context::integrity_state::{Corruption, Integrity, IntegrityCounts, IntegritySettings};
+pub use context::places::Place;
+pub use context::{PendingDeadLetter, ShardContext, ShardSettings};
+pub use integrity::scrubber::{ScrubReport, scrub};
+pub use integrity::start_integrity_tasks;
 pub use keeper::LogKeeper;
 pub use lease_check::LeaseCheck;
-pub use letters::PendingDeadLetter;
-pub use local_shard::run_local_shard;
-pub use places::Place;
-pub use remote_transient_queues::RemoteTransientQueues;
-pub use routes::{Route, RouteCache, Versions};
+pub use publish_name::PUBLISH_NUMBER_BITS;
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};
-pub use scrubber::ScrubReport;
-pub use shards::{ShardSettings, Shards};
+pub use shards::{Shards, start_memory_shards, start_replica};
+pub use staging::routes::{Route, RouteCache, Versions};
+pub use staging::turns::{Turn, Turns};
 pub use staging::{OWN_BUFFER_BYTES, Record, Sent, Staging};
-pub use streams::keep_streams;
-pub use turns::{PUBLISH_NUMBER_BITS, Turn, Turns};
+pub use streams::convert;
+pub use streams::retention::keep_streams;

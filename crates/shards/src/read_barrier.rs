@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use durable::shard_group;
-use inboxes::{ConnectionHandle, ShardInput};
+use inboxes::{ClientInput, ConnectionHandle, ReplicaInput, ShardInput, ShardSlot};
 use queue::{Batch, Enqueue, MessageRef, Op, QueueId, Targets};
 use stream::{OffsetSpec, Record};
 use tokio::sync::oneshot;
-use topology::{ConnectionId, QueueRecord};
+use topology::{ConnectionId, QueueRecord, ShardId};
 
 use crate::shards::Shards;
 
@@ -26,25 +26,28 @@ impl Shards {
             OffsetSpec::Offset(offset) => offset > self.stream(record).status().next_offset,
             OffsetSpec::Last | OffsetSpec::Next | OffsetSpec::Timestamp(_) => true,
         };
-        let (cluster, group) = (self.cluster(), shard_group(record.shard - self.durable_shard(0)));
-        // A leader applies an entry before it confirms it, but it can still be applying the entries of its predecessor.
-        let is_current =
-            || cluster.leads_surely(group) && cluster.view(group).is_some_and(|view| view.applied >= view.committed);
-        depends_on_end && cluster.members().len() > 1 && !is_current()
+        let is_current = || record.location.shard().is_some_and(|id| self.is_current_leader(id));
+        depends_on_end && self.peers().members().len() > 1 && !is_current()
+    }
+
+    /// Whether this node leads a shard and has applied all committed entries. A new leader can still be applying its predecessor's.
+    pub(crate) fn is_current_leader(&self, id: ShardId) -> bool {
+        let groups = self.groups();
+        groups.has_lease(shard_group(id)) && groups.status(id).is_some_and(|view| view.applied >= view.committed)
     }
 
     /// Sends an empty record through the stream's log and waits until this node has applied it. `id` is an unused connection id.
     /// Returns `false` on timeout.
-    pub async fn stream_barrier(&self, id: ConnectionId, shard: u32, stream: QueueId) -> bool {
+    pub async fn stream_barrier(&self, id: ConnectionId, shard: ShardSlot, stream: QueueId) -> bool {
         let record = Bytes::from(Record::boundary());
         let len = u32::try_from(record.len()).expect("an empty record has a few bytes");
         let message = MessageRef { buffer: 0, start: 0, len, envelope_bytes: 0, properties_bytes: 0 };
         let ops = vec![Op::Enqueue(Enqueue::plain(Targets::One(stream), message))];
         let batch = Batch { connection: id.0, number: 1, urgent: false, ops, buffers: vec![record] };
         let (done, applied) = oneshot::channel();
-        self.shard(shard).send(ShardInput::Register(ConnectionHandle::new(id)));
+        self.mailbox(shard).send(ShardInput::Client(ClientInput::Register(ConnectionHandle::new(id))));
         let _registration = Registration { shards: self, shard, id };
-        self.shard(shard).send(ShardInput::ReadBarrier(Box::new(batch), done));
+        self.mailbox(shard).send(ShardInput::Replica(ReplicaInput::ReadBarrier(Box::new(batch), done)));
         matches!(tokio::time::timeout(BARRIER_TIMEOUT, applied).await, Ok(Ok(())))
     }
 }
@@ -52,12 +55,12 @@ impl Shards {
 /// Unregisters the barrier's connection, also when the wait is cancelled.
 struct Registration<'a> {
     shards: &'a Shards,
-    shard: u32,
+    shard: ShardSlot,
     id: ConnectionId,
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.shards.shard(self.shard).send(ShardInput::Unregister(self.id.0));
+        self.shards.mailbox(self.shard).send(ShardInput::Client(ClientInput::Unregister(self.id.0)));
     }
 }

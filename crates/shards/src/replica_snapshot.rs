@@ -1,6 +1,6 @@
-//! The state of a replica on disk.
+//! The snapshot files of a replica, and its recovery at startup.
 //!
-//! If there are streams, it begins with how far these are: `crate::stream_states`.
+//! A snapshot begins with the stream positions (`streams/states.rs`), if the shard has streams.
 //!
 //! [`Runs`] follows, and then the queues as the snapshot of a durable shard ([`durable::snapshot`]).
 
@@ -17,52 +17,84 @@ use queue::{QueueId, Settings, Shard};
 use replication::StartError;
 use storage::{FileSystem, StorageError};
 use stream::State;
+use topology::ShardId;
 
-use crate::incremental::{checkpoint_path, read_checkpoint, remove_checkpoint};
-use crate::stream_appends;
-use crate::stream_states::{StreamStates, put_in_front, states_of, streams_of, take_off};
+use crate::streams::appends;
+use crate::streams::states::{StreamStates, put_in_front, states_of, streams_of, take_off};
 
-/// A replica as its disk has it.
+/// The state of a replica that was read from disk.
 #[derive(Debug, Default)]
 pub struct Restored {
     /// The queues.
     pub shard: Shard,
-    /// The last batch of each run that the log has.
+    /// The last logged batch of each incarnation.
     pub runs: Runs,
-    /// How far its streams are.
+    /// The positions of its streams.
     pub(crate) streams: StreamStates,
-    /// The last entry that counts in it.
+    /// The index of the last entry that it includes.
     pub applied: u64,
-    /// Messages that lay in accepted damage.
+    /// The messages that were lost to accepted corruption.
     pub lost: Lost,
     /// The streams that may have staged chunks from an interrupted catch-up.
     pub(crate) staged: Vec<QueueId>,
 }
 
-/// The file of a shard's state in a data directory.
-pub fn path(dir: &Path, durable_shard: u32) -> PathBuf {
-    dir.join(format!("replica-{durable_shard}.snapshot"))
+/// The path of a shard's snapshot.
+pub fn path(dir: &Path, shard_id: ShardId) -> PathBuf {
+    dir.join(format!("replica-{shard_id}.snapshot"))
 }
 
-/// A state that came from another node, until the log has taken it over.
-pub(crate) fn incoming_path(dir: &Path, durable_shard: u32) -> PathBuf {
-    dir.join(format!("incoming-{durable_shard}.snapshot"))
+/// The path of a received snapshot that Raft has not installed yet.
+pub(crate) fn incoming_path(dir: &Path, shard_id: ShardId) -> PathBuf {
+    dir.join(format!("incoming-{shard_id}.snapshot"))
 }
 
-/// What came from another node is the state from now on.
-pub(crate) fn take_over(fs: &dyn FileSystem, dir: &Path, durable_shard: u32) -> io::Result<()> {
-    fs.rename(&incoming_path(dir, durable_shard), &path(dir, durable_shard))?;
+/// The file that records how far the staged chunks of a shard's streams are durable.
+pub(crate) fn checkpoint_path(dir: &Path, shard_id: ShardId) -> PathBuf {
+    dir.join(format!("incoming-{shard_id}.streams"))
+}
+
+/// Reads the checkpoint. Without a readable one, the staged chunks are fetched again.
+fn read_checkpoint(store: &Store, shard_id: ShardId) -> StreamStates {
+    let bytes = store.fs().read(&checkpoint_path(store.dir(), shard_id)).unwrap_or_default();
+    take_off(&bytes).map(|(states, _)| states).unwrap_or_default()
+}
+
+/// Deletes the checkpoint, if there is one.
+pub(crate) fn remove_checkpoint(store: &Store, shard_id: ShardId) -> io::Result<()> {
+    match store.fs().remove(&checkpoint_path(store.dir(), shard_id)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| store.fs().sync_dir(store.dir())),
+    }
+}
+
+/// The directory of the temporary files of outgoing full transfers.
+pub(crate) const TRANSFER_DIRECTORY: &str = "transfers";
+
+/// Deletes the temporary files of transfers that a crash has interrupted.
+fn remove_temporary_files(fs: &dyn FileSystem, dir: &Path) {
+    let dir = dir.join(TRANSFER_DIRECTORY);
+    for path in fs.list(&dir).unwrap_or_default().into_iter().map(|file| dir.join(file.name)) {
+        if let Err(error) = fs.remove(&path) {
+            tracing::warn!(path = %path.display(), %error, "cannot delete a temporary snapshot file");
+        }
+    }
+}
+
+/// Replaces the snapshot with the received one.
+pub(crate) fn install_incoming(fs: &dyn FileSystem, dir: &Path, shard_id: ShardId) -> io::Result<()> {
+    fs.rename(&incoming_path(dir, shard_id), &path(dir, shard_id))?;
     fs.sync_dir(dir)
 }
 
-/// The state after the entry `applied`.
+/// Encodes the snapshot that ends with the entry `applied`.
 pub fn encode(shard: &Shard, runs: &Runs, streams: &StreamStates, applied: u64) -> Vec<u8> {
     let mut out = runs.encode();
     out.extend_from_slice(&snapshot::encode(shard, applied));
     put_in_front(streams, out)
 }
 
-/// Reads the state; each queue is to behave as `settings` says.
+/// Decodes a snapshot, and gives each queue its `settings`.
 pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Restored> {
     let (streams, runs, applied, saved) = decode_parts(bytes)?;
     let mut shard = Shard::new();
@@ -86,58 +118,58 @@ pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec
 ///
 /// # Errors
 /// The checkpoint cannot be written.
-pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, durable_shard: u32) -> Result<(), StorageError> {
+pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id: ShardId) -> Result<(), StorageError> {
     // The positions have their own checksum, so they survive corruption in the rest of a snapshot.
     let read = |path: PathBuf| Some(take_off(&storage::read_checksummed(fs, &path).ok()?)?.0);
-    let files = [path(from, durable_shard), checkpoint_path(from, durable_shard)];
+    let files = [path(from, shard_id), checkpoint_path(from, shard_id)];
     let positions: BTreeMap<QueueId, State> = files.into_iter().filter_map(read).flatten().collect();
     if positions.is_empty() {
         return Ok(());
     }
     let bytes = put_in_front(&positions.into_iter().collect(), Vec::new());
-    snapshot::store_at(fs, to, &checkpoint_path(to, durable_shard), &bytes)
+    snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
 }
 
-/// Reads all replicas of a node. Each on a thread of its own: while one waits for the disk, others compute.
+/// Recovers all replicas of a node, in parallel.
 ///
 /// # Errors
 /// As `restore`, and data on more shards.
 pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<Vec<Restored>, StartError> {
-    if store.log().status(shard_group(durable_shards)).is_some() {
+    if store.log().status(shard_group(ShardId(durable_shards))).is_some() {
         let text = format!(
             "the data directory has more than the {durable_shards} durable shards that the node is configured \
                  with"
         );
         return Err(StartError::Links(text));
     }
-    crate::transfer::remove_temporary_files(&**store.fs(), store.dir());
+    remove_temporary_files(&**store.fs(), store.dir());
     std::thread::scope(|scope| {
-        let restore = |durable_shard: u32| {
+        let restore = |shard_id: ShardId| {
             scope.spawn(move || {
-                let members = cluster::stored_members(store.log(), shard_group(durable_shard))?;
-                let is_only_one = members.is_some_and(|members| members.members() == [me]);
-                Ok(restore(store, durable_shard, is_only_one)?)
+                let members = cluster::stored_members(store.log(), shard_group(shard_id))?;
+                let is_sole_replica = members.is_some_and(|members| members.members() == [me]);
+                Ok(restore(store, shard_id, is_sole_replica)?)
             })
         };
-        let shards: Vec<_> = (0..durable_shards).map(restore).collect();
+        let shards: Vec<_> = ShardId::all(durable_shards).map(restore).collect();
         let restored = shards.into_iter().map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         restored.collect()
     })
 }
 
-/// Reads a replica from disk, and tells the log what of it is needed. `is_only_one`: no other node has it, so all that the log has of it counts.
+/// Recovers a replica, and retains the files that it needs. The whole log of a sole replica is committed.
 ///
 /// # Errors
 /// A damaged snapshot, or messages that are gone: the replica has to come from the others, if there are any.
-fn restore(store: &Store, durable_shard: u32, is_only_one: bool) -> Result<Restored, StorageError> {
-    let group = shard_group(durable_shard);
+fn restore(store: &Store, shard_id: ShardId, is_sole_replica: bool) -> Result<Restored, StorageError> {
+    let group = shard_group(shard_id);
     let compacted = store.log().status(group).map_or(0, |status| status.compacted.0.0);
-    let mut restored = read_or_accept(store, &path(store.dir(), durable_shard), durable_shard)?;
+    let mut restored = read_or_accept(store, &path(store.dir(), shard_id), shard_id)?;
     if restored.applied < compacted {
-        // The node ended between the log's taking over of a state from another node and ours.
-        let incoming = read_or_accept(store, &incoming_path(store.dir(), durable_shard), durable_shard)?;
+        // The node stopped after Raft installed a received snapshot, and before the file was renamed.
+        let incoming = read_or_accept(store, &incoming_path(store.dir(), shard_id), shard_id)?;
         if incoming.applied == compacted {
-            let taken = take_over(&**store.fs(), store.dir(), durable_shard);
+            let taken = install_incoming(&**store.fs(), store.dir(), shard_id);
             taken.map_err(|source| StorageError::Io {
                 action: "rename",
                 path: store.dir().into(),
@@ -146,23 +178,23 @@ fn restore(store: &Store, durable_shard: u32, is_only_one: bool) -> Result<Resto
             restored = incoming;
         }
     }
-    let is_replicated = !is_only_one && !store.accepts_damage();
-    restored.staged = restore_streams(store, durable_shard, &restored.streams, is_replicated)
+    let is_replicated = !is_sole_replica && !store.accepts_damage();
+    restored.staged = restore_streams(store, shard_id, &restored.streams, is_replicated)
         .map_err(|error| error.downcast().unwrap_or_else(StorageError::io("read", store.dir())))?;
     if store.accepts_damage() {
         if restored.applied >= compacted || compacted <= cluster::FIRST_INDEX.0 {
-            stream_appends::forget_young(store, durable_shard, restored.applied)?;
+            appends::forget_young(store, shard_id, restored.applied)?;
         }
-        restored = pass_over_damage(store, durable_shard, restored)?;
-    } else if is_only_one {
+        restored = skip_corruption(store, shard_id, restored)?;
+    } else if is_sole_replica {
         if restored.applied < compacted && compacted > cluster::FIRST_INDEX.0 {
-            let what = format!("the snapshot of shard {durable_shard} up to entry {compacted} is missing");
-            return Err(StorageError::damaged(path(store.dir(), durable_shard), 0, what));
+            let what = format!("the snapshot of shard {shard_id} up to entry {compacted} is missing");
+            return Err(StorageError::damaged(path(store.dir(), shard_id), 0, what));
         }
-        stream_appends::forget_young(store, durable_shard, restored.applied)?;
+        appends::forget_young(store, shard_id, restored.applied)?;
         let Restored { shard, runs, applied, streams, .. } = &mut restored;
-        let stored = std::mem::replace(applied, durable::replay_own(store, durable_shard, *applied, shard, runs)?);
-        stream_appends::replay(store, durable_shard, shard, stored, *applied)?;
+        let stored = std::mem::replace(applied, durable::replay_own(store, shard_id, *applied, shard, runs)?);
+        appends::replay(store, shard_id, shard, stored, *applied)?;
         let ended = streams.extract_if(.., |(queue, _)| shard.queue(*queue).is_none());
         ended.for_each(|(queue, _)| store.streams().delete(queue.0));
     }
@@ -178,14 +210,14 @@ fn restore(store: &Store, durable_shard: u32, is_only_one: bool) -> Result<Resto
 /// Restores the streams of a shard. Returns those that keep the staged chunks of an interrupted catch-up.
 fn restore_streams(
     store: &Store,
-    durable_shard: u32,
+    shard_id: ShardId,
     states: &StreamStates,
     may_resume: bool,
 ) -> io::Result<Vec<QueueId>> {
     if !may_resume {
-        remove_checkpoint(store, durable_shard)?;
+        remove_checkpoint(store, shard_id)?;
     }
-    let mut checkpoint: BTreeMap<QueueId, State> = read_checkpoint(store, durable_shard).into_iter().collect();
+    let mut checkpoint: BTreeMap<QueueId, State> = read_checkpoint(store, shard_id).into_iter().collect();
     let staged = checkpoint.keys().copied().collect();
     for (queue, state) in states {
         let position = checkpoint.remove(queue).filter(|position| position.generation == state.generation);
@@ -198,26 +230,26 @@ fn restore_streams(
     Ok(staged)
 }
 
-/// A replica that is the only one goes on without what is lost. The state behind it is stored: what the log has up to there is never applied again.
-fn pass_over_damage(store: &Store, durable_shard: u32, restored: Restored) -> Result<Restored, StorageError> {
+/// Replays a corrupt log without the lost entries. Stores a snapshot, so that this part of the log is never applied again.
+fn skip_corruption(store: &Store, shard_id: ShardId, restored: Restored) -> Result<Restored, StorageError> {
     let Restored { mut shard, mut runs, streams, applied, .. } = restored;
-    let replayed = durable::replay_replica(store, durable_shard, applied, &mut shard, &mut runs)?;
+    let replayed = durable::replay_replica(store, shard_id, applied, &mut shard, &mut runs)?;
     let Some((last, lost)) = replayed else {
         return Ok(Restored { shard, runs, streams, applied, ..Restored::default() });
     };
-    stream_appends::replay(store, durable_shard, &shard, applied, last)?;
+    appends::replay(store, shard_id, &shard, applied, last)?;
     let ids = streams_of(&shard);
     store.streams().sync(ids.iter().map(|stream| stream.0))?;
     let states = states_of(store.streams(), &ids).ok_or_else(|| StorageError::Full { dir: store.dir().to_owned() })?;
     let state = encode(&shard, &runs, &states, last);
-    snapshot::store_at(&**store.fs(), store.dir(), &path(store.dir(), durable_shard), &state)?;
+    snapshot::store_at(&**store.fs(), store.dir(), &path(store.dir(), shard_id), &state)?;
     let stored = decode(&state, |_| follower_settings()).expect("a snapshot that was just encoded is decodable");
     Ok(Restored { lost, ..stored })
 }
 
-/// Reads a state. One that is damaged counts as none, and is kept under another name, if that is accepted.
-fn read_or_accept(store: &Store, path: &Path, durable_shard: u32) -> Result<Restored, StorageError> {
-    match read(store, path, durable_shard) {
+/// Reads a snapshot. If corruption is accepted, a corrupt one is quarantined and counts as empty.
+fn read_or_accept(store: &Store, path: &Path, shard_id: ShardId) -> Result<Restored, StorageError> {
+    match read(store, path, shard_id) {
         Err(StorageError::Damaged(damage)) if store.accepts_damage() => {
             let aside = storage::fs::free_name(&**store.fs(), path, "damaged")?;
             store.fs().rename(path, &aside).map_err(StorageError::io("rename", path))?;
@@ -228,24 +260,24 @@ fn read_or_accept(store: &Store, path: &Path, durable_shard: u32) -> Result<Rest
     }
 }
 
-/// The last entry that is in the stored state of a durable shard, and its queues. A damaged state has none.
+/// The last index and the queues of a shard's snapshot. A corrupt snapshot counts as empty.
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn saved_queues(store: &Store, durable_shard: u32) -> Result<(u64, Vec<QueueId>), StorageError> {
-    match read(store, &path(store.dir(), durable_shard), durable_shard) {
+pub fn saved_queues(store: &Store, shard_id: ShardId) -> Result<(u64, Vec<QueueId>), StorageError> {
+    match read(store, &path(store.dir(), shard_id), shard_id) {
         Err(StorageError::Damaged(_)) => Ok((0, Vec::new())),
         restored => restored.map(|it| (it.applied, it.shard.queues().map(|(queue, _)| queue).collect())),
     }
 }
 
-fn read(store: &Store, path: &Path, durable_shard: u32) -> Result<Restored, StorageError> {
+fn read(store: &Store, path: &Path, shard_id: ShardId) -> Result<Restored, StorageError> {
     let bytes = match storage::read_checksummed(&**store.fs(), path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Restored::default()),
         Err(error) => return Err(StorageError::Io { action: "read", path: path.into(), source: Arc::new(error) }),
     };
-    let what = format!("the snapshot of shard {durable_shard} is unreadable");
+    let what = format!("the snapshot of shard {shard_id} is unreadable");
     decode(&bytes, |_| follower_settings()).ok_or_else(|| StorageError::damaged(path, 0, what))
 }
 

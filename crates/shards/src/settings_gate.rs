@@ -3,16 +3,25 @@
 //! A policy may have changed while this node was cut off from the metadata leader. A turn that can remove a message therefore needs
 //! the metadata lease, and the shard serves no clients until it has the lease. Other turns do not need it.
 
-use queue::{Machine, Op, Outcome, Settings, Shard};
+use std::collections::BTreeSet;
+
+use queue::{Machine, Op, Outcome, QueueId, Settings, Shard};
 
 use crate::lease_check::LeaseCheck;
-use crate::shards::Shards;
+
+/// This node's metadata, as one shard reads it.
+pub(crate) trait SettingsSource {
+    /// Removes and returns the shard's queues whose settings have changed.
+    fn take_changed_settings(&self) -> Option<BTreeSet<QueueId>>;
+    /// The settings of a queue. `None` if the metadata has no record of it.
+    fn queue_settings(&self, queue: QueueId) -> Option<Settings>;
+    /// See [`LeaseCheck::is_current`].
+    fn has_metadata_lease(&self, check: &mut LeaseCheck) -> bool;
+}
 
 /// Decides for each turn of a shard whether it may serve clients.
 #[derive(Debug, Default)]
 pub(crate) struct SettingsGate {
-    /// The index of the shard.
-    index: u32,
     /// A queue has had a TTL, a length limit, an expiry or a message with its own TTL, so any turn can remove messages.
     is_always_required: bool,
     /// A queue has had a delivery limit.
@@ -25,13 +34,9 @@ pub(crate) struct SettingsGate {
 }
 
 impl SettingsGate {
-    pub(crate) fn new(index: u32) -> Self {
-        Self { index, ..Self::default() }
-    }
-
     /// A gate that is closed until the node has had the lease once. A new leader could otherwise miss a pause or a group policy.
-    pub(crate) fn for_new_leader(index: u32) -> Self {
-        Self { is_current: Some(false), ..Self::new(index) }
+    pub(crate) fn for_new_leader() -> Self {
+        Self { is_current: Some(false), ..Self::default() }
     }
 
     /// Records that a queue has these settings.
@@ -55,37 +60,37 @@ impl SettingsGate {
     }
 
     /// Applies the policies that have changed, and checks the lease if the turn is already known to need it.
-    pub(crate) fn begin_turn(&mut self, shards: &Shards, shard: &mut Shard) {
+    pub(crate) fn begin_turn(&mut self, source: &impl SettingsSource, shard: &mut Shard) {
         let was_closed = self.is_current.take() == Some(false);
-        self.apply_changes(shards, shard);
+        self.apply_changes(source, shard);
         if was_closed || self.is_always_required {
-            self.require(shards, shard);
+            self.require(source, shard);
         }
     }
 
     /// Whether these ops may be applied in this turn.
     #[inline]
-    pub(crate) fn admits(&mut self, ops: &[Op], shards: &Shards, shard: &mut Shard) -> bool {
+    pub(crate) fn admits(&mut self, ops: &[Op], source: &impl SettingsSource, shard: &mut Shard) -> bool {
         self.is_current.unwrap_or_else(|| {
             let is_required = self.is_always_required || ops.iter().any(|op| self.can_remove(op, shard));
-            !is_required || self.require(shards, shard)
+            !is_required || self.require(source, shard)
         })
     }
 
     /// Checks the lease once per turn. Returns whether the settings of the shard's queues are current.
-    pub(crate) fn require(&mut self, shards: &Shards, shard: &mut Shard) -> bool {
+    pub(crate) fn require(&mut self, source: &impl SettingsSource, shard: &mut Shard) -> bool {
         if self.is_current.is_none() {
             // The lease covers the changes that were applied before it was checked.
-            self.is_current = Some(self.lease.is_current(shards.cluster()));
-            self.apply_changes(shards, shard);
+            self.is_current = Some(source.has_metadata_lease(&mut self.lease));
+            self.apply_changes(source, shard);
         }
         !self.is_closed()
     }
 
     /// Applies the settings that have changed in this node's metadata.
-    pub(crate) fn apply_changes(&mut self, shards: &Shards, shard: &mut Shard) {
-        for queue in shards.take_changed_settings(self.index).into_iter().flatten() {
-            if let Some(settings) = shards.queue_settings(queue) {
+    pub(crate) fn apply_changes(&mut self, source: &impl SettingsSource, shard: &mut Shard) {
+        for queue in source.take_changed_settings().into_iter().flatten() {
+            if let Some(settings) = source.queue_settings(queue) {
                 self.note(&settings);
                 shard.reconfigure(queue, settings);
             }

@@ -12,7 +12,7 @@ use storage::varint;
 use stream::Streams;
 
 use crate::replica_snapshot::{self, Runs};
-use crate::stream_states::StreamStates;
+use crate::streams::states::StreamStates;
 
 /// The first bytes of a manifest, and what a receiver sends to show that it accepts one. A full transfer starts with a length,
 /// for which this value is too large.

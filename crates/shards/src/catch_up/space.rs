@@ -3,18 +3,20 @@
 //! The manifest shows which local messages have been consumed, expired or deleted since. The replica deletes those before
 //! the catch-up ends, but only if it needs the space: an operator can still recover them if the other nodes are lost.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cluster::SnapshotId;
 use durable::catch_up;
 use tokio::time::Instant;
+use topology::ShardId;
 
-use crate::manifest::Manifest;
-use crate::replica::Replica;
-use crate::shards::{Shards, blocking};
-use crate::stream_states::streams_of;
+use super::manifest::Manifest;
+use super::{Follower, Transfers};
+use crate::context::{ShardContext, blocking};
+use crate::replica_state::ReplicaState;
+use crate::streams::states::streams_of;
 
 /// Free space that covers the responses in flight.
 const MARGIN_BYTES: u64 = 4 << 20;
@@ -27,42 +29,54 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Watches the free disk space during one catch-up.
 pub(crate) struct DiskSpace {
-    shards: Arc<Shards>,
-    durable_shard: u32,
+    context: Arc<ShardContext>,
+    shard_id: ShardId,
     snapshot: SnapshotId,
     /// `None` after the obsolete data was deleted.
     manifest: Option<Arc<Manifest>>,
+    follower: Weak<dyn Follower>,
     waiting_since: Option<Instant>,
 }
 
 impl DiskSpace {
-    pub(crate) fn new(shards: Arc<Shards>, durable_shard: u32, snapshot: SnapshotId, manifest: Arc<Manifest>) -> Self {
-        Self { shards, durable_shard, snapshot, manifest: Some(manifest), waiting_since: None }
+    pub(crate) fn new(
+        context: Arc<ShardContext>,
+        shard_id: ShardId,
+        snapshot: SnapshotId,
+        manifest: Arc<Manifest>,
+        follower: Weak<dyn Follower>,
+    ) -> Self {
+        Self { context, shard_id, snapshot, manifest: Some(manifest), follower, waiting_since: None }
     }
 
     /// Returns whether the next request may be sent. Otherwise it has waited briefly, because the response would set the disk alarm.
     /// `buffered_bytes` are fetched, but not written yet.
     pub(crate) async fn make_room(&mut self, buffered_bytes: u64) -> bool {
-        let (shards, durable_shard, snapshot) = (Arc::clone(&self.shards), self.durable_shard, self.snapshot);
-        let (store, integrity) = (self.shards.store(), self.shards.integrity());
+        let (context, shard_id, snapshot) = (Arc::clone(&self.context), self.shard_id, self.snapshot);
+        let (store, integrity) = (self.context.store(), self.context.integrity());
         let free_bytes = store.fs().free_bytes(store.dir()).unwrap_or(u64::MAX);
         let limit = integrity.disk_free_limit_bytes.load(Ordering::Relaxed);
         let spare = free_bytes.saturating_sub(limit).saturating_sub(buffered_bytes + MARGIN_BYTES);
-        let log_bytes = SPARE_LOG_FILES * u64::from(self.shards.settings().log_file_bytes);
+        let log_bytes = SPARE_LOG_FILES * u64::from(self.context.settings().log_file_bytes);
         let needed = integrity.catch_up_remaining_bytes().unwrap_or(0).saturating_add(log_bytes);
         if let Some(manifest) = self.manifest.take_if(|_| spare < needed) {
             tracing::info!(
-                shard = durable_shard,
+                shard = shard_id.0,
                 free_bytes,
                 "catch-up needs disk space; deleting obsolete messages first"
             );
-            blocking(move || shards.with_replica(durable_shard, |it| it.delete_obsolete(snapshot, &manifest))).await;
+            if let Some(follower) = self.follower.upgrade() {
+                blocking(move || {
+                    follower.between_turns(&mut |it, state| it.delete_obsolete(snapshot, &manifest, state))
+                })
+                .await;
+            }
             return false;
         }
         if spare > 0 || self.waiting_since.get_or_insert_with(Instant::now).elapsed() > COMPACTION_TIMEOUT {
             return true;
         }
-        if let Err(error) = blocking(move || shards.store().log().release_free_files()).await {
+        if let Err(error) = blocking(move || context.store().log().release_free_files()).await {
             tracing::debug!(%error, "cannot delete spare write-ahead log files");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -70,17 +84,17 @@ impl DiskSpace {
     }
 }
 
-impl Replica {
+impl Transfers {
     /// Deletes the queue messages and stream segments that the leader no longer has. Blocks.
-    fn delete_obsolete(&mut self, snapshot: SnapshotId, manifest: &Manifest) {
-        if !self.is_fetching(snapshot) || self.leading.is_some() {
+    fn delete_obsolete(&self, snapshot: SnapshotId, manifest: &Manifest, state: &mut ReplicaState) {
+        if !self.is_fetching(snapshot) {
             return;
         }
-        for id in streams_of(&self.shard).into_iter().chain(manifest.streams.iter().map(|(id, _)| *id)) {
-            if let Some(stream) = self.shards.store().streams().find(id.0) {
+        for id in streams_of(&state.queues).into_iter().chain(manifest.streams.iter().map(|(id, _)| *id)) {
+            if let Some(stream) = state.context.store().streams().find(id.0) {
                 stream.expire_before(manifest.first_offset(id));
             }
         }
-        self.remove_unlogged(|shard| catch_up::remove_obsolete(&manifest.queues, shard));
+        state.remove_unlogged(|shard| catch_up::remove_obsolete(&manifest.queues, shard));
     }
 }

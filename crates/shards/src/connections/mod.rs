@@ -1,40 +1,43 @@
 //! The connections that a shard serves: the events for each, and whether it can take more deliveries.
 
+mod disk;
+pub(crate) mod sessions;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cluster::MemberId;
-use inboxes::{ConnectionHandle, Event, Limit, Share, Waiter};
+use inboxes::{ConnectionHandle, Event, Limit, ShardSlot, Share, Waiter};
 use queue::{Admission, Chunk, ConsumerId, Departure, Effect, LoadedMessage, Op, QueueId, Shard, SpilledMessage};
-use replication::Cluster;
+use replication::{Groups, NodeMessage};
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
 
-use crate::disk::Disk;
-use crate::forwarded_clients::ForwardedClients;
-use crate::shards::Shards;
+pub(crate) use self::disk::Disk;
+use self::sessions::Sessions;
+use crate::context::ShardContext;
 
 /// The window positions that a connection may keep beyond twice the number of its consumers. The surplus belongs to ended consumers.
 const SPARE_POSITIONS: usize = 16;
 
 /// The connections that a shard serves.
 pub(crate) struct ShardConnections {
-    connections: FxHashMap<u64, Peer>,
+    connections: FxHashMap<u64, Client>,
     /// Connections that have something in `outgoing`, each once.
     touched: Vec<u64>,
     /// Where the shard's evicted messages are.
     pub(crate) disk: Disk,
     /// Other nodes whose clients use this shard.
-    pub(crate) forwarders: ForwardedClients,
+    pub(crate) sessions: Sessions,
     /// The last message that was admitted was for a consumer with a shared limit.
     is_shared: bool,
     /// The thread that runs this turn also writes the resulting output to the sockets.
     pub(crate) is_inline: bool,
     /// Reports which nodes are stopping. Only a durable shard has it, because only its queues outlive a node.
-    cluster: Option<Arc<Cluster>>,
+    groups: Option<Arc<Groups>>,
 }
 
-struct Peer {
+struct Client {
     handle: Arc<ConnectionHandle>,
     /// The events of this turn.
     outgoing: Vec<Event>,
@@ -46,7 +49,7 @@ struct Peer {
     remote: Option<Box<Remote>>,
 }
 
-impl Peer {
+impl Client {
     fn new(handle: Arc<ConnectionHandle>, remote: Option<Box<Remote>>) -> Self {
         Self { handle, outgoing: Vec::new(), shares: FxHashMap::default(), window_ends: FxHashMap::default(), remote }
     }
@@ -83,29 +86,29 @@ struct Remote {
 impl Admission for ShardConnections {
     #[inline]
     fn admit(&mut self, consumer: ConsumerId, bytes: usize) -> bool {
-        let Some(peer) = self.connections.get_mut(&consumer.connection) else { return false };
-        let position = peer.position(consumer.local);
-        if !peer.handle.has_room(position) {
+        let Some(client) = self.connections.get_mut(&consumer.connection) else { return false };
+        let position = client.position(consumer.local);
+        if !client.handle.has_room(position) {
             self.park(consumer.connection, Waiter::Consumer(consumer.local), position);
             return false;
         }
-        let share = if peer.shares.is_empty() { None } else { peer.shares.get(&consumer.local) };
+        let share = if client.shares.is_empty() { None } else { client.shares.get(&consumer.local) };
         if share.is_some_and(|share| !share.take(consumer.local)) {
             return false;
         }
         self.is_shared = share.is_some_and(Share::is_shared);
-        peer.reserve(consumer.local, position, bytes);
+        client.reserve(consumer.local, position, bytes);
         true
     }
 
     fn has_room(&mut self, consumer: ConsumerId) -> bool {
-        let Some(peer) = self.connections.get(&consumer.connection) else { return false };
-        let position = peer.position(consumer.local);
-        if !peer.handle.has_room(position) {
+        let Some(client) = self.connections.get(&consumer.connection) else { return false };
+        let position = client.position(consumer.local);
+        if !client.handle.has_room(position) {
             self.park(consumer.connection, Waiter::Consumer(consumer.local), position);
             return false;
         }
-        peer.shares.get(&consumer.local).is_none_or(|share| share.has_room(consumer.local))
+        client.shares.get(&consumer.local).is_none_or(|share| share.has_room(consumer.local))
     }
 
     fn is_others_turn(&self) -> bool {
@@ -133,12 +136,12 @@ impl Admission for ShardConnections {
     }
 
     fn departure(&self, connection: u64) -> Departure {
-        let Some((cluster, peer)) = self.cluster.as_ref().zip(self.connections.get(&connection)) else {
+        let Some((groups, client)) = self.groups.as_ref().zip(self.connections.get(&connection)) else {
             return Departure::Client;
         };
-        match &peer.remote {
-            Some(remote) if cluster.is_draining(remote.node) => Departure::OtherNodeStops,
-            None if cluster.is_draining(cluster.me()) => Departure::ThisNodeStops,
+        match &client.remote {
+            Some(remote) if groups.is_draining(remote.node) => Departure::OtherNodeStops,
+            None if groups.is_draining(groups.peers().me()) => Departure::ThisNodeStops,
             _ => Departure::Client,
         }
     }
@@ -154,31 +157,32 @@ impl ShardConnections {
             connections: FxHashMap::default(),
             touched: Vec::new(),
             disk,
-            forwarders: ForwardedClients::default(),
+            sessions: Sessions::default(),
             is_shared: false,
             is_inline: false,
-            cluster: None,
+            groups: None,
         }
     }
 
-    pub(crate) fn of_durable_shard(disk: Disk, cluster: Arc<Cluster>) -> Self {
-        Self { cluster: Some(cluster), ..Self::new(disk) }
+    /// Sets the storage of the replica that this node has opened.
+    pub(crate) fn use_replica(&mut self, disk: Disk, groups: Arc<Groups>) {
+        (self.disk, self.groups) = (disk, Some(groups));
     }
 
     pub(crate) fn register(&mut self, handle: Arc<ConnectionHandle>) {
-        self.connections.insert(handle.id.0, Peer::new(handle, None));
+        self.connections.insert(handle.id.0, Client::new(handle, None));
     }
 
     /// Registers a connection on another node.
     pub(crate) fn register_forwarded(&mut self, node: MemberId, connection: u64) {
         let remote = Box::new(Remote { node, consumers: FxHashMap::default() });
-        self.connections.insert(connection, Peer::new(ConnectionHandle::new(ConnectionId(connection)), Some(remote)));
+        self.connections.insert(connection, Client::new(ConnectionHandle::new(ConnectionId(connection)), Some(remote)));
     }
 
     /// Removes all connections of other nodes, because this node no longer leads the shard.
     pub(crate) fn dismiss_forwarders(&mut self) {
-        self.forwarders = ForwardedClients::default();
-        self.connections.retain(|_, peer| peer.remote.is_none());
+        self.sessions = Sessions::default();
+        self.connections.retain(|_, client| client.remote.is_none());
     }
 
     /// Whether a connection of any node is registered.
@@ -188,12 +192,12 @@ impl ShardConnections {
 
     /// Whether a connection is one of this node.
     pub(crate) fn is_local(&self, connection: u64) -> bool {
-        self.connections.get(&connection).is_some_and(|peer| peer.remote.is_none())
+        self.connections.get(&connection).is_some_and(|client| client.remote.is_none())
     }
 
     /// The handle of a connection of this node.
     pub(crate) fn local_handle(&self, connection: u64) -> Option<&Arc<ConnectionHandle>> {
-        self.connections.get(&connection).filter(|peer| peer.remote.is_none()).map(|peer| &peer.handle)
+        self.connections.get(&connection).filter(|client| client.remote.is_none()).map(|client| &client.handle)
     }
 
     /// A consumer's link credit or shared prefetch.
@@ -203,7 +207,7 @@ impl ShardConnections {
 
     /// Records the queue of a consumer on another node, or with `None` that the consumer has ended.
     pub(crate) fn set_remote_consumer(&mut self, consumer: ConsumerId, queue: Option<QueueId>) {
-        let Some(Peer { handle, remote: Some(remote), .. }) = self.connections.get_mut(&consumer.connection) else {
+        let Some(Client { handle, remote: Some(remote), .. }) = self.connections.get_mut(&consumer.connection) else {
             return;
         };
         match queue {
@@ -218,8 +222,8 @@ impl ShardConnections {
     /// Makes something wait for room in a connection's delivery window.
     #[cold]
     pub(crate) fn park(&mut self, connection: u64, waiter: Waiter, position: u64) {
-        let Some(peer) = self.connections.get(&connection) else { return };
-        if peer.handle.park(waiter, position) && peer.remote.is_none() {
+        let Some(client) = self.connections.get(&connection) else { return };
+        if client.handle.park(waiter, position) && client.remote.is_none() {
             self.send(connection, Event::WindowOpen);
         }
     }
@@ -228,9 +232,9 @@ impl ShardConnections {
     #[inline]
     pub(crate) fn deliver_forwarded(&mut self, delivery: queue::Delivery) -> u64 {
         let consumer = delivery.consumer;
-        let Some(peer) = self.connections.get_mut(&consumer.connection) else { return 0 };
-        let position = peer.position(consumer.local);
-        peer.reserve(consumer.local, position, delivery.message.len());
+        let Some(client) = self.connections.get_mut(&consumer.connection) else { return 0 };
+        let position = client.position(consumer.local);
+        client.reserve(consumer.local, position, delivery.message.len());
         self.send(consumer.connection, Event::Deliver(delivery));
         position
     }
@@ -239,14 +243,14 @@ impl ShardConnections {
     ///
     /// Afterwards, either enough is outstanding for another report to follow, or nothing waits and only a full window parks a consumer.
     pub(crate) fn taken(&mut self, connection: u64, cost: u64, shard: &mut Shard, effects: &mut Vec<Effect>) {
-        let Some(Peer { handle, remote: Some(_), .. }) = self.connections.get(&connection) else { return };
+        let Some(Client { handle, remote: Some(_), .. }) = self.connections.get(&connection) else { return };
         let handle = Arc::clone(handle);
         // The report is not trusted to stay within what is outstanding.
         handle.release(usize::try_from(cost).unwrap_or(usize::MAX).min(handle.outstanding.load(Ordering::Relaxed)));
         while handle.is_wave_due() {
             for waiter in handle.take_wave() {
                 if let Waiter::Consumer(local) = waiter
-                    && let Some(Peer { remote: Some(remote), .. }) = self.connections.get(&connection)
+                    && let Some(Client { remote: Some(remote), .. }) = self.connections.get(&connection)
                     && let Some(&queue) = remote.consumers.get(&local)
                 {
                     shard.execute(
@@ -267,31 +271,32 @@ impl ShardConnections {
     }
 
     pub(crate) fn limit(&mut self, consumer: ConsumerId, share: Share) {
-        if let Some(peer) = self.connections.get_mut(&consumer.connection) {
-            peer.shares.insert(consumer.local, share);
+        if let Some(client) = self.connections.get_mut(&consumer.connection) {
+            client.shares.insert(consumer.local, share);
         }
     }
 
     /// A consumer on another node takes this many deliveries in its node's session.
     pub(crate) fn set_credit(&mut self, consumer: ConsumerId, limit: u32) {
-        let Some(peer) = self.connections.get_mut(&consumer.connection).filter(|peer| peer.remote.is_some()) else {
+        let Some(client) = self.connections.get_mut(&consumer.connection).filter(|client| client.remote.is_some())
+        else {
             return;
         };
         let new_link = || Share { limit: Limit::Link(Arc::default()), no_ack: false };
-        if let Limit::Link(credit) = &peer.shares.entry(consumer.local).or_insert_with(new_link).limit {
+        if let Limit::Link(credit) = &client.shares.entry(consumer.local).or_insert_with(new_link).limit {
             credit.set_limit(limit);
         }
     }
 
     /// The node of a connection begins a session, in which the credit of its links is counted from zero.
     pub(crate) fn forget_credits(&mut self, connection: u64) {
-        if let Some(peer) = self.connections.get_mut(&connection).filter(|peer| peer.remote.is_some()) {
-            peer.shares.clear();
+        if let Some(client) = self.connections.get_mut(&connection).filter(|client| client.remote.is_some()) {
+            client.shares.clear();
         }
     }
 
     /// Turns effects into events, and sends each connection its events at once.
-    pub(crate) fn dispatch(&mut self, shards: &Shards, shard: u32, effects: &mut Vec<Effect>) {
+    pub(crate) fn dispatch(&mut self, context: &ShardContext, shard: ShardSlot, effects: &mut Vec<Effect>) {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver(delivery) => self.send(delivery.consumer.connection, Event::Deliver(delivery)),
@@ -301,55 +306,60 @@ impl ShardConnections {
                 Effect::Rejected { connection, number, publish } => {
                     self.send(connection, Event::Rejected { shard, number, publish });
                 }
-                Effect::DeadLetter(letter) => shards.emit_dead_letter(shard, *letter),
+                Effect::DeadLetter(letter) => context.emit_dead_letter(shard, *letter),
                 Effect::Reply { connection, token, reply } => self.send(connection, Event::Reply { token, reply }),
                 Effect::CancelConsumer { consumer } => {
-                    if let Some(peer) = self.connections.get_mut(&consumer.connection) {
-                        peer.shares.remove(&consumer.local);
+                    if let Some(client) = self.connections.get_mut(&consumer.connection) {
+                        client.shares.remove(&consumer.local);
                     }
                     self.set_remote_consumer(consumer, None);
                     self.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
                 }
                 Effect::Activity { consumer: ConsumerId { connection, local }, is_active, ready } => {
-                    let remote = self.connections.get(&connection).and_then(|peer| peer.remote.as_ref());
+                    let remote = self.connections.get(&connection).and_then(|client| client.remote.as_ref());
                     // Nodes of earlier releases cannot decode this event. Only AMQP 1.0 clients need it.
                     if remote.is_none_or(|remote| {
-                        shards.cluster().peer_supports(remote.node, inboxes::FeatureLevel::ANNOTATIONS)
+                        context.peers().peer_supports(remote.node, inboxes::FeatureLevel::ANNOTATIONS)
                     }) {
                         self.send(connection, Event::Activity { consumer: local, is_active, ready });
                     }
                 }
-                Effect::GivenUp { queue, messages } => shards.given_up(queue, messages),
-                Effect::QueueGone { queue } => shards.forget_queue(queue),
+                Effect::GivenUp { queue, messages } => context.log_dropped(queue, messages),
+                Effect::QueueGone { queue } => context.forget_queue(queue),
             }
         }
-        self.flush(shards, shard);
+        self.flush(context, shard);
     }
 
     /// Queues an event for a connection until the next flush.
     #[inline]
     pub(crate) fn send(&mut self, connection: u64, event: Event) {
-        let Some(peer) = self.connections.get_mut(&connection) else { return };
-        if let Some(remote) = &peer.remote {
-            return self.forwarders.tell(remote.node, connection, event);
+        let Some(client) = self.connections.get_mut(&connection) else { return };
+        if let Some(remote) = &client.remote {
+            return self.sessions.send(remote.node, connection, event);
         }
-        if peer.outgoing.is_empty() {
+        if client.outgoing.is_empty() {
             self.touched.push(connection);
         }
-        peer.outgoing.push(event);
+        client.outgoing.push(event);
     }
 
     /// Sends the queued events.
-    pub(crate) fn flush(&mut self, shards: &Shards, shard: u32) {
-        if !self.forwarders.is_empty() {
-            self.forwarders.flush(shards.cluster(), shard);
-        }
+    pub(crate) fn flush(&mut self, context: &ShardContext, shard: ShardSlot) {
+        self.sessions.flush(|node, session, events| {
+            context.peers().send(node, &NodeMessage::ToForwarder { shard: context.address(shard), session, events });
+        });
+        self.flush_local();
+    }
+
+    /// Sends the queued events for the connections of this node.
+    pub(crate) fn flush_local(&mut self) {
         for connection in self.touched.drain(..) {
-            if let Some(peer) = self.connections.get_mut(&connection) {
+            if let Some(client) = self.connections.get_mut(&connection) {
                 if self.is_inline {
-                    peer.handle.serve_now(&mut peer.outgoing);
+                    client.handle.serve_now(&mut client.outgoing);
                 } else {
-                    peer.handle.mailbox.send_all(&mut peer.outgoing);
+                    client.handle.mailbox.send_all(&mut client.outgoing);
                 }
             }
         }

@@ -3,101 +3,113 @@
 use std::collections::BTreeSet;
 
 use cluster::MemberId;
-use inboxes::{Event, NodeMessage, Request};
+use inboxes::{Event, Request, ShardSlot};
 use queue::{Batch, Effect, Enqueue, Op, QueueId, Shard};
-use replication::Cluster;
 use rustc_hash::FxHashMap;
 
-use crate::shard_connections::ShardConnections;
-use crate::turns::fails_with_lost_queue;
+use crate::connections::ShardConnections;
+use crate::publish_name::fails_with_lost_queue;
 
 /// The rejections that are remembered per forwarder. This is more than can be in flight, and takes at most a megabyte.
-const MAX_REFUSED: usize = 32 * 1024;
+const MAX_REJECTED: usize = 32 * 1024;
+
+/// The slot in an event is not sent. The forwarder fills in its own.
+const UNSENT_SLOT: ShardSlot = ShardSlot::from_index(0);
 
 /// The session with one forwarder.
 #[derive(Debug, Default)]
-struct ForwardingNode {
+struct Session {
     session: u64,
     /// The session has ended. Requests are ignored until the forwarder begins a new one.
-    is_over: bool,
+    has_ended: bool,
     /// The incarnation of the node.
-    run: u64,
+    incarnation: u64,
     /// The last batch of that incarnation that was accepted.
-    last: u64,
+    last_accepted: u64,
     /// The last batch of this session. The forwarder repeats its later pending batches before it sends new ones.
-    heard: u64,
+    last_received: u64,
+    /// The node's connections that are registered with the shard.
     connections: BTreeSet<u64>,
     /// The latest rejections of the incarnation, as batch and publish. If their events are lost, the forwarder repeats the batch.
-    refused: BTreeSet<(u64, u64)>,
+    rejected: BTreeSet<(u64, u64)>,
     /// The events of this turn.
-    news: Vec<(u64, Event)>,
+    events: Vec<(u64, Event)>,
     /// The completions of this turn's batches. They are sent after all other events.
     done: Vec<(u64, Event)>,
 }
 
 /// All forwarders of a shard.
 #[derive(Debug, Default)]
-pub(crate) struct ForwardedClients(FxHashMap<MemberId, ForwardingNode>);
+pub(crate) struct Sessions(FxHashMap<MemberId, Session>);
 
 /// A batch of a forwarder's connection.
 #[derive(Debug)]
 pub(crate) struct ForwardedBatch {
     pub(crate) from: MemberId,
-    pub(crate) run: u64,
+    pub(crate) incarnation: u64,
     pub(crate) batch: Batch,
 }
 
-impl ForwardedClients {
+impl Sessions {
     /// Queues an event for a forwarder's connection until the next flush.
-    pub(crate) fn tell(&mut self, forwarder: MemberId, connection: u64, event: Event) {
+    pub(crate) fn send(&mut self, forwarder: MemberId, connection: u64, event: Event) {
         if let Some(forwarder) = self.0.get_mut(&forwarder) {
             if let Event::Rejected { number, publish, .. } = event {
-                forwarder.refused.insert((number, publish));
-                if forwarder.refused.len() > MAX_REFUSED {
-                    forwarder.refused.pop_first();
+                forwarder.rejected.insert((number, publish));
+                if forwarder.rejected.len() > MAX_REJECTED {
+                    forwarder.rejected.pop_first();
                 }
             }
-            forwarder.news.push((connection, event));
+            forwarder.events.push((connection, event));
         }
     }
 
     /// Rejects a publish, even if its batch has not been repeated in this session yet. A later incarnation of the node restarts its batch
     /// numbers, and is not notified.
-    pub(crate) fn refuse(&mut self, forwarder: MemberId, run: u64, batch: &Batch, publish: u64) {
-        if self.0.get(&forwarder).is_some_and(|forwarder| forwarder.run == run) {
-            self.tell(forwarder, batch.connection, Event::Rejected { shard: 0, number: batch.number, publish });
+    pub(crate) fn reject(&mut self, forwarder: MemberId, incarnation: u64, batch: &Batch, publish: u64) {
+        if self.0.get(&forwarder).is_some_and(|forwarder| forwarder.incarnation == incarnation) {
+            self.send(
+                forwarder,
+                batch.connection,
+                Event::Rejected { shard: UNSENT_SLOT, number: batch.number, publish },
+            );
         }
     }
 
     /// Repeats the rejections of a batch that the forwarder has repeated.
-    pub(crate) fn refuse_again(&mut self, batch: &ForwardedBatch) {
+    pub(crate) fn repeat_rejections(&mut self, batch: &ForwardedBatch) {
         let Some(forwarder) = self.0.get_mut(&batch.from) else { return };
         let (connection, number) = (batch.batch.connection, batch.batch.number);
-        let refused = forwarder.refused.range((number, 0)..=(number, u64::MAX));
-        forwarder.news.extend(refused.map(|&(_, publish)| (connection, Event::Rejected { shard: 0, number, publish })));
+        let rejected = forwarder.rejected.range((number, 0)..=(number, u64::MAX));
+        forwarder.events.extend(
+            rejected.map(|&(_, publish)| (connection, Event::Rejected { shard: UNSENT_SLOT, number, publish })),
+        );
     }
 
     /// Whether a batch of an earlier session will be repeated in this one, and must be answered only then. The batches of an earlier
     /// incarnation are never repeated.
-    pub(crate) fn will_repeat(&self, forwarder: MemberId, run: u64, number: u64) -> bool {
-        self.0.get(&forwarder).is_some_and(|forwarder| forwarder.run == run && forwarder.heard < number)
+    pub(crate) fn will_repeat(&self, forwarder: MemberId, incarnation: u64, number: u64) -> bool {
+        self.0
+            .get(&forwarder)
+            .is_some_and(|forwarder| forwarder.incarnation == incarnation && forwarder.last_received < number)
     }
 
     /// Reports a batch as done, after the other events of this turn. Only the incarnation that sent it is notified.
-    pub(crate) fn tell_done(&mut self, forwarder: MemberId, run: u64, connection: u64, number: u64) {
-        let asked = |forwarder: &&mut ForwardingNode| forwarder.run == run && forwarder.heard >= number;
-        if let Some(forwarder) = self.0.get_mut(&forwarder).filter(asked) {
-            forwarder.done.push((connection, Event::BatchDone { shard: 0, number }));
+    pub(crate) fn send_done(&mut self, forwarder: MemberId, incarnation: u64, connection: u64, number: u64) {
+        let has_sent =
+            |forwarder: &&mut Session| forwarder.incarnation == incarnation && forwarder.last_received >= number;
+        if let Some(forwarder) = self.0.get_mut(&forwarder).filter(has_sent) {
+            forwarder.done.push((connection, Event::BatchDone { shard: UNSENT_SLOT, number }));
         }
     }
 
-    /// Sends the queued events. `shard` is the index by which the forwarders address this shard.
-    pub(crate) fn flush(&mut self, cluster: &Cluster, shard: u32) {
+    /// Sends the queued events. `send` takes the node, the session number and the events.
+    pub(crate) fn flush(&mut self, mut send: impl FnMut(MemberId, u64, Vec<(u64, Event)>)) {
         for (member, forwarder) in &mut self.0 {
-            forwarder.news.append(&mut forwarder.done);
-            let events = std::mem::take(&mut forwarder.news);
-            if !forwarder.is_over && !events.is_empty() {
-                cluster.tell(*member, NodeMessage::ToForwarder { shard, session: forwarder.session, events }.encode());
+            forwarder.events.append(&mut forwarder.done);
+            let events = std::mem::take(&mut forwarder.events);
+            if !forwarder.has_ended && !events.is_empty() {
+                send(*member, forwarder.session, events);
             }
         }
     }
@@ -105,7 +117,7 @@ impl ForwardedClients {
     /// Ends the session of a node that has reconnected. Requests may have been lost, and later ones must not overtake them.
     pub(crate) fn await_hello(&mut self, member: MemberId) {
         if let Some(forwarder) = self.0.get_mut(&member) {
-            forwarder.is_over = true;
+            forwarder.has_ended = true;
         }
     }
 
@@ -114,12 +126,8 @@ impl ForwardedClients {
         self.0.get(&member).is_some_and(|forwarder| !forwarder.connections.is_empty())
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Rejects confirmed publishes whose queues do not exist. They may have been lost with an earlier incarnation of this node.
-    pub(crate) fn refuse_lost(&mut self, batch: &ForwardedBatch, exists: impl Fn(QueueId) -> bool) {
+    pub(crate) fn reject_lost(&mut self, batch: &ForwardedBatch, exists: impl Fn(QueueId) -> bool) {
         let ForwardedBatch { from, batch, .. } = batch;
         for op in &batch.ops {
             if let Op::Enqueue(Enqueue { targets, publish, .. }) = op
@@ -127,7 +135,7 @@ impl ForwardedClients {
                 && !targets.as_slice().iter().any(|queue| exists(*queue))
             {
                 let (number, publish) = (batch.number, *publish);
-                self.tell(*from, batch.connection, Event::Rejected { shard: 0, number, publish });
+                self.send(*from, batch.connection, Event::Rejected { shard: UNSENT_SLOT, number, publish });
             }
         }
     }
@@ -135,50 +143,52 @@ impl ForwardedClients {
     /// Whether a batch was accepted before, and is repeated because its completion may have been lost.
     pub(crate) fn is_repeated(&mut self, batch: &ForwardedBatch) -> bool {
         let Some(forwarder) = self.0.get_mut(&batch.from) else { return false };
-        let is_repeated = batch.batch.number <= forwarder.last;
-        forwarder.last = forwarder.last.max(batch.batch.number);
+        let is_repeated = batch.batch.number <= forwarder.last_accepted;
+        forwarder.last_accepted = forwarder.last_accepted.max(batch.batch.number);
         is_repeated
     }
 }
 
 /// Handles the part of a forwarder's request that is common to all kinds of shards. Returns a batch that the caller must apply.
-pub(crate) fn take(
+pub(crate) fn receive(
     from: MemberId,
     session: u64,
     request: Request,
     shard: &mut Shard,
-    peers: &mut ShardConnections,
+    connections: &mut ShardConnections,
     effects: &mut Vec<Effect>,
 ) -> Option<ForwardedBatch> {
-    if let Request::Hello { run, holdings, credits } = request {
+    if let Request::Hello { run: incarnation, holdings, credits } = request {
         tracing::debug!(?from, session, holdings = holdings.len(), "forwarding session opened by another node");
-        let forwarder = peers.forwarders.0.entry(from).or_default();
-        if forwarder.run == run && session < forwarder.session {
+        let forwarder = connections.sessions.0.entry(from).or_default();
+        if forwarder.incarnation == incarnation && session < forwarder.session {
             // It was in flight on a connection that has been replaced.
             return None;
         }
-        let (last, refused) = match forwarder.run == run {
-            true => (forwarder.last, std::mem::take(&mut forwarder.refused)),
+        let (last_accepted, rejected) = match forwarder.incarnation == incarnation {
+            true => (forwarder.last_accepted, std::mem::take(&mut forwarder.rejected)),
             false => Default::default(),
         };
-        let before =
-            std::mem::replace(forwarder, ForwardingNode { session, run, last, refused, ..ForwardingNode::default() })
-                .connections;
+        let before = std::mem::replace(
+            forwarder,
+            Session { session, incarnation, last_accepted, rejected, ..Session::default() },
+        )
+        .connections;
         let named: BTreeSet<u64> = holdings.iter().map(|holding| holding.consumer.connection).collect();
-        forget(&before.difference(&named).copied().collect(), shard, peers, effects);
+        forget(&before.difference(&named).copied().collect(), shard, connections, effects);
         // Answers of this leader may have been lost.
         let known = before.intersection(&named).copied().collect();
         shard.forget_unnamed(&known, &holdings);
         for &connection in &named {
-            register(peers, from, connection);
-            peers.forget_credits(connection);
+            register(connections, from, connection);
+            connections.forget_credits(connection);
         }
         for (consumer, limit) in credits {
-            peers.set_credit(consumer, limit);
+            connections.set_credit(consumer, limit);
         }
         for holding in holdings {
             if holding.spec.is_some() {
-                peers.set_remote_consumer(holding.consumer, Some(holding.queue));
+                connections.set_remote_consumer(holding.consumer, Some(holding.queue));
             }
             if !shard.adopt(&holding) && holding.spec.is_some() {
                 // Its queue was deleted between the sessions.
@@ -189,63 +199,78 @@ pub(crate) fn take(
     }
     // A late request of an earlier session is ignored, because the current session repeats it.
     let forwarder =
-        peers.forwarders.0.get(&from).filter(|forwarder| forwarder.session == session && !forwarder.is_over)?;
-    let run = forwarder.run;
+        connections.sessions.0.get(&from).filter(|forwarder| forwarder.session == session && !forwarder.has_ended)?;
+    let incarnation = forwarder.incarnation;
     match request {
         Request::Batch(batch) => {
-            register(peers, from, batch.connection);
-            if let Some(forwarder) = peers.forwarders.0.get_mut(&from) {
-                forwarder.heard = batch.number;
+            register(connections, from, batch.connection);
+            if let Some(forwarder) = connections.sessions.0.get_mut(&from) {
+                forwarder.last_received = batch.number;
             }
             for op in &batch.ops {
                 match *op {
-                    Op::Attach { queue, consumer, .. } => peers.set_remote_consumer(consumer, Some(queue)),
-                    Op::Detach { consumer, .. } => peers.set_remote_consumer(consumer, None),
+                    Op::Attach { queue, consumer, .. } => connections.set_remote_consumer(consumer, Some(queue)),
+                    Op::Detach { consumer, .. } => connections.set_remote_consumer(consumer, None),
                     _ => {}
                 }
             }
-            return Some(ForwardedBatch { from, run, batch });
+            return Some(ForwardedBatch { from, incarnation, batch });
         }
         Request::Credit { consumer, limit } => {
-            register(peers, from, consumer.connection);
-            peers.set_credit(consumer, limit);
+            register(connections, from, consumer.connection);
+            connections.set_credit(consumer, limit);
         }
         Request::Ended { connection } => {
-            if let Some(forwarder) = peers.forwarders.0.get_mut(&from) {
+            if let Some(forwarder) = connections.sessions.0.get_mut(&from) {
                 forwarder.connections.remove(&connection);
             }
-            peers.unregister(connection);
+            connections.unregister(connection);
         }
-        Request::Taken { connection, bytes } => peers.taken(connection, bytes, shard, effects),
+        Request::Taken { connection, bytes } => connections.taken(connection, bytes, shard, effects),
         Request::Hello { .. } => unreachable!("the request was handled above"),
     }
     None
 }
 
 /// Forgets a forwarder that is down or has another leader, and requeues the deliveries of its clients.
-pub(crate) fn dismiss(from: MemberId, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
-    suspend(from, shard, peers, effects);
-    peers.forwarders.0.remove(&from);
+pub(crate) fn dismiss(
+    from: MemberId,
+    shard: &mut Shard,
+    connections: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) {
+    suspend(from, shard, connections, effects);
+    connections.sessions.0.remove(&from);
 }
 
 /// Like [`dismiss`], but remembers which batches were applied. The node may only be partitioned, and then repeats its open batches.
 /// An in-memory shard has no log from which it could recognize them.
-pub(crate) fn suspend(from: MemberId, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
-    let Some(forwarder) = peers.forwarders.0.get_mut(&from) else { return };
-    forwarder.is_over = true;
-    forget(&std::mem::take(&mut forwarder.connections), shard, peers, effects);
+pub(crate) fn suspend(
+    from: MemberId,
+    shard: &mut Shard,
+    connections: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) {
+    let Some(forwarder) = connections.sessions.0.get_mut(&from) else { return };
+    forwarder.has_ended = true;
+    forget(&std::mem::take(&mut forwarder.connections), shard, connections, effects);
 }
 
-fn forget(connections: &BTreeSet<u64>, shard: &mut Shard, peers: &mut ShardConnections, effects: &mut Vec<Effect>) {
+fn forget(
+    connections: &BTreeSet<u64>,
+    shard: &mut Shard,
+    connections: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) {
     shard.forget_connections(connections, effects);
-    connections.iter().for_each(|&connection| peers.unregister(connection));
+    connections.iter().for_each(|&connection| connections.unregister(connection));
 }
 
-fn register(peers: &mut ShardConnections, from: MemberId, connection: u64) {
-    if let Some(forwarder) = peers.forwarders.0.get_mut(&from)
+fn register(connections: &mut ShardConnections, from: MemberId, connection: u64) {
+    if let Some(forwarder) = connections.sessions.0.get_mut(&from)
         && forwarder.connections.insert(connection)
     {
-        peers.register_forwarded(from, connection);
+        connections.register_forwarded(from, connection);
     }
 }
 
@@ -253,64 +278,68 @@ fn register(peers: &mut ShardConnections, from: MemberId, connection: u64) {
 mod tests {
     use super::*;
 
-    /// It was confirmed: the second time nothing was published any more, and so nothing refused.
     #[test]
-    fn what_a_full_queue_refused_is_refused_again_when_the_news_was_lost() {
+    fn a_lost_rejection_is_repeated_in_the_next_session() {
         let from = MemberId::from_raw(7).expect("not zero");
         let hello = |session| (session, Request::Hello { run: 1, holdings: Vec::new(), credits: Vec::new() });
-        let (mut shard, mut peers, mut effects) =
-            (Shard::new(), ShardConnections::new(crate::disk::Disk::Remote), Vec::new());
-        let mut says = |peers: &mut ShardConnections, (session, request)| {
-            take(from, session, request, &mut shard, peers, &mut effects)
+        let (mut shard, mut connections, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
+        let mut request = |connections: &mut ShardConnections, (session, request)| {
+            receive(from, session, request, &mut shard, connections, &mut effects)
         };
         let batch = || Batch { connection: 5, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
 
-        says(&mut peers, hello(1));
-        let first = says(&mut peers, (1, Request::Batch(batch()))).expect("a batch");
-        assert!(!peers.forwarders.is_repeated(&first));
-        peers.forwarders.tell(from, 5, Event::Rejected { shard: 0, number: 3, publish: 9 });
-        says(&mut peers, hello(2));
-        let again = says(&mut peers, (2, Request::Batch(batch()))).expect("a batch");
-        assert!(peers.forwarders.is_repeated(&again));
-        peers.forwarders.refuse_again(&again);
-        let news = &peers.forwarders.0[&from].news;
-        assert!(matches!(news[..], [(5, Event::Rejected { number: 3, publish: 9, .. })]), "{news:?}");
+        request(&mut connections, hello(1));
+        let first = request(&mut connections, (1, Request::Batch(batch()))).expect("a batch");
+        assert!(!connections.sessions.is_repeated(&first));
+        connections.sessions.send(from, 5, Event::Rejected { shard: UNSENT_SLOT, number: 3, publish: 9 });
+        request(&mut connections, hello(2));
+        let again = request(&mut connections, (2, Request::Batch(batch()))).expect("a batch");
+        assert!(connections.sessions.is_repeated(&again));
+        connections.sessions.repeat_rejections(&again);
+        let events = &connections.sessions.0[&from].events;
+        assert!(matches!(events[..], [(5, Event::Rejected { number: 3, publish: 9, .. })]), "{news:?}");
     }
 
     #[test]
     fn a_batch_is_recognized_when_its_node_returns_from_a_partition() {
         let from = MemberId::from_raw(7).expect("not zero");
-        let (mut shard, mut peers, mut effects) =
-            (Shard::new(), ShardConnections::new(crate::disk::Disk::Remote), Vec::new());
-        // The third session belongs to a new run of the node, which numbers its batches from the start.
-        for (session, run, is_repeated) in [(1, 1, false), (2, 1, true), (3, 2, false)] {
-            let hello = Request::Hello { run, holdings: Vec::new(), credits: Vec::new() };
-            take(from, session, hello, &mut shard, &mut peers, &mut effects);
+        let (mut shard, mut connections, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
+        // The third session belongs to a new incarnation of the node, which numbers its batches from the start.
+        for (session, incarnation, is_repeated) in [(1, 1, false), (2, 1, true), (3, 2, false)] {
+            let hello = Request::Hello { run: incarnation, holdings: Vec::new(), credits: Vec::new() };
+            receive(from, session, hello, &mut shard, &mut connections, &mut effects);
             let batch = Request::Batch(Batch { connection: 5, number: 3, ..Batch::default() });
-            let batch = take(from, session, batch, &mut shard, &mut peers, &mut effects).expect("a batch");
-            assert_eq!(peers.forwarders.is_repeated(&batch), is_repeated);
-            suspend(from, &mut shard, &mut peers, &mut effects);
-            assert!(!peers.has(5));
+            let batch = receive(from, session, batch, &mut shard, &mut connections, &mut effects).expect("a batch");
+            assert_eq!(connections.sessions.is_repeated(&batch), is_repeated);
+            suspend(from, &mut shard, &mut connections, &mut effects);
+            assert!(!connections.has(5));
         }
     }
 
     #[test]
-    fn what_a_node_asked_before_it_died_is_neither_awaited_nor_said_to_be_done() {
+    fn a_batch_of_an_earlier_incarnation_is_neither_awaited_nor_completed() {
         let from = MemberId::from_raw(7).expect("not zero");
-        let (mut shard, mut peers, mut effects) =
-            (Shard::new(), ShardConnections::new(crate::disk::Disk::Remote), Vec::new());
-        for run in [1, 2] {
-            let hello = Request::Hello { run, holdings: Vec::new(), credits: Vec::new() };
-            assert!(take(from, 1, hello, &mut shard, &mut peers, &mut effects).is_none());
-            let batch = Batch { connection: run, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
-            let batch = take(from, 1, Request::Batch(batch), &mut shard, &mut peers, &mut effects).expect("a batch");
-            assert_eq!((batch.run, peers.forwarders.will_repeat(from, run, 4)), (run, true));
+        let (mut shard, mut connections, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
+        for incarnation in [1, 2] {
+            let hello = Request::Hello { run: incarnation, holdings: Vec::new(), credits: Vec::new() };
+            assert!(receive(from, 1, hello, &mut shard, &mut connections, &mut effects).is_none());
+            let batch =
+                Batch { connection: incarnation, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
+            let batch =
+                receive(from, 1, Request::Batch(batch), &mut shard, &mut connections, &mut effects).expect("a batch");
+            assert_eq!(
+                (batch.incarnation, connections.sessions.will_repeat(from, incarnation, 4)),
+                (incarnation, true)
+            );
         }
-        // The first run's fourth batch was waiting for the log.
-        assert!(!peers.forwarders.will_repeat(from, 1, 4));
-        peers.forwarders.tell_done(from, 1, 1, 3);
-        assert!(peers.forwarders.0[&from].done.is_empty(), "the second run numbers its own anew");
-        peers.forwarders.tell_done(from, 2, 2, 3);
-        assert_eq!(peers.forwarders.0[&from].done.len(), 1);
+        // The first incarnation's fourth batch was waiting for the log.
+        assert!(!connections.sessions.will_repeat(from, 1, 4));
+        connections.sessions.send_done(from, 1, 1, 3);
+        assert!(connections.sessions.0[&from].done.is_empty(), "each incarnation has its own batch numbers");
+        connections.sessions.send_done(from, 2, 2, 3);
+        assert_eq!(connections.sessions.0[&from].done.len(), 1);
     }
 }

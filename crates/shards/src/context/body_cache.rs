@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use inboxes::ShardInput;
+use inboxes::{ShardInput, ShardSlot};
 use queue::{Admission, Shard};
 use runtime::{MessageMemory, background, clock};
 use tokio::sync::Notify;
 
-use crate::shards::Shards;
+use crate::context::ShardContext;
 
 /// The memory of a cached body and its slot in one queue, without the message's bytes.
 const ENTRY_BYTES: u64 = 96;
@@ -62,7 +62,7 @@ struct ShardUsage {
 }
 
 impl BodyCache {
-    pub(crate) fn new(memory: Arc<MessageMemory>, budget_bytes: u64, shards: u32) -> Self {
+    pub(crate) fn new(memory: Arc<MessageMemory>, budget_bytes: u64, shards: usize) -> Self {
         let usage = |_| ShardUsage {
             bodies: AtomicU64::new(0),
             oldest_ms: AtomicU64::new(u64::MAX),
@@ -136,12 +136,12 @@ impl BodyCache {
     }
 
     /// Publishes what a shard has cached, at the end of its turn, and frees its garbage.
-    pub(crate) fn report(&self, index: u32, shard: &mut Shard) {
+    pub(crate) fn report(&self, slot: ShardSlot, shard: &mut Shard) {
         let garbage = shard.take_garbage();
         if !garbage.is_empty() {
             background::run(move || drop(garbage));
         }
-        let (usage, bodies) = (&self.shards[index as usize], shard.cached_bodies());
+        let (usage, bodies) = (&self.shards[slot.index()], shard.cached_bodies());
         usage.oldest_ms.store(shard.oldest_cached_ms().filter(|_| bodies > 0).unwrap_or(u64::MAX), Ordering::Relaxed);
         let requested_ms = self.shrink_requested_ms.load(Ordering::Relaxed);
         if usage.shrunk_ms.load(Ordering::Relaxed) != requested_ms {
@@ -159,35 +159,35 @@ impl BodyCache {
     }
 
     /// Advances the cutoff by one step. Returns the shards that have older bodies.
-    fn advance(&self, now_ms: u64) -> impl Iterator<Item = u32> + '_ {
+    fn advance(&self, now_ms: u64) -> impl Iterator<Item = ShardSlot> + '_ {
         let oldest = |usage: &ShardUsage| usage.oldest_ms.load(Ordering::Relaxed);
         let oldest_ms = self.shards.iter().map(oldest).min().unwrap_or(u64::MAX).min(now_ms);
         let step_ms = (now_ms - oldest_ms).div_ceil(STEPS_PER_SPAN);
         let cutoff_ms = (oldest_ms + step_ms).min(now_ms.saturating_sub(MIN_AGE_MS));
         let cutoff_ms = self.cutoff_ms.fetch_max(cutoff_ms, Ordering::Relaxed).max(cutoff_ms);
-        (0..).zip(&self.shards).filter(move |(_, usage)| oldest(usage) < cutoff_ms).map(|(index, _)| index)
+        (0..)
+            .zip(&self.shards)
+            .filter(move |(_, usage)| oldest(usage) < cutoff_ms)
+            .map(|(index, _)| ShardSlot::from_index(index))
     }
-}
 
-impl Shards {
-    /// Asks all queues to free the capacity that they have kept from earlier backlogs. A drained queue keeps up to 300 KB, so that
-    /// steady traffic does not allocate.
-    pub fn shrink_queues(&self) {
-        let (cache, now_ms) = (self.body_cache(), clock::now_ms());
-        if now_ms.abs_diff(cache.shrink_requested_ms.load(Ordering::Relaxed)) >= SHRINK_INTERVAL_MS {
-            cache.shrink_requested_ms.store(now_ms, Ordering::Relaxed);
-            (0..).zip(&cache.shards).for_each(|(shard, _)| self.shard(shard).send(ShardInput::Retry));
+    /// Asks the shards to shrink their queues in their next turn. Returns `false` if they were asked recently.
+    pub(super) fn request_shrink(&self, now_ms: u64) -> bool {
+        let is_due = now_ms.abs_diff(self.shrink_requested_ms.load(Ordering::Relaxed)) >= SHRINK_INTERVAL_MS;
+        if is_due {
+            self.shrink_requested_ms.store(now_ms, Ordering::Relaxed);
         }
+        is_due
     }
 }
 
 /// Keeps the cache within its budget. Runs for as long as the node does.
-pub async fn run_eviction(shards: Arc<Shards>) {
-    let cache = shards.body_cache();
+pub async fn run_eviction(context: Arc<ShardContext>) {
+    let cache = context.body_cache();
     loop {
         cache.is_over_budget.notified().await;
         while cache.must_evict() {
-            cache.advance(clock::now_ms()).for_each(|shard| shards.shard(shard).send(ShardInput::Retry));
+            cache.advance(clock::now_ms()).for_each(|shard| context.mailbox(shard).send(ShardInput::Wake));
             tokio::time::sleep(STEP_INTERVAL).await;
         }
     }

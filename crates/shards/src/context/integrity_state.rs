@@ -2,20 +2,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cluster::Fault;
-use durable::rejoin::PendingRepair;
 use parking_lot::Mutex;
 use replication::DataLoss;
-use runtime::{abort_on_panic, clock};
+use runtime::clock;
 use storage::{FileId, StorageError};
 use tokio::sync::{Notify, Semaphore};
+use topology::ShardId;
 
 use crate::rate_limit::RateLimit;
-use crate::shards::{Shards, blocking};
 
 /// The most unrepaired findings that are tracked. The next scrub finds the others again.
 const MAX_OPEN_FINDINGS: usize = 1024;
@@ -23,8 +21,6 @@ const MAX_OPEN_FINDINGS: usize = 1024;
 const MAX_REPAIRED_FINDINGS: usize = 100;
 /// Catch-up requests that a node has in flight, over all shards. Two keep the connection busy without delaying Raft traffic much.
 const MAX_CATCH_UP_REQUESTS: usize = 2;
-/// How often a node checks whether the repair that preceded its start is complete.
-const STARTUP_REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The limits of catch-up and scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,40 +48,13 @@ pub(crate) enum Subject {
     /// A chunk of a stream.
     Stream { id: u64, offset: u64 },
     /// The snapshot of a durable shard.
-    ShardSnapshot(u32),
+    ShardSnapshot(ShardId),
     /// A named snapshot, such as the metadata's.
     Snapshot(String),
     /// Corruption that kept the node from starting.
     Startup,
     /// A file that is rewritten as soon as its corruption is found.
     Other(PathBuf),
-}
-
-impl Shards {
-    /// Stops the node because one of its Raft groups has stopped.
-    pub fn group_failed(&self, fault: &Fault) {
-        if let Some(loss) = DataLoss::of_fault(fault) {
-            let _ = self.integrity().data_loss.set(loss);
-        }
-        self.failure().give_up(fault);
-    }
-
-    /// Whether this node can repair a subject. Messages and stream chunks need another replica.
-    pub(crate) fn can_repair(&self, subject: &Subject) -> bool {
-        !matches!(subject, Subject::Messages(_) | Subject::Stream { .. }) || self.cluster().members().len() > 1
-    }
-
-    /// Removes the findings of bad blocks that this node cannot repair and that are readable again. Blocks.
-    pub(crate) fn forget_transient_read_errors(&self) {
-        let open = self.integrity().state.lock().open.clone();
-        for (subject, Corruption { file, bad_block, .. }) in open {
-            let read = |offset| self.store().fs().open(&file)?.read_at(&mut [0], offset);
-            if !self.can_repair(&subject) && bad_block.is_some_and(|offset| read(offset).is_ok()) {
-                tracing::warn!(file = %file.display(), "a read error was transient; the file is readable again");
-                self.integrity().forget(&subject);
-            }
-        }
-    }
 }
 
 /// Corruption in a file of this node.
@@ -126,14 +95,14 @@ struct State {
     repaired: VecDeque<Corruption>,
     counts: IntegrityCounts,
     /// The estimated remaining bytes of each shard that is catching up.
-    remaining: BTreeMap<u32, u64>,
+    remaining: BTreeMap<ShardId, u64>,
 }
 
 /// The state of scrubbing, repair and catch-up on this node.
 #[derive(Debug)]
 pub struct Integrity {
     state: Mutex<State>,
-    data_loss: OnceLock<DataLoss>,
+    pub(super) data_loss: OnceLock<DataLoss>,
     /// The free disk space below which the disk alarm is set.
     pub(crate) disk_free_limit_bytes: AtomicU64,
     /// Wakes the repair task.
@@ -230,6 +199,10 @@ impl Integrity {
         self.state.lock().open.remove(subject);
     }
 
+    pub(crate) fn open_findings(&self) -> BTreeMap<Subject, Corruption> {
+        self.state.lock().open.clone()
+    }
+
     pub(crate) fn open_subjects(&self) -> Vec<Subject> {
         self.state.lock().open.keys().cloned().collect()
     }
@@ -247,39 +220,11 @@ impl Integrity {
         self.state.lock().counts.catch_up_received_bytes += bytes;
     }
 
-    pub(crate) fn set_remaining(&self, durable_shard: u32, bytes: Option<u64>) {
+    pub(crate) fn set_remaining(&self, shard_id: ShardId, bytes: Option<u64>) {
         let remaining = &mut self.state.lock().remaining;
         match bytes {
-            Some(bytes) => remaining.insert(durable_shard, bytes),
-            None => remaining.remove(&durable_shard),
+            Some(bytes) => remaining.insert(shard_id, bytes),
+            None => remaining.remove(&shard_id),
         };
     }
-}
-
-/// Starts the scrubber, the repair tasks and the server for other replicas. They run for as long as the node does.
-pub fn start_integrity_tasks(shards: &Arc<Shards>) {
-    abort_on_panic::spawn(crate::scrubber::run(Arc::clone(shards)));
-    abort_on_panic::spawn(crate::repair::run(Arc::clone(shards)));
-    if shards.cluster().has_links() {
-        abort_on_panic::spawn(crate::stream_repair::repair_streams(Arc::clone(shards)));
-        abort_on_panic::spawn(crate::fetch::serve(Arc::clone(shards)));
-    }
-    if let Some(pending) = PendingRepair::load(&**shards.store().fs(), shards.store().dir()) {
-        shards.integrity().found(Subject::Startup, pending.file.clone(), &pending.detail);
-        abort_on_panic::spawn(finish_startup_repair(Arc::clone(shards), pending));
-    }
-}
-
-/// Reports the repair when this node has its role in every Raft group. It gets a role only with the group's data.
-async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
-    let cluster = shards.cluster();
-    let is_complete = || cluster.nodes().iter().any(|node| node.member == cluster.me() && node.has_assigned_roles);
-    while cluster.view(durable::METADATA).is_none() || !is_complete() {
-        tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
-    }
-    let dir = shards.store().dir().to_owned();
-    if let Err(error) = blocking(move || pending.finish(&dir)).await {
-        tracing::warn!(%error, "cannot delete quarantined write-ahead log files; the next start tries again");
-    }
-    shards.integrity().resolved(&Subject::Startup);
 }

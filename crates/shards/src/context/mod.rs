@@ -1,32 +1,41 @@
-//! All shards of a node: how they are numbered and reached, and what their tasks share.
+//! The state that all shard tasks of a node share. It does not depend on the tasks.
 
+pub(crate) mod body_cache;
+mod dead_letter_sources;
+pub(crate) mod integrity_state;
+pub(crate) mod places;
+mod queue_settings;
+
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 
 use durable::Store;
-use inboxes::MetadataInput;
-use inboxes::{ShardInput, StreamUsers};
+use inboxes::{ClientInput, MetadataInput, ReplicaInput, ShardAddress, ShardInput, ShardSlot, StreamUsers};
 use metadata::{Change, Directory};
 use parking_lot::{Mutex, RwLock};
 use queue::{Letter, Op, QueueId};
-use replication::Cluster;
-use runtime::{Failure, Mailbox, MessageMemory, background};
+use replication::{DataLoss, Groups, Membership, MetadataHandle, Peers, ShardTable};
+use runtime::{Failure, Mailbox, MessageMemory, background, clock};
 use rustc_hash::FxHashSet;
+use topology::QueueRecord;
 
-use crate::body_cache::BodyCache;
-use crate::inline::SharedReplica;
-use crate::integrity::{Integrity, IntegritySettings};
-use crate::letters::PendingDeadLetter;
-use crate::local_shard::LocalShard;
-use crate::queue_settings::ChangedSettings;
+use self::body_cache::BodyCache;
+use self::dead_letter_sources::DeadLetterSources;
+use self::integrity_state::{Integrity, IntegritySettings};
+use self::queue_settings::ChangedSettings;
 
-/// What shards need of the configuration.
+/// A message for the dead-letter publisher.
+#[derive(Debug)]
+pub struct PendingDeadLetter {
+    /// The shard of its queue.
+    pub shard: ShardSlot,
+    /// The message, with the reason.
+    pub letter: Letter,
+}
+
+/// The configuration of the shards.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardSettings {
-    /// How many shards there are for queues in this node's memory.
-    pub local_shards: u32,
-    /// How many there are for durable queues.
-    pub durable_shards: u32,
     /// The initial memory budget for message bodies.
     pub body_budget_bytes: u64,
     /// The size of a file of the log.
@@ -37,31 +46,29 @@ pub struct ShardSettings {
     pub integrity: IntegritySettings,
 }
 
-/// The shards of a node.
+/// The services and the shared state of a node's shards.
 #[derive(Debug)]
-pub struct Shards {
+pub struct ShardContext {
     settings: ShardSettings,
     store: Arc<Store>,
     directory: Arc<Directory>,
-    cluster: Arc<Cluster>,
+    table: Arc<ShardTable>,
+    peers: Arc<Peers>,
+    membership: Arc<Membership>,
     failure: Failure,
-    /// Of the local shards, then of the durable ones, then of those in the memory of other nodes.
-    inboxes: Vec<Arc<Mailbox<ShardInput>>>,
-    /// The shards of queues in memory.
-    local_shards: Vec<Mutex<LocalShard>>,
-    /// Bounded by what each queue may have on its way.
+    /// The mailbox of the dead-letter publisher. Each queue limits its dead letters in flight.
     letters: Arc<Mailbox<PendingDeadLetter>>,
     stream_users: StreamUsers,
-    /// Durable queues that were declared or changed in the metadata's past; `None` once the node has reached the present.
-    pub(crate) withheld: Mutex<Option<FxHashSet<QueueId>>>,
+    /// Durable queues that were declared or changed during the replay of the metadata. `None` after the replay.
+    withheld: Mutex<Option<FxHashSet<QueueId>>>,
     /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
-    pub(crate) metadata_install: RwLock<()>,
+    metadata_install: RwLock<()>,
     /// For each in-memory and durable shard, the queues whose settings changed since its last turn.
-    pub(crate) changed_settings: Box<[ChangedSettings]>,
+    changed_settings: Box<[ChangedSettings]>,
     /// A queue runs without its message groups or rate, because a member does not support them.
-    pub(crate) dispatch_awaits_upgrade: AtomicBool,
+    dispatch_awaits_upgrade: AtomicBool,
     /// For each queue, its last record that had a dead letter exchange.
-    pub(crate) dead_letter_sources: Mutex<crate::dead_letter_sources::DeadLetterSources>,
+    dead_letter_sources: Mutex<DeadLetterSources>,
     /// A stream has begun a segment.
     pub(crate) retention_is_due: tokio::sync::Notify,
     memory: Arc<MessageMemory>,
@@ -70,8 +77,6 @@ pub struct Shards {
     is_log_of_others_full: AtomicBool,
     /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
     pub(crate) pins: Mutex<usize>,
-    /// The replicas of the durable shards. Their tasks own them.
-    pub(crate) replicas: RwLock<Vec<Weak<SharedReplica>>>,
     integrity: Integrity,
 }
 
@@ -85,26 +90,23 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
-impl Shards {
-    /// Shards behind these inboxes, whose tasks are still to be started.
-    pub fn new(
+impl ShardContext {
+    pub(crate) fn new(
         settings: ShardSettings,
         store: Arc<Store>,
         directory: Arc<Directory>,
-        cluster: Arc<Cluster>,
-        inboxes: Vec<Arc<Mailbox<ShardInput>>>,
+        membership: Arc<Membership>,
     ) -> Self {
-        let memory = Arc::<MessageMemory>::default();
-        let local_shard = |index| Mutex::new(LocalShard::new(index, &store, Arc::clone(&memory), cluster.has_links()));
-        let own_shards = settings.local_shards + settings.durable_shards;
+        let (memory, groups) = (Arc::<MessageMemory>::default(), membership.groups());
+        let own_shards = groups.table().own_slots().len();
         Self {
-            local_shards: (0..settings.local_shards).map(local_shard).collect(),
             body_cache: BodyCache::new(Arc::clone(&memory), settings.body_budget_bytes, own_shards),
+            table: Arc::clone(groups.table()),
+            peers: Arc::clone(groups.peers()),
+            membership,
             settings,
             store,
             directory,
-            cluster,
-            inboxes,
             failure: Failure::default(),
             letters: Arc::default(),
             stream_users: StreamUsers::default(),
@@ -117,12 +119,11 @@ impl Shards {
             memory,
             is_log_of_others_full: AtomicBool::new(false),
             pins: Mutex::new(0),
-            replicas: RwLock::default(),
             integrity: Integrity::new(settings.integrity),
         }
     }
 
-    /// Their numbers and limits.
+    /// The configuration.
     #[inline]
     pub fn settings(&self) -> &ShardSettings {
         &self.settings
@@ -145,30 +146,56 @@ impl Shards {
         &self.directory
     }
 
-    /// This node among others.
+    /// The mailboxes of the shards.
     #[inline]
-    pub fn cluster(&self) -> &Arc<Cluster> {
-        &self.cluster
+    pub fn table(&self) -> &Arc<ShardTable> {
+        &self.table
     }
 
-    /// Why the node cannot go on.
+    /// The other nodes.
+    #[inline]
+    pub fn peers(&self) -> &Arc<Peers> {
+        &self.peers
+    }
+
+    /// The Raft groups.
+    #[inline]
+    pub fn groups(&self) -> &Arc<Groups> {
+        self.membership.groups()
+    }
+
+    /// The members of the cluster.
+    #[inline]
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership
+    }
+
+    /// The mailbox and the lease of the metadata.
+    #[inline]
+    pub fn metadata(&self) -> &Arc<MetadataHandle> {
+        self.groups().metadata()
+    }
+
+    /// The error that stops the node.
     #[inline]
     pub fn failure(&self) -> &Failure {
         &self.failure
     }
 
-    /// The connections that hear when a stream is deleted.
+    /// The connections to notify when a stream is deleted.
     #[inline]
     pub fn stream_users(&self) -> &StreamUsers {
         &self.stream_users
     }
 
-    /// Writes what the durable shards still have for the log.
+    /// Waits until the durable shards have proposed their remaining entries.
     pub async fn flush(&self) {
-        let flushed: Vec<_> = (0..self.settings.durable_shards)
-            .map(|durable_shard| {
+        let flushed: Vec<_> = self
+            .table()
+            .shard_ids()
+            .map(|shard_id| {
                 let (done, flushed) = tokio::sync::oneshot::channel();
-                self.shard(self.durable_shard(durable_shard)).send(ShardInput::Flush(done));
+                self.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::Flush(done)));
                 flushed
             })
             .collect();
@@ -188,32 +215,35 @@ impl Shards {
         &self.body_cache
     }
 
-    /// How many shards there are, of all kinds.
-    pub fn shard_count(&self) -> u32 {
-        u32::try_from(self.inboxes.len()).expect("the shard count is small")
+    /// The shard of a queue.
+    #[inline]
+    pub fn slot(&self, queue: &QueueRecord) -> ShardSlot {
+        self.table.slot(queue.location)
     }
 
-    /// The inbox of a shard.
-    pub fn shard(&self, shard: u32) -> &Mailbox<ShardInput> {
-        &self.inboxes[shard as usize]
+    /// The mailbox of a shard.
+    #[inline]
+    pub fn mailbox(&self, shard: ShardSlot) -> &Mailbox<ShardInput> {
+        self.table.mailbox(shard)
     }
 
-    pub(crate) fn shard_inbox(&self, shard: usize) -> Arc<Mailbox<ShardInput>> {
-        Arc::clone(&self.inboxes[shard])
+    /// How messages between nodes refer to a shard.
+    pub(crate) fn address(&self, shard: ShardSlot) -> ShardAddress {
+        self.table.shard_id(shard).map_or(ShardAddress::Memory, ShardAddress::Durable)
     }
 
-    /// The line of dead letters.
+    /// The mailbox of the dead-letter publisher.
     pub fn letters(&self) -> Arc<Mailbox<PendingDeadLetter>> {
         Arc::clone(&self.letters)
     }
 
     /// A message leaves a queue of this shard as a dead letter.
-    pub(crate) fn emit_dead_letter(&self, shard: u32, letter: Letter) {
+    pub(crate) fn emit_dead_letter(&self, shard: ShardSlot, letter: Letter) {
         self.letters.send(PendingDeadLetter { shard, letter });
     }
 
-    /// Messages of a queue failed too often and are gone: an operator who looks for them shall find out why.
-    pub(crate) fn given_up(&self, queue: QueueId, messages: u64) {
+    /// Logs that messages have exceeded their delivery limit and were dropped.
+    pub(crate) fn log_dropped(&self, queue: QueueId, messages: u64) {
         let Some(vhost) = self.directory.vhost_of(queue) else { return };
         let record = vhost.read().find_queue_by_id(queue).cloned();
         let (vhost, queue) = (vhost.name(), record.as_ref().map_or("", |record| &*record.name));
@@ -225,83 +255,65 @@ impl Shards {
         );
     }
 
-    /// Which of the shards in memory a new queue is on.
-    pub fn local_shard_of(&self, queue: QueueId) -> u32 {
-        (metadata::index_of(queue) % u64::from(self.local_shard_count())) as u32
+    /// Whether a shard is an in-memory one, or this node leads it.
+    pub fn has_queues_of(&self, shard: ShardSlot) -> bool {
+        self.table.shard_id(shard).is_none_or(|id| self.groups().status(id).is_some_and(|view| view.leading))
     }
 
-    /// The place of a durable shard among all shards.
-    pub fn durable_shard(&self, durable_shard: u32) -> u32 {
-        self.local_shard_count() + durable_shard
+    /// Stops the node because one of its Raft groups has stopped.
+    pub fn group_failed(&self, fault: &cluster::Fault) {
+        if let Some(loss) = DataLoss::of_fault(fault) {
+            let _ = self.integrity.data_loss.set(loss);
+        }
+        self.failure.give_up(fault);
     }
 
-    /// Whether a shard is the memory of another node.
-    pub fn is_elsewhere(&self, shard: u32) -> bool {
-        shard >= self.first_remote_shard()
+    pub(crate) fn has_pinned_files(&self) -> bool {
+        *self.pins.lock() > 0
     }
 
-    /// Shards of queues in memory; they come first among all shards.
-    pub fn local_shard_count(&self) -> u32 {
-        u32::try_from(self.local_shards.len()).expect("the shard count is small")
+    /// Asks all queues to free the capacity that they have kept from earlier backlogs. A drained queue keeps up to 300 KB, so that
+    /// steady traffic does not allocate.
+    pub fn shrink_queues(&self) {
+        if self.body_cache.request_shrink(clock::now_ms()) {
+            self.table.own_slots().for_each(|shard| self.mailbox(shard).send(ShardInput::Wake));
+        }
     }
 
-    /// The queues of one of them. The holder of this lock may take that of a topology, not the other way round.
-    pub(crate) fn local_shard(&self, shard: u32) -> &Mutex<LocalShard> {
-        &self.local_shards[shard as usize]
-    }
-
-    /// Whether a shard, counted among all, is a durable one.
-    pub fn is_durable(&self, shard: u32) -> bool {
-        let local = self.local_shard_count();
-        shard >= local && shard < local + self.settings.durable_shards
-    }
-
-    /// Shards from this one on are what is in the memory of other nodes.
-    pub fn first_remote_shard(&self) -> u32 {
-        self.durable_shard(self.settings.durable_shards)
-    }
-
-    /// Whether the queues of a shard are decided about here: those that are on disk in a cluster have one leader.
-    pub fn has_queues_of(&self, shard: u32) -> bool {
-        let group = || durable::shard_group(shard - self.local_shard_count());
-        !self.is_durable(shard) || self.cluster.view(group()).is_some_and(|view| view.leading)
-    }
-
-    /// A shard's queue is gone: so are its name and bindings, as soon as that is in the log. A caller that has to know waits with
-    /// [`MetadataInput::Barrier`].
+    /// Asks the metadata to remove the record of a deleted queue. [`MetadataInput::Barrier`] waits for that.
     pub(crate) fn forget_queue(&self, queue: QueueId) {
         if let Some(vhost) = self.directory.vhost_of(queue) {
             let op = metadata::Op::DeleteQueue { id: queue };
             let change = Change { vhost: vhost.name().into(), op };
-            self.cluster.metadata().send(MetadataInput::Change { change, reply_to: None });
+            self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
     }
 
-    /// Ops that no connection waits for.
-    pub fn send_ops(&self, shard: u32, ops: Vec<Op>) {
-        self.shard(shard).send(ShardInput::Ops(ops));
+    /// Sends ops whose completion is not reported.
+    pub fn send_ops(&self, shard: ShardSlot, ops: Vec<Op>) {
+        self.mailbox(shard).send(ShardInput::Client(ClientInput::Ops(ops)));
     }
 
-    /// Has all replicas look again at what had to wait.
+    /// Starts a turn of each durable shard.
     pub fn wake_replicas(&self) {
-        for durable_shard in 0..self.settings.durable_shards {
-            self.shard(self.durable_shard(durable_shard)).send(ShardInput::Retry);
+        for shard_id in self.table().shard_ids() {
+            self.table().durable_mailbox(shard_id).send(ShardInput::Wake);
         }
     }
 
     /// Gives a turn to the shards that may be waiting for the metadata lease.
     pub fn wake_for_lease(&self) {
-        for shard in 0..self.first_remote_shard() {
-            self.shard(shard).send(ShardInput::Retry);
+        for shard in self.table.own_slots() {
+            self.mailbox(shard).send(ShardInput::Wake);
         }
     }
 
-    /// Whether the log of a node, this or another, has room only for what makes it shorter.
+    /// Whether the log of any node has room for removals only.
     pub(crate) fn is_log_full(&self) -> bool {
         self.is_log_of_others_full.load(Ordering::Relaxed) || self.store.is_full()
     }
 
-    /// Says whether the log of another node has room for removals only.
+    /// Records whether the log of another node has room for removals only.
     pub fn set_log_of_others_full(&self, is_full: bool) {
         self.is_log_of_others_full.store(is_full, Ordering::Relaxed);
     }

@@ -1,10 +1,9 @@
 //! Which node leads the queues of a shard, and which nodes have them.
 
 use cluster::MemberId;
-use durable::shard_group;
 use topology::QueueRecord;
 
-use crate::shards::Shards;
+use crate::context::ShardContext;
 
 /// Where the queues of a shard are.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +22,7 @@ impl Place {
     }
 }
 
-impl Shards {
+impl ShardContext {
     /// The node that leads a queue, and those that have it.
     pub fn places_of(&self, queue: &QueueRecord) -> (Option<String>, Vec<String>) {
         let place = self.place_of(queue);
@@ -37,28 +36,26 @@ impl Shards {
     }
 
     fn place_of(&self, queue: &QueueRecord) -> Place {
-        self.places().into_iter().nth(queue.shard as usize).unwrap_or_default()
+        self.places().into_iter().nth(self.slot(queue).index()).unwrap_or_default()
     }
 
     /// The place of each shard, in their order.
     pub fn places(&self) -> Vec<Place> {
-        let count = self.shard_count() as usize;
-        let cluster = self.cluster();
-        let nodes = cluster.nodes();
+        let (table, peers, nodes) = (self.table(), self.peers(), self.membership().nodes());
         let name_of = |member: MemberId| nodes.iter().find(|node| node.member == member).map(|node| node.name.clone());
-        let mut places = vec![Place::default(); count];
-        places[..self.local_shard_count() as usize].fill(Place::on(&cluster.own_record().name));
-        for shard in 0..self.settings().durable_shards {
-            let Some(view) = cluster.view(shard_group(shard)) else { continue };
+        let mut places = vec![Place::default(); table.slots().len()];
+        places[..table.memory_slots().len()].fill(Place::on(&peers.own_record().name));
+        for shard in self.table().shard_ids() {
+            let Some(view) = self.groups().status(shard) else { continue };
             let members = nodes.iter().filter(|node| view.configuration.voters.contains(&node.member));
-            places[self.durable_shard(shard) as usize] = Place {
+            places[table.durable_slot(shard).index()] = Place {
                 leader: view.leader.and_then(name_of),
                 members: members.clone().map(|node| node.name.clone()).collect(),
                 online: members.filter(|node| node.is_running).map(|node| node.name.clone()).collect(),
             };
         }
-        for peer in cluster.peers() {
-            if let Some(place) = places.get_mut(cluster.transient_shard_of(peer.member) as usize) {
+        for peer in peers.list() {
+            if let Some(place) = places.get_mut(table.remote_slot(peer.member).index()) {
                 *place = Place::on(&peer.name);
             }
         }

@@ -1,20 +1,22 @@
-//! How shards learn from the metadata which queues there are, and how they behave.
+//! Passes queue declarations and settings from the metadata to the shards.
 //!
-//! A node that starts, or was cut off, goes through the metadata's past: also through a length limit or a time to live that was lifted long ago. No queue may
-//! act on that. So a queue's leader goes by its own metadata, whatever another node says, and a node that starts says nothing before it has reached the present.
+//! A node that starts or catches up replays superseded policies, such as a TTL that was removed long ago. No queue may act on
+//! those. A leader therefore prefers its own metadata to forwarded settings, and a starting node sends no settings until its
+//! metadata is current.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use amqp::{Exception, FieldTable, MethodId, ReplyCode};
-use inboxes::FeatureLevel;
+use amqp::{AMQPValue, Exception, FieldTable, MethodId, ReplyCode};
+use inboxes::{FeatureLevel, ShardSlot};
 use metadata::Vhost;
 use parking_lot::Mutex;
 use queue::{Dispatch, Op, QueueId, Settings};
-use topology::QueueRecord;
+use stream::{Status, Stream};
+use topology::{QueueKind, QueueLocation, QueueRecord, ShardId, StreamSettings};
 
-use crate::shards::Shards;
+use crate::context::ShardContext;
 
 /// The queues of a shard whose settings have changed. Its leader applies them before anything that waits in its inbox.
 #[derive(Debug, Default)]
@@ -42,25 +44,25 @@ impl ChangedSettings {
     }
 }
 
-impl Shards {
+impl ShardContext {
     /// Checks that every member of the cluster supports a new queue with these arguments.
     ///
     /// # Errors
     /// 406, with the name of a node that must be upgraded first.
     pub fn check_queue_support(&self, name: &str, arguments: &FieldTable) -> Result<(), Exception> {
         self.check_new_stream(name, arguments)?;
-        let cluster = self.cluster();
-        let long = topology::long_duration_argument(arguments).map_or(Ok(()), |it| cluster.check_long_duration(it));
-        let relaxed = || topology::relaxed_argument(arguments).map_or(Ok(()), |it| cluster.check_relaxed_value(it));
+        let peers = self.peers();
+        let long = topology::long_duration_argument(arguments).map_or(Ok(()), |it| peers.check_long_duration(it));
+        let relaxed = || topology::relaxed_argument(arguments).map_or(Ok(()), |it| peers.check_relaxed_value(it));
         let dispatch = topology::DISPATCH_ARGUMENTS.into_iter().find(|name| arguments.contains_key(name));
-        let dispatch = dispatch.map_or(Ok(()), |name| cluster.require_level(FeatureLevel::WORK_QUEUES, name));
+        let dispatch = dispatch.map_or(Ok(()), |name| peers.require_level(FeatureLevel::WORK_QUEUES, name));
         long.and_then(|()| relaxed()).and(dispatch).map_err(|reason| {
             let text = format!("cannot declare queue '{name}': {reason}");
             Exception::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE)
         })
     }
 
-    /// A queue was declared. Called under the topology's lock: ops of clients that find the record come behind this one.
+    /// A queue was declared. The caller holds the topology's lock, so the creation precedes the ops of all clients.
     pub fn queue_created(&self, vhost: &Arc<Vhost>, record: &Arc<QueueRecord>) {
         self.remember_dead_lettering(vhost, record);
         if has_groups_or_rate(&record.settings.limits.dispatch) {
@@ -68,7 +70,7 @@ impl Shards {
             self.mark_settings_changed(record);
         }
         if !self.withholds(record) {
-            self.send_ops(record.shard, vec![create(record)]);
+            self.send_ops(self.slot(record), vec![create(record)]);
         }
     }
 
@@ -79,8 +81,11 @@ impl Shards {
         }
         self.mark_settings_changed(record);
         self.configure_stream(record);
-        if !self.is_elsewhere(record.shard) && !self.withholds(record) {
-            self.send_ops(record.shard, vec![Op::Configure { queue: record.id, settings: record.machine_settings() }]);
+        if !record.location.is_remote() && !self.withholds(record) {
+            self.send_ops(
+                self.slot(record),
+                vec![Op::Configure { queue: record.id, settings: record.machine_settings() }],
+            );
         }
     }
 
@@ -109,24 +114,24 @@ impl Shards {
 
     fn mark_settings_changed(&self, record: &QueueRecord) {
         // The in-memory shards of a single node receive every change in time as an op.
-        let is_local = record.shard < self.local_shard_count();
-        if self.is_durable(record.shard) || (is_local && self.cluster().has_links()) {
-            self.changed_settings[record.shard as usize].add(record.id);
+        let is_local = matches!(record.location, QueueLocation::LocalMemory(_));
+        if record.location.is_durable() || (is_local && self.peers().has_links()) {
+            self.changed_settings[self.slot(record).index()].add(record.id);
         }
     }
 
     /// Removes and returns the queues of a shard whose settings have changed.
     #[inline]
-    pub(crate) fn take_changed_settings(&self, shard: u32) -> Option<BTreeSet<QueueId>> {
-        self.changed_settings[shard as usize].take()
+    pub(crate) fn take_changed_settings(&self, shard: ShardSlot) -> Option<BTreeSet<QueueId>> {
+        self.changed_settings[shard.index()].take()
     }
 
     /// The queues of a shard with their settings, and a metadata index up to which that list is complete.
-    pub(crate) fn queues_of_shard(&self, shard: u32) -> (u64, Vec<(QueueId, Settings)>) {
+    pub(crate) fn queues_of_shard(&self, shard: ShardId) -> (u64, Vec<(QueueId, Settings)>) {
         let _whole = self.metadata_install.read();
         // Read first, so that a queue that is declared in between is not taken for deleted.
         let applied = self.directory().metadata_applied();
-        let queues = self.directory().queues_of_shard(shard).into_iter();
+        let queues = self.directory().queues_at(QueueLocation::Durable(shard)).into_iter();
         (applied, queues.map(|(queue, settings)| (queue, self.supported(settings))).collect())
     }
 
@@ -137,7 +142,7 @@ impl Shards {
     fn supported(&self, mut settings: Settings) -> Settings {
         if let Some(limits) = settings.limits.as_deref_mut()
             && has_groups_or_rate(&limits.dispatch)
-            && self.cluster().has_member_known_below(FeatureLevel::WORK_QUEUES)
+            && self.peers().has_member_known_below(FeatureLevel::WORK_QUEUES)
         {
             (limits.dispatch.grouping, limits.dispatch.rate) = (None, None);
             self.dispatch_awaits_upgrade.store(true, Ordering::Release);
@@ -147,7 +152,7 @@ impl Shards {
 
     /// Applies stored message groups and rates once the last member has been upgraded. It is called periodically.
     pub fn enable_dispatch_after_upgrade(&self) {
-        if !self.cluster().has_member_known_below(FeatureLevel::WORK_QUEUES)
+        if !self.peers().has_member_known_below(FeatureLevel::WORK_QUEUES)
             && self.dispatch_awaits_upgrade.swap(false, Ordering::AcqRel)
         {
             for vhost in self.directory().vhosts() {
@@ -155,11 +160,6 @@ impl Shards {
             }
             self.wake_for_lease();
         }
-    }
-
-    /// Whether this node has applied the declaration of a durable queue. The queue may have been deleted since.
-    pub(crate) fn knows_declaration(&self, queue: QueueId) -> bool {
-        metadata::index_of(queue) <= self.directory().metadata_applied() || self.queue_settings(queue).is_some()
     }
 
     /// Runs `install`, which replaces the metadata by another node's snapshot, and passes the result on to the shards.
@@ -170,10 +170,10 @@ impl Shards {
         self.metadata_restored();
         for vhost in self.directory().vhosts() {
             for record in vhost.read().queues() {
-                if record.shard < self.local_shard_count() {
+                if matches!(record.location, QueueLocation::LocalMemory(_)) {
                     self.queue_created(&vhost, record);
                 }
-                if self.has_queues_of(record.shard) {
+                if self.has_queues_of(self.slot(record)) {
                     self.queue_settings_changed(record);
                 } else {
                     self.mark_settings_changed(record);
@@ -185,29 +185,70 @@ impl Shards {
         self.wake_replicas();
     }
 
-    /// The metadata has all that was declared before this node started: shards hear what has come of it, and may lead.
+    /// The metadata includes all changes from before this node's start. Sends the withheld declarations, and lets replicas lead.
     pub fn metadata_known(&self) {
         let withheld = self.withheld.lock().take().unwrap_or_default();
         for vhost in self.directory().vhosts() {
             let topology = vhost.read();
             topology.queues().for_each(|record| self.configure_stream(record));
             for record in topology.all_queues().filter(|record| withheld.contains(&record.id)) {
-                self.send_ops(record.shard, vec![create(record)]);
+                self.send_ops(self.slot(record), vec![create(record)]);
             }
         }
         self.directory().set_knows_metadata();
         self.wake_replicas();
     }
 
-    /// How a queue behaves by this node's metadata; `None` if it is not there yet, or not any more.
+    /// The settings of a queue in this node's metadata.
     pub(crate) fn queue_settings(&self, queue: QueueId) -> Option<Settings> {
         let _whole = self.metadata_install.read();
         self.directory().queue_record(queue).map(|record| self.supported(record.machine_settings()))
     }
 
-    /// Whether news of a queue waits for [`Self::metadata_known`].
+    /// The log of a stream on this node.
+    #[must_use]
+    pub fn stream(&self, record: &QueueRecord) -> Arc<Stream> {
+        debug_assert!(record.kind == QueueKind::Stream, "the queue is a stream");
+        self.store().streams().of(record.id.0)
+    }
+
+    /// Checks that all members support streams, if the arguments declare one. An existing stream proves that they do.
+    ///
+    /// # Errors
+    /// 406, with the name of a node that has to be upgraded first.
+    fn check_new_stream(&self, name: &str, arguments: &FieldTable) -> Result<(), Exception> {
+        let kind = arguments.inner().get("x-queue-type");
+        let is_stream =
+            matches!(kind, Some(AMQPValue::LongString(kind)) if kind.as_bytes() == QueueKind::Stream.name().as_bytes());
+        let Some(node) = is_stream.then(|| self.peers().member_below(FeatureLevel::STREAMS)).flatten() else {
+            return Ok(());
+        };
+        let has_stream = |vhost: &Arc<Vhost>| vhost.read().queues().any(|record| record.kind == QueueKind::Stream);
+        if self.directory().vhosts().iter().any(has_stream) {
+            return Ok(());
+        }
+        let text = format!(
+            "cannot declare stream '{name}': node {node} runs a release without stream support, or has not \
+                 connected yet"
+        );
+        Err(Exception::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE))
+    }
+
+    /// Applies the settings in a record, if it is a stream's.
+    pub fn configure_stream(&self, record: &QueueRecord) {
+        if record.kind == QueueKind::Stream {
+            self.stream(record).configure(stream_settings(record));
+        }
+    }
+
+    /// The size and offsets of a stream.
+    pub fn stream_status(&self, queue: QueueId) -> Option<Status> {
+        self.store().streams().find(queue.0).map(|stream| stream.status())
+    }
+
+    /// Whether the ops for a queue wait for [`Self::metadata_known`].
     fn withholds(&self, record: &QueueRecord) -> bool {
-        self.is_durable(record.shard) && self.withheld.lock().as_mut().map(|all| all.insert(record.id)).is_some()
+        record.location.is_durable() && self.withheld.lock().as_mut().map(|all| all.insert(record.id)).is_some()
     }
 }
 
@@ -217,4 +258,16 @@ fn has_groups_or_rate(dispatch: &Dispatch) -> bool {
 
 fn create(record: &QueueRecord) -> Op {
     Op::Create { queue: record.id, settings: record.machine_settings() }
+}
+
+/// The segment size and retention limits in a stream's record.
+fn stream_settings(record: &QueueRecord) -> stream::Settings {
+    let StreamSettings { max_age_ms, segment_bytes, filter_bytes } = record.settings.stream;
+    let default = stream::Settings::default();
+    stream::Settings {
+        segment_bytes: segment_bytes.unwrap_or(default.segment_bytes),
+        max_bytes: record.settings.limits.max_length_bytes,
+        max_age_ms,
+        filter_bytes: filter_bytes.unwrap_or(default.filter_bytes),
+    }
 }

@@ -3,8 +3,7 @@
 //! A replica supplies only data that passes its checksums. If its copy is corrupt, the next replica is asked. Data counts
 //! as lost only after every other member has reported that it has no intact copy.
 
-mod protocol;
-mod server;
+pub(crate) mod protocol;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +13,13 @@ use cluster::MemberId;
 use durable::stored::Span;
 use inboxes::FeatureLevel;
 use queue::QueueId;
+use replication::PeerRequest;
 use storage::NewMessage;
 use stream::Supply;
+use topology::ShardId;
 
-use crate::shards::Shards;
+use crate::context::ShardContext;
 use protocol::{Data, MAX_SPANS, Request, Response, Wanted};
-pub(crate) use server::serve;
 
 /// The next replica is asked after this many election timeouts without a byte of the response.
 const IDLE_ELECTION_TIMEOUTS: u32 = 5;
@@ -28,8 +28,8 @@ const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches the data of one shard.
 pub(crate) struct Fetcher {
-    pub(crate) shards: Arc<Shards>,
-    pub(crate) durable_shard: u32,
+    pub(crate) context: Arc<ShardContext>,
+    pub(crate) shard_id: ShardId,
     /// The data is live after this log entry.
     pub(crate) index: u64,
     /// The replica to ask first.
@@ -56,24 +56,24 @@ struct Supplied {
 
 impl Fetcher {
     fn sources(&self) -> Vec<MemberId> {
-        let cluster = self.shards.cluster();
-        let mut sources = cluster.connected();
-        sources.retain(|member| cluster.peer_supports(*member, FeatureLevel::LARGE_CLUSTERS));
+        let peers = self.context.peers();
+        let mut sources = peers.connected();
+        sources.retain(|member| peers.peer_supports(*member, FeatureLevel::LARGE_CLUSTERS));
         sources.sort_by_key(|member| Some(*member) != self.preferred);
         sources
     }
 
     fn are_all_other_members(&self, asked: &[MemberId]) -> bool {
-        let cluster = self.shards.cluster();
-        let was_asked = |member: &MemberId| *member == cluster.me() || asked.contains(member);
-        self.shards.directory().knows_metadata() && !asked.is_empty() && cluster.members().iter().all(was_asked)
+        let peers = self.context.peers();
+        let was_asked = |member: &MemberId| *member == peers.me() || asked.contains(member);
+        self.context.directory().knows_metadata() && !asked.is_empty() && peers.members().iter().all(was_asked)
     }
 
     async fn request(&self, source: MemberId, wanted: Wanted) -> Option<Response> {
-        let cluster = self.shards.cluster();
-        let request = Request { durable_shard: self.durable_shard, index: self.index, wanted }.encode();
-        let timeout = (cluster.election_timeout() * IDLE_ELECTION_TIMEOUTS).max(MIN_IDLE_TIMEOUT);
-        Response::decode(&Bytes::from(cluster.request_data(source, request, timeout).await?))
+        let peers = self.context.peers();
+        let request = Request { shard_id: self.shard_id, index: self.index, wanted }.encode();
+        let timeout = (peers.election_timeout() * IDLE_ELECTION_TIMEOUTS).max(MIN_IDLE_TIMEOUT);
+        Response::decode(&Bytes::from(peers.request_data(source, PeerRequest::Fetch(request), timeout).await?))
     }
 
     async fn request_messages(&self, source: MemberId, spans: &[Span]) -> Option<Supplied> {

@@ -3,40 +3,40 @@
 use bytes::Bytes;
 use durable::stored::{Span, is_valid_record};
 use queue::QueueId;
-use replication::FETCH_QUESTION;
 use storage::{NewMessage, QueueKey, varint};
 use stream::Supply;
+use topology::ShardId;
 
 /// The most spans in a request. It bounds the time for which a request holds a replica's lock.
-pub(super) const MAX_SPANS: usize = 1024;
+pub(crate) const MAX_SPANS: usize = 1024;
 
 const MESSAGES: u64 = 0;
 const CHUNKS: u64 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Request {
-    pub(super) durable_shard: u32,
+pub(crate) struct Request {
+    pub(crate) shard_id: ShardId,
     /// The requester's state includes the log up to this entry.
-    pub(super) index: u64,
-    pub(super) wanted: Wanted,
+    pub(crate) index: u64,
+    pub(crate) wanted: Wanted,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(crate) enum Wanted {
     Messages(Vec<Span>),
     Chunks { stream: QueueId, offset: u64 },
 }
 
 /// An empty response means that the replica cannot answer at present.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Response {
+pub(crate) struct Response {
     /// The replica has applied the requested entry, so whatever it lacks was removed. Otherwise it is catching up itself.
-    pub(super) is_current: bool,
-    pub(super) data: Data,
+    pub(crate) is_current: bool,
+    pub(crate) data: Data,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Data {
+pub(crate) enum Data {
     Messages {
         /// The response covers the requested spans up to here. `None`: it covers all of them.
         rest: Option<(QueueId, u64)>,
@@ -71,9 +71,9 @@ fn take_spans(input: &mut &[u8]) -> Option<Vec<Span>> {
 }
 
 impl Request {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = vec![FETCH_QUESTION];
-        put_all(&mut out, &[self.durable_shard.into(), self.index]);
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        put_all(&mut out, &[self.shard_id.0.into(), self.index]);
         match &self.wanted {
             Wanted::Messages(spans) => {
                 varint::put(&mut out, MESSAGES);
@@ -84,20 +84,20 @@ impl Request {
         out.into()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let input = &mut bytes.strip_prefix(&[FETCH_QUESTION])?;
-        let (durable_shard, index) = (varint::take_as(input)?, varint::take(input)?);
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let input = &mut &*bytes;
+        let (shard_id, index) = (ShardId(varint::take_as(input)?), varint::take(input)?);
         let wanted = match varint::take(input)? {
             MESSAGES => Wanted::Messages(take_spans(input).filter(|spans| spans.len() <= MAX_SPANS)?),
             CHUNKS => Wanted::Chunks { stream: QueueId(varint::take(input)?), offset: varint::take(input)? },
             _ => return None,
         };
-        input.is_empty().then_some(Self { durable_shard, index, wanted })
+        input.is_empty().then_some(Self { shard_id, index, wanted })
     }
 }
 
 impl Response {
-    pub(super) fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![u8::from(self.is_current)];
         match &self.data {
             Data::Messages { rest, unreadable, messages } => {
@@ -122,7 +122,7 @@ impl Response {
         out.into()
     }
 
-    pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
         let (&[is_current @ (0 | 1), kind], mut input) = bytes.split_first_chunk()? else { return None };
         let input = &mut input;
         let data = match kind {
@@ -182,7 +182,7 @@ mod tests {
             (Wanted::Chunks { stream: QueueId(7), offset: 5 }, &[2, 3, 9, 1, 7, 5]),
         ];
         for (wanted, bytes) in cases {
-            let request = Request { durable_shard: 3, index: 9, wanted };
+            let request = Request { shard_id: ShardId(3), index: 9, wanted };
             assert_eq!(request.encode(), bytes);
             assert_eq!(Request::decode(bytes), Some(request));
             assert!((0..bytes.len()).all(|length| Request::decode(&bytes[..length]).is_none()));

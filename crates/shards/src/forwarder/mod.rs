@@ -5,34 +5,43 @@
 //! sends the holdings. They include the messages of pending settlements, which the leader would otherwise deliver again. It then repeats
 //! the batches, without the requests that were answered.
 
+mod credits;
+mod events;
+mod sequence_set;
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cluster::MemberId;
-use inboxes::{
-    ConnectionHandle, Connections, Event, FeatureLevel, Limit, NodeMessage, Request, Share, Waiter, encode_batch,
-};
+use inboxes::{Connections, Event, Request, ShardSlot, Share};
 use queue::{
     Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Token,
 };
-use replication::Cluster;
 use rustc_hash::FxHashMap;
 
-use crate::credits::{Credits, of_connection};
-use crate::sequence_set::SequenceSet;
-use crate::shard_connections::ShardConnections;
+use self::credits::{Credits, of_connection};
+use self::sequence_set::SequenceSet;
+use crate::connections::ShardConnections;
 
-/// The least cost of deliveries that is reported to the leader as taken. It is well below what the leader needs to resume consumers.
-const TAKEN_BYTES: usize = ConnectionHandle::OUTSTANDING_HIGH / 8;
-/// After each such amount of surplus deliveries, the consumers of the channel that caused the last one lose their unused credit. That
-/// takes a message to the leader for each of them, which a small surplus is not worth.
-const WITHDRAWAL_BYTES: usize = ConnectionHandle::OUTSTANDING_HIGH;
-/// The surplus deliveries that a shard keeps for channels with a full prefetch. They cannot be evicted, so further ones are requeued.
-const MAX_SURPLUS_BYTES: usize = 8 << 20;
+/// The inter-node connections and the clock of a forwarder. No method blocks.
+pub(crate) trait Transport {
+    /// The monotonic time.
+    fn now(&self) -> Duration;
+    /// When this node last resumed from a pause.
+    fn resumed_at(&self) -> Duration;
+    /// A session number that is higher than all earlier ones of this incarnation.
+    fn next_session(&self) -> u64;
+    /// Whether the leader's release limits deliveries to a consumer's credit.
+    fn enforces_credit(&self, leader: MemberId) -> bool;
+    /// Sends a request. It is lost if the leader is not connected.
+    fn send(&self, leader: MemberId, session: u64, request: Request);
+    /// Sends the ops of a batch that pass `filter`, without copying its messages.
+    fn send_batch(&self, leader: MemberId, session: u64, batch: &PendingBatch, filter: impl Fn(&Op) -> bool);
+}
 
 /// A batch that is not done.
 #[derive(Clone, Debug)]
@@ -45,6 +54,7 @@ pub(crate) struct PendingBatch {
 /// The state of a consumer or holder in one queue.
 #[derive(Clone, Debug, Default)]
 struct Held {
+    /// `None` for a holder, and for a consumer that has ended.
     spec: Option<ConsumerSpec>,
     /// Its position in the order in which consumers attached to the queue.
     arrival: u64,
@@ -63,7 +73,7 @@ struct Unreported {
 
 /// An unanswered request, with the details that are needed if its reply changes the holdings.
 #[derive(Clone, Copy, Debug)]
-enum Asked {
+enum PendingRequest {
     Attach(ConsumerId, QueueId, ConsumerSpec),
     /// The flag says whether its deliveries are requeued.
     Detach(ConsumerId, QueueId, bool),
@@ -84,64 +94,76 @@ struct Probe {
     withheld: Vec<(u64, Event)>,
 }
 
-/// The forwarder of a shard.
+/// The forwarder of a shard. While this node leads, it only numbers and keeps the batches, and the leader reads them in place.
 pub(crate) struct Forwarder {
-    cluster: Arc<Cluster>,
-    /// The shard's index on this node.
-    shard: u32,
-    /// The shard's index on the leader.
-    address: u32,
+    /// Identifies the shard in the events for connections.
+    shard: ShardSlot,
+    /// This node's incarnation, within which batches are numbered.
+    incarnation: u64,
+    /// `None` while this node leads, or knows no leader.
     leader: Option<MemberId>,
+    /// The number of the current session. Events with another number are stale.
     session: u64,
     /// When the session began, or was last probed.
-    since: Duration,
+    verified_at: Duration,
+    /// Set while the leader's events are withheld.
     probe: Option<Probe>,
+    /// The number of the next batch. Numbers are never reused.
     next: u64,
     /// No leader has seen batches from this number on.
     unseen: u64,
-    kept: VecDeque<PendingBatch>,
-    /// By connection and token, with the number of the batch: a channel reuses its token for its next request.
-    asked: FxHashMap<(u64, Token), (u64, Asked)>,
+    /// Batches from this number on have not been sent in this session.
+    unsent: u64,
+    /// The batches that are not done, in ascending order.
+    pending: VecDeque<PendingBatch>,
+    /// The unanswered requests by connection and token, with the number of the batch: a channel reuses its token for its next request.
+    requests: FxHashMap<(u64, Token), (u64, PendingRequest)>,
+    /// The consumers and their unsettled deliveries. Empty while this node leads, because its queues then track them.
     held: BTreeMap<(ConsumerId, QueueId), Held>,
     /// Consumers whose detachment was sent and is not done. The leader requeues their late deliveries, so these are not recorded as held.
-    leaving: BTreeSet<(ConsumerId, QueueId)>,
+    detaching: BTreeSet<(ConsumerId, QueueId)>,
     /// By connection.
     unreported: FxHashMap<u64, Unreported>,
     /// The connections for which a withheld report may have become possible in this turn.
     resumed: Vec<u64>,
     /// Deliveries that exceed their consumer's link credit or shared prefetch, and wait for it. They are not part of the connection's
     /// delivery window, which its other channels need. The credit that the leader enforces bounds them.
-    beyond: BTreeMap<ConsumerId, VecDeque<Delivery>>,
-    /// The length of the deliveries that were added to `beyond` since the last withdrawal, or since it was empty.
+    surplus: BTreeMap<ConsumerId, VecDeque<Delivery>>,
+    /// The length of the deliveries that were added to `surplus` since the last withdrawal, or since it was empty.
     surplus_bytes: usize,
     /// The consumer that last received one of these.
-    served: ConsumerId,
+    last_served: ConsumerId,
+    /// The credit that the leader has been granted in this session.
     credits: Credits,
 }
 
 impl Forwarder {
-    pub(crate) fn new(cluster: Arc<Cluster>, shard: u32, address: u32) -> Self {
+    pub(crate) fn new(shard: ShardSlot, incarnation: u64) -> Self {
         Self {
-            cluster,
             shard,
-            address,
+            incarnation,
             leader: None,
             session: 0,
-            since: Duration::ZERO,
+            verified_at: Duration::ZERO,
             probe: None,
             next: 1,
             unseen: 1,
-            kept: VecDeque::new(),
-            asked: FxHashMap::default(),
+            unsent: 1,
+            pending: VecDeque::new(),
+            requests: FxHashMap::default(),
             held: BTreeMap::new(),
-            leaving: BTreeSet::new(),
+            detaching: BTreeSet::new(),
             unreported: FxHashMap::default(),
             resumed: Vec::new(),
-            beyond: BTreeMap::new(),
+            surplus: BTreeMap::new(),
             surplus_bytes: 0,
             credits: Credits::default(),
-            served: ConsumerId { connection: 0, local: 0 },
+            last_served: ConsumerId { connection: 0, local: 0 },
         }
+    }
+
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation
     }
 
     pub(crate) fn leader(&self) -> Option<MemberId> {
@@ -150,18 +172,18 @@ impl Forwarder {
 
     /// Whether any request is unanswered or any consumer attached.
     pub(crate) fn is_in_use(&self) -> bool {
-        !self.kept.is_empty() || !self.held.is_empty()
+        !self.pending.is_empty() || !self.held.is_empty()
     }
 
     /// The batches that are not done, from this number on.
-    pub(crate) fn kept_from(&self, number: u64) -> Vec<PendingBatch> {
-        let start = self.kept.partition_point(|kept| kept.number < number);
-        self.kept.range(start..).cloned().collect()
+    pub(crate) fn pending_from(&self, number: u64) -> Vec<PendingBatch> {
+        let start = self.pending.partition_point(|pending| pending.number < number);
+        self.pending.range(start..).cloned().collect()
     }
 
     pub(crate) fn find(&self, number: u64) -> Option<&Arc<Batch>> {
-        let at = self.kept.binary_search_by_key(&number, |kept| kept.number).ok()?;
-        Some(&self.kept[at].batch)
+        let at = self.pending.binary_search_by_key(&number, |pending| pending.number).ok()?;
+        Some(&self.pending[at].batch)
     }
 
     /// The number that the next batch gets.
@@ -170,56 +192,61 @@ impl Forwarder {
     }
 
     /// Keeps a batch until it is done.
-    pub(crate) fn keep(&mut self, batch: Batch) {
+    pub(crate) fn submit(&mut self, batch: Batch) {
         for op in &batch.ops {
-            let asked = match op {
+            let request = match op {
                 Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } => continue,
                 Op::Attach { queue, consumer, spec, token: Some(token) } => {
-                    (*token, Asked::Attach(*consumer, *queue, *spec))
+                    (*token, PendingRequest::Attach(*consumer, *queue, *spec))
                 }
                 Op::Detach { queue, consumer, requeue, token: Some(token) } => {
-                    (*token, Asked::Detach(*consumer, *queue, *requeue))
+                    (*token, PendingRequest::Detach(*consumer, *queue, *requeue))
                 }
-                Op::Get { queue, holder, no_ack, token } => (*token, Asked::Get(*holder, *queue, *no_ack)),
-                Op::Pick { queue, mover, token, .. } => (*token, Asked::Pick(*mover, *queue)),
+                Op::Get { queue, holder, no_ack, token } => (*token, PendingRequest::Get(*holder, *queue, *no_ack)),
+                Op::Pick { queue, mover, token, .. } => (*token, PendingRequest::Pick(*mover, *queue)),
                 other => match token_of(other) {
-                    Some(token) => (token, Asked::Other),
+                    Some(token) => (token, PendingRequest::Other),
                     None => continue,
                 },
             };
-            self.asked.insert((batch.connection, asked.0), (self.next, asked.1));
+            self.requests.insert((batch.connection, request.0), (self.next, request.1));
         }
-        self.kept.push_back(PendingBatch { number: self.next, batch: Arc::new(batch) });
+        self.pending.push_back(PendingBatch { number: self.next, batch: Arc::new(batch) });
         self.next += 1;
     }
 
+    /// Keeps a batch that belongs to no client.
+    fn submit_internal(&mut self, ops: Vec<Op>) {
+        self.submit(Batch { connection: Connections::reserved_id(self.incarnation), ops, ..Batch::default() });
+    }
+
     /// Whether an op must still be applied: it has no reply, or its reply has not arrived.
-    pub(crate) fn is_open(&self, number: u64, connection: u64, op: &Op) -> bool {
-        let asked = |token| self.asked.get(&(connection, token)).is_some_and(|(asked, _)| *asked == number);
-        token_of(op).is_none_or(asked)
+    pub(crate) fn is_unanswered(&self, number: u64, connection: u64, op: &Op) -> bool {
+        let is_pending = |token| self.requests.get(&(connection, token)).is_some_and(|(origin, _)| *origin == number);
+        token_of(op).is_none_or(is_pending)
     }
 
     /// Records that these ops of a batch were answered.
     pub(crate) fn answered(&mut self, number: u64, connection: u64, ops: &[Op]) {
         for token in ops.iter().filter_map(token_of) {
             let key = (connection, token);
-            if self.asked.get(&key).is_some_and(|(asked, _)| *asked == number) {
-                self.asked.remove(&key);
+            if self.requests.get(&key).is_some_and(|(origin, _)| *origin == number) {
+                self.requests.remove(&key);
             }
         }
     }
 
     /// Removes a batch that is done. Returns `None` if it was removed before.
     pub(crate) fn done(&mut self, number: u64) -> Option<Arc<Batch>> {
-        let at = self.kept.binary_search_by_key(&number, |kept| kept.number).ok()?;
-        let batch = self.kept.remove(at)?.batch;
+        let at = self.pending.binary_search_by_key(&number, |pending| pending.number).ok()?;
+        let batch = self.pending.remove(at)?.batch;
         self.answered(number, batch.connection, &batch.ops);
         for op in &batch.ops {
             match op {
                 Op::Detach { queue, consumer, requeue, .. } => self.detached(*consumer, *queue, *requeue),
                 Op::Abandon => {
                     self.held.retain(|(consumer, _), _| consumer.connection != batch.connection);
-                    self.leaving.retain(|(consumer, _)| consumer.connection != batch.connection);
+                    self.detaching.retain(|(consumer, _)| consumer.connection != batch.connection);
                 }
                 _ => {}
             }
@@ -231,7 +258,7 @@ impl Forwarder {
     fn detached(&mut self, consumer: ConsumerId, queue: QueueId, requeue: bool) {
         self.credits.remove(consumer);
         if requeue {
-            self.leaving.remove(&(consumer, queue));
+            self.detaching.remove(&(consumer, queue));
         }
         if let Some(held) = self.held.get_mut(&(consumer, queue)) {
             held.spec = None;
@@ -241,25 +268,28 @@ impl Forwarder {
         }
     }
 
-    // ---- sessions -----------------------------------------------------------------------------------------------------
-
     /// Begins a new session, because the leader has changed or the connection to it is new.
-    pub(crate) fn connect(&mut self, leader: Option<MemberId>, peers: &mut ShardConnections) {
+    pub(crate) fn connect(
+        &mut self,
+        leader: Option<MemberId>,
+        connections: &mut ShardConnections,
+        transport: &impl Transport,
+    ) {
         if let Some(probe) = self.probe.take() {
-            self.deliver_settled(probe.withheld, peers);
+            self.deliver_settled(probe.withheld, connections);
         }
-        self.leader = leader;
-        (self.session, self.since) = (self.cluster.next_session(), self.cluster.now());
+        (self.leader, self.unsent) = (leader, self.next);
+        (self.session, self.verified_at) = (transport.next_session(), transport.now());
         self.unreported.clear();
         tracing::debug!(
-            shard = self.address,
+            shard = self.shard.index(),
             ?leader,
             session = self.session,
-            kept = self.kept.len(),
+            pending = self.pending.len(),
             "shard leader changed"
         );
-        self.forget_returns();
-        self.withdraw_abandoned(peers);
+        self.drop_seen_requeues();
+        self.withdraw_abandoned(connections);
         let Some(leader) = leader else { return };
         let mut links = self.credits.begin_session();
         let holdings = self.holdings();
@@ -267,34 +297,36 @@ impl Forwarder {
         let attached: BTreeSet<ConsumerId> = holdings.iter().map(|holding| holding.consumer).collect();
         links.retain(|consumer| attached.contains(consumer));
         links.sort_unstable();
-        let credits = links.into_iter().filter_map(|it| Some((it, self.credit_limit(leader, it)?))).collect();
-        let hello = Request::Hello { run: self.cluster.incarnation(), holdings, credits };
-        self.say(leader, hello);
+        let credits =
+            links.into_iter().filter_map(|it| Some((it, self.credit_limit(leader, it, transport)?))).collect();
+        let hello = Request::Hello { run: self.incarnation, holdings, credits };
+        transport.send(leader, self.session, hello);
         let mut ended = BTreeSet::new();
-        for kept in std::mem::take(&mut self.kept) {
-            self.send(leader, &kept);
-            if kept.batch.connection != 0 && !peers.is_local(kept.batch.connection) {
-                ended.insert(kept.batch.connection);
+        for pending in std::mem::take(&mut self.pending) {
+            self.send(leader, &pending, transport);
+            if pending.batch.connection != 0 && !connections.is_local(pending.batch.connection) {
+                ended.insert(pending.batch.connection);
             }
-            self.kept.push_back(kept);
+            self.pending.push_back(pending);
         }
         for connection in ended {
-            self.say(leader, Request::Ended { connection });
+            transport.send(leader, self.session, Request::Ended { connection });
         }
     }
 
     /// Drops the unanswered requests of clients that are gone, so that a delete or purge that timed out does not take effect later.
-    fn withdraw_abandoned(&mut self, peers: &ShardConnections) {
-        self.asked.retain(|(connection, _), (_, asked)| {
-            let is_awaited = peers.local_handle(*connection).is_some_and(|it| !it.is_released.load(Ordering::SeqCst));
-            is_awaited || matches!(asked, Asked::Attach(..) | Asked::Detach(..))
+    fn withdraw_abandoned(&mut self, connections: &ShardConnections) {
+        self.requests.retain(|(connection, _), (_, request)| {
+            let is_awaited =
+                connections.local_handle(*connection).is_some_and(|it| !it.is_released.load(Ordering::SeqCst));
+            is_awaited || matches!(request, PendingRequest::Attach(..) | PendingRequest::Detach(..))
         });
     }
 
     /// The consumers and their unacknowledged deliveries, for the next leader.
     pub(crate) fn holdings(&self) -> Vec<Holding> {
         let mut all = self.held.clone();
-        for op in self.kept.iter().flat_map(|kept| &kept.batch.ops) {
+        for op in self.pending.iter().flat_map(|pending| &pending.batch.ops) {
             // A requeued message is not claimed, so the next leader considers it ready.
             if let Op::Settle { queue, consumer, sequences, outcome: Outcome::Ack | Outcome::Discard } = op
                 && !sequences.is_empty()
@@ -311,19 +343,19 @@ impl Forwarder {
 
     /// Removes the requeues that a leader may have applied. Their messages may have been delivered again, even to the same consumer, so
     /// they must not be repeated. A failed delivery is not counted if the last leader did not log it.
-    fn forget_returns(&mut self) {
-        let goes_back = |op: &Op| matches!(op, Op::Settle { outcome: Outcome::Requeue | Outcome::Fail, .. });
+    fn drop_seen_requeues(&mut self) {
+        let is_requeue = |op: &Op| matches!(op, Op::Settle { outcome: Outcome::Requeue | Outcome::Fail, .. });
         // A batch that no leader has seen has not requeued anything yet.
-        let seen = self.kept.iter_mut().take_while(|kept| kept.number < self.unseen);
-        for kept in seen.filter(|kept| kept.batch.ops.iter().any(goes_back)) {
-            let Batch { connection, number, urgent, ref ops, ref buffers } = *kept.batch;
-            let ops = ops.iter().filter(|op| !goes_back(op)).cloned().collect();
-            kept.batch = Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() });
+        let seen = self.pending.iter_mut().take_while(|pending| pending.number < self.unseen);
+        for pending in seen.filter(|pending| pending.batch.ops.iter().any(is_requeue)) {
+            let Batch { connection, number, urgent, ref ops, ref buffers } = *pending.batch;
+            let ops = ops.iter().filter(|op| !is_requeue(op)).cloned().collect();
+            pending.batch = Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() });
         }
     }
 
     /// This node has stopped leading, and takes the holdings from its queues. It has not applied the batches from `unseen` on.
-    pub(crate) fn take_over(&mut self, holdings: Vec<Holding>, unseen: u64) {
+    pub(crate) fn resume_forwarding(&mut self, holdings: Vec<Holding>, unseen: u64) {
         self.unseen = self.unseen.max(unseen);
         let entry = |holding: Holding| {
             let mut sequences = SequenceSet::default();
@@ -334,87 +366,84 @@ impl Forwarder {
     }
 
     /// This node has become the leader. Returns the holdings, which its queues track from now on.
-    pub(crate) fn hand_over(&mut self, peers: &mut ShardConnections) -> Vec<Holding> {
-        // A leader does not serve `beyond`. Unclaimed messages become ready, and those without acknowledgement have left their queue.
-        while let Some((&consumer, _)) = self.beyond.first_key_value() {
-            if peers.share(consumer).is_some_and(|share| share.no_ack) {
-                self.pass_on(consumer, usize::MAX, peers);
+    pub(crate) fn stop_forwarding(
+        &mut self,
+        connections: &mut ShardConnections,
+        transport: &impl Transport,
+    ) -> Vec<Holding> {
+        // A leader does not serve `surplus`. Unclaimed messages become ready, and those without acknowledgement have left their queue.
+        while let Some((&consumer, _)) = self.surplus.first_key_value() {
+            if connections.share(consumer).is_some_and(|share| share.no_ack) {
+                self.pass_on(consumer, usize::MAX, connections);
             }
-            for delivery in self.remove_beyond(consumer).into_iter().flatten() {
+            for delivery in self.remove_surplus(consumer).into_iter().flatten() {
                 if let Some(held) = self.held.get_mut(&(consumer, delivery.queue)) {
                     held.sequences.remove(delivery.sequence);
                 }
             }
         }
-        self.forget_returns();
-        self.withdraw_abandoned(peers);
+        self.drop_seen_requeues();
+        self.withdraw_abandoned(connections);
         let holdings = self.holdings();
         self.held.clear();
         self.leader = None;
         self.probe = None;
-        self.session = self.cluster.next_session();
+        self.session = transport.next_session();
         holdings
     }
 
-    /// Sends the batches from this number on. Returns the number of the next batch.
-    pub(crate) fn send_from(&mut self, number: u64) -> u64 {
+    /// Sends the batches that were submitted since the last call. Without a leader, they wait for the next session.
+    pub(crate) fn send_new(&mut self, transport: &impl Transport) {
         if let Some(leader) = self.leader {
-            for kept in self.kept_from(number) {
-                self.send(leader, &kept);
+            for pending in self.pending_from(self.unsent) {
+                self.send(leader, &pending, transport);
             }
         }
-        self.next
+        self.unsent = self.next;
     }
 
-    fn send(&mut self, leader: MemberId, kept: &PendingBatch) {
-        let PendingBatch { number, batch } = kept;
+    fn send(&mut self, leader: MemberId, pending: &PendingBatch, transport: &impl Transport) {
+        let PendingBatch { number, batch } = pending;
         self.unseen = self.unseen.max(number + 1);
         self.track(batch);
         for op in &batch.ops {
             if let Op::Attach { consumer, .. } | Op::Resume { consumer, .. } = *op
-                && let Some(limit) = self.credit_limit(leader, consumer)
+                && let Some(limit) = self.credit_limit(leader, consumer, transport)
             {
-                self.say(leader, Request::Credit { consumer, limit });
+                transport.send(leader, self.session, Request::Credit { consumer, limit });
             }
         }
-        let wanted = |op: &Op| self.is_open(*number, batch.connection, op);
-        let parts: Vec<Bytes> = encode_batch(self.address, self.session, *number, batch, wanted);
-        self.cluster.tell(leader, parts);
+        transport.send_batch(leader, self.session, pending, |op| self.is_unanswered(*number, batch.connection, op));
     }
 
     /// A consumer of this node has a limit beside its prefetch.
-    pub(crate) fn limit(&mut self, consumer: ConsumerId, share: Share, peers: &mut ShardConnections) {
+    pub(crate) fn limit(&mut self, consumer: ConsumerId, share: Share, connections: &mut ShardConnections) {
         self.credits.add(consumer, &share);
-        peers.limit(consumer, share);
+        connections.limit(consumer, share);
     }
 
     /// The credit to tell the leader, if the consumer has a limit and the leader enforces credit.
-    fn credit_limit(&mut self, leader: MemberId, consumer: ConsumerId) -> Option<u32> {
+    fn credit_limit(&mut self, leader: MemberId, consumer: ConsumerId, transport: &impl Transport) -> Option<u32> {
         let waiting = match self.credits.limiter(consumer) {
             // The surplus of all its consumers takes the channel's free places first.
-            Some(limiter) => (self.beyond.range(of_connection(consumer.connection)))
+            Some(limiter) => (self.surplus.range(of_connection(consumer.connection)))
                 .filter(|&(&other, _)| self.credits.shares(other, limiter))
                 .flat_map(|(_, deliveries)| deliveries)
                 .take(limiter.room() as usize)
                 .count(),
-            None => self.beyond.get(&consumer).map_or(0, VecDeque::len),
+            None => self.surplus.get(&consumer).map_or(0, VecDeque::len),
         };
-        self.cluster.peer_supports(leader, FeatureLevel::NEGOTIATED).then(|| self.credits.limit(consumer, waiting))?
-    }
-
-    fn say(&self, leader: MemberId, request: Request) {
-        let (shard, session) = (self.address, self.session);
-        self.cluster.tell(leader, NodeMessage::ToLeader { shard, session, request }.encode());
+        transport.enforces_credit(leader).then(|| self.credits.limit(consumer, waiting))?
     }
 
     /// A connection has ended. All its batches precede this call.
-    pub(crate) fn end(&mut self, connection: u64) {
+    pub(crate) fn close_connection(&mut self, connection: u64, transport: &impl Transport) {
         self.unreported.remove(&connection);
-        let first_pending = self.kept.front().map_or(self.next, |pending| pending.number);
+        let first_pending = self.pending.front().map_or(self.next, |pending| pending.number);
         self.credits.close_connection(connection, self.next, first_pending);
-        self.beyond.extract_if(of_connection(connection), |_, _| true).for_each(drop);
+        self.surplus.extract_if(of_connection(connection), |_, _| true).for_each(drop);
         if let Some(leader) = self.leader {
-            self.say(leader, Request::Ended { connection });
+            transport.send(leader, self.session, Request::Ended { connection });
         }
     }
 
@@ -434,14 +463,14 @@ impl Forwarder {
                     if let Some(held) = self.held.get_mut(&(*consumer, *queue)) {
                         held.sequences.clear();
                     }
-                    self.leaving.insert((*consumer, *queue));
-                    self.remove_beyond(*consumer);
+                    self.detaching.insert((*consumer, *queue));
+                    self.remove_surplus(*consumer);
                 }
                 Op::Abandon => {
                     let of_connection = |(key, _): &(&(ConsumerId, QueueId), _)| key.0.connection == batch.connection;
                     for (key, held) in self.held.iter_mut().filter(of_connection) {
                         held.sequences.clear();
-                        self.leaving.insert(*key);
+                        self.detaching.insert(*key);
                     }
                 }
                 Op::Resume { .. } if self.resumed.last() != Some(&batch.connection) => {
@@ -452,278 +481,13 @@ impl Forwarder {
         }
     }
 
-    // ---- events from the leader -------------------------------------------------------------------------------------------
-
-    /// Returns the events that may take effect now. See [`Probe`].
-    fn withhold_after_pause(&mut self, mut events: Vec<(u64, Event)>) -> Vec<(u64, Event)> {
-        if self.since < self.cluster.resumed_at() {
-            self.since = self.cluster.now();
-            let withheld = self.probe.take().map(|probe| probe.withheld).unwrap_or_default();
-            self.probe = Some(Probe { number: self.next, withheld });
-            self.keep_own(Vec::new());
-        }
-        let Some(probe) = &mut self.probe else { return events };
-        let is_answer =
-            |(_, event): &(u64, Event)| matches!(event, Event::BatchDone { number, .. } if *number == probe.number);
-        let is_answered = events.iter().any(is_answer);
-        probe.withheld.append(&mut events);
-        self.probe.take_if(|_| is_answered).map(|probe| probe.withheld).unwrap_or_default()
-    }
-
-    /// Passes the leader's events on to the connections of this node.
-    pub(crate) fn hear(
-        &mut self,
-        from: MemberId,
-        session: u64,
-        events: Vec<(u64, Event)>,
-        peers: &mut ShardConnections,
-    ) {
-        if self.leader != Some(from) || self.session != session {
-            tracing::debug!(shard = self.address, ?from, session, "ignored events from an earlier forwarding session");
-            if self.leader == Some(from) {
-                self.deliver_settled(events, peers);
-            }
-            return;
-        }
-        let (mut delivered, mut renewals) = (BTreeSet::new(), Vec::new());
-        for (connection, event) in self.withhold_after_pause(events) {
-            match event {
-                Event::BatchDone { number, .. } => {
-                    if let Some(batch) = self.done(number) {
-                        let (shard, number) = (self.shard, batch.number);
-                        peers.send(batch.connection, Event::BatchDone { shard, number });
-                    }
-                }
-                Event::Rejected { number, publish, .. } => {
-                    if let Some(batch) = self.find(number) {
-                        let (shard, number) = (self.shard, batch.number);
-                        peers.send(batch.connection, Event::Rejected { shard, number, publish });
-                    }
-                }
-                Event::Reply { token, reply } => {
-                    // A new leader may repeat a reply, which is ignored.
-                    if let Some((_, asked)) = self.asked.remove(&(connection, token)) {
-                        self.learn(asked, &reply);
-                        match asked {
-                            Asked::Attach(..) => self.consumer_attached(connection, peers),
-                            Asked::Detach(consumer, _, false) => self.return_late(consumer, peers),
-                            _ => {}
-                        }
-                        peers.send(connection, Event::Reply { token, reply });
-                    }
-                }
-                Event::Deliver(delivery) => {
-                    let (queue, consumer) = (delivery.queue, delivery.consumer);
-                    let is_credit_used = self.credits.count(consumer);
-                    // The first surplus delivery withdraws the rest of the credit, which other consumers have used.
-                    if self.deliver(delivery, peers) || is_credit_used {
-                        renewals.push(Op::Resume { queue, consumer });
-                    }
-                    if self.surplus_bytes >= WITHDRAWAL_BYTES {
-                        self.surplus_bytes = 0;
-                        renewals.extend(self.withdraw_credit(consumer));
-                        renewals.extend(self.requeue_excess(consumer, peers));
-                    }
-                    delivered.insert(connection);
-                }
-                Event::Cancelled { consumer } => {
-                    let id = ConsumerId { connection, local: consumer };
-                    // Its surplus must not take places in the channel's prefetch, because the connection would drop it.
-                    if self.credits.limiter(id).is_some() {
-                        self.return_late(id, peers);
-                    }
-                    self.credits.remove(id);
-                    // Its unsettled deliveries stay with its channel.
-                    let ended = self.held.extract_if((id, QueueId(0))..=(id, QueueId(u64::MAX)), |_, held| {
-                        held.spec = None;
-                        held.sequences.is_empty()
-                    });
-                    ended.for_each(drop);
-                    peers.send(connection, Event::Cancelled { consumer });
-                }
-                Event::Activity { .. } => peers.send(connection, event),
-                _ => {}
-            }
-        }
-        for connection in delivered {
-            self.report_taken(connection, peers);
-        }
-        if !renewals.is_empty() {
-            self.keep_own(renewals);
-        }
-    }
-
-    /// The ops that renew the credit of the consumers that share a full prefetch with `consumer`, which takes their credit away.
-    fn withdraw_credit(&self, consumer: ConsumerId) -> impl Iterator<Item = Op> + '_ {
-        self.credits.with_credit_beside(consumer).into_iter().filter_map(|consumer| {
-            let (&(_, queue), _) = self.held.range((consumer, QueueId(0))..=(consumer, QueueId(u64::MAX))).next()?;
-            Some(Op::Resume { queue, consumer })
-        })
-    }
-
-    /// Requeues the surplus of a consumer with a channel-wide prefetch, if the shard holds too much. A leader that enforces no credit
-    /// would deliver it again at once.
-    fn requeue_excess(&mut self, consumer: ConsumerId, peers: &ShardConnections) -> Option<Op> {
-        peers.share(consumer).filter(|share| !share.no_ack && matches!(share.limit, Limit::Channel(_)))?;
-        self.leader.filter(|leader| self.cluster.peer_supports(*leader, FeatureLevel::NEGOTIATED))?;
-        let mut totals = self.beyond.values().flatten().scan(0, |total, delivery| {
-            *total += delivery.message.len();
-            Some(*total)
-        });
-        if totals.any(|total| total > MAX_SURPLUS_BYTES) { self.requeue_beyond(consumer) } else { None }
-    }
-
-    /// Keeps a batch that belongs to no client.
-    fn keep_own(&mut self, ops: Vec<Op>) {
-        self.keep(Batch { connection: Connections::reserved_id(self.cluster.incarnation()), ops, ..Batch::default() });
-    }
-
-    /// Passes on the deliveries without acknowledgement among the events of an earlier session. They have left their queues and are not repeated.
-    fn deliver_settled(&mut self, events: Vec<(u64, Event)>, peers: &mut ShardConnections) {
-        for (_, event) in events {
-            if let Event::Deliver(delivery) = event
-                && let Some(held) = self.held.get(&(delivery.consumer, delivery.queue))
-                && held.spec.is_some_and(|spec| spec.no_ack)
-            {
-                self.deliver(delivery, peers);
-            }
-        }
-    }
-
-    /// Applies a reply to the holdings.
-    fn learn(&mut self, asked: Asked, reply: &Reply) {
-        match (asked, reply) {
-            (Asked::Attach(consumer, queue, spec), Reply::Attached { arrival }) => {
-                let held = self.held.entry((consumer, queue)).or_default();
-                (held.spec, held.arrival) = (Some(spec), *arrival);
-            }
-            (Asked::Get(holder, queue, false), Reply::Get(Some(got))) if !self.leaving.contains(&(holder, queue)) => {
-                self.held.entry((holder, queue)).or_default().sequences.insert(got.sequence);
-            }
-            (Asked::Pick(mover, queue), Reply::Picked(picked)) => {
-                self.held.entry((mover, queue)).or_default().sequences.extend(picked.iter());
-            }
-            (Asked::Detach(consumer, queue, requeue), _) => self.detached(consumer, queue, requeue),
-            _ => {}
-        }
-    }
-
-    /// Returns whether the consumer's remaining credit must be withdrawn, because its limit has been reached.
-    fn deliver(&mut self, delivery: Delivery, peers: &mut ShardConnections) -> bool {
-        let (consumer, connection) = (delivery.consumer, delivery.consumer.connection);
-        if let Some(held) = self.held.get_mut(&(consumer, delivery.queue))
-            && !self.leaving.contains(&(consumer, delivery.queue))
-            && !held.spec.is_some_and(|spec| spec.no_ack)
-        {
-            held.sequences.insert(delivery.sequence);
-        }
-        let unreported = self.unreported.entry(connection).or_default();
-        unreported.cost += delivery.message.len() + ConnectionHandle::DELIVERY_OVERHEAD;
-        let (is_first, share) = (!self.beyond.contains_key(&consumer), peers.share(consumer));
-        let is_within_limit = is_first && share.is_none_or(|share| share.take(consumer.local));
-        // A message without acknowledgement has left its queue. If it waited for a place in the prefetch, it could be lost.
-        if is_within_limit || share.is_some_and(|share| share.no_ack && matches!(share.limit, Limit::Channel(_))) {
-            unreported.position = peers.deliver_forwarded(delivery);
-            return !is_within_limit;
-        }
-        self.surplus_bytes = delivery.message.len() + if self.beyond.is_empty() { 0 } else { self.surplus_bytes };
-        self.beyond.entry(consumer).or_default().push_back(delivery);
-        is_first
-    }
-
-    fn remove_beyond(&mut self, consumer: ConsumerId) -> Option<VecDeque<Delivery>> {
-        self.beyond.remove(&consumer).inspect(|_| self.resumed.push(consumer.connection))
-    }
-
-    /// Returns deliveries that were in flight when their consumer was cancelled and that exceeded its limit.
-    ///
-    /// The leader considers them unacknowledged, and the connection has not seen them, so nothing else would return them.
-    fn return_late(&mut self, consumer: ConsumerId, peers: &mut ShardConnections) {
-        // A link releases what arrives before its detach is answered. Messages without acknowledgement have left their queue.
-        if peers.share(consumer).is_some_and(|share| share.no_ack || matches!(share.limit, Limit::Link(_))) {
-            self.pass_on(consumer, usize::MAX, peers);
-        } else if let Some(requeue) = self.requeue_beyond(consumer) {
-            self.keep_own(vec![requeue]);
-        }
-    }
-
-    /// Removes the deliveries that wait beyond a consumer's limit, and returns the operation that requeues them.
-    fn requeue_beyond(&mut self, consumer: ConsumerId) -> Option<Op> {
-        let unseen = self.remove_beyond(consumer)?;
-        let sequences = unseen.iter().map(|delivery| delivery.sequence).collect();
-        Some(Op::Settle { queue: unseen.front()?.queue, consumer, outcome: Outcome::Requeue, sequences })
-    }
-
-    /// Ends a turn: uses the room that connections have made in their delivery windows and shared prefetches.
-    pub(crate) fn go_on(&mut self, peers: &mut ShardConnections) {
-        let mut is_going_on = !self.beyond.is_empty();
-        while std::mem::take(&mut is_going_on) {
-            let later = self.beyond.range((Bound::Excluded(self.served), Bound::Unbounded));
-            let in_turn: Vec<ConsumerId> =
-                later.chain(self.beyond.range(..=self.served)).map(|(&consumer, _)| consumer).collect();
-            for consumer in in_turn {
-                if peers.share(consumer).is_none_or(|share| share.take(consumer.local)) {
-                    self.pass_on(consumer, 1, peers);
-                    (self.served, is_going_on) = (consumer, true);
-                }
-            }
-        }
-        while let Some(connection) = self.resumed.pop() {
-            self.report_taken(connection, peers);
-        }
-    }
-
-    /// Passes deliveries on that waited beyond a limit.
-    fn pass_on(&mut self, consumer: ConsumerId, count: usize, peers: &mut ShardConnections) {
-        let Some(waiting) = self.beyond.get_mut(&consumer) else { return };
-        for delivery in waiting.drain(..count.min(waiting.len())) {
-            peers.deliver_forwarded(delivery);
-        }
-        if waiting.is_empty() {
-            self.remove_beyond(consumer);
-        }
-    }
-
-    /// Lets the leader send more deliveries to a connection, if its window has room for the consumer of the last one. Otherwise the
-    /// shard waits in that consumer's place. The leader serves the connection's consumers evenly, so one position stands for all.
-    fn report_taken(&mut self, connection: u64, peers: &mut ShardConnections) {
-        let Some(&Unreported { cost, position, has_new_consumer }) =
-            self.unreported.get(&connection).filter(|it| it.cost >= TAKEN_BYTES)
-        else {
-            return;
-        };
-        // A leader of an earlier release enforces no credit, so only its window bounds the surplus deliveries.
-        if self.beyond.range(of_connection(connection)).next().is_some()
-            && self.leader.is_some_and(|leader| !self.cluster.peer_supports(leader, FeatureLevel::NEGOTIATED))
-        {
-            return;
-        }
-        if let Some(handle) = peers.local_handle(connection) {
-            let position = if has_new_consumer { handle.position(0) } else { position };
-            if !handle.has_room(position) {
-                return peers.park(connection, Waiter::Shard(self.shard), position);
-            }
-        }
-        self.unreported.remove(&connection);
-        if let Some(leader) = self.leader {
-            self.say(leader, Request::Taken { connection, bytes: cost as u64 });
-        }
-    }
-
-    fn consumer_attached(&mut self, connection: u64, peers: &mut ShardConnections) {
-        if peers.is_local(connection) {
-            self.unreported.entry(connection).or_default().has_new_consumer = true;
-            self.report_taken(connection, peers);
-        }
-    }
-
     /// Fails all requests and cancels all consumers, because the leader will not answer. `is_failed` says which publishes are nacked.
-    pub(crate) fn give_up(&mut self, is_failed: impl Fn(u64) -> bool, peers: &mut ShardConnections) {
-        let asked = std::mem::take(&mut self.asked);
-        for PendingBatch { number, batch } in std::mem::take(&mut self.kept) {
+    pub(crate) fn fail_all(&mut self, is_failed: impl Fn(u64) -> bool, connections: &mut ShardConnections) {
+        let requests = std::mem::take(&mut self.requests);
+        for PendingBatch { number, batch } in std::mem::take(&mut self.pending) {
             for token in batch.ops.iter().filter_map(token_of) {
-                if asked.get(&(batch.connection, token)).is_some_and(|(asked, _)| *asked == number) {
-                    peers.send(batch.connection, Event::Reply { token, reply: Reply::Gone });
+                if requests.get(&(batch.connection, token)).is_some_and(|(origin, _)| *origin == number) {
+                    connections.send(batch.connection, Event::Reply { token, reply: Reply::Gone });
                 }
             }
             for op in &batch.ops {
@@ -731,49 +495,20 @@ impl Forwarder {
                     && is_failed(publish)
                 {
                     let (shard, number) = (self.shard, batch.number);
-                    peers.send(batch.connection, Event::Rejected { shard, number, publish });
+                    connections.send(batch.connection, Event::Rejected { shard, number, publish });
                 }
             }
-            peers.send(batch.connection, Event::BatchDone { shard: self.shard, number: batch.number });
+            connections.send(batch.connection, Event::BatchDone { shard: self.shard, number: batch.number });
         }
         for ((consumer, _), held) in std::mem::take(&mut self.held) {
             if held.spec.is_some() {
-                peers.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
+                connections.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
             }
         }
         self.probe = None;
-        self.leaving.clear();
-        self.beyond.clear();
+        self.detaching.clear();
+        self.surplus.clear();
         self.unreported.clear();
-    }
-}
-
-/// Requeues the deliveries that wait beyond the limit of a consumer that the batch ends. The client has not seen them, so they must not count
-/// as failed deliveries. Those without acknowledgement have left their queue, so a cancelled consumer receives them instead.
-pub(crate) fn return_unseen(forwarder: &mut Forwarder, batch: &mut Batch, peers: &mut ShardConnections) {
-    if forwarder.beyond.is_empty() {
-        return;
-    }
-    let mut at = 0;
-    while at < batch.ops.len() {
-        let (ended, is_cancelled) = match batch.ops[at] {
-            Op::Detach { consumer, requeue, .. } => (vec![consumer], !requeue),
-            Op::Abandon => {
-                (forwarder.beyond.range(of_connection(batch.connection)).map(|(id, _)| *id).collect(), false)
-            }
-            _ => (Vec::new(), false),
-        };
-        for consumer in ended {
-            if !peers.share(consumer).is_some_and(|share| share.no_ack) {
-                let requeue = forwarder.requeue_beyond(consumer);
-                let count = usize::from(requeue.is_some());
-                batch.ops.splice(at..at, requeue);
-                at += count;
-            } else if is_cancelled {
-                forwarder.pass_on(consumer, usize::MAX, peers);
-            }
-        }
-        at += 1;
     }
 }
 

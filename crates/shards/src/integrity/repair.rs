@@ -15,15 +15,18 @@ use std::time::Duration;
 use durable::moving::{self, Repair};
 use durable::stored::missing_files;
 use durable::{Guard, Reader};
-use inboxes::{FeatureLevel, MetadataInput, ShardInput};
+use inboxes::{MetadataInput, ReplicaInput, ShardInput};
 use storage::{FileId, FileKind, StorageError};
 use tokio::time::Instant;
+use topology::ShardId;
 
+use super::scrubber::verify_shard_snapshot;
+use super::{can_repair, forget_transient_read_errors};
+use crate::context::blocking;
+use crate::context::integrity_state::Subject;
 use crate::fetch::{Fetcher, Remaining};
-use crate::integrity::Subject;
 use crate::replica::Replica;
-use crate::scrubber::verify_shard_snapshot;
-use crate::shards::{Shards, blocking};
+use crate::shards::Shards;
 
 /// The delay after the first attempt. It doubles with each further one.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -40,7 +43,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         let wait = if is_idle { POLL_INTERVAL } else { attempt_at.duration_since(Instant::now()).min(POLL_INTERVAL) };
         let is_new = tokio::time::timeout(wait, integrity.new_finding.notified()).await.is_ok();
         // A node that has returned may have the data.
-        let connected = shards.cluster().connected().len();
+        let connected = shards.peers().connected().len();
         if std::mem::replace(&mut peers, connected) < connected || is_new {
             (delay, attempt_at) = (MIN_RETRY_DELAY, Instant::now());
         }
@@ -48,10 +51,10 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         let is_due = Instant::now() >= attempt_at;
         if is_due && !is_idle {
             let shards = Arc::clone(&shards);
-            blocking(move || shards.forget_transient_read_errors()).await;
+            blocking(move || forget_transient_read_errors(&shards)).await;
         }
         for subject in integrity.open_subjects() {
-            match (is_resolved(&shards, &subject).await, shards.can_repair(&subject)) {
+            match (is_resolved(&shards, &subject).await, can_repair(&shards, &subject)) {
                 (true, true) => integrity.resolved(&subject),
                 (true, false) => integrity.forget(&subject),
                 (false, true) if is_due => repair(&shards, &subject).await,
@@ -73,10 +76,10 @@ async fn poll(shards: &Arc<Shards>) {
         let detail = "a synced frame failed verification";
         shards.integrity().found(Subject::Messages(FileId::log(file)), log.path_of(file), detail);
     }
-    for durable_shard in 0..shards.settings().durable_shards {
-        if shards.with_replica(durable_shard, |replica| replica.has_leftovers()) == Some(true) {
+    for shard_id in shards.table().shard_ids() {
+        if shards.with_replica(shard_id, |replica| replica.transfers().has_leftovers()) == Some(true) {
             let shards = Arc::clone(shards);
-            blocking(move || shards.with_replica(durable_shard, Replica::delete_leftovers)).await;
+            blocking(move || shards.with_replica(shard_id, Replica::delete_leftovers)).await;
         }
     }
 }
@@ -89,15 +92,16 @@ async fn is_resolved(shards: &Arc<Shards>, subject: &Subject) -> bool {
             Subject::Messages(file) => match file.kind() {
                 FileKind::Log(number) if store.log().has_file(number) => false,
                 FileKind::Segment(number) if store.segments().numbers().contains(&number) => false,
-                _ => (0..shards.settings().durable_shards).all(|durable_shard| {
-                    let is_needed = |it: &mut Replica| missing_files(&it.shard, &it.reader).contains(&file);
-                    shards.with_replica(durable_shard, is_needed) == Some(false)
+                _ => shards.table().shard_ids().all(|shard_id| {
+                    let is_needed =
+                        |it: &mut Replica| missing_files(&it.state().queues, &it.state().reader).contains(&file);
+                    shards.with_replica(shard_id, is_needed) == Some(false)
                 }),
             },
             Subject::Stream { id, offset } => {
                 store.streams().find(id).is_none_or(|stream| matches!(stream.find_defect(offset), Ok(None)))
             }
-            Subject::ShardSnapshot(durable_shard) => verify_shard_snapshot(&shards, durable_shard).is_ok(),
+            Subject::ShardSnapshot(shard_id) => verify_shard_snapshot(&shards, shard_id).is_ok(),
             Subject::Snapshot(name) => store.snapshots().verify(&name).is_ok(),
             Subject::Startup | Subject::Other(_) => false,
         }
@@ -111,17 +115,17 @@ async fn repair(shards: &Arc<Shards>, subject: &Subject) {
             if let FileKind::Log(number) = file.kind() {
                 shards.store().log().retire(number);
             }
-            for durable_shard in 0..shards.settings().durable_shards {
-                move_messages(shards, durable_shard, file).await;
+            for shard_id in shards.table().shard_ids() {
+                move_messages(shards, shard_id, file).await;
             }
         }
         Subject::Stream { id, offset } => shards.store().streams().request_repair(id, offset),
-        Subject::ShardSnapshot(durable_shard) => _ = shards.with_replica(durable_shard, Replica::save_again),
+        Subject::ShardSnapshot(shard_id) => _ = shards.with_replica(shard_id, Replica::request_snapshot),
         Subject::Snapshot(ref name) => {
             let (snapshots, name) = (shards.store().snapshots().clone(), name.clone());
             match blocking(move || snapshots.restore(&name)).await {
                 Ok(true) => {}
-                Ok(false) => shards.cluster().metadata().send(MetadataInput::StoreSnapshot),
+                Ok(false) => shards.metadata().send(MetadataInput::StoreSnapshot),
                 Err(error) => tracing::warn!(%error, "cannot repair corruption yet; retrying"),
             }
         }
@@ -130,12 +134,11 @@ async fn repair(shards: &Arc<Shards>, subject: &Subject) {
 }
 
 /// Moves a shard's live messages out of a corrupt file.
-async fn move_messages(shards: &Arc<Shards>, durable_shard: u32, file: FileId) {
-    let Some((mut repair, reader, index)) = shards.with_replica(durable_shard, |it| it.start_repair(file)).flatten()
-    else {
+async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
+    let Some((mut repair, reader, index)) = shards.with_replica(shard_id, |it| it.start_repair(file)).flatten() else {
         return;
     };
-    let fetcher = Fetcher { shards: Arc::clone(shards), durable_shard, index, preferred: None };
+    let fetcher = Fetcher { context: Arc::clone(shards.context()), shard_id, index, preferred: None };
     let is_complete = loop {
         let copied;
         (repair, copied) = copy_batch(repair, &reader, &fetcher).await;
@@ -153,8 +156,9 @@ async fn move_messages(shards: &Arc<Shards>, durable_shard: u32, file: FileId) {
     if !is_complete {
         moving::discard(&reader, &moved);
     }
-    let moved = ShardInput::Moved { moved: is_complete.then_some(moved), guard: Guard::default() };
-    shards.shard(shards.durable_shard(durable_shard)).send(moved);
+    let moved =
+        ShardInput::Replica(ReplicaInput::Moved { moved: is_complete.then_some(moved), guard: Guard::default() });
+    shards.table().durable_mailbox(shard_id).send(moved);
 }
 
 enum Copied {
@@ -185,64 +189,4 @@ async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (
         (repair, stored.map(|()| Copied::Batch))
     })
     .await
-}
-
-impl Replica {
-    /// Lists the messages in a corrupt file, and returns them with the applied index. A [`ShardInput::Moved`] must follow.
-    fn start_repair(&mut self, file: FileId) -> Option<(Repair, Reader, u64)> {
-        if self.is_moving || self.transfers.has_arrived() {
-            return None;
-        }
-        let repair = Repair::of(&self.shard, file)?;
-        self.withdraw_full_transfer();
-        (self.is_moving, self.is_listed) = (true, true);
-        Some((repair, self.reader.clone(), self.applied))
-    }
-
-    /// Passes on the corruption that reads of this shard have found.
-    pub(crate) fn report_defects(&mut self) {
-        let defects = self.reader.take_defects();
-        let mut is_corrupt = false;
-        for (file, error) in &defects {
-            is_corrupt |= self.shards.integrity().found_in(Subject::Messages(*file), error) && !error.is_refusal();
-        }
-        if defects.values().any(|error| matches!(error, StorageError::Gone { .. })) {
-            is_corrupt |= self.report_missing_files();
-        }
-        if is_corrupt && self.leading.is_some() && self.has_only_older_peers() {
-            self.shards.failure().give_up(
-                &"stored messages are unreadable, but other nodes have them; start this node with an empty data directory",
-            );
-        }
-    }
-
-    /// Whether all other members run a release that cannot supply messages. One of them must then take over the queues.
-    fn has_only_older_peers(&self) -> bool {
-        let mut others = self.cluster.members();
-        others.retain(|member| *member != self.cluster.me());
-        !others.is_empty() && !others.iter().any(|it| self.cluster.peer_supports(*it, FeatureLevel::LARGE_CLUSTERS))
-    }
-
-    /// Reports the files that hold live messages but were missing at startup. Returns whether there are any.
-    pub(crate) fn report_missing_files(&self) -> bool {
-        // A move in progress may be replacing the missing file.
-        if self.is_moving || !self.has_replayed_log() {
-            return false;
-        }
-        let (store, missing) = (self.shards.store(), missing_files(&self.shard, &self.reader));
-        for &file in &missing {
-            let path = match file.kind() {
-                FileKind::Log(number) => store.log().path_of(number),
-                FileKind::Segment(number) => store.segments().path_of(number),
-            };
-            self.shards.integrity().found(Subject::Messages(file), path, "the file is missing");
-        }
-        !missing.is_empty()
-    }
-
-    /// Whether the replica has a leader, and has applied the entries that it had at startup.
-    pub(crate) fn has_replayed_log(&self) -> bool {
-        let view = self.cluster.view(self.group);
-        view.is_some_and(|view| view.leader.is_some() && self.applied >= self.replay_end.min(view.last.0))
-    }
 }

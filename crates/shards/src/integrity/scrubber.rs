@@ -8,12 +8,15 @@ use runtime::clock;
 use storage::{FileId, FileNumber, Identity, StorageError};
 use stream::Finding;
 use tokio::time::Instant;
+use topology::ShardId;
 
-use crate::integrity::{Corruption, Subject};
+use super::stream_repair::describe_chunk;
+use super::{can_repair, forget_transient_read_errors};
+use crate::context::blocking;
+use crate::context::integrity_state::{Corruption, Subject};
 use crate::rate_limit::RateLimit;
 use crate::replica_snapshot;
-use crate::shards::{Shards, blocking};
-use crate::stream_repair::describe_chunk;
+use crate::shards::Shards;
 
 /// The pause after a background scrub is at least this multiple of its duration. A large store is thus scrubbed a tenth of the time.
 const PAUSE_FACTOR: u32 = 9;
@@ -22,7 +25,7 @@ const MIN_STEP_BYTES: u64 = 16 << 10;
 /// How often a scrub on request checks whether its findings are repaired.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The result of [`Shards::scrub`].
+/// The result of [`scrub`].
 #[derive(Clone, Debug)]
 pub struct ScrubReport {
     /// The bytes that were verified.
@@ -45,23 +48,21 @@ pub(crate) async fn run(shards: Arc<Shards>) {
     }
 }
 
-impl Shards {
-    /// Verifies all data of this node without a rate limit, and then waits up to `repair_timeout` for the repairs.
-    pub async fn scrub(self: &Arc<Self>, repair_timeout: Duration) -> ScrubReport {
-        let integrity = self.integrity();
-        let _exclusive = integrity.requested_scrub.lock().await;
-        let started_ms = clock::system_ms();
-        let Pass { bytes, errors, .. } = Pass::run(self, 0).await;
-        integrity.new_finding.notify_one();
-        let scrubbed_at = Instant::now();
-        while integrity.open_subjects().iter().any(|it| self.can_repair(it)) && scrubbed_at.elapsed() < repair_timeout {
-            tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
-        }
-        let (unrepaired, mut findings) = (integrity.unrepaired(), integrity.repaired());
-        findings.retain(|finding| finding.repaired_at_ms >= Some(started_ms));
-        findings.extend(unrepaired);
-        ScrubReport { bytes, findings, errors }
+/// Verifies all data of this node without a rate limit, and then waits up to `repair_timeout` for the repairs.
+pub async fn scrub(shards: &Arc<Shards>, repair_timeout: Duration) -> ScrubReport {
+    let integrity = shards.integrity();
+    let _exclusive = integrity.requested_scrub.lock().await;
+    let started_ms = clock::system_ms();
+    let Pass { bytes, errors, .. } = Pass::run(shards, 0).await;
+    integrity.new_finding.notify_one();
+    let scrubbed_at = Instant::now();
+    while integrity.open_subjects().iter().any(|it| can_repair(shards, it)) && scrubbed_at.elapsed() < repair_timeout {
+        tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
     }
+    let (unrepaired, mut findings) = (integrity.unrepaired(), integrity.repaired());
+    findings.retain(|finding| finding.repaired_at_ms >= Some(started_ms));
+    findings.extend(unrepaired);
+    ScrubReport { bytes, findings, errors }
 }
 
 /// One pass over all files.
@@ -81,7 +82,7 @@ impl Pass {
         let mut pass = Self { shards: Arc::clone(shards), rate, bytes: 0, errors: Vec::new() };
         let store = shards.store();
         let node = Arc::clone(shards);
-        blocking(move || node.forget_transient_read_errors()).await;
+        blocking(move || forget_transient_read_errors(&node)).await;
         pass.verify_snapshots().await;
         for number in (store.log().oldest_file().0..=store.log().end().0.0).map(FileNumber) {
             pass.verify_file(FileId::log(number), move |shards, at| shards.store().log().verify(number, at)).await;
@@ -139,12 +140,12 @@ impl Pass {
             let bytes = self.step(subject, move |shards| shards.store().snapshots().verify(&name)).await;
             self.count(bytes.unwrap_or(0)).await;
         }
-        for durable_shard in 0..self.shards.settings().durable_shards {
+        for shard_id in self.shards.table().shard_ids() {
             let verify = move |shards: &Shards| {
-                shards.with_replica(durable_shard, |replica| replica.report_missing_files());
-                verify_shard_snapshot(shards, durable_shard)
+                shards.with_replica(shard_id, |replica| replica.state().report_missing_files());
+                verify_shard_snapshot(shards, shard_id)
             };
-            let bytes = self.step(Subject::ShardSnapshot(durable_shard), verify).await;
+            let bytes = self.step(Subject::ShardSnapshot(shard_id), verify).await;
             self.count(bytes.unwrap_or(0)).await;
         }
     }
@@ -214,10 +215,10 @@ fn restore_identity(shards: &Shards, subject: &Subject) -> Result<(), StorageErr
 }
 
 /// Verifies the snapshot of a durable shard, and returns its size.
-pub(crate) fn verify_shard_snapshot(shards: &Shards, durable_shard: u32) -> Result<u64, StorageError> {
+pub(crate) fn verify_shard_snapshot(shards: &Shards, shard_id: ShardId) -> Result<u64, StorageError> {
     let store = shards.store();
-    let path = replica_snapshot::path(store.dir(), durable_shard);
-    let must_exist = shards.with_replica(durable_shard, |replica| replica.has_saved()) == Some(true);
+    let path = replica_snapshot::path(store.dir(), shard_id);
+    let must_exist = shards.with_replica(shard_id, |replica| replica.state().has_snapshot()) == Some(true);
     match store.fs().read(&path) {
         Ok(bytes) if replica_snapshot::decode_parts(&bytes).is_some() => Ok(bytes.len() as u64),
         Ok(_) => Err(StorageError::damaged(path, 0, "the snapshot is unreadable")),

@@ -7,14 +7,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use durable::stored::{self, ReadMessages, Span, Stored};
 use queue::QueueId;
-use replication::STREAM_QUESTION;
+use replication::PeerRequest;
 use runtime::abort_on_panic;
 use stream::Supply;
 use tokio::sync::Semaphore;
+use topology::ShardId;
 
-use super::protocol::{Data, Request, Response, Wanted};
-use crate::shards::{Shards, blocking};
-use crate::stream_repair::serve_chunks;
+use super::stream_repair::serve_chunks;
+use crate::context::blocking;
+use crate::fetch::protocol::{Data, Request, Response, Wanted};
+use crate::shards::Shards;
 
 /// A response has about this many bytes of messages, so that other traffic between the nodes is not delayed.
 const RESPONSE_BYTES: u64 = 1 << 20;
@@ -24,34 +26,37 @@ const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// Runs for as long as the node does.
 pub(crate) async fn serve(shards: Arc<Shards>) {
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
-    while let Some(question) = shards.cluster().next_stream_question().await {
+    while let Some(incoming) = shards.peers().next_data_request().await {
         let (shards, permit) = (Arc::clone(&shards), Arc::clone(&permits).acquire_owned().await);
         abort_on_panic::spawn(async move {
-            let response = match question.question.first() {
-                Some(&STREAM_QUESTION) => serve_chunks(&shards, &question.question).await,
-                _ => respond(&shards, &question.question).await.map_or_else(Bytes::new, |response| response.encode()),
+            let response = match &incoming.request {
+                PeerRequest::StreamChunks(body) => serve_chunks(&shards, body).await,
+                fetch => respond(&shards, fetch.body()).await.map_or_else(Bytes::new, |response| response.encode()),
             };
-            shards.cluster().answer(&question, response).await;
+            shards.peers().respond(&incoming, response).await;
             drop(permit);
         });
     }
 }
 
 async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
-    let Request { durable_shard, index, wanted } = Request::decode(request)?;
-    let state = shards.with_replica(durable_shard, |replica| (replica.applied >= index, replica.is_catching_up()));
+    let Request { shard_id, index, wanted } = Request::decode(request)?;
+    let state = shards
+        .with_replica(shard_id, |replica| (replica.state().applied >= index, replica.transfers().is_catching_up()));
     // A replica that is behind, but follows the log, may have the data in entries that it has not applied yet.
     let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up)?;
     let data = match wanted {
-        Wanted::Messages(spans) => read_messages(shards, durable_shard, &spans).await?,
-        Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, durable_shard, stream, offset).await?),
+        Wanted::Messages(spans) => read_messages(shards, shard_id, &spans).await?,
+        Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, shard_id, stream, offset).await?),
     };
     Some(Response { is_current, data })
 }
 
-async fn read_messages(shards: &Shards, durable_shard: u32, spans: &[Span]) -> Option<Data> {
+async fn read_messages(shards: &Shards, shard_id: ShardId, spans: &[Span]) -> Option<Data> {
     let locate = |spans: &[Span], max_bytes| {
-        shards.with_replica(durable_shard, |it| (stored::locate(&it.shard, spans, max_bytes), it.reader.clone()))
+        shards.with_replica(shard_id, |it| {
+            (stored::locate(&it.state().queues, spans, max_bytes), it.state().reader.clone())
+        })
     };
     let ((located, rest), reader) = locate(spans, RESPONSE_BYTES)?;
     let ReadMessages { mut messages, unreadable, has_read_error } =
@@ -74,8 +79,8 @@ async fn read_messages(shards: &Shards, durable_shard: u32, spans: &[Span]) -> O
     Some(Data::Messages { rest, unreadable, messages })
 }
 
-async fn read_chunks(shards: &Shards, durable_shard: u32, id: QueueId, offset: u64) -> Option<Supply> {
-    if !shards.with_replica(durable_shard, |replica| replica.shard.logged_queue(id).is_some())? {
+async fn read_chunks(shards: &Shards, shard_id: ShardId, id: QueueId, offset: u64) -> Option<Supply> {
+    if !shards.with_replica(shard_id, |replica| replica.state().queues.logged_queue(id).is_some())? {
         // The stream was deleted, and none of its offsets is needed.
         return Some(Supply::Expired(u64::MAX));
     }

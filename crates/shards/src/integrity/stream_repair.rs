@@ -1,6 +1,6 @@
 //! Fetches corrupt or missing stream chunks from other nodes, and serves their requests.
 //!
-//! A request is [`STREAM_QUESTION`], the stream id and the offset (`u64` each, little endian). The answer is chunks in their on-disk form,
+//! A request is the stream id and the offset (`u64` each, little endian). The answer is chunks in their on-disk form,
 //! or nothing. An older node answers with JSON, which is not a valid chunk.
 
 use std::future::poll_fn;
@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::STREAM_QUESTION;
+use replication::PeerRequest;
 use stream::{Defect, Patched, Stream};
 
-use crate::integrity::Subject;
-use crate::shards::{self, Shards};
+use crate::context::integrity_state::Subject;
+use crate::shards::Shards;
 
 /// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,12 +65,12 @@ async fn patch_from_any_node(
     stream: &Arc<Stream>,
     defect: Defect,
 ) -> io::Result<Option<Defect>> {
-    let cluster = shards.cluster();
-    let request = Bytes::from([&[STREAM_QUESTION][..], &id.to_le_bytes(), &defect.offset.to_le_bytes()].concat());
-    let members = cluster.members();
-    for member in cluster.connected().into_iter().filter(|member| members.contains(member)) {
-        let answer = tokio::time::timeout(FETCH_TIMEOUT, cluster.ask(member, request.clone())).await;
-        let Ok(Some(chunks)) = answer else { continue };
+    let peers = shards.peers();
+    let request = PeerRequest::StreamChunks([id.to_le_bytes(), defect.offset.to_le_bytes()].concat().into());
+    let members = peers.members();
+    for member in peers.connected().into_iter().filter(|member| members.contains(member)) {
+        let response = tokio::time::timeout(FETCH_TIMEOUT, peers.request(member, request.clone())).await;
+        let Ok(Some(chunks)) = response else { continue };
         match blocking(stream, move |stream| stream.patch(defect, &chunks)).await? {
             Patched::Completely => return Ok(None),
             Patched::UpTo(rest) => return Ok(Some(rest)),
@@ -92,7 +92,7 @@ pub(crate) async fn serve_chunks(shards: &Shards, request: &[u8]) -> Bytes {
 }
 
 fn decode_request(request: &[u8]) -> Option<(u64, u64)> {
-    let (id, rest) = request.get(1..)?.split_first_chunk()?;
+    let (id, rest) = request.split_first_chunk()?;
     Some((u64::from_le_bytes(*id), u64::from_le_bytes(*rest.first_chunk()?)))
 }
 
@@ -102,5 +102,5 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&Stream) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let stream = Arc::clone(stream);
-    shards::blocking(move || work(&stream)).await
+    crate::context::blocking(move || work(&stream)).await
 }

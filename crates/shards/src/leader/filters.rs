@@ -1,34 +1,119 @@
-//! Idempotent publishes on the leader of a durable shard. The identifier of a message is in the same log entry as the message.
+//! Removes the messages of a batch that must not be logged, and reports rejections to publishers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use queue::{Batch, Op};
+use cluster::MemberId;
+use inboxes::Event;
+use queue::{Batch, Effect, Enqueue, Op, Overflow, PublishId, Shard};
 
-use crate::replica::Replica;
+use super::{BatchId, Context, Environment};
 
-impl Replica {
-    /// Removes the messages whose identifiers are committed or proposed. The caller must log the result.
-    ///
-    /// Their identifiers stay in the batch. It therefore needs an entry, and is not done before the first copies are committed.
-    #[cold]
-    pub(crate) fn without_retransmissions(&mut self, batch: &Batch) -> Arc<Batch> {
-        let mut ops = Vec::with_capacity(batch.ops.len());
-        let mut remaining = batch.ops.iter().peekable();
-        while let Some(op) = remaining.next() {
-            if let Op::Identify(identity) = op {
-                let Some(Op::Enqueue(enqueue)) = remaining.peek() else { continue };
-                // The log does not record rejections, so the identifier could stand for a message that no queue has.
-                if enqueue.targets.as_slice().iter().any(|queue| self.may_refuse(*queue)) {
-                    continue;
-                }
-                let is_proposed =
-                    self.leading.as_mut().is_some_and(|leading| !leading.proposed_ids.insert(identity.id));
-                if is_proposed || self.runs.publishes.contains(identity.id) {
-                    remaining.next();
-                }
-            }
-            ops.push(op.clone());
-        }
-        Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..*batch })
+pub(super) fn enqueues(batch: &Batch) -> impl Iterator<Item = &Enqueue> {
+    batch.ops.iter().filter_map(|op| if let Op::Enqueue(enqueue) = op { Some(enqueue) } else { None })
+}
+
+/// Whether a batch has messages, or the identifiers of messages.
+pub(super) fn has_enqueue(batch: &Batch) -> bool {
+    batch.ops.iter().any(|op| matches!(op, Op::Enqueue(_) | Op::Identify(_)))
+}
+
+/// Whether a target queue rejects messages when it is full.
+fn may_reject(enqueue: &Enqueue, queues: &Shard) -> bool {
+    let machines = enqueue.targets.as_slice().iter().filter_map(|queue| queues.queue(*queue));
+    machines.filter_map(|it| it.settings().limits.as_deref()).any(|limits| limits.overflow != Overflow::DropHead)
+}
+
+pub(super) fn reject<E>(from: Option<MemberId>, id: BatchId, batch: &Batch, publish: u64, cx: &mut Context<'_, E>) {
+    match from {
+        _ if publish == 0 => {}
+        Some(node) => cx.connections.sessions.reject(node, id.incarnation, batch, publish),
+        None => cx.effects.push(Effect::Rejected { connection: batch.connection, number: batch.number, publish }),
     }
+}
+
+/// An earlier leader has logged this batch, and the log does not record rejections. Each message that a full queue may have rejected
+/// is reported as rejected, because a duplicate is better than a loss.
+pub(super) fn reject_possibly_rejected<E>(from: Option<MemberId>, id: BatchId, batch: &Batch, cx: &mut Context<'_, E>) {
+    for enqueue in enqueues(batch) {
+        if may_reject(enqueue, cx.queues) {
+            reject(from, id, batch, enqueue.publish, cx);
+        }
+    }
+}
+
+/// Rejects a message that needs a log file of its own if the disk has no room for it. It would block all later messages.
+pub(super) fn remove_oversized(
+    from: Option<MemberId>,
+    id: BatchId,
+    batch: &mut Arc<Batch>,
+    cx: &mut Context<'_, impl Environment>,
+) {
+    let bytes: u64 = batch.buffers.iter().map(|buffer| buffer.len() as u64).sum();
+    if cx.env.has_space_for(bytes) {
+        return;
+    }
+    tracing::error!(bytes, "not enough disk space for a message; rejected the message");
+    if from.is_some() {
+        enqueues(batch).for_each(|enqueue| reject(from, id, batch, enqueue.publish, cx));
+    } else {
+        let text = format!("not enough disk space for a message of {bytes} bytes");
+        cx.connections.send(batch.connection, Event::Close(text.into()));
+    }
+    let ops = batch.ops.iter().filter(|op| !matches!(op, Op::Enqueue(_) | Op::Identify(_))).cloned().collect();
+    *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
+}
+
+/// Removes the messages that are already in the log. The caller must log the result.
+pub(super) fn remove_duplicates<E>(
+    batch: &mut Arc<Batch>,
+    proposed: &mut BTreeSet<PublishId>,
+    cx: &mut Context<'_, E>,
+) {
+    // Only clients publish with identifiers, and they send no dead letters.
+    let ops = match batch.ops.iter().find(|op| matches!(op, Op::DeadLetterDone { .. } | Op::Identify(_))) {
+        None => return,
+        Some(Op::Identify(_)) => without_retransmissions(batch, proposed, cx),
+        Some(_) => without_moved(batch, cx.queues),
+    };
+    *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
+}
+
+/// A message that moves within this shard is enqueued and removed in one entry. Omits those that have moved already.
+fn without_moved(batch: &Batch, queues: &mut Shard) -> Vec<Op> {
+    let mut ops = Vec::with_capacity(batch.ops.len());
+    for op in &batch.ops {
+        if let Op::DeadLetterDone { queue, sequences } = op
+            && !queues.move_on(batch.connection, *queue, sequences)
+        {
+            ops.pop_if(|before| matches!(before, Op::Enqueue(_)));
+            // A message action holds it. A removal without the enqueue would lose it.
+            if queues.contains_any(*queue, sequences) {
+                continue;
+            }
+        }
+        ops.push(op.clone());
+    }
+    ops
+}
+
+/// Omits the messages whose identifiers are committed or proposed. The identifiers stay, so the batch needs an entry and is not
+/// done before the first copies are committed.
+#[cold]
+fn without_retransmissions<E>(batch: &Batch, proposed: &mut BTreeSet<PublishId>, cx: &Context<'_, E>) -> Vec<Op> {
+    let (mut ops, mut remaining) = (Vec::with_capacity(batch.ops.len()), batch.ops.iter().peekable());
+    while let Some(op) = remaining.next() {
+        if let Op::Identify(identity) = op {
+            let Some(Op::Enqueue(enqueue)) = remaining.peek() else { continue };
+            // The log does not record rejections, so the identifier could stand for a message that no queue has.
+            if may_reject(enqueue, cx.queues) {
+                continue;
+            }
+            if !proposed.insert(identity.id) || cx.applied.publishes.contains(identity.id) {
+                remaining.next();
+            }
+        }
+        ops.push(op.clone());
+    }
+    ops
 }

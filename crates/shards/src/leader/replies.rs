@@ -4,43 +4,57 @@
 //! the next leader evaluates its conditions again.
 
 use queue::{Effect, Op, Reply, Token};
+use rustc_hash::FxHashMap;
 
-use crate::replica::Replica;
+use super::{Context, Environment};
 
-/// Connection, batch number and token of a request.
-pub(super) type RequestKey = (u64, u64, Token);
-
-/// A reply that waits for a log entry.
-pub(super) struct WithheldReply {
-    reply: Effect,
-    /// The entry's position among those of this leader; `None` until the entry is closed.
-    pub(super) entry: Option<u64>,
+#[derive(Default)]
+pub(super) struct WithheldReplies {
+    /// By connection, batch number and token: the reply, and the entry that it waits for once that is closed.
+    replies: FxHashMap<(u64, u64, Token), (Effect, Option<u64>)>,
+    /// A reply has no entry yet. This is not a property of the open entry, which a large message can close in mid-turn.
+    needs_entry: bool,
 }
 
-impl Replica {
+impl WithheldReplies {
     /// Executes an op of a batch. Returns `false` if its reply waits for the log; the op is then passed here again after each commit.
-    pub(super) fn execute(&mut self, connection: u64, batch_number: u64, op: &Op) -> bool {
-        let (Op::Purge { token: Some(token), .. } | Op::Delete { token: Some(token), .. }, Some(leading)) =
-            (op, &mut self.leading)
-        else {
-            self.shard.execute(connection, op.clone(), &mut self.peers, &mut self.effects);
+    pub(super) fn execute(
+        &mut self,
+        connection: u64,
+        batch_number: u64,
+        op: &Op,
+        committed: u64,
+        cx: &mut Context<'_, impl Environment>,
+    ) -> bool {
+        let (Op::Purge { token: Some(token), .. } | Op::Delete { token: Some(token), .. }) = op else {
+            cx.queues.execute(connection, op.clone(), cx.connections, cx.effects);
             return true;
         };
         let key = (connection, batch_number, *token);
-        if let Some(withheld) = leading.withheld.get(&key) {
-            let is_committed = withheld.entry.is_some_and(|entry| entry <= leading.committed);
+        if let Some((_, entry)) = self.replies.get(&key) {
+            let is_committed = entry.is_some_and(|entry| entry <= committed);
             if is_committed {
-                self.effects.extend(leading.withheld.remove(&key).map(|withheld| withheld.reply));
+                cx.effects.extend(self.replies.remove(&key).map(|(reply, _)| reply));
             }
             return is_committed;
         }
-        let start = self.effects.len();
-        self.shard.execute(connection, op.clone(), &mut self.peers, &mut self.effects);
-        let is_success =
-            |effect: &Effect| matches!(effect, Effect::Reply { reply: Reply::Purged(_) | Reply::Deleted(_), .. });
-        let Some(at) = self.effects[start..].iter().position(is_success) else { return true };
-        leading.withheld.insert(key, WithheldReply { reply: self.effects.remove(start + at), entry: None });
-        leading.has_unlogged_replies = true;
+        let start = cx.effects.len();
+        cx.queues.execute(connection, op.clone(), cx.connections, cx.effects);
+        let is_success = |it: &Effect| matches!(it, Effect::Reply { reply: Reply::Purged(_) | Reply::Deleted(_), .. });
+        let Some(at) = cx.effects[start..].iter().position(is_success) else { return true };
+        self.replies.insert(key, (cx.effects.remove(start + at), None));
+        self.needs_entry = true;
         false
+    }
+
+    pub(super) fn needs_entry(&self) -> bool {
+        self.needs_entry
+    }
+
+    /// Makes the new replies wait for the entry `closed`. Drops the committed replies that their connections no longer need.
+    pub(super) fn logged(&mut self, closed: u64, committed: u64, is_needed: impl Fn(u64) -> bool) {
+        self.needs_entry = false;
+        self.replies
+            .retain(|(connection, ..), (_, entry)| *entry.get_or_insert(closed) > committed || is_needed(*connection));
     }
 }

@@ -1,249 +1,197 @@
-//! The queues of one shard in memory, and the task that serves them: takes what waits in the inbox, applies it, and hands each connection
-//! what is for it, all at once.
+//! An in-memory shard of this node. It applies batches directly, without a log.
+
+mod held_inputs;
 
 use std::fmt;
 use std::sync::Arc;
 
 use cluster::MemberId;
-use durable::{Spill, Store, timestamp_of};
-use inboxes::work_or_time;
-use inboxes::{Request, ShardInput};
+use durable::{Spill, timestamp_of};
+use inboxes::{ClientInput, LeaderInput, Query, Request, ShardInput, ShardSlot};
 use queue::{Batch, Effect, Look, Op, QueueId, Seen, Sequence, Shard};
-use replication::LogHost;
-use runtime::{AbortOnPanic, Mailbox, MessageMemory, TurnLoad, YieldPolicy, clock};
-use topology::ConnectionId;
+use runtime::{AbortOnPanic, Mailbox, TurnLoad, clock};
 
-use crate::disk::Disk;
-use crate::forwarded_clients;
-use crate::held_inputs::HeldInputs;
-use crate::shard_connections::ShardConnections;
-use crate::shards::Shards;
+use self::held_inputs::HeldInputs;
+use crate::connections::{Disk, ShardConnections, sessions};
+use crate::context::ShardContext;
+use crate::environment::NodeEnvironment;
 
-/// Effects are handed to connections at least this often within a turn, so that a long inbox does not hold them back.
+/// A turn dispatches its effects when it has this many, so that a long mailbox does not delay them.
 const DISPATCH_AT: usize = 4096;
-/// A connection makes the turn for a batch of at most so many ops by itself. Larger ones come under load: there the task, on another core,
-/// takes many of them together while the connection reads on.
-const DIRECT_OPS: usize = 16;
 
-/// The queues of a shard in memory, and what a turn needs.
+/// The queues of an in-memory shard, and their connections.
 ///
-/// The holder of the lock around it makes a turn. Mostly that is the shard's task. A connection that has little work for the queues while nobody is at
-/// them does it by itself ([`Shards::hand_over`]): to wake the task would cost several times as much.
+/// The holder of its lock runs a turn. That is the shard's task, or a connection with a small batch.
 ///
-/// Invariant: inputs are taken out of the inbox and applied under one lock, so they take effect in the order in which they were sent.
-pub(crate) struct LocalShard {
-    index: u32,
-    shard: Shard,
-    peers: ShardConnections,
+/// Inputs are removed from the mailbox and applied under one lock, so they take effect in the order in which they were sent.
+pub(crate) struct MemoryShard {
+    slot: ShardSlot,
+    queues: Shard,
+    connections: ShardConnections,
     inputs: Vec<ShardInput>,
     effects: Vec<Effect>,
     /// `None` on a single node, whose settings are always current.
     held: Option<HeldInputs>,
-    /// When the task will look at the queues, if nothing is in the inbox before.
-    task_sleeps_until: Option<u64>,
+    /// The deadline for which the task is sleeping. A turn on another thread wakes the task if it needs an earlier one.
+    wakes_at_ms: Option<u64>,
 }
 
-/// The task of a shard in memory. Runs for as long as the node does.
-pub async fn run_local_shard(shards: Arc<Shards>, index: u32) {
-    let inbox = shards.shard_inbox(index as usize);
-    let mut yield_policy = YieldPolicy::default();
-    let mut timer = clock::Timer::default();
-    loop {
-        let deadline_ms = shards.local_shard(index).lock().task_sleeps();
-        work_or_time(&inbox, &mut timer, deadline_ms).await;
-        let load = shards.local_shard(index).lock().take_turn(&shards, &inbox);
-        yield_policy.pause(&inbox, load).await;
-    }
-}
-
-impl Shards {
-    /// Gives a batch of a connection to a shard; it comes behind all that the connection sent there before. The caller holds no lock.
-    pub fn hand_over(&self, shard: u32, batch: Batch) {
-        let inbox = self.shard(shard);
-        if shard < self.local_shard_count()
-            && batch.ops.len() <= DIRECT_OPS
-            && let Some(mut local) = self.local_shard(shard).try_lock()
-            && inbox.is_empty()
-        {
-            return local.serve(self, inbox, batch);
-        }
-        if LogHost::is_caller_hosted() && self.is_durable(shard) {
-            inbox.put(ShardInput::Batch(batch));
-            return self.cluster().log_host().request_turn(shard - self.local_shard_count());
-        }
-        inbox.send(ShardInput::Batch(batch));
-    }
-
-    /// A connection is gone, and nobody knows what it had where: all shards look, behind what it sent them before.
-    pub fn abandon(&self, connection: ConnectionId) {
-        for shard in 0..self.shard_count() {
-            let (connection, ops) = (connection.0, vec![Op::Abandon]);
-            let batch = Batch { connection, number: u64::MAX, urgent: false, ops, buffers: Vec::new() };
-            self.shard(shard).send(ShardInput::Batch(batch));
-            self.shard(shard).send(ShardInput::Unregister(connection));
-        }
-    }
-}
-
-impl fmt::Debug for LocalShard {
+impl fmt::Debug for MemoryShard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalShard")
-            .field("index", &self.index)
-            .field("queues", &self.shard.len())
+            .field("slot", &self.slot)
+            .field("queues", &self.queues.len())
             .finish_non_exhaustive()
     }
 }
 
-impl LocalShard {
-    pub(crate) fn new(index: u32, store: &Store, memory: Arc<MessageMemory>, is_clustered: bool) -> Self {
+impl MemoryShard {
+    pub(crate) fn new(slot: ShardSlot, context: &ShardContext) -> Self {
+        let (store, index) = (context.store(), u32::try_from(slot.index()).expect("the shard count is small"));
         let spill = Spill::new(Arc::clone(store.fs()), store.dir(), index);
         Self {
-            index,
-            shard: Shard::new(),
-            peers: ShardConnections::new(Disk::Spill(spill, memory)),
+            slot,
+            queues: Shard::new(),
+            connections: ShardConnections::new(Disk::Spill(spill, Arc::clone(context.memory()))),
             inputs: Vec::new(),
             effects: Vec::new(),
-            held: is_clustered.then(|| HeldInputs::new(index)),
-            task_sleeps_until: None,
+            held: context.peers().has_links().then(HeldInputs::default),
+            wakes_at_ms: None,
         }
     }
 
-    /// The task is about to sleep: answers until when, at the latest.
-    fn task_sleeps(&mut self) -> Option<u64> {
-        self.task_sleeps_until = self.shard.next_timer();
-        self.task_sleeps_until
+    /// Records and returns the deadline for which the task will sleep.
+    pub(crate) fn next_wake_up(&mut self) -> Option<u64> {
+        self.wakes_at_ms = self.queues.next_timer();
+        self.wakes_at_ms
     }
 
-    /// Applies all that waits in the inbox.
-    fn take_turn(&mut self, shards: &Shards, inbox: &Mailbox<ShardInput>) -> TurnLoad {
+    /// Runs a turn for all inputs in the mailbox.
+    pub(crate) fn take_turn(&mut self, context: &ShardContext, mailbox: &Mailbox<ShardInput>) -> TurnLoad {
         let mut inputs = std::mem::take(&mut self.inputs);
-        inbox.take(&mut inputs);
+        mailbox.take(&mut inputs);
         let taken = inputs.len();
-        self.turn(shards, &mut inputs);
-        if let Disk::Spill(spill, _) = &mut self.peers.disk
-            && shards.body_cache().is_disk_short()
+        self.turn(context, &mut inputs);
+        if let Disk::Spill(spill, _) = &mut self.connections.disk
+            && context.body_cache().is_disk_short()
         {
             spill.pause();
         }
-        if shards.body_cache().evict(&mut self.shard, &mut self.peers) {
-            inbox.send(ShardInput::Retry);
-        } else if let Disk::Spill(spill, _) = &mut self.peers.disk {
+        if context.body_cache().evict(&mut self.queues, &mut self.connections) {
+            mailbox.send(ShardInput::Wake);
+        } else if let Disk::Spill(spill, _) = &mut self.connections.disk {
             spill.end_eviction();
         }
-        self.report_usage(shards);
+        self.report_usage(context);
         self.inputs = inputs;
-        TurnLoad { items: taken, has_more_work: self.shard.has_unfinished_work() }
+        TurnLoad { items: taken, has_more_work: self.queues.has_unfinished_work() }
     }
 
     /// A turn for one batch, on behalf of the task.
-    fn serve(&mut self, shards: &Shards, inbox: &Mailbox<ShardInput>, mut batch: Batch) {
+    pub(crate) fn serve(&mut self, context: &ShardContext, mailbox: &Mailbox<ShardInput>, mut batch: Batch) {
         let _abort_on_panic = AbortOnPanic::new();
-        self.shard.set_time(clock::bounds_ms());
-        if self.held.as_mut().is_some_and(|held| !held.admit_ops(&mut batch.ops, shards, &mut self.shard)) {
-            return inbox.send(ShardInput::Batch(batch));
+        self.queues.set_time(clock::bounds_ms());
+        let env = NodeEnvironment::new(context, self.slot);
+        if self.held.as_mut().is_some_and(|held| !held.admit_ops(&mut batch.ops, &env, &mut self.queues)) {
+            return mailbox.send(ShardInput::Client(ClientInput::Batch(batch)));
         }
-        self.shard.apply(batch, &mut self.peers, &mut self.effects);
-        self.shard.deliver(&mut self.peers, &mut self.effects);
-        self.dispatch(shards);
-        self.report_usage(shards);
-        let timer = self.shard.next_timer();
-        if timer.is_some_and(|timer| self.task_sleeps_until.is_none_or(|until| timer < until)) {
-            // With nothing to do, the task only finds out how long it may sleep now.
-            self.task_sleeps_until = timer;
-            inbox.send(ShardInput::Ops(Vec::new()));
+        self.queues.apply(batch, &mut self.connections, &mut self.effects);
+        self.queues.deliver(&mut self.connections, &mut self.effects);
+        self.dispatch(context);
+        self.report_usage(context);
+        let timer = self.queues.next_timer();
+        if timer.is_some_and(|timer| self.wakes_at_ms.is_none_or(|until| timer < until)) {
+            // The task's turn only renews its deadline.
+            self.wakes_at_ms = timer;
+            mailbox.send(ShardInput::Client(ClientInput::Ops(Vec::new())));
         }
     }
 
-    /// Applies all inputs and hands out the effects.
-    fn turn(&mut self, shards: &Shards, inputs: &mut Vec<ShardInput>) {
-        self.shard.set_time(clock::bounds_ms());
-        let may_serve = self.held.as_mut().is_none_or(|held| held.admit(inputs, shards, &mut self.shard));
+    /// Applies the inputs and dispatches their effects.
+    fn turn(&mut self, context: &ShardContext, inputs: &mut Vec<ShardInput>) {
+        self.queues.set_time(clock::bounds_ms());
+        let env = NodeEnvironment::new(context, self.slot);
+        let may_serve = self.held.as_mut().is_none_or(|held| held.admit(inputs, &env, &mut self.queues));
         for input in inputs.drain(..) {
             match input {
-                ShardInput::Batch(batch) => self.shard.apply(batch, &mut self.peers, &mut self.effects),
-                ShardInput::Ops(ops) => {
-                    // Connection 0 is nobody: its replies go nowhere.
-                    let batch = Batch { connection: 0, number: 0, urgent: false, ops, buffers: Vec::new() };
-                    self.shard.apply(batch, &mut self.peers, &mut self.effects);
+                ShardInput::Client(ClientInput::Batch(batch)) => {
+                    self.queues.apply(batch, &mut self.connections, &mut self.effects)
                 }
-                ShardInput::Register(handle) => self.peers.register(handle),
-                ShardInput::Unregister(connection) => {
-                    self.dispatch(shards);
-                    self.peers.unregister(connection);
+                ShardInput::Client(ClientInput::Ops(ops)) => {
+                    // No connection has the ID 0, so replies are dropped.
+                    let batch = Batch { ops, ..Batch::default() };
+                    self.queues.apply(batch, &mut self.connections, &mut self.effects);
                 }
-                ShardInput::FailedLetters(letters) => self.shard.park_letters(letters),
-                ShardInput::Limit(consumer, share) => self.peers.limit(consumer, share),
-                ShardInput::Written(_)
-                | ShardInput::Failed(_)
-                | ShardInput::SnapshotStored { .. }
-                | ShardInput::MakeSnapshot
-                | ShardInput::Leave { .. }
-                | ShardInput::Moved { .. }
-                | ShardInput::Group(_)
-                | ShardInput::ReadBarrier(..)
-                | ShardInput::Capture(..)
-                | ShardInput::Flush(_) => unreachable!("only durable shards have a log"),
-                ShardInput::Forwarded { from, session, request } => {
+                ShardInput::Client(ClientInput::Register(handle)) => self.connections.register(handle),
+                ShardInput::Client(ClientInput::Unregister(connection)) => {
+                    self.dispatch(context);
+                    self.connections.unregister(connection);
+                }
+                ShardInput::FailedLetters(letters) => self.queues.park_letters(letters),
+                ShardInput::Client(ClientInput::Limit(consumer, share)) => self.connections.limit(consumer, share),
+                ShardInput::Replica(_) => unreachable!("only durable shards have a log"),
+                ShardInput::Leader(LeaderInput::Forwarded { from, session, request }) => {
                     if matches!(request, Request::Hello { .. } | Request::Ended { .. }) {
                         // Earlier effects belong to the session or connection that ends here.
-                        self.dispatch(shards);
+                        self.dispatch(context);
                     }
-                    self.take_forwarded(from, session, request);
+                    self.receive(from, session, request);
                 }
-                ShardInput::StorageBytes(queues, answer) => _ = answer.send(self.shard.storage_bytes(&queues)),
+                ShardInput::Query(Query::StorageBytes(queues, response)) => {
+                    _ = response.send(self.queues.storage_bytes(&queues))
+                }
                 // The caller may have timed out.
-                ShardInput::Survey(only, answer) => {
-                    _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of, &mut self.peers));
+                ShardInput::Query(Query::Survey(only, response)) => {
+                    _ = response.send(self.queues.figures(only.as_deref(), timestamp_of, &mut self.connections));
                 }
-                ShardInput::Look(queue, from, answer) => _ = answer.send(self.look(queue, from)),
-                ShardInput::MessageGroups(queue, count, answer) => {
-                    if let Some(machine) = self.shard.queue(queue) {
-                        let _ = answer.send(machine.message_groups(count));
+                ShardInput::Query(Query::Look(queue, from, response)) => _ = response.send(self.look(queue, from)),
+                ShardInput::Query(Query::MessageGroups(queue, count, response)) => {
+                    if let Some(machine) = self.queues.queue(queue) {
+                        let _ = response.send(machine.message_groups(count));
                     }
                 }
-                ShardInput::ForwarderLost(member) => {
-                    forwarded_clients::suspend(member, &mut self.shard, &mut self.peers, &mut self.effects);
+                ShardInput::Leader(LeaderInput::ForwarderLost(member)) => {
+                    sessions::suspend(member, &mut self.queues, &mut self.connections, &mut self.effects);
                 }
-                ShardInput::Link { member, is_up: true } => self.peers.forwarders.await_hello(member),
-                ShardInput::FromLeader { .. } | ShardInput::Link { .. } | ShardInput::OwnerGone | ShardInput::Retry => {
-                }
+                ShardInput::Link { member, is_up: true } => self.connections.sessions.await_hello(member),
+                ShardInput::FromLeader { .. } | ShardInput::Link { .. } | ShardInput::Wake => {}
             }
             if self.effects.len() >= DISPATCH_AT {
-                self.shard.deliver(&mut self.peers, &mut self.effects);
-                self.dispatch(shards);
+                self.queues.deliver(&mut self.connections, &mut self.effects);
+                self.dispatch(context);
             }
         }
         if may_serve {
-            self.shard.deliver(&mut self.peers, &mut self.effects);
+            self.queues.deliver(&mut self.connections, &mut self.effects);
         }
-        self.dispatch(shards);
+        self.dispatch(context);
     }
 
-    fn take_forwarded(&mut self, from: MemberId, session: u64, request: Request) {
-        let (shard, peers, effects) = (&mut self.shard, &mut self.peers, &mut self.effects);
-        if let Some(mut forwarder) = forwarded_clients::take(from, session, request, shard, peers, effects) {
-            if peers.forwarders.is_repeated(&forwarder) {
+    fn receive(&mut self, from: MemberId, session: u64, request: Request) {
+        let (queues, connections, effects) = (&mut self.queues, &mut self.connections, &mut self.effects);
+        if let Some(mut forwarded) = sessions::receive(from, session, request, queues, connections, effects) {
+            if connections.sessions.is_repeated(&forwarded) {
                 // Its messages are in their queues already.
-                forwarder.batch.ops.retain(|op| !matches!(op, Op::Enqueue(_)));
-                peers.forwarders.refuse_again(&forwarder);
+                forwarded.batch.ops.retain(|op| !matches!(op, Op::Enqueue(_)));
+                connections.sessions.repeat_rejections(&forwarded);
             }
             // Nodes of earlier releases pass on policies, past ones too.
-            forwarder.batch.ops.retain(|op| !matches!(op, Op::Configure { .. }));
-            peers.forwarders.refuse_lost(&forwarder, |queue| shard.queue(queue).is_some());
-            peers.disk.count(&mut forwarder.batch);
-            shard.apply(forwarder.batch, peers, effects);
+            forwarded.batch.ops.retain(|op| !matches!(op, Op::Configure { .. }));
+            connections.sessions.reject_lost(&forwarded, |queue| queues.queue(queue).is_some());
+            connections.disk.count(&mut forwarded.batch);
+            queues.apply(forwarded.batch, connections, effects);
         }
     }
 
     /// Browses a queue. Only the shard can read its spill files, so it does that here. The step ends at an unreadable chunk.
     fn look(&mut self, queue: QueueId, from: Sequence) -> Option<Look> {
-        let mut look = self.shard.look(queue, from)?;
+        let mut look = self.queues.look(queue, from)?;
         for seen in std::mem::take(&mut look.seen) {
             let Seen::OnDisk { chunk, messages } = seen else {
                 look.seen.push(seen);
                 continue;
             };
-            let Some(mut records) = self.peers.disk.read(queue, &chunk) else {
+            let Some(mut records) = self.connections.disk.read(queue, &chunk) else {
                 look.next = messages.first().map(|first| first.sequence);
                 break;
             };
@@ -255,14 +203,14 @@ impl LocalShard {
         Some(look)
     }
 
-    fn report_usage(&mut self, shards: &Shards) {
-        if let Disk::Spill(spill, _) = &mut self.peers.disk {
-            spill.release(&self.shard.take_releases());
+    fn report_usage(&mut self, context: &ShardContext) {
+        if let Disk::Spill(spill, _) = &mut self.connections.disk {
+            spill.release(&self.queues.take_releases());
         }
-        shards.body_cache().report(self.index, &mut self.shard);
+        context.body_cache().report(self.slot, &mut self.queues);
     }
 
-    fn dispatch(&mut self, shards: &Shards) {
-        self.peers.dispatch(shards, self.index, &mut self.effects);
+    fn dispatch(&mut self, context: &ShardContext) {
+        self.connections.dispatch(context, self.slot, &mut self.effects);
     }
 }

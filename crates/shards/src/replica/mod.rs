@@ -1,685 +1,383 @@
-//! A durable shard on one of several nodes: applies what is committed, and is leader of the queues while this node leads, forwarder else.
+//! This node's replica of a durable shard. It follows its Raft group, applies committed entries, and has a [`Leader`] while it leads.
 
-use std::sync::Arc;
+mod apply;
+mod inline;
 
-use cluster::{Committed, Event as GroupEvent, LeaseTerm, MemberId};
-use durable::entry::{self, LogOp};
-use durable::{
-    Files, Guard, Moved, Reader, annotations, follower_settings, moving, shard_group, snapshot, stamp_of, timestamp_of,
-};
-use inboxes::ShardInput;
-use queue::{Batch, CommittedMessage, Effect, Journal, Machine, Message, QueueId, Release, Shard, Targets};
-use replication::Cluster;
-use runtime::{Mailbox, TurnLoad, background, clock};
-use storage::{FileKind, GroupId, Index, Log};
+use std::sync::{Arc, Weak};
+
+use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError};
+use durable::moving::Repair;
+use durable::{Capture, Reader, timestamp_of};
+use inboxes::{FeatureLevel, LeaderInput, Query, ReplicaInput, ShardInput};
+use queue::{Effect, FailedLetter};
+use runtime::clock;
+use storage::{FileId, Index};
 use tokio::sync::oneshot;
+use topology::ShardId;
 
-use crate::catching_up::Transfers;
-use crate::disk::Disk;
-use crate::forwarder::{Forwarder, return_unseen};
-use crate::inline::is_quick;
-use crate::leading::Leading;
-use crate::replica_snapshot::{self, Restored, Runs};
-use crate::shard_connections::ShardConnections;
-use crate::shards::Shards;
-use crate::stream_appends::StreamAppends;
-use crate::stream_states::{states_of, streams_of};
+use crate::catch_up::{Follower, Transfers};
+use crate::connections::ShardConnections;
+use crate::context::ShardContext;
+use crate::environment::NodeEnvironment;
+use crate::forwarder::Forwarder;
+use crate::leader::{Context, Election, Leader};
+use crate::replica_snapshot::Restored;
+use crate::replica_state::ReplicaState;
+use crate::streams::appends::StreamAppends;
 
-/// The state is stored when this much was logged since the last time: so much is applied again after a start, and so much at least stays in the
-/// log for a node that was away.
-const SAVE_AFTER_BYTES: u64 = 128 * 1024 * 1024;
-
-/// What is known of the state on disk.
-#[derive(Default)]
-struct Saving {
-    is_under_way: bool,
-    /// A snapshot file was found at startup, or has been stored since.
-    has_file: bool,
-    /// Bytes of entries since it was made.
-    bytes: u64,
-    /// The last entry in the newest state, and in the one before: the log keeps what followed that one.
-    newest: u64,
-    older: u64,
-    /// The log wants to be rid of old entries: it keeps less.
-    is_pressed: bool,
-    is_due: bool,
-    /// Messages that were moved, or are lost: their old places are given up when a state without these is on disk.
-    moved: Vec<(Vec<Release>, Guard)>,
-    /// The same, in the state that is being stored.
-    storing: Vec<(Vec<Release>, Guard)>,
+/// The client side of a shard. The task owns it, so it exists with or without a replica.
+pub(crate) struct Clients {
+    pub(crate) forwarder: Forwarder,
+    pub(crate) connections: ShardConnections,
 }
 
-/// The task.
 pub(crate) struct Replica {
-    pub(crate) shards: Arc<Shards>,
-    pub(crate) cluster: Arc<Cluster>,
-    /// Among all shards of the node; other nodes call it the same.
-    pub(crate) index: u32,
-    pub(crate) durable_shard: u32,
-    pub(crate) group: GroupId,
-    inbox: Arc<Mailbox<ShardInput>>,
-    pub(crate) log: Log,
-    pub(crate) reader: Reader,
-    pub(crate) shard: Shard,
-    /// What is being moved was listed in this very shard. One that was put together anew may have more: what a leader had settled and did not get into
-    /// the log is there again.
-    pub(crate) is_listed: bool,
-    /// Compaction or a repair is copying messages. Only one of them runs at a time.
-    pub(crate) is_moving: bool,
-    /// The last entry of the log at startup. Until it is applied, the state can refer to files that were deleted since.
-    pub(crate) replay_end: u64,
-    pub(crate) peers: ShardConnections,
-    pub(crate) effects: Vec<Effect>,
-    pub(crate) forwarder: Forwarder,
-    /// Batches from this number on were not sent to the leader.
-    unsent: u64,
-    pub(crate) runs: Runs,
-    pub(crate) applied: u64,
-    /// The same, while the group has not been told.
-    unreported: Option<Index>,
-    /// The monotonic time at which this replica started.
-    pub(crate) started_ms: u64,
-    pub(crate) leading: Option<Leading>,
-    /// A node has led since this node started.
-    pub(crate) knows_a_leader: bool,
+    state: ReplicaState,
+    transfers: Transfers,
+    /// Set while this node leads. The forwarder then has no session.
+    leader: Option<Leader>,
     /// The term in which this node was elected, while it waits for the metadata before it leads.
     elected_in: Option<u64>,
-    /// Until when the group's lead is sure.
-    pub(crate) lease: LeaseTerm,
-    /// What forwarders said while this node did not lead, or not yet.
-    pub(crate) deferred: Vec<ShardInput>,
-    saving: Saving,
-    pub(crate) transfers: Transfers,
+    /// The delivery lease of that term. A follower's is never valid.
+    lease: LeaseTerm,
+    /// Some node has led since this replica opened.
+    has_had_leader: bool,
+    /// The monotonic time at which this replica opened.
+    opened_ms: u64,
+    /// The requests of forwarders that wait until this node may serve them. They are dropped when another node leads.
+    deferred: Vec<LeaderInput>,
+    /// The effects that are not dispatched yet. Only an inline turn leaves any.
+    effects: Vec<Effect>,
+    /// The applied index, if it has advanced in this turn.
+    unreported: Option<Index>,
+    /// The stream chunks of the entry that is being applied.
     stream_appends: StreamAppends,
-    /// Who waits until a batch of this node is applied here, by its number: one for each connection at most.
+    /// The callers that wait until this node's batch with this number is applied. Each connection has at most one.
     read_barriers: Vec<(u64, oneshot::Sender<()>)>,
-    /// When the task will look at the queues, if nothing is in the inbox before.
-    pub(crate) task_sleeps_until: Option<u64>,
+    /// The callers that wait for the end of this turn.
+    flushes: Vec<oneshot::Sender<()>>,
     /// The capture of a backup that is starting.
-    pub(crate) capture: std::sync::Weak<durable::Capture>,
+    capture: Weak<Capture>,
 }
 
 impl Replica {
-    pub(crate) fn new(shards: Arc<Shards>, cluster: Arc<Cluster>, durable_shard: u32, restored: Restored) -> Self {
-        let index = shards.durable_shard(durable_shard);
-        let log = shards.store().log().clone();
-        let group = shard_group(durable_shard);
-        let reader = Reader::new(log.clone(), shards.store().segments().clone(), group);
-        let members = cluster::stored_members(&log, group).ok().flatten();
-        reader.set_replicated(members.map_or(cluster.has_links(), |members| members.members() != [cluster.me()]));
-        let Restored { shard, runs, applied, staged, .. } = restored;
-        let has_file = shards.store().fs().open(&replica_snapshot::path(shards.store().dir(), durable_shard)).is_ok();
+    /// `this` lets a catch-up task reach the replica.
+    pub(crate) fn new(
+        context: Arc<ShardContext>,
+        id: ShardId,
+        mut restored: Restored,
+        this: Weak<dyn Follower>,
+    ) -> Self {
+        let staged = std::mem::take(&mut restored.staged);
+        let state = ReplicaState::new(context, id, restored);
         Self {
-            inbox: shards.shard_inbox(index as usize),
-            forwarder: Forwarder::new(Arc::clone(&cluster), index, index),
-            peers: ShardConnections::of_durable_shard(
-                Disk::Log(reader.clone(), Arc::clone(shards.memory())),
-                Arc::clone(&cluster),
-            ),
-            transfers: Transfers::new(&log, group, staged),
-            replay_end: log.status(group).map_or(0, |status| status.last.0),
-            is_moving: false,
-            stream_appends: StreamAppends::default(),
-            read_barriers: Vec::new(),
-            shards,
-            cluster,
-            index,
-            durable_shard,
-            group,
-            log,
-            reader,
-            shard,
-            is_listed: false,
-            effects: Vec::new(),
-            unreported: None,
-            unsent: 1,
-            runs,
-            applied,
-            started_ms: clock::monotonic_ms(),
-            leading: None,
-            knows_a_leader: false,
+            transfers: Transfers::new(state.reader.log(), state.group.id(), staged, this),
+            state,
+            leader: None,
             elected_in: None,
             lease: LeaseTerm::default(),
+            has_had_leader: false,
+            opened_ms: clock::monotonic_ms(),
             deferred: Vec::new(),
-            saving: Saving { has_file, newest: applied, older: applied, ..Saving::default() },
-            task_sleeps_until: None,
-            capture: std::sync::Weak::new(),
+            effects: Vec::new(),
+            unreported: None,
+            stream_appends: StreamAppends::default(),
+            read_barriers: Vec::new(),
+            flushes: Vec::new(),
+            capture: Weak::new(),
         }
     }
 
-    /// Comes before the first turn. Returns where the inputs come.
-    pub(crate) fn begin(&mut self) -> Arc<Mailbox<ShardInput>> {
-        self.forget_incoming();
-        Arc::clone(&self.inbox)
+    pub(crate) fn state(&self) -> &ReplicaState {
+        &self.state
     }
 
-    /// Applies all that waits in the inbox.
-    pub(crate) fn take_turn(&mut self) -> TurnLoad {
-        let mut inputs = Vec::new();
-        self.inbox.take(&mut inputs);
-        let taken = inputs.len();
-        self.shard.set_time(clock::bounds_ms());
-        self.turn(&mut inputs);
-        TurnLoad { items: taken, has_more_work: self.shard.has_unfinished_work() }
+    pub(crate) fn transfers(&self) -> &Transfers {
+        &self.transfers
     }
 
-    /// Has the task take a turn.
-    pub(crate) fn wake_task(&self) {
-        self.inbox.send(ShardInput::Retry);
+    /// The parts that a catch-up changes. `None` while this node leads.
+    pub(crate) fn as_follower(&mut self) -> Option<(&mut Transfers, &mut ReplicaState)> {
+        self.leader.is_none().then_some((&mut self.transfers, &mut self.state))
     }
 
-    pub(crate) fn turn(&mut self, inputs: &mut Vec<ShardInput>) {
-        let mut flushed = Vec::new();
-        self.refresh_settings();
-        for input in inputs.drain(..) {
-            self.take(input, &mut flushed);
+    /// Separates the leader from the state that it borrows.
+    #[inline]
+    fn split<'a>(&'a mut self, clients: &'a mut Clients) -> (&'a mut Option<Leader>, Context<'a, NodeEnvironment<'a>>) {
+        let (Self { state, leader, lease, effects, deferred, .. }, Clients { forwarder, connections }) =
+            (self, clients);
+        let (env, queues) = (NodeEnvironment::new(&state.context, state.slot).with_lease(lease), &mut state.queues);
+        (leader, Context { env, queues, applied: &state.runs, forwarder, connections, effects, deferred })
+    }
+
+    fn may_serve(&self) -> bool {
+        let env = NodeEnvironment::new(&self.state.context, self.state.slot).with_lease(&self.lease);
+        self.leader.as_ref().is_some_and(|leader| leader.may_serve(&env))
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leader.is_some()
+    }
+
+    /// When the replica needs a turn even without input.
+    pub(crate) fn next_timer(&self) -> Option<u64> {
+        self.leader.as_ref()?.next_timer(&self.state.queues)
+    }
+
+    pub(crate) fn begin_turn(&mut self, clients: &mut Clients) {
+        self.state.queues.set_time(clock::bounds_ms());
+        match self.split(clients) {
+            (Some(leader), mut cx) => leader.begin_turn(&mut cx),
+            // A new leader reads the settings of all queues.
+            _ => drop(self.state.context.take_changed_settings(self.state.slot)),
         }
-        if self.leading.is_some() {
-            self.lead();
-        } else {
-            self.unsent = self.forwarder.send_from(self.unsent);
-            self.forwarder.go_on(&mut self.peers);
+    }
+
+    pub(crate) fn end_turn(&mut self, clients: &mut Clients) {
+        self.lead(clients);
+        self.stop_if_unreadable();
+        self.dispatch(clients);
+        let (state, is_inline) = (&mut self.state, clients.connections.is_inline);
+        if !is_inline && state.context.body_cache().evict(&mut state.queues, &mut clients.connections) {
+            state.mailbox().send(ShardInput::Wake);
         }
-        self.report_defects();
-        if self.reader.is_cut_off() && self.has_others() {
-            self.shards.failure().give_up(&"the disk has been unreadable for a minute; other nodes have its data");
+        state.report_usage();
+        state.context.table().load(state.id).set_queues(state.queues.len());
+        // This follows the confirms and deliveries, which need not wait for it.
+        if let Some(index) = self.unreported.take() {
+            state.group.applied(index);
         }
-        self.dispatch();
-        if !self.peers.is_inline && self.shards.body_cache().evict(&mut self.shard, &mut self.peers) {
-            self.wake_task();
-        }
-        self.report_usage();
-        self.cluster.shard_load(self.durable_shard).set_queues(self.shard.len());
-        // Behind confirms and deliveries, which need not wait for it.
-        if let Some(up_to) = self.unreported.take() {
-            self.cluster.applied(self.group, up_to);
-        }
-        for done in flushed {
-            // The caller may have stopped waiting.
-            let _ = done.send(());
-        }
+        self.flushes.drain(..).for_each(|done| _ = done.send(()));
         if !self.read_barriers.is_empty() {
-            let applied = self.runs.batches.get(&self.cluster.incarnation()).copied().unwrap_or(0);
+            let applied = state.runs.batches.get(&clients.forwarder.incarnation()).copied().unwrap_or(0);
             let passed = self.read_barriers.extract_if(.., |(number, done)| *number <= applied || done.is_closed());
             passed.for_each(|(_, done)| _ = done.send(()));
         }
-        self.offer();
-        if !self.peers.is_inline && (self.saving.is_due || self.saving.bytes > SAVE_AFTER_BYTES) {
-            self.save();
+        self.transfers.offer(state);
+        // A local snapshot must not overwrite a received one.
+        if !is_inline && !self.transfers.has_arrived() {
+            state.store_snapshot_if_due();
         }
     }
 
-    fn take(&mut self, input: ShardInput, flushed: &mut Vec<oneshot::Sender<()>>) {
+    /// Ends the leader's turn, and proposes its entries.
+    fn lead(&mut self, clients: &mut Clients) {
+        let (Some(leader), mut cx) = self.split(clients) else { return };
+        let now_ms = clock::now_ms();
+        leader.end_turn(now_ms, &mut cx);
+        let Self { leader: Some(leader), state, .. } = self else { return };
+        leader.propose(now_ms, |entries, positions| {
+            let result = state.group.propose(entries, |position| positions.push_back(position));
+            if let Err(ProposeError::Size) = result {
+                let shard = state.id.0;
+                tracing::error!(shard, "entry is too large for the write-ahead log; transferring leadership");
+            }
+            result
+        });
+    }
+
+    pub(crate) fn dispatch(&mut self, clients: &mut Clients) {
+        match self.split(clients) {
+            (Some(leader), mut cx) => leader.dispatch(&mut cx),
+            _ => clients.connections.dispatch(&self.state.context, self.state.slot, &mut self.effects),
+        }
+    }
+
+    /// Serves the new batches of this node's clients, if this node leads.
+    pub(crate) fn serve_own(&mut self, clients: &mut Clients) {
+        if let (Some(leader), mut cx) = self.split(clients) {
+            leader.serve_own(&mut cx);
+        }
+    }
+
+    pub(crate) fn receive_forwarded(&mut self, input: LeaderInput, clients: &mut Clients) {
+        match self.split(clients) {
+            (Some(leader), mut cx) => leader.receive(input, &mut cx),
+            _ if matches!(input, LeaderInput::ForwarderLost(_)) => {}
+            // The forwarder can learn of this node's election first.
+            _ => self.deferred.push(input),
+        }
+    }
+
+    pub(crate) fn link_changed(&mut self, node: MemberId, is_up: bool, connections: &mut ShardConnections) {
+        if is_up {
+            connections.sessions.await_hello(node);
+            self.deferred
+                .retain(|(LeaderInput::Forwarded { from, .. } | LeaderInput::ForwarderLost(from))| *from != node);
+        } else if let Some(leader) = &mut self.leader {
+            leader.stop_awaiting(node);
+        }
+    }
+
+    /// Schedules dead letters for another attempt. A former leader has none in flight, and ignores them.
+    pub(crate) fn park_letters(&mut self, letters: Vec<FailedLetter>) {
+        if self.is_leader() {
+            self.state.queues.park_letters(letters);
+        }
+    }
+
+    /// Answers a query if this node leads. Otherwise the caller repeats it.
+    pub(crate) fn answer(&mut self, query: Query, connections: &mut ShardConnections) {
+        match query {
+            _ if !self.is_leader() => {}
+            Query::Survey(only, to) => {
+                _ = to.send(self.state.queues.figures(only.as_deref(), timestamp_of, connections))
+            }
+            Query::StorageBytes(queues, to) => _ = to.send(self.state.queues.storage_bytes(&queues)),
+            _ if !self.may_serve() => {}
+            Query::Look(queue, from, to) => _ = to.send(self.state.queues.look(queue, from)),
+            Query::MessageGroups(queue, count, to) => {
+                if let Some(machine) = self.state.queues.queue(queue) {
+                    let _ = to.send(machine.message_groups(count));
+                }
+            }
+        }
+    }
+
+    /// Continues the work that waited for a full transfer's file or for the metadata.
+    pub(crate) fn wake(&mut self, clients: &mut Clients) {
+        self.transfers.send_pieces(&self.state);
+        self.lead_if_ready(clients);
+    }
+
+    pub(crate) fn receive(&mut self, input: ReplicaInput, clients: &mut Clients) {
+        let Self { state, transfers, .. } = self;
         match input {
-            ShardInput::Batch(mut batch) => {
-                return_unseen(&mut self.forwarder, &mut batch, &mut self.peers);
-                self.forwarder.keep(batch);
+            ReplicaInput::Group(event) => self.handle_group_event(event, clients),
+            ReplicaInput::Written(placed) => transfers.incoming_written(&placed, state),
+            ReplicaInput::WriteFailed(error) => transfers.incoming_failed(&error, state),
+            ReplicaInput::MakeSnapshot => state.request_truncation(),
+            ReplicaInput::SnapshotStored { applied } => state.snapshot_stored(applied, |state| {
+                if transfers.is_complete() {
+                    transfers.acknowledge(state);
+                }
+            }),
+            ReplicaInput::Compact { .. } if transfers.is_being_copied() => {}
+            ReplicaInput::Compact { files, guard } => state.start_compaction(files, guard),
+            ReplicaInput::Moved { moved, guard } => state.finish_move(moved, guard),
+            ReplicaInput::Flush(done) => {
+                if let Some(leader) = &mut self.leader {
+                    leader.flush(&mut state.queues);
+                }
+                self.flushes.push(done);
             }
-            ShardInput::ReadBarrier(batch, done) => {
-                self.read_barriers.push((self.forwarder.next_number(), done));
-                self.forwarder.keep(*batch);
+            ReplicaInput::ReadBarrier(batch, done) => {
+                self.read_barriers.push((clients.forwarder.next_number(), done));
+                clients.forwarder.submit(*batch);
             }
-            ShardInput::Capture(capture, started) => {
+            ReplicaInput::Capture(capture, started) => {
                 if let Some(capture) = capture.upgrade() {
-                    capture.start(&self.shard);
+                    capture.start(&state.queues);
                 }
                 self.capture = capture;
                 let _ = started.send(());
             }
-            ShardInput::Ops(ops) => {
-                self.forwarder.keep(Batch { connection: 0, number: 0, urgent: false, ops, buffers: Vec::new() });
-            }
-            ShardInput::Register(handle) => self.peers.register(handle),
-            ShardInput::Unregister(connection) => self.end(connection),
-            ShardInput::Limit(consumer, share) => self.forwarder.limit(consumer, share, &mut self.peers),
-            ShardInput::Group(event) => self.group_event(event),
-            ShardInput::Forwarded { .. } => self.take_forwarded(input),
-            ShardInput::FromLeader { from, session, events } => {
-                self.forwarder.hear(from, session, events, &mut self.peers);
-            }
-            ShardInput::Link { member, is_up } => self.link_changed(member, is_up),
-            ShardInput::MakeSnapshot => (self.saving.is_due, self.saving.is_pressed) = (true, true),
-            ShardInput::SnapshotStored { applied } => self.saved(applied),
-            ShardInput::Leave { files, guard } => self.leave(files, guard),
-            ShardInput::Moved { moved, guard } => self.moved(moved, guard),
-            ShardInput::Flush(done) => {
-                if let Some(leading) = &mut self.leading {
-                    self.shard.end_to_hand_out();
-                    // There is no later entry for it to ride along with.
-                    leading.is_urgent = true;
-                }
-                flushed.push(done);
-            }
-            ShardInput::Survey(only, answer) => {
-                if self.leading.is_some() {
-                    let _ = answer.send(self.shard.figures(only.as_deref(), timestamp_of, &mut self.peers));
-                }
-            }
-            ShardInput::StorageBytes(queues, answer) => {
-                if self.leading.is_some() {
-                    let _ = answer.send(self.shard.storage_bytes(&queues));
-                }
-            }
-            // Who asks a node that does not lead, or not surely, hears nothing, and asks again.
-            ShardInput::Look(queue, from, answer) => {
-                if self.may_serve() {
-                    let _ = answer.send(self.shard.look(queue, from));
-                }
-            }
-            ShardInput::MessageGroups(queue, count, answer) => {
-                if let Some(machine) = self.shard.queue(queue).filter(|_| self.may_serve()) {
-                    let _ = answer.send(machine.message_groups(count));
-                }
-            }
-            ShardInput::ForwarderLost(_) if self.leading.is_some() => self.take_forwarded(input),
-            // These are of what came from another node: entries of the group itself are reported by the core.
-            ShardInput::Written(placed) => self.incoming_written(&placed),
-            ShardInput::Failed(error) => self.incoming_refused(&error),
-            ShardInput::Retry => {
-                self.send_pieces();
-                self.lead_if_ready();
-            }
-            // A former leader has no letters in flight, and ignores them.
-            ShardInput::FailedLetters(letters) if self.leading.is_some() => self.shard.park_letters(letters),
-            ShardInput::FailedLetters(_) | ShardInput::ForwarderLost(_) | ShardInput::OwnerGone => {}
         }
     }
 
-    fn has_others(&self) -> bool {
-        self.cluster.view(self.group).is_some_and(|view| view.configuration.members().len() > 1)
-    }
-
-    pub(crate) fn dispatch(&mut self) {
-        if self.peers.is_inline && !self.effects.iter().all(is_quick) {
-            // The task has time to wait for others.
-            return;
-        }
-        if let Some(leading) = &mut self.leading {
-            // The record is removed when the deletion is committed, because this leader may already have been replaced.
-            self.effects.retain(|effect| {
-                let Effect::QueueGone { queue } = *effect else { return true };
-                leading.ending.push(queue);
-                leading.entry.delete_queue(queue);
-                false
-            });
-            leading.log_ends(&self.shards);
-        }
-        self.peers.dispatch(&self.shards, self.index, &mut self.effects);
-    }
-
-    /// A connection of this node is gone.
-    fn end(&mut self, connection: u64) {
-        if self.leading.is_some() {
-            self.serve_own();
-        } else {
-            self.unsent = self.forwarder.send_from(self.unsent);
-        }
-        self.forwarder.end(connection);
-        self.dispatch();
-        self.peers.unregister(connection);
-    }
-
-    fn link_changed(&mut self, member: MemberId, is_up: bool) {
-        self.forwarder_link_changed(member, is_up);
-        if self.leading.is_none() && is_up && self.forwarder.leader() == Some(member) {
-            self.connect(Some(member));
-        }
-    }
-
-    fn connect(&mut self, leader: Option<MemberId>) {
-        self.forwarder.connect(leader, &mut self.peers);
-        self.unsent = self.forwarder.send_from(u64::MAX);
-    }
-
-    // ---- the group ----------------------------------------------------------------------------------------------------
-
-    fn group_event(&mut self, event: GroupEvent) {
+    fn handle_group_event(&mut self, event: GroupEvent, clients: &mut Clients) {
+        let (shard, me) = (self.state.id.0, self.state.context.peers().me());
         match event {
             GroupEvent::Committed { entries, up_to } => {
-                for entry in &entries {
-                    self.apply(entry);
-                    self.committed(entry);
-                }
-                self.applied = up_to.0;
-                self.unreported = Some(up_to);
+                entries.iter().for_each(|entry| self.apply(entry, clients));
+                (self.state.applied, self.unreported) = (up_to.0, Some(up_to));
             }
             GroupEvent::Leading { term, lease } => {
-                tracing::debug!(shard = self.durable_shard, %term, "this node is now the leader of a shard");
+                tracing::debug!(shard, %term, "this node is now the leader of a shard");
                 (self.elected_in, self.lease) = (Some(term.0), lease);
-                self.reader.set_replicated(self.has_others());
-                self.lead_if_ready();
+                self.state.reader.set_replicated(self.state.has_other_replicas());
+                self.lead_if_ready(clients);
             }
-            GroupEvent::Following { leader, .. } => {
-                (self.elected_in, self.lease) = (None, LeaseTerm::default());
-                self.step_down();
-                let leader = leader.filter(|&leader| leader != self.cluster.me());
-                if leader.is_some() {
-                    self.knows_a_leader = true;
-                    // Forwarders that took this node for the leader have heard better by now.
-                    self.deferred.clear();
-                }
-                self.connect(leader);
-            }
-            GroupEvent::Members(members) => self.reader.set_replicated(members.members() != [self.cluster.me()]),
-            // What had to wait for it is done in this turn.
+            GroupEvent::Following { leader, .. } => self.follow(leader.filter(|&leader| leader != me), clients),
+            GroupEvent::Members(members) => self.state.reader.set_replicated(members.members() != [me]),
+            // The end of this turn serves the requests that waited for the lease.
             GroupEvent::Lease => {}
             GroupEvent::Failed(fault) => {
-                tracing::debug!(shard = self.durable_shard, %fault, "shard stopped on this node");
-                self.elected_in = None;
-                self.step_down();
-                self.connect(None);
-                self.shards.group_failed(&fault);
+                tracing::debug!(shard, %fault, "shard stopped on this node");
+                self.follow(None, clients);
+                self.state.context.group_failed(&fault);
             }
-            other => self.transfer_event(other),
+            GroupEvent::SnapshotInstalled { index, .. } => {
+                self.step_down(clients);
+                if let Some(capture) = self.capture.upgrade() {
+                    capture.interrupt();
+                }
+                self.transfers.install(index, &mut self.state);
+            }
+            other => self.transfers.handle_event(other, &self.state),
         }
     }
 
-    /// Begins to lead, if this node was elected and knows how the queues behave.
-    fn lead_if_ready(&mut self) {
-        if let Some(term) = self.elected_in.take_if(|_| self.shards.directory().knows_metadata()) {
-            self.begin_to_lead(term);
+    fn follow(&mut self, leader: Option<MemberId>, clients: &mut Clients) {
+        (self.elected_in, self.lease) = (None, LeaseTerm::default());
+        self.step_down(clients);
+        if leader.is_some() {
+            self.has_had_leader = true;
+            self.deferred.clear();
         }
+        let env = NodeEnvironment::new(&self.state.context, self.state.slot);
+        clients.forwarder.connect(leader, &mut clients.connections, &env);
     }
 
-    /// Applies an entry: on every replica alike.
-    fn apply(&mut self, committed: &Committed) {
-        let Committed { payload, tail, location, index, .. } = committed;
-        self.saving.bytes += (payload.len() + tail.len()) as u64;
-        let Some(decoded) = entry::decode_committed(committed) else {
-            // It was checked by the leader's release, which is newer than this one, or the memory is not to be trusted.
-            tracing::error!(shard = self.durable_shard, %index, "cannot decode a committed Raft entry; aborting the process");
-            panic!("cannot decode entry {index} of shard {}", self.durable_shard);
+    /// Starts the leader, if this node was elected and its metadata is current.
+    fn lead_if_ready(&mut self, clients: &mut Clients) {
+        let Some(term) = self.elected_in.take_if(|_| self.state.context.directory().knows_metadata()) else { return };
+        self.step_down(clients);
+        self.state.invalidate_move();
+        let (metadata_index, records) = self.state.context.queues_of_shard(self.state.id);
+        let peers = self.state.context.peers();
+        let election = Election {
+            term,
+            records: records.into_iter().collect(),
+            metadata_index,
+            forwarders: peers.connected().into_iter().collect(),
+            hello_timeout_ms: u64::try_from(peers.timeouts().forwarder_hello().as_millis()).unwrap_or(0),
+            timeouts: peers.timeouts().of_queues(),
+            is_first: !std::mem::replace(&mut self.has_had_leader, true),
+            uptime_ms: clock::monotonic_ms().saturating_sub(self.opened_ms),
         };
-        let leads = self.leading.is_some();
-        let has_room = leads && self.shards.body_cache().has_room();
-        let (mut may_cache, capture) = (has_room, self.capture.upgrade());
-        self.shard.set_restoring(false);
-        let (may_deliver, mut has_message_ttl) = (self.may_serve(), false);
-        let (mut batch, mut place_in_batch) = ((0, 0), 0);
-        let (mut retained, mut sharing, mut messages) = (0, storage::Sharing::default(), 0);
-        // A restored batch has an entry of its own.
-        let mut returned_before = None;
-        for op in decoded.ops {
-            match op {
-                LogOp::Batch { run, number } => {
-                    self.runs.batches.insert(run, number);
-                    (batch, place_in_batch) = ((run, number), 0);
-                    let open = self.leading.as_ref().and_then(|leading| leading.open.get(&batch));
-                    let is_restored = open.is_some_and(|open| open.batch.restored_time().is_some());
-                    self.shard.set_restoring(is_restored);
-                    may_cache = has_room && !is_restored;
-                    returned_before =
-                        open.and_then(|open| open.batch.restored_attempts()).and_then(|(queue, attempts)| {
-                            Some((queue, self.shard.queue(queue)?.next_sequence(), attempts))
-                        });
-                }
-                LogOp::Enqueue { mut targets, message, marks } => {
-                    let chunk = entry::chunk_of(*location, &message, decoded.now_ms, marks);
-                    if let Some(capture) = &capture {
-                        let queues = targets.as_slice().iter().copied().filter(|queue| !queue.is_stream());
-                        capture.record(&self.shard, &queues.collect::<Vec<_>>(), &chunk, &message);
-                    }
-                    let message = message.resolve(std::slice::from_ref(payload)).expect("checked when it was decoded");
-                    // Most say nothing of it: what nobody looks at need not come out of memory.
-                    let says_more = marks.timed || marks.ranked;
-                    let stamp = stamp_of(if says_more { message.properties() } else { &[] }, decoded.now_ms);
-                    if targets.as_slice().iter().any(|queue| queue.is_stream())
-                        && !self.append_to_streams(&mut targets, &message, decoded.now_ms)
-                    {
-                        self.refused(batch, place_in_batch);
-                    }
-                    let (targets, bytes) = (targets.as_slice(), message.len() as u64);
-                    let origin = (batch.0, batch.1, place_in_batch);
-                    let logged = CommittedMessage { targets, message, stamp, chunk, may_cache, may_deliver, origin };
-                    let taken = self.shard.enqueue_logged(logged, &mut self.peers, &mut self.effects);
-                    retained += taken.queues * bytes;
-                    if taken.queues > 1 {
-                        sharing.add(bytes, taken.queues, taken.queues * bytes);
-                    }
-                    if taken.refused {
-                        self.refused(batch, place_in_batch);
-                    }
-                    place_in_batch += 1;
-                    messages += 1;
-                    has_message_ttl |= marks.timed;
-                }
-                LogOp::Identify(identity) => {
-                    self.runs.publishes.record(identity);
-                    self.leading.iter_mut().for_each(|leading| _ = leading.proposed_ids.remove(&identity.id));
-                }
-                LogOp::Remove { queue, sequences } => self.shard.remove(queue, &sequences),
-                // The leader counted these when they happened.
-                LogOp::Returned { queue, returned } if !leads => {
-                    if let Some(machine) = self.shard.queue_mut(queue) {
-                        machine.note_return(&returned);
-                    }
-                }
-                LogOp::Annotated { queue, annotations: added, sequences } if !leads => {
-                    if let Some(machine) = self.shard.queue_mut(queue) {
-                        machine.note_annotations(&sequences, &annotations(&added));
-                    }
-                }
-                LogOp::Leaving { queue, reason, sequences } if !leads => {
-                    if let Some(machine) = self.shard.queue_mut(queue) {
-                        machine.note_leaving(reason, &sequences);
-                    }
-                }
-                LogOp::Used { queue, until_ms: Journal::DELETED } => {
-                    self.shard.note_deleted(queue);
-                    // Every replica asks, because the leader may fail before its request arrives.
-                    self.shards.forget_queue(queue);
-                }
-                LogOp::Used { queue, until_ms } if !leads => {
-                    if let Some(machine) = self.shard.queue_mut(queue) {
-                        machine.note_use(until_ms);
-                    }
-                }
-                LogOp::Delivered { queue, up_to } => self.shard.note_handed_out(queue, up_to),
-                LogOp::Returned { .. } | LogOp::Annotated { .. } | LogOp::Leaving { .. } | LogOp::Used { .. } => {}
-                LogOp::Create { queue } => {
-                    // The leader may have deleted the queue before its creation was committed.
-                    if self.shard.queue(queue).is_none() && !self.shard.is_ended(queue) {
-                        self.shard.restore(queue, Machine::new(queue, follower_settings()));
-                    }
-                }
-                LogOp::Drop { queue } => {
-                    self.shard.drop_logged(queue);
-                    if queue.is_stream() {
-                        self.shards.store().streams().delete(queue.0);
-                        self.shards.stream_users().gone(queue);
-                    }
-                }
+        let (leader, mut cx) = self.split(clients);
+        *leader = Some(Leader::start(election, clock::bounds_ms, &mut cx));
+    }
+
+    fn step_down(&mut self, clients: &mut Clients) {
+        if let Some(leader) = self.leader.take() {
+            tracing::debug!(shard = self.state.id.0, "this node is no longer the leader of a shard");
+            leader.step_down(&mut self.split(clients).1);
+            self.state.invalidate_move();
+        }
+    }
+
+    /// Reports corruption. Stops the node if it cannot read or repair messages that other nodes can serve.
+    fn stop_if_unreadable(&self) {
+        let (peers, failure) = (self.state.context.peers(), self.state.context.failure());
+        if self.state.report_defects() && self.is_leader() {
+            let mut others = peers.members();
+            others.retain(|member| *member != peers.me());
+            // Earlier releases cannot supply messages for a repair.
+            if !others.is_empty() && !others.iter().any(|it| peers.peer_supports(*it, FeatureLevel::LARGE_CLUSTERS)) {
+                failure.give_up(
+                    &"stored messages are unreadable, but other nodes have them; start this node with an empty data directory",
+                );
             }
         }
-        if let Some((queue, first, attempts)) = returned_before {
-            self.shard.restore_attempts(queue, first, attempts);
-        }
-        if has_message_ttl {
-            self.note_message_ttl();
-        }
-        self.finish_appends(decoded.now_ms);
-        self.cluster.shard_load(self.durable_shard).add_messages(messages);
-        if retained > 0
-            && let FileKind::Log(file) = location.file.kind()
-        {
-            self.log.retain(file, retained);
-            self.log.note_sharing(file, sharing);
+        if self.state.reader.is_cut_off() && self.state.has_other_replicas() {
+            failure.give_up(&"the disk has been unreadable for a minute; other nodes have its data");
         }
     }
 
-    /// Gives a message to those of its targets that are streams, and leaves the others. Returns `false` if a stream is gone or rejects it.
-    fn append_to_streams(&mut self, targets: &mut Targets, message: &Message, now_ms: u64) -> bool {
-        let (streams, others): (Vec<QueueId>, Vec<QueueId>) =
-            targets.as_slice().iter().partition(|queue| queue.is_stream());
-        let mut is_gone = false;
-        for queue in streams {
-            // One that has ended here may be there again: the log decides.
-            if self.shard.queue(queue).is_none() && !self.shard.is_ended(queue) {
-                is_gone = true;
-                continue;
-            }
-            let added = self.stream_appends.add(self.shards.store().streams(), queue, message, now_ms);
-            is_gone |= matches!(added, Ok(false));
-            if let Err(error) = added {
-                self.shards.failure().give_up(&format!("cannot write stream messages to disk: {error}"));
-            }
-        }
-        *targets = Targets::Many(others.into());
-        !is_gone
+    /// Lists the messages in a corrupt file, and returns them with the applied index. A [`ReplicaInput::Moved`] must follow.
+    pub(crate) fn start_repair(&mut self, file: FileId) -> Option<(Repair, Reader, u64)> {
+        let repair = (!self.transfers.has_arrived()).then(|| self.state.start_repair(file))??;
+        self.transfers.withdraw_full_transfer();
+        Some((repair, self.state.reader.clone(), self.state.applied))
     }
 
-    fn finish_appends(&mut self, now_ms: u64) {
-        match self.stream_appends.finish(now_ms) {
-            Ok(false) => {}
-            Ok(true) => self.shards.retention_is_due.notify_one(),
-            Err(error) => self.shards.failure().give_up(&format!("cannot write stream messages to disk: {error}")),
-        }
+    pub(crate) fn request_snapshot(&mut self) {
+        self.state.request_snapshot();
     }
 
-    // ---- accounts -----------------------------------------------------------------------------------------------------
-
-    pub(crate) fn report_usage(&mut self) {
-        self.shards.body_cache().report(self.index, &mut self.shard);
-        let lost = self.reader.release(self.shard.take_releases());
-        if !lost.is_empty() {
-            self.saving.moved.push((lost, Guard::default()));
-            self.saving.is_due = true;
-        }
-    }
-
-    /// Runs a removal that no applied entry repeats after a restart. Its files stay until a snapshot without the messages is durable.
-    pub(crate) fn remove_unlogged(&mut self, remove: impl FnOnce(&mut Shard)) {
-        self.report_usage();
-        remove(&mut self.shard);
-        self.saving.moved.push((self.shard.take_releases(), Guard::default()));
-        self.saving.is_pressed = true;
-        self.save_again();
-    }
-
-    /// The queues are put together anew. Returns what they were.
-    pub(crate) fn replace_shard(&mut self, shard: Shard) -> Shard {
-        self.is_listed = false;
-        std::mem::replace(&mut self.shard, shard)
-    }
-
-    /// Reduces the queues to their replicated state, with these settings.
-    pub(crate) fn reset_shard(&mut self, settings: impl FnMut(QueueId) -> queue::Settings) {
-        self.is_listed = false;
-        self.shard.reset(settings);
-    }
-
-    /// Has what the shard needs of these files copied.
-    fn leave(&mut self, files: Files, guard: Guard) {
-        if self.is_being_copied() || self.is_moving || self.shards.has_pinned_files() {
-            // What is being read for another node stays where it is; the files are tried again.
-            return;
-        }
-        self.is_listed = true;
-        let inbox = Arc::clone(&self.inbox);
-        let done = move |moved| inbox.send(ShardInput::Moved { moved, guard });
-        self.is_moving = moving::leave(&self.shard, &self.reader, files, done);
-    }
-
-    /// The messages lie in new places from now on. The old ones are given up when the new ones are in the state on disk: entries behind that
-    /// are applied again after a start, one after the other, and nobody could look for what is missing.
-    fn moved(&mut self, moved: Option<Moved>, guard: Guard) {
-        self.is_moving = false;
-        let Some(moved) = moved else { return };
-        if !self.is_listed {
-            return moving::discard(&self.reader, &moved);
-        }
-        self.report_usage();
-        let releases = moving::arrive(&mut self.shard, &self.reader, &moved);
-        self.saving.moved.push((releases, guard));
-        self.saving.is_due = true;
-    }
-
-    // ---- the state on disk ----------------------------------------------------------------------------------------------
-
-    fn save(&mut self) {
-        // What has arrived from another node takes the place of this state.
-        if self.saving.is_under_way || self.applied == 0 || self.transfers.has_arrived() {
-            return;
-        }
-        let streams = streams_of(&self.shard);
-        let Some(states) = states_of(self.shards.store().streams(), &streams) else { return };
-        self.saving.is_under_way = true;
-        (self.saving.is_due, self.saving.bytes) = (false, 0);
-        self.saving.storing.append(&mut self.saving.moved);
-        let applied = self.applied;
-        let bytes = replica_snapshot::encode(&self.shard, &self.runs, &states, applied);
-        let (shards, inbox, durable_shard) = (Arc::clone(&self.shards), Arc::clone(&self.inbox), self.durable_shard);
-        background::run(move || {
-            let store = shards.store();
-            // Their files are written without a sync: from now on the log may forget what is in them.
-            if let Err(error) = store.streams().sync(streams.iter().map(|stream| stream.0)) {
-                shards.failure().give_up(&error);
-                return inbox.send(ShardInput::SnapshotStored { applied: None });
-            }
-            let path = replica_snapshot::path(store.dir(), durable_shard);
-            let stored = store.write_to_shorten(|| snapshot::store_at(&**store.fs(), store.dir(), &path, &bytes));
-            if let Err(error) = &stored {
-                tracing::error!(shard = durable_shard, %error, "cannot write a shard snapshot; the write-ahead log keeps the entries");
-            }
-            inbox.send(ShardInput::SnapshotStored { applied: stored.is_ok().then_some(applied) });
-        });
-    }
-
-    /// The state on disk is that of this entry, and the log begins behind it.
-    pub(crate) fn saved_as(&mut self, applied: u64) {
-        (self.saving.newest, self.saving.older, self.saving.bytes) = (applied, applied, 0);
-        self.saving.has_file = true;
-    }
-
-    /// Nothing of this shard is needed any more.
-    pub(crate) fn release_all(&self, mut shard: Shard) {
-        let queues: Vec<QueueId> = shard.queues().map(|(queue, _)| queue).collect();
-        queues.into_iter().for_each(|queue| shard.drop_logged(queue));
-        self.reader.release_all(&shard.take_releases());
-    }
-
-    /// Requests a snapshot if entries were applied since the last one.
-    pub(crate) fn save_soon(&mut self) {
-        if self.applied > self.saving.newest {
-            self.save_again();
-        }
-    }
-
-    /// Requests a snapshot.
-    pub(crate) fn save_again(&mut self) {
-        self.saving.is_due = true;
-        self.wake_task();
-    }
-
-    /// Whether a snapshot of this replica must exist on disk.
-    pub(crate) fn has_saved(&self) -> bool {
-        self.saving.has_file
-    }
-
-    /// Whether the state is being stored.
-    pub(crate) fn is_saving(&self) -> bool {
-        self.saving.is_under_way
-    }
-
-    fn saved(&mut self, applied: Option<u64>) {
-        self.saving.is_under_way = false;
-        if self.transfers.is_complete() {
-            self.acknowledge();
-        }
-        let Some(applied) = applied else {
-            let mut storing = std::mem::take(&mut self.saving.storing);
-            storing.append(&mut self.saving.moved);
-            self.saving.moved = storing;
-            return;
-        };
-        for (releases, _guard) in std::mem::take(&mut self.saving.storing) {
-            self.reader.release_all(&releases);
-        }
-        self.saving.has_file = true;
-        self.saving.older = std::mem::replace(&mut self.saving.newest, applied);
-        // Who is away gets what it lacks from the log. Where nobody can be, files are used again sooner.
-        let is_enough = std::mem::take(&mut self.saving.is_pressed) || !self.has_others();
-        let needed_from = if is_enough { applied } else { self.saving.older };
-        self.cluster.compact(self.group, Index(needed_from));
+    pub(crate) fn delete_leftovers(&mut self) {
+        self.transfers.delete_leftovers(&self.state);
     }
 }

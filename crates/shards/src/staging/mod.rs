@@ -4,15 +4,18 @@
 //! only accepts complete messages, so the bytes of two messages cannot mix. An incomplete message is a [`Record`] that its
 //! channel owns.
 
+pub(crate) mod routes;
+pub(crate) mod turns;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 use durable::{entry, stamps};
-use inboxes::ShardInput;
+use inboxes::{ClientInput, ShardInput, ShardSlot};
 use queue::{Batch, ConsumerId, Enqueue, Intervals, MessageRef, Op, Outcome, QueueId, Sequence, Targets};
 use runtime::{MessageMemory, pool};
 
-use crate::routes::Route;
+use self::routes::Route;
 use crate::shards::Shards;
 
 /// A turn's buffer with less than this in it is not handed over but copied.
@@ -90,8 +93,8 @@ pub struct Staging {
 /// A batch that was handed over.
 #[derive(Clone, Copy, Debug)]
 pub struct Sent {
-    /// The shard, counted among all.
-    pub shard: u32,
+    /// The shard.
+    pub shard: ShardSlot,
     /// The batch's number.
     pub number: u64,
     /// What it counts until it is done.
@@ -105,11 +108,11 @@ impl Staging {
     }
 
     #[inline(always)]
-    fn stage(&mut self, shard: u32) -> &mut Stage {
-        if shard as usize >= self.stages.len() {
-            self.add_stages(shard as usize + 1);
+    fn stage(&mut self, shard: ShardSlot) -> &mut Stage {
+        if shard.index() >= self.stages.len() {
+            self.add_stages(shard.index() + 1);
         }
-        &mut self.stages[shard as usize]
+        &mut self.stages[shard.index()]
     }
 
     #[cold]
@@ -187,7 +190,7 @@ impl Staging {
     /// Stages a message that lies in a buffer of its own.
     pub fn enqueue_own(
         &mut self,
-        shard: u32,
+        shard: ShardSlot,
         targets: Targets,
         buffer: Bytes,
         envelope_bytes: u16,
@@ -211,7 +214,14 @@ impl Staging {
 
     /// Stages the settling of one delivery. A run of them for the same consumer is one op.
     #[inline]
-    pub fn settle(&mut self, shard: u32, queue: QueueId, consumer: ConsumerId, outcome: Outcome, sequence: Sequence) {
+    pub fn settle(
+        &mut self,
+        shard: ShardSlot,
+        queue: QueueId,
+        consumer: ConsumerId,
+        outcome: Outcome,
+        sequence: Sequence,
+    ) {
         let ops = &mut self.stage(shard).ops;
         if let Some(Op::Settle { queue: q, consumer: c, outcome: o, sequences }) = ops.last_mut()
             && (*q, *c, *o) == (queue, consumer, outcome)
@@ -224,7 +234,7 @@ impl Staging {
 
     /// Stages any op.
     #[inline(always)]
-    pub fn op(&mut self, shard: u32, op: Op) {
+    pub fn op(&mut self, shard: ShardSlot, op: Op) {
         self.staged = true;
         let stage = self.stage(shard);
         if stage.ops.capacity() == 0 {
@@ -239,15 +249,15 @@ impl Staging {
     }
 
     /// Makes sure that the shard knows the connection; needed before its first batch.
-    pub fn register(&mut self, shard: u32, shards: &Shards, handle: &Arc<inboxes::ConnectionHandle>) {
+    pub fn register(&mut self, shard: ShardSlot, shards: &Shards, handle: &Arc<inboxes::ConnectionHandle>) {
         let stage = self.stage(shard);
         if !stage.registered {
             stage.registered = true;
-            shards.shard(shard).send(ShardInput::Register(Arc::clone(handle)));
+            shards.mailbox(shard).send(ShardInput::Client(ClientInput::Register(Arc::clone(handle))));
         }
     }
 
-    /// Hands everything over, and tells of each batch that went. `urgent`: somebody waits for what is settled in it.
+    /// Sends the staged batches, and passes each to `sent`. `urgent` means that a client waits for their settlements.
     pub fn flush(
         &mut self,
         shards: &Shards,
@@ -262,13 +272,13 @@ impl Staging {
         // part, because its batch is what goes to the log.
         let busy = |stage: &&Stage| !stage.ops.is_empty();
         let sole = self.stages.iter().filter(busy).count() == 1;
-        let durable = self.stages.iter().skip(shards.local_shard_count() as usize).any(|stage| busy(&stage));
+        let durable = self.stages.iter().skip(shards.table().memory_slots().len()).any(|stage| busy(&stage));
         let mut shared: Option<Bytes> = None;
         for shard in 0..self.stages.len() {
             if self.stages[shard].ops.is_empty() {
                 continue;
             }
-            let index = u32::try_from(shard).expect("the shard count is small");
+            let index = ShardSlot::from_index(shard);
             self.register(index, shards, handle);
             let stage = &mut self.stages[shard];
             let ops = std::mem::take(&mut stage.ops);
@@ -282,7 +292,7 @@ impl Staging {
                 *number += 1;
                 shards.hand_over(index, batch);
             };
-            if shards.is_durable(index) {
+            if shards.table().is_durable(index) {
                 let turn = if sole && own.is_empty() { Turn::Whole(&mut self.data) } else { Turn::Part(&self.data) };
                 // A client that waits for its turn may be committing a transaction, which is split as little as possible.
                 let shares_from = if urgent { usize::MAX } else { OWN_ENTRY_BYTES };
@@ -313,8 +323,8 @@ impl Staging {
     pub fn unregister(&mut self, shards: &Shards) {
         for (shard, stage) in self.stages.iter_mut().enumerate() {
             if std::mem::take(&mut stage.registered) {
-                let shard = u32::try_from(shard).expect("the shard count is small");
-                shards.shard(shard).send(ShardInput::Unregister(self.connection));
+                let shard = ShardSlot::from_index(shard);
+                shards.mailbox(shard).send(ShardInput::Client(ClientInput::Unregister(self.connection)));
             }
         }
     }

@@ -5,12 +5,14 @@ use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
 use amqp::{Properties, RawValue};
+use inboxes::ShardSlot;
 use queue::{Overflow, QueueId, Targets};
+use replication::ShardTable;
 use rustc_hash::FxHasher;
 use topology::{ExchangeState, History, QueueRecord, Remembered, RouteSet};
 
+use crate::publish_name::TOLERATES_LOST_QUEUE;
 use crate::shards::Shards;
-use crate::turns::TOLERATES_LOST_QUEUE;
 
 /// Routes a connection keeps. A publisher rarely uses more exchange and key pairs in turn; RPC replies use one each.
 const CACHED_ROUTES: usize = 16;
@@ -22,7 +24,7 @@ const NO_STORE: &str = "x-recent-history-no-store";
 #[derive(Debug, Default)]
 pub struct Route {
     /// For each shard its queues.
-    pub shards: Vec<(u32, Targets)>,
+    pub shards: Vec<(ShardSlot, Targets)>,
     /// One of the queues refuses messages when it is full.
     pub may_refuse: bool,
     /// How many queues these are.
@@ -35,8 +37,8 @@ pub struct Route {
 
 impl Route {
     /// What was found for a message in this version of the topology.
-    pub fn found(routes: &RouteSet, version: u64) -> Self {
-        Self { histories: routes.histories().to_vec(), version, ..Self::to(routes.as_slice()) }
+    pub fn found(routes: &RouteSet, version: u64, table: &ShardTable) -> Self {
+        Self { histories: routes.histories().to_vec(), version, ..Self::to(routes.as_slice(), table) }
     }
 
     /// Has the message kept by the exchanges of `vhost` that do so, on all nodes. `message` is only called for if there are any.
@@ -51,7 +53,7 @@ impl Route {
         if headers.and_then(|headers| headers.get(NO_STORE)) != Some(RawValue::Bool(true)) {
             for history in &self.histories {
                 history.add(self.version, message.clone());
-                shards.cluster().send_exchange_state(vhost, || ExchangeState {
+                shards.peers().send_exchange_state(vhost, || ExchangeState {
                     messages: vec![message.message()],
                     ..ExchangeState::of(&history.exchange)
                 });
@@ -68,27 +70,32 @@ impl Route {
     /// Whether a publisher may have to be told that a message was not taken. What goes only to the memory of another node is lost with that.
     #[inline]
     pub fn may_fail(&self, shards: &Shards) -> bool {
-        self.may_refuse || matches!(self.shards.as_slice(), [(shard, _)] if shards.is_elsewhere(*shard))
+        self.may_refuse || matches!(self.shards.as_slice(), [(shard, _)] if shards.table().is_remote(*shard))
     }
 
     /// The name under which shards report that they did not accept a publish. Any queue can reject a message, because a policy may take
     /// effect between routing and enqueueing.
     #[inline]
     pub fn name(&self, shards: &Shards, publish: u64) -> u64 {
-        let has_remote = self.shards.last().is_some_and(|(shard, _)| shards.is_elsewhere(*shard));
+        let has_remote = self.shards.last().is_some_and(|(shard, _)| shards.table().is_remote(*shard));
         if has_remote && !self.may_fail(shards) { publish | TOLERATES_LOST_QUEUE } else { publish }
     }
 
     /// Groups queues by the shard that owns them.
-    pub fn to(queues: &[Arc<QueueRecord>]) -> Self {
+    pub fn to(queues: &[Arc<QueueRecord>], table: &ShardTable) -> Self {
         let may_refuse = queues.iter().any(|queue| queue.settings.overflow != Overflow::DropHead);
         let copies = queues.len() as u64;
         if let [queue] = queues {
-            return Self { shards: vec![(queue.shard, Targets::One(queue.id))], may_refuse, copies, ..Self::default() };
+            return Self {
+                shards: vec![(table.slot(queue.location), Targets::One(queue.id))],
+                may_refuse,
+                copies,
+                ..Self::default()
+            };
         }
-        let mut shards: BTreeMap<u32, Vec<QueueId>> = BTreeMap::new();
+        let mut shards: BTreeMap<ShardSlot, Vec<QueueId>> = BTreeMap::new();
         for queue in queues {
-            shards.entry(queue.shard).or_default().push(queue.id);
+            shards.entry(table.slot(queue.location)).or_default().push(queue.id);
         }
         let shards = shards
             .into_iter()

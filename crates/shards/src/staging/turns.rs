@@ -2,15 +2,9 @@
 
 use std::collections::VecDeque;
 
-/// A publish is named by its channel above, and its number in, so many bits.
-pub const PUBLISH_NUMBER_BITS: u32 = 48;
-/// Set in the name of a publish that also goes to other shards. It does not fail if its transient queues were lost with their node.
-pub(crate) const TOLERATES_LOST_QUEUE: u64 = 1 << (PUBLISH_NUMBER_BITS - 1);
+use inboxes::ShardSlot;
 
-/// Whether the publisher is told if the transient queues of a publish were lost with their node.
-pub(crate) fn fails_with_lost_queue(publish: u64) -> bool {
-    publish != 0 && publish & TOLERATES_LOST_QUEUE == 0
-}
+use crate::publish_name::{PUBLISH_NUMBER_BITS, TOLERATES_LOST_QUEUE};
 
 /// The turns of a connection whose batches are not all done.
 #[derive(Debug, Default)]
@@ -26,7 +20,7 @@ pub struct Turns {
 pub struct Turn {
     /// Its number.
     pub id: u64,
-    batches: Vec<(u32, u64, usize)>,
+    batches: Vec<(ShardSlot, u64, usize)>,
     /// Channels that wait for it, with the epoch that tells a reopened channel from the old one.
     pub waiting: Vec<(u16, u32)>,
     /// Publishes that a queue refused, as [`queue::Enqueue::publish`] names them.
@@ -58,7 +52,7 @@ impl Turns {
     }
 
     /// The turn ends: `batches` (shard, number, bytes) were handed over, `waiting` want to know when they are done.
-    pub fn end(&mut self, batches: Vec<(u32, u64, usize)>, waiting: Vec<(u16, u32)>) -> Option<Turn> {
+    pub fn end(&mut self, batches: Vec<(ShardSlot, u64, usize)>, waiting: Vec<(u16, u32)>) -> Option<Turn> {
         let turn = Turn { id: self.next, batches, waiting, refused: std::mem::take(&mut self.refused) };
         self.next += 1;
         if turn.batches.is_empty() {
@@ -76,7 +70,7 @@ impl Turns {
     }
 
     /// A queue refused a publish of a batch that is not done.
-    pub fn refused(&mut self, shard: u32, number: u64, publish: u64) {
+    pub fn refused(&mut self, shard: ShardSlot, number: u64, publish: u64) {
         let has_batch = |turn: &&mut Turn| turn.batches.iter().any(|&(s, n, _)| (s, n) == (shard, number));
         if let Some(turn) = self.open.iter_mut().find(has_batch) {
             turn.refused.push(publish & !TOLERATES_LOST_QUEUE);
@@ -84,7 +78,7 @@ impl Turns {
     }
 
     /// A batch is done. Returns its bytes, and its turn if that is done with it.
-    pub fn batch_done(&mut self, shard: u32, number: u64) -> (usize, Option<Turn>) {
+    pub fn batch_done(&mut self, shard: ShardSlot, number: u64) -> (usize, Option<Turn>) {
         for at in 0..self.open.len() {
             let turn = &mut self.open[at];
             if let Some(batch) = turn.batches.iter().position(|&(s, n, _)| (s, n) == (shard, number)) {
@@ -105,11 +99,11 @@ mod tests {
     fn a_turn_is_done_with_its_last_batch() {
         let mut turns = Turns::default();
         assert!(turns.end(Vec::new(), vec![(1, 0)]).is_some(), "nothing to wait for");
-        let turn = turns.current();
-        assert!(turns.end(vec![(0, 1, 10), (1, 2, 20)], vec![(1, 0)]).is_none());
-        let (bytes, done) = turns.batch_done(1, 2);
+        let (turn, [first, second]) = (turns.current(), [0, 1].map(ShardSlot::from_index));
+        assert!(turns.end(vec![(first, 1, 10), (second, 2, 20)], vec![(1, 0)]).is_none());
+        let (bytes, done) = turns.batch_done(second, 2);
         assert!(bytes == 20 && done.is_none());
-        let (bytes, done) = turns.batch_done(0, 1);
+        let (bytes, done) = turns.batch_done(first, 1);
         assert!(bytes == 10 && done.is_some_and(|done| done.id == turn));
     }
 }

@@ -13,8 +13,9 @@ use durable::{Store, for_each_entry, shard_group};
 use queue::{Message, QueueId, Shard};
 use storage::{Index, StorageError};
 use stream::{ChunkBuilder, Record, Stream, Streams};
+use topology::ShardId;
 
-use crate::convert;
+use crate::streams::convert;
 
 /// The chunks that come of an entry.
 #[derive(Default)]
@@ -80,8 +81,8 @@ impl StreamAppends {
 ///
 /// # Errors
 /// The log cannot be read.
-pub(crate) fn forget_young(store: &Store, durable_shard: u32, applied: u64) -> Result<(), StorageError> {
-    let (log, group) = (store.log(), shard_group(durable_shard));
+pub(crate) fn forget_young(store: &Store, shard_id: ShardId, applied: u64) -> Result<(), StorageError> {
+    let (log, group) = (store.log(), shard_group(shard_id));
     let Some(status) = log.status(group).filter(|_| store.streams().has_found()) else { return Ok(()) };
     for_each_entry(log, group, status.compacted.0.max(Index(applied)), status.last, |stored| {
         let Some(decoded) = entry::decode(&stored.payload).filter(|_| stored.tag == PROPOSED_TAG) else {
@@ -103,7 +104,7 @@ pub(crate) fn forget_young(store: &Store, durable_shard: u32, applied: u64) -> R
 /// The log cannot be read, or the disk takes no more.
 pub(crate) fn replay(
     store: &Store,
-    durable_shard: u32,
+    shard_id: ShardId,
     shard: &Shard,
     applied: u64,
     last: u64,
@@ -111,7 +112,7 @@ pub(crate) fn replay(
     if !shard.queues().any(|(queue, _)| queue.is_stream()) {
         return Ok(());
     }
-    let (log, group, mut appends) = (store.log(), shard_group(durable_shard), StreamAppends::default());
+    let (log, group, mut appends) = (store.log(), shard_group(shard_id), StreamAppends::default());
     let applied = log.status(group).map_or(Index(0), |status| status.compacted.0).max(Index(applied));
     for_each_entry(log, group, applied, Index(last), |stored| {
         let is_whole = stored.lost.is_none() && stored.tag == PROPOSED_TAG;

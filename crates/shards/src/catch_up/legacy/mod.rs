@@ -10,7 +10,9 @@
 //! └────────────────────────────┴───────────────────────────────────┴─────┘
 //! runs = count, then of each: queue, first sequence, count, skip, bytes, bytes of bodies, time, 1 if one may expire + 2 if one may name a priority (varints)
 //! ```
-//! Behind that are the segments of streams: [`crate::stream_transfer`].
+//! Behind that are the segments of streams: [`streams`].
+
+pub(super) mod streams;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice};
@@ -28,26 +30,13 @@ use rustc_hash::FxHashMap;
 use storage::{File, FileId, FileKind, FileSystem, Index, Location, varint};
 use stream::Streams;
 
+use self::streams::{IncomingStreams, MARK, OutgoingStreams};
 use crate::replica_snapshot::{self, Restored};
-use crate::stream_transfer::{IncomingStreams, MARK, OutgoingStreams};
 
 /// Messages are gathered to entries of this size.
 const ENTRY_BYTES: usize = 256 * 1024;
 /// A part is not longer than the largest entry, or a state of a million queues.
 const MAX_PART_BYTES: usize = 1 << 30;
-
-/// The directory of the sender's temporary files.
-const DIRECTORY: &str = "transfers";
-
-/// Deletes the temporary files of transfers that a crash has interrupted.
-pub(crate) fn remove_temporary_files(fs: &dyn FileSystem, dir: &Path) {
-    let dir = dir.join(DIRECTORY);
-    for path in fs.list(&dir).unwrap_or_default().into_iter().map(|file| dir.join(file.name)) {
-        if let Err(error) = fs.remove(&path) {
-            tracing::warn!(path = %path.display(), %error, "cannot delete a temporary snapshot file");
-        }
-    }
-}
 
 /// A state that is being sent.
 pub(crate) struct Outgoing {
@@ -80,7 +69,7 @@ impl Outgoing {
         streams: OutgoingStreams,
         more: impl Fn() + Send + 'static,
     ) -> io::Result<Self> {
-        let dir = dir.join(DIRECTORY);
+        let dir = dir.join(replica_snapshot::TRANSFER_DIRECTORY);
         fs.create_dir(&dir)?;
         let path = dir.join(format!("{}-{}", reader.group(), snapshot.index));
         match fs.remove(&path) {
@@ -177,7 +166,7 @@ fn write(
                 return Ok(());
             }
             // A file that is gone had nothing alive in it any more.
-            if !is_there(reader, &chunk) {
+            if !has_file(reader, &chunk) {
                 continue;
             }
             // Who wants the state asks again.
@@ -203,7 +192,7 @@ fn write(
     Ok(())
 }
 
-fn is_there(reader: &Reader, chunk: &Chunk) -> bool {
+fn has_file(reader: &Reader, chunk: &Chunk) -> bool {
     match FileId::from_raw(chunk.file).kind() {
         FileKind::Log(file) => reader.log().has_file(file),
         FileKind::Segment(segment) => reader.segments().has(reader.group(), segment),

@@ -1,4 +1,4 @@
-//! The streams of a shard on their way to another node, behind its state and its messages (`transfer.rs`).
+//! The streams of a shard on their way to another node, behind its state and its messages.
 //!
 //! Nothing is copied before: pieces are read from the segments when they are asked for, and written to segments when they come. So a stream of any length needs no
 //! memory, and no space but its own.
@@ -14,7 +14,7 @@ use queue::QueueId;
 use rustc_hash::FxHashMap;
 use stream::{Arrived, ArrivingSegment, StreamCopy, Streams};
 
-use crate::stream_states::StreamStates;
+use crate::streams::states::StreamStates;
 
 /// In place of the length that other parts have.
 pub(crate) const MARK: [u8; 4] = [0xFF; 4];

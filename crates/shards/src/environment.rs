@@ -1,0 +1,116 @@
+//! Connects the state machines of a shard to the node's clock, metadata and inter-node connections.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::{LeaseTerm, MemberId};
+use inboxes::{FeatureLevel, Request, ShardSlot};
+use queue::{Effect, Op, QueueId, Settings};
+use replication::{NodeMessage, encode_batch};
+
+use crate::connections::ShardConnections;
+use crate::context::ShardContext;
+use crate::forwarder::{PendingBatch, Transport};
+use crate::leader::Environment;
+use crate::lease_check::LeaseCheck;
+use crate::settings_gate::SettingsSource;
+
+/// The node, as one shard uses it.
+pub(crate) struct NodeEnvironment<'a> {
+    context: &'a ShardContext,
+    slot: ShardSlot,
+    /// The delivery lease. Only a replica has one.
+    lease: Option<&'a LeaseTerm>,
+}
+
+impl<'a> NodeEnvironment<'a> {
+    pub(crate) fn new(context: &'a ShardContext, slot: ShardSlot) -> Self {
+        Self { context, slot, lease: None }
+    }
+
+    pub(crate) fn with_lease(self, lease: &'a LeaseTerm) -> Self {
+        Self { lease: Some(lease), ..self }
+    }
+}
+
+impl Transport for NodeEnvironment<'_> {
+    fn now(&self) -> Duration {
+        self.context.peers().now()
+    }
+
+    fn resumed_at(&self) -> Duration {
+        self.context.peers().resumed_at()
+    }
+
+    fn next_session(&self) -> u64 {
+        self.context.peers().next_session()
+    }
+
+    fn enforces_credit(&self, leader: MemberId) -> bool {
+        self.context.peers().peer_supports(leader, FeatureLevel::NEGOTIATED)
+    }
+
+    fn send(&self, leader: MemberId, session: u64, request: Request) {
+        let shard = self.context.address(self.slot);
+        self.context.peers().send(leader, &NodeMessage::ToLeader { shard, session, request });
+    }
+
+    fn send_batch(&self, leader: MemberId, session: u64, pending: &PendingBatch, filter: impl Fn(&Op) -> bool) {
+        let parts = encode_batch(self.context.address(self.slot), session, pending.number, &pending.batch, filter);
+        self.context.peers().send_encoded(leader, parts);
+    }
+}
+
+impl SettingsSource for NodeEnvironment<'_> {
+    fn take_changed_settings(&self) -> Option<BTreeSet<QueueId>> {
+        self.context.take_changed_settings(self.slot)
+    }
+
+    fn queue_settings(&self, queue: QueueId) -> Option<Settings> {
+        self.context.queue_settings(queue)
+    }
+
+    fn has_metadata_lease(&self, check: &mut LeaseCheck) -> bool {
+        check.is_current(self.context.metadata())
+    }
+}
+
+impl Environment for NodeEnvironment<'_> {
+    fn has_lease(&self) -> bool {
+        self.lease.is_some_and(|lease| lease.covers(self.now()))
+    }
+
+    fn entry_time_ms(&self) -> u64 {
+        runtime::clock::latest_ms()
+    }
+
+    fn is_log_full(&self) -> bool {
+        self.context.is_log_full()
+    }
+
+    fn has_space_for(&self, bytes: u64) -> bool {
+        let (store, file_bytes) = (self.context.store(), u64::from(self.context.settings().log_file_bytes));
+        bytes <= file_bytes || store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= bytes + file_bytes)
+    }
+
+    fn delivers_before_sync(&self) -> bool {
+        self.context.settings().deliver_before_sync
+    }
+
+    fn has_record(&self, queue: QueueId) -> bool {
+        self.context.directory().vhost_of(queue).is_some()
+    }
+
+    fn knows_declaration(&self, queue: QueueId) -> bool {
+        metadata::index_of(queue) <= self.context.directory().metadata_applied() || self.queue_settings(queue).is_some()
+    }
+
+    fn hold(&self, buffer: Vec<u8>) -> Bytes {
+        self.context.memory().hold(buffer)
+    }
+
+    fn dispatch(&self, connections: &mut ShardConnections, effects: &mut Vec<Effect>) {
+        connections.dispatch(self.context, self.slot, effects);
+    }
+}

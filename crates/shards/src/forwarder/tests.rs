@@ -1,0 +1,125 @@
+//! The numbers refer to the broker's failover rules in `docs/internals/replication.md`.
+
+use inboxes::ConnectionHandle;
+use queue::{Attempts, Message, Sequence};
+use topology::ConnectionId;
+
+use super::*;
+use crate::connections::Disk;
+use crate::test_support::*;
+
+struct Fixture {
+    forwarder: Forwarder,
+    connections: ShardConnections,
+    client: Arc<ConnectionHandle>,
+    node: FakeNode,
+}
+
+impl Fixture {
+    /// A forwarder whose first batch has attached a consumer.
+    fn new() -> Self {
+        let (mut connections, client) =
+            (ShardConnections::new(Disk::Remote), ConnectionHandle::new(ConnectionId(CONNECTION)));
+        connections.register(Arc::clone(&client));
+        let forwarder = Forwarder::new(ShardSlot::default(), 1);
+        let mut it = Self { forwarder, connections, client, node: FakeNode::default() };
+        it.connect(Some(1));
+        it.submit([consume()]);
+        it.receive([Event::Reply { token: TOKEN, reply: Reply::Attached { arrival: 1 } }, done(1)]);
+        it
+    }
+
+    fn submit(&mut self, ops: impl Into<Vec<Op>>) {
+        self.forwarder.submit(batch(70, ops));
+        self.forwarder.send_new(&&self.node);
+    }
+
+    /// Returns the requests that begin the session.
+    fn connect(&mut self, leader: Option<u64>) -> Vec<Request> {
+        self.node.requests.take();
+        self.forwarder.connect(leader.map(member), &mut self.connections, &&self.node);
+        self.forwarder.send_new(&&self.node);
+        self.node.requests.take()
+    }
+
+    /// Returns the events that reach the client.
+    fn receive(&mut self, events: impl IntoIterator<Item = Event>) -> Vec<Event> {
+        let (leader, events) = (self.forwarder.leader().unwrap(), events.into_iter().map(|it| (CONNECTION, it)));
+        self.forwarder.receive(leader, self.node.session.get(), events.collect(), &mut self.connections, &&self.node);
+        self.connections.flush_local();
+        let mut received = Vec::new();
+        self.client.mailbox.take(&mut received);
+        received
+    }
+}
+
+fn done(number: u64) -> Event {
+    Event::BatchDone { shard: ShardSlot::default(), number }
+}
+
+fn delivery(sequence: u64) -> Event {
+    let (sequence, message) = (Sequence(sequence), Message::from_parts(b"\0\0", b"\0\0", b""));
+    let attempts = Attempts::default();
+    Event::Deliver(Delivery { consumer: CONSUMER, queue: QUEUE, sequence, redelivered: false, attempts, message })
+}
+
+fn settle(sequence: u64, outcome: Outcome) -> Op {
+    Op::Settle { queue: QUEUE, consumer: CONSUMER, outcome, sequences: Intervals::one(Sequence(sequence)) }
+}
+
+/// The messages that a new session claims, and the only batch that it repeats.
+fn resent(requests: &[Request]) -> (Vec<u64>, &Batch) {
+    let [Request::Hello { holdings, .. }, Request::Batch(batch)] = requests else { panic!("{requests:?}") };
+    (holdings.iter().flat_map(|it| it.held.iter()).map(|sequence| sequence.0).collect(), batch)
+}
+
+#[test]
+fn rule_1_pending_requests_are_resent_without_requeues() {
+    let mut it = Fixture::new();
+    it.receive([1, 2, 3].map(delivery));
+    it.submit([settle(1, Outcome::Ack), settle(2, Outcome::Requeue), publish(9)]);
+    let requests = it.connect(Some(2));
+    let (held, batch) = resent(&requests);
+    assert_eq!((held, batch.number), (vec![1, 3], 2));
+    assert!(matches!(batch.ops[..], [Op::Settle { outcome: Outcome::Ack, .. }, Op::Enqueue(_)]), "{batch:?}");
+}
+
+#[test]
+fn rule_1_a_requeue_that_no_leader_has_seen_is_sent() {
+    let mut it = Fixture::new();
+    it.receive([delivery(1)]);
+    it.connect(None);
+    it.submit([settle(1, Outcome::Requeue)]);
+    let requests = it.connect(Some(2));
+    let (held, batch) = resent(&requests);
+    assert_eq!((held, batch.ops.len()), (vec![1], 1));
+}
+
+#[test]
+fn rule_2_deliveries_between_a_cancel_and_its_reply_are_reported() {
+    let mut it = Fixture::new();
+    it.submit([Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: false, token: Some(TOKEN) }]);
+    it.receive([delivery(4)]);
+    assert_eq!(resent(&it.connect(Some(2))).0, [4]);
+    it.receive([delivery(5), Event::Reply { token: TOKEN, reply: Reply::Detached }]);
+    assert_eq!(resent(&it.connect(Some(3))).0, [4, 5]);
+}
+
+#[test]
+fn rule_6_events_after_a_pause_wait_until_the_leader_confirms_the_session() {
+    let mut it = Fixture::new();
+    it.node.resumed_at.set(Duration::from_secs(1));
+    assert!(it.receive([delivery(1)]).is_empty());
+    assert!(matches!(it.receive([done(2)])[..], [Event::Deliver(_)]));
+}
+
+#[test]
+fn rule_7_an_answered_request_is_not_resent_and_its_batch_completes_once() {
+    let mut it = Fixture::new();
+    let purged = || Event::Reply { token: TOKEN, reply: Reply::Purged(1) };
+    it.submit([Op::Purge { queue: QUEUE, token: Some(TOKEN) }]);
+    assert_eq!(resent(&it.connect(Some(2))).1.ops.len(), 1);
+    assert_eq!(it.receive([purged()]).len(), 1);
+    assert!(resent(&it.connect(Some(3))).1.ops.is_empty());
+    assert!(matches!(it.receive([purged(), done(2), done(2)])[..], [Event::BatchDone { number: 70, .. }]));
+}

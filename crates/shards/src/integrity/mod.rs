@@ -1,0 +1,64 @@
+//! The tasks that find and repair corruption, and that supply data to other replicas.
+
+mod repair;
+pub(crate) mod scrubber;
+mod server;
+mod stream_repair;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use durable::rejoin::PendingRepair;
+use runtime::abort_on_panic;
+
+use crate::context::blocking;
+use crate::context::integrity_state::{Corruption, Subject};
+use crate::shards::Shards;
+
+/// How often a node checks whether the repair that preceded its start is complete.
+const STARTUP_REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Starts the scrubber, the repair tasks and the server for other replicas. They run for as long as the node does.
+pub fn start_integrity_tasks(shards: &Arc<Shards>) {
+    abort_on_panic::spawn(scrubber::run(Arc::clone(shards)));
+    abort_on_panic::spawn(repair::run(Arc::clone(shards)));
+    if shards.peers().has_links() {
+        abort_on_panic::spawn(stream_repair::repair_streams(Arc::clone(shards)));
+        abort_on_panic::spawn(server::serve(Arc::clone(shards)));
+    }
+    if let Some(pending) = PendingRepair::load(&**shards.store().fs(), shards.store().dir()) {
+        shards.integrity().found(Subject::Startup, pending.file.clone(), &pending.detail);
+        abort_on_panic::spawn(finish_startup_repair(Arc::clone(shards), pending));
+    }
+}
+
+/// Reports the repair when this node has its role in every Raft group. It gets a role only with the group's data.
+async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
+    let (membership, me) = (shards.membership(), shards.peers().me());
+    let is_complete = || membership.nodes().iter().any(|node| node.member == me && node.has_assigned_roles);
+    while shards.groups().view(durable::METADATA).is_none() || !is_complete() {
+        tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
+    }
+    let dir = shards.store().dir().to_owned();
+    if let Err(error) = blocking(move || pending.finish(&dir)).await {
+        tracing::warn!(%error, "cannot delete quarantined write-ahead log files; the next start tries again");
+    }
+    shards.integrity().resolved(&Subject::Startup);
+}
+
+/// Whether this node can repair a subject. Messages and stream chunks need another replica.
+fn can_repair(shards: &Shards, subject: &Subject) -> bool {
+    !matches!(subject, Subject::Messages(_) | Subject::Stream { .. }) || shards.peers().members().len() > 1
+}
+
+/// Removes the findings of bad blocks that this node cannot repair and that are readable again. Blocks.
+fn forget_transient_read_errors(shards: &Shards) {
+    let open = shards.integrity().open_findings();
+    for (subject, Corruption { file, bad_block, .. }) in open {
+        let read = |offset| shards.store().fs().open(&file)?.read_at(&mut [0], offset);
+        if !can_repair(shards, &subject) && bad_block.is_some_and(|offset| read(offset).is_ok()) {
+            tracing::warn!(file = %file.display(), "a read error was transient; the file is readable again");
+            shards.integrity().forget(&subject);
+        }
+    }
+}

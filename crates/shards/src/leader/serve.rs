@@ -1,0 +1,214 @@
+//! Serves a batch. Settlements apply at once, and messages go into an entry. The other ops are *commands*. They run at once too,
+//! unless they would overtake uncommitted messages of their connection.
+
+use std::sync::Arc;
+
+use cluster::MemberId;
+use queue::{Batch, Effect, Op, QueueId, Settings};
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use super::batches::{BLOCKED, BatchId, OpenBatch};
+use super::entry_builder::is_unawaited;
+use super::filters::{self, has_enqueue};
+use super::{Context, Environment, Leader};
+
+impl Leader {
+    /// `from` is `None` for a batch of this node. `is_repeated` means that this leader has accepted the batch before.
+    pub(super) fn serve(
+        &mut self,
+        from: Option<MemberId>,
+        id: BatchId,
+        mut batch: Arc<Batch>,
+        is_repeated: bool,
+        cx: &mut Context<'_, impl Environment>,
+    ) {
+        let connection = batch.connection;
+        if !self.proposals.entry.deferred.is_empty() && !is_unawaited(&batch) {
+            // It may have to follow the deferred messages.
+            self.proposals.entry.end_deferral();
+        }
+        if let Some(open) = self.batches.get(id) {
+            // A new session has repeated it. Its commands run again, because their replies may have been lost.
+            if open.next_op.is_some() {
+                self.batches.get_mut(id).next_op = Some(0);
+            } else if let Some(next_op) = self.run_commands(from, id, &batch, 0, cx) {
+                self.batches.get_mut(id).next_op = Some(next_op);
+                self.batches.enqueue(id, connection, None);
+            }
+            return;
+        }
+        let (mut has_messages, mut is_settling, mut settles_uncommitted) = (false, batch.urgent, false);
+        for op in &batch.ops {
+            match op {
+                Op::Enqueue(_) => has_messages = true,
+                Op::Settle { queue, consumer, outcome, sequences } => {
+                    settles_uncommitted |= cx.queues.settle(*queue, *consumer, sequences, *outcome);
+                    is_settling = true;
+                }
+                Op::Annotate { queue, sequences, annotations, until_ms } => {
+                    cx.queues.annotate(*queue, sequences, annotations, *until_ms);
+                    is_settling = true;
+                }
+                // Without an entry, the next leader could miss the queue, or send the dead letters again.
+                Op::Create { .. } | Op::DeadLetterDone { .. } => is_settling = true,
+                _ => {}
+            }
+        }
+        if has_messages && cx.applied.batches.get(&id.incarnation).is_some_and(|&last| id.number <= last) {
+            // The messages are in the log already.
+            has_messages = false;
+            if !is_repeated {
+                filters::reject_possibly_rejected(from, id, &batch, cx);
+            }
+        }
+        if has_messages {
+            filters::remove_oversized(from, id, &mut batch, cx);
+            has_messages = has_enqueue(&batch);
+        }
+        // Messages stay out of a full log, so that the removals which free space are not queued behind them.
+        let is_blocked = has_messages && (self.batches.has_blocked() || cx.env.is_log_full());
+        if has_messages && !is_blocked {
+            filters::remove_duplicates(&mut batch, &mut self.proposed_ids, cx);
+            has_messages = has_enqueue(&batch);
+        }
+        tracing::trace!(connection, ?id, has_messages, is_settling, "processing a batch");
+        // A repeated batch that was done precedes the queued ones.
+        let must_queue = has_messages || (!is_repeated && self.batches.has_queued(connection));
+        let next_op = if must_queue { Some(0) } else { self.run_commands(from, id, &batch, 0, cx) };
+        let entry = has_messages.then(|| if is_blocked { BLOCKED } else { self.log_messages(id, &batch, cx) });
+        if is_settling {
+            self.settlements.add(id, batch.urgent, settles_uncommitted.then(|| self.proposals.last_needed()));
+        } else if next_op.is_none() {
+            return report_done(from, id, connection, cx);
+        }
+        self.batches.insert(id, OpenBatch { from, batch, next_op, is_settling });
+        if next_op.is_some() {
+            self.batches.enqueue(id, connection, entry);
+        }
+    }
+
+    /// Adds the messages of a batch to an entry, and offers them to queues that deliver before the sync. Returns the entry's number.
+    fn log_messages(&mut self, id: BatchId, batch: &Batch, cx: &mut Context<'_, impl Environment>) -> u64 {
+        let is_default = cx.env.delivers_before_sync();
+        let delivers_early = is_default || self.settings.delivers_early;
+        if delivers_early {
+            cx.queues.propose((id.incarnation, id.number), batch, is_default);
+        }
+        self.proposals.add_messages(id, batch, delivers_early, &cx.env)
+    }
+
+    /// Adds the blocked messages to entries, if all logs have room again.
+    pub(super) fn log_blocked(&mut self, cx: &mut Context<'_, impl Environment>) {
+        if !self.batches.has_blocked() || cx.env.is_log_full() {
+            return;
+        }
+        let mut entries = FxHashMap::default();
+        for id in self.batches.take_blocked() {
+            let batch = &mut self.batches.get_mut(id).batch;
+            filters::remove_duplicates(batch, &mut self.proposed_ids, cx);
+            if has_enqueue(batch) {
+                let batch = Arc::clone(batch);
+                entries.insert(id, self.log_messages(id, &batch, cx));
+            }
+        }
+        self.batches.unblock(&entries);
+    }
+
+    /// Continues the batches whose entries are committed. Their commands can deliver messages, so this needs the lease.
+    pub(super) fn complete(&mut self, cx: &mut Context<'_, impl Environment>) {
+        if !self.may_serve(&cx.env) {
+            return;
+        }
+        // A batch that has to wait delays only the later ones of its connection. They stay in the queue, before `at`.
+        let (committed, mut waiting, mut at) = (self.proposals.last_committed(), FxHashSet::default(), 0);
+        while let Some(id) = self.batches.ready_at(at, committed) {
+            let OpenBatch { from, batch, next_op, .. } = self.batches.get_mut(id).clone();
+            if waiting.contains(&batch.connection) {
+                at += 1;
+                continue;
+            }
+            let will_repeat =
+                from.is_some_and(|node| cx.connections.sessions.will_repeat(node, id.incarnation, id.number));
+            let next_op = next_op.filter(|_| !will_repeat).and_then(|op| self.run_commands(from, id, &batch, op, cx));
+            if next_op.is_some() {
+                waiting.insert(batch.connection);
+            } else {
+                self.batches.dequeue(at, batch.connection);
+            }
+            if self.batches.update(id, |open| open.next_op = next_op).is_some() {
+                report_done(from, id, batch.connection, cx);
+            }
+        }
+        for id in self.settlements.take_committed(committed) {
+            if let Some(done) = self.batches.update(id, |open| open.is_settling = false) {
+                report_done(done.from, id, done.batch.connection, cx);
+            }
+        }
+    }
+
+    /// Runs the commands of a batch from the op `first` on. Returns the index of an op that has to wait for a commit.
+    fn run_commands(
+        &mut self,
+        from: Option<MemberId>,
+        id: BatchId,
+        batch: &Batch,
+        first: usize,
+        cx: &mut Context<'_, impl Environment>,
+    ) -> Option<usize> {
+        let connection = batch.connection;
+        let is_connected = cx.connections.has(connection);
+        for (index, op) in batch.ops.iter().enumerate().skip(first) {
+            match op {
+                Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Restore { .. } | Op::Identify(_) => {}
+                // No client would ever settle the deliveries.
+                Op::Attach { .. } | Op::Get { .. } | Op::Pick { .. } if !is_connected => {}
+                Op::Create { queue, settings } if cx.queues.queue(*queue).is_none() => {
+                    self.create(*queue, settings, cx)
+                }
+                // Every node sends a creation before its clients use a queue, so most creations find that it exists.
+                Op::Create { queue, settings } | Op::Configure { queue, settings } => {
+                    if cx.queues.queue(*queue).is_some_and(|machine| machine.settings() != settings) {
+                        cx.queues.reconfigure(*queue, self.current_settings(*queue, settings, &cx.env));
+                    }
+                }
+                // An earlier leader has answered it. Other forwarders omit such ops themselves.
+                _ if from.is_none() && !cx.forwarder.is_unanswered(id.number, connection, op) => {}
+                _ => {
+                    if cx.queues.must_wait(op, cx.connections, cx.effects)
+                        || !self.replies.execute(connection, id.number, op, self.proposals.last_committed(), cx)
+                    {
+                        return Some(index);
+                    }
+                    if from.is_none() {
+                        cx.forwarder.answered(id.number, connection, std::slice::from_ref(op));
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    fn create(&mut self, queue: QueueId, received: &Settings, cx: &mut Context<'_, impl Environment>) {
+        // The sender may not have applied the queue's deletion yet.
+        if !cx.queues.is_ended(queue) {
+            let settings = self.current_settings(queue, received, &cx.env);
+            cx.queues.execute(0, Op::Create { queue, settings }, cx.connections, cx.effects);
+            self.proposals.entry.urgent_ops(&cx.env).create(queue);
+        }
+    }
+
+    /// Received settings may be superseded, so they apply only while this node's metadata lacks the queue.
+    fn current_settings(&mut self, queue: QueueId, received: &Settings, env: &impl Environment) -> Settings {
+        let settings = env.queue_settings(queue).unwrap_or_else(|| received.clone());
+        self.settings.note(&settings);
+        settings
+    }
+}
+
+fn report_done(from: Option<MemberId>, id: BatchId, connection: u64, cx: &mut Context<'_, impl Environment>) {
+    if let Some(node) = from {
+        cx.connections.sessions.send_done(node, id.incarnation, connection, id.number);
+    } else if let Some(batch) = cx.forwarder.done(id.number) {
+        cx.effects.push(Effect::BatchDone { connection, number: batch.number });
+    }
+}

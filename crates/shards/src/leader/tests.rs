@@ -1,0 +1,250 @@
+//! The numbers refer to the broker's failover rules in `docs/internals/replication.md`.
+
+use durable::entry::{self, LogOp};
+use inboxes::{Event, Request, ShardSlot};
+use queue::{CommittedMessage, Overflow, QueueLimits, Reply};
+use storage::{FileId, FileNumber, Index, Location, Term};
+
+use super::*;
+use crate::connections::Disk;
+use crate::test_support::*;
+
+/// A leader with one queue, and a session with a forwarder.
+struct Fixture {
+    leader: Leader,
+    node: FakeNode,
+    queues: Shard,
+    applied: Runs,
+    forwarder: Forwarder,
+    connections: ShardConnections,
+    effects: Vec<Effect>,
+    deferred: Vec<LeaderInput>,
+    settings: Settings,
+    uncommitted: Vec<(Proposed, Bytes)>,
+    last_index: Index,
+    session: u64,
+    now_ms: u64,
+}
+
+impl Fixture {
+    fn new(limits: Option<QueueLimits>) -> Self {
+        let mut it = Self {
+            leader: Leader::default(),
+            node: FakeNode::default(),
+            queues: Shard::new(),
+            applied: Runs::default(),
+            forwarder: Forwarder::new(ShardSlot::default(), 1),
+            connections: ShardConnections::new(Disk::Remote),
+            effects: Vec::new(),
+            deferred: Vec::new(),
+            settings: Settings { limits: limits.map(Box::new), ..follower_settings() },
+            uncommitted: Vec::new(),
+            last_index: Index(0),
+            session: 0,
+            now_ms: 1,
+        };
+        it.fail_over();
+        it
+    }
+
+    fn split(&mut self) -> (&mut Leader, Context<'_, &FakeNode>) {
+        let Self { leader, node, queues, applied, forwarder, connections, effects, deferred, .. } = self;
+        (leader, Context { env: node, queues, applied, forwarder, connections, effects, deferred })
+    }
+
+    /// Replaces the leader. Its uncommitted entries are lost.
+    fn fail_over(&mut self) {
+        let election = Election {
+            term: self.session + 1,
+            records: [(QUEUE, self.settings.clone())].into_iter().collect(),
+            metadata_index: 0,
+            forwarders: [member(2)].into(),
+            hello_timeout_ms: 300,
+            timeouts: FailoverTimeouts::DEFAULT,
+            is_first: false,
+            uptime_ms: 0,
+        };
+        let (now_ms, (leader, mut cx)) = (self.now_ms, self.split());
+        std::mem::take(leader).step_down(&mut cx);
+        *leader = Leader::start(election, || (now_ms, now_ms), &mut cx);
+        self.uncommitted.clear();
+        self.reconnect();
+        self.turn();
+        self.commit();
+    }
+
+    fn receive(&mut self, request: Request) {
+        let (session, (leader, mut cx)) = (self.session, self.split());
+        leader.receive(LeaderInput::Forwarded { from: member(2), session, request }, &mut cx);
+    }
+
+    fn reconnect(&mut self) {
+        self.session += 1;
+        self.receive(Request::Hello { run: 2, holdings: Vec::new(), credits: Vec::new() });
+    }
+
+    fn send(&mut self, number: u64, ops: impl Into<Vec<Op>>) -> Vec<Event> {
+        self.receive(Request::Batch(batch(number, ops)));
+        self.turn()
+    }
+
+    /// Ends a turn, and returns its events for the current session.
+    fn turn(&mut self) -> Vec<Event> {
+        self.now_ms += FULL_LOG_MS;
+        let (now_ms, (leader, mut cx)) = (self.now_ms, self.split());
+        leader.end_turn(now_ms, &mut cx);
+        leader.dispatch(&mut cx);
+        self.leader.propose(now_ms, |entries, positions| {
+            for entry in entries.drain(..) {
+                self.last_index = self.last_index.next();
+                let position = Proposed { index: self.last_index, term: Term(1) };
+                positions.push_back(position);
+                self.uncommitted.push((position, entry.ops));
+            }
+            Ok(())
+        });
+        self.node.events.take().into_iter().filter(|(session, _)| *session == self.session).map(|it| it.1).collect()
+    }
+
+    /// Applies the enqueues and removals of the proposed entries, and ends the turn.
+    fn commit(&mut self) -> Vec<Event> {
+        for (proposed, payload) in std::mem::take(&mut self.uncommitted) {
+            let (mut id, mut position) = (BatchId::default(), 0);
+            for op in entry::decode(&payload).unwrap().ops {
+                let (leader, mut cx) = self.split();
+                match op {
+                    LogOp::Batch { run, number } => {
+                        self.applied.batches.insert(run, number);
+                        (id, position) = (BatchId { incarnation: run, number }, 0);
+                    }
+                    LogOp::Enqueue { targets, message, marks } => {
+                        let location =
+                            Location { file: FileId::log(FileNumber(proposed.index.0)), offset: 0, length: 99 };
+                        let message = CommittedMessage {
+                            targets: targets.as_slice(),
+                            chunk: entry::chunk_of(location, &message, 0, marks),
+                            message: message.resolve(std::slice::from_ref(&payload)).unwrap(),
+                            stamp: durable::stamp_of(&[], 0),
+                            may_cache: true,
+                            may_deliver: true,
+                            origin: (id.incarnation, id.number, position),
+                        };
+                        if cx.queues.enqueue_logged(message, cx.connections, cx.effects).refused {
+                            leader.message_rejected(id, position, &mut cx);
+                        }
+                        position += 1;
+                    }
+                    LogOp::Remove { queue, sequences } => cx.queues.remove(queue, &sequences),
+                    _ => {}
+                }
+            }
+            let (leader, mut cx) = self.split();
+            leader.applied(proposed, &mut cx);
+        }
+        self.turn()
+    }
+
+    /// The messages that the next leader would have.
+    fn logged_messages(&self) -> u64 {
+        let machine = self.queues.logged_queue(QUEUE).unwrap();
+        machine.chunks().into_iter().flat_map(|it| machine.live_in(&it)).map(|(first, last)| last + 1 - first).sum()
+    }
+}
+
+macro_rules! assert_events {
+    ($events:expr, $expected:pat) => {
+        let events = $events;
+        assert!(matches!(events[..], $expected), "{events:?}");
+    };
+}
+
+#[test]
+fn rule_1_the_next_leader_logs_the_uncommitted_batches_of_its_own_node() {
+    let mut it = Fixture::new(None);
+    it.forwarder.submit(batch(70, [publish(1)]));
+    it.turn();
+    assert_events!(it.node.effects.take(), []);
+    it.fail_over();
+    assert_events!(it.node.effects.take(), [Effect::BatchDone { number: 70, .. }]);
+    assert_eq!(it.logged_messages(), 1);
+}
+
+#[test]
+fn rule_5_a_request_that_waited_for_the_log_also_waits_for_the_lease() {
+    let mut it = Fixture::new(None);
+    assert_events!(it.send(1, [publish(1), consume()]), []);
+    it.node.is_lease_expired.set(true);
+    assert_events!(it.commit(), []);
+    it.node.is_lease_expired.set(false);
+    assert_events!(it.turn(), [Event::Reply { .. }, Event::BatchDone { .. }]);
+}
+
+#[test]
+fn rule_7_a_resent_batch_takes_effect_once() {
+    let mut it = Fixture::new(None);
+    it.send(1, [publish(1)]);
+    it.reconnect();
+    assert_events!(it.send(1, [publish(1)]), []);
+    assert_events!(it.commit(), [Event::BatchDone { number: 1, .. }]);
+    it.fail_over();
+    assert_events!(it.send(1, [publish(1)]), [Event::BatchDone { number: 1, .. }]);
+    it.commit();
+    assert_eq!(it.logged_messages(), 1);
+}
+
+#[test]
+fn rule_7_a_reply_from_before_a_hello_belongs_to_the_previous_session() {
+    let mut it = Fixture::new(None);
+    it.receive(Request::Batch(batch(1, [consume()])));
+    it.reconnect();
+    assert_events!(it.send(1, [consume()]), [Event::Reply { .. }, Event::BatchDone { .. }]);
+}
+
+#[test]
+fn rule_9_a_purge_or_delete_is_answered_after_its_commit() {
+    let token = Some(TOKEN);
+    for op in [Op::Purge { queue: QUEUE, token }, Op::Delete { queue: QUEUE, if_unused: false, if_empty: false, token }]
+    {
+        let mut it = Fixture::new(None);
+        it.send(1, [publish(1)]);
+        it.commit();
+        assert_events!(it.send(2, [op.clone()]), []);
+        assert_events!(it.turn(), []);
+        // No `QueueGone` has asked the metadata to remove the record.
+        assert_events!(it.node.effects.take(), []);
+        it.fail_over();
+        assert_events!(it.send(2, [op]), []);
+        assert_events!(it.commit(), [Event::Reply { reply: Reply::Purged(1) | Reply::Deleted(1), .. }, _]);
+    }
+}
+
+#[test]
+fn rule_13_a_resent_batch_is_rejected_again() {
+    let limits = QueueLimits { max_length: Some(1), overflow: Overflow::RejectPublish, ..QueueLimits::default() };
+    let mut it = Fixture::new(Some(limits));
+    it.send(1, [publish(1), publish(2)]);
+    assert_events!(it.commit(), [Event::Rejected { publish: 2, .. }, Event::BatchDone { .. }]);
+    assert_eq!(it.logged_messages(), 2, "the rejected message stays until its removal is committed");
+    it.reconnect();
+    assert_events!(it.send(1, [publish(1), publish(2)]), [Event::Rejected { publish: 2, .. }, Event::BatchDone { .. }]);
+    it.commit();
+    assert_eq!(it.logged_messages(), 1);
+    // The next leader cannot know which message was rejected.
+    it.fail_over();
+    assert_events!(it.send(1, [publish(1), publish(2)]), [Event::Rejected { .. }, Event::Rejected { .. }, _]);
+}
+
+#[test]
+fn a_full_log_blocks_only_the_connections_that_publish() {
+    let mut it = Fixture::new(None);
+    let purge = || Op::Purge { queue: QUEUE, token: Some(TOKEN) };
+    it.node.is_log_full.set(true);
+    it.send(1, [publish(1)]);
+    it.send(2, []);
+    it.receive(Request::Batch(Batch { connection: CONNECTION + 1, ..batch(3, [purge()]) }));
+    it.turn();
+    assert_events!(it.commit(), [Event::Reply { .. }, Event::BatchDone { number: 3, .. }]);
+    it.node.is_log_full.set(false);
+    assert_events!(it.turn(), []);
+    assert_events!(it.commit(), [Event::BatchDone { number: 1, .. }, Event::BatchDone { number: 2, .. }]);
+}

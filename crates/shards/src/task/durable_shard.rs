@@ -1,0 +1,103 @@
+//! Runs the task of a durable shard, and shares it with the log thread and with background work.
+//!
+//! The log thread runs a small turn itself after a sync. It also writes the resulting confirms and deliveries, because waking other
+//! threads would take longer. It never waits for the task's lock, and never reads from disk.
+
+use std::any::Any;
+use std::sync::{Arc, Weak};
+
+use inboxes::{ShardInput, work_or_time};
+use parking_lot::Mutex;
+use replication::{InlineLimits, InlineTurn};
+use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, clock};
+use tokio::runtime::Handle;
+use topology::ShardId;
+
+use super::ShardTask;
+use crate::catch_up::{Follower, Transfers};
+use crate::connections::Disk;
+use crate::context::ShardContext;
+use crate::replica::Replica;
+use crate::replica_snapshot::Restored;
+use crate::replica_state::ReplicaState;
+
+/// The holder of the lock runs a turn.
+struct SharedTask(Mutex<ShardTask>);
+
+pub(crate) fn start(context: &Arc<ShardContext>, id: ShardId, restored: Restored) {
+    let mut task = ShardTask::new(Arc::clone(context), context.table().durable_slot(id));
+    let shared = Arc::new_cyclic(|this: &Weak<SharedTask>| {
+        let replica = task.replica.insert(Replica::new(Arc::clone(context), id, restored, this.clone()));
+        let disk = Disk::Log(replica.state().reader.clone(), Arc::clone(context.memory()));
+        task.clients.connections.use_replica(disk, Arc::clone(context.groups()));
+        SharedTask(Mutex::new(task))
+    });
+    context.table().set_replica(id, Some(Arc::downgrade(&shared) as Weak<dyn InlineTurn>));
+    abort_on_panic::spawn(run(shared, Arc::clone(context.table().durable_mailbox(id))));
+}
+
+pub(crate) fn with_replica<T>(context: &ShardContext, id: ShardId, call: impl FnOnce(&mut Replica) -> T) -> Option<T> {
+    let shared: Arc<dyn Any> = context.table().local_replica(id)?;
+    shared.downcast_ref::<SharedTask>()?.0.lock().replica.as_mut().map(call)
+}
+
+/// Runs for as long as the node does.
+async fn run(shared: Arc<SharedTask>, mailbox: Arc<Mailbox<ShardInput>>) {
+    shared.between_turns(&mut |transfers, state| transfers.compact_incoming(state));
+    let (mut timer, mut yield_policy) = (clock::Timer::default(), YieldPolicy::default());
+    loop {
+        work_or_time(&mailbox, &mut timer, shared.next_wake_up()).await;
+        yield_policy.pause(&mailbox, shared.turn(&mailbox)).await;
+    }
+}
+
+impl SharedTask {
+    /// Records and returns the deadline for which the task will sleep.
+    fn next_wake_up(&self) -> Option<u64> {
+        let mut task = self.0.lock();
+        task.wakes_at_ms = task.replica.as_ref().and_then(Replica::next_timer);
+        task.wakes_at_ms
+    }
+
+    fn turn(&self, mailbox: &Mailbox<ShardInput>) -> TurnLoad {
+        // Inputs leave the mailbox under the lock, so that an inline turn cannot overtake them.
+        let (mut task, mut inputs) = (self.0.lock(), Vec::new());
+        mailbox.take(&mut inputs);
+        let items = inputs.len();
+        task.turn(inputs);
+        TurnLoad {
+            items,
+            has_more_work: task.replica.as_ref().is_some_and(|it| it.state().queues.has_unfinished_work()),
+        }
+    }
+}
+
+impl InlineTurn for SharedTask {
+    fn take_turn(&self, mailbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits) {
+        let _abort_on_panic = AbortOnPanic::new();
+        let Some(mut task) = self.0.try_lock() else { return mailbox.wake() };
+        let mut inputs = Vec::new();
+        mailbox.take_over(&mut inputs);
+        if !task.replica.as_ref().is_some_and(|replica| replica.can_run_inline(&inputs, limits)) {
+            return mailbox.put_back(&mut inputs);
+        }
+        let _runtime = runtime.enter();
+        task.clients.connections.is_inline = true;
+        task.turn(inputs);
+        task.clients.connections.is_inline = false;
+        let timer = task.replica.as_ref().and_then(Replica::next_timer);
+        let is_earlier = timer.is_some_and(|timer| task.wakes_at_ms.is_none_or(|at| timer < at));
+        if is_earlier || task.replica.as_ref().is_some_and(Replica::has_effects) {
+            task.wakes_at_ms = timer;
+            mailbox.send(ShardInput::Wake);
+        }
+    }
+}
+
+impl Follower for SharedTask {
+    fn between_turns(&self, call: &mut dyn FnMut(&mut Transfers, &mut ReplicaState)) {
+        if let Some((transfers, state)) = self.0.lock().replica.as_mut().and_then(Replica::as_follower) {
+            call(transfers, state);
+        }
+    }
+}

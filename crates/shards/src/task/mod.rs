@@ -1,0 +1,112 @@
+//! The task of a shard whose leader can be another node: a forwarder, and a replica if this node stores the shard.
+
+pub(crate) mod durable_shard;
+pub(crate) mod remote_memory;
+
+use std::sync::Arc;
+
+use cluster::MemberId;
+use inboxes::{ClientInput, ShardInput, ShardSlot};
+use queue::Batch;
+
+use crate::connections::{Disk, ShardConnections};
+use crate::context::ShardContext;
+use crate::environment::NodeEnvironment;
+use crate::forwarder::Forwarder;
+use crate::replica::{Clients, Replica};
+
+struct ShardTask {
+    context: Arc<ShardContext>,
+    slot: ShardSlot,
+    clients: Clients,
+    replica: Option<Replica>,
+    /// The deadline for which the task is sleeping. A turn on the log thread wakes the task if it needs an earlier one.
+    wakes_at_ms: Option<u64>,
+}
+
+impl ShardTask {
+    fn new(context: Arc<ShardContext>, slot: ShardSlot) -> Self {
+        let forwarder = Forwarder::new(slot, context.peers().incarnation());
+        let clients = Clients { forwarder, connections: ShardConnections::new(Disk::Remote) };
+        Self { context, slot, clients, replica: None, wakes_at_ms: None }
+    }
+
+    fn turn(&mut self, inputs: Vec<ShardInput>) {
+        if let Some(replica) = &mut self.replica {
+            replica.begin_turn(&mut self.clients);
+        }
+        inputs.into_iter().for_each(|input| self.receive(input));
+        self.end_turn();
+    }
+
+    fn receive(&mut self, input: ShardInput) {
+        let (clients, env) = (&mut self.clients, NodeEnvironment::new(&self.context, self.slot));
+        match (input, &mut self.replica) {
+            (ShardInput::Client(input), _) => self.receive_from_client(input),
+            (ShardInput::FromLeader { from, session, events }, _) => {
+                clients.forwarder.receive(from, session, events, &mut clients.connections, &env);
+            }
+            (ShardInput::Link { member, is_up }, replica) => {
+                if let Some(replica) = replica {
+                    replica.link_changed(member, is_up, &mut clients.connections);
+                }
+                if is_up && clients.forwarder.leader() == Some(member) {
+                    self.connect(member);
+                }
+            }
+            (ShardInput::Leader(input), Some(replica)) => replica.receive_forwarded(input, clients),
+            (ShardInput::FailedLetters(letters), Some(replica)) => replica.park_letters(letters),
+            (ShardInput::Query(query), Some(replica)) => replica.answer(query, &mut clients.connections),
+            (ShardInput::Replica(input), Some(replica)) => replica.receive(input, clients),
+            (ShardInput::Wake, Some(replica)) => replica.wake(clients),
+            (_, None) => {}
+        }
+    }
+
+    fn receive_from_client(&mut self, input: ClientInput) {
+        let Clients { forwarder, connections } = &mut self.clients;
+        match input {
+            ClientInput::Batch(mut batch) => {
+                forwarder.requeue_unseen(&mut batch, connections);
+                forwarder.submit(batch);
+            }
+            ClientInput::Ops(ops) => forwarder.submit(Batch { ops, ..Batch::default() }),
+            ClientInput::Register(handle) => connections.register(handle),
+            ClientInput::Unregister(connection) => self.unregister(connection),
+            ClientInput::Limit(consumer, share) => forwarder.limit(consumer, share, connections),
+        }
+    }
+
+    /// Removes a connection of this node, after its batches have gone to the leader.
+    fn unregister(&mut self, connection: u64) {
+        let (clients, env) = (&mut self.clients, NodeEnvironment::new(&self.context, self.slot));
+        match &mut self.replica {
+            Some(replica) if replica.is_leader() => replica.serve_own(clients),
+            _ => clients.forwarder.send_new(&env),
+        }
+        clients.forwarder.close_connection(connection, &env);
+        match &mut self.replica {
+            Some(replica) => replica.dispatch(clients),
+            None => clients.connections.flush_local(),
+        }
+        clients.connections.unregister(connection);
+    }
+
+    /// Begins a forwarding session.
+    fn connect(&mut self, leader: MemberId) {
+        let env = NodeEnvironment::new(&self.context, self.slot);
+        self.clients.forwarder.connect(Some(leader), &mut self.clients.connections, &env);
+    }
+
+    fn end_turn(&mut self) {
+        let (clients, env) = (&mut self.clients, NodeEnvironment::new(&self.context, self.slot));
+        if !self.replica.as_ref().is_some_and(Replica::is_leader) {
+            clients.forwarder.send_new(&env);
+            clients.forwarder.end_turn(&mut clients.connections, &env);
+        }
+        match &mut self.replica {
+            Some(replica) => replica.end_turn(clients),
+            None => clients.connections.flush_local(),
+        }
+    }
+}

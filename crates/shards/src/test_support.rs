@@ -1,0 +1,143 @@
+//! A fake node for the unit tests of the forwarder and the leader.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::MemberId;
+use inboxes::{Event, Request};
+use queue::{Batch, ConsumerId, ConsumerSpec, Effect, Enqueue, MessageRef, Op, QueueId, Settings, Targets, Token};
+
+use crate::connections::ShardConnections;
+use crate::forwarder::{PendingBatch, Transport};
+use crate::leader::Environment;
+use crate::lease_check::LeaseCheck;
+use crate::settings_gate::SettingsSource;
+
+pub(crate) const QUEUE: QueueId = QueueId(1);
+pub(crate) const CONNECTION: u64 = 5;
+pub(crate) const CONSUMER: ConsumerId = ConsumerId { connection: CONNECTION, local: 1 };
+pub(crate) const TOKEN: Token = Token(3);
+
+pub(crate) fn member(number: u64) -> MemberId {
+    MemberId::from_raw(number).expect("not zero")
+}
+
+/// A batch of [`CONNECTION`], with a buffer for [`publish`].
+pub(crate) fn batch(number: u64, ops: impl Into<Vec<Op>>) -> Batch {
+    Batch { connection: CONNECTION, number, urgent: false, ops: ops.into(), buffers: vec![vec![0; 4].into()] }
+}
+
+pub(crate) fn publish(publish: u64) -> Op {
+    let message = MessageRef { buffer: 0, start: 0, len: 4, envelope_bytes: 2, properties_bytes: 2 };
+    Op::Enqueue(Enqueue { publish, ..Enqueue::plain(Targets::One(QUEUE), message) })
+}
+
+pub(crate) fn consume() -> Op {
+    Op::Attach { queue: QUEUE, consumer: CONSUMER, spec: ConsumerSpec::default(), token: Some(TOKEN) }
+}
+
+/// Records the outputs of the state machines.
+#[derive(Default)]
+pub(crate) struct FakeNode {
+    pub(crate) session: Cell<u64>,
+    pub(crate) resumed_at: Cell<Duration>,
+    pub(crate) is_lease_expired: Cell<bool>,
+    pub(crate) is_log_full: Cell<bool>,
+    pub(crate) requests: RefCell<Vec<Request>>,
+    /// The dispatched effects other than replies.
+    pub(crate) effects: RefCell<Vec<Effect>>,
+    /// The events for other nodes, each with its session.
+    pub(crate) events: RefCell<Vec<(u64, Event)>>,
+}
+
+impl Transport for &FakeNode {
+    fn now(&self) -> Duration {
+        self.resumed_at.get()
+    }
+
+    fn resumed_at(&self) -> Duration {
+        self.resumed_at.get()
+    }
+
+    fn next_session(&self) -> u64 {
+        self.session.set(self.session.get() + 1);
+        self.session.get()
+    }
+
+    fn enforces_credit(&self, _: MemberId) -> bool {
+        true
+    }
+
+    fn send(&self, _: MemberId, _: u64, request: Request) {
+        self.requests.borrow_mut().push(request);
+    }
+
+    fn send_batch(&self, leader: MemberId, session: u64, pending: &PendingBatch, filter: impl Fn(&Op) -> bool) {
+        let ops: Vec<Op> = pending.batch.ops.iter().filter(|op| filter(op)).cloned().collect();
+        self.send(leader, session, Request::Batch(batch(pending.number, ops)));
+    }
+}
+
+impl SettingsSource for &FakeNode {
+    fn take_changed_settings(&self) -> Option<BTreeSet<QueueId>> {
+        None
+    }
+
+    fn queue_settings(&self, _: QueueId) -> Option<Settings> {
+        None
+    }
+
+    fn has_metadata_lease(&self, _: &mut LeaseCheck) -> bool {
+        true
+    }
+}
+
+impl Environment for &FakeNode {
+    fn has_lease(&self) -> bool {
+        !self.is_lease_expired.get()
+    }
+
+    fn entry_time_ms(&self) -> u64 {
+        0
+    }
+
+    fn is_log_full(&self) -> bool {
+        self.is_log_full.get()
+    }
+
+    fn has_space_for(&self, _: u64) -> bool {
+        true
+    }
+
+    fn delivers_before_sync(&self) -> bool {
+        false
+    }
+
+    fn has_record(&self, _: QueueId) -> bool {
+        true
+    }
+
+    fn knows_declaration(&self, _: QueueId) -> bool {
+        true
+    }
+
+    fn hold(&self, buffer: Vec<u8>) -> Bytes {
+        buffer.into()
+    }
+
+    fn dispatch(&self, connections: &mut ShardConnections, effects: &mut Vec<Effect>) {
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Reply { connection, token, reply } => {
+                    connections.send(connection, Event::Reply { token, reply })
+                }
+                other => self.effects.borrow_mut().push(other),
+            }
+        }
+        connections.sessions.flush(|_, session, events| {
+            self.events.borrow_mut().extend(events.into_iter().map(|(_, event)| (session, event)));
+        });
+    }
+}
