@@ -1,5 +1,6 @@
 //! Starts the shards of a node, and passes batches to them.
 
+use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use inboxes::{ClientInput, ShardInput, ShardSlot, work_or_time};
 use metadata::Directory;
 use parking_lot::Mutex;
 use queue::{Batch, Op};
-use replication::{LogHost, Membership};
+use replication::Membership;
 use runtime::{YieldPolicy, abort_on_panic, clock};
 use topology::{ConnectionId, ShardId};
 
@@ -23,11 +24,16 @@ use crate::task::{durable_shard, remote_memory};
 const DIRECT_OPS: usize = 16;
 
 /// The shards of a node. It dereferences to the state that they share.
-#[derive(Debug)]
 pub struct Shards {
     context: Arc<ShardContext>,
     /// This node's in-memory shards, by slot. Their locks precede those of the topologies.
     memory_shards: Vec<Mutex<MemoryShard>>,
+}
+
+impl fmt::Debug for Shards {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shards").finish_non_exhaustive()
+    }
 }
 
 impl Deref for Shards {
@@ -67,13 +73,7 @@ impl Shards {
         {
             return memory.serve(self, mailbox, batch);
         }
-        if LogHost::is_caller_hosted()
-            && let Some(id) = self.table().shard_id(shard)
-        {
-            mailbox.put(ShardInput::Client(ClientInput::Batch(batch)));
-            return self.groups().log_host().request_turn(id);
-        }
-        mailbox.send(ShardInput::Client(ClientInput::Batch(batch)));
+        self.groups().log_host().send(self.table(), shard, ShardInput::Client(ClientInput::Batch(batch)));
     }
 
     /// Releases the consumers and deliveries of a connection whose own state is lost, in all shards.

@@ -315,7 +315,7 @@ impl Transfers {
         state: &mut ReplicaState,
     ) -> Result<Step, StorageError> {
         // An entry that is applied later would discard the staged chunks.
-        let has_applied_all = self.peers.view(state.group.id()).is_some_and(|view| view.committed.0 <= state.applied);
+        let has_applied_all = state.group.view().is_some_and(|view| view.committed.0 <= state.applied);
         if !self.is_fetching(snapshot) || !has_applied_all {
             return Ok(Step::Wait);
         }

@@ -256,14 +256,9 @@ pub(crate) fn suspend(
     forget(&std::mem::take(&mut forwarder.connections), shard, connections, effects);
 }
 
-fn forget(
-    connections: &BTreeSet<u64>,
-    shard: &mut Shard,
-    connections: &mut ShardConnections,
-    effects: &mut Vec<Effect>,
-) {
-    shard.forget_connections(connections, effects);
-    connections.iter().for_each(|&connection| connections.unregister(connection));
+fn forget(ended: &BTreeSet<u64>, shard: &mut Shard, connections: &mut ShardConnections, effects: &mut Vec<Effect>) {
+    shard.forget_connections(ended, effects);
+    ended.iter().for_each(|&connection| connections.unregister(connection));
 }
 
 fn register(connections: &mut ShardConnections, from: MemberId, connection: u64) {

@@ -47,7 +47,6 @@ pub struct ShardSettings {
 }
 
 /// The services and the shared state of a node's shards.
-#[derive(Debug)]
 pub struct ShardContext {
     settings: ShardSettings,
     store: Arc<Store>,

@@ -54,10 +54,8 @@ impl ShardContext {
                 online: members.filter(|node| node.is_running).map(|node| node.name.clone()).collect(),
             };
         }
-        for peer in peers.list() {
-            if let Some(place) = places.get_mut(table.remote_slot(peer.member).index()) {
-                *place = Place::on(&peer.name);
-            }
+        for (slot, owner) in table.remote_owners() {
+            places[slot.index()] = Place::on(&peers.name_of(owner).unwrap_or_default());
         }
         places
     }

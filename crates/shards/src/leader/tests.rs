@@ -147,7 +147,7 @@ impl Fixture {
     /// The messages that the next leader would have.
     fn logged_messages(&self) -> u64 {
         let machine = self.queues.logged_queue(QUEUE).unwrap();
-        machine.chunks().into_iter().flat_map(|it| machine.live_in(&it)).map(|(first, last)| last + 1 - first).sum()
+        machine.chunks().flat_map(|it| machine.live_in(&it)).map(|(first, last)| last + 1 - first).sum()
     }
 }
 

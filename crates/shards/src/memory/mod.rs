@@ -2,7 +2,6 @@
 
 mod held_inputs;
 
-use std::fmt;
 use std::sync::Arc;
 
 use cluster::MemberId;
@@ -34,15 +33,6 @@ pub(crate) struct MemoryShard {
     held: Option<HeldInputs>,
     /// The deadline for which the task is sleeping. A turn on another thread wakes the task if it needs an earlier one.
     wakes_at_ms: Option<u64>,
-}
-
-impl fmt::Debug for MemoryShard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalShard")
-            .field("slot", &self.slot)
-            .field("queues", &self.queues.len())
-            .finish_non_exhaustive()
-    }
 }
 
 impl MemoryShard {
