@@ -18,7 +18,7 @@ impl Admin {
 
     /// Verifies all data files of this node, waits for the repairs, and reports the result.
     pub async fn scrub(&self) -> Value {
-        let report = self.node.shards().scrub(REPAIR_TIMEOUT).await;
+        let report = shards::scrub(self.node.shards(), REPAIR_TIMEOUT).await;
         let list = |is_repaired: bool| {
             let findings = report.findings.iter().filter(|finding| finding.repaired_at_ms.is_some() == is_repaired);
             let row = |finding: &Corruption| json!({"file": finding.file.to_string_lossy(), "detail": finding.detail});

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use amqp::{Properties, PropertiesBuilder, RawValue, TableWriter};
 use queue::Message;
 use runtime::clock;
-use shards::{Record, Route};
+use shards::{Record, Route, Shards};
 use topology::range_of;
 use topology::{DELAY_HEADER, Delay, RouteSet};
 
@@ -79,7 +79,7 @@ pub struct HeldBack {
 }
 
 /// What of a message waits in delayed exchanges.
-pub fn held_back(routes: &RouteSet, envelope: &[u8], properties: Properties<'_>, body: &[u8]) -> Vec<HeldBack> {
+pub fn held_back(shards: &Shards, routes: &RouteSet, envelope: &[u8], properties: Properties<'_>, body: &[u8]) -> Vec<HeldBack> {
     let now_ms = clock::latest_ms();
     let pack = |delay: &Delay| {
         let due_ms = now_ms.saturating_add(delay.ms);
@@ -87,7 +87,7 @@ pub fn held_back(routes: &RouteSet, envelope: &[u8], properties: Properties<'_>,
         let properties = with_delay_over(properties, delay.ms);
         let delayed = DelayedMessage { due_ms, is_history_of_client, properties: &properties, body };
         let (range, record) = delayed.pack(envelope, now_ms);
-        HeldBack { route: Route::to(&[Arc::clone(&delay.ranges[range])], self.shards.table()), record }
+        HeldBack { route: Route::to(&[Arc::clone(&delay.ranges[range])], shards.table()), record }
     };
     routes.delays().iter().map(pack).collect()
 }

@@ -97,7 +97,7 @@ impl Outlet {
             topology.version()
         };
         let found = self.routes.as_slice();
-        let delayed = delayed_message::held_back(&self.routes, envelope, properties, body);
+        let delayed = delayed_message::held_back(&self.shards, &self.routes, envelope, properties, body);
         if found.is_empty() && delayed.is_empty() {
             // The earlier copy of a duplicate may still be rejected.
             let is_duplicate = self.routes.duplicate() == Some(Duplicate::OfAccepted);

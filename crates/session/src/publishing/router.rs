@@ -117,7 +117,7 @@ impl Router {
             self.cache.put(envelope, versions, Arc::clone(&route));
         }
         // Delayed copies keep their `BCC` header, because they are routed when they are due.
-        let delayed = delayed_message::held_back(&self.found, envelope, properties, body);
+        let delayed = delayed_message::held_back(cx.node.shards(), &self.found, envelope, properties, body);
         if has_bcc {
             let rewritten = without_bcc(properties);
             set_properties(record, rewritten);

@@ -1,0 +1,351 @@
+//! Incremental catch-up: a follower fetches the messages and stream chunks that a leader's manifest names and that it lacks.
+//!
+//! Messages go into uncounted segments, and chunks are staged after the end of their streams. The replica's state does not
+//! refer to either until everything is durable and Raft has accepted the snapshot. A crash or a new leader therefore leaves
+//! the old state intact, and the next catch-up reuses what was stored. On a small disk, `space.rs` deletes obsolete
+//! data first.
+
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cluster::SnapshotId;
+use durable::catch_up::{self, Fetched};
+use durable::stored::Span;
+use durable::{Reader, follower_settings, snapshot};
+use queue::{QueueId, Shard};
+use storage::{NewMessage, StorageError};
+use stream::{State, Stream, Supply};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use topology::ShardId;
+
+use super::manifest::Manifest;
+use super::space::DiskSpace;
+use super::{Follower, Transfers};
+use crate::context::{ShardContext, blocking};
+use crate::fetch::{Fetcher, Remaining};
+use crate::replica_snapshot::{Restored, checkpoint_path};
+use crate::replica_state::ReplicaState;
+use crate::streams::states::{StreamStates, put_in_front};
+
+/// Fetched data is made durable this often. A crash repeats at most this much of the transfer.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// Fetched messages are written to a segment when they take this much memory.
+const MAX_BUFFERED_BYTES: usize = 24 << 20;
+/// The delay before a step is repeated: the replica is busy, or no other replica has supplied the data.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delay after a disk error.
+const ERROR_DELAY: Duration = Duration::from_secs(1);
+/// How often progress is logged.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a catch-up does next.
+enum Step {
+    Fetch { spans: Vec<Span>, bytes: u64 },
+    Wait,
+    Done,
+}
+
+/// The task that catches up with one snapshot.
+pub(crate) struct CatchUp {
+    context: Arc<ShardContext>,
+    shard_id: ShardId,
+    snapshot: SnapshotId,
+    follower: Weak<dyn Follower>,
+    reader: Reader,
+    manifest: Arc<Manifest>,
+    fetcher: Fetcher,
+    space: DiskSpace,
+    /// Closed when the replica no longer wants this snapshot.
+    wanted: watch::Receiver<()>,
+    /// Live messages of the manifest that need not be stored.
+    absent: Vec<Span>,
+    buffer: Vec<NewMessage>,
+    buffered_bytes: usize,
+    has_staged: bool,
+    received_bytes: u64,
+    remaining_bytes: u64,
+    checkpoint_at: Instant,
+    /// When progress was last logged, and `received_bytes` at that time.
+    logged: (Instant, u64),
+}
+
+impl CatchUp {
+    pub(crate) fn new(
+        state: &ReplicaState,
+        follower: Weak<dyn Follower>,
+        snapshot: SnapshotId,
+        manifest: Manifest,
+        wanted: watch::Receiver<()>,
+    ) -> Self {
+        let (context, shard_id, now) = (&state.context, state.id, Instant::now());
+        let (index, preferred) = (snapshot.index.0, Some(snapshot.maker));
+        let manifest = Arc::new(manifest);
+        Self {
+            space: DiskSpace::new(Arc::clone(context), shard_id, snapshot, Arc::clone(&manifest), follower.clone()),
+            follower,
+            context: Arc::clone(context),
+            shard_id,
+            snapshot,
+            reader: state.reader.clone(),
+            manifest,
+            fetcher: Fetcher { context: Arc::clone(context), shard_id, index, preferred },
+            wanted,
+            absent: Vec::new(),
+            buffer: Vec::new(),
+            buffered_bytes: 0,
+            has_staged: false,
+            received_bytes: 0,
+            remaining_bytes: 0,
+            checkpoint_at: now,
+            logged: (now, 0),
+        }
+    }
+
+    /// Runs until the snapshot is handed to Raft, or is no longer wanted.
+    pub(crate) async fn run(mut self) {
+        while self.is_wanted() {
+            match self.attempt().await {
+                Ok(true) => {
+                    let (shard, received_bytes) = (self.shard_id.0, self.received_bytes);
+                    tracing::info!(shard, received_bytes, "catch-up has fetched all missing data");
+                    break;
+                }
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(shard = self.shard_id.0, %error, "cannot store data during catch-up; retrying");
+                    tokio::time::sleep(ERROR_DELAY).await;
+                }
+            }
+        }
+        self.context.integrity().set_remaining(self.shard_id, None);
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.wanted.has_changed().is_ok()
+    }
+
+    /// Compares the manifest with the local data, and fetches the difference. Returns `true` if there was none.
+    async fn attempt(&mut self) -> Result<bool, StorageError> {
+        let (context, shard_id, snapshot) = (Arc::clone(&self.context), self.shard_id, self.snapshot);
+        let (manifest, reader) = (Arc::clone(&self.manifest), self.reader.clone());
+        self.absent = Span::list(std::mem::take(&mut self.absent));
+        let (absent, follower) = (self.absent.clone(), self.follower.clone());
+        let step = blocking(move || {
+            let fetched = Fetched::read(&reader)?;
+            // The replica's lock is then held only for a sync of later appends.
+            sync_streams(&context, &manifest.streams)?;
+            let mut step = Ok(Step::Wait);
+            if let Some(follower) = follower.upgrade() {
+                follower
+                    .between_turns(&mut |it, state| step = it.next_step(snapshot, &manifest, &fetched, &absent, state));
+            }
+            step
+        });
+        match step.await? {
+            Step::Done => return Ok(true),
+            Step::Wait => tokio::time::sleep(RETRY_DELAY).await,
+            Step::Fetch { spans, bytes } => {
+                self.remaining_bytes = bytes;
+                self.context.integrity().set_remaining(shard_id, Some(bytes));
+                self.fetch_messages(Remaining::new(spans)).await?;
+                for (id, state) in &Arc::clone(&self.manifest).streams {
+                    self.fetch_stream(*id, state.next_offset).await?;
+                }
+                self.checkpoint().await?;
+            }
+        }
+        Ok(false)
+    }
+
+    async fn fetch_messages(&mut self, mut spans: Remaining) -> Result<(), StorageError> {
+        let context = Arc::clone(&self.context);
+        while !spans.is_empty() && self.is_wanted() {
+            if !self.space.make_room(self.buffered_bytes as u64).await {
+                continue;
+            }
+            let permit = context.integrity().catch_up_requests.acquire().await;
+            let Some(batch) = self.fetcher.messages(&mut spans).await else {
+                drop(permit);
+                self.wait_for_source().await?;
+                continue;
+            };
+            let bytes: usize = batch.messages.iter().map(|message| message.body.len()).sum();
+            self.buffered_bytes += bytes;
+            self.buffer.extend(batch.messages);
+            self.absent.extend(batch.absent);
+            self.count(bytes as u64).await;
+            drop(permit);
+            self.checkpoint_if_due().await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch_stream(&mut self, id: QueueId, end: u64) -> Result<(), StorageError> {
+        let context = Arc::clone(&self.context);
+        while self.is_wanted() {
+            let offset = staged_end(&context, id);
+            if offset >= end {
+                break;
+            }
+            if !self.space.make_room(self.buffered_bytes as u64).await {
+                continue;
+            }
+            let permit = context.integrity().catch_up_requests.acquire().await;
+            let supply = self.fetcher.chunks(id, offset).await;
+            if let Supply::Chunks { bytes, .. } = &supply {
+                self.count(bytes.len() as u64).await;
+            }
+            drop(permit);
+            if !self.is_wanted() {
+                break;
+            }
+            let stream = context.store().streams().of(id.0);
+            let staged = blocking(move || stage(&stream, offset, &supply, end)).await;
+            if staged.map_err(StorageError::io("write streams in", context.store().dir()))? {
+                self.has_staged = true;
+                self.checkpoint_if_due().await?;
+            } else {
+                self.wait_for_source().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn count(&mut self, bytes: u64) {
+        self.received_bytes += bytes;
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
+        let integrity = self.context.integrity();
+        integrity.count_received(bytes);
+        integrity.set_remaining(self.shard_id, Some(self.remaining_bytes));
+        integrity.catch_up_rate.consume(bytes).await;
+    }
+
+    async fn wait_for_source(&mut self) -> Result<(), StorageError> {
+        tokio::time::sleep(RETRY_DELAY).await;
+        self.checkpoint_if_due().await
+    }
+
+    async fn checkpoint_if_due(&mut self) -> Result<(), StorageError> {
+        if self.logged.0.elapsed() >= LOG_INTERVAL {
+            let Self { shard_id: ShardId(shard), received_bytes, remaining_bytes, .. } = *self;
+            if std::mem::replace(&mut self.logged, (Instant::now(), received_bytes)).1 == received_bytes {
+                tracing::warn!(
+                    shard,
+                    remaining_bytes,
+                    "catch-up is waiting for a node with an intact copy of the data"
+                );
+            } else {
+                tracing::info!(shard, received_bytes, remaining_bytes, "catch-up is in progress");
+            }
+        }
+        if self.buffered_bytes >= MAX_BUFFERED_BYTES || self.checkpoint_at.elapsed() >= CHECKPOINT_INTERVAL {
+            self.checkpoint().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the fetched data durable.
+    async fn checkpoint(&mut self) -> Result<(), StorageError> {
+        let (messages, has_staged) = (std::mem::take(&mut self.buffer), std::mem::take(&mut self.has_staged));
+        let (context, manifest, shard_id) = (Arc::clone(&self.context), Arc::clone(&self.manifest), self.shard_id);
+        let group = self.reader.group();
+        self.buffered_bytes = 0;
+        let stored = blocking(move || {
+            let store = context.store();
+            store.segments().store(group, &messages)?;
+            if has_staged { store_checkpoint(&context, shard_id, &manifest) } else { Ok(()) }
+        });
+        let stored = stored.await;
+        self.checkpoint_at = Instant::now();
+        stored
+    }
+}
+
+fn staged_end(context: &ShardContext, id: QueueId) -> u64 {
+    context.store().streams().find(id.0).map_or(0, |stream| stream.staged_end())
+}
+
+/// Returns whether the staged end has advanced.
+fn stage(stream: &Stream, offset: u64, supply: &Supply, end: u64) -> io::Result<bool> {
+    match *supply {
+        Supply::Chunks { ref bytes, starts_segment } => stream.stage(bytes, starts_segment, end),
+        Supply::Expired(first) => stream.stage_from(first.min(end)).map(|()| true),
+        Supply::Corrupt(next) => {
+            let messages = next.min(end) - offset;
+            tracing::error!(
+                stream = stream.id(),
+                offset,
+                messages,
+                "messages are corrupt on every replica and are lost"
+            );
+            stream.stage_gap(next.min(end)).map(|()| true)
+        }
+        Supply::Unavailable => Ok(false),
+    }
+}
+
+/// A failure stops the node, because a later sync can succeed although the data is not on disk.
+fn sync_streams(context: &ShardContext, streams: &StreamStates) -> Result<(), StorageError> {
+    let synced = context.store().streams().sync(streams.iter().map(|(id, _)| id.0));
+    synced.inspect_err(|error| context.failure().give_up(error))
+}
+
+fn store_checkpoint(context: &ShardContext, shard_id: ShardId, manifest: &Manifest) -> Result<(), StorageError> {
+    let store = context.store();
+    let position = |(id, _): &(QueueId, State)| {
+        let stream = store.streams().find(id.0)?;
+        Some((*id, State { next_offset: stream.staged_end(), generation: stream.generation(), ..State::default() }))
+    };
+    let positions: StreamStates = manifest.streams.iter().filter_map(position).collect();
+    sync_streams(context, &positions)?;
+    let path = checkpoint_path(store.dir(), shard_id);
+    snapshot::store_at(&**store.fs(), store.dir(), &path, &put_in_front(&positions, Vec::new()))
+}
+
+impl Transfers {
+    /// Compares the manifest with the local data. If nothing is missing, stores the new state and hands the snapshot to Raft.
+    fn next_step(
+        &mut self,
+        snapshot: SnapshotId,
+        manifest: &Manifest,
+        fetched: &Fetched,
+        absent: &[Span],
+        state: &mut ReplicaState,
+    ) -> Result<Step, StorageError> {
+        // An entry that is applied later would discard the staged chunks.
+        let has_applied_all = state.group.view().is_some_and(|view| view.committed.0 <= state.applied);
+        if !self.is_fetching(snapshot) || !has_applied_all {
+            return Ok(Step::Wait);
+        }
+        let mut queues = manifest.queues.clone();
+        let missing = catch_up::localize(&mut queues, &state.queues, &state.reader, fetched);
+        let spans = Span::subtract(&missing.spans, absent);
+        let behind = |(id, stream_state): &(QueueId, State)| {
+            let messages = stream_state.next_offset.saturating_sub(staged_end(&state.context, *id));
+            (messages > 0).then(|| manifest.bytes_of(*id, messages))
+        };
+        let stream_bytes = manifest.streams.iter().filter_map(behind).reduce(u64::saturating_add);
+        if !spans.is_empty() || stream_bytes.is_some() {
+            // So would an entry that is replayed after a restart.
+            state.request_snapshot_if_changed();
+            let message_bytes = if spans.is_empty() { 0 } else { missing.bytes };
+            return Ok(Step::Fetch { spans, bytes: message_bytes.saturating_add(stream_bytes.unwrap_or(0)) });
+        }
+        if state.is_storing_snapshot() || state.is_moving() || !fetched.is_current(&state.reader) {
+            return Ok(Step::Wait);
+        }
+        let (streams, mut states, mut shard) =
+            (state.context.store().streams(), manifest.streams.clone(), Shard::new());
+        for (id, stream_state) in &mut states {
+            stream_state.generation = streams.find(id.0).map_or(0, |stream| stream.generation());
+        }
+        sync_streams(&state.context, &states)?;
+        for queue in queues {
+            shard.restore(queue.id, queue.into_machine(follower_settings()));
+        }
+        let restored = Restored { shard, runs: manifest.runs.clone(), streams: states, ..Restored::default() };
+        Ok(if self.complete_catch_up(snapshot, restored, state)? { Step::Done } else { Step::Wait })
+    }
+}

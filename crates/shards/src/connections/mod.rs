@@ -1,0 +1,367 @@
+//! The connections that a shard serves: the events for each, and whether it can take more deliveries.
+
+mod disk;
+pub(crate) mod sessions;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use cluster::MemberId;
+use inboxes::{ConnectionHandle, Event, Limit, ShardSlot, Share, Waiter};
+use queue::{Admission, Chunk, ConsumerId, Departure, Effect, LoadedMessage, Op, QueueId, Shard, SpilledMessage};
+use replication::{Groups, NodeMessage};
+use rustc_hash::FxHashMap;
+use topology::ConnectionId;
+
+pub(crate) use self::disk::Disk;
+use self::sessions::Sessions;
+use crate::context::ShardContext;
+
+/// The window positions that a connection may keep beyond twice the number of its consumers. The surplus belongs to ended consumers.
+const SPARE_POSITIONS: usize = 16;
+
+/// The connections that a shard serves.
+pub(crate) struct ShardConnections {
+    connections: FxHashMap<u64, Client>,
+    /// Connections that have something in `outgoing`, each once.
+    touched: Vec<u64>,
+    /// Where the shard's evicted messages are.
+    pub(crate) disk: Disk,
+    /// Other nodes whose clients use this shard.
+    pub(crate) sessions: Sessions,
+    /// The last message that was admitted was for a consumer with a shared limit.
+    is_shared: bool,
+    /// The thread that runs this turn also writes the resulting output to the sockets.
+    pub(crate) is_inline: bool,
+    /// Reports which nodes are stopping. Only a durable shard has it, because only its queues outlive a node.
+    groups: Option<Arc<Groups>>,
+}
+
+struct Client {
+    handle: Arc<ConnectionHandle>,
+    /// The events of this turn.
+    outgoing: Vec<Event>,
+    /// The link credit or shared prefetch of consumers.
+    shares: FxHashMap<u32, Share>,
+    /// By consumer, the position in the delivery window at which its last delivery ended. A missing entry counts as zero.
+    window_ends: FxHashMap<u32, u64>,
+    /// Set if the connection is on another node.
+    remote: Option<Box<Remote>>,
+}
+
+impl Client {
+    fn new(handle: Arc<ConnectionHandle>, remote: Option<Box<Remote>>) -> Self {
+        Self { handle, outgoing: Vec::new(), shares: FxHashMap::default(), window_ends: FxHashMap::default(), remote }
+    }
+
+    /// The position of a consumer's next delivery.
+    #[inline]
+    fn position(&self, consumer: u32) -> u64 {
+        if self.handle.consumers() <= 1 {
+            return 0;
+        }
+        self.handle.position(self.window_ends.get(&consumer).copied().unwrap_or(0))
+    }
+
+    #[inline]
+    fn reserve(&mut self, consumer: u32, position: u64, bytes: usize) {
+        let (end, consumers) = (self.handle.reserve(position, bytes), self.handle.consumers());
+        if consumers > 1
+            && self.window_ends.insert(consumer, end).is_none()
+            && self.window_ends.len() > 2 * consumers + SPARE_POSITIONS
+        {
+            // The shard does not report which consumers have ended. The others lose their lead, which is harmless.
+            self.window_ends = FxHashMap::default();
+        }
+    }
+}
+
+/// A connection on another node. Its handle here is the window of the deliveries that its forwarder has not reported as taken.
+struct Remote {
+    node: MemberId,
+    /// The queues of its consumers.
+    consumers: FxHashMap<u32, QueueId>,
+}
+
+impl Admission for ShardConnections {
+    #[inline]
+    fn admit(&mut self, consumer: ConsumerId, bytes: usize) -> bool {
+        let Some(client) = self.connections.get_mut(&consumer.connection) else { return false };
+        let position = client.position(consumer.local);
+        if !client.handle.has_room(position) {
+            self.park(consumer.connection, Waiter::Consumer(consumer.local), position);
+            return false;
+        }
+        let share = if client.shares.is_empty() { None } else { client.shares.get(&consumer.local) };
+        if share.is_some_and(|share| !share.take(consumer.local)) {
+            return false;
+        }
+        self.is_shared = share.is_some_and(Share::is_shared);
+        client.reserve(consumer.local, position, bytes);
+        true
+    }
+
+    fn has_room(&mut self, consumer: ConsumerId) -> bool {
+        let Some(client) = self.connections.get(&consumer.connection) else { return false };
+        let position = client.position(consumer.local);
+        if !client.handle.has_room(position) {
+            self.park(consumer.connection, Waiter::Consumer(consumer.local), position);
+            return false;
+        }
+        client.shares.get(&consumer.local).is_none_or(|share| share.has_room(consumer.local))
+    }
+
+    fn is_others_turn(&self) -> bool {
+        self.is_shared
+    }
+
+    fn read_chunk(&mut self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+        self.disk.read(queue, chunk)
+    }
+
+    fn read_unchecked(&mut self, place: queue::Place, length: u32) -> Option<bytes::Bytes> {
+        self.disk.read_unchecked(place, length)
+    }
+
+    fn can_spill(&self) -> bool {
+        self.disk.can_spill()
+    }
+
+    fn spill(&mut self, messages: &[SpilledMessage<'_>]) -> Option<u64> {
+        self.disk.spill(messages)
+    }
+
+    fn extend_spilled(&mut self, file: u64, messages: &[SpilledMessage<'_>]) -> bool {
+        self.disk.extend_spilled(file, messages)
+    }
+
+    fn departure(&self, connection: u64) -> Departure {
+        let Some((groups, client)) = self.groups.as_ref().zip(self.connections.get(&connection)) else {
+            return Departure::Client;
+        };
+        match &client.remote {
+            Some(remote) if groups.is_draining(remote.node) => Departure::OtherNodeStops,
+            None if groups.is_draining(groups.peers().me()) => Departure::ThisNodeStops,
+            _ => Departure::Client,
+        }
+    }
+
+    fn clock_ms(&self) -> u64 {
+        runtime::clock::now_ms()
+    }
+}
+
+impl ShardConnections {
+    pub(crate) fn new(disk: Disk) -> Self {
+        Self {
+            connections: FxHashMap::default(),
+            touched: Vec::new(),
+            disk,
+            sessions: Sessions::default(),
+            is_shared: false,
+            is_inline: false,
+            groups: None,
+        }
+    }
+
+    /// Sets the storage of the replica that this node has opened.
+    pub(crate) fn use_replica(&mut self, disk: Disk, groups: Arc<Groups>) {
+        (self.disk, self.groups) = (disk, Some(groups));
+    }
+
+    pub(crate) fn register(&mut self, handle: Arc<ConnectionHandle>) {
+        self.connections.insert(handle.id.0, Client::new(handle, None));
+    }
+
+    /// Registers a connection on another node.
+    pub(crate) fn register_forwarded(&mut self, node: MemberId, connection: u64) {
+        let remote = Box::new(Remote { node, consumers: FxHashMap::default() });
+        self.connections.insert(connection, Client::new(ConnectionHandle::new(ConnectionId(connection)), Some(remote)));
+    }
+
+    /// Removes all connections of other nodes, because this node no longer leads the shard.
+    pub(crate) fn dismiss_forwarders(&mut self) {
+        self.sessions = Sessions::default();
+        self.connections.retain(|_, client| client.remote.is_none());
+    }
+
+    /// Whether a connection of any node is registered.
+    pub(crate) fn has(&self, connection: u64) -> bool {
+        self.connections.contains_key(&connection)
+    }
+
+    /// Whether a connection is one of this node.
+    pub(crate) fn is_local(&self, connection: u64) -> bool {
+        self.connections.get(&connection).is_some_and(|client| client.remote.is_none())
+    }
+
+    /// The handle of a connection of this node.
+    pub(crate) fn local_handle(&self, connection: u64) -> Option<&Arc<ConnectionHandle>> {
+        self.connections.get(&connection).filter(|client| client.remote.is_none()).map(|client| &client.handle)
+    }
+
+    /// A consumer's link credit or shared prefetch.
+    pub(crate) fn share(&self, consumer: ConsumerId) -> Option<&Share> {
+        self.connections.get(&consumer.connection)?.shares.get(&consumer.local)
+    }
+
+    /// Records the queue of a consumer on another node, or with `None` that the consumer has ended.
+    pub(crate) fn set_remote_consumer(&mut self, consumer: ConsumerId, queue: Option<QueueId>) {
+        let Some(Client { handle, remote: Some(remote), .. }) = self.connections.get_mut(&consumer.connection) else {
+            return;
+        };
+        match queue {
+            Some(queue) => remote.consumers.insert(consumer.local, queue),
+            None => remote.consumers.remove(&consumer.local),
+        };
+        // The extra one stands for its consumers in other shards. Positions are then counted even for a single consumer, as they are
+        // on the connection's node.
+        handle.set_consumers(remote.consumers.len() + 1, |local| remote.consumers.contains_key(&local));
+    }
+
+    /// Makes something wait for room in a connection's delivery window.
+    #[cold]
+    pub(crate) fn park(&mut self, connection: u64, waiter: Waiter, position: u64) {
+        let Some(client) = self.connections.get(&connection) else { return };
+        if client.handle.park(waiter, position) && client.remote.is_none() {
+            self.send(connection, Event::WindowOpen);
+        }
+    }
+
+    /// Passes on a delivery from a leader on another node, whether or not the window has room. Returns its position.
+    #[inline]
+    pub(crate) fn deliver_forwarded(&mut self, delivery: queue::Delivery) -> u64 {
+        let consumer = delivery.consumer;
+        let Some(client) = self.connections.get_mut(&consumer.connection) else { return 0 };
+        let position = client.position(consumer.local);
+        client.reserve(consumer.local, position, delivery.message.len());
+        self.send(consumer.connection, Event::Deliver(delivery));
+        position
+    }
+
+    /// A forwarder reports that a connection has taken deliveries of this cost. Serves the consumers that waited for that.
+    ///
+    /// Afterwards, either enough is outstanding for another report to follow, or nothing waits and only a full window parks a consumer.
+    pub(crate) fn taken(&mut self, connection: u64, cost: u64, shard: &mut Shard, effects: &mut Vec<Effect>) {
+        let Some(Client { handle, remote: Some(_), .. }) = self.connections.get(&connection) else { return };
+        let handle = Arc::clone(handle);
+        // The report is not trusted to stay within what is outstanding.
+        handle.release(usize::try_from(cost).unwrap_or(usize::MAX).min(handle.outstanding.load(Ordering::Relaxed)));
+        while handle.is_wave_due() {
+            for waiter in handle.take_wave() {
+                if let Waiter::Consumer(local) = waiter
+                    && let Some(Client { remote: Some(remote), .. }) = self.connections.get(&connection)
+                    && let Some(&queue) = remote.consumers.get(&local)
+                {
+                    shard.execute(
+                        connection,
+                        Op::Resume { queue, consumer: ConsumerId { connection, local } },
+                        self,
+                        effects,
+                    );
+                }
+            }
+            shard.deliver(self, effects);
+        }
+        handle.clear_horizon_if_idle();
+    }
+
+    pub(crate) fn unregister(&mut self, connection: u64) {
+        self.connections.remove(&connection);
+    }
+
+    pub(crate) fn limit(&mut self, consumer: ConsumerId, share: Share) {
+        if let Some(client) = self.connections.get_mut(&consumer.connection) {
+            client.shares.insert(consumer.local, share);
+        }
+    }
+
+    /// A consumer on another node takes this many deliveries in its node's session.
+    pub(crate) fn set_credit(&mut self, consumer: ConsumerId, limit: u32) {
+        let Some(client) = self.connections.get_mut(&consumer.connection).filter(|client| client.remote.is_some())
+        else {
+            return;
+        };
+        let new_link = || Share { limit: Limit::Link(Arc::default()), no_ack: false };
+        if let Limit::Link(credit) = &client.shares.entry(consumer.local).or_insert_with(new_link).limit {
+            credit.set_limit(limit);
+        }
+    }
+
+    /// The node of a connection begins a session, in which the credit of its links is counted from zero.
+    pub(crate) fn forget_credits(&mut self, connection: u64) {
+        if let Some(client) = self.connections.get_mut(&connection).filter(|client| client.remote.is_some()) {
+            client.shares.clear();
+        }
+    }
+
+    /// Turns effects into events, and sends each connection its events at once.
+    pub(crate) fn dispatch(&mut self, context: &ShardContext, shard: ShardSlot, effects: &mut Vec<Effect>) {
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Deliver(delivery) => self.send(delivery.consumer.connection, Event::Deliver(delivery)),
+                Effect::BatchDone { connection, number } => {
+                    self.send(connection, Event::BatchDone { shard, number });
+                }
+                Effect::Rejected { connection, number, publish } => {
+                    self.send(connection, Event::Rejected { shard, number, publish });
+                }
+                Effect::DeadLetter(letter) => context.emit_dead_letter(shard, *letter),
+                Effect::Reply { connection, token, reply } => self.send(connection, Event::Reply { token, reply }),
+                Effect::CancelConsumer { consumer } => {
+                    if let Some(client) = self.connections.get_mut(&consumer.connection) {
+                        client.shares.remove(&consumer.local);
+                    }
+                    self.set_remote_consumer(consumer, None);
+                    self.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
+                }
+                Effect::Activity { consumer: ConsumerId { connection, local }, is_active, ready } => {
+                    let remote = self.connections.get(&connection).and_then(|client| client.remote.as_ref());
+                    // Nodes of earlier releases cannot decode this event. Only AMQP 1.0 clients need it.
+                    if remote.is_none_or(|remote| {
+                        context.peers().peer_supports(remote.node, inboxes::FeatureLevel::ANNOTATIONS)
+                    }) {
+                        self.send(connection, Event::Activity { consumer: local, is_active, ready });
+                    }
+                }
+                Effect::GivenUp { queue, messages } => context.log_dropped(queue, messages),
+                Effect::QueueGone { queue } => context.forget_queue(queue),
+            }
+        }
+        self.flush(context, shard);
+    }
+
+    /// Queues an event for a connection until the next flush.
+    #[inline]
+    pub(crate) fn send(&mut self, connection: u64, event: Event) {
+        let Some(client) = self.connections.get_mut(&connection) else { return };
+        if let Some(remote) = &client.remote {
+            return self.sessions.send(remote.node, connection, event);
+        }
+        if client.outgoing.is_empty() {
+            self.touched.push(connection);
+        }
+        client.outgoing.push(event);
+    }
+
+    /// Sends the queued events.
+    pub(crate) fn flush(&mut self, context: &ShardContext, shard: ShardSlot) {
+        self.sessions.flush(|node, session, events| {
+            context.peers().send(node, &NodeMessage::ToForwarder { shard: context.address(shard), session, events });
+        });
+        self.flush_local();
+    }
+
+    /// Sends the queued events for the connections of this node.
+    pub(crate) fn flush_local(&mut self) {
+        for connection in self.touched.drain(..) {
+            if let Some(client) = self.connections.get_mut(&connection) {
+                if self.is_inline {
+                    client.handle.serve_now(&mut client.outgoing);
+                } else {
+                    client.handle.mailbox.send_all(&mut client.outgoing);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! The leader's side of its sessions with forwarders: their connections, their batches and the events for them.
+
+use std::collections::BTreeSet;
+
+use cluster::MemberId;
+use inboxes::{Event, Request, ShardSlot};
+use queue::{Batch, Effect, Enqueue, Op, QueueId, Shard};
+use rustc_hash::FxHashMap;
+
+use crate::connections::ShardConnections;
+use crate::publish_name::fails_with_lost_queue;
+
+/// The rejections that are remembered per forwarder. This is more than can be in flight, and takes at most a megabyte.
+const MAX_REJECTED: usize = 32 * 1024;
+
+/// The slot in an event is not sent. The forwarder fills in its own.
+const UNSENT_SLOT: ShardSlot = ShardSlot::from_index(0);
+
+/// The session with one forwarder.
+#[derive(Debug, Default)]
+struct Session {
+    session: u64,
+    /// The session has ended. Requests are ignored until the forwarder begins a new one.
+    has_ended: bool,
+    /// The incarnation of the node.
+    incarnation: u64,
+    /// The last batch of that incarnation that was accepted.
+    last_accepted: u64,
+    /// The last batch of this session. The forwarder repeats its later pending batches before it sends new ones.
+    last_received: u64,
+    /// The node's connections that are registered with the shard.
+    connections: BTreeSet<u64>,
+    /// The latest rejections of the incarnation, as batch and publish. If their events are lost, the forwarder repeats the batch.
+    rejected: BTreeSet<(u64, u64)>,
+    /// The events of this turn.
+    events: Vec<(u64, Event)>,
+    /// The completions of this turn's batches. They are sent after all other events.
+    done: Vec<(u64, Event)>,
+}
+
+/// All forwarders of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions(FxHashMap<MemberId, Session>);
+
+/// A batch of a forwarder's connection.
+#[derive(Debug)]
+pub(crate) struct ForwardedBatch {
+    pub(crate) from: MemberId,
+    pub(crate) incarnation: u64,
+    pub(crate) batch: Batch,
+}
+
+impl Sessions {
+    /// Queues an event for a forwarder's connection until the next flush.
+    pub(crate) fn send(&mut self, forwarder: MemberId, connection: u64, event: Event) {
+        if let Some(forwarder) = self.0.get_mut(&forwarder) {
+            if let Event::Rejected { number, publish, .. } = event {
+                forwarder.rejected.insert((number, publish));
+                if forwarder.rejected.len() > MAX_REJECTED {
+                    forwarder.rejected.pop_first();
+                }
+            }
+            forwarder.events.push((connection, event));
+        }
+    }
+
+    /// Rejects a publish, even if its batch has not been repeated in this session yet. A later incarnation of the node restarts its batch
+    /// numbers, and is not notified.
+    pub(crate) fn reject(&mut self, forwarder: MemberId, incarnation: u64, batch: &Batch, publish: u64) {
+        if self.0.get(&forwarder).is_some_and(|forwarder| forwarder.incarnation == incarnation) {
+            self.send(
+                forwarder,
+                batch.connection,
+                Event::Rejected { shard: UNSENT_SLOT, number: batch.number, publish },
+            );
+        }
+    }
+
+    /// Repeats the rejections of a batch that the forwarder has repeated.
+    pub(crate) fn repeat_rejections(&mut self, batch: &ForwardedBatch) {
+        let Some(forwarder) = self.0.get_mut(&batch.from) else { return };
+        let (connection, number) = (batch.batch.connection, batch.batch.number);
+        let rejected = forwarder.rejected.range((number, 0)..=(number, u64::MAX));
+        forwarder.events.extend(
+            rejected.map(|&(_, publish)| (connection, Event::Rejected { shard: UNSENT_SLOT, number, publish })),
+        );
+    }
+
+    /// Whether a batch of an earlier session will be repeated in this one, and must be answered only then. The batches of an earlier
+    /// incarnation are never repeated.
+    pub(crate) fn will_repeat(&self, forwarder: MemberId, incarnation: u64, number: u64) -> bool {
+        self.0
+            .get(&forwarder)
+            .is_some_and(|forwarder| forwarder.incarnation == incarnation && forwarder.last_received < number)
+    }
+
+    /// Reports a batch as done, after the other events of this turn. Only the incarnation that sent it is notified.
+    pub(crate) fn send_done(&mut self, forwarder: MemberId, incarnation: u64, connection: u64, number: u64) {
+        let has_sent =
+            |forwarder: &&mut Session| forwarder.incarnation == incarnation && forwarder.last_received >= number;
+        if let Some(forwarder) = self.0.get_mut(&forwarder).filter(has_sent) {
+            forwarder.done.push((connection, Event::BatchDone { shard: UNSENT_SLOT, number }));
+        }
+    }
+
+    /// Sends the queued events. `send` takes the node, the session number and the events.
+    pub(crate) fn flush(&mut self, mut send: impl FnMut(MemberId, u64, Vec<(u64, Event)>)) {
+        for (member, forwarder) in &mut self.0 {
+            forwarder.events.append(&mut forwarder.done);
+            let events = std::mem::take(&mut forwarder.events);
+            if !forwarder.has_ended && !events.is_empty() {
+                send(*member, forwarder.session, events);
+            }
+        }
+    }
+
+    /// Ends the session of a node that has reconnected. Requests may have been lost, and later ones must not overtake them.
+    pub(crate) fn await_hello(&mut self, member: MemberId) {
+        if let Some(forwarder) = self.0.get_mut(&member) {
+            forwarder.has_ended = true;
+        }
+    }
+
+    /// Whether a forwarder has registered connections.
+    pub(crate) fn has_connections(&self, member: MemberId) -> bool {
+        self.0.get(&member).is_some_and(|forwarder| !forwarder.connections.is_empty())
+    }
+
+    /// Rejects confirmed publishes whose queues do not exist. They may have been lost with an earlier incarnation of this node.
+    pub(crate) fn reject_lost(&mut self, batch: &ForwardedBatch, exists: impl Fn(QueueId) -> bool) {
+        let ForwardedBatch { from, batch, .. } = batch;
+        for op in &batch.ops {
+            if let Op::Enqueue(Enqueue { targets, publish, .. }) = op
+                && fails_with_lost_queue(*publish)
+                && !targets.as_slice().iter().any(|queue| exists(*queue))
+            {
+                let (number, publish) = (batch.number, *publish);
+                self.send(*from, batch.connection, Event::Rejected { shard: UNSENT_SLOT, number, publish });
+            }
+        }
+    }
+
+    /// Whether a batch was accepted before, and is repeated because its completion may have been lost.
+    pub(crate) fn is_repeated(&mut self, batch: &ForwardedBatch) -> bool {
+        let Some(forwarder) = self.0.get_mut(&batch.from) else { return false };
+        let is_repeated = batch.batch.number <= forwarder.last_accepted;
+        forwarder.last_accepted = forwarder.last_accepted.max(batch.batch.number);
+        is_repeated
+    }
+}
+
+/// Handles the part of a forwarder's request that is common to all kinds of shards. Returns a batch that the caller must apply.
+pub(crate) fn receive(
+    from: MemberId,
+    session: u64,
+    request: Request,
+    shard: &mut Shard,
+    connections: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) -> Option<ForwardedBatch> {
+    if let Request::Hello { run: incarnation, holdings, credits } = request {
+        tracing::debug!(?from, session, holdings = holdings.len(), "forwarding session opened by another node");
+        let forwarder = connections.sessions.0.entry(from).or_default();
+        if forwarder.incarnation == incarnation && session < forwarder.session {
+            // It was in flight on a connection that has been replaced.
+            return None;
+        }
+        let (last_accepted, rejected) = match forwarder.incarnation == incarnation {
+            true => (forwarder.last_accepted, std::mem::take(&mut forwarder.rejected)),
+            false => Default::default(),
+        };
+        let before = std::mem::replace(
+            forwarder,
+            Session { session, incarnation, last_accepted, rejected, ..Session::default() },
+        )
+        .connections;
+        let named: BTreeSet<u64> = holdings.iter().map(|holding| holding.consumer.connection).collect();
+        forget(&before.difference(&named).copied().collect(), shard, connections, effects);
+        // Answers of this leader may have been lost.
+        let known = before.intersection(&named).copied().collect();
+        shard.forget_unnamed(&known, &holdings);
+        for &connection in &named {
+            register(connections, from, connection);
+            connections.forget_credits(connection);
+        }
+        for (consumer, limit) in credits {
+            connections.set_credit(consumer, limit);
+        }
+        for holding in holdings {
+            if holding.spec.is_some() {
+                connections.set_remote_consumer(holding.consumer, Some(holding.queue));
+            }
+            if !shard.adopt(&holding) && holding.spec.is_some() {
+                // Its queue was deleted between the sessions.
+                effects.push(Effect::CancelConsumer { consumer: holding.consumer });
+            }
+        }
+        return None;
+    }
+    // A late request of an earlier session is ignored, because the current session repeats it.
+    let forwarder =
+        connections.sessions.0.get(&from).filter(|forwarder| forwarder.session == session && !forwarder.has_ended)?;
+    let incarnation = forwarder.incarnation;
+    match request {
+        Request::Batch(batch) => {
+            register(connections, from, batch.connection);
+            if let Some(forwarder) = connections.sessions.0.get_mut(&from) {
+                forwarder.last_received = batch.number;
+            }
+            for op in &batch.ops {
+                match *op {
+                    Op::Attach { queue, consumer, .. } => connections.set_remote_consumer(consumer, Some(queue)),
+                    Op::Detach { consumer, .. } => connections.set_remote_consumer(consumer, None),
+                    _ => {}
+                }
+            }
+            return Some(ForwardedBatch { from, incarnation, batch });
+        }
+        Request::Credit { consumer, limit } => {
+            register(connections, from, consumer.connection);
+            connections.set_credit(consumer, limit);
+        }
+        Request::Ended { connection } => {
+            if let Some(forwarder) = connections.sessions.0.get_mut(&from) {
+                forwarder.connections.remove(&connection);
+            }
+            connections.unregister(connection);
+        }
+        Request::Taken { connection, bytes } => connections.taken(connection, bytes, shard, effects),
+        Request::Hello { .. } => unreachable!("the request was handled above"),
+    }
+    None
+}
+
+/// Forgets a forwarder that is down or has another leader, and requeues the deliveries of its clients.
+pub(crate) fn dismiss(
+    from: MemberId,
+    shard: &mut Shard,
+    connections: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) {
+    suspend(from, shard, connections, effects);
+    connections.sessions.0.remove(&from);
+}
+
+/// Like [`dismiss`], but remembers which batches were applied. The node may only be partitioned, and then repeats its open batches.
+/// An in-memory shard has no log from which it could recognize them.
+pub(crate) fn suspend(
+    from: MemberId,
+    shard: &mut Shard,
+    connections: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) {
+    let Some(forwarder) = connections.sessions.0.get_mut(&from) else { return };
+    forwarder.has_ended = true;
+    forget(&std::mem::take(&mut forwarder.connections), shard, connections, effects);
+}
+
+fn forget(ended: &BTreeSet<u64>, shard: &mut Shard, connections: &mut ShardConnections, effects: &mut Vec<Effect>) {
+    shard.forget_connections(ended, effects);
+    ended.iter().for_each(|&connection| connections.unregister(connection));
+}
+
+fn register(connections: &mut ShardConnections, from: MemberId, connection: u64) {
+    if let Some(forwarder) = connections.sessions.0.get_mut(&from)
+        && forwarder.connections.insert(connection)
+    {
+        connections.register_forwarded(from, connection);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_rejection_is_repeated_in_the_next_session() {
+        let from = MemberId::from_raw(7).expect("not zero");
+        let hello = |session| (session, Request::Hello { run: 1, holdings: Vec::new(), credits: Vec::new() });
+        let (mut shard, mut connections, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
+        let mut request = |connections: &mut ShardConnections, (session, request)| {
+            receive(from, session, request, &mut shard, connections, &mut effects)
+        };
+        let batch = || Batch { connection: 5, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
+
+        request(&mut connections, hello(1));
+        let first = request(&mut connections, (1, Request::Batch(batch()))).expect("a batch");
+        assert!(!connections.sessions.is_repeated(&first));
+        connections.sessions.send(from, 5, Event::Rejected { shard: UNSENT_SLOT, number: 3, publish: 9 });
+        request(&mut connections, hello(2));
+        let again = request(&mut connections, (2, Request::Batch(batch()))).expect("a batch");
+        assert!(connections.sessions.is_repeated(&again));
+        connections.sessions.repeat_rejections(&again);
+        let events = &connections.sessions.0[&from].events;
+        assert!(matches!(events[..], [(5, Event::Rejected { number: 3, publish: 9, .. })]), "{news:?}");
+    }
+
+    #[test]
+    fn a_batch_is_recognized_when_its_node_returns_from_a_partition() {
+        let from = MemberId::from_raw(7).expect("not zero");
+        let (mut shard, mut connections, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
+        // The third session belongs to a new incarnation of the node, which numbers its batches from the start.
+        for (session, incarnation, is_repeated) in [(1, 1, false), (2, 1, true), (3, 2, false)] {
+            let hello = Request::Hello { run: incarnation, holdings: Vec::new(), credits: Vec::new() };
+            receive(from, session, hello, &mut shard, &mut connections, &mut effects);
+            let batch = Request::Batch(Batch { connection: 5, number: 3, ..Batch::default() });
+            let batch = receive(from, session, batch, &mut shard, &mut connections, &mut effects).expect("a batch");
+            assert_eq!(connections.sessions.is_repeated(&batch), is_repeated);
+            suspend(from, &mut shard, &mut connections, &mut effects);
+            assert!(!connections.has(5));
+        }
+    }
+
+    #[test]
+    fn a_batch_of_an_earlier_incarnation_is_neither_awaited_nor_completed() {
+        let from = MemberId::from_raw(7).expect("not zero");
+        let (mut shard, mut connections, mut effects) =
+            (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
+        for incarnation in [1, 2] {
+            let hello = Request::Hello { run: incarnation, holdings: Vec::new(), credits: Vec::new() };
+            assert!(receive(from, 1, hello, &mut shard, &mut connections, &mut effects).is_none());
+            let batch =
+                Batch { connection: incarnation, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
+            let batch =
+                receive(from, 1, Request::Batch(batch), &mut shard, &mut connections, &mut effects).expect("a batch");
+            assert_eq!(
+                (batch.incarnation, connections.sessions.will_repeat(from, incarnation, 4)),
+                (incarnation, true)
+            );
+        }
+        // The first incarnation's fourth batch was waiting for the log.
+        assert!(!connections.sessions.will_repeat(from, 1, 4));
+        connections.sessions.send_done(from, 1, 1, 3);
+        assert!(connections.sessions.0[&from].done.is_empty(), "each incarnation has its own batch numbers");
+        connections.sessions.send_done(from, 2, 2, 3);
+        assert_eq!(connections.sessions.0[&from].done.len(), 1);
+    }
+}

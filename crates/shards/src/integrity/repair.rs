@@ -1,0 +1,192 @@
+//! Repairs the corruption that reads and scrubs have found.
+//!
+//! | Corrupt data | Repair |
+//! |---|---|
+//! | Queue segment | The live messages move to a new segment. The unreadable ones are fetched from other replicas. |
+//! | Write-ahead log file | The same, and the log compacts past the file. |
+//! | Stream chunk | `stream_repair.rs` fetches it and overwrites it. A segment with a bad block is replaced by a copy first. |
+//! | Snapshot | It is stored again from memory. |
+//!
+//! The move is the one that compaction uses, so the old file stays until a snapshot with the new locations is durable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use durable::moving::{self, Repair};
+use durable::stored::missing_files;
+use durable::{Guard, Reader};
+use inboxes::{MetadataInput, ReplicaInput, ShardInput};
+use storage::{FileId, FileKind, StorageError};
+use tokio::time::Instant;
+use topology::ShardId;
+
+use super::scrubber::verify_shard_snapshot;
+use super::{can_repair, forget_transient_read_errors};
+use crate::context::blocking;
+use crate::context::integrity_state::Subject;
+use crate::fetch::{Fetcher, Remaining};
+use crate::replica::Replica;
+use crate::shards::Shards;
+
+/// The delay after the first attempt. It doubles with each further one.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// How often the task checks for corruption that log reads have found, and for the leftovers of a catch-up.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The repair task.
+pub(crate) async fn run(shards: Arc<Shards>) {
+    let integrity = shards.integrity();
+    let (mut delay, mut attempt_at, mut peers) = (MIN_RETRY_DELAY, Instant::now(), 0);
+    loop {
+        let is_idle = integrity.open_subjects().is_empty();
+        let wait = if is_idle { POLL_INTERVAL } else { attempt_at.duration_since(Instant::now()).min(POLL_INTERVAL) };
+        let is_new = tokio::time::timeout(wait, integrity.new_finding.notified()).await.is_ok();
+        // A node that has returned may have the data.
+        let connected = shards.peers().connected().len();
+        if std::mem::replace(&mut peers, connected) < connected || is_new {
+            (delay, attempt_at) = (MIN_RETRY_DELAY, Instant::now());
+        }
+        poll(&shards).await;
+        let is_due = Instant::now() >= attempt_at;
+        if is_due && !is_idle {
+            let shards = Arc::clone(&shards);
+            blocking(move || forget_transient_read_errors(&shards)).await;
+        }
+        for subject in integrity.open_subjects() {
+            match (is_resolved(&shards, &subject).await, can_repair(&shards, &subject)) {
+                (true, true) => integrity.resolved(&subject),
+                (true, false) => integrity.forget(&subject),
+                (false, true) if is_due => repair(&shards, &subject).await,
+                (false, _) => {}
+            }
+        }
+        if is_due {
+            (attempt_at, delay) = (Instant::now() + delay, (delay * 2).min(MAX_RETRY_DELAY));
+        }
+    }
+}
+
+async fn poll(shards: &Arc<Shards>) {
+    let log = shards.store().log();
+    for (file, error) in log.take_read_errors().into_iter().chain(shards.store().segments().take_read_errors()) {
+        shards.integrity().found_in(Subject::Messages(file), &error);
+    }
+    for file in log.corrupt_files() {
+        let detail = "a synced frame failed verification";
+        shards.integrity().found(Subject::Messages(FileId::log(file)), log.path_of(file), detail);
+    }
+    for shard_id in shards.table().shard_ids() {
+        if shards.with_replica(shard_id, |replica| replica.transfers().has_leftovers()) == Some(true) {
+            let shards = Arc::clone(shards);
+            blocking(move || shards.with_replica(shard_id, Replica::delete_leftovers)).await;
+        }
+    }
+}
+
+async fn is_resolved(shards: &Arc<Shards>, subject: &Subject) -> bool {
+    let (shards, subject) = (Arc::clone(shards), subject.clone());
+    blocking(move || {
+        let store = shards.store();
+        match subject {
+            Subject::Messages(file) => match file.kind() {
+                FileKind::Log(number) if store.log().has_file(number) => false,
+                FileKind::Segment(number) if store.segments().numbers().contains(&number) => false,
+                _ => shards.table().shard_ids().all(|shard_id| {
+                    let is_needed =
+                        |it: &mut Replica| missing_files(&it.state().queues, &it.state().reader).contains(&file);
+                    shards.with_replica(shard_id, is_needed) == Some(false)
+                }),
+            },
+            Subject::Stream { id, offset } => {
+                store.streams().find(id).is_none_or(|stream| matches!(stream.find_defect(offset), Ok(None)))
+            }
+            Subject::ShardSnapshot(shard_id) => verify_shard_snapshot(&shards, shard_id).is_ok(),
+            Subject::Snapshot(name) => store.snapshots().verify(&name).is_ok(),
+            Subject::Startup | Subject::Other(_) => false,
+        }
+    })
+    .await
+}
+
+async fn repair(shards: &Arc<Shards>, subject: &Subject) {
+    match *subject {
+        Subject::Messages(file) => {
+            if let FileKind::Log(number) = file.kind() {
+                shards.store().log().retire(number);
+            }
+            for shard_id in shards.table().shard_ids() {
+                move_messages(shards, shard_id, file).await;
+            }
+        }
+        Subject::Stream { id, offset } => shards.store().streams().request_repair(id, offset),
+        Subject::ShardSnapshot(shard_id) => _ = shards.with_replica(shard_id, Replica::request_snapshot),
+        Subject::Snapshot(ref name) => {
+            let (snapshots, name) = (shards.store().snapshots().clone(), name.clone());
+            match blocking(move || snapshots.restore(&name)).await {
+                Ok(true) => {}
+                Ok(false) => shards.metadata().send(MetadataInput::StoreSnapshot),
+                Err(error) => tracing::warn!(%error, "cannot repair corruption yet; retrying"),
+            }
+        }
+        Subject::Startup | Subject::Other(_) => {}
+    }
+}
+
+/// Moves a shard's live messages out of a corrupt file.
+async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
+    let Some((mut repair, reader, index)) = shards.with_replica(shard_id, |it| it.start_repair(file)).flatten() else {
+        return;
+    };
+    let fetcher = Fetcher { context: Arc::clone(shards.context()), shard_id, index, preferred: None };
+    let is_complete = loop {
+        let copied;
+        (repair, copied) = copy_batch(repair, &reader, &fetcher).await;
+        match copied {
+            Ok(Copied::Batch) => {}
+            Ok(Copied::All) => break true,
+            Ok(Copied::NoSource) => break false,
+            Err(error) => {
+                tracing::warn!(%error, "cannot repair corruption yet; retrying");
+                break false;
+            }
+        }
+    };
+    let moved = repair.finish();
+    if !is_complete {
+        moving::discard(&reader, &moved);
+    }
+    let moved =
+        ShardInput::Replica(ReplicaInput::Moved { moved: is_complete.then_some(moved), guard: Guard::default() });
+    shards.table().durable_mailbox(shard_id).send(moved);
+}
+
+enum Copied {
+    Batch,
+    All,
+    /// No connected replica has an intact copy at present.
+    NoSource,
+}
+
+async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (Repair, Result<Copied, StorageError>) {
+    let (batch, local) = (repair.next_batch(), reader.clone());
+    if batch.is_empty() {
+        return (repair, Ok(Copied::All));
+    }
+    let (mut messages, mut unreadable) = match blocking(move || local.read_stored(&batch)).await {
+        Ok(read) => (read.messages, Remaining::new(read.unreadable)),
+        // The queues have released the file meanwhile.
+        Err(StorageError::Gone { .. }) => return (repair, Ok(Copied::NoSource)),
+        Err(error) => return (repair, Err(error)),
+    };
+    while !unreadable.is_empty() {
+        let Some(fetched) = fetcher.messages(&mut unreadable).await else { return (repair, Ok(Copied::NoSource)) };
+        messages.extend(fetched.messages);
+    }
+    let reader = reader.clone();
+    blocking(move || {
+        let stored = repair.store(&reader, messages);
+        (repair, stored.map(|()| Copied::Batch))
+    })
+    .await
+}

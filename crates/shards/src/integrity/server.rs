@@ -1,0 +1,90 @@
+//! Answers the requests of other replicas from this node's current data.
+//!
+//! Nothing is copied or pinned for a requester. A request that races with compaction gets an empty response and is repeated.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use durable::stored::{self, ReadMessages, Span, Stored};
+use queue::QueueId;
+use replication::PeerRequest;
+use runtime::abort_on_panic;
+use stream::Supply;
+use tokio::sync::Semaphore;
+use topology::ShardId;
+
+use super::stream_repair::serve_chunks;
+use crate::context::blocking;
+use crate::fetch::protocol::{Data, Request, Response, Wanted};
+use crate::shards::Shards;
+
+/// A response has about this many bytes of messages, so that other traffic between the nodes is not delayed.
+const RESPONSE_BYTES: u64 = 1 << 20;
+/// Requests that are served at the same time. A slow connection must not block the requests of other nodes.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+
+/// Runs for as long as the node does.
+pub(crate) async fn serve(shards: Arc<Shards>) {
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+    while let Some(incoming) = shards.peers().next_data_request().await {
+        let (shards, permit) = (Arc::clone(&shards), Arc::clone(&permits).acquire_owned().await);
+        abort_on_panic::spawn(async move {
+            let response = match &incoming.request {
+                PeerRequest::StreamChunks(body) => serve_chunks(&shards, body).await,
+                fetch => respond(&shards, fetch.body()).await.map_or_else(Bytes::new, |response| response.encode()),
+            };
+            shards.peers().respond(&incoming, response).await;
+            drop(permit);
+        });
+    }
+}
+
+async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
+    let Request { shard_id, index, wanted } = Request::decode(request)?;
+    let state = shards
+        .with_replica(shard_id, |replica| (replica.state().applied >= index, replica.transfers().is_catching_up()));
+    // A replica that is behind, but follows the log, may have the data in entries that it has not applied yet.
+    let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up)?;
+    let data = match wanted {
+        Wanted::Messages(spans) => read_messages(shards, shard_id, &spans).await?,
+        Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, shard_id, stream, offset).await?),
+    };
+    Some(Response { is_current, data })
+}
+
+async fn read_messages(shards: &Shards, shard_id: ShardId, spans: &[Span]) -> Option<Data> {
+    let locate = |spans: &[Span], max_bytes| {
+        shards.with_replica(shard_id, |it| {
+            (stored::locate(&it.state().queues, spans, max_bytes), it.state().reader.clone())
+        })
+    };
+    let ((located, rest), reader) = locate(spans, RESPONSE_BYTES)?;
+    let ReadMessages { mut messages, unreadable, has_read_error } =
+        blocking(move || reader.read_stored(&located)).await.ok()?;
+    if let Some(first) = unreadable.first().filter(|_| has_read_error) {
+        // The requester drops a message that all replicas report as unreadable, but a read error can be transient.
+        // The response therefore ends before that message, and the requester asks another replica for it.
+        messages.retain(|message| Span::of(message) < *first);
+        let rest = Some((first.queue, first.first));
+        return (!messages.is_empty()).then_some(Data::Messages { rest, unreadable: Vec::new(), messages });
+    }
+    if !unreadable.is_empty() {
+        shards.wake_replicas();
+        // Messages that were removed during the read are not corrupt.
+        let ((located, _), _) = locate(&unreadable, u64::MAX)?;
+        if Stored::count(&located) != Span::count(&unreadable) {
+            return None;
+        }
+    }
+    Some(Data::Messages { rest, unreadable, messages })
+}
+
+async fn read_chunks(shards: &Shards, shard_id: ShardId, id: QueueId, offset: u64) -> Option<Supply> {
+    if !shards.with_replica(shard_id, |replica| replica.state().queues.logged_queue(id).is_some())? {
+        // The stream was deleted, and none of its offsets is needed.
+        return Some(Supply::Expired(u64::MAX));
+    }
+    let Some(stream) = shards.store().streams().find(id.0) else { return Some(Supply::Unavailable) };
+    let supply = blocking(move || stream.supply(offset)).await;
+    supply.inspect_err(|error| tracing::warn!(%error, "cannot read stream chunks for another node")).ok()
+}

@@ -1,0 +1,106 @@
+//! Fetches corrupt or missing stream chunks from other nodes, and serves their requests.
+//!
+//! A request is the stream id and the offset (`u64` each, little endian). The answer is chunks in their on-disk form,
+//! or nothing. An older node answers with JSON, which is not a valid chunk.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use replication::PeerRequest;
+use stream::{Defect, Patched, Stream};
+
+use crate::context::integrity_state::Subject;
+use crate::shards::Shards;
+
+/// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a starting node checks whether it has reached its cluster.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Repairs the corruption that readers, transfers and the start have found. Runs for as long as the node does.
+pub(crate) async fn repair_streams(shards: Arc<Shards>) {
+    let streams = shards.store().streams();
+    loop {
+        let (id, offset) = poll_fn(|context| streams.poll_corrupt(context)).await;
+        while !shards.directory().knows_metadata() {
+            tokio::time::sleep(START_POLL_INTERVAL).await;
+        }
+        if let Some(stream) = streams.find(id)
+            && let Err(error) = repair(&shards, id, &stream, offset).await
+        {
+            tracing::error!(stream = id, offset, %error, "cannot repair a corrupt or missing stream chunk");
+        }
+        streams.end_repair(id, offset);
+    }
+}
+
+async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> io::Result<()> {
+    let Some(mut defect) = blocking(stream, move |stream| stream.find_defect(offset)).await? else { return Ok(()) };
+    let (first, path) = (defect.offset, stream.path_of(offset).unwrap_or_default());
+    let subject = Subject::Stream { id, offset };
+    shards.integrity().found(subject.clone(), path, &describe_chunk(first, defect.is_unreadable));
+    while let Some(rest) = patch_from_any_node(shards, id, stream, defect).await? {
+        defect = rest;
+    }
+    tracing::warn!(stream = id, offset = first, "repaired corrupt or missing stream chunks from another node");
+    shards.integrity().resolved(&subject);
+    Ok(())
+}
+
+/// The detail of a finding in a stream.
+pub(crate) fn describe_chunk(offset: u64, is_unreadable: bool) -> String {
+    match is_unreadable {
+        true => format!("the disk cannot read the chunk at offset {offset}: I/O error"),
+        false => format!("the chunk at offset {offset} is corrupt or missing"),
+    }
+}
+
+/// Returns the rest of the defect.
+async fn patch_from_any_node(
+    shards: &Shards,
+    id: u64,
+    stream: &Arc<Stream>,
+    defect: Defect,
+) -> io::Result<Option<Defect>> {
+    let peers = shards.peers();
+    let request = PeerRequest::StreamChunks([id.to_le_bytes(), defect.offset.to_le_bytes()].concat().into());
+    let members = peers.members();
+    for member in peers.connected().into_iter().filter(|member| members.contains(member)) {
+        let response = tokio::time::timeout(FETCH_TIMEOUT, peers.request(member, request.clone())).await;
+        let Ok(Some(chunks)) = response else { continue };
+        match blocking(stream, move |stream| stream.patch(defect, &chunks)).await? {
+            Patched::Completely => return Ok(None),
+            Patched::UpTo(rest) => return Ok(Some(rest)),
+            Patched::Nothing => {}
+        }
+    }
+    Err(io::Error::other(format!("no connected node has an intact copy of offset {}", defect.offset)))
+}
+
+/// Answers the request of another node.
+pub(crate) async fn serve_chunks(shards: &Shards, request: &[u8]) -> Bytes {
+    let wanted = decode_request(request).and_then(|(id, offset)| Some((shards.store().streams().find(id)?, offset)));
+    let Some((stream, offset)) = wanted else { return Bytes::new() };
+    let chunks = blocking(&stream, move |stream| stream.intact_chunks(offset)).await;
+    chunks
+        .inspect_err(|error| tracing::warn!(%error, "cannot read stream chunks for another node"))
+        .unwrap_or_default()
+        .into()
+}
+
+fn decode_request(request: &[u8]) -> Option<(u64, u64)> {
+    let (id, rest) = request.split_first_chunk()?;
+    Some((u64::from_le_bytes(*id), u64::from_le_bytes(*rest.first_chunk()?)))
+}
+
+/// Runs disk I/O on a background thread.
+async fn blocking<T: Send + 'static>(
+    stream: &Arc<Stream>,
+    work: impl FnOnce(&Stream) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let stream = Arc::clone(stream);
+    crate::context::blocking(move || work(&stream)).await
+}

@@ -1,0 +1,335 @@
+//! The leader of a durable shard: assigns messages to consumers, and turns batches into log entries.
+//!
+//! The messages and removals of a turn become one entry. When it is committed, its messages are in their queues and its batches
+//! are done. Settlements alone wait a few milliseconds for an entry that they can share.
+//!
+//! A new leader first waits for the connected forwarders to report their consumers. Until then, and whenever its lease has
+//! expired, it does nothing that a client could observe.
+
+mod batches;
+pub(crate) mod entry_builder;
+mod filters;
+mod proposals;
+mod replies;
+mod requests;
+mod serve;
+mod settlements;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cluster::{MemberId, ProposeError, Proposed};
+use durable::{Runs, follower_settings};
+use inboxes::{LeaderInput, Payload};
+use queue::{Batch, Effect, FailoverTimeouts, Machine, Op, PublishId, QueueId, Settings, Shard};
+use rustc_hash::FxHashMap;
+
+pub(crate) use self::batches::BatchId;
+use self::batches::OpenBatches;
+use self::proposals::Proposals;
+use self::replies::WithheldReplies;
+use self::settlements::Settlements;
+use crate::connections::ShardConnections;
+use crate::forwarder::{Forwarder, Transport};
+use crate::settings_gate::{SettingsGate, SettingsSource};
+
+/// How long settlements wait for an entry that they can share.
+const SETTLE_MS: u64 = 5;
+/// The delay that replaces [`SETTLE_MS`] while the entry has deferred messages. Turns on the log thread use it too, because each
+/// timer wakes the shard's task.
+/// The acknowledgement of a deferred message waits for two entries, and must be on disk within 50 ms.
+const DEFER_MS: u64 = 16;
+/// The delay before a refused proposal is repeated.
+const RETRY_MS: u64 = 10;
+/// The polling interval and the delay of settlements while a log is full. The log's reserve must last until consumers free space.
+const FULL_LOG_MS: u64 = 100;
+
+/// The node on which a leader runs. These values can change within a turn, so the leader reads each when it needs it.
+pub(crate) trait Environment: SettingsSource + Transport {
+    /// Whether the delivery lease is valid now.
+    fn has_lease(&self) -> bool;
+    /// The time for a new entry: the upper bound of the cluster time.
+    fn entry_time_ms(&self) -> u64;
+    /// Whether the log of any node has room for removals only.
+    fn is_log_full(&self) -> bool;
+    /// Whether the disk has room for an entry of this size, if the entry needs a log file of its own.
+    fn has_space_for(&self, bytes: u64) -> bool;
+    /// Whether classic queues deliver before the sync by default.
+    fn delivers_before_sync(&self) -> bool;
+    /// Whether the metadata has a record of this queue.
+    fn has_record(&self, queue: QueueId) -> bool;
+    /// Whether the metadata has applied the declaration of this queue. The queue may have been deleted since.
+    fn knows_declaration(&self, queue: QueueId) -> bool;
+    /// Counts a buffer towards the node's memory use.
+    fn hold(&self, buffer: Vec<u8>) -> Bytes;
+    /// Drains the effects, and sends the resulting events.
+    fn dispatch(&self, connections: &mut ShardConnections, effects: &mut Vec<Effect>);
+}
+
+/// The state that a leader borrows for one call. It outlives the leader's term.
+pub(crate) struct Context<'a, E> {
+    pub(crate) env: E,
+    pub(crate) queues: &'a mut Shard,
+    /// The batches and publish identifiers in the applied entries.
+    pub(crate) applied: &'a Runs,
+    /// Keeps the batches of this node's clients.
+    pub(crate) forwarder: &'a mut Forwarder,
+    pub(crate) connections: &'a mut ShardConnections,
+    /// The effects that are not dispatched yet.
+    pub(crate) effects: &'a mut Vec<Effect>,
+    /// The inputs of other nodes that could not be served yet, in their order of arrival.
+    pub(crate) deferred: &'a mut Vec<LeaderInput>,
+}
+
+/// The facts from which a leader starts.
+pub(crate) struct Election {
+    pub(crate) term: u64,
+    /// The shard's queues in the metadata, up to `metadata_index`.
+    pub(crate) records: FxHashMap<QueueId, Settings>,
+    pub(crate) metadata_index: u64,
+    /// The connected nodes, and how long the leader waits for their reports.
+    pub(crate) forwarders: BTreeSet<MemberId>,
+    pub(crate) hello_timeout_ms: u64,
+    pub(crate) timeouts: FailoverTimeouts,
+    /// This replica has known no earlier leader.
+    pub(crate) is_first: bool,
+    /// How long this replica has been open.
+    pub(crate) uptime_ms: u64,
+}
+
+/// The state of one term of leadership. Dropping it loses nothing that a client was promised.
+#[derive(Default)]
+pub(crate) struct Leader {
+    /// The connected nodes that have not reported their consumers. No client is served until it is empty.
+    awaited: BTreeSet<MemberId>,
+    /// When `awaited` is cleared.
+    awaited_until_ms: u64,
+    /// This node's own batches from this number on have not been served in this term.
+    next_own: u64,
+    /// Closed while a turn needs the metadata lease and does not have it.
+    settings: SettingsGate,
+    batches: OpenBatches,
+    proposals: Proposals,
+    settlements: Settlements,
+    replies: WithheldReplies,
+    /// Deleted queues whose records are still in the metadata. The log keeps them, so that the next leader does not create them.
+    deleted: Vec<QueueId>,
+    /// The publish identifiers in uncommitted entries.
+    proposed_ids: BTreeSet<PublishId>,
+    /// When to repeat a refused proposal, or to check a full log again.
+    retry_at_ms: Option<u64>,
+}
+
+impl Leader {
+    /// Reconciles the queues with the metadata, and adopts the consumers of this node. `time_ms` returns the bounds of the cluster time.
+    pub(crate) fn start(
+        election: Election,
+        time_ms: impl Fn() -> (u64, u64),
+        cx: &mut Context<'_, impl Environment>,
+    ) -> Self {
+        let records = election.records;
+        cx.queues.reset(|queue| records.get(&queue).cloned().unwrap_or_else(follower_settings));
+        cx.queues.set_failover_timeouts(election.timeouts);
+        cx.queues.keep_ended();
+        cx.queues.set_term(election.term);
+        let mut leader = Self {
+            awaited: election.forwarders,
+            awaited_until_ms: time_ms().0 + election.hello_timeout_ms,
+            settings: SettingsGate::for_new_leader(),
+            ..Self::default()
+        };
+        let is_deleted =
+            |queue: &QueueId| !records.contains_key(queue) && metadata::index_of(*queue) <= election.metadata_index;
+        for queue in cx.queues.queues().map(|(queue, _)| queue).filter(is_deleted).collect::<Vec<_>>() {
+            tracing::debug!(?queue, "deleting a queue that is no longer in the metadata");
+            cx.queues.drop_logged(queue);
+            leader.proposals.entry.urgent_ops(&cx.env).drop_queue(queue);
+        }
+        for (queue, settings) in records {
+            leader.settings.note(&settings);
+            if cx.queues.queue(queue).is_none() {
+                cx.queues.restore(queue, Machine::new(queue, settings));
+                leader.proposals.entry.urgent_ops(&cx.env).create(queue);
+            }
+        }
+        if cx.queues.queues().any(|(_, machine)| machine.may_have_message_ttl()) {
+            leader.settings.note_message_ttl();
+        }
+        cx.queues.end_deleted(cx.effects);
+        let (now_ms, latest_ms) = time_ms();
+        cx.queues.set_time((now_ms, latest_ms));
+        cx.queues.begin(now_ms, latest_ms.saturating_sub(election.uptime_ms), election.is_first);
+        for holding in cx.forwarder.stop_forwarding(cx.connections, &cx.env) {
+            if !cx.queues.adopt(&holding) && holding.spec.is_some() {
+                cx.effects.push(Effect::CancelConsumer { consumer: holding.consumer });
+            }
+        }
+        leader.begin_turn(cx);
+        leader.receive_deferred(cx);
+        leader
+    }
+
+    /// Ends the term, and discards its uncommitted decisions. The forwarders resend their batches to the next leader.
+    pub(crate) fn step_down(mut self, cx: &mut Context<'_, impl Environment>) {
+        self.dispatch(cx);
+        cx.queues.revive_ended();
+        let mut own = cx.queues.holdings();
+        own.retain(|holding| cx.connections.is_local(holding.consumer.connection));
+        cx.forwarder.resume_forwarding(own, self.next_own);
+        cx.connections.dismiss_forwarders();
+        cx.queues.reset(|_| follower_settings());
+    }
+
+    /// When the leader needs a turn even without input.
+    pub(crate) fn next_timer(&self, queues: &Shard) -> Option<u64> {
+        let hello = (!self.awaited.is_empty()).then_some(self.awaited_until_ms);
+        let entry = self.is_entry_due().then_some(0);
+        [queues.next_timer(), entry, hello, self.retry_at_ms, self.settlements.due_at_ms()].into_iter().flatten().min()
+    }
+
+    /// Whether the leader knows all consumers and the current settings, and no other node can be leading.
+    pub(crate) fn may_serve(&self, env: &impl Environment) -> bool {
+        self.awaited.is_empty() && !self.settings.is_closed() && env.has_lease()
+    }
+
+    /// Whether at most `limit` batches wait for a commit, and they only publish and settle.
+    pub(crate) fn has_little_queued(&self, limit: usize) -> bool {
+        let mut queued = self.batches.queued();
+        queued.len() <= limit
+            && queued.all(|it| it.ops.iter().all(|op| matches!(op, Op::Enqueue(_) | Op::Settle { .. })))
+    }
+
+    /// Applies the policies that have changed, and checks the metadata lease if the shard needs it.
+    pub(crate) fn begin_turn(&mut self, cx: &mut Context<'_, impl Environment>) {
+        self.settings.begin_turn(&cx.env, cx.queues);
+    }
+
+    /// Serves the waiting batches, delivers, and closes the entry if it is due. [`Self::propose`] must follow.
+    pub(crate) fn end_turn(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) {
+        if self.awaited_until_ms <= now_ms {
+            self.awaited.clear();
+        }
+        if self.may_serve(&cx.env) {
+            self.complete(cx);
+            self.log_blocked(cx);
+            self.receive_deferred(cx);
+            self.serve_own(cx);
+            // A batch may have found that the settings are not current.
+            if !self.settings.is_closed() {
+                cx.queues.deliver(cx.connections, cx.effects);
+            }
+        }
+        self.dispatch(cx);
+        self.close_entry_if_due(now_ms, cx);
+    }
+
+    /// Logs the deletions among the effects, and dispatches the other effects.
+    pub(crate) fn dispatch(&mut self, cx: &mut Context<'_, impl Environment>) {
+        let is_quick =
+            |it: &Effect| matches!(it, Effect::Deliver(_) | Effect::BatchDone { .. } | Effect::Rejected { .. });
+        if cx.connections.is_inline && !cx.effects.iter().all(is_quick) {
+            // Other effects can wait for a lock, so the log thread leaves them to the shard's task.
+            return;
+        }
+        // The record is removed when the deletion is committed, because this leader may already have been replaced.
+        cx.effects.retain(|effect| {
+            let Effect::QueueGone { queue } = *effect else { return true };
+            self.deleted.push(queue);
+            self.proposals.entry.urgent_ops(&cx.env).deleted(queue);
+            false
+        });
+        for queue in self.deleted.extract_if(.., |queue| !cx.env.has_record(*queue)) {
+            self.proposals.entry.urgent_ops(&cx.env).drop_queue(queue);
+        }
+        cx.env.dispatch(cx.connections, cx.effects);
+    }
+
+    /// Prepares a graceful shutdown: reduces the reservations to what was delivered, and logs the settlements in this turn.
+    pub(crate) fn flush(&mut self, queues: &mut Shard) {
+        queues.end_to_hand_out();
+        self.settlements.is_urgent = true;
+    }
+
+    fn is_entry_due(&self) -> bool {
+        self.proposals.entry.is_urgent || self.settlements.is_urgent || self.replies.needs_entry()
+    }
+
+    fn close_entry_if_due(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) {
+        self.settlements.collect_journals(cx.queues, &cx.env);
+        let entry = &mut self.proposals.entry;
+        if !entry.deferred.iter().all(|queue| cx.queues.queue(*queue).is_some_and(Machine::has_delivered_proposed)) {
+            entry.end_deferral();
+        }
+        let is_deferring = !entry.deferred.is_empty();
+        self.settlements.schedule(now_ms, is_deferring, || match is_deferring || cx.connections.is_inline {
+            _ if cx.env.is_log_full() => FULL_LOG_MS,
+            true => DEFER_MS,
+            false => SETTLE_MS,
+        });
+        if !self.is_entry_due() && self.settlements.due_at_ms().is_none_or(|due| due > now_ms) {
+            return;
+        }
+        for (queue, journal) in self.settlements.take_journals() {
+            self.proposals.entry.ops(&cx.env).journal(queue, &journal);
+        }
+        if self.replies.needs_entry() {
+            // An entry is written even if nothing changed: its commit proves that this node was the leader.
+            self.proposals.entry.ops(&cx.env);
+        }
+        let entry = self.proposals.close_entry(&cx.env);
+        let is_needed = |connection| cx.connections.has(connection) || self.batches.queued().len() > 0;
+        self.replies.logged(entry, self.proposals.last_committed(), is_needed);
+        if self.settlements.logged(entry) {
+            self.complete(cx);
+        }
+    }
+
+    /// Passes the closed entries to `propose`. It removes those that Raft accepts, and appends their positions to the second list.
+    pub(crate) fn propose(
+        &mut self,
+        now_ms: u64,
+        propose: impl FnOnce(&mut VecDeque<Payload>, &mut VecDeque<Proposed>) -> Result<(), ProposeError>,
+    ) {
+        self.retry_at_ms = match self.proposals.propose(propose) {
+            // The forwarders resend their batches to the next leader.
+            Ok(()) | Err(ProposeError::NotLeader) => self.batches.has_blocked().then_some(now_ms + FULL_LOG_MS),
+            Err(_) => Some(now_ms + RETRY_MS),
+        };
+    }
+
+    /// A batch that this leader has accepted and that is not done.
+    pub(crate) fn open_batch(&self, id: BatchId) -> Option<&Arc<Batch>> {
+        self.batches.get(id).map(|open| &open.batch)
+    }
+
+    /// A queue has rejected the message at this position of a committed batch.
+    pub(crate) fn message_rejected(&self, id: BatchId, position: usize, cx: &mut Context<'_, impl Environment>) {
+        if let Some(open) = self.batches.get(id)
+            && let Some(enqueue) = filters::enqueues(&open.batch).nth(position)
+        {
+            filters::reject(open.from, id, &open.batch, enqueue.publish, cx);
+        }
+    }
+
+    /// An entry with this publish identifier is being applied.
+    pub(crate) fn publish_committed(&mut self, id: PublishId) {
+        self.proposed_ids.remove(&id);
+    }
+
+    /// A message with its own TTL has been enqueued.
+    pub(crate) fn note_message_ttl(&mut self, cx: &mut Context<'_, impl Environment>) {
+        self.settings.note_message_ttl();
+        self.settings.require(&cx.env, cx.queues);
+    }
+
+    /// The entry at this position has been applied. It may be an earlier leader's.
+    pub(crate) fn applied(&mut self, position: Proposed, cx: &mut Context<'_, impl Environment>) {
+        if let Some(entry) = self.proposals.commit(position) {
+            self.settlements.committed(entry, |id| self.batches.get(id).is_some_and(|open| open.batch.urgent));
+            self.complete(cx);
+        }
+    }
+}

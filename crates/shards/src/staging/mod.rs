@@ -1,0 +1,405 @@
+//! Collects the ops and messages that a connection sends to the shards at the end of its turn.
+//!
+//! Small messages are copied, one after the other, into one buffer that all batches of the turn share. That buffer is private and
+//! only accepts complete messages, so the bytes of two messages cannot mix. An incomplete message is a [`Record`] that its
+//! channel owns.
+
+pub(crate) mod routes;
+pub(crate) mod turns;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use durable::{entry, stamps};
+use inboxes::{ClientInput, ShardInput, ShardSlot};
+use queue::{Batch, ConsumerId, Enqueue, Intervals, MessageRef, Op, Outcome, QueueId, Sequence, Targets};
+use runtime::{MessageMemory, pool};
+
+use self::routes::Route;
+use crate::shards::Shards;
+
+/// A turn's buffer with less than this in it is not handed over but copied.
+const HAND_OVER_BYTES: usize = 32 * 1024;
+/// A message this large gets a buffer of its own when it is complete.
+pub const OWN_BUFFER_BYTES: usize = 16 * 1024;
+/// A message this large becomes a log entry of its own. A smaller one costs less to copy than an entry does.
+const OWN_ENTRY_BYTES: usize = 48 * 1024;
+/// What an op counts for in the bytes in flight, beside its message.
+const OP_BYTES: usize = 96;
+
+/// A message in a buffer of its own.
+#[derive(Debug, Default)]
+pub struct Record {
+    /// Envelope, properties and body.
+    pub bytes: Vec<u8>,
+    /// The length of the envelope.
+    pub envelope_bytes: u16,
+    /// The length of the properties.
+    pub properties_bytes: u32,
+}
+
+impl Record {
+    /// Begins a message with its envelope: exchange and routing key as two adjacent short strings.
+    #[inline]
+    pub fn begin(envelope: &[u8]) -> Self {
+        let mut bytes = pool::take_record();
+        bytes.extend_from_slice(envelope);
+        let envelope_bytes = u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes");
+        Self { bytes, envelope_bytes, properties_bytes: 0 }
+    }
+
+    /// Envelope, properties and body.
+    #[inline]
+    pub fn parts(&self) -> (&[u8], &[u8], &[u8]) {
+        let (envelope, rest) = self.bytes.split_at(usize::from(self.envelope_bytes));
+        let (properties, body) = rest.split_at(self.properties_bytes as usize);
+        (envelope, properties, body)
+    }
+
+    /// Makes the bytes shareable, and counts them in `memory`.
+    pub fn share(self, memory: &Arc<MessageMemory>) -> Bytes {
+        hold(self.bytes, memory)
+    }
+}
+
+/// Room for ops that a turn gets at once, at most: a full read of small messages.
+const MAX_EXPECTED_OPS: usize = 1024;
+
+#[derive(Debug, Default)]
+struct Stage {
+    ops: Vec<Op>,
+    /// How many the last turn had: the next one probably has about as many.
+    expected_ops: usize,
+    /// Buffers beside the turn's own, which is number 0.
+    own: Vec<Bytes>,
+    own_bytes: usize,
+    registered: bool,
+}
+
+/// What is gathered.
+#[derive(Debug)]
+pub struct Staging {
+    data: Vec<u8>,
+    /// See [`Staging::extra_copies`].
+    extra_copies: u64,
+    /// By shard, up to the highest one that the connection has used.
+    stages: Vec<Stage>,
+    /// Whether any stage has an op. Most turns have none: they brought an event, or nothing.
+    staged: bool,
+    next_number: u64,
+    connection: u64,
+}
+
+/// A batch that was handed over.
+#[derive(Clone, Copy, Debug)]
+pub struct Sent {
+    /// The shard.
+    pub shard: ShardSlot,
+    /// The batch's number.
+    pub number: u64,
+    /// What it counts until it is done.
+    pub bytes: usize,
+}
+
+impl Staging {
+    /// The staging of a connection.
+    pub fn new(connection: u64) -> Self {
+        Self { data: Vec::new(), extra_copies: 0, stages: Vec::new(), staged: false, next_number: 1, connection }
+    }
+
+    #[inline(always)]
+    fn stage(&mut self, shard: ShardSlot) -> &mut Stage {
+        if shard.index() >= self.stages.len() {
+            self.add_stages(shard.index() + 1);
+        }
+        &mut self.stages[shard.index()]
+    }
+
+    #[cold]
+    fn add_stages(&mut self, count: usize) {
+        self.stages.reserve_exact(count - self.stages.len());
+        self.stages.resize_with(count, Stage::default);
+    }
+
+    /// The turn may bring so many bytes: a buffer that has nothing yet gets room for them.
+    pub fn expect(&mut self, bytes: usize) {
+        if self.data.capacity() == 0 {
+            self.data = Vec::with_capacity(bytes);
+        }
+    }
+
+    /// How many queue entries the staged messages create beyond one per message.
+    #[inline]
+    pub fn extra_copies(&self) -> u64 {
+        self.extra_copies
+    }
+
+    /// Copies a small message into the turn's buffer and stages it for all queues of a route.
+    ///
+    /// `publish` identifies the message if a queue rejects it; 0 means that a rejection is not reported.
+    #[inline(always)]
+    pub fn enqueue_parts(&mut self, route: &Route, envelope: &[u8], properties: &[u8], body: &[u8], publish: u64) {
+        if self.data.capacity() == 0 {
+            self.data = pool::take_stage();
+        }
+        let start = self.data.len();
+        for part in [envelope, properties, body] {
+            self.data.extend_from_slice(part);
+        }
+        let (ttl_ms, priority) = stamps::ttl_and_priority(properties);
+        let message = MessageRef {
+            buffer: 0,
+            start: u32::try_from(start).expect("a turn gathers less than 4 GiB"),
+            len: u32::try_from(self.data.len() - start).expect("a turn gathers less than 4 GiB"),
+            envelope_bytes: u16::try_from(envelope.len()).expect("two short strings are at most 512 bytes"),
+            properties_bytes: u32::try_from(properties.len()).expect("a frame is smaller than 4 GiB"),
+        };
+        self.extra_copies += route.copies.saturating_sub(1);
+        for (shard, targets) in &route.shards {
+            self.op(*shard, Op::Enqueue(Enqueue { targets: targets.clone(), message, ttl_ms, priority, publish }));
+        }
+    }
+
+    /// Stages a complete message for all queues of a route. A small message is copied; a large one keeps its buffer.
+    #[inline]
+    pub fn enqueue_record(&mut self, route: &Route, record: Record, publish: u64, memory: &Arc<MessageMemory>) {
+        if record.bytes.len() < OWN_BUFFER_BYTES {
+            let (envelope, properties, body) = record.parts();
+            self.enqueue_parts(route, envelope, properties, body, publish);
+            return pool::put_record(record.bytes);
+        }
+        let Record { envelope_bytes, properties_bytes, .. } = record;
+        self.enqueue_shared(route, &record.share(memory), envelope_bytes, properties_bytes, publish);
+    }
+
+    /// Stages a message in a shareable buffer for all queues of a route.
+    pub fn enqueue_shared(
+        &mut self,
+        route: &Route,
+        message: &Bytes,
+        envelope_bytes: u16,
+        properties_bytes: u32,
+        publish: u64,
+    ) {
+        self.extra_copies += route.copies.saturating_sub(1);
+        for (shard, targets) in &route.shards {
+            self.enqueue_own(*shard, targets.clone(), message.clone(), envelope_bytes, properties_bytes, publish);
+        }
+    }
+
+    /// Stages a message that lies in a buffer of its own.
+    pub fn enqueue_own(
+        &mut self,
+        shard: ShardSlot,
+        targets: Targets,
+        buffer: Bytes,
+        envelope_bytes: u16,
+        properties_bytes: u32,
+        publish: u64,
+    ) {
+        let properties = usize::from(envelope_bytes);
+        let (ttl_ms, priority) = stamps::ttl_and_priority(&buffer[properties..properties + properties_bytes as usize]);
+        let stage = self.stage(shard);
+        let message = MessageRef {
+            buffer: u32::try_from(stage.own.len() + 1).expect("fewer buffers than messages in a turn"),
+            start: 0,
+            len: u32::try_from(buffer.len()).expect("messages are limited to less than 4 GiB"),
+            envelope_bytes,
+            properties_bytes,
+        };
+        stage.own_bytes += buffer.len();
+        stage.own.push(buffer);
+        self.op(shard, Op::Enqueue(Enqueue { targets, message, ttl_ms, priority, publish }));
+    }
+
+    /// Stages the settling of one delivery. A run of them for the same consumer is one op.
+    #[inline]
+    pub fn settle(
+        &mut self,
+        shard: ShardSlot,
+        queue: QueueId,
+        consumer: ConsumerId,
+        outcome: Outcome,
+        sequence: Sequence,
+    ) {
+        let ops = &mut self.stage(shard).ops;
+        if let Some(Op::Settle { queue: q, consumer: c, outcome: o, sequences }) = ops.last_mut()
+            && (*q, *c, *o) == (queue, consumer, outcome)
+        {
+            sequences.push(sequence);
+            return;
+        }
+        self.op(shard, Op::Settle { queue, consumer, outcome, sequences: Intervals::one(sequence) });
+    }
+
+    /// Stages any op.
+    #[inline(always)]
+    pub fn op(&mut self, shard: ShardSlot, op: Op) {
+        self.staged = true;
+        let stage = self.stage(shard);
+        if stage.ops.capacity() == 0 {
+            stage.ops.reserve(stage.expected_ops);
+        }
+        stage.ops.push(op);
+    }
+
+    /// Whether there is any op since the last flush.
+    pub fn has_ops(&self) -> bool {
+        self.staged
+    }
+
+    /// Makes sure that the shard knows the connection; needed before its first batch.
+    pub fn register(&mut self, shard: ShardSlot, shards: &Shards, handle: &Arc<inboxes::ConnectionHandle>) {
+        let stage = self.stage(shard);
+        if !stage.registered {
+            stage.registered = true;
+            shards.mailbox(shard).send(ShardInput::Client(ClientInput::Register(Arc::clone(handle))));
+        }
+    }
+
+    /// Sends the staged batches, and passes each to `sent`. `urgent` means that a client waits for their settlements.
+    pub fn flush(
+        &mut self,
+        shards: &Shards,
+        handle: &Arc<inboxes::ConnectionHandle>,
+        urgent: bool,
+        mut sent: impl FnMut(Sent),
+    ) {
+        if !std::mem::take(&mut self.staged) {
+            return self.end_turn();
+        }
+        // With one shard the turn's buffer can go as it is; else the local shards share it, and a durable shard gets a copy of its
+        // part, because its batch is what goes to the log.
+        let busy = |stage: &&Stage| !stage.ops.is_empty();
+        let sole = self.stages.iter().filter(busy).count() == 1;
+        let durable = self.stages.iter().skip(shards.table().memory_slots().len()).any(|stage| busy(&stage));
+        let mut shared: Option<Bytes> = None;
+        for shard in 0..self.stages.len() {
+            if self.stages[shard].ops.is_empty() {
+                continue;
+            }
+            let index = ShardSlot::from_index(shard);
+            self.register(index, shards, handle);
+            let stage = &mut self.stages[shard];
+            let ops = std::mem::take(&mut stage.ops);
+            stage.expected_ops = ops.len().min(MAX_EXPECTED_OPS);
+            let own = std::mem::take(&mut stage.own);
+            let own_bytes = std::mem::take(&mut stage.own_bytes);
+            let mut send = |number: &mut u64, ops: Vec<Op>, buffers: Vec<Bytes>, bytes: usize| {
+                let bytes = bytes + ops.len() * OP_BYTES;
+                let batch = Batch { connection: self.connection, number: *number, urgent, ops, buffers };
+                sent(Sent { shard: index, number: *number, bytes });
+                *number += 1;
+                shards.hand_over(index, batch);
+            };
+            if shards.table().is_durable(index) {
+                let turn = if sole && own.is_empty() { Turn::Whole(&mut self.data) } else { Turn::Part(&self.data) };
+                // A client that waits for its turn may be committing a transaction, which is split as little as possible.
+                let shares_from = if urgent { usize::MAX } else { OWN_ENTRY_BYTES };
+                for DurableEntry { ops, copied, shared } in durable_entries(ops, turn, &own, shares_from) {
+                    let payload = shared.or_else(|| (!copied.is_empty()).then(|| hold(copied, shards.memory())));
+                    let bytes = payload.as_ref().map_or(0, Bytes::len);
+                    send(&mut self.next_number, ops, payload.into_iter().collect(), bytes);
+                }
+                continue;
+            }
+            let data = shared.get_or_insert_with(|| freeze(&mut self.data, durable, shards.memory())).clone();
+            let bytes = data.len() + own_bytes;
+            let buffers = std::iter::once(data).chain(own).collect();
+            send(&mut self.next_number, ops, buffers, bytes);
+        }
+        self.end_turn();
+    }
+
+    /// Gives the turn's buffer back, unless it was handed over.
+    fn end_turn(&mut self) {
+        self.extra_copies = 0;
+        if self.data.capacity() > 0 {
+            pool::put_stage(std::mem::take(&mut self.data));
+        }
+    }
+
+    /// The connection ends: no shard needs to know it any more. Comes after the last flush.
+    pub fn unregister(&mut self, shards: &Shards) {
+        for (shard, stage) in self.stages.iter_mut().enumerate() {
+            if std::mem::take(&mut stage.registered) {
+                let shard = ShardSlot::from_index(shard);
+                shards.mailbox(shard).send(ShardInput::Client(ClientInput::Unregister(self.connection)));
+            }
+        }
+    }
+}
+
+/// Makes the turn's buffer shareable: as it is, or (`keep`, or it is mostly empty) as a copy of its exact size, so that a few small
+/// messages do not pin a large buffer.
+fn freeze(data: &mut Vec<u8>, keep: bool, memory: &Arc<MessageMemory>) -> Bytes {
+    if data.is_empty() {
+        Bytes::new()
+    } else if keep || data.len() < HAND_OVER_BYTES {
+        memory.hold(data.to_vec())
+    } else {
+        memory.hold(std::mem::take(data))
+    }
+}
+
+/// Makes a buffer shareable, in a buffer of its size if it wastes much.
+fn hold(mut buffer: Vec<u8>, memory: &Arc<MessageMemory>) -> Bytes {
+    if buffer.len() * 2 < buffer.capacity() {
+        buffer.shrink_to_fit();
+    }
+    memory.hold(buffer)
+}
+
+/// The turn's buffer, for a durable shard.
+enum Turn<'a> {
+    /// All of it is for this shard: it can be taken.
+    Whole(&'a mut Vec<u8>),
+    /// It is shared with others.
+    Part(&'a [u8]),
+}
+
+/// A batch for a durable shard. Its messages are in one of the two buffers, which goes to the log as it is.
+#[derive(Default)]
+struct DurableEntry {
+    ops: Vec<Op>,
+    copied: Vec<u8>,
+    /// The buffer of a single large message.
+    shared: Option<Bytes>,
+}
+
+/// Splits ops into batches whose messages make log entries of a bounded size. A message in its own buffer is not copied if it has
+/// at least `shares_from` bytes.
+fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usize) -> Vec<DurableEntry> {
+    let data = match turn {
+        Turn::Whole(data) if ops.iter().any(|op| matches!(op, Op::Enqueue(_))) => {
+            // A few small messages are copied, so that the buffer stays with its thread.
+            let copied = if data.len() < HAND_OVER_BYTES { data.clone() } else { std::mem::take(data) };
+            return vec![DurableEntry { ops, copied, shared: None }];
+        }
+        Turn::Whole(_) => return vec![DurableEntry { ops, ..DurableEntry::default() }],
+        Turn::Part(data) => data,
+    };
+    let (mut entries, mut current) = (Vec::new(), DurableEntry::default());
+    for mut op in ops {
+        if let Op::Enqueue(Enqueue { message, .. }) = &mut op {
+            let buffer = message.buffer.checked_sub(1).map(|index| &own[index as usize]);
+            let bytes = &buffer.map_or(data, |buffer| buffer)[message.start as usize..][..message.len as usize];
+            let shared = buffer.filter(|buffer| buffer.len() == bytes.len() && bytes.len() >= shares_from);
+            let is_full = shared.is_some() || current.copied.len() + bytes.len() > entry::ENTRY_BYTES;
+            if current.shared.is_some() || is_full && !current.copied.is_empty() {
+                let identity = current.ops.pop_if(|op| matches!(op, Op::Identify(_)));
+                entries.push(std::mem::take(&mut current));
+                current.ops.extend(identity);
+            }
+            message.buffer = 0;
+            message.start = u32::try_from(current.copied.len()).expect("entries are smaller than 4 GiB");
+            match shared {
+                Some(buffer) => current.shared = Some(buffer.clone()),
+                None => current.copied.extend_from_slice(bytes),
+            }
+        }
+        current.ops.push(op);
+    }
+    entries.push(current);
+    entries
+}
