@@ -79,7 +79,13 @@ pub struct HeldBack {
 }
 
 /// What of a message waits in delayed exchanges.
-pub fn held_back(shards: &Shards, routes: &RouteSet, envelope: &[u8], properties: Properties<'_>, body: &[u8]) -> Vec<HeldBack> {
+pub fn held_back(
+    shards: &Shards,
+    routes: &RouteSet,
+    envelope: &[u8],
+    properties: Properties<'_>,
+    body: &[u8],
+) -> Vec<HeldBack> {
     let now_ms = clock::latest_ms();
     let pack = |delay: &Delay| {
         let due_ms = now_ms.saturating_add(delay.ms);

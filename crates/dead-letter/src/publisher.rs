@@ -235,7 +235,7 @@ impl DeadLetterPublisher {
             debug_assert_eq!(next.location, record.location, "an exchange has its ranges on one shard");
             self.outlet.stage(&Route::to(&[next], self.shards.table()), packed, name);
             let (queue, sequences) = (letter.queue, Intervals::one(letter.sequence));
-            self.outlet.staging.op(self.shards.slot(&record), Op::DeadLetterDone { queue, sequences });
+            self.outlet.staging.op(self.shards.slot(record), Op::DeadLetterDone { queue, sequences });
             return Reached::NextRange;
         }
         let properties = Properties::from_raw_trusted(delayed.properties);

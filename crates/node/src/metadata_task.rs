@@ -42,7 +42,7 @@ use metadata::{
     local_queue,
 };
 use queue::{Op as QueueOp, QueueId};
-use replication::{GroupHandle, NodeMessage, Peers};
+use replication::{ClusterTime, GroupHandle, NodeMessage, Peers};
 use runtime::Mailbox;
 use shards::Shards;
 use storage::Index;
@@ -87,6 +87,7 @@ pub(crate) struct ReplicatedMetadata {
     connections: Arc<Connections>,
     peers: Arc<Peers>,
     group: GroupHandle,
+    time: Arc<ClusterTime>,
     exchange_states: Arc<ExchangeStateTransfer>,
     inbox: Arc<Mailbox<MetadataInput>>,
     state: Replicated,
@@ -138,6 +139,7 @@ impl ReplicatedMetadata {
         settings: Arc<Settings>,
         shards: Arc<Shards>,
         connections: Arc<Connections>,
+        time: Arc<ClusterTime>,
         exchange_states: Arc<ExchangeStateTransfer>,
         state: Replicated,
     ) -> Self {
@@ -150,6 +152,7 @@ impl ReplicatedMetadata {
             connections,
             peers,
             group,
+            time,
             exchange_states,
             inbox,
             state,

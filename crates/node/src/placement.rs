@@ -153,7 +153,7 @@ mod tests {
         assert_eq!((&*name, serde_json::from_str::<Value>(&value).unwrap()), ("node-ab", stored));
         let chosen =
             AdminOp::SetParameter { component: "placement".into(), name: "leader-3".into(), value: "171".into() };
-        assert_eq!(choose_leader(3, Some(member)), chosen);
+        assert_eq!(choose_leader(ShardId(3), Some(member)), chosen);
         assert_eq!(PlacementSettings::from_json(&json!({"tags": 1, "voters": "x"})), PlacementSettings::default());
     }
 }

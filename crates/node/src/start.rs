@@ -180,6 +180,7 @@ impl Node {
             Arc::clone(settings),
             Arc::clone(shards),
             Arc::clone(connections),
+            Arc::clone(self.driver.time()),
             Arc::clone(&self.exchange_states),
             state,
         );

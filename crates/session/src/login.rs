@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use amqp::{Exception, MethodId, ReplyCode};
 use auth_backends::Attempt;
-use inboxes::{ConnectionInfo, Event, ProtocolKind, ShardSlot};
+use inboxes::{ConnectionInfo, Event, ProtocolKind};
 use node::quota::Question;
 use queue::QueueId;
 use tls::TlsSession;
@@ -191,7 +191,7 @@ pub(crate) fn secret_refused(cx: &Context, reason: &LoginError) -> Refusal {
 }
 
 /// Checks in the background whether the user's new token still permits its consumers.
-pub(crate) fn reauthorize(cx: &Context, user: &Arc<User>, consumers: impl Iterator<Item = (ShardSlot, QueueId)>) {
+pub(crate) fn reauthorize(cx: &Context, user: &Arc<User>, consumers: impl Iterator<Item = (u32, QueueId)>) {
     let consumers: Vec<_> =
         consumers.filter_map(|(consumer, queue)| Some((consumer, cx.queue_by_id(queue)?))).collect();
     if consumers.is_empty() {

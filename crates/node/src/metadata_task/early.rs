@@ -4,7 +4,6 @@
 //! die in between, nobody is there who has been told of it.
 
 use cluster::Proposed;
-use durable::METADATA;
 use inboxes::Payload;
 use metadata::{Change, ClusterOp, Op, is_durable};
 

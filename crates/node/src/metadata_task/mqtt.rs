@@ -60,7 +60,7 @@ impl ReplicatedMetadata {
 
     /// On the leader: ends the connections of nodes that are down, and removes what has expired.
     pub(super) fn reconcile_mqtt(&mut self, is_down: impl Fn(OwnerNode) -> bool) {
-        if !self.shards.time().has_time() {
+        if !self.time.has_time() {
             return;
         }
         let (now_ms, latest_ms) = clock::bounds_ms();

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use cluster::MemberId;
-use durable::METADATA;
 use inboxes::Progress;
 use metadata::Applied;
 use replication::NodeMessage;

@@ -32,7 +32,7 @@ pub struct Driver {
     peers: Arc<Peers>,
     groups: Arc<Groups>,
     membership: Arc<Membership>,
-    time: ClusterTime,
+    time: Arc<ClusterTime>,
     direct_replies: Arc<DirectReplies>,
     /// Held until all parts know of a link change, so that a link's end is never reported after its successor's start.
     /// Locked before everything else.
@@ -55,7 +55,7 @@ impl Driver {
         let groups = Arc::clone(membership.groups());
         Self {
             peers: Arc::clone(groups.peers()),
-            time: ClusterTime::new(Arc::clone(&groups)),
+            time: Arc::new(ClusterTime::new(Arc::clone(&groups))),
             groups,
             membership,
             direct_replies,
@@ -66,7 +66,7 @@ impl Driver {
     }
 
     /// The agreement on the cluster time.
-    pub fn time(&self) -> &ClusterTime {
+    pub fn time(&self) -> &Arc<ClusterTime> {
         &self.time
     }
 

@@ -118,7 +118,7 @@ impl Consuming {
     }
 
     /// The durable shards in which these channels have settled messages.
-    pub(crate) fn settled_in(&self, numbers: &[u16]) -> BTreeSet<u32> {
+    pub(crate) fn settled_in(&self, numbers: &[u16]) -> BTreeSet<ShardSlot> {
         let channels = numbers.iter().filter_map(|number| self.channels.get(number));
         channels.flat_map(|channel| channel.settled_in.iter().copied()).collect()
     }
@@ -143,7 +143,7 @@ impl Consuming {
     }
 
     /// All consumers with their queues.
-    pub(crate) fn queues(&self) -> impl Iterator<Item = (ShardSlot, QueueId)> {
+    pub(crate) fn queues(&self) -> impl Iterator<Item = (u32, QueueId)> {
         self.consumers.iter().map(|(&number, consumer)| (number, consumer.queue))
     }
 

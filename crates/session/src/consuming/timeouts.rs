@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use amqp::{MethodId, ReplyCode};
-use inboxes::ShardSlot;
 use queue::{Outcome, QueueId};
 use rustc_hash::FxHashMap;
 use topology::{QueueKind, QueueRecord};
@@ -89,7 +88,7 @@ impl Consuming {
             };
             Some(((consumer, queue), timeout?))
         };
-        let mut unchecked: FxHashMap<(ShardSlot, QueueId), Duration> =
+        let mut unchecked: FxHashMap<(u32, QueueId), Duration> =
             unacked.sources().filter_map(with_timeout).collect();
         let (mut expired, mut next) = (Vec::new(), Duration::MAX);
         let mut deliveries = unacked.iter().filter(|entry| !entry.is_returned());

@@ -52,7 +52,7 @@ struct Sources {
     slots: Vec<Source>,
     /// The slots that are not in `index`.
     free: Vec<u32>,
-    index: FxHashMap<(ShardSlot, QueueId), u32>,
+    index: FxHashMap<(u32, QueueId), u32>,
     /// The slot that was last acquired. It is not free.
     last: usize,
     /// The size of `index` at which the sources without deliveries are removed.

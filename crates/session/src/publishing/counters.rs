@@ -117,7 +117,7 @@ mod tests {
     fn route(queues: &[u64]) -> Arc<Route> {
         let queues: Vec<QueueId> = queues.iter().copied().map(QueueId).collect();
         let mut route = Route::default();
-        route.shards.push((0, Targets::Many(queues.into())));
+        route.shards.push((inboxes::ShardSlot::default(), Targets::Many(queues.into())));
         Arc::new(route)
     }
 

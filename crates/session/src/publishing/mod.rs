@@ -79,7 +79,7 @@ impl Publishing {
     pub(crate) fn new(cx: &Context) -> Self {
         Self {
             channels: FxHashMap::default(),
-            router: Router::new(cx),
+            router: Router::default(),
             confirming: Vec::new(),
             confirming_since: VecDeque::new(),
             keys_in_flight: Vec::new(),
@@ -291,7 +291,7 @@ impl Publishing {
         }
         let mut is_enqueued = has_duplicate;
         for (position, held) in (1..).zip(publishes) {
-            let current = held.current_route(&cx.vhost().read());
+            let current = held.current_route(&cx.node, &cx.vhost().read());
             let HeldPublish { message, envelope_bytes, properties_bytes, mandatory, destinations, .. } = held;
             let parts = split(&message, envelope_bytes, properties_bytes);
             if cx.vhost().is_traced() {

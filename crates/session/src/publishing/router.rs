@@ -47,7 +47,7 @@ impl Destinations {
 }
 
 /// Routes the messages of a session, and caches their routes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Router {
     cache: RouteCache,
     /// Reused for each lookup.
@@ -55,10 +55,6 @@ pub(super) struct Router {
 }
 
 impl Router {
-    pub(super) fn new(cx: &Context) -> Self {
-        Self { cache: RouteCache::default(), found: RouteSet::new() }
-    }
-
     #[inline]
     pub(super) fn cached(&self, envelope: &[u8], versions: Versions) -> Option<&Arc<Route>> {
         self.cache.get(envelope, versions)

@@ -78,13 +78,13 @@ impl Transaction {
 
 impl HeldPublish {
     /// The route at commit time. A queue that was deleted and declared again receives the message; a deleted queue does not.
-    pub(super) fn current_route(&self, topology: &Topology) -> Arc<Route> {
+    pub(super) fn current_route(&self, node: &Node, topology: &Topology) -> Arc<Route> {
         let Destinations { route, queues, .. } = &self.destinations;
         let find = |queue: &Arc<QueueRecord>| topology.find_queue(&queue.name);
         if queues.iter().all(|queue| find(queue).is_some_and(|now| now.id == queue.id)) {
             return Arc::clone(route);
         }
         let queues: Vec<_> = queues.iter().filter_map(|queue| find(queue).cloned()).collect();
-        Arc::new(Route::to(&queues, cx.node.shards().table()))
+        Arc::new(Route::to(&queues, node.shards().table()))
     }
 }
