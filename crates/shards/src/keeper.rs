@@ -1,5 +1,5 @@
-//! Keeps the disk that durable queues use near what is alive in them: decides which files of the log are to be emptied and when, has
-//! shards store their state so that the log can forget, and lets dead segments go.
+//! Keeps the disk use of durable queues close to their live data. Schedules the compaction of log files and segments, requests
+//! snapshots so that the log can drop entries, and deletes dead segments.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
@@ -15,33 +15,33 @@ use topology::ShardId;
 
 use crate::shards::Shards;
 
-/// How often it looks. A fast device fills a file of the log in a quarter of a second.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Without an entry for so long, the node is at rest: it then gives up all space that it does not need.
-const REST_AFTER: Duration = Duration::from_secs(10);
-/// Free files that the log has not needed for so long are given up.
+/// The time between two checks. A fast device fills a log file in a quarter of a second.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// After this time without an entry, the node is idle and frees all space that it does not need.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+/// Spare log files are deleted after this time without use.
 const UNUSED_AFTER: Duration = Duration::from_secs(10);
-/// Files that could not be emptied are tried again after this.
+/// The delay before a failed compaction is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// How often it looks for segments that are mostly dead, which takes longer.
+/// The time between two searches for mostly dead segments, which cost more than other checks.
 const REWRITE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The task.
 pub struct LogKeeper {
     shards: Arc<Shards>,
-    /// Whether a shard still moves messages.
+    /// Alive while a shard or a background thread works for the keeper.
     moving: Weak<()>,
-    /// The last files that were to be emptied, and when.
-    emptied: Option<(RangeInclusive<FileNumber>, Instant)>,
+    /// The log files whose compaction was requested last, and when.
+    compacted: Option<(RangeInclusive<FileNumber>, Instant)>,
     rewritten: Instant,
-    /// Segments that were mostly dead at the last look, and how many messages were alive in each.
+    /// The segments that were mostly dead at the last check, with their numbers of live messages.
     due: FxHashMap<SegmentNumber, u64>,
-    /// Where the log ended at the last look, and since when.
+    /// The end of the log at the last check. It has not moved since `quiet_since`.
     end: (FileNumber, u32),
     quiet_since: Instant,
-    /// Since the node is at rest, its free files have been given up.
-    at_rest: bool,
-    /// When it last gave up free files that were not needed.
+    /// The spare files have been deleted since the node became idle.
+    has_freed_spares: bool,
+    /// When unused spare files were last deleted.
     trimmed: Instant,
 }
 
@@ -53,27 +53,27 @@ impl LogKeeper {
         Self {
             shards,
             moving: Weak::new(),
-            emptied: None,
+            compacted: None,
             rewritten: now,
             due: FxHashMap::default(),
             end,
             quiet_since: now,
-            at_rest: false,
+            has_freed_spares: false,
             trimmed: now,
         }
     }
 
     /// Runs for as long as the node does.
     pub async fn run(mut self) {
-        let mut interval = tokio::time::interval(LOOK_INTERVAL);
+        let mut interval = tokio::time::interval(CHECK_INTERVAL);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             interval.tick().await;
-            self.look(Instant::now());
+            self.check(Instant::now());
         }
     }
 
-    fn look(&mut self, now: Instant) {
+    fn check(&mut self, now: Instant) {
         let log = self.shards.store().log();
         if log.stopped().is_some() {
             return;
@@ -81,19 +81,19 @@ impl LogKeeper {
         let end = log.end();
         if end != self.end {
             (self.end, self.quiet_since) = (end, now);
-            self.at_rest = false;
+            self.has_freed_spares = false;
         }
-        let rests = now.duration_since(self.quiet_since) >= REST_AFTER;
+        let is_idle = now.duration_since(self.quiet_since) >= IDLE_AFTER;
         if self.moving.strong_count() > 0 {
             return;
         }
         let may_compact = !self.shards.has_pinned_files();
-        if may_compact && (self.delete_dead() || self.empty_files(now, rests) || self.rewrite(now)) {
+        if may_compact && (self.delete_dead() || self.compact_log(now, is_idle) || self.rewrite(now)) {
             return;
         }
-        self.shorten(rests);
-        if rests && !self.at_rest {
-            self.at_rest = true;
+        self.request_snapshots(is_idle);
+        if is_idle && !self.has_freed_spares {
+            self.has_freed_spares = true;
             self.in_background("cannot delete spare write-ahead log files", |shards| {
                 shards.store().log().release_free_files()
             });
@@ -116,10 +116,10 @@ impl LogKeeper {
         dead
     }
 
-    /// Has what is alive in the oldest files of the log copied out, if that is due.
-    fn empty_files(&mut self, now: Instant, rests: bool) -> bool {
-        let Some(files) = self.shards.store().log().copy_out_due(rests.then_some(0)) else { return false };
-        let again = self.emptied.as_ref().is_some_and(|(last, when)| *last == files && now < *when + RETRY_AFTER);
+    /// Requests the compaction of the oldest log files, if it is due.
+    fn compact_log(&mut self, now: Instant, is_idle: bool) -> bool {
+        let Some(files) = self.shards.store().log().copy_out_due(is_idle.then_some(0)) else { return false };
+        let again = self.compacted.as_ref().is_some_and(|(last, when)| *last == files && now < *when + RETRY_AFTER);
         if again {
             return false;
         }
@@ -127,7 +127,7 @@ impl LogKeeper {
         for shard_id in self.shards.table().shard_ids() {
             self.send(shard_id, Files::Log(files.clone()), &guard);
         }
-        self.emptied = Some((files, now));
+        self.compacted = Some((files, now));
         true
     }
 
@@ -141,7 +141,7 @@ impl LogKeeper {
         for shard_id in self.shards.table().shard_ids() {
             let due = self.shards.store().segments().rewrite_due(shard_group(shard_id));
             seen.extend(due.iter().copied());
-            // What changed since the last look is being drained.
+            // A segment that has changed since the last check is being drained.
             let unchanged = |&(segment, alive): &(SegmentNumber, u64)| self.due.get(&segment) == Some(&alive);
             let due: Vec<SegmentNumber> = due.into_iter().filter(unchanged).map(|(segment, _)| segment).collect();
             if !due.is_empty() {
@@ -152,15 +152,15 @@ impl LogKeeper {
         Arc::strong_count(&guard) > 1
     }
 
-    /// A file of the log stays while any group needs an entry in it: those that need the oldest store their state. The metadata looks after itself.
-    fn shorten(&self, rests: bool) {
+    /// Requests snapshots from the shards that need the oldest log file. The metadata task stores its own.
+    fn request_snapshots(&self, is_idle: bool) {
         let log = self.shards.store().log();
-        let no_slack = rests || log.admission() == Admission::CriticalOnly;
+        let no_slack = is_idle || log.admission() == Admission::CriticalOnly;
         if log.excess_bytes(no_slack.then_some(0)) == 0 {
             return;
         }
         let Some((groups, _)) = log.most_retentive_groups().filter(|&(_, file)| file < self.end.0) else { return };
-        // Others are groups in which something waits for a moment.
+        // The other groups hold incoming transfers, which end by themselves.
         let is_shard = |id: &ShardId| id.index() < self.shards.table().shard_ids().len();
         for shard_id in groups.into_iter().filter_map(durable::group_shard).filter(is_shard) {
             self.shards.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::MakeSnapshot));

@@ -293,7 +293,7 @@ mod tests {
         assert!(connections.sessions.is_repeated(&again));
         connections.sessions.repeat_rejections(&again);
         let events = &connections.sessions.0[&from].events;
-        assert!(matches!(events[..], [(5, Event::Rejected { number: 3, publish: 9, .. })]), "{news:?}");
+        assert!(matches!(events[..], [(5, Event::Rejected { number: 3, publish: 9, .. })]), "{events:?}");
     }
 
     #[test]

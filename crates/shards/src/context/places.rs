@@ -1,4 +1,4 @@
-//! Which node leads the queues of a shard, and which nodes have them.
+//! The leader and the voters of each shard, by node name.
 
 use cluster::MemberId;
 use topology::QueueRecord;
@@ -12,7 +12,7 @@ pub struct Place {
     pub leader: Option<String>,
     /// The nodes that vote.
     pub members: Vec<String>,
-    /// Those of them that run.
+    /// The voters that are running.
     pub online: Vec<String>,
 }
 
@@ -23,13 +23,13 @@ impl Place {
 }
 
 impl ShardContext {
-    /// The node that leads a queue, and those that have it.
+    /// The leader and the voters of a queue.
     pub fn places_of(&self, queue: &QueueRecord) -> (Option<String>, Vec<String>) {
         let place = self.place_of(queue);
         (place.leader, place.members)
     }
 
-    /// Whether a node that runs leads a queue.
+    /// Whether a queue has a running leader.
     pub fn has_leader(&self, queue: &QueueRecord) -> bool {
         let place = self.place_of(queue);
         place.leader.is_some_and(|leader| place.online.contains(&leader))
@@ -39,7 +39,7 @@ impl ShardContext {
         self.places().into_iter().nth(self.slot(queue).index()).unwrap_or_default()
     }
 
-    /// The place of each shard, in their order.
+    /// The place of each shard, by slot.
     pub fn places(&self) -> Vec<Place> {
         let (table, peers, nodes) = (self.table(), self.peers(), self.membership().nodes());
         let name_of = |member: MemberId| nodes.iter().find(|node| node.member == member).map(|node| node.name.clone());

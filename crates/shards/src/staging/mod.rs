@@ -18,13 +18,13 @@ use runtime::{MessageMemory, pool};
 use self::routes::Route;
 use crate::shards::Shards;
 
-/// A turn's buffer with less than this in it is not handed over but copied.
+/// A turn's buffer with fewer bytes is copied, so that its thread can reuse it.
 const HAND_OVER_BYTES: usize = 32 * 1024;
 /// A message this large gets a buffer of its own when it is complete.
 pub const OWN_BUFFER_BYTES: usize = 16 * 1024;
 /// A message this large becomes a log entry of its own. A smaller one costs less to copy than an entry does.
 const OWN_ENTRY_BYTES: usize = 48 * 1024;
-/// What an op counts for in the bytes in flight, beside its message.
+/// The cost of an op in the bytes in flight, without its message.
 const OP_BYTES: usize = 96;
 
 /// A message in a buffer of its own.
@@ -62,21 +62,21 @@ impl Record {
     }
 }
 
-/// Room for ops that a turn gets at once, at most: a full read of small messages.
+/// The most ops for which a turn reserves room: a full read of small messages.
 const MAX_EXPECTED_OPS: usize = 1024;
 
 #[derive(Debug, Default)]
 struct Stage {
     ops: Vec<Op>,
-    /// How many the last turn had: the next one probably has about as many.
+    /// The number of ops in the last turn, as an estimate for the next.
     expected_ops: usize,
-    /// Buffers beside the turn's own, which is number 0.
+    /// The buffers of large messages. They are numbered from 1, because 0 is the turn's buffer.
     own: Vec<Bytes>,
     own_bytes: usize,
     registered: bool,
 }
 
-/// What is gathered.
+/// The ops and messages of a connection's current turn.
 #[derive(Debug)]
 pub struct Staging {
     data: Vec<u8>,
@@ -84,7 +84,7 @@ pub struct Staging {
     extra_copies: u64,
     /// By shard, up to the highest one that the connection has used.
     stages: Vec<Stage>,
-    /// Whether any stage has an op. Most turns have none: they brought an event, or nothing.
+    /// Whether any stage has an op. Most turns only handle events.
     staged: bool,
     next_number: u64,
     connection: u64,
@@ -97,7 +97,7 @@ pub struct Sent {
     pub shard: ShardSlot,
     /// The batch's number.
     pub number: u64,
-    /// What it counts until it is done.
+    /// Its cost in the bytes in flight.
     pub bytes: usize,
 }
 
@@ -121,7 +121,7 @@ impl Staging {
         self.stages.resize_with(count, Stage::default);
     }
 
-    /// The turn may bring so many bytes: a buffer that has nothing yet gets room for them.
+    /// Allocates the turn's buffer with this capacity, unless it exists.
     pub fn expect(&mut self, bytes: usize) {
         if self.data.capacity() == 0 {
             self.data = Vec::with_capacity(bytes);
@@ -187,7 +187,7 @@ impl Staging {
         }
     }
 
-    /// Stages a message that lies in a buffer of its own.
+    /// Stages a message that has a buffer of its own.
     pub fn enqueue_own(
         &mut self,
         shard: ShardSlot,
@@ -212,7 +212,7 @@ impl Staging {
         self.op(shard, Op::Enqueue(Enqueue { targets, message, ttl_ms, priority, publish }));
     }
 
-    /// Stages the settling of one delivery. A run of them for the same consumer is one op.
+    /// Stages the settlement of one delivery. Consecutive ones of the same consumer form one op.
     #[inline]
     pub fn settle(
         &mut self,
@@ -248,7 +248,7 @@ impl Staging {
         self.staged
     }
 
-    /// Makes sure that the shard knows the connection; needed before its first batch.
+    /// Registers the connection with a shard once. This must precede its first batch.
     pub fn register(&mut self, shard: ShardSlot, shards: &Shards, handle: &Arc<inboxes::ConnectionHandle>) {
         let stage = self.stage(shard);
         if !stage.registered {
@@ -268,8 +268,8 @@ impl Staging {
         if !std::mem::take(&mut self.staged) {
             return self.end_turn();
         }
-        // With one shard the turn's buffer can go as it is; else the local shards share it, and a durable shard gets a copy of its
-        // part, because its batch is what goes to the log.
+        // A single shard takes the turn's buffer. Otherwise the in-memory shards share it, and a durable shard gets a copy of its
+        // part, because its batch is written to the log.
         let busy = |stage: &&Stage| !stage.ops.is_empty();
         let sole = self.stages.iter().filter(busy).count() == 1;
         let durable = self.stages.iter().skip(shards.table().memory_slots().len()).any(|stage| busy(&stage));
@@ -311,7 +311,7 @@ impl Staging {
         self.end_turn();
     }
 
-    /// Gives the turn's buffer back, unless it was handed over.
+    /// Returns the turn's buffer to the pool, unless a shard has taken it.
     fn end_turn(&mut self) {
         self.extra_copies = 0;
         if self.data.capacity() > 0 {
@@ -319,7 +319,7 @@ impl Staging {
         }
     }
 
-    /// The connection ends: no shard needs to know it any more. Comes after the last flush.
+    /// Unregisters the connection from all shards, after its last flush.
     pub fn unregister(&mut self, shards: &Shards) {
         for (shard, stage) in self.stages.iter_mut().enumerate() {
             if std::mem::take(&mut stage.registered) {

@@ -1,4 +1,4 @@
-//! Where messages go: routes as a connection keeps them, so that a run of publishes with the same exchange and key is routed once.
+//! A connection's cached routes. Consecutive publishes with the same exchange and routing key are routed once.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault};
@@ -17,31 +17,31 @@ use crate::shards::Shards;
 /// Routes a connection keeps. A publisher rarely uses more exchange and key pairs in turn; RPC replies use one each.
 const CACHED_ROUTES: usize = 16;
 
-/// A message with this header set is not kept by exchanges that keep the last ones.
+/// Recent-history exchanges do not store a message with this header.
 const NO_STORE: &str = "x-recent-history-no-store";
 
-/// The queues of a message, by shard. Empty: it reaches none.
+/// The target queues of a message.
 #[derive(Debug, Default)]
 pub struct Route {
-    /// For each shard its queues.
+    /// The queues by shard, in slot order. Empty if the message is unroutable.
     pub shards: Vec<(ShardSlot, Targets)>,
     /// One of the queues refuses messages when it is full.
     pub may_refuse: bool,
-    /// How many queues these are.
+    /// The number of queues.
     pub copies: u64,
-    /// Exchanges on the way that keep the last messages.
+    /// The recent-history exchanges on the route.
     histories: Vec<Arc<History>>,
     /// The version of the topology that it was found in.
     version: u64,
 }
 
 impl Route {
-    /// What was found for a message in this version of the topology.
+    /// The route for a routing result in this version of the topology.
     pub fn found(routes: &RouteSet, version: u64, table: &ShardTable) -> Self {
         Self { histories: routes.histories().to_vec(), version, ..Self::to(routes.as_slice(), table) }
     }
 
-    /// Has the message kept by the exchanges of `vhost` that do so, on all nodes. `message` is only called for if there are any.
+    /// Stores the message in the route's recent-history exchanges, on all nodes. Calls `message` only if the route has any.
     pub fn remember(&self, shards: &Shards, vhost: &str, message: impl FnOnce() -> Remembered) {
         if self.histories.is_empty() {
             return;
@@ -67,7 +67,7 @@ impl Route {
         !self.shards.is_empty() && self.histories.is_empty()
     }
 
-    /// Whether a publisher may have to be told that a message was not taken. What goes only to the memory of another node is lost with that.
+    /// Whether a publish can be nacked: a queue rejects when it is full, or all queues are in the memory of one other node.
     #[inline]
     pub fn may_fail(&self, shards: &Shards) -> bool {
         self.may_refuse || matches!(self.shards.as_slice(), [(shard, _)] if shards.table().is_remote(*shard))
@@ -108,7 +108,7 @@ impl Route {
     }
 }
 
-/// What a cached route depends on: it holds while both are unchanged.
+/// A cached route is valid while both versions are unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
     /// That of the virtual host's topology.
@@ -131,7 +131,7 @@ pub struct RouteCache {
 }
 
 impl RouteCache {
-    /// Where this envelope went, if nothing has changed since.
+    /// The cached route of an envelope, if it is still valid.
     pub fn get(&self, envelope: &[u8], versions: Versions) -> Option<&Arc<Route>> {
         if self.entries.is_empty() {
             return None;
@@ -140,7 +140,7 @@ impl RouteCache {
         (entry.versions == versions && *entry.envelope == *envelope).then_some(&entry.route)
     }
 
-    /// Remembers where an envelope goes.
+    /// Caches the route of an envelope.
     pub fn put(&mut self, envelope: &[u8], versions: Versions, route: Arc<Route>) {
         if self.entries.is_empty() {
             self.entries.resize_with(CACHED_ROUTES, || None);

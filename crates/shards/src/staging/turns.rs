@@ -10,12 +10,12 @@ use crate::publish_name::{PUBLISH_NUMBER_BITS, TOLERATES_LOST_QUEUE};
 #[derive(Debug, Default)]
 pub struct Turns {
     next: u64,
-    /// Publishes of the turn that is being gathered which are refused already.
+    /// The publishes of the current turn that are already rejected.
     refused: Vec<u64>,
     open: VecDeque<Turn>,
 }
 
-/// What a publisher handed over at once.
+/// The batches that a publisher sent in one turn.
 #[derive(Debug)]
 pub struct Turn {
     /// Its number.
@@ -41,7 +41,7 @@ impl Turn {
 }
 
 impl Turns {
-    /// The number of the turn that is being gathered.
+    /// The number of the current turn.
     pub fn current(&self) -> u64 {
         self.next
     }
@@ -51,7 +51,7 @@ impl Turns {
         turn < self.next && self.open.binary_search_by_key(&turn, |open| open.id).is_err()
     }
 
-    /// The turn ends: `batches` (shard, number, bytes) were handed over, `waiting` want to know when they are done.
+    /// Ends the turn. `batches` have a shard, a number and a size. The channels in `waiting` wait until they are done.
     pub fn end(&mut self, batches: Vec<(ShardSlot, u64, usize)>, waiting: Vec<(u16, u32)>) -> Option<Turn> {
         let turn = Turn { id: self.next, batches, waiting, refused: std::mem::take(&mut self.refused) };
         self.next += 1;
@@ -64,7 +64,7 @@ impl Turns {
         None
     }
 
-    /// A publish of the turn that is being gathered is refused before any queue has it.
+    /// Rejects a publish of the current turn before it reaches a queue.
     pub fn refuse(&mut self, publish: u64) {
         self.refused.push(publish);
     }

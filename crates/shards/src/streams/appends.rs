@@ -1,6 +1,6 @@
-//! What an entry of a durable shard does to streams: on every replica alike, so that offsets are the same everywhere.
+//! Applies a log entry to streams. Every replica does the same, so offsets are equal on all nodes.
 //!
-//! All that an entry has for a stream becomes one chunk, or a few if it is much. Nothing is read back from the log: when the entry is applied its messages are in
+//! The messages of an entry become one chunk per stream, or several if they are large. Readers never use the log, only
 //! the stream's own files.
 
 use std::io;
@@ -17,7 +17,7 @@ use topology::ShardId;
 
 use crate::streams::convert;
 
-/// The chunks that come of an entry.
+/// The open chunks of one entry.
 #[derive(Default)]
 pub(crate) struct StreamAppends {
     chunks: Vec<(QueueId, Arc<Stream>, ChunkBuilder)>,
@@ -25,10 +25,10 @@ pub(crate) struct StreamAppends {
 }
 
 impl StreamAppends {
-    /// Gives a message to a stream. Returns `false` if the stream rejects it.
+    /// Adds a message to a stream's chunk. Returns `false` if the stream rejects it.
     ///
     /// # Errors
-    /// The disk takes no more.
+    /// A chunk cannot be written.
     pub(crate) fn add(
         &mut self,
         streams: &Streams,
@@ -63,7 +63,7 @@ impl StreamAppends {
         Ok(true)
     }
 
-    /// The entry ends here: its messages can be read from now on. Returns whether a stream has begun a segment.
+    /// Appends the chunks, which makes their messages readable. Returns whether a stream has begun a segment.
     ///
     /// # Errors
     /// As [`StreamAppends::add`].
@@ -77,7 +77,7 @@ impl StreamAppends {
     }
 }
 
-/// Streams that are younger than the stored state, `applied`, begin in the log behind it. What an earlier run wrote of them is forgotten.
+/// Deletes the files of streams that were created after the snapshot at `applied`. The replay writes them again.
 ///
 /// # Errors
 /// The log cannot be read.
@@ -98,10 +98,10 @@ pub(crate) fn forget_young(store: &Store, shard_id: ShardId, applied: u64) -> Re
     })
 }
 
-/// Gives streams what the log has for them behind the entry `applied`, up to `last`, without what is lost: for a replica that is the only one.
+/// Replays the intact entries after `applied`, up to `last`, into the streams of a sole replica.
 ///
 /// # Errors
-/// The log cannot be read, or the disk takes no more.
+/// The log cannot be read, or a chunk cannot be written.
 pub(crate) fn replay(
     store: &Store,
     shard_id: ShardId,

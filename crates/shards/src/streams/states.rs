@@ -1,4 +1,4 @@
-//! How far the streams of a shard are, in front of its stored state.
+//! The positions of a shard's streams, which precede its queues in a snapshot.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -7,7 +7,7 @@
 //! | .. | of each stream its identity (varint) and its [`stream::State`] |
 //! | 4 | CRC32C of all before |
 //!
-//! A shard without streams has none of it.
+//! A shard without streams omits this section.
 
 use queue::{QueueId, Shard};
 use storage::varint;
@@ -16,7 +16,7 @@ use stream::{State, Streams};
 const MAGIC: &[u8; 8] = b"WMQSTRMS";
 const HEAD_BYTES: usize = MAGIC.len() + 4;
 
-/// Of each stream how far it is.
+/// The position of each stream.
 pub(crate) type StreamStates = Vec<(QueueId, State)>;
 
 /// The streams among the queues of a shard.
@@ -24,7 +24,7 @@ pub(crate) fn streams_of(shard: &Shard) -> Vec<QueueId> {
     shard.logged_queues().map(|(queue, _)| queue).filter(|queue| queue.is_stream()).collect()
 }
 
-/// How far these streams are. `None`: chunks of one wait for the disk, so its files are behind the log.
+/// The positions of these streams. `None` if one has unwritten chunks, so that its files are behind the log.
 pub(crate) fn states_of(streams: &Streams, ids: &[QueueId]) -> Option<StreamStates> {
     let state = |queue: &QueueId| match streams.find(queue.0) {
         Some(stream) => (!stream.has_unwritten()).then(|| (*queue, stream.state())),
@@ -33,7 +33,7 @@ pub(crate) fn states_of(streams: &Streams, ids: &[QueueId]) -> Option<StreamStat
     ids.iter().map(state).collect()
 }
 
-/// Puts the states in front of that of the shard.
+/// Prepends the positions to an encoded shard.
 pub(crate) fn put_in_front(states: &StreamStates, shard: Vec<u8>) -> Vec<u8> {
     if states.is_empty() {
         return shard;
@@ -50,7 +50,7 @@ pub(crate) fn put_in_front(states: &StreamStates, shard: Vec<u8>) -> Vec<u8> {
     out
 }
 
-/// Takes the states off. `None`: they are damaged.
+/// Splits the positions from the rest of a snapshot. `None` if they are corrupt.
 pub(crate) fn take_off(bytes: &[u8]) -> Option<(StreamStates, &[u8])> {
     if !bytes.starts_with(MAGIC) {
         return Some((Vec::new(), bytes));
