@@ -3,10 +3,11 @@
 use std::hint::black_box;
 
 use amqp::{AMQPValue, FieldTable};
-use broker::topology::{ConnectionId, ExchangeDeclare, HeaderSource, NoHeaders, QueueDeclare, RouteSet, Topology};
+use broker::topology::{
+    ConnectionId, ExchangeDeclare, HeaderSource, NoHeaders, QueueDeclare, QueueLocation, RouteSet, Topology,
+};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use queue::QueueId;
-use topology::QueueLocation;
 
 const CONNECTION: ConnectionId = ConnectionId(1);
 const EXCHANGE: &str = "events";

@@ -110,7 +110,7 @@ impl Admin {
         let is_unavailable = |shard: ShardSlot| shards.get(shard.index()) != Some(&Availability::Running);
         vhosts
             .iter()
-            .map(|vhost| vhost.read().queues().filter(|queue| is_unavailable(self.node.shards().slot(&queue))).count())
+            .map(|vhost| vhost.read().queues().filter(|queue| is_unavailable(self.node.shards().slot(queue))).count())
             .sum()
     }
 }

@@ -38,7 +38,7 @@ impl Admin {
         let loads = self.shard_loads().await;
         let shards = self.node.settings().durable_shards;
         let (nodes, current) = (peers.members(), self.node.membership().preferred_leaders());
-        let rules = Rules { leaders: BTreeMap::new(), ..cluster.placement_rules() };
+        let rules = Rules { leaders: BTreeMap::new(), ..self.node.membership().placement_rules() };
         let default: Vec<MemberId> =
             rules.assign(shards, &nodes, &[].into()).iter().skip(1).map(|group| group.leader).collect();
         let current = if current.len() == default.len() { &current } else { &default };

@@ -125,7 +125,7 @@ impl Admin {
             for record in vhost.read().queues() {
                 if let Some(figures) = all.get(&record.id) {
                     let counted_by =
-                        places.get(self.node.shards().slot(&record).index()).and_then(|place| place.leader.as_deref());
+                        places.get(self.node.shards().slot(record).index()).and_then(|place| place.leader.as_deref());
                     each(&name, &QueueNumbers { counted_by, ..QueueNumbers::of(record, figures) });
                     continue;
                 }

@@ -265,7 +265,7 @@ impl Admin {
         };
         let places = self.places();
         let is_led = |record: &QueueRecord| {
-            places.get(self.node.shards().slot(&record).index()).map(availability) == Some(Availability::Running)
+            places.get(self.node.shards().slot(record).index()).map(availability) == Some(Availability::Running)
         };
         let mut lines = Vec::new();
         for vhost in vhosts {
@@ -356,7 +356,7 @@ impl Admin {
         for vhost in self.node.directory().vhosts() {
             for record in vhost.read().queues().filter(|record| record.durable) {
                 let leader =
-                    places.get(self.node.shards().slot(&record).index()).and_then(|place| place.leader.as_ref());
+                    places.get(self.node.shards().slot(record).index()).and_then(|place| place.leader.as_ref());
                 if let Some((_, counts)) = counts.iter_mut().find(|(name, _)| Some(name) == leader) {
                     let column = match record.kind {
                         QueueKind::Quorum => 0,

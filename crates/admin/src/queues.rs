@@ -168,11 +168,11 @@ impl Admin {
         }
         // A queue without a quorum is listed with unknown counts.
         let reachable: Vec<_> =
-            records.iter().filter(|record| can_respond(self.node.shards().slot(&record), &places)).cloned().collect();
+            records.iter().filter(|record| can_respond(self.node.shards().slot(record), &places)).cloned().collect();
         let mut counts = self.counts(&reachable).await?.into_iter();
         let current = self.places();
         let rows = records.iter().filter_map(|record| {
-            let counts = if can_respond(self.node.shards().slot(&record), &places) {
+            let counts = if can_respond(self.node.shards().slot(record), &places) {
                 Some(counts.next().flatten()?)
             } else {
                 None
@@ -220,7 +220,7 @@ impl Admin {
             return all;
         }
         let places = self.places();
-        missed.retain(|record| can_respond(self.node.shards().slot(&record), &places));
+        missed.retain(|record| can_respond(self.node.shards().slot(record), &places));
         if let Ok(Ok(counts)) = timeout(SHORT_PATIENCE, self.counts(&missed)).await {
             for (record, counts) in missed.iter().zip(counts) {
                 match counts {
@@ -249,7 +249,7 @@ impl Admin {
     pub(crate) async fn counts(&mut self, records: &[Arc<QueueRecord>]) -> Result<Vec<Option<Counts>>, AdminError> {
         let question = |record: &Arc<QueueRecord>| {
             let queue = record.id;
-            (self.node.shards().slot(&record), move |token: Token| Op::Count { queue, token })
+            (self.node.shards().slot(record), move |token: Token| Op::Count { queue, token })
         };
         let replies = self.link.ask(records.iter().map(question)).await;
         let count = |(reply, record): (Option<Reply>, &Arc<QueueRecord>)| match reply {
@@ -265,7 +265,7 @@ impl Admin {
 
     fn queue_row(&self, record: &QueueRecord, counts: Option<Counts>, fields: &[&str], places: &[Place]) -> Row {
         let nowhere = Place::default();
-        let place = places.get(self.node.shards().slot(&record).index()).unwrap_or(&nowhere);
+        let place = places.get(self.node.shards().slot(record).index()).unwrap_or(&nowhere);
         let fields = fields.iter().map(|field| ((*field).to_owned(), self.queue_field(record, counts, field, place)));
         fields.collect()
     }
@@ -291,7 +291,7 @@ impl Admin {
             "policy" => policy(&record.policies.policy),
             "operator_policy" => policy(&record.policies.operator),
             "effective_policy_definition" => Value::Object(record.policies.definition()),
-            "pid" => format!("<{node}.1.{}.{}>", record.id.0, self.node.shards().slot(&record).index()).into(),
+            "pid" => format!("<{node}.1.{}.{}>", record.id.0, self.node.shards().slot(record).index()).into(),
             "owner_pid" => record.exclusive_owner.map_or(Value::Null, |owner| self.connection_pid(owner.0).into()),
             "messages_ready" => counted(|counts| counts.ready),
             "messages_unacknowledged" => counted(|counts| counts.unacked),
@@ -383,7 +383,7 @@ impl Admin {
         op: impl FnOnce(Token) -> Op,
     ) -> Option<Reply> {
         let record = self.audit(action, vhost, &queue.name);
-        let reply = self.link.ask([(self.node.shards().slot(&queue), op)]).await.pop().flatten()?;
+        let reply = self.link.ask([(self.node.shards().slot(queue), op)]).await.pop().flatten()?;
         match reply {
             Reply::Purged(messages) | Reply::Deleted(messages) => record.with("messages", messages).succeeded(),
             _ => record.discard(),

@@ -111,8 +111,8 @@ impl Administration {
                         ..new_link(LinkKind::Queue, &vhost, &queue.name, policy, &queue.arguments)
                     };
                     // Where the queue is it is known at once what it wants.
-                    let is_led_here = !queue.location.is_remote()
-                        && self.node.shards().has_queues_of(self.node.shards().slot(&queue));
+                    let is_led_here =
+                        !queue.location.is_remote() && self.node.shards().has_queues_of(self.node.shards().slot(queue));
                     add(&queue.policies, link, is_led_here);
                 }
             }

@@ -95,7 +95,7 @@ impl Session {
         Self {
             login: Login::new(local),
             permissions: Permissions::default(),
-            publishing: Publishing::new(&cx),
+            publishing: Publishing::new(),
             consuming: Consuming::default(),
             backpressure: Backpressure::default(),
             closing: Closing::default(),

@@ -106,7 +106,7 @@ impl StreamClient {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         self.stage(stream, record, data_bytes, ticket);
-        self.staged.entry(self.shards.slot(&stream)).or_default().tickets.push(ticket);
+        self.staged.entry(self.shards.slot(stream)).or_default().tickets.push(ticket);
         ticket
     }
 
@@ -118,10 +118,10 @@ impl StreamClient {
     /// Waits until this node's copy of a stream has all that its leader has taken from anybody until now. `false`: that takes too long.
     pub(crate) async fn catch_up(&mut self, stream: &QueueRecord) -> bool {
         self.end_chunk(stream);
-        let staged = self.staged.remove(&self.shards.slot(&stream)).expect("the boundary is staged");
-        let (batch, (done, applied)) = (self.batch_of(self.shards.slot(&stream), staged), oneshot::channel());
+        let staged = self.staged.remove(&self.shards.slot(stream)).expect("the boundary is staged");
+        let (batch, (done, applied)) = (self.batch_of(self.shards.slot(stream), staged), oneshot::channel());
         self.shards
-            .mailbox(self.shards.slot(&stream))
+            .mailbox(self.shards.slot(stream))
             .send(ShardInput::Replica(ReplicaInput::ReadBarrier(Box::new(batch), done)));
         matches!(tokio::time::timeout(CATCH_UP_PATIENCE, applied).await, Ok(Ok(())))
     }
@@ -129,24 +129,24 @@ impl StreamClient {
     /// Stages how far a consumer has read. No client hears whether that arrived; but it does, as long as there is the stream.
     pub(crate) fn store_offset(&mut self, stream: &QueueRecord, reference: &str, offset: u64) {
         self.stage(stream, Record::offset(reference, offset), 0, 0);
-        let offsets = &mut self.staged.entry(self.shards.slot(&stream)).or_default().offsets;
+        let offsets = &mut self.staged.entry(self.shards.slot(stream)).or_default().offsets;
         offsets.push(StoredOffset { stream: stream.id, reference: reference.into(), offset });
     }
 
     /// What this client stored last for a consumer, if that is still on its way: a client that asks behind it has to find it.
     #[must_use]
     pub(crate) fn offset_on_its_way(&self, stream: &QueueRecord, reference: &str) -> Option<u64> {
-        let of_shard = self.sent.iter().filter(|((shard, _), _)| *shard == self.shards.slot(&stream));
+        let of_shard = self.sent.iter().filter(|((shard, _), _)| *shard == self.shards.slot(stream));
         let mut sent: Vec<_> = of_shard.map(|((_, number), sent)| (*number, &sent.offsets)).collect();
         sent.sort_unstable_by_key(|(number, _)| *number);
-        let staged = self.staged.get(&self.shards.slot(&stream)).map(|staged| &staged.offsets);
+        let staged = self.staged.get(&self.shards.slot(stream)).map(|staged| &staged.offsets);
         let mut all = sent.into_iter().map(|(_, offsets)| offsets).chain(staged).flatten();
         let found = all.rfind(|stored| stored.stream == stream.id && *stored.reference == *reference);
         found.map(|stored| stored.offset)
     }
 
     fn stage(&mut self, stream: &QueueRecord, record: Vec<u8>, data_bytes: usize, ticket: u64) {
-        let staged = self.staged.entry(self.shards.slot(&stream)).or_default();
+        let staged = self.staged.entry(self.shards.slot(stream)).or_default();
         let message = MessageRef {
             buffer: u32::try_from(staged.buffers.len()).expect("a turn has fewer records"),
             start: 0,

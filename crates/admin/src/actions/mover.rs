@@ -98,16 +98,16 @@ impl Mover {
         self.next_token += 1;
         let (mover, sequences) = (ConsumerId::mover(self.handle.id.0), wanted.iter().copied().collect());
         // From here on it may have them, whether or not there is an answer.
-        self.held = Some((self.node.shards().slot(&record), queue, wanted.to_vec()));
+        self.held = Some((self.node.shards().slot(record), queue, wanted.to_vec()));
         self.outlet
             .staging
-            .op(self.node.shards().slot(&record), Op::Pick { queue, mover, sequences, token: Token(token) });
+            .op(self.node.shards().slot(record), Op::Pick { queue, mover, sequences, token: Token(token) });
         self.flush(false);
         loop {
             match self.replies.remove(&token) {
                 Some(Reply::Picked(picked)) => {
                     let picked: Vec<Sequence> = picked.iter().collect();
-                    self.held = Some((self.node.shards().slot(&record), queue, picked.clone()));
+                    self.held = Some((self.node.shards().slot(record), queue, picked.clone()));
                     return Ok(Some(picked));
                 }
                 Some(_) => {
@@ -177,7 +177,7 @@ impl Mover {
     ) {
         self.outlet.stage(&Route::to(std::slice::from_ref(to), self.node.shards().table()), message, sequence.0 + 1);
         self.outlet.staging.op(
-            self.node.shards().slot(&from),
+            self.node.shards().slot(from),
             Op::DeadLetterDone { queue: from.id, sequences: Intervals::one(sequence) },
         );
     }

@@ -101,7 +101,7 @@ impl Admin {
         let targets: Vec<_> = entries.iter().map(|entry| self.target_of(plan, entry)).collect();
         let count = |record: &Arc<QueueRecord>| {
             let queue = record.id;
-            (self.node.shards().slot(&record), move |token| Op::Count { queue, token })
+            (self.node.shards().slot(record), move |token| Op::Count { queue, token })
         };
         let questions: Vec<_> = targets.iter().flatten().map(count).collect();
         let mut replies = self.link.ask(questions).await.into_iter();

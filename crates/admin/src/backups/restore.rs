@@ -261,8 +261,8 @@ impl Publisher {
         self.wait_for_alarms().await?;
         for batch in batches {
             self.wait_until_at_most(window).await?;
-            let inbox = self.node.shards().mailbox(self.node.shards().slot(&target));
-            if self.registered.insert(self.node.shards().slot(&target)) {
+            let inbox = self.node.shards().mailbox(self.node.shards().slot(target));
+            if self.registered.insert(self.node.shards().slot(target)) {
                 inbox.send(ShardInput::Client(ClientInput::Register(Arc::clone(&self.handle))));
             }
             let bytes = batch.buffers.iter().map(bytes::Bytes::len).sum::<usize>().max(MIN_BATCH_BYTES);

@@ -88,8 +88,7 @@ impl Consuming {
             };
             Some(((consumer, queue), timeout?))
         };
-        let mut unchecked: FxHashMap<(u32, QueueId), Duration> =
-            unacked.sources().filter_map(with_timeout).collect();
+        let mut unchecked: FxHashMap<(u32, QueueId), Duration> = unacked.sources().filter_map(with_timeout).collect();
         let (mut expired, mut next) = (Vec::new(), Duration::MAX);
         let mut deliveries = unacked.iter().filter(|entry| !entry.is_returned());
         // The first delivery of a consumer is the first to time out.

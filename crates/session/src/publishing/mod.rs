@@ -76,7 +76,7 @@ pub(crate) struct Publishing {
 }
 
 impl Publishing {
-    pub(crate) fn new(cx: &Context) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             channels: FxHashMap::default(),
             router: Router::default(),

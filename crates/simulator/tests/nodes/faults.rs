@@ -158,7 +158,7 @@ impl World {
         process.within(|_| {
             ShardId::all(SHARDS).for_each(|shard| {
                 node.shards()
-                    .mailbox(node.shards().durable_shard(shard))
+                    .mailbox(node.shards().table().durable_slot(shard))
                     .send(ShardInput::Replica(ReplicaInput::MakeSnapshot))
             });
         });
@@ -166,7 +166,7 @@ impl World {
 
     /// Transfers the leadership of a random shard.
     fn transfer_leadership(&mut self, to: usize) {
-        let group = shard_group(self.rng.below(u64::from(SHARDS)) as u32);
+        let group = shard_group(ShardId(self.rng.below(u64::from(SHARDS)) as u32));
         let Some(to) = self.process(to).map(|process| process.node.peers().me()) else { return };
         let leads = |process: &&Process| process.node.groups().view(group).is_some_and(|view| view.leading);
         if let Some(leader) = self.processes().find(leads) {

@@ -13,6 +13,7 @@ use topology::{ExchangeKind, QueueRecord, ShardId};
 use crate::client::QueueRef;
 use crate::scenario::{Scenario, name};
 use crate::shard_client::ShardClient;
+use crate::trials::slot_of;
 
 const EXCHANGE: &str = "late";
 /// More than leave their queue in one turn.
@@ -57,7 +58,7 @@ impl HeldBack {
         let process = scenario.world.process(0).expect("all are there");
         let vhost = process.node.vhost("/").expect("there is always one");
         let ranges = Arc::clone(vhost.read().delays_of(EXCHANGE).expect("it was declared"));
-        let roles = scenario.roles(QueueRef { shard: ranges[0].shard, ..queue });
+        let roles = scenario.roles(QueueRef { shard: slot_of(&ranges[0]), ..queue });
         let drainer = scenario.drainer(roles[1], queue);
         Self { scenario, queue, ranges, roles, drainer }
     }
@@ -73,7 +74,7 @@ impl HeldBack {
         for _ in 0..MESSAGES {
             let (_, body) = checker.publish(self.queue.number, client.id(), &mut world.rng);
             let delayed = DelayedMessage { due_ms, is_history_of_client: false, properties: &[0, 0], body: &body };
-            client.enqueue(first.shard, first.id, delayed.pack_for(&envelope, stay_ms));
+            client.enqueue(slot_of(&first), first.id, delayed.pack_for(&envelope, stay_ms));
             bodies.push(body);
         }
         client.flush(world);
@@ -86,9 +87,9 @@ impl HeldBack {
         let (due_ms, from) = (process.within(|_| clock::now_ms()) + wait_ms, &self.ranges[1]);
         for (number, body) in (0..).zip(bodies) {
             let delayed = DelayedMessage { due_ms, is_history_of_client: false, properties: &[0, 0], body };
-            client.enqueue(from.shard, self.ranges[0].id, delayed.pack_for(&[0, 0], wait_ms));
+            client.enqueue(slot_of(&from), self.ranges[0].id, delayed.pack_for(&[0, 0], wait_ms));
             client.staging.op(
-                from.shard,
+                slot_of(&from),
                 queue::Op::DeadLetterDone { queue: from.id, sequences: Intervals::one(Sequence(number)) },
             );
         }
@@ -100,7 +101,7 @@ impl HeldBack {
         let mut client = ShardClient::new(&self.scenario.world, self.roles[2]);
         let (mover, sequences, from) =
             (ConsumerId::mover(client.id()), (0..count).map(Sequence).collect(), &self.ranges[1]);
-        client.staging.op(from.shard, queue::Op::Pick { queue: from.id, mover, sequences, token: Token(1) });
+        client.staging.op(slot_of(&from), queue::Op::Pick { queue: from.id, mover, sequences, token: Token(1) });
         client.flush(&self.scenario.world);
         self.scenario.pass(100);
         let is_picked = |event: &Event| matches!(event, Event::Reply { reply: Reply::Picked(picked), .. } if picked.count() == count);
@@ -134,7 +135,7 @@ fn held_back_messages_come_once_though_another_node_leads_when_they_are_due() {
         held.publish(0, 500, 500);
         held.scenario.pass(490 + 2 * commit_ms);
         let (group, next) =
-            (crate::trials::group_of(QueueRef { shard: held.ranges[0].shard, ..held.queue }), held.roles[1]);
+            (crate::trials::group_of(QueueRef { shard: slot_of(&held.ranges[0]), ..held.queue }), held.roles[1]);
         held.scenario.move_leader(group, next);
         held.come(10_000);
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use queue::{QueueId, Returned, Sequence};
 use shards::replica_snapshot;
+use topology::ShardId;
 
 use crate::world::{Host, SHARDS};
 
@@ -29,7 +30,7 @@ pub(super) struct Replicas {
 pub(super) fn of(host: &Host) -> Replicas {
     let mut replicas = Replicas::default();
     for shard in 0..SHARDS {
-        let bytes = host.fs.contents(&replica_snapshot::path(Path::new("data"), shard));
+        let bytes = host.fs.contents(&replica_snapshot::path(Path::new("data"), ShardId(shard)));
         let restored = bytes
             .map(|bytes| replica_snapshot::decode(&bytes, |_| durable::follower_settings()).expect("a whole state"));
         let restored = restored.unwrap_or_default();

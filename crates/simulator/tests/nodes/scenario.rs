@@ -200,7 +200,8 @@ impl Scenario {
             arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
         }
         let shard = self.world.rng.below(u64::from(SHARDS)) as u32;
-        let declare = DeclareQueue { id: QueueId(0), shard, name: name(number).into(), auto_delete, arguments };
+        let declare =
+            DeclareQueue { id: QueueId(0), shard: ShardId(shard), name: name(number).into(), auto_delete, arguments };
         let change = Change { vhost: "/".into(), op: Op::DeclareQueue(declare) };
         let process = self.world.process(host).expect("all nodes are running");
         process.within(|process| process.node.metadata().send(MetadataInput::Change { change, reply_to }));
@@ -458,5 +459,5 @@ pub(super) fn find(process: &Process, number: usize) -> Option<QueueRef> {
     let vhost = process.node.vhost("/")?;
     let topology = vhost.read();
     let record = topology.find_queue(&name(number))?;
-    Some(QueueRef { number, id: record.id, shard: record.shard, auto_delete: record.auto_delete })
+    Some(QueueRef { number, id: record.id, shard: process.node.shards().slot(record), auto_delete: record.auto_delete })
 }

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use durable::{METADATA, shard_group};
-use inboxes::{ConnectionHandle, Event, ReplyTo};
+use inboxes::{ConnectionHandle, Event, ReplyTo, ShardSlot};
 use queue::{ConsumerSpec, Op, Reply, Token};
+use replication::ShardTable;
 use session::new_record;
 use storage::GroupId;
-use topology::ConnectionId;
+use topology::{ConnectionId, QueueRecord};
 
 use crate::checker::Delivered;
 use crate::client::{Client, Mode, QueueRef};
@@ -28,7 +29,17 @@ const RETURN_MS: u64 = 10_000;
 const COMMIT_MS: u64 = 8;
 
 pub(super) fn group_of(queue: QueueRef) -> GroupId {
-    shard_group(queue.shard - 1)
+    shard_group(table().shard_id(queue.shard).expect("the queue is durable"))
+}
+
+/// The slot of a durable queue.
+pub(super) fn slot_of(record: &QueueRecord) -> ShardSlot {
+    table().slot(record.location)
+}
+
+/// All simulated nodes have the same slots for their durable shards.
+fn table() -> ShardTable {
+    ShardTable::new(1, crate::world::SHARDS, false)
 }
 
 impl Scenario {
