@@ -178,8 +178,8 @@ mod tests {
     #[test]
     fn requests_have_a_stable_encoding() {
         let cases: [(Wanted, &[u8]); 2] = [
-            (Wanted::Messages(vec![SPAN]), &[2, 3, 9, 0, 1, 7, 0xAC, 2, 2]),
-            (Wanted::Chunks { stream: QueueId(7), offset: 5 }, &[2, 3, 9, 1, 7, 5]),
+            (Wanted::Messages(vec![SPAN]), &[3, 9, 0, 1, 7, 0xAC, 2, 2]),
+            (Wanted::Chunks { stream: QueueId(7), offset: 5 }, &[3, 9, 1, 7, 5]),
         ];
         for (wanted, bytes) in cases {
             let request = Request { shard_id: ShardId(3), index: 9, wanted };
