@@ -74,7 +74,7 @@ impl HeldBack {
         for _ in 0..MESSAGES {
             let (_, body) = checker.publish(self.queue.number, client.id(), &mut world.rng);
             let delayed = DelayedMessage { due_ms, is_history_of_client: false, properties: &[0, 0], body: &body };
-            client.enqueue(slot_of(&first), first.id, delayed.pack_for(&envelope, stay_ms));
+            client.enqueue(slot_of(first), first.id, delayed.pack_for(&envelope, stay_ms));
             bodies.push(body);
         }
         client.flush(world);
@@ -87,9 +87,9 @@ impl HeldBack {
         let (due_ms, from) = (process.within(|_| clock::now_ms()) + wait_ms, &self.ranges[1]);
         for (number, body) in (0..).zip(bodies) {
             let delayed = DelayedMessage { due_ms, is_history_of_client: false, properties: &[0, 0], body };
-            client.enqueue(slot_of(&from), self.ranges[0].id, delayed.pack_for(&[0, 0], wait_ms));
+            client.enqueue(slot_of(from), self.ranges[0].id, delayed.pack_for(&[0, 0], wait_ms));
             client.staging.op(
-                slot_of(&from),
+                slot_of(from),
                 queue::Op::DeadLetterDone { queue: from.id, sequences: Intervals::one(Sequence(number)) },
             );
         }
@@ -101,7 +101,7 @@ impl HeldBack {
         let mut client = ShardClient::new(&self.scenario.world, self.roles[2]);
         let (mover, sequences, from) =
             (ConsumerId::mover(client.id()), (0..count).map(Sequence).collect(), &self.ranges[1]);
-        client.staging.op(slot_of(&from), queue::Op::Pick { queue: from.id, mover, sequences, token: Token(1) });
+        client.staging.op(slot_of(from), queue::Op::Pick { queue: from.id, mover, sequences, token: Token(1) });
         client.flush(&self.scenario.world);
         self.scenario.pass(100);
         let is_picked = |event: &Event| matches!(event, Event::Reply { reply: Reply::Picked(picked), .. } if picked.count() == count);
