@@ -3,7 +3,9 @@
 use std::hint::black_box;
 
 use amqp::{AMQPValue, FieldTable};
-use broker::topology::{ConnectionId, ExchangeDeclare, HeaderSource, NoHeaders, QueueDeclare, RouteSet, Topology};
+use broker::topology::{
+    ConnectionId, ExchangeDeclare, HeaderSource, NoHeaders, QueueDeclare, QueueLocation, RouteSet, Topology,
+};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use queue::QueueId;
 
@@ -50,7 +52,7 @@ impl Host {
             arguments: &FieldTable::default(),
             connection: CONNECTION,
         };
-        self.topology.create_queue(QueueId(self.queues), 0, &declare);
+        self.topology.create_queue(QueueId(self.queues), QueueLocation::LocalMemory(0), &declare);
     }
 
     fn bind(&mut self, queue: &str, key: &str, arguments: &FieldTable) {

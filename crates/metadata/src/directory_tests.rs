@@ -4,6 +4,7 @@ use amqp::FieldTable;
 use proptest::prelude::*;
 use queue::QueueId;
 use storage::Index;
+use topology::QueueLocation;
 use topology::auth::{Access, Permission, Resource};
 
 use crate::admin::{self, Gone};
@@ -37,7 +38,7 @@ fn policy(name: &str, definition: &str) -> AdminOp {
 
 /// All of it, as text.
 fn contents(directory: &Directory) -> Vec<String> {
-    let mut builder = snapshot::Builder::new(Index(7), 2);
+    let mut builder = snapshot::Builder::new(Index(7));
     builder.add_directory(directory);
     let bytes = builder.finish();
     let (_, index, changes) = snapshot::decode(&bytes).expect("it was just written");
@@ -57,7 +58,7 @@ proptest! {
                 let _ = apply(&live, vhost, op);
             }
         }
-        let mut builder = snapshot::Builder::new(Index(7), 2);
+        let mut builder = snapshot::Builder::new(Index(7));
         builder.add_directory(&live);
         let bytes = builder.finish();
         let (_, _, changes) = snapshot::decode(&bytes).expect("it was just written");
@@ -101,7 +102,7 @@ fn users_and_what_belongs_to_them_come_and_go() {
 }
 
 /// A durable queue without arguments.
-fn create_queue(topology: &mut topology::Topology, id: u64, shard: u32, name: &str) {
+fn create_queue(topology: &mut topology::Topology, id: u64, index: u32, name: &str) {
     let arguments = FieldTable::default();
     let declare = topology::QueueDeclare {
         name,
@@ -113,7 +114,7 @@ fn create_queue(topology: &mut topology::Topology, id: u64, shard: u32, name: &s
         arguments: &arguments,
         connection: topology::ConnectionId(0),
     };
-    topology.create_queue(QueueId(id), shard, &declare);
+    topology.create_queue(QueueId(id), QueueLocation::LocalMemory(index), &declare);
 }
 
 #[test]
@@ -126,7 +127,7 @@ fn a_deleted_vhost_takes_all_that_is_in_it() {
     let vhost = directory.vhost("v").expect("it was made");
     vhost.replay(|topology| create_queue(topology, 5, 3, "q"));
     let (_, side_effects) = admin::apply(&directory, "v", &AdminOp::DeleteVhost).expect("deleted");
-    assert_eq!(side_effects.orphans, [(3, QueueId(5))]);
+    assert_eq!(side_effects.orphans, [(QueueLocation::LocalMemory(3), QueueId(5))]);
     assert!(vhost.is_ended());
     apply(&directory, "v", AdminOp::PutVhost(VhostInfo::default())).expect("made");
     assert!(directory.access().permissions("v", "u").is_none());

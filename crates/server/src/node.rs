@@ -267,7 +267,7 @@ pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<Removal> {
     let left = left.await;
     broker.node().close().await;
     left?;
-    Ok(if broker.node().cluster().is_excluded_by_recovery() { Removal::ByRecovery } else { Removal::Replicated })
+    Ok(if broker.node().membership().is_excluded_by_recovery() { Removal::ByRecovery } else { Removal::Replicated })
 }
 
 /// How a node's membership ended.

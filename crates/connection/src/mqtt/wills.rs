@@ -47,7 +47,7 @@ pub async fn publish_wills(node: Arc<Node>) {
     let (mut batches, mut in_progress) = (JoinSet::new(), FxHashSet::<u64>::default());
     loop {
         let mut pause = CHECK_INTERVAL;
-        let is_leader = node.directory().knows_metadata() && node.cluster().leads_surely(durable::METADATA);
+        let is_leader = node.directory().knows_metadata() && node.groups().has_lease(durable::METADATA);
         for vhost in if is_leader { node.directory().vhosts() } else { Vec::new() } {
             let (now_ms, mut due) = (clock::now_ms(), Vec::<DueWill>::new());
             let state = vhost.mqtt();
@@ -184,7 +184,7 @@ fn route(session: &mut Session, (client_id, connection, will): &DueWill) -> Resu
     let properties = mapping.to_stored(&message, publisher, clock::latest_ms);
     let identity =
         PublishIdentity { id: PublishId { connection: *connection, number: WILL_NUMBER }, completed_below: 0 };
-    let identity = node.cluster().all_support(FeatureLevel::EXACTLY_ONCE).then_some(&identity);
+    let identity = node.peers().all_support(FeatureLevel::EXACTLY_ONCE).then_some(&identity);
     match publish_stored(session, mapping, &key, &message, &properties, identity) {
         Ok(published) => Ok(Some(published.number)),
         Err(session::Error::Refused(refusal)) => {
@@ -197,7 +197,7 @@ fn route(session: &mut Session, (client_id, connection, will): &DueWill) -> Resu
 
 /// Publishes the pending will of an earlier connection through the client's new one. Returns its publish number if it was published.
 pub(super) fn relay(session: &mut Session, due: &DueWill) -> Result<Option<u64>, session::Retry> {
-    let is_idempotent = session.node().cluster().all_support(FeatureLevel::EXACTLY_ONCE);
+    let is_idempotent = session.node().peers().all_support(FeatureLevel::EXACTLY_ONCE);
     if is_idempotent && is_permitted(session, due) { route(session, due) } else { Ok(None) }
 }
 

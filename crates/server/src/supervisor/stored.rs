@@ -29,7 +29,7 @@ impl Stored {
     pub(super) fn by(broker: &Arc<Broker>) -> Self {
         let (node, admin) = (broker.node(), broker.admin());
         // This is read first, because the broker is still running. A node with peers has no log until their cluster has formed.
-        let is_complete = node.directory().knows_metadata() || node.cluster().is_forming();
+        let is_complete = node.directory().knows_metadata() || node.membership().formation().is_forming();
         Self { others: admin.other_members(), durable_queues: admin.durable_queue_count(), is_complete }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use amqp10::filter::Filters;
-use inboxes::{ChannelDescription, ConsumerDescription, Limiter};
+use inboxes::{ChannelDescription, ConsumerDescription, Limiter, ShardSlot};
 use queue::{Op, QueueId};
 use rustc_hash::FxHashMap;
 
@@ -43,7 +43,7 @@ pub(crate) struct Consuming {
 /// the messages that the others return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Holder {
-    shard: u32,
+    shard: ShardSlot,
     queue: QueueId,
     acknowledges: bool,
     consumer: u32,
@@ -118,7 +118,7 @@ impl Consuming {
     }
 
     /// The durable shards in which these channels have settled messages.
-    pub(crate) fn settled_in(&self, numbers: &[u16]) -> BTreeSet<u32> {
+    pub(crate) fn settled_in(&self, numbers: &[u16]) -> BTreeSet<ShardSlot> {
         let channels = numbers.iter().filter_map(|number| self.channels.get(number));
         channels.flat_map(|channel| channel.settled_in.iter().copied()).collect()
     }

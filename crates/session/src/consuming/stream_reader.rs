@@ -13,7 +13,7 @@ use std::{fmt, io, vec};
 use amqp::{AMQPValue, FieldTable, MethodId, ReplyCode};
 use amqp10::filter::Filters;
 use bytes::Bytes;
-use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, Waiter};
+use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, ShardSlot, Waiter};
 use node::{Alarms, Reservation};
 use queue::{Message, QueueId, Reply, Token};
 use runtime::{background, clock};
@@ -194,7 +194,7 @@ impl StreamReader {
     pub(super) fn repeat_reply_after_barrier(
         &mut self,
         cx: &Context,
-        (shard, queue): (u32, QueueId),
+        (shard, queue): (ShardSlot, QueueId),
         token: Token,
         reply: Reply,
     ) {

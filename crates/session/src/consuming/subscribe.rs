@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use amqp::{FieldTable, MethodId, ReplyCode};
-use inboxes::{Limit, Limiter, Requester, ShardInput, Share, names};
+use inboxes::{ClientInput, Limit, Limiter, Requester, ShardInput, Share, names};
 use queue::{ConsumerId, ConsumerSpec, Op};
 use topology::auth::{Permission, Resource};
 use topology::{QueueKind, integer, strip_crlf, type_name};
@@ -60,8 +60,9 @@ impl Consuming {
         let shared = || self.channels[&consumer.channel].limiter.clone().map(Limit::Channel);
         let Some(limit) = consumer.credit.clone().map(Limit::Link).or_else(shared) else { return };
         cx.staging.register(consumer.shard, cx.node.shards(), &cx.handle);
-        let input = ShardInput::Limit(cx.consumer_id(number), Share { limit, no_ack: consumer.no_ack });
-        cx.node.shards().shard(consumer.shard).send(input);
+        let input =
+            ShardInput::Client(ClientInput::Limit(cx.consumer_id(number), Share { limit, no_ack: consumer.no_ack }));
+        cx.node.shards().mailbox(consumer.shard).send(input);
     }
 
     pub(crate) fn subscribe(
@@ -115,7 +116,7 @@ impl Consuming {
             arguments: spec.arguments,
             queue: record.id,
             queue_kind: record.kind,
-            shard: record.shard,
+            shard: cx.node.shards().slot(&record),
             stream,
         };
         self.consumers.insert(local, consumer);
@@ -123,7 +124,12 @@ impl Consuming {
         self.share_limit(cx, local);
         let (consumer, spec) = (cx.consumer_id(local), ConsumerSpec { no_ack, exclusive, prefetch, priority });
         let attach = |token| Op::Attach { queue: record.id, consumer, spec, token: Some(token) };
-        cx.ask_shard(number, Pending::Subscribe { queue: name, consumer: local }, record.shard, attach);
+        cx.ask_shard(
+            number,
+            Pending::Subscribe { queue: name, consumer: local },
+            cx.node.shards().slot(&record),
+            attach,
+        );
         Ok(())
     }
 
@@ -143,8 +149,7 @@ impl Consuming {
         }
         let requester = Requester { connection: Arc::clone(&cx.handle), channel: number };
         cx.handle.set_backlog_limit(backlog_limit(cx));
-        let cluster = cx.node.cluster();
-        let consumer = cluster.direct_replies().register(Arc::clone(&tag), requester, Some(cluster.me()));
+        let consumer = cx.node.direct_replies().register(Arc::clone(&tag), requester, Some(cx.node.peers().me()));
         channel.reply_consumer = Some(Box::new(consumer));
         cx.reply(number, Reply::Subscribed { tag, consumer: None });
         Ok(())

@@ -76,10 +76,10 @@ pub(crate) struct Publishing {
 }
 
 impl Publishing {
-    pub(crate) fn new(cx: &Context) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             channels: FxHashMap::default(),
-            router: Router::new(cx),
+            router: Router::default(),
             confirming: Vec::new(),
             confirming_since: VecDeque::new(),
             keys_in_flight: Vec::new(),
@@ -291,7 +291,7 @@ impl Publishing {
         }
         let mut is_enqueued = has_duplicate;
         for (position, held) in (1..).zip(publishes) {
-            let current = held.current_route(&cx.vhost().read());
+            let current = held.current_route(&cx.node, &cx.vhost().read());
             let HeldPublish { message, envelope_bytes, properties_bytes, mandatory, destinations, .. } = held;
             let parts = split(&message, envelope_bytes, properties_bytes);
             if cx.vhost().is_traced() {
@@ -394,7 +394,7 @@ impl Publishing {
                 key.forget();
             } else {
                 let state = key.arrived();
-                cx.node.cluster().send_exchange_state(cx.vhost().name(), || state);
+                cx.node.peers().send_exchange_state(cx.vhost().name(), || state);
             }
         }
     }
@@ -435,7 +435,7 @@ fn confirm_with_turn(cx: &mut Context, confirming: &mut Vec<u16>, channel: u16, 
 /// stands for the earlier message, which may belong to any connection.
 fn await_earlier_publishes(cx: &mut Context) {
     let shards = cx.node.shards();
-    cx.await_commits(shards.durable_shard(0)..shards.first_remote_shard());
+    cx.await_commits(shards.table().durable_slots());
 }
 
 /// Keeps the deduplication keys of a message until its turn is done. Other nodes learn of a key only after that, so they accept a

@@ -41,13 +41,13 @@ impl Destinations {
     /// One queue, or none if it was deleted.
     pub(super) fn of_queue(cx: &Context, queue: &str) -> Self {
         let queues: Vec<_> = cx.vhost().read().find_queue(queue).cloned().into_iter().collect();
-        let route = Arc::new(Route::to(&queues));
+        let route = Arc::new(Route::to(&queues, cx.node.shards().table()));
         Self { queues, ..Self::of_route(route) }
     }
 }
 
 /// Routes the messages of a session, and caches their routes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Router {
     cache: RouteCache,
     /// Reused for each lookup.
@@ -55,10 +55,6 @@ pub(super) struct Router {
 }
 
 impl Router {
-    pub(super) fn new(cx: &Context) -> Self {
-        Self { cache: RouteCache::default(), found: RouteSet::near(cx.node.shards().first_remote_shard()) }
-    }
-
     #[inline]
     pub(super) fn cached(&self, envelope: &[u8], versions: Versions) -> Option<&Arc<Route>> {
         self.cache.get(envelope, versions)
@@ -111,13 +107,13 @@ impl Router {
         if let Some(KeyAlias { key, queue_prefix }) = alias {
             topology.route_alias(exchange, key, queue_prefix, &MessageHeaders(properties), &mut self.found);
         }
-        let route = Arc::new(Route::found(&self.found, topology.version()));
+        let route = Arc::new(Route::found(&self.found, topology.version(), cx.node.shards().table()));
         drop(topology);
         if is_cacheable && !self.found.varies() {
             self.cache.put(envelope, versions, Arc::clone(&route));
         }
         // Delayed copies keep their `BCC` header, because they are routed when they are due.
-        let delayed = delayed_message::held_back(&self.found, envelope, properties, body);
+        let delayed = delayed_message::held_back(cx.node.shards(), &self.found, envelope, properties, body);
         if has_bcc {
             let rewritten = without_bcc(properties);
             set_properties(record, rewritten);

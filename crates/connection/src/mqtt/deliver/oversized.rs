@@ -46,7 +46,7 @@ impl Adapter<'_> {
             PublishHead { topic, qos, retain, is_duplicate, packet_id: 0, properties, payload_bytes: payload.len() };
         let bytes =
             head.packet_bytes(self.mqtt.version) + if self.mqtt.outbound.max_aliases > 0 { ALIAS_BYTES } else { 0 };
-        if bytes <= max_bytes || !self.mqtt.node.cluster().all_support(FeatureLevel::EXACTLY_ONCE) {
+        if bytes <= max_bytes || !self.mqtt.node.peers().all_support(FeatureLevel::EXACTLY_ONCE) {
             return false;
         }
         let Some(shared) = self.mqtt.subscriptions.shared.iter().find(|it| it.consumer == consumer) else {

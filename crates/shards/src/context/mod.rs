@@ -1,0 +1,319 @@
+//! The state that all shard tasks of a node share. It does not depend on the tasks.
+
+pub(crate) mod body_cache;
+mod dead_letter_sources;
+pub(crate) mod integrity_state;
+pub(crate) mod places;
+mod queue_settings;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use durable::Store;
+use inboxes::{ClientInput, MetadataInput, ReplicaInput, ShardAddress, ShardInput, ShardSlot, StreamUsers};
+use metadata::{Change, Directory};
+use parking_lot::{Mutex, RwLock};
+use queue::{Letter, Op, QueueId};
+use replication::{DataLoss, Groups, Membership, MetadataHandle, Peers, ShardTable};
+use runtime::{Failure, Mailbox, MessageMemory, background, clock};
+use rustc_hash::FxHashSet;
+use topology::QueueRecord;
+
+use self::body_cache::BodyCache;
+use self::dead_letter_sources::DeadLetterSources;
+use self::integrity_state::{Integrity, IntegritySettings};
+use self::queue_settings::ChangedSettings;
+
+/// A message for the dead-letter publisher.
+#[derive(Debug)]
+pub struct PendingDeadLetter {
+    /// The shard of its queue.
+    pub shard: ShardSlot,
+    /// The message, with the reason.
+    pub letter: Letter,
+}
+
+/// The configuration of the shards.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardSettings {
+    /// The initial memory budget for message bodies.
+    pub body_budget_bytes: u64,
+    /// The size of a file of the log.
+    pub log_file_bytes: u32,
+    /// Whether classic queues deliver before the sync unless a policy or argument decides.
+    pub deliver_before_sync: bool,
+    /// The limits of catch-up and scrubbing.
+    pub integrity: IntegritySettings,
+}
+
+/// The services and the shared state of a node's shards.
+pub struct ShardContext {
+    settings: ShardSettings,
+    store: Arc<Store>,
+    directory: Arc<Directory>,
+    table: Arc<ShardTable>,
+    peers: Arc<Peers>,
+    membership: Arc<Membership>,
+    failure: Failure,
+    /// The mailbox of the dead-letter publisher. Each queue limits its dead letters in flight.
+    letters: Arc<Mailbox<PendingDeadLetter>>,
+    stream_users: StreamUsers,
+    /// Durable queues that were declared or changed during the replay of the metadata. `None` after the replay.
+    withheld: Mutex<Option<FxHashSet<QueueId>>>,
+    /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
+    metadata_install: RwLock<()>,
+    /// For each in-memory and durable shard, the queues whose settings changed since its last turn.
+    changed_settings: Box<[ChangedSettings]>,
+    /// A queue runs without its message groups or rate, because a member does not support them.
+    dispatch_awaits_upgrade: AtomicBool,
+    /// For each queue, its last record that had a dead letter exchange.
+    dead_letter_sources: Mutex<DeadLetterSources>,
+    /// A stream has begun a segment.
+    pub(crate) retention_is_due: tokio::sync::Notify,
+    memory: Arc<MessageMemory>,
+    body_cache: BodyCache,
+    /// The log of another node has room for removals only.
+    is_log_of_others_full: AtomicBool,
+    /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
+    pub(crate) pins: Mutex<usize>,
+    integrity: Integrity,
+}
+
+/// Runs disk I/O on a background thread. Never completes if the runtime shuts down first.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let (done, result) = tokio::sync::oneshot::channel();
+    background::run(move || drop(done.send(work())));
+    match result.await {
+        Ok(result) => result,
+        Err(_) => std::future::pending().await,
+    }
+}
+
+impl ShardContext {
+    pub(crate) fn new(
+        settings: ShardSettings,
+        store: Arc<Store>,
+        directory: Arc<Directory>,
+        membership: Arc<Membership>,
+    ) -> Self {
+        let (memory, groups) = (Arc::<MessageMemory>::default(), membership.groups());
+        let own_shards = groups.table().own_slots().len();
+        Self {
+            body_cache: BodyCache::new(Arc::clone(&memory), settings.body_budget_bytes, own_shards),
+            table: Arc::clone(groups.table()),
+            peers: Arc::clone(groups.peers()),
+            membership,
+            settings,
+            store,
+            directory,
+            failure: Failure::default(),
+            letters: Arc::default(),
+            stream_users: StreamUsers::default(),
+            withheld: Mutex::new(Some(FxHashSet::default())),
+            metadata_install: RwLock::default(),
+            changed_settings: (0..own_shards).map(|_| ChangedSettings::default()).collect(),
+            dispatch_awaits_upgrade: AtomicBool::new(false),
+            dead_letter_sources: Mutex::default(),
+            retention_is_due: tokio::sync::Notify::new(),
+            memory,
+            is_log_of_others_full: AtomicBool::new(false),
+            pins: Mutex::new(0),
+            integrity: Integrity::new(settings.integrity),
+        }
+    }
+
+    /// The configuration.
+    #[inline]
+    pub fn settings(&self) -> &ShardSettings {
+        &self.settings
+    }
+
+    /// The state of scrubbing, repair and catch-up.
+    pub fn integrity(&self) -> &Integrity {
+        &self.integrity
+    }
+
+    /// The open data directory.
+    #[inline]
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Virtual hosts, users, permissions and parameters.
+    #[inline]
+    pub fn directory(&self) -> &Arc<Directory> {
+        &self.directory
+    }
+
+    /// The mailboxes of the shards.
+    #[inline]
+    pub fn table(&self) -> &Arc<ShardTable> {
+        &self.table
+    }
+
+    /// The other nodes.
+    #[inline]
+    pub fn peers(&self) -> &Arc<Peers> {
+        &self.peers
+    }
+
+    /// The Raft groups.
+    #[inline]
+    pub fn groups(&self) -> &Arc<Groups> {
+        self.membership.groups()
+    }
+
+    /// The members of the cluster.
+    #[inline]
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership
+    }
+
+    /// The mailbox and the lease of the metadata.
+    #[inline]
+    pub fn metadata(&self) -> &Arc<MetadataHandle> {
+        self.groups().metadata()
+    }
+
+    /// The error that stops the node.
+    #[inline]
+    pub fn failure(&self) -> &Failure {
+        &self.failure
+    }
+
+    /// The connections to notify when a stream is deleted.
+    #[inline]
+    pub fn stream_users(&self) -> &StreamUsers {
+        &self.stream_users
+    }
+
+    /// Waits until the durable shards have proposed their remaining entries.
+    pub async fn flush(&self) {
+        let flushed: Vec<_> = self
+            .table()
+            .shard_ids()
+            .map(|shard_id| {
+                let (done, flushed) = tokio::sync::oneshot::channel();
+                self.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::Flush(done)));
+                flushed
+            })
+            .collect();
+        for flushed in flushed {
+            // A shard that is gone has nothing left to write.
+            let _ = flushed.await;
+        }
+    }
+
+    /// Counts the bytes of message buffers.
+    pub fn memory(&self) -> &Arc<MessageMemory> {
+        &self.memory
+    }
+
+    /// The budget for message bodies in memory.
+    pub fn body_cache(&self) -> &BodyCache {
+        &self.body_cache
+    }
+
+    /// The shard of a queue.
+    #[inline]
+    pub fn slot(&self, queue: &QueueRecord) -> ShardSlot {
+        self.table.slot(queue.location)
+    }
+
+    /// The mailbox of a shard.
+    #[inline]
+    pub fn mailbox(&self, shard: ShardSlot) -> &Mailbox<ShardInput> {
+        self.table.mailbox(shard)
+    }
+
+    /// How messages between nodes refer to a shard.
+    pub(crate) fn address(&self, shard: ShardSlot) -> ShardAddress {
+        self.table.shard_id(shard).map_or(ShardAddress::Memory, ShardAddress::Durable)
+    }
+
+    /// The mailbox of the dead-letter publisher.
+    pub fn letters(&self) -> Arc<Mailbox<PendingDeadLetter>> {
+        Arc::clone(&self.letters)
+    }
+
+    /// A message leaves a queue of this shard as a dead letter.
+    pub(crate) fn emit_dead_letter(&self, shard: ShardSlot, letter: Letter) {
+        self.letters.send(PendingDeadLetter { shard, letter });
+    }
+
+    /// Logs that messages have exceeded their delivery limit and were dropped.
+    pub(crate) fn log_dropped(&self, queue: QueueId, messages: u64) {
+        let Some(vhost) = self.directory.vhost_of(queue) else { return };
+        let record = vhost.read().find_queue_by_id(queue).cloned();
+        let (vhost, queue) = (vhost.name(), record.as_ref().map_or("", |record| &*record.name));
+        tracing::warn!(
+            vhost,
+            queue,
+            messages,
+            "dropped messages: delivery limit exceeded, and the queue has no dead-letter exchange"
+        );
+    }
+
+    /// Whether a shard is an in-memory one, or this node leads it.
+    pub fn has_queues_of(&self, shard: ShardSlot) -> bool {
+        self.table.shard_id(shard).is_none_or(|id| self.groups().status(id).is_some_and(|view| view.leading))
+    }
+
+    /// Stops the node because one of its Raft groups has stopped.
+    pub fn group_failed(&self, fault: &cluster::Fault) {
+        if let Some(loss) = DataLoss::of_fault(fault) {
+            let _ = self.integrity.data_loss.set(loss);
+        }
+        self.failure.give_up(fault);
+    }
+
+    pub(crate) fn has_pinned_files(&self) -> bool {
+        *self.pins.lock() > 0
+    }
+
+    /// Asks all queues to free the capacity that they have kept from earlier backlogs. A drained queue keeps up to 300 KB, so that
+    /// steady traffic does not allocate.
+    pub fn shrink_queues(&self) {
+        if self.body_cache.request_shrink(clock::now_ms()) {
+            self.table.own_slots().for_each(|shard| self.mailbox(shard).send(ShardInput::Wake));
+        }
+    }
+
+    /// Asks the metadata to remove the record of a deleted queue. [`MetadataInput::Barrier`] waits for that.
+    pub(crate) fn forget_queue(&self, queue: QueueId) {
+        if let Some(vhost) = self.directory.vhost_of(queue) {
+            let op = metadata::Op::DeleteQueue { id: queue };
+            let change = Change { vhost: vhost.name().into(), op };
+            self.metadata().send(MetadataInput::Change { change, reply_to: None });
+        }
+    }
+
+    /// Sends ops whose completion is not reported.
+    pub fn send_ops(&self, shard: ShardSlot, ops: Vec<Op>) {
+        self.mailbox(shard).send(ShardInput::Client(ClientInput::Ops(ops)));
+    }
+
+    /// Starts a turn of each durable shard.
+    pub fn wake_replicas(&self) {
+        for shard_id in self.table().shard_ids() {
+            self.table().durable_mailbox(shard_id).send(ShardInput::Wake);
+        }
+    }
+
+    /// Gives a turn to the shards that may be waiting for the metadata lease.
+    pub fn wake_for_lease(&self) {
+        for shard in self.table.own_slots() {
+            self.mailbox(shard).send(ShardInput::Wake);
+        }
+    }
+
+    /// Whether the log of any node has room for removals only.
+    pub(crate) fn is_log_full(&self) -> bool {
+        self.is_log_of_others_full.load(Ordering::Relaxed) || self.store.is_full()
+    }
+
+    /// Records whether the log of another node has room for removals only.
+    pub fn set_log_of_others_full(&self, is_full: bool) {
+        self.is_log_of_others_full.store(is_full, Ordering::Relaxed);
+    }
+}
