@@ -35,8 +35,10 @@ ABORT_SECONDS = 10
 MIB = 1 << 20
 # The index of the write-ahead log and other bounded structures grow during a churn dimension.
 TOLERATED_MEMORY_GROWTH = 8 * MIB
-# Followers cache log entries for up to six seconds.
-RELEASE_SECONDS = 8
+# The record of a deleted queue with a dead letter exchange is kept for up to 20 seconds.
+RELEASE_SECONDS = 25
+# The metrics history keeps the series of a deleted object for ten minutes. It has its own limit.
+NO_HISTORY = ["management.disable_stats = true"]
 # Makes the allocator return freed pages at once, so that resident memory shows what is still allocated.
 PROMPT_RELEASE = {"_RJEM_MALLOC_CONF": "dirty_decay_ms:0"}
 MEMORY_STEP = "memory afterwards"
@@ -62,8 +64,9 @@ def measure(options: argparse.Namespace, dimension: Dimension, node_count: int, 
     size = scaled_size(options, dimension) * (GROWTH if small else 1)
     small_costs = small.costs if small else {}
     limits = {step: cost.cpu_seconds * GROWTH * TOLERATED_RATIO + ABORT_SECONDS for step, cost in small_costs.items()}
-    environment = PROMPT_RELEASE if dimension.is_churn else {}
-    with contextlib.ExitStack() as cleanup, start_nodes(options.binary, node_count, options.dir, environment) as nodes:
+    environment, config = (PROMPT_RELEASE, NO_HISTORY) if dimension.is_churn else ({}, [])
+    cluster = start_nodes(options.binary, node_count, options.dir, environment, config)
+    with contextlib.ExitStack() as cleanup, cluster as nodes:
 
         def memory(field: str) -> int:
             return max(node.memory_bytes(field) for node in nodes)

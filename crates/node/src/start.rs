@@ -175,6 +175,7 @@ impl Node {
             tracing::warn!(%error, "cannot delete the spill files of the previous run");
         }
         runtime::abort_on_panic::spawn(shards::run_eviction(Arc::clone(shards.context())));
+        runtime::abort_on_panic::spawn(Arc::clone(shards.context()).release_deleted_records());
         let state = restore_replicated(shards)?;
         let mut metadata = ReplicatedMetadata::new(
             Arc::clone(settings),

@@ -4,6 +4,7 @@
 //! queue also outlives the queue's deletion, because its shard still sends the remaining dead letters.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use metadata::Vhost;
 use queue::QueueId;
@@ -11,19 +12,17 @@ use rustc_hash::FxHashMap;
 use topology::QueueRecord;
 
 /// The record of a deleted queue is kept for at least this long after its last use.
-const KEEP_DELETED_MS: u64 = queue::DRAIN_TIMEOUT_MS;
+pub(super) const ROTATION_INTERVAL: Duration = Duration::from_millis(queue::DRAIN_TIMEOUT_MS);
 
 type Sources = FxHashMap<QueueId, (Weak<Vhost>, Arc<QueueRecord>)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterSources {
     existing: Sources,
-    /// Deleted queues that were deleted or used since `rotated_at_ms`.
+    /// Deleted queues that were deleted or used since the last rotation.
     recent: Sources,
     /// Those of the period before.
     expiring: Sources,
-    /// A monotonic time.
-    rotated_at_ms: u64,
 }
 
 impl DeadLetterSources {
@@ -31,10 +30,12 @@ impl DeadLetterSources {
         self.existing.insert(record.id, (Arc::downgrade(vhost), Arc::clone(record)));
     }
 
-    pub(crate) fn deleted(&mut self, queue: QueueId, now_ms: u64) {
-        if now_ms.saturating_sub(self.rotated_at_ms) >= KEEP_DELETED_MS {
-            (self.expiring, self.rotated_at_ms) = (std::mem::take(&mut self.recent), now_ms);
-        }
+    /// Returns the deleted queues that were not used since the previous rotation.
+    pub(super) fn rotate(&mut self) -> Sources {
+        std::mem::replace(&mut self.expiring, std::mem::take(&mut self.recent))
+    }
+
+    pub(crate) fn deleted(&mut self, queue: QueueId) {
         if let Some(source) = self.existing.remove(&queue).filter(|(_, record)| !record.durable) {
             self.recent.insert(queue, source);
         }

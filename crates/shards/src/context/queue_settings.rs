@@ -91,7 +91,16 @@ impl ShardContext {
 
     /// The record of a queue was removed.
     pub fn queue_deleted(&self, queue: QueueId) {
-        self.dead_letter_sources.lock().deleted(queue, runtime::clock::monotonic_ms());
+        self.dead_letter_sources.lock().deleted(queue);
+    }
+
+    /// Frees the records of deleted queues when their dead letters no longer need them. Runs for as long as the node does.
+    pub async fn release_deleted_records(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(super::dead_letter_sources::ROTATION_INTERVAL).await;
+            // The records are dropped after the lock is released.
+            let _unused = self.dead_letter_sources.lock().rotate();
+        }
     }
 
     /// The virtual host of a queue, and its last record that had a dead letter exchange.
