@@ -243,7 +243,8 @@ impl<P: Protocol> Connection<P> {
     /// When the outbox moves to disk, unless the client reads before.
     fn offload_at(&self) -> Option<Instant> {
         let since = || self.spooled.as_ref().map_or(self.last_write, |it| it.attempted_at.max(self.last_write));
-        SpooledOutput::is_needed(self.session.node(), &self.wire.outbox).then(|| since() + DEADLOCK_TIMEOUT)
+        SpooledOutput::is_needed(self.session.node(), &self.wire.outbox, self.spooled.as_deref())
+            .then(|| since() + DEADLOCK_TIMEOUT)
     }
 
     fn offload_outbox(&mut self) {

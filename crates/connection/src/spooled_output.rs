@@ -27,10 +27,13 @@ impl SpooledOutput {
         Self { spool: Spool::new(node.store().fs(), node.store().dir()), reservations: Vec::new(), attempted_at: now }
     }
 
-    /// Whether the memory alarm is set, and offloading would free at least one block.
+    /// Whether the memory alarm is set, and offloading may free memory. The first offload has no minimum size, because the last
+    /// unwritten bytes of a message keep its whole buffer allocated.
     #[inline]
-    pub(crate) fn is_needed(node: &Node, outbox: &Outbox) -> bool {
-        outbox.resident_bytes() > 2 * BLOCK_BYTES && node.alarms().is_memory_short() && !node.alarms().is_disk_short()
+    pub(crate) fn is_needed(node: &Node, outbox: &Outbox, spooled: Option<&Self>) -> bool {
+        let has_offloaded = spooled.is_some_and(|it| !it.reservations.is_empty());
+        let tolerated_bytes = if has_offloaded { 2 * BLOCK_BYTES } else { 0 };
+        outbox.resident_bytes() > tolerated_bytes && node.alarms().is_memory_short() && !node.alarms().is_disk_short()
     }
 
     /// Moves the contents of the outbox to disk if there is room. [`Self::refill`] must follow.

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use amq_protocol::protocol::BasicProperties;
 use serde_json::{Value, json};
 use warrenmq_tests::bytes::publish_bytes;
-use warrenmq_tests::methods::{consume, publish, queue_declare};
+use warrenmq_tests::methods::{consume, get, publish, queue_declare};
 use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::web_socket::WebSocket;
 use warrenmq_tests::wire10::{self, ZERO, frame, list};
@@ -54,6 +54,28 @@ fn unread_deliveries_move_to_disk_and_arrive_intact() {
     assert!(worker.delivery().body == body);
     eventually("the file is deleted", || node.spilled_bytes() == 0);
     assert_eq!(worker.ready("jobs"), 0);
+}
+
+#[test]
+fn a_short_unwritten_remainder_does_not_keep_its_message_in_memory() {
+    const MESSAGES: u64 = 100;
+    const BODY_BYTES: usize = 30_000;
+    let node = Node::start_with(&format!("{NO_CACHE}tcp_listen_options.sndbuf = 8192\n"));
+    fill(&node, "jobs", true, (MESSAGES, BODY_BYTES));
+    node.ctl_ok(&SET_ALARM);
+    let mut worker = Wire::open(&node);
+    let sent_bytes =
+        || node.ctl_ok(&["list_connections", "send_oct"]).lines().filter_map(|it| it.parse::<u64>().ok()).max();
+    // The worker fetches one message at a time until its socket is full.
+    let fetched = (1..=MESSAGES).find(|count| {
+        worker.send(get("jobs"));
+        eventually("the message is in the socket or on disk", || {
+            node.spilled_bytes() > 0 || sent_bytes() > Some(count * BODY_BYTES as u64)
+        });
+        node.spilled_bytes() > 0
+    });
+    assert!(fetched.is_some(), "the socket has taken all messages");
+    eventually("the message is freed", || buffer_bytes(&node) < BODY_BYTES as u64);
 }
 
 #[test]
