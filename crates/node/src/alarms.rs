@@ -76,6 +76,7 @@ pub struct Alarms {
     /// The sum of all [`Reservation`]s of read-ahead.
     read_ahead_bytes: Arc<AtomicU64>,
     stream_reads: Arc<Semaphore>,
+    stream_scans: Arc<Semaphore>,
     /// The sum of all [`Reservation`]s of memory that is about to be allocated.
     reserved_bytes: Arc<AtomicU64>,
     /// How much more may be reserved before memory use is measured again.
@@ -138,6 +139,7 @@ impl Alarms {
             spooled_bytes: Arc::default(),
             read_ahead_bytes: Arc::default(),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
+            stream_scans: Arc::new(Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from))),
             reserved_bytes: Arc::default(),
             headroom_bytes: AtomicU64::new(0),
             purged_bytes: AtomicU64::new(0),
@@ -289,6 +291,11 @@ impl Alarms {
     /// The permits for the background reads of stream consumers. They bound the read-ahead that is not reserved yet.
     pub fn stream_reads(&self) -> &Arc<Semaphore> {
         &self.stream_reads
+    }
+
+    /// The additional permits for background reads with a filter. Such reads are CPU-bound, so there is one permit per core.
+    pub fn stream_scans(&self) -> &Arc<Semaphore> {
+        &self.stream_scans
     }
 
     /// Sets and clears all alarms by the current limits, and reports them to the other nodes. Returns when the next check is due.

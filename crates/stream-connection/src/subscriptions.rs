@@ -50,6 +50,14 @@ pub(crate) struct Subscription {
     _counted: Arc<()>,
 }
 
+/// The result of an attempt to deliver a chunk.
+enum Step {
+    Delivered,
+    /// The reader has found no matching chunk yet, and has more to read.
+    Skipped,
+    Idle,
+}
+
 /// A consumer update that is not answered.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
@@ -223,21 +231,25 @@ impl Connection {
         let (mut any, mut idle) = (false, 0);
         while idle < self.subscriptions.all.len() && self.output.len() < OUTPUT_HIGH && self.phase == Phase::Open {
             let Some(number) = self.subscriptions.next() else { break };
-            if self.deliver_to(number, context) {
-                (any, idle) = (true, 0);
-            } else {
-                idle += 1;
+            match self.deliver_to(number, context) {
+                Step::Delivered => (any, idle) = (true, 0),
+                Step::Idle => idle += 1,
+                Step::Skipped => {
+                    // Skipped chunks use neither credit nor output, so only this yield lets other tasks run.
+                    context.waker().wake_by_ref();
+                    break;
+                }
             }
         }
         any
     }
 
-    /// Answers whether there may be more.
-    fn deliver_to(&mut self, number: u8, context: &mut Context<'_>) -> bool {
-        let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return false };
-        let Some(reader) = subscription.reader.as_mut().filter(|_| subscription.credit > 0) else { return false };
+    /// Delivers the next chunk of a subscription.
+    fn deliver_to(&mut self, number: u8, context: &mut Context<'_>) -> Step {
+        let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return Step::Idle };
+        let Some(reader) = subscription.reader.as_mut().filter(|_| subscription.credit > 0) else { return Step::Idle };
         if subscription.retry_at.is_some_and(|at| self.now < at) {
-            return false;
+            return Step::Idle;
         }
         subscription.retry_at = None;
         let next = match subscription.unread.take() {
@@ -254,17 +266,18 @@ impl Connection {
                     Err(ReadError::Io(error))
                 }
             },
-            Ok(None) => return reader.poll_readable(context).is_ready(),
+            Ok(None) if reader.poll_readable(context).is_ready() => return Step::Skipped,
+            Ok(None) => return Step::Idle,
             Err(error) => Err(error),
         };
         let (header, data) = match read {
             Ok(read) => read,
             // All that use the stream hear of that, and this one with them.
-            Err(ReadError::Deleted) => return false,
+            Err(ReadError::Deleted) => return Step::Idle,
             Err(error) => {
                 tracing::error!(stream = &*subscription.stream.name, "cannot read a stream; retrying: {error}");
                 subscription.retry_at = Some(self.now + READ_RETRY);
-                return false;
+                return Step::Idle;
             }
         };
         let committed = self.wants_committed.then(|| reader.committed_chunk().unwrap_or(header.first_offset));
@@ -275,7 +288,7 @@ impl Connection {
         subscription.credit -= 1;
         subscription.consumed += u64::from(header.records);
         self.session.counters().add(Counted::StreamDeliver, header.records.into());
-        true
+        Step::Delivered
     }
 
     // ---- single active consumers, and streams that go ---------------------------------------------------------------

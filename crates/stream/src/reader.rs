@@ -119,7 +119,7 @@ pub struct Reader {
     ahead: (u64, Bytes),
     ahead_bytes: usize,
     /// Since which wake-up it waits, and who is woken.
-    waits: Option<(u64, Waker)>,
+    waits: Option<(u64, Arc<Waker>)>,
     /// The last offset for which it requested a repair. If that offset is still unreadable afterwards, the repair has failed.
     repair_requested: Option<u64>,
     awaits_repair: bool,
@@ -244,6 +244,12 @@ impl Reader {
     #[must_use]
     pub fn stream(&self) -> &Arc<Stream> {
         &self.stream
+    }
+
+    /// Whether the reader skips chunks by their filter values.
+    #[must_use]
+    pub fn has_filter(&self) -> bool {
+        self.filter.is_some()
     }
 
     /// Moves to another position.
@@ -477,9 +483,9 @@ impl Reader {
         let waits =
             self.waits.as_ref().is_some_and(|(since, waker)| *since == view.wakes && waker.will_wake(context.waker()));
         if !waits {
-            let waker = context.waker().clone();
-            self.waits = Some((view.wakes, waker.clone()));
-            view.waiting.push(waker);
+            let waker = Arc::new(context.waker().clone());
+            view.add_waiting(&waker);
+            self.waits = Some((view.wakes, waker));
         }
         Poll::Pending
     }
@@ -487,11 +493,15 @@ impl Reader {
     /// Whether what comes next was written so recently that the system has it in memory: reading it waits for no disk.
     #[must_use]
     pub fn is_near_end(&self) -> bool {
+        self.lags_less_than(IN_MEMORY_BYTES)
+    }
+
+    /// Whether the reader is known to be less than `bytes` behind the end of the stream.
+    #[must_use]
+    pub fn lags_less_than(&self, bytes: u64) -> bool {
         let view = self.stream.view.lock();
         match (&self.place, view.segments.back()) {
-            (Some(place), Some(last)) if place.segment.name == last.name => {
-                last.bytes - place.position < IN_MEMORY_BYTES
-            }
+            (Some(place), Some(last)) if place.segment.name == last.name => last.bytes - place.position < bytes,
             _ => self.next_offset >= view.next_offset,
         }
     }

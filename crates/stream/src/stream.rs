@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Weak};
 use std::task::Waker;
 
 use parking_lot::Mutex;
@@ -121,7 +121,8 @@ pub(crate) struct View {
     pub(crate) is_deleted: bool,
     /// A segment was begun behind another, and nobody has asked since.
     pub(crate) has_new_segment: bool,
-    pub(crate) waiting: Vec<Waker>,
+    /// The wakers of the readers at the end. Each reader owns its waker, so an idle stream does not keep closed connections allocated.
+    waiting: Vec<Weak<Waker>>,
     /// How often those who waited were woken.
     pub(crate) wakes: u64,
 }
@@ -135,9 +136,18 @@ impl View {
         self.segments.iter().any(|known| known.name == name)
     }
 
+    pub(crate) fn add_waiting(&mut self, waker: &Arc<Waker>) {
+        if self.waiting.len() == self.waiting.capacity() {
+            self.waiting.retain(|waker| waker.strong_count() > 0);
+            // The spare capacity amortizes this pass.
+            self.waiting.reserve(self.waiting.len());
+        }
+        self.waiting.push(Arc::downgrade(waker));
+    }
+
     pub(crate) fn take_waiting(&mut self) -> Vec<Waker> {
         self.wakes += 1;
-        std::mem::take(&mut self.waiting)
+        self.waiting.drain(..).filter_map(|waker| waker.upgrade().as_deref().cloned()).collect()
     }
 
     pub(crate) fn first_offset(&self) -> u64 {

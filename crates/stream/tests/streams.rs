@@ -114,6 +114,23 @@ fn a_reader_at_the_end_is_woken_by_what_comes_and_by_the_end_of_the_stream() {
 }
 
 #[test]
+fn an_idle_stream_keeps_only_the_wakers_of_live_readers() {
+    let streams = open(&SimFs::new(1));
+    let stream = streams.of(7);
+    let wait = |task: &Arc<Counted>| {
+        let mut reader = stream.reader(OffsetSpec::Next, None).expect("it can be read");
+        assert!(reader.poll_readable(&mut Context::from_waker(&Waker::from(Arc::clone(task)))).is_pending());
+        reader
+    };
+    let (live, closed) = (Arc::default(), Arc::default());
+    let _reader = wait(&live);
+    (0..100).for_each(|_| drop(wait(&closed)));
+    assert_eq!(Arc::strong_count(&closed), 1);
+    append(&stream, 1, 0);
+    assert_eq!(live.0.load(Ordering::Relaxed), 1);
+}
+
+#[test]
 fn the_oldest_segments_go_when_there_is_too_much_or_they_are_too_old() {
     let fs = SimFs::new(1);
     let streams = open(&fs);

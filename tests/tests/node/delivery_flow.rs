@@ -1,19 +1,22 @@
 //! Flow control towards clients: progress with large deliveries, bounded output, fairness, and direct replies.
 
 use std::io::Write;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
-use stream_protocol::request::OffsetSpec;
+use stream_protocol::answer::Answer;
+use stream_protocol::client::answer;
+use stream_protocol::request::{Call, OffsetSpec, Request};
 use warrenmq_tests::bytes::publish_bytes;
 use warrenmq_tests::methods::{ack, channel_close, consume, publish, qos, queue_declare, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
-use warrenmq_tests::stream_client::Message;
+use warrenmq_tests::stream_client::{Client, Message};
 use warrenmq_tests::wire10::{self, NULL, YES, ZERO, frame, list, node_at, string};
 use warrenmq_tests::workers::{self, LARGE_BYTES, REPLY_BYTES, fill};
-use warrenmq_tests::{Http, Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, PATIENCE, Wire, With, eventually};
 
 #[test]
 fn a_worker_publishes_while_a_large_delivery_waits_for_it() {
@@ -154,6 +157,31 @@ fn stream_consumers_that_do_not_read_their_socket_do_not_keep_the_memory_alarm_s
     // The consumers continue in the middle of their chunk, also during an alarm.
     node.set_watermark(1);
     (0..CONSUMERS).for_each(|_| assert!(client.delivery().body == bodies[1].as_bytes()));
+}
+
+#[test]
+fn a_stream_protocol_connection_answers_requests_while_its_filter_skips_chunks() {
+    /// More chunks than a reader skips in one step.
+    const SKIPPED: u64 = 260;
+    let node = Node::start_with(WITH_STREAMS);
+    let mut socket = TcpStream::connect(StreamClient::address(&node)).expect("a connection");
+    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    let opened = Client::open(socket.try_clone().expect("a descriptor"), "guest", "guest", "/");
+    let mut client = StreamClient(opened.unwrap_or_else(|error| panic!("cannot log in: {error}")));
+    client.create("s");
+    client.publisher(1, "", "s");
+    for id in 0..=SKIPPED {
+        let filter_value = Some(if id < SKIPPED { "bulk" } else { "rare" });
+        client.publish_filtered(1, vec![Message { id, filter_value, body: b"x" }]);
+    }
+    client.subscribe(0, "s", OffsetSpec::First, 0, &[("filter.0", "rare")]);
+    let mut requests = bytes::BytesMut::new();
+    Request::Credit { subscription: 0, credit: 1 }.encode(&mut requests);
+    Request::Call(1000, Call::StreamStats { stream: "s" }).encode(&mut requests);
+    socket.write_all(&requests).expect("the node reads");
+    let first = client.0.next_frame().expect("a frame");
+    assert!(matches!(answer(&first), Ok(Answer::Response { .. })), "the request has waited for the scan");
+    assert_eq!(client.chunk()[0].0, SKIPPED);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use amq_protocol::protocol::{BasicProperties, basic, confirm, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::methods::{ack, cancel, consume, nack, publish, qos, queue_declare, table, text};
 use warrenmq_tests::wire::Message;
-use warrenmq_tests::wire10::{Client, NULL, YES, contains, frame, list, node_at, string};
+use warrenmq_tests::wire10::{Client, NULL, YES, ZERO, contains, frame, list, node_at, string};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 fn number(number: i64) -> AMQPValue {
@@ -184,6 +184,47 @@ fn a_client_of_1_0_gets_what_its_filter_wants_and_hears_of_one_that_makes_no_sen
     assert!(contains(&answer, "amqp:sql-filter"), "it is in force");
     c.give_credit();
     assert!(c.next(0x14).ends_with(b"one") && c.next(0x14).ends_with(b"three"));
+}
+
+#[test]
+fn a_connection_answers_requests_while_its_filter_skips_a_backlog() {
+    const OFFSET: &str = "rabbitmq:stream-offset-spec";
+    let node = Node::start();
+    let mut publisher = Wire::open(&node);
+    publisher.call(stream("s", []));
+    publisher.call(confirm::Select::default());
+    let mut published = 0;
+    // Each group is confirmed separately, so that the groups are in different chunks.
+    for group in ["a", &"b".repeat(40), &"b".repeat(40), "baabab"] {
+        let first = published + 1;
+        for kind in group.chars() {
+            published += 1;
+            let properties = BasicProperties::default().with_correlation_id(kind.to_string().into());
+            publisher.publish_with(publish("", "s"), properties, format!("{published:10000}"));
+        }
+        publisher.all_confirmed(first..=published);
+    }
+    let attach = |handle: u8, sql: &str| {
+        let source = filtered("/queues/s", [[OFFSET, OFFSET, "first"], ["sql-filter", "amqp:sql-filter", sql]]);
+        frame(0, &list(0x12, &[&string(sql), &[0x52, handle], YES, NULL, NULL, &source, &node_at(0x29, "here")]))
+    };
+    let windows: &[&[u8]] = &[ZERO, &[0x52, 100], ZERO, &[0x52, 100]];
+    let flow = |link: &[&[u8]]| frame(0, &list(0x13, &[windows, link].concat()));
+    let credit = |count: u8| flow(&[&[0x52, 1], ZERO, &[0x52, count]]);
+    let mut c = Client::begin(&node);
+    c.send(&attach(1, "p.correlation_id = 'a'"));
+    c.next(0x12);
+    c.send(&credit(1));
+    assert!(c.next(0x14).ends_with(b" 1"));
+
+    let mut begin = frame(0, &list(0x11, &[NULL, ZERO, &[0x52, 100], &[0x52, 100]]));
+    // The second session uses channel 1.
+    begin[7] = 1;
+    c.send(&[credit(10), begin].concat());
+    assert!(c.frame().starts_with(&[0, 0x53, 0x11]), "the new session has waited for the scan");
+    for body in [b" 83", b" 84", b" 86"] {
+        assert!(c.next(0x14).ends_with(body));
+    }
 }
 
 #[test]

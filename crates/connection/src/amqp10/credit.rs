@@ -67,7 +67,8 @@ impl Adapter<'_> {
         let Some(Link::Receiver { credit, activity, .. }) = endpoint.links.get_mut(&handle) else { return Ok(()) };
         let ready = counts.map_or(0, |counts| counts.ready);
         let is_active = counts.is_some_and(|counts| counts.active.is_none_or(|active| active == id));
-        let expects_more = ready > 0 && !holds_back && credit.left() > 0 && is_active && has_time;
+        let has_more = (ready > 0 && !holds_back) || self.session.is_reading_stream(drain.consumer);
+        let expects_more = has_more && credit.left() > 0 && is_active && has_time;
         if is_draining && !expects_more {
             endpoint.machine.give_up(handle, credit.give_up());
             // A leader on another node learns the credit from this op.

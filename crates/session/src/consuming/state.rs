@@ -142,6 +142,10 @@ impl Consuming {
         Some(self.consumers.get(&consumer)?.stream.as_ref()?.filters())
     }
 
+    pub(crate) fn is_reading_stream(&self, consumer: u32) -> bool {
+        matches!(self.consumers.get(&consumer), Some(Consumer { stream: Some(stream), .. }) if stream.is_reading())
+    }
+
     /// All consumers with their queues.
     pub(crate) fn queues(&self) -> impl Iterator<Item = (u32, QueueId)> {
         self.consumers.iter().map(|(&number, consumer)| (number, consumer.queue))

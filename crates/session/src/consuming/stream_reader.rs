@@ -33,6 +33,8 @@ const READ_AHEAD_BYTES: usize = 256 * 1024;
 const READ_AHEAD_CHUNKS: usize = 256;
 /// A waiting consumer keeps this many bytes without a reservation, so that it does not read a chunk again for each small message.
 const UNRESERVED_BYTES: usize = 8 * 1024;
+/// A consumer with a filter reads in the background from this lag on, because credit does not limit the messages that it skips.
+const INLINE_SCAN_BYTES: u64 = 8 * 1024;
 /// A finished read returns its permit after this time at the latest, so that a stalled connection does not stop the reads of others.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -81,6 +83,8 @@ pub(super) struct StreamReader {
     /// `None` while a background thread reads, because it may have to wait for the disk.
     reader: Option<Reader>,
     read_permits: Arc<Semaphore>,
+    /// `Some` if the consumer has a filter of any kind.
+    scan_permits: Option<Arc<Semaphore>>,
     /// Dropping it returns the permit of the last background read, or cancels a read that still waits for one.
     read_guard: Option<oneshot::Sender<()>>,
     /// Covers the buffers that the consumer had when it last began to wait.
@@ -89,9 +93,11 @@ pub(super) struct StreamReader {
     copies: VecDeque<(u64, Bytes)>,
     /// The chunks from background reads, with their first offsets.
     ahead: VecDeque<(u64, Bytes)>,
+    /// The total size of the chunks in `ahead`.
+    ahead_bytes: usize,
     /// Earlier messages of a chunk are skipped, because a reader starts with a whole chunk.
     first_offset: u64,
-    filters: Filters,
+    filters: Arc<Filters>,
     credit: Credit,
     start: Start,
     /// The rest of the current chunk, and the offset of its next message.
@@ -164,17 +170,20 @@ impl StreamReader {
         let reader = reader.map_err(|error| {
             refused(ReplyCode::InternalError, format!("{label} is temporarily unreadable: {error}"))
         })?;
+        let has_filter = reader.has_filter() || !spec.filters.are_none();
         Ok(Self {
             name: Arc::clone(&record.name),
             first_offset: if let OffsetSpec::Offset(offset) = from { offset } else { 0 },
-            filters: std::mem::take(&mut spec.filters),
+            filters: Arc::new(std::mem::take(&mut spec.filters)),
             next_offset: reader.next_offset(),
             reader: Some(reader),
             read_permits: Arc::clone(cx.node.alarms().stream_reads()),
+            scan_permits: has_filter.then(|| Arc::clone(cx.node.alarms().stream_scans())),
             read_guard: None,
             reservation: None,
             copies: VecDeque::new(),
             ahead: VecDeque::new(),
+            ahead_bytes: 0,
             credit,
             start: if needs_barrier { Start::NeedsBarrier(from) } else { Start::Positioned },
             chunk: Bytes::new(),
@@ -234,6 +243,11 @@ impl StreamReader {
         &self.filters
     }
 
+    /// Whether a background read is in progress.
+    pub(super) fn is_reading(&self) -> bool {
+        self.reader.is_none()
+    }
+
     /// The client has settled a delivery.
     pub(super) fn settled(&mut self) {
         if let Credit::Prefetch(left) = &mut self.credit {
@@ -243,6 +257,7 @@ impl StreamReader {
 
     pub(super) fn add_chunks(&mut self, reader: Reader, chunks: Vec<(u64, Bytes)>) {
         self.reader = Some(reader);
+        self.ahead_bytes += chunks.iter().map(|(_, data)| data.len()).sum::<usize>();
         self.ahead.extend(chunks);
     }
 
@@ -254,7 +269,8 @@ impl StreamReader {
         }
         let Some(reader) = &self.reader else { return };
         let current = if self.chunk.is_empty() && self.batch.len() == 0 { 0 } else { self.chunk_bytes };
-        let bytes = reader.buffer_bytes() + current + self.ahead.iter().map(|(_, data)| data.len()).sum::<usize>();
+        let bytes =
+            reader.buffer_bytes() + current + self.ahead_bytes + self.ahead.capacity() * size_of::<(u64, Bytes)>();
         if bytes > UNRESERVED_BYTES {
             self.reservation = alarms.reserve_read_ahead(bytes as u64);
             if self.reservation.is_none() {
@@ -297,7 +313,7 @@ impl StreamReader {
             reader.seek(OffsetSpec::Offset(offset)).expect("only a seek to a timestamp reads the disk");
             (self.first_offset, self.next_offset) = (offset, offset);
         }
-        (self.copies, self.batch, self.chunk, self.ahead, self.reservation) = Default::default();
+        (self.copies, self.batch, self.chunk, self.ahead, self.ahead_bytes, self.reservation) = Default::default();
     }
 
     /// Takes the next message with its offset, if the consumer has credit and the connection has room for it.
@@ -329,7 +345,7 @@ impl StreamReader {
     fn find_next(&mut self) -> Result<(), ReadError> {
         while self.next.is_none() {
             if let Some((offset, message)) = self.next_buffered() {
-                if self.matches(&message) {
+                if matches(&self.filters, &message) {
                     self.next = Some((offset, convert::take(&message, &self.name, offset)));
                 }
             } else if !self.read_chunk()? {
@@ -354,6 +370,7 @@ impl StreamReader {
             } else if self.chunk.is_empty() && self.batch.len() == 0 {
                 (self.next_offset, self.chunk) = self.ahead.pop_front()?;
                 self.chunk_bytes = self.chunk.len();
+                self.ahead_bytes -= self.chunk_bytes;
             }
         }
     }
@@ -379,29 +396,32 @@ impl StreamReader {
         }
     }
 
-    fn matches(&self, message: &[u8]) -> bool {
-        let decoded = || amqp10::message::Message::decode(message);
-        self.filters.are_none()
-            || decoded().is_ok_and(|message| self.filters.want(&message, clock::now_ms().cast_signed()))
-    }
-
     /// Sends the next chunks to the connection as an event, once the node has a permit for the read.
     fn read_in_background(&mut self, mut reader: Reader) {
         let (signal, permits) = (Arc::clone(&self.signal), Arc::clone(&self.read_permits));
+        let (filters, scan_permits) = (Arc::clone(&self.filters), self.scan_permits.clone());
         let (guard, mut guard_dropped) = oneshot::channel();
         self.read_guard = Some(guard);
         // The budget does not count a reader that waits for a permit.
         reader.release_buffer();
+        self.ahead.shrink_to_fit();
         tokio::spawn(async move {
-            let _permit = tokio::select! {
+            let acquire = async {
+                let scan_permit = match &scan_permits {
+                    Some(permits) => Some(permits.acquire().await),
+                    None => None,
+                };
+                (scan_permit, permits.acquire().await)
+            };
+            let (scan_permit, _read_permit) = tokio::select! {
                 biased;
                 _ = &mut guard_dropped => return,
-                permit = permits.acquire() => permit,
+                acquired = acquire => acquired,
             };
             let (finish, finished) = oneshot::channel::<()>();
             background::run(move || {
                 let mut chunks = Vec::new();
-                let end = read_ahead(&mut reader, &mut chunks);
+                let end = read_ahead(&mut reader, &filters, &mut chunks);
                 if let Some(handle) = signal.handle.upgrade() {
                     let read = Box::new(ReadAhead { consumer: signal.consumer, reader, chunks, end });
                     handle.mailbox.send(Event::StreamRead(read));
@@ -409,18 +429,24 @@ impl StreamReader {
                 drop(finish);
             });
             let _ = finished.await;
+            drop(scan_permit);
             let _ = tokio::time::timeout(PERMIT_TIMEOUT, guard_dropped).await;
         });
     }
 
     /// Reads the next chunk into `ahead`. Returns `false` if there is none yet.
     fn read_chunk(&mut self) -> Result<bool, ReadError> {
-        if let Some(reader) = self.reader.take_if(|reader| !reader.is_near_end()) {
+        let has_filter = self.scan_permits.is_some();
+        let is_cheap =
+            |reader: &Reader| if has_filter { reader.lags_less_than(INLINE_SCAN_BYTES) } else { reader.is_near_end() };
+        if let Some(reader) = self.reader.take_if(|reader| !is_cheap(reader)) {
             self.read_in_background(reader);
         }
         let Some(reader) = &mut self.reader else { return Ok(false) };
         if let Some(chunk) = reader.next_chunk()? {
-            self.ahead.push_back((chunk.header().first_offset, chunk.read()?));
+            let data = chunk.read()?;
+            self.ahead_bytes += data.len();
+            self.ahead.push_back((chunk.header().first_offset, data));
             return Ok(true);
         }
         let waker = Waker::from(Arc::clone(&self.signal));
@@ -432,17 +458,48 @@ impl StreamReader {
     }
 }
 
-fn read_ahead(reader: &mut Reader, chunks: &mut Vec<(u64, Bytes)>) -> Result<(), ReadError> {
+fn matches(filters: &Filters, message: &[u8]) -> bool {
+    let decoded = || amqp10::message::Message::decode(message);
+    filters.are_none() || decoded().is_ok_and(|message| filters.want(&message, clock::now_ms().cast_signed()))
+}
+
+/// Appends a copy of each run of matching entries in `data` as a chunk. A sub-entry batch matches if any of its messages does.
+fn copy_matches(filters: &Filters, mut offset: u64, data: &[u8], chunks: &mut Vec<(u64, Bytes)>) {
+    let (mut entries, mut run_offset, mut run) = (Entries::new(data), offset, 0..0);
+    while let Some(entry) = entries.next() {
+        offset += u64::from(entry.records());
+        let end = data.len() - entries.rest().len();
+        let is_match = match entry {
+            Entry::Message(message) => matches(filters, message),
+            Entry::Batch(batch) => batch.messages().any(|message| matches(filters, message)),
+        };
+        if is_match {
+            run.end = end;
+            continue;
+        }
+        if !run.is_empty() {
+            chunks.push((run_offset, Bytes::copy_from_slice(&data[run])));
+        }
+        (run_offset, run) = (offset, end..end);
+    }
+    // An empty last run still advances the consumer's offset.
+    chunks.push((run_offset, Bytes::copy_from_slice(&data[run])));
+}
+
+fn read_ahead(reader: &mut Reader, filters: &Filters, chunks: &mut Vec<(u64, Bytes)>) -> Result<(), ReadError> {
     let mut bytes = 0;
     while bytes < READ_AHEAD_BYTES && chunks.len() < READ_AHEAD_CHUNKS {
         let Some(chunk) = reader.next_chunk()? else { break };
-        let mut data = chunk.read()?;
-        if data.len() < reader.buffer_bytes() {
-            // A slice would keep the reader's whole buffer allocated, including the chunks that a filter has skipped.
-            data = Bytes::copy_from_slice(&data);
-        }
+        let (offset, data) = (chunk.header().first_offset, chunk.read()?);
         bytes += data.len();
-        chunks.push((chunk.header().first_offset, data));
+        if !filters.are_none() {
+            copy_matches(filters, offset, &data, chunks);
+        } else if data.len() < reader.buffer_bytes() {
+            // A slice would keep the reader's whole buffer allocated, including the chunks that a filter has skipped.
+            chunks.push((offset, Bytes::copy_from_slice(&data)));
+        } else {
+            chunks.push((offset, data));
+        }
     }
     Ok(())
 }

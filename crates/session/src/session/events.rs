@@ -34,6 +34,12 @@ impl Session {
         self.cx.node.cluster().resumed_from_pause(&mut self.resumed_at)
     }
 
+    /// Whether a stream consumer waits for the event of a background read, which may yield further deliveries.
+    #[must_use]
+    pub fn is_reading_stream(&self, consumer: u32) -> bool {
+        self.consuming.is_reading_stream(consumer)
+    }
+
     /// Handles an event from the mailbox, and returns the delivery if it is one. Take all outputs before the next event.
     #[inline]
     pub fn event(&mut self, event: Event, was_paused: bool) -> Option<Delivered> {
