@@ -101,3 +101,13 @@ pub struct Report {
     /// What could not be restored.
     pub problems: Vec<String>,
 }
+
+impl Report {
+    /// Describes an item that is left out to protect the cluster. That is a problem unless the operator has chosen to skip conflicts.
+    pub fn omit(&mut self, if_exists: IfExists, item: String) {
+        match if_exists {
+            IfExists::Skip => self.notes.push(format!("skipping {item}")),
+            _ => self.problems.push(item),
+        }
+    }
+}

@@ -1,6 +1,7 @@
 //! `warrenmq backup` and `warrenmq restore`, against running nodes and clusters.
 
 mod clusters;
+mod connected_clients;
 mod contents;
 mod corruption;
 mod failures;

@@ -118,6 +118,15 @@ fn added_messages_push_no_live_ones_out_of_a_queue() {
 }
 
 #[test]
+fn only_a_merge_fills_a_live_queue_until_it_rejects_publishes() {
+    let node = start(table([("x-max-length", AMQPValue::LongInt(5)), ("x-overflow", text("reject-publish"))]));
+    let path = back_up(&node);
+    assert!(fails(restore(&node, &path, &["--if-exists", "append"])).contains("reject publishes"));
+    assert!(succeeds(restore(&node, &path, &["--if-exists", "merge"])).contains("reject publishes"));
+    assert_holds(&node, "q", (0..3).chain(0..3), 1000);
+}
+
+#[test]
 fn replacing_a_queue_deletes_no_delayed_messages() {
     let node = start(FieldTable::default());
     let path = back_up(&node);

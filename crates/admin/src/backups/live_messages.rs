@@ -68,10 +68,7 @@ impl Decisions<'_> {
     }
 
     fn report_omission(&mut self, text: String) {
-        match self.plan.if_exists {
-            IfExists::Skip => self.report.notes.push(format!("skipping {text}")),
-            _ => self.report.problems.push(text),
-        }
+        self.report.omit(self.plan.if_exists, text);
     }
 
     /// Warns about each queue whose settings are stricter than those under which its messages were backed up.
@@ -121,10 +118,12 @@ impl Decisions<'_> {
     }
 }
 
-fn drops_head(limits: &QueueLimits, (messages, bytes): (u64, u64)) -> bool {
-    limits.overflow == Overflow::DropHead
-        && (limits.max_length.is_some_and(|max| messages > max)
-            || limits.max_length_bytes.is_some_and(|max| bytes > max))
+fn exceeds(limits: &QueueLimits, (messages, bytes): (u64, u64)) -> bool {
+    limits.max_length.is_some_and(|max| messages > max) || limits.max_length_bytes.is_some_and(|max| bytes > max)
+}
+
+fn drops_head(limits: &QueueLimits, size: (u64, u64)) -> bool {
+    limits.overflow == Overflow::DropHead && exceeds(limits, size)
 }
 
 /// The messages and bytes of a queue after these are added.
@@ -276,8 +275,8 @@ impl Admin {
         ))
     }
 
-    /// Rejects the entries that could push live messages out of a queue. It assumes that each message that can leave its queue
-    /// without a consumer takes every possible route.
+    /// Rejects the entries that could push live messages out of a queue, or make it reject publishers. It assumes that each message
+    /// that can leave its queue without a consumer takes every possible route.
     async fn check_length_limits(
         &mut self,
         scope: &Scope<'_>,
@@ -285,7 +284,7 @@ impl Admin {
         routes: &Routes,
         decisions: &mut Decisions<'_>,
     ) -> anyhow::Result<()> {
-        let limited: Vec<_> = settings.iter().filter(|(_, it)| drops_head(&it.limits, (u64::MAX, u64::MAX))).collect();
+        let limited: Vec<_> = settings.iter().filter(|(_, it)| exceeds(&it.limits, (u64::MAX, u64::MAX))).collect();
         let kept = |name: &str| scope.kept.get(name).filter(|queue| !queue.id.is_stream());
         let records: Vec<_> = limited.iter().filter_map(|(name, _)| kept(name)).cloned().collect();
         let figures = self.figures_of(&records).await;
@@ -336,7 +335,9 @@ impl Admin {
                 }
                 continue;
             }
-            let mut entries = sources_of(name);
+            // A queue that rejects publishes stays within its limit, except for its own restored messages.
+            let rejects = limits.overflow != Overflow::DropHead;
+            let mut entries = if rejects { own.to_vec() } else { sources_of(name) };
             entries.retain(|entry| {
                 decisions.incoming(&[entry]).0 > 0 && (entry.name == name || !stays_queued(entry, decisions))
             });
@@ -345,9 +346,18 @@ impl Admin {
             }
             let name = name.escape_debug();
             let current = current.with_context(|| format!("queue '{name}' does not respond"))?;
-            if drops_head(limits, size_with(&current, decisions.incoming(&entries))) {
-                let reason =
-                    format!("could push those of queue '{name}' out; raise its length limit or drain it first");
+            if exceeds(limits, size_with(&current, decisions.incoming(&entries))) {
+                let harm = if rejects {
+                    format!("would make queue '{name}' reject publishes")
+                } else {
+                    format!("could push those of queue '{name}' out")
+                };
+                // A handover prefers confirmed messages to publishes that can be repeated.
+                if rejects && decisions.plan.if_exists == IfExists::Merge {
+                    decisions.report.notes.push(format!("warning: the restored messages {harm}"));
+                    continue;
+                }
+                let reason = format!("{harm}; raise its length limit or drain it first");
                 entries.into_iter().try_for_each(|entry| decisions.reject(entry, may_omit, &reason))?;
             }
         }

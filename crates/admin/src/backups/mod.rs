@@ -5,6 +5,7 @@
 
 mod batches;
 mod capture;
+mod connected_clients;
 mod copy;
 mod forecast;
 mod live_messages;

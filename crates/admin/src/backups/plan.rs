@@ -31,6 +31,12 @@ pub(super) struct Replaced<'a> {
     deleted: Vec<&'a QueueEntry>,
 }
 
+impl Replaced<'_> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = &QueueEntry> {
+        self.purged.iter().map(|(entry, _)| *entry).chain(self.deleted.iter().copied())
+    }
+}
+
 /// The value of [`Progress::backup`] for a plan. An import has none, and cannot be resumed.
 pub(super) fn backup_id(plan: &RestorePlan) -> Option<String> {
     let backup::Manifest { cluster_id, created_ms, .. } = &plan.manifest;
@@ -90,15 +96,19 @@ impl Admin {
         Ok(())
     }
 
-    /// Decides about each queue, and changes nothing. `existing` has the node's definitions.
+    /// Decides about each queue, and changes nothing. `existing` has the node's definitions. `withheld` has the IDs of the
+    /// queues whose MQTT clients are connected with other subscriptions.
     pub(super) async fn plan_queues<'a>(
         &mut self,
         plan: &'a RestorePlan,
         existing: &Value,
         incomplete: &Incomplete,
+        withheld: &BTreeSet<u64>,
     ) -> anyhow::Result<(Report, Replaced<'a>)> {
         let (current, wanted, backup) = (queues_of(existing), queues_of(&plan.manifest.definitions), backup_id(plan));
-        let entries = &plan.manifest.queues;
+        let (omitted, entries): (Vec<_>, Vec<_>) =
+            plan.manifest.queues.iter().partition(|it| withheld.contains(&it.id));
+        let stream_consumers = self.count_stream_consumers(plan).await;
         let targets: Vec<_> = entries.iter().map(|entry| self.target_of(plan, entry)).collect();
         let count = |record: &Arc<QueueRecord>| {
             let queue = record.id;
@@ -122,7 +132,10 @@ impl Admin {
         // What will fail after the first change. A real restore reports these itself.
         let mut obstacles = Vec::new();
         let (mut report, mut conflicts, mut replaced) = (Report::default(), Vec::new(), Replaced::default());
-        for (entry, target) in entries.iter().zip(targets) {
+        for entry in omitted {
+            report.omit(plan.if_exists, format!("{entry}, whose MQTT client is connected with other subscriptions"));
+        }
+        for (entry, target) in entries.iter().copied().zip(targets) {
             let Some(record) = target else {
                 ensure!(!plan.is_import, "{entry} does not exist; declare it first");
                 let is_taken =
@@ -146,8 +159,9 @@ impl Admin {
                 QueueKind::Queue | QueueKind::Stream => total(&counts),
             };
             let is_compatible = self.is_compatible(plan, entry, &record);
+            let consumers = u64::from(counts.consumers) + stream_consumers.get(&entry.id).unwrap_or(&0);
             let state = if is_compatible {
-                format!("has {messages} messages and {} consumers", counts.consumers)
+                format!("has {messages} messages and {consumers} consumers")
             } else {
                 "is transient or has another type".into()
             };
@@ -157,7 +171,7 @@ impl Admin {
                 (progress.is_replace || plan.if_exists != IfExists::Replace) && (messages > 0 || counts.consumers > 0)
             };
             let resume_from = progress.filter(is_continued).and_then(|progress| progress.next);
-            let is_in_use = counts.consumers > 0 && plan.if_exists == IfExists::Skip;
+            let is_in_use = consumers > 0 && plan.if_exists == IfExists::Skip;
             // Batches of a restore on an unreachable node can still arrive. A queue that is declared again rejects them.
             let has_unknown_progress = incomplete.get(&record.id.0).is_some_and(|progress| progress.next.is_none());
             let needs_new_id = has_unknown_progress && plan.if_exists == IfExists::Replace;

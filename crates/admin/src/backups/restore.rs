@@ -14,12 +14,13 @@ use backup::frame::{Kind, Reader, Span};
 use backup::protocol::{IfExists, Report, RestorePlan};
 use inboxes::{ConnectionHandle, Event, FeatureLevel, ShardInput};
 use node::Node;
-use queue::Batch;
+use queue::{Batch, QueueId};
 use stream::{Record, StoredChunk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use topology::QueueRecord;
 
+use super::connected_clients::PublisherNames;
 use super::plan::backup_id;
 use super::record::{Claim, NOTHING_MISSING, Progress};
 use super::{Connection, batches, on_thread};
@@ -70,7 +71,8 @@ impl Admin {
         let (existing, mut incomplete) = (self.export_exact_definitions(), self.incomplete_queues());
         self.add_pending_routes(&mut plan);
         keep_pauses(&mut plan.manifest.definitions, &existing);
-        let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete).await?;
+        let withheld = self.withhold_mqtt_subscriptions(&mut plan.manifest, &existing);
+        let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete, &withheld).await?;
         let outdated = self.node.cluster().member_below(FeatureLevel::RELAXED_VALIDATION);
         if let Some(node) = &outdated
             && plan.manifest.queues.iter().any(|entry| !entry.attempts.is_empty())
@@ -80,12 +82,15 @@ impl Admin {
         self.check_disk_space(&plan, &report).await?;
         let mut definitions = plan.manifest.definitions.clone();
         let routes = self.reconcile_definitions(&mut definitions, existing, &replaced, &plan, &mut report).await?;
+        self.check_storage_limits(&plan, &replaced, &mut report).await?;
         let Some(claim) = claim else { return connection.send(Kind::Control, serde_json::to_vec(&report)?).await };
         tracing::info!(messages = plan.manifest.messages(), "restore started");
         self.audit("backup.restore", "", "").with("messages", plan.manifest.messages()).started();
         let mut last = split_off_links(&mut definitions);
         let has_limit = |name: &str| self.node.vhost(name).is_some_and(|vhost| vhost.limits().max_queues.is_some());
         defer_queue_limits(&mut definitions, &mut last, has_limit);
+        // The deletion of a replaced stream ends its publishers, which then reconnect with their own IDs.
+        let mut behind = self.publishers_behind_backup(&plan).await;
         self.begin_definitions(&claim, &plan, routes).await?;
         // Also after a failure, the queues that were deleted until then are declared again.
         let cleared = self.clear(&replaced).await;
@@ -128,16 +133,29 @@ impl Admin {
         let source = Source { targets, created_ms, is_import };
         let received = on_thread(move || receive(&node, reader, &source, max_bytes, &sender))?;
         let mut publisher = Publisher::new(&self.node, report.resume_from);
-        let published = publisher.publish_all(&claim, blocks, received, &entries).await;
+        let mut report = Report::default();
+        let mut published = publisher.publish_blocks(&claim, blocks, received).await;
+        if published.is_ok() {
+            behind.append(&mut self.publishers_behind_backup(&plan).await);
+            published = publisher.publish_tracking(&entries, &behind, &mut report).await;
+        }
         // Also after a failure: the next restore must see all that this one has added.
         let committed = publisher.wait_until_at_most(0).await;
+        let rejected = entries.iter().filter(|(_, record)| publisher.rejecting_streams.contains(&record.id));
+        let rejected: BTreeMap<_, _> = rejected.map(|(entry, _)| (entry.id, entry.to_string())).collect();
         if !publisher.has_failed {
-            incomplete.extend(progress_of(&|entry| Some(publisher.next.get(&entry.id).copied().unwrap_or(0))));
+            let next = |entry: &QueueEntry| publisher.next.get(&entry.id).copied().unwrap_or(0);
+            incomplete.extend(progress_of(&|entry| (!rejected.contains_key(&entry.id)).then(|| next(entry))));
             self.store_incomplete(&claim, &incomplete).await?;
         }
         published.and(committed)?;
+        ensure!(
+            rejected.is_empty(),
+            "{} rejected messages after a publish, a deletion or a leader change. Stop the publishers, including those of bound \
+             exchanges. Then restore each such stream with --queue and --if-exists replace",
+            Vec::from_iter(rejected.into_values()).join(", ")
+        );
 
-        let mut report = Report::default();
         for (entry, record) in entries.iter().filter(|(entry, _)| !entry.live.is_empty()) {
             if self.node.directory().vhost_of(record.id).is_none() {
                 report.problems.push(format!("{entry}, which expired or was deleted during the restore"));
@@ -207,6 +225,8 @@ struct Publisher {
     next: BTreeMap<u64, u64>,
     /// It is unknown which of the sent batches are committed.
     has_failed: bool,
+    /// The streams that have rejected a batch. The restore continues without them, because it may have emptied the other queues.
+    rejecting_streams: BTreeSet<QueueId>,
 }
 
 impl Publisher {
@@ -220,16 +240,16 @@ impl Publisher {
             in_flight_bytes: 0,
             next,
             has_failed: false,
+            rejecting_streams: BTreeSet::new(),
         }
     }
 
-    /// Publishes the blocks, and then the tracking data of the streams if all blocks were received.
-    async fn publish_all(
+    /// Publishes the blocks. Fails unless all were received.
+    async fn publish_blocks(
         &mut self,
         claim: &Claim,
         mut blocks: mpsc::Receiver<Block>,
         received: impl Future<Output = anyhow::Result<()>>,
-        entries: &[(&QueueEntry, Arc<QueueRecord>)],
     ) -> anyhow::Result<()> {
         let (mut current_phase, resume_from) = ((true, false, false), self.next.clone());
         while let Some((target, batches, span)) = blocks.recv().await {
@@ -248,8 +268,25 @@ impl Publisher {
             self.next.insert(span.queue, span.end);
         }
         received.await?;
+        self.wait_until_at_most(0).await
+    }
+
+    /// Publishes the stored offsets of the streams, and their publishing IDs except those of the publishers in `behind`.
+    async fn publish_tracking(
+        &mut self,
+        entries: &[(&QueueEntry, Arc<QueueRecord>)],
+        behind: &PublisherNames,
+        report: &mut Report,
+    ) -> anyhow::Result<()> {
         for (entry, target) in entries.iter().filter(|(_, target)| target.id.is_stream()) {
-            self.publish(target, batches::of_tracking(target, entry)).await?;
+            let mut restored = QueueEntry::clone(entry);
+            restored.publishers.retain(|(reference, _)| !behind.contains(&(entry.id, reference.clone())));
+            if let omitted @ 1.. = entry.publishers.len() - restored.publishers.len() {
+                report.notes.push(format!(
+"warning: {omitted} publishing IDs of {entry} are not restored, because their publishers already use lower ones"
+));
+            }
+            self.publish(target, batches::of_tracking(target, &restored)).await?;
         }
         Ok(())
     }
@@ -261,6 +298,9 @@ impl Publisher {
         self.wait_for_alarms().await?;
         for batch in batches {
             self.wait_until_at_most(window).await?;
+            if self.rejecting_streams.contains(&target.id) {
+                break;
+            }
             let inbox = self.node.shards().shard(target.shard);
             if self.registered.insert(target.shard) {
                 inbox.send(ShardInput::Register(Arc::clone(&self.handle)));
@@ -309,10 +349,10 @@ impl Publisher {
                     self.in_flight_bytes -= self.in_flight.remove(&number).map_or(0, |(_, bytes)| bytes);
                 }
                 Event::Rejected { number, .. } => {
-                    let name = self.in_flight.get(&number).map_or("", |(target, _)| &target.name).escape_debug();
-                    bail!(
-                        "'{name}' rejected messages: it was deleted, its leader changed, or a client published to the stream"
-                    );
+                    let (target, _) = self.in_flight.get(&number).context("an unknown batch was rejected")?;
+                    let name = target.name.escape_debug();
+                    ensure!(target.id.is_stream(), "'{name}' rejected messages: it was deleted, or its leader changed");
+                    self.rejecting_streams.insert(target.id);
                 }
                 Event::Close(reason) => bail!("{reason}"),
                 _ => {}

@@ -1,16 +1,18 @@
-//! Keeps a restore from harming what it was not asked to replace: the disks, permissions, and the exchanges of a replaced queue.
+//! Keeps a restore from harming what it was not asked to replace: the disks, storage limits, permissions, and the exchanges of a replaced queue.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, ensure};
 use backup::QueueEntry;
 use backup::definitions::items;
-use backup::protocol::{Report, RestorePlan};
+use backup::protocol::{IfExists, Report, RestorePlan};
 use metadata::{AdminOp, Op};
 use serde_json::Value;
 use topology::{DestinationKind, QueueRecord, Topology};
 
+use super::plan::Replaced;
 use crate::Admin;
+use crate::vhost_storage::VhostSelection;
 
 /// The write-ahead log files that a large restore needs in addition to its messages. The log preallocates one file, and only if there is
 /// room for another. It also keeps two files of entries that are already in stream segments.
@@ -47,6 +49,41 @@ impl Admin {
                 "the restore needs {needed} bytes of disk space, and node {name} has {available} above its limit. Free disk space, \
                  for example by purging the queues to be replaced, or select fewer queues. Nothing has changed"
             );
+        }
+        Ok(())
+    }
+
+    /// Refuses a restore that would block the publishers of a virtual host at its current storage limit.
+    pub(super) async fn check_storage_limits(
+        &mut self,
+        plan: &RestorePlan,
+        replaced: &Replaced<'_>,
+        report: &mut Report,
+    ) -> anyhow::Result<()> {
+        let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
+        let usage = self.vhost_storage_bytes(&VhostSelection::Limited).await;
+        for vhost in self.node.directory().vhosts() {
+            let (name, Some(limit)) = (vhost.name(), vhost.limits().max_storage_bytes) else { continue };
+            let entries = plan.manifest.queues.iter().filter(|it| it.vhost == name && accepted.contains(&it.id));
+            let added = entries.map(|entry| plan.remaining(entry, report).1).fold(0, u64::saturating_add);
+            let emptied: Vec<_> =
+                replaced.entries().filter(|it| it.vhost == name).filter_map(|it| self.target_of(plan, it)).collect();
+            let figures = self.figures_of(&emptied).await;
+            let sizes = emptied.iter().map(|record| match record.id.is_stream() {
+                true => self.node.shards().stream(record).status().bytes,
+                false => figures.get(&record.id).map_or(0, |it| it.ready_bytes + it.unacked_bytes),
+            });
+            let growth = added.saturating_sub(sizes.sum());
+            let total = usage.get(name).unwrap_or(&0).saturating_add(growth);
+            if growth > 0 && total >= limit {
+                let name = name.escape_debug();
+                let risk = format!(
+                    "vhost '{name}' would store about {total} bytes, and its max-storage-bytes limit blocks publishers at {limit}"
+                );
+                // A handover merges confirmed messages, and has no operator who could raise the limit.
+                ensure!(plan.if_exists == IfExists::Merge, "{risk}; raise it first. Nothing has changed");
+                report.notes.push(format!("warning: {risk}"));
+            }
         }
         Ok(())
     }

@@ -1,0 +1,93 @@
+//! Keeps a restore from changing state that clients read only when they connect: publishing IDs and MQTT subscriptions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use backup::definitions::items;
+use backup::protocol::RestorePlan;
+use backup::{Manifest, QueueKind};
+use metadata::mqtt::session_queues;
+use serde_json::Value;
+
+use crate::{Admin, Row};
+
+/// Named stream publishers, each as the stream's ID in the backup and the publisher's reference.
+pub(super) type PublisherNames = BTreeSet<(u64, String)>;
+
+fn fields<const N: usize>(item: &Value, names: [&str; N]) -> [String; N] {
+    names.map(|name| item[name].as_str().unwrap_or_default().to_owned())
+}
+
+fn column<'a>(row: &'a Row, name: &str) -> &'a str {
+    row.get(name).and_then(Value::as_str).unwrap_or_default()
+}
+
+/// The virtual host and the name of the queue that a binding leads to.
+fn bound_queue(binding: &Value) -> Option<[String; 2]> {
+    (binding["destination_type"] == "queue").then(|| fields(binding, ["vhost", "destination"]))
+}
+
+impl Admin {
+    /// The number of stream protocol consumers, by the stream's ID in the backup. A shard counts only those of other protocols.
+    pub(super) async fn count_stream_consumers(&mut self, plan: &RestorePlan) -> BTreeMap<u64, u64> {
+        let streams = plan.manifest.queues.iter();
+        let streams = streams.filter(|it| self.target_of(plan, it).is_some_and(|record| record.id.is_stream()));
+        let ids: BTreeMap<_, _> = streams.map(|it| ([it.vhost.as_str(), it.name.as_str()], it.id)).collect();
+        let rows = if ids.is_empty() { Vec::new() } else { self.stream_consumers().await };
+        let mut counts = BTreeMap::new();
+        for id in rows.iter().filter_map(|row| ids.get(&["vhost", "stream"].map(|name| column(row, name)))) {
+            *counts.entry(*id).or_default() += 1;
+        }
+        counts
+    }
+
+    /// The publishers that use a stream of this cluster with a lower publishing ID than in the backup. With the ID of the backup,
+    /// the stream would confirm their next messages and drop them as duplicates.
+    pub(super) async fn publishers_behind_backup(&mut self, plan: &RestorePlan) -> PublisherNames {
+        let entries = plan.manifest.queues.iter().filter(|entry| !entry.publishers.is_empty());
+        let streams = entries.filter_map(|entry| Some((entry, self.target_of(plan, entry)?)));
+        let streams: Vec<_> = streams.filter(|(_, record)| record.id.is_stream()).collect();
+        let rows = if streams.is_empty() { Vec::new() } else { self.stream_publishers().await };
+        let connected: BTreeSet<_> =
+            rows.iter().map(|row| ["vhost", "stream", "reference"].map(|name| column(row, name))).collect();
+        let mut behind = PublisherNames::new();
+        for (entry, record) in streams {
+            let stream = self.node.shards().stream(&record);
+            for (reference, id) in &entry.publishers {
+                let is_connected = connected.contains(&[&entry.vhost, &entry.name, reference].map(String::as_str));
+                if stream.publisher_sequence(reference).map_or(is_connected, |current| current < *id) {
+                    behind.insert((entry.id, reference.clone()));
+                }
+            }
+        }
+        behind
+    }
+
+    /// Removes the subscriptions of connected MQTT clients from the definitions, because only a CONNECT authorizes stored ones.
+    /// It also removes a client's queue if `existing` lacks that queue or one of its subscriptions. Returns the IDs of those queues.
+    pub(super) fn withhold_mqtt_subscriptions(&self, manifest: &mut Manifest, existing: &Value) -> BTreeSet<u64> {
+        let mut connected = BTreeSet::new();
+        for vhost in self.node.directory().vhosts() {
+            for (client_id, session) in vhost.mqtt().sessions() {
+                if session.owner.is_some_and(|owner| !self.node.cluster().is_over(owner.node)) {
+                    connected.extend(session_queues(client_id).map(|queue| [vhost.name().to_owned(), queue]));
+                }
+            }
+        }
+        let is_connected = |binding: &Value| bound_queue(binding).is_some_and(|queue| connected.contains(&queue));
+        let route = |binding: &Value| fields(binding, ["vhost", "destination", "source", "routing_key"]);
+        let routes: BTreeSet<_> = items(existing, "bindings").iter().filter(|it| is_connected(it)).map(route).collect();
+        let mut withheld = connected.clone();
+        for queue in items(existing, "queues") {
+            withheld.remove(&fields(queue, ["vhost", "name"]));
+        }
+        if let Some(Value::Array(bindings)) = manifest.definitions.get_mut("bindings") {
+            let removed = bindings.extract_if(.., |binding| is_connected(binding));
+            withheld.extend(removed.filter(|it| !routes.contains(&route(it))).filter_map(|it| bound_queue(&it)));
+        }
+        if let Some(Value::Array(queues)) = manifest.definitions.get_mut("queues") {
+            queues.retain(|queue| !withheld.contains(&fields(queue, ["vhost", "name"])));
+        }
+        let queues = manifest.queues.iter().filter(|entry| entry.kind == QueueKind::Queue);
+        queues.filter(|it| withheld.contains(&[it.vhost.clone(), it.name.clone()])).map(|it| it.id).collect()
+    }
+}

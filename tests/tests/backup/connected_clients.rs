@@ -1,0 +1,108 @@
+//! A restore while stream protocol and MQTT clients are connected.
+
+use std::path::PathBuf;
+
+use amq_protocol::types::FieldTable;
+use stream_protocol::request::{Call, OffsetSpec};
+use warrenmq_tests::mqtt::{self, Connect, Publish};
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::{Node, eventually};
+
+use crate::failures::interrupt_restore;
+use crate::safeguards::back_up;
+use crate::{assert_holds, declare, fails, fill, restore, succeeds};
+
+fn writer(node: &Node, reference: &str) -> StreamClient {
+    let mut client = StreamClient::open(node);
+    client.publisher(1, reference, "s");
+    client
+}
+
+fn stream_length(node: &Node) -> usize {
+    node.ctl_ok(&["export_stream", "s"]).lines().count()
+}
+
+/// A node with the empty stream `s`, and a backup in which the publishers `early` and `absent` have each sent the ID 50.
+fn recreated_stream() -> (Node, PathBuf) {
+    let node = Node::start_with(WITH_STREAMS);
+    StreamClient::open(&node).create("s");
+    for reference in ["early", "absent"] {
+        writer(&node, reference).publish(1, &[(50, "old")]);
+    }
+    let path = back_up(&node);
+    node.ctl_ok(&["delete_queue", "s"]);
+    eventually("the publishers are gone", || node.ctl_ok(&["list_stream_publishers", "-s"]).trim().is_empty());
+    StreamClient::open(&node).create("s");
+    (node, path)
+}
+
+#[test]
+fn a_connected_publisher_keeps_its_publishing_id() {
+    let (node, path) = recreated_stream();
+    let mut early = writer(&node, "early");
+    let notes = succeeds(restore(&node, &path, &["--if-exists", "append"]));
+    early.publish(1, &[(1, "new")]);
+    assert_eq!(stream_length(&node), 3);
+    assert_eq!(early.number(&Call::QueryPublisherSequence { reference: "absent", stream: "s" }), 50);
+    assert!(notes.contains("1 publishing IDs"), "{notes}");
+}
+
+#[test]
+fn replace_lowers_publishing_ids_but_raises_none() {
+    let (node, path) = recreated_stream();
+    writer(&node, "early").publish(1, &[(1, "replaced")]);
+    writer(&node, "absent").publish(1, &[(60, "replaced")]);
+    succeeds(restore(&node, &path, &["--if-exists", "replace"]));
+    let mut early = writer(&node, "early");
+    early.publish(1, &[(2, "new")]);
+    assert_eq!(stream_length(&node), 3);
+    assert_eq!(early.number(&Call::QueryPublisherSequence { reference: "absent", stream: "s" }), 50);
+}
+
+#[test]
+fn skip_leaves_an_empty_stream_with_a_stream_protocol_consumer_alone() {
+    let (node, path) = recreated_stream();
+    let mut reader = StreamClient::open(&node);
+    reader.subscribe(1, "s", OffsetSpec::Next, 10, &[]);
+    succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    assert_eq!(stream_length(&node), 0);
+}
+
+#[test]
+fn a_publish_to_a_stream_does_not_stop_the_restore_of_queues() {
+    let (source, target) = (Node::start_with(WITH_STREAMS), Node::start());
+    StreamClient::open(&source).create("s");
+    declare(&source, "q", FieldTable::default());
+    for number in 0..10 {
+        fill(&source, "s", number..number + 1, 400_000);
+    }
+    fill(&source, "q", 0..3, 0);
+    let path = back_up(&source);
+    interrupt_restore(&target, &path, &[]);
+    fill(&target, "s", 0..1, 0);
+    assert!(fails(restore(&target, &path, &[])).contains("rejected messages"));
+    assert_eq!(target.ctl_ok(&["list_queues", "-s", "name", "messages"]).matches("q\t3\n").count(), 1);
+    succeeds(restore(&target, &path, &["--queue", "s", "--if-exists", "replace"]));
+    assert_eq!(stream_length(&target), 10);
+    assert_holds(&target, "q", 0..3, 0);
+}
+
+#[test]
+fn a_connected_mqtt_client_gets_no_other_subscriptions_and_none_of_their_messages() {
+    let (source, target) = (mqtt::start(""), mqtt::start(""));
+    let publish = |node, topic, text| Connect::clean("writer").to(node).publish(&Publish::new(topic, text, 1));
+    for client_id in ["same", "changed", "idle"] {
+        Connect::persistent(client_id).to(&source).subscribed("secret", 1).disconnect();
+    }
+    publish(&source, "secret", "old");
+    let mut same = Connect::persistent("same").to(&target).subscribed("secret", 1);
+    let mut changed = Connect::persistent("changed").to(&target).subscribed("public", 1);
+    let idle = Connect::clean("idle").to(&target);
+    let output = restore(&target, &back_up(&source), &["--if-exists", "append"]);
+    let mut idle = idle.subscribed("public", 1);
+    publish(&target, "secret", "new");
+    publish(&target, "public", "permitted");
+    assert_eq!([changed.receive().payload, idle.receive().payload], [b"permitted"; 2]);
+    assert_eq!([same.receive().payload, same.receive().payload], [b"old", b"new"]);
+    assert_eq!(fails(output).matches("connected with other subscriptions").count(), 2);
+}
