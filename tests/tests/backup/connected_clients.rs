@@ -104,5 +104,23 @@ fn a_connected_mqtt_client_gets_no_other_subscriptions_and_none_of_their_message
     publish(&target, "public", "permitted");
     assert_eq!([changed.receive().payload, idle.receive().payload], [b"permitted"; 2]);
     assert_eq!([same.receive().payload, same.receive().payload], [b"old", b"new"]);
-    assert_eq!(fails(output).matches("connected with other subscriptions").count(), 2);
+    assert_eq!(fails(output).matches("MQTT client is connected").count(), 2);
+}
+
+#[test]
+fn messages_of_an_ended_mqtt_subscription_do_not_bypass_topic_permissions() {
+    let (source, target) = (mqtt::start(""), mqtt::start(""));
+    let publish = |node, topic, text| Connect::clean("writer").to(node).publish(&Publish::new(topic, text, 1));
+    let mut former = Connect::persistent("device").to(&source).subscribed("public", 1).subscribed("secret", 1);
+    publish(&source, "secret", "forbidden");
+    publish(&source, "public", "old");
+    former.unsubscribe("secret");
+    let path = back_up(&source);
+    target.ctl_ok(&["set_topic_permissions", "guest", "amq.topic", ".*", "^public"]);
+    let device = Connect::persistent("device").to(&target).subscribed("public", 1);
+    assert!(fails(restore(&target, &path, &[])).contains("MQTT client is connected"));
+    device.disconnect();
+    let mut device = Connect::persistent("device").to(&target);
+    succeeds(restore(&target, &path, &["--queue", "mqtt-subscription-deviceqos1"]));
+    assert_eq!(device.receive().payload, b"old");
 }

@@ -62,24 +62,42 @@ impl Admin {
         behind
     }
 
-    /// Removes the subscriptions of connected MQTT clients from the definitions, because only a CONNECT authorizes stored ones.
-    /// It also removes a client's queue if `existing` lacks that queue or one of its subscriptions. Returns the IDs of those queues.
-    pub(super) fn withhold_mqtt_subscriptions(&self, manifest: &mut Manifest, existing: &Value) -> BTreeSet<u64> {
-        let mut connected = BTreeSet::new();
+    /// The session queues of the connected MQTT clients, by virtual host and name. The value tells whether the queue can take a message
+    /// of any topic: the user may read all topics, or the session is resumed and so authorizes the messages that match no subscription.
+    fn connected_mqtt_queues(&self) -> BTreeMap<[String; 2], bool> {
+        let mut queues = BTreeMap::new();
         for vhost in self.node.directory().vhosts() {
-            for (client_id, session) in vhost.mqtt().sessions() {
+            let permissions = self.select_topic_permissions(None, Some(vhost.name()));
+            let restricted: BTreeSet<_> = permissions.iter().map(|row| column(row, "user")).collect();
+            let state = vhost.mqtt();
+            for (client_id, session) in state.sessions() {
                 if session.owner.is_some_and(|owner| !self.node.cluster().is_over(owner.node)) {
-                    connected.extend(session_queues(client_id).map(|queue| [vhost.name().to_owned(), queue]));
+                    let takes_any_topic =
+                        session.is_resumed || state.user(client_id).is_some_and(|user| !restricted.contains(user));
+                    queues.extend(
+                        session_queues(client_id).map(|queue| ([vhost.name().to_owned(), queue], takes_any_topic)),
+                    );
                 }
             }
         }
-        let is_connected = |binding: &Value| bound_queue(binding).is_some_and(|queue| connected.contains(&queue));
+        queues
+    }
+
+    /// Removes the subscriptions of connected MQTT clients from the definitions, because only a CONNECT authorizes stored ones.
+    /// It also removes a client's queue if `existing` lacks that queue or one of its subscriptions, or if its messages could bypass
+    /// a topic permission. Returns the IDs of those queues.
+    pub(super) fn withhold_mqtt_subscriptions(&self, manifest: &mut Manifest, existing: &Value) -> BTreeSet<u64> {
+        let connected = self.connected_mqtt_queues();
+        let is_connected = |binding: &Value| bound_queue(binding).is_some_and(|queue| connected.contains_key(&queue));
         let route = |binding: &Value| fields(binding, ["vhost", "destination", "source", "routing_key"]);
         let routes: BTreeSet<_> = items(existing, "bindings").iter().filter(|it| is_connected(it)).map(route).collect();
-        let mut withheld = connected.clone();
+        let mut withheld: BTreeSet<_> = connected.keys().cloned().collect();
         for queue in items(existing, "queues") {
             withheld.remove(&fields(queue, ["vhost", "name"]));
         }
+        let filled =
+            manifest.queues.iter().filter(|it| !it.live.is_empty()).map(|it| [it.vhost.clone(), it.name.clone()]);
+        withheld.extend(filled.filter(|queue| connected.get(queue) == Some(&false)));
         if let Some(Value::Array(bindings)) = manifest.definitions.get_mut("bindings") {
             let removed = bindings.extract_if(.., |binding| is_connected(binding));
             withheld.extend(removed.filter(|it| !routes.contains(&route(it))).filter_map(|it| bound_queue(&it)));

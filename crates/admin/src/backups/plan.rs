@@ -97,7 +97,7 @@ impl Admin {
     }
 
     /// Decides about each queue, and changes nothing. `existing` has the node's definitions. `withheld` has the IDs of the
-    /// queues whose MQTT clients are connected with other subscriptions.
+    /// queues whose MQTT clients are connected and may lack access to their topics.
     pub(super) async fn plan_queues<'a>(
         &mut self,
         plan: &'a RestorePlan,
@@ -133,7 +133,10 @@ impl Admin {
         let mut obstacles = Vec::new();
         let (mut report, mut conflicts, mut replaced) = (Report::default(), Vec::new(), Replaced::default());
         for entry in omitted {
-            report.omit(plan.if_exists, format!("{entry}, whose MQTT client is connected with other subscriptions"));
+            report.omit(
+                plan.if_exists,
+                format!("{entry}, whose MQTT client is connected and may lack access to its topics"),
+            );
         }
         for (entry, target) in entries.iter().copied().zip(targets) {
             let Some(record) = target else {
