@@ -120,7 +120,8 @@ impl Admin {
             let found = self.mqtt_vhost(vhost)?;
             let state = found.mqtt();
             let exists = state.retained_from(Bound::Included(topic)).next().is_some_and(|(next, _)| next == topic);
-            state.retain_op(topic, None, self.node.settings().mqtt.retained_limits).filter(|_| exists)
+            let limits = self.node.settings().mqtt.retained_limits;
+            exists.then(|| MqttOp::Retain { topic: topic.into(), retained: None, limits })
         };
         let op = op.ok_or_else(|| AdminError::NotFound(format!("no retained message '{topic}' in vhost '{vhost}'")))?;
         let record = self.audit("retained_message.delete", vhost, topic);

@@ -37,7 +37,7 @@ pub fn connack(out: &mut BytesMut, version: Version, reason: Reason, session_pre
         Reason::SUCCESS => 0,
         Reason::UNSUPPORTED_PROTOCOL_VERSION => 1,
         Reason::CLIENT_IDENTIFIER_NOT_VALID => 2,
-        Reason::SERVER_UNAVAILABLE => 3,
+        Reason::SERVER_UNAVAILABLE | Reason::SERVER_BUSY => 3,
         Reason::BAD_USER_NAME_OR_PASSWORD => 4,
         Reason::NOT_AUTHORIZED | Reason::QUOTA_EXCEEDED => 5,
         _ => return,

@@ -49,6 +49,7 @@ pub enum ErrorKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     kind: ErrorKind,
+    is_unverified: bool,
     exception: Box<Exception>,
 }
 
@@ -58,7 +59,17 @@ impl Refusal {
     }
 
     pub(crate) fn with_kind(kind: ErrorKind, exception: Exception) -> Self {
-        Self { kind, exception: Box::new(exception) }
+        Self { kind, is_unverified: false, exception: Box::new(exception) }
+    }
+
+    pub(crate) fn with_unverified(self, is_unverified: bool) -> Self {
+        Self { is_unverified, ..self }
+    }
+
+    /// Whether a permission was denied only because the backend failed or the token expired. A new connection may be granted it.
+    #[must_use]
+    pub fn is_unverified(&self) -> bool {
+        self.is_unverified
     }
 
     pub(crate) fn internal() -> Self {

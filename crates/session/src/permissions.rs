@@ -25,8 +25,8 @@ const MAX_CACHED: usize = 64;
 struct Cache {
     /// Granted permissions, with their expiry.
     granted: FxHashMap<Question, Instant>,
-    /// All decisions for the current request, however many it needs.
-    of_request: FxHashMap<Question, bool>,
+    /// All decisions for the current request, however many it needs. `None`: the backend failed.
+    of_request: FxHashMap<Question, Option<bool>>,
     /// The envelope of the last permitted publish, with its expiry.
     last_publish: Option<(Vec<u8>, Instant)>,
     /// The generated name of a queue that the backend is being asked about.
@@ -77,17 +77,18 @@ impl Permissions {
         };
         let cached = self.cache.as_ref().and_then(|cache| {
             let is_granted = || cache.granted.get(&question).is_some_and(|until| cx.now < *until).then_some(true);
-            cache.of_request.get(&question).copied().or_else(is_granted)
+            cache.of_request.get(&question).map(|decision| *decision == Some(true)).or_else(is_granted)
         });
         cached.ok_or_else(|| Wait::Backend(Box::new(question)).into())
     }
 
     pub(crate) fn check_in(&self, cx: &Context, vhost: &str, access: Access<'_>, operation: MethodId) -> Result {
         if self.is_allowed(cx, vhost, access)? {
-            Ok(())
-        } else {
-            Err(denied(self.user(), vhost, access, operation).into())
+            return Ok(());
         }
+        let decision = self.cache.as_ref().and_then(|cache| cache.of_request.get(&question(vhost, access)));
+        let is_unverified = decision == Some(&None) || time_to_expiry(self.user()).is_some_and(|left| left.is_zero());
+        Err(denied(self.user(), vhost, access, operation).with_unverified(is_unverified).into())
     }
 
     /// Authorizes an operation on a queue or an exchange.
@@ -184,6 +185,7 @@ impl Permissions {
     pub(crate) fn decided(&mut self, cx: &Context, question: Question, answer: Result<bool, auth_backends::Refusal>) {
         let left = time_to_expiry(self.user());
         let cache = self.cache.get_or_insert_default();
+        let is_answered = answer.is_ok();
         let is_allowed = answer.unwrap_or_else(|failure| {
             let still_applies = cache.granted.contains_key(&question) && left.is_none_or(|left| !left.is_zero());
             let then = if still_applies { "the previously granted permission still applies" } else { "access refused" };
@@ -199,7 +201,7 @@ impl Permissions {
             }
             cache.granted.insert(question.clone(), cx.now + left.map_or(CACHE_TTL, |left| left.min(CACHE_TTL)));
         }
-        cache.of_request.insert(question, is_allowed);
+        cache.of_request.insert(question, (is_allowed || is_answered).then_some(is_allowed));
     }
 
     /// Forgets the backend's refusals, so that the next request asks again.

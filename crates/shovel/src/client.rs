@@ -109,6 +109,8 @@ impl Client {
                     client
                 }
             };
+            // A header frame cannot be split, and dead-lettering or a protocol conversion can make it larger than `frame_max`.
+            client.decoder.set_frame_max(client.frame_max.max(MAX_FRAME_BYTES));
             client.open_channel().await?;
             Ok(client)
         };
@@ -152,7 +154,6 @@ impl Client {
         while !handshake.handle(&login, &self.answer(0).await?, &mut self.output)? {}
         (self.frame_max, self.channel_max) = (handshake.frame_max, handshake.channel_max);
         self.cluster_name = handshake.cluster_name;
-        self.decoder.set_frame_max(self.frame_max);
         let interval = Duration::from_secs(uri.heartbeat_s.into());
         let heartbeats = Heartbeats { every: interval / 4, silence: interval * 2, encode: encode::heartbeat };
         self.heartbeats = (uri.heartbeat_s > 0).then_some(heartbeats);
@@ -244,7 +245,7 @@ impl Client {
     /// # Errors
     /// The end of the connection.
     pub(crate) fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        // A frame is at most `frame_max` and 8 bytes of tolerance, so the buffer stays below that and one read.
+        // A frame is at most the decoder's limit and 8 bytes of tolerance, so the buffer stays below that and one read.
         self.input.reserve(READ_BYTES);
         self.has_read_buffer = true;
         let polled = pin!(self.stream.read_buf(&mut self.input)).poll(context);

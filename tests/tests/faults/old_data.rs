@@ -402,6 +402,16 @@ fn an_interrupted_qos_2_exchange_is_restored() {
     assert_eq!(device.expect(mqtt::kind::PUBREL), [0, 1]);
 }
 
+/// The log has a retained message of 4 bytes, and a replacement that exceeded the size limit.
+#[test]
+fn a_refused_retained_message_keeps_its_predecessor_in_a_replay() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("mqtt-try-retain", "alone", &data);
+    let node = Node::start_as(Setup::on(&data));
+    assert_eq!(node.ctl_ok(&["list_retained_messages", "-s", "name", "payload_bytes"]), "t\t4\n");
+}
+
 /// The state of `early` is in the snapshots, and that of `late` in the log. For each, a publisher's message was enqueued without a PUBREC,
 /// and a member of a shared subscription has not answered another message.
 #[test]

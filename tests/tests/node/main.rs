@@ -58,6 +58,7 @@ mod message_actions;
 mod metrics;
 mod mqtt;
 mod mqtt_administration;
+mod mqtt_backends;
 mod mqtt_delivery;
 mod mqtt_exactly_once;
 mod mqtt_isolation;

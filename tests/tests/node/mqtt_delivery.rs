@@ -89,6 +89,32 @@ fn a_user_property_named_cc_does_not_stop_a_shovel() {
 }
 
 #[test]
+fn properties_beyond_frame_max_do_not_stop_a_local_shovel() {
+    let node = start("frame_max = 8192\n");
+    bind_queue(&node, "source", "amq.topic", "in");
+    let shovel = json!({
+        "src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp://", "dest-exchange": "amq.topic", "dest-exchange-key": "out",
+    });
+    node.ctl_ok(&["set_parameter", "shovel", "s", &shovel.to_string()]);
+    let mut client = Connect::clean("c").to(&node).subscribed("out", 1);
+    client.publish(&Publish { properties: user_property("trace", &"x".repeat(9000)), ..Publish::new("in", "m", 1) });
+    assert_eq!(client.receive().text(), "out m");
+}
+
+#[test]
+fn concurrent_retained_messages_keep_the_limit_and_their_predecessors() {
+    let node = start("mqtt.retained_message_store.max_size_bytes = 10\n");
+    let mut client = Connect::clean("c").to(&node);
+    for batch in [&[("a", "1"), ("b", "1"), ("b", "1234567890")][..], &[("a", "12345"), ("b", "12345")]] {
+        let packets = batch.iter().flat_map(|(topic, payload)| Publish::new(topic, payload, 1).retained().bytes(5));
+        client.send(&packets.collect::<Vec<_>>());
+        let reasons: Vec<_> = batch.iter().map(|_| client.expect(kind::PUBACK)[2]).collect();
+        assert_eq!(reasons.last(), Some(&0x97));
+    }
+    assert_eq!(node.ctl_ok(&["list_retained_messages", "-s", "name", "payload_bytes"]), "a\t5\nb\t1\n");
+}
+
+#[test]
 fn a_will_that_the_retained_store_has_no_room_for_deletes_the_previous_status() {
     let node = start("mqtt.retained_message_store.max_size_bytes = 10\n");
     let mut observer = Connect::clean("observer").to(&node).subscribed("status", 1);

@@ -36,6 +36,15 @@ fn a_client_id_cannot_delete_the_backlog_of_a_shared_subscription() {
 }
 
 #[test]
+fn taking_over_a_session_without_an_expiry_interval_needs_the_configure_permission() {
+    let node = start("");
+    add_user(&node, "reader", ["^$", "^$", ".*"]);
+    let mut worker = Connect::clean("worker").to(&node).subscribed("$share/g/jobs", 1);
+    assert_eq!(Connect::persistent("worker").login("reader", "pw").attempt(address(&node)).1, NOT_AUTHORIZED);
+    worker.ping();
+}
+
+#[test]
 fn leaving_a_shared_subscription_needs_the_configure_permission() {
     let node = start("mqtt.disconnect_on_unauthorized = false\n");
     add_user(&node, "reader", ["^$", "^$", ".*"]);

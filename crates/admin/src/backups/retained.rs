@@ -38,6 +38,7 @@ impl Admin {
         let limits = self.node.settings().mqtt.retained_limits;
         let is_supported =
             self.node.cluster().all_support(FeatureLevel::MQTT) && self.node.settings().mqtt.stores_retained;
+        let supports_try_retain = self.node.cluster().all_support(FeatureLevel::EXACTLY_ONCE);
         for messages in manifest.retained.chunks(MESSAGES_PER_STEP) {
             let mut changes = Vec::new();
             for message in messages.iter().filter(|it| it.expires_at_ms.is_none_or(|at| at > clock::now_ms())) {
@@ -50,7 +51,7 @@ impl Admin {
                 match next.filter(|(topic, _)| *topic == message.topic) {
                     Some((_, current)) if current.message == retained.message => {}
                     Some(_) if if_exists != IfExists::Replace => kept += 1,
-                    _ => match state.retain_op(&message.topic, Some(retained), limits) {
+                    _ => match state.retain_op(&message.topic, Some(retained), limits, supports_try_retain) {
                         Some(op) => changes.push(Change { vhost: vhost.name().into(), op: op.into() }),
                         None => refused += 1,
                     },

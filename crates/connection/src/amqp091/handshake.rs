@@ -76,7 +76,8 @@ impl Amqp091 {
             Capabilities { consumer_cancel_notify: true, connection_blocked: true, authentication_failure_close: true };
         session.set_options(capabilities.options());
         wire.phase = Phase::Running;
-        Self::new(session, session.node().settings().frame_max, capabilities)
+        // A shovel forwards stored headers, which can exceed `frame_max`.
+        Self::new(session, session.node().settings().frame_max.max(FALLBACK_FRAME_MAX), capabilities)
     }
 }
 

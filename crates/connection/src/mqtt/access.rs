@@ -1,6 +1,9 @@
 //! What a client needs to resume, replace or take over a session: the permissions for everything in it, and room under the limits.
 //!
-//! A client identifier is no credential. The checks run before the claim, so a refused client does not evict the session's owner.
+//! A client identifier is no credential. The checks run before the claim, so a refused client does not evict the session's owner. They are
+//! repeated until the claim has succeeded, because the owner can add subscriptions meanwhile.
+
+use std::collections::HashSet;
 
 use metadata::mqtt::{SMALL_WILL_BYTES, Will, imported_expiry_secs, session_queues, shared_queue};
 use mqtt::{Reason, topic};
@@ -14,7 +17,7 @@ use super::{Stop, mapping};
 const SMALL_WILL_FACTOR: u64 = 4;
 
 /// A permission that the existing session requires.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) enum Requirement {
     Queue(String, Permission),
     /// The permission key of a subscription.
@@ -26,13 +29,44 @@ pub(super) enum Requirement {
 }
 
 impl Requirement {
-    pub(super) fn check(&self, session: &Session) -> session::Result {
+    /// Whether it is needed to receive the session's messages.
+    pub(super) fn is_for_reading(&self) -> bool {
+        matches!(self, Self::Subscription(_) | Self::Queue(_, Permission::Read))
+    }
+
+    fn check(&self, session: &Session) -> session::Result {
         match self {
             Self::Queue(name, permission) => session.authorize(Resource::Queue(name), *permission),
             Self::Subscription(key) => session.authorize_topic_read(mapping(session.node()).exchange, key),
             Self::Will(exchange, key) => session.authorize_publish(exchange, key),
             Self::Publish => session.authorize(Resource::Exchange(mapping(session.node()).exchange), Permission::Write),
         }
+    }
+}
+
+/// The progress of a connection's permission checks. An authorization backend answers one at a time.
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    pending: Vec<Requirement>,
+    granted: HashSet<Requirement>,
+}
+
+impl Checks {
+    /// Succeeds once all `current` requirements are granted.
+    pub(super) fn run(&mut self, session: &Session, current: impl FnOnce() -> Vec<Requirement>) -> session::Result {
+        self.run_pending(session)?;
+        self.pending = current();
+        self.run_pending(session)
+    }
+
+    fn run_pending(&mut self, session: &Session) -> session::Result {
+        while let Some(requirement) = self.pending.last() {
+            if !self.granted.contains(requirement) {
+                requirement.check(session)?;
+            }
+            self.granted.extend(self.pending.pop());
+        }
+        Ok(())
     }
 }
 
@@ -61,6 +95,8 @@ pub(super) fn requirements(
     // A shorter interval deletes the queues earlier, or at the end of this connection.
     let longest_secs = stored.map_or_else(|| imported_expiry_secs(&topology, client_id).max(1), |it| it.expiry_secs);
     let longest_secs = longest_secs.min(session.node().settings().mqtt.max_session_expiry_secs);
+    // A takeover deletes a session that ends with its connection.
+    let is_deleted = clean_start || stored.is_some_and(|stored| stored.expiry_secs == 0);
     let shared = stored.iter().flat_map(|stored| stored.shared.keys());
     let shared: Vec<_> =
         shared.filter(|filter| topology.find_queue(&shared_queue(filter)).is_some()).cloned().collect();
@@ -72,7 +108,7 @@ pub(super) fn requirements(
     drop(state);
 
     let mut permissions = Vec::from_iter((!clean_start).then_some(Permission::Read));
-    permissions.extend((clean_start || expiry_secs < longest_secs).then_some(Permission::Configure));
+    permissions.extend((is_deleted || expiry_secs < longest_secs).then_some(Permission::Configure));
     let of_queue =
         |name: &str| Vec::from_iter(permissions.iter().map(|needed| Requirement::Queue(name.to_owned(), *needed)));
     for queue in session_queues(client_id).iter().filter_map(|name| topology.find_queue(name)) {

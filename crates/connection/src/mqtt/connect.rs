@@ -11,7 +11,7 @@ use mqtt::{Ack, AckKind, Connect, Property, Reason, Version, encode, topic};
 use runtime::clock;
 use session::{Confirm, Credentials, ErrorKind, OpenSpec, Output, Refusal, Session};
 
-use super::access::{self, Requirement};
+use super::access::{self, Checks};
 use super::exactly_once::{ExactlyOnce, Origin};
 use super::progress::ProgressTracker;
 use super::wills::{self, next_output};
@@ -61,8 +61,7 @@ pub(super) struct Connecting {
     is_assigned: bool,
     force: bool,
     will: Option<Will>,
-    /// The permissions that are not checked yet. An authorization backend answers one at a time.
-    requirements: Vec<Requirement>,
+    checks: Checks,
 }
 
 impl Connecting {
@@ -119,7 +118,7 @@ impl Adapter<'_> {
             is_assigned: connect.client_id.is_empty(),
             force: false,
             will: connect.will.map(|will| self.stored_will(&will)).transpose()?,
-            requirements: Vec::new(),
+            checks: Checks::default(),
         }));
         Ok(())
     }
@@ -226,8 +225,29 @@ impl Adapter<'_> {
         })
     }
 
+    /// Checks the permissions for what the session contains now.
+    fn authorize_session(&mut self, is_owner: bool) -> Result<(), Stop> {
+        let Phase::Connecting(connecting) = &mut self.mqtt.phase else { return Err(Stop::Later) };
+        let (session, client_id) = (&*self.session, &*self.mqtt.client_id);
+        let (clean_start, expiry_secs) = (connecting.clean_start, self.mqtt.farewell.expiry_secs);
+        let result = connecting.checks.run(session, || {
+            let mut all = access::requirements(session, client_id, clean_start, expiry_secs);
+            all.retain(|requirement| !is_owner || requirement.is_for_reading());
+            all
+        });
+        if let Err(session::Error::Retry(_)) = result {
+            // The backend is asked once per subscription, so the timeout applies to each response.
+            self.wire.handshake_timeout = session.now().duration_since(session.created_at()) + CLUSTER_TIMEOUT;
+            connecting.poll_at = None;
+        }
+        Ok(result?)
+    }
+
     /// Runs the next step of the CONNECT.
     pub(super) fn continue_connect(&mut self) -> Result<(), Stop> {
+        if matches!(&self.mqtt.phase, Phase::Connecting(it) if matches!(it.step, Step::Authorize | Step::Claim)) {
+            self.authorize_session(false)?;
+        }
         let Phase::Connecting(connecting) = &mut self.mqtt.phase else { return Err(Stop::Later) };
         let (now, session) = (self.session.now(), &mut *self.session);
         connecting.step = match connecting.step {
@@ -244,13 +264,9 @@ impl Adapter<'_> {
                 result => result.map(|()| Step::AwaitResponse)?,
             },
             Step::Authorize => {
-                while let Some(requirement) = connecting.requirements.last() {
-                    requirement.check(session)?;
-                    connecting.requirements.pop();
-                }
                 if let Some(will) = &connecting.will {
                     match session.authorize_publish(&will.exchange, &will_key(session, will)) {
-                        Err(session::Error::Refused(refusal)) => {
+                        Err(session::Error::Refused(refusal)) if !refusal.is_unverified() => {
                             tracing::warn!(
                                 connection = session.log_name(),
                                 reason = refusal.text(),
@@ -335,12 +351,7 @@ impl Adapter<'_> {
     pub(super) fn opened(&mut self, result: Result<(), Refusal>) {
         let Phase::Connecting(connecting) = &mut self.mqtt.phase else { return };
         match result.map_err(|refusal| open_refused(self.session, &connecting.spec, &refusal)) {
-            Ok(()) => {
-                let (client_id, expiry_secs) = (&self.mqtt.client_id, self.mqtt.farewell.expiry_secs);
-                connecting.requirements =
-                    access::requirements(self.session, client_id, connecting.clean_start, expiry_secs);
-                connecting.step = Step::Authorize;
-            }
+            Ok(()) => connecting.step = Step::Authorize,
             Err(stop) => self.stop(stop),
         }
     }
@@ -367,6 +378,7 @@ impl Adapter<'_> {
 
     /// Loads the session and sends CONNACK.
     fn accept(&mut self) -> Result<(), Stop> {
+        self.authorize_session(true)?;
         let Phase::Connecting(connecting) = &self.mqtt.phase else { return Err(Stop::Later) };
         let connection = self.session.handle().id.0;
         let stored = self.session.vhost().mqtt().session(&self.mqtt.client_id).cloned();

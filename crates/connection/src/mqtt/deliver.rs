@@ -59,6 +59,20 @@ struct RetainedCursor {
     after: Option<Box<str>>,
 }
 
+/// Why a delivery is not sent.
+enum Withheld {
+    /// The client does not receive it.
+    Settled(Outcome),
+    /// The authorization backend has not decided about its topic.
+    Undecided,
+}
+
+impl From<Outcome> for Withheld {
+    fn from(outcome: Outcome) -> Self {
+        Self::Settled(outcome)
+    }
+}
+
 /// A PUBLISH, before it has a packet identifier and a topic alias.
 struct Outgoing<'a> {
     topic: &'a str,
@@ -82,6 +96,8 @@ pub(super) struct Outbound {
     last_assigned_id: u16,
     /// Deliveries that wait for the window. The prefetch of the consumers bounds them.
     waiting: VecDeque<(Delivered, Option<Place>)>,
+    /// A delivery has waited for the authorization backend. Those with QoS 0 wait too until `waiting` is empty, to keep their order.
+    pub(super) is_authorizing: bool,
     /// At most one cursor per subscription.
     retained: VecDeque<RetainedCursor>,
     /// Exists while the replicated session has cursors.
@@ -106,6 +122,7 @@ impl Default for Outbound {
             in_flight: FxHashMap::default(),
             last_assigned_id: LAST_DERIVED_ID,
             waiting: VecDeque::new(),
+            is_authorizing: false,
             retained: VecDeque::new(),
             retained_progress: None,
             acknowledged: None,
@@ -191,13 +208,13 @@ impl Adapter<'_> {
         let must_wait = needs_window && (!self.mqtt.outbound.has_room() || !self.mqtt.outbound.waiting.is_empty());
         if self.is_closing() {
             // The end of the session requeues it.
-        } else if must_wait || !self.send_delivery(&delivered, place) {
+        } else if must_wait || self.mqtt.outbound.is_authorizing || !self.send_delivery(&delivered, place) {
             self.session.defer_delivery(delivery_cost(delivered.message));
             self.mqtt.outbound.waiting.push_back((delivered.with_message(delivered.message.detached()), place));
         }
     }
 
-    /// Returns `false` if the delivery has to wait, because it would overtake an assigned message or exceed the window.
+    /// Returns `false` if the delivery has to wait for an assigned message, the window or the authorization backend.
     #[inline]
     fn send_delivery(&mut self, delivered: &Delivered<&Message>, place: Option<Place>) -> bool {
         if self.release_interrupted(delivered) && !self.mqtt.outbound.has_room() {
@@ -216,11 +233,12 @@ impl Adapter<'_> {
             }
             Ok(_) if tag != 0 && self.has_unsent_assigned() => return false,
             Ok(outgoing) => self.send_publish(outgoing),
-            Err(Outcome::Ack) => {
+            Err(Withheld::Undecided) => return false,
+            Err(Withheld::Settled(Outcome::Ack)) => {
                 self.acknowledge(tag);
                 false
             }
-            Err(outcome) => {
+            Err(Withheld::Settled(outcome)) => {
                 self.settle(tag, tag, outcome);
                 false
             }
@@ -230,7 +248,7 @@ impl Adapter<'_> {
         true
     }
 
-    /// The PUBLISH for a delivery, or the outcome of a delivery that the client does not receive.
+    /// The PUBLISH for a delivery.
     #[inline]
     fn outgoing<'a>(
         &mut self,
@@ -238,7 +256,7 @@ impl Adapter<'_> {
         place: Option<Place>,
         tag: u64,
         topic: &'a mut String,
-    ) -> Result<Outgoing<'a>, Outcome> {
+    ) -> Result<Outgoing<'a>, Withheld> {
         let (message, is_v5, mut properties) = (delivered.message, self.mqtt.version == Version::V5, Vec::new());
         let (exchange, key) = shards::split_envelope(message.envelope());
         let stored = amqp::Properties::from_raw_trusted(message.properties());
@@ -250,7 +268,7 @@ impl Adapter<'_> {
             checksum: checksum(topic, &stored.payload),
         });
         if delivered.redelivered && position.is_some_and(|it| self.session.vhost().mqtt().exchanges().is_claimed(it)) {
-            return Err(Outcome::Ack);
+            return Err(Outcome::Ack.into());
         }
         let queue =
             self.mqtt.subscriptions.queue_consumers.iter().position(|consumer| *consumer == Some(delivered.consumer));
@@ -292,8 +310,7 @@ impl Adapter<'_> {
             }
         }
         if !is_matched {
-            let options = self.match_routing_key(delivered.consumer, (exchange, key), &stored, topic);
-            let (qos, id) = options.ok_or(Outcome::Ack)?;
+            let (qos, id) = self.match_routing_key(delivered.consumer, (exchange, key), &stored, topic)?;
             granted = Some(if queue == Some(0) { Qos::AtMostOnce } else { qos });
             if id != 0 && is_v5 {
                 Property::SubscriptionId(id).encode(&mut properties);
@@ -306,7 +323,7 @@ impl Adapter<'_> {
             if !delivered.redelivered {
                 state.delivered_before.clear();
             } else if state.delivered_before.remove(&id) && qos == Qos::ExactlyOnce {
-                return Err(Outcome::Ack);
+                return Err(Outcome::Ack.into());
             }
         }
         match stored.expiry.filter(|_| is_v5) {
@@ -464,6 +481,7 @@ impl Adapter<'_> {
             }
             self.session.undefer_deliveries(delivery_cost(&delivered.message));
         }
+        self.mqtt.outbound.is_authorizing &= !self.mqtt.outbound.waiting.is_empty();
         let examined = Cell::new(0);
         while self.mqtt.outbound.can_send_retained(self.wire) && examined.get() < RETAINED_SEARCH_TOPICS {
             self.send_next_retained(&examined);

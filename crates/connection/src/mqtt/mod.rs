@@ -75,6 +75,8 @@ impl From<mqtt::Error> for Stop {
 impl From<Refusal> for Stop {
     fn from(refusal: Refusal) -> Self {
         let reason = match refusal.kind() {
+            // This closes the connection, so that the client repeats its request.
+            ErrorKind::PermissionDenied if refusal.is_unverified() => Reason::SERVER_BUSY,
             ErrorKind::PermissionDenied => Reason::NOT_AUTHORIZED,
             ErrorKind::LimitExceeded => Reason::QUOTA_EXCEEDED,
             ErrorKind::Forced => Reason::ADMINISTRATIVE_ACTION,
@@ -457,6 +459,10 @@ impl Adapter<'_> {
         match output {
             Output::Confirms { confirms, .. } => self.confirmed(&confirms),
             Output::Resumed => {
+                if self.mqtt.outbound.is_authorizing {
+                    // The next packet would discard a refusal of the backend.
+                    self.send_waiting();
+                }
                 self.mqtt.awaits_retry = false;
                 self.note_activity();
             }

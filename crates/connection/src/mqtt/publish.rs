@@ -6,8 +6,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use inboxes::FeatureLevel;
 use metadata::Applied;
-use metadata::mqtt::{MqttOp, QUEUE_PREFIX, Retained};
+use metadata::mqtt::{QUEUE_PREFIX, Retained};
 use mqtt::convert::{Mapping, Publisher, expiry_time};
 use mqtt::{Ack, AckKind, Message, Properties, Publish, Qos, Reason, Version, topic};
 use queue::PublishIdentity;
@@ -106,19 +107,18 @@ impl Inbound {
     }
 }
 
-/// The change that stores or deletes the retained copy of a message. `None`: it exceeds a limit.
-pub(super) fn retain_op(session: &Session, message: &Message<'_>, payload: &Bytes) -> Option<MqttOp> {
+/// The retained copy of a message, or `None` if the message deletes that of its topic.
+pub(super) fn retained_copy(message: &Message<'_>, payload: &Bytes) -> Option<Retained> {
     let mut properties = Vec::new();
     message.properties.encode_forwarded(&mut properties);
-    let retained = (!payload.is_empty()).then(|| Retained {
+    (!payload.is_empty()).then(|| Retained {
         message: metadata::mqtt::Message {
             qos: message.qos as u8,
             properties: properties.into(),
             payload: payload.clone(),
         },
         expires_at_ms: expiry_time(message, clock::latest_ms()).unwrap_or(u64::MAX),
-    });
-    session.vhost().mqtt().retain_op(message.topic, retained, session.node().settings().mqtt.retained_limits)
+    })
 }
 
 /// Publishes a message with its stored properties. A topic with an exact key of its own also reaches the subscriptions of that key.
@@ -234,7 +234,10 @@ impl Adapter<'_> {
 
     /// Stores the retained copy of the message that is held next.
     fn retain(&mut self, message: &Message<'_>, held: &mut Held) {
-        let Some(op) = retain_op(self.session, message, &held.payload) else {
+        let (retained, limits) = (retained_copy(message, &held.payload), self.settings().retained_limits);
+        let supports_try_retain = self.mqtt.node.cluster().all_support(FeatureLevel::EXACTLY_ONCE);
+        let op = self.session.vhost().mqtt().retain_op(message.topic, retained, limits, supports_try_retain);
+        let Some(op) = op else {
             held.refuse_retained();
             return self.log_retained_limit();
         };

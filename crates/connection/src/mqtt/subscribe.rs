@@ -456,6 +456,10 @@ impl Adapter<'_> {
     fn complete_change(&mut self, request: &mut Request) -> Result<(), Stop> {
         let current = request.current.take();
         if let Some((reason, text)) = request.failure.take() {
+            if reason == Reason::SERVER_BUSY {
+                // A SUBACK cannot ask the client to try again.
+                return Err(Stop::Failed(reason, text));
+            }
             request.results.push(reason);
             let is_fatal = match request.kind {
                 // The client believes that it is subscribed, so it has to reconnect.

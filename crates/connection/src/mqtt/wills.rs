@@ -24,7 +24,7 @@ use session::{AlarmPolicy, Confirm, Options, Output, Session};
 use tokio::task::JoinSet;
 use topology::auth::{Access, Permission, Resource, User};
 
-use super::publish::{publish_stored, retain_op};
+use super::publish::{publish_stored, retained_copy};
 use super::{CHANNEL, mapping, propose};
 
 /// The longest time between two checks. A node that becomes the leader is not notified.
@@ -137,15 +137,11 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
     let settings = &node.settings().mqtt;
     if settings.stores_retained && due.iter().any(|(.., will)| will.retain) {
         for (client_id, _, will) in due.iter().filter(|due| due.2.retain && is_pending(session, due)) {
-            match retain_op(session, &message_of(will), &will.message.payload) {
-                Some(op) => propose(session, op, None),
-                None => {
-                    tracing::warn!(client_id = &**client_id, "an MQTT retained message was not stored");
-                    // The previous message would report the client as connected.
-                    let (topic, limits) = (will.topic.clone(), settings.retained_limits);
-                    propose(session, MqttOp::Retain { topic, retained: None, limits }, None);
-                }
+            let (state, retained) = (session.vhost().mqtt(), retained_copy(&message_of(will), &will.message.payload));
+            if !state.can_retain(&will.topic, retained.as_ref(), settings.retained_limits) {
+                tracing::warn!(client_id = &**client_id, "an MQTT retained message was not stored");
             }
+            propose(session, state.retain_will_op(&will.topic, retained, settings.retained_limits), None);
         }
         node.wait_for_metadata().await.ok()?;
     }

@@ -121,6 +121,10 @@ impl Step<'_> {
                 self.state.will_users.remove(&connection);
             }
             MqttOp::Retain { ref topic, ref retained, limits } => self.retain(topic, retained.as_ref(), limits)?,
+            MqttOp::TryRetain { ref topic, ref retained, limits } => {
+                self.state.can_retain(topic, retained.as_ref(), limits).then_some(())?;
+                self.retain(topic, retained.as_ref(), RetainedLimits::NONE)?;
+            }
             MqttOp::RestoreSession { ref client_id, ref session } => {
                 session.shared.keys().for_each(|filter| self.join(client_id, filter));
                 self.replace_will(client_id, None);

@@ -349,24 +349,49 @@ impl MqttState {
         self.will_bytes
     }
 
+    /// Whether a retained message fits the limits. A deletion always does, and so does a replacement that is not larger.
+    #[must_use]
+    pub fn can_retain(&self, topic: &str, retained: Option<&Retained>, limits: RetainedLimits) -> bool {
+        let Some(new) = retained else { return true };
+        let old_bytes = self.retained.get(topic).map(|old| old.message.bytes_with(topic));
+        let growth = new.message.bytes_with(topic).saturating_sub(old_bytes.unwrap_or(0));
+        (old_bytes.is_some() || (self.retained.len() as u64) < limits.messages)
+            && (growth == 0 || self.retained_bytes + growth <= limits.bytes)
+    }
+
     /// The op that stores or deletes the retained message of a topic. `None`: the message exceeds a limit.
     ///
-    /// An op that exceeds its limits removes its predecessor. A replacement is therefore checked here, and has no limits of its own.
-    /// Concurrent replacements can exceed the size limit by what is in flight.
+    /// Unless all nodes support [`MqttOp::TryRetain`], a replacement is checked here and has no limits of its own. Concurrent
+    /// replacements can then exceed the size limit.
     #[must_use]
-    pub fn retain_op(&self, topic: &str, retained: Option<Retained>, mut limits: RetainedLimits) -> Option<MqttOp> {
-        let bytes = retained.as_ref().map_or(0, |new| new.message.bytes_with(topic));
-        if bytes > MAX_RETAINED_MESSAGE_BYTES as u64 {
+    pub fn retain_op(
+        &self,
+        topic: &str,
+        retained: Option<Retained>,
+        mut limits: RetainedLimits,
+        supports_try_retain: bool,
+    ) -> Option<MqttOp> {
+        if retained.as_ref().is_some_and(|new| new.message.bytes_with(topic) > MAX_RETAINED_MESSAGE_BYTES as u64) {
             return None;
         }
-        if let Some(old) = self.retained.get(topic) {
-            let growth = bytes.saturating_sub(old.message.bytes_with(topic));
-            if growth > 0 && self.retained_bytes + growth > limits.bytes {
-                return None;
-            }
-            limits = RetainedLimits::NONE;
+        if supports_try_retain {
+            return Some(MqttOp::TryRetain { topic: topic.into(), retained, limits });
+        }
+        if self.retained.contains_key(topic) {
+            limits = self.can_retain(topic, retained.as_ref(), limits).then_some(RetainedLimits::NONE)?;
         }
         Some(MqttOp::Retain { topic: topic.into(), retained, limits })
+    }
+
+    /// The op for a retained will. If the will exceeds a limit, the op deletes the previous message, which would report the client as connected.
+    #[must_use]
+    pub fn retain_will_op(&self, topic: &str, retained: Option<Retained>, limits: RetainedLimits) -> MqttOp {
+        // The limits can have been lowered, which must not prevent a replacement.
+        let limits = RetainedLimits {
+            messages: limits.messages.max(self.retained.len() as u64),
+            bytes: limits.bytes.max(self.retained_bytes),
+        };
+        MqttOp::Retain { topic: topic.into(), retained, limits }
     }
 
     /// The retained messages from `start` on, in the order of their topics.

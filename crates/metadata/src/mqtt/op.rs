@@ -11,7 +11,7 @@ use crate::OwnerNode;
 use crate::op::{Input, OpError, text};
 
 pub(crate) const FIRST_KIND: u8 = 32;
-pub(crate) const LAST_KIND: u8 = 48;
+pub(crate) const LAST_KIND: u8 = 49;
 
 /// A change of the MQTT state. It requires `FeatureLevel::MQTT`.
 ///
@@ -77,6 +77,8 @@ pub enum MqttOp {
     SaveInterrupted { client_id: Box<str>, connection: Option<u64>, packet_ids: Box<[u16]> },
     /// Records the Maximum Packet Size of a session's connection, until that ends.
     SetPacketLimit { client_id: Box<str>, connection: Option<u64>, max_bytes: u32 },
+    /// Like [`Self::Retain`], but a message that exceeds the limits changes nothing.
+    TryRetain { topic: Box<str>, retained: Option<Retained>, limits: RetainedLimits },
 }
 
 /// A value with a binary encoding. Integers are little-endian.
@@ -179,6 +181,7 @@ ops! {
     46 SaveQueueHistory { client_id, connection, history }
     47 SaveInterrupted { client_id, connection, packet_ids }
     48 SetPacketLimit { client_id, connection, max_bytes }
+    49 TryRetain { topic, retained, limits }
 }
 
 fn put_length(length: usize, out: &mut BytesMut) {

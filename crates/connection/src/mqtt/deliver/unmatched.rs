@@ -2,19 +2,21 @@
 
 use mqtt::convert::Stored;
 use mqtt::{Qos, topic};
+use queue::Outcome;
 
+use super::Withheld;
 use crate::mqtt::{Adapter, mapping};
 
 impl Adapter<'_> {
-    /// The maximum QoS and the subscription identifier of such a delivery, or `None` if it is dropped. An alias binding changes `name`.
+    /// The maximum QoS and the subscription identifier of such a delivery. An alias binding changes `name`.
     #[inline(never)]
     pub(super) fn match_routing_key(
-        &self,
+        &mut self,
         consumer: u32,
         (exchange, key): (&str, &str),
         stored: &Stored<'_>,
         name: &mut String,
-    ) -> Option<(Qos, u32)> {
+    ) -> Result<(Qos, u32), Withheld> {
         let (keys, mut words) = (mapping(&self.mqtt.node).keys, String::new());
         // A filter matches `words` exactly if its binding matches the routing key.
         keys.filter(key, &mut words);
@@ -26,7 +28,7 @@ impl Adapter<'_> {
             }
             // Between MQTT clients, a dot is not a separator.
             if stored.has_exact_topic || stored.is_marked && is_aliased {
-                return None;
+                return Err(Outcome::Ack.into());
             }
             if !is_aliased && keys.is_ambiguous(filter) {
                 // The slash or plus sign in its binding key stands for another character.
@@ -36,14 +38,33 @@ impl Adapter<'_> {
             if let Some(aliased) = keys.match_alias(filter, name) {
                 *name = aliased;
             }
-            return Some((options.qos, options.id));
+            return Ok((options.qos, options.id));
         }
         // The message preceded an UNSUBSCRIBE, or it was routed by another binding or the default exchange. In a resumed session,
         // another user can have ended the subscription. A key with one of these characters can be a false match of an ended one.
         let needs_permission =
             exchange == self.settings().exchange && (self.mqtt.farewell.is_resumed || key.contains(['/', '+']));
-        let is_dropped =
-            is_false_match || needs_permission && self.session.authorize_topic_read(exchange, key).is_err();
-        (!is_dropped).then_some((Qos::AtLeastOnce, 0))
+        if is_false_match || needs_permission && !self.may_read(exchange, key)? {
+            return Err(Outcome::Ack.into());
+        }
+        Ok((Qos::AtLeastOnce, 0))
+    }
+
+    /// Whether the user may read a routing key. A backend failure closes the connection, which requeues the delivery.
+    fn may_read(&mut self, exchange: &str, key: &str) -> Result<bool, Withheld> {
+        let is_allowed = match self.session.authorize_topic_read(exchange, key) {
+            Ok(()) => true,
+            Err(session::Error::Refused(refusal)) if !refusal.is_unverified() => false,
+            Err(error) => {
+                // One request is outstanding at a time.
+                if !(self.mqtt.awaits_retry && matches!(error, session::Error::Retry(_))) {
+                    self.stop(error.into());
+                }
+                self.mqtt.outbound.is_authorizing = true;
+                return Err(Withheld::Undecided);
+            }
+        };
+        self.session.end_request();
+        Ok(is_allowed)
     }
 }
