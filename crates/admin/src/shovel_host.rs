@@ -182,7 +182,8 @@ impl Network for ShovelHost {
                 None => User::of_node(),
                 Some(user) => {
                     let password = uri.password.as_ref().map(|password| password.as_bytes().to_vec());
-                    let attempt = Attempt { user: user.clone(), password, is_over_http: false, client_id: None };
+                    let attempt =
+                        Attempt { user: user.clone(), password, is_over_http: false, client_id: None, vhost: None };
                     session::log_in(&node, &attempt, loopback).await.map_err(|error| refused(error.to_string()))?
                 }
             };

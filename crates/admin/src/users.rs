@@ -87,8 +87,13 @@ impl Admin {
     /// They do not fit.
     pub async fn authenticate(&self, name: &str, password: &str) -> Result<(), AdminError> {
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let attempt =
-            Attempt { user: name.to_owned(), password: Some(password.into()), is_over_http: false, client_id: None };
+        let attempt = Attempt {
+            user: name.to_owned(),
+            password: Some(password.into()),
+            is_over_http: false,
+            client_id: None,
+            vhost: None,
+        };
         let login = session::log_in(&self.node, &attempt, loopback).await;
         login.map(|_| ()).map_err(|error| AdminError::Refused(error.to_string()))
     }
@@ -98,8 +103,13 @@ impl Admin {
     /// # Errors
     /// Why not; for the log, not for the peer.
     pub async fn log_in(&self, name: &str, password: &str, peer: IpAddr) -> Result<Arc<User>, LoginError> {
-        let attempt =
-            Attempt { user: name.to_owned(), password: Some(password.into()), is_over_http: true, client_id: None };
+        let attempt = Attempt {
+            user: name.to_owned(),
+            password: Some(password.into()),
+            is_over_http: true,
+            client_id: None,
+            vhost: None,
+        };
         let login = session::log_in(&self.node, &attempt, peer).await;
         self.node.counters().churn.count(if login.is_ok() { Happened::HttpLogin } else { Happened::HttpLoginFailed });
         login

@@ -212,8 +212,13 @@ impl Backends {
     /// # Errors
     /// The token is invalid or belongs to another user.
     pub async fn renew(&self, user: &str, token: &[u8], internal: &dyn Internal) -> Result<Login, Refusal> {
-        let attempt =
-            Attempt { user: user.to_owned(), password: Some(token.to_vec()), is_over_http: false, client_id: None };
+        let attempt = Attempt {
+            user: user.to_owned(),
+            password: Some(token.to_vec()),
+            is_over_http: false,
+            client_id: None,
+            vhost: None,
+        };
         let mut refusals = Vec::new();
         for link in self.chain.iter().filter(|link| [link.authn, link.authz].contains(&Backend::OAuth2)) {
             match self.log_in_by(link, &attempt, internal).await {
@@ -240,7 +245,8 @@ impl Backends {
     fn key_of(&self, backend: Backend, attempt: &Attempt) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.secret);
         let client_id = attempt.client_id.as_deref().filter(|_| backend == Backend::Http);
-        for text in [&attempt.user, client_id.unwrap_or_default()] {
+        let vhost = attempt.vhost.as_deref().filter(|_| backend == Backend::Http);
+        for text in [&attempt.user, client_id.unwrap_or_default(), vhost.unwrap_or_default()] {
             context.update(&text.len().to_be_bytes());
             context.update(text.as_bytes());
         }

@@ -103,6 +103,9 @@ impl Http {
         if let Some(password) = &attempt.password {
             form.add("password", password);
         }
+        if let Some(vhost) = &attempt.vhost {
+            form.add("vhost", vhost.as_bytes());
+        }
         if let Some(client_id) = &attempt.client_id {
             form.add("client_id", client_id.as_bytes());
         }

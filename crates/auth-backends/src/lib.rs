@@ -141,6 +141,8 @@ pub struct Attempt {
     pub is_over_http: bool,
     /// The client ID of the connection, if its protocol has one.
     pub client_id: Option<String>,
+    /// The virtual host, if the protocol sends it with the credentials.
+    pub vhost: Option<String>,
 }
 
 impl fmt::Debug for Attempt {

@@ -78,6 +78,7 @@ impl Login {
         cx: &mut Context,
         permissions: &mut Permissions,
         credentials: Credentials<'_>,
+        vhost: Option<&str>,
     ) -> bool {
         let (origin, settings) = (self.origin(cx), cx.node.settings());
         let (mechanism, attempt) = match credentials {
@@ -89,13 +90,14 @@ impl Login {
                     password: Some(password.to_vec()),
                     is_over_http: false,
                     client_id: None,
+                    vhost: None,
                 };
                 (Mechanism::Plain.name(), Ok(attempt))
             }
         };
         self.mechanism = mechanism.into();
         let client_id = cx.name.as_deref().filter(|_| self.has_client_id).map(str::to_owned);
-        match attempt.map(|attempt| Attempt { client_id, ..attempt }) {
+        match attempt.map(|attempt| Attempt { client_id, vhost: vhost.map(str::to_owned), ..attempt }) {
             Ok(attempt) if settings.auth_backends.is_some() => {
                 let (node, handle, peer) = (Arc::clone(&cx.node), Arc::clone(&cx.handle), cx.peer.ip());
                 in_background(async move {

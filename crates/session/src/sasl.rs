@@ -54,7 +54,13 @@ impl Origin<'_> {
         }
         let credentials = settings.logins.credentials(mechanism, response);
         let Credentials { user, password } = credentials.ok_or(AuthenticationFailure::MalformedResponse)?;
-        Ok(Attempt { user: user.to_owned(), password: Some(password.to_vec()), is_over_http: false, client_id: None })
+        Ok(Attempt {
+            user: user.to_owned(),
+            password: Some(password.to_vec()),
+            is_over_http: false,
+            client_id: None,
+            vhost: None,
+        })
     }
 
     /// The user that the client's certificate names. A missing certificate or name counts as a failed login.
@@ -63,7 +69,7 @@ impl Origin<'_> {
         let certificate = certificate.ok_or(AuthenticationFailure::Refused(LoginError::NoCertificate))?;
         let user = login_name(certificate, settings.login_name);
         let user = user.ok_or(AuthenticationFailure::Refused(LoginError::NamelessCertificate))?;
-        Ok(Attempt { user, password: None, is_over_http: false, client_id: None })
+        Ok(Attempt { user, password: None, is_over_http: false, client_id: None, vhost: None })
     }
 
     /// Counts a login, publishes its event and logs a failure. `connection` is the connection's name in the log, and `claimed` is the user

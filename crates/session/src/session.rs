@@ -359,8 +359,13 @@ impl Session {
 
     /// Authenticates the client. [`Output::Authenticated`] follows.
     pub fn authenticate(&mut self, credentials: Credentials<'_>) -> Result {
+        self.authenticate_for(credentials, None)
+    }
+
+    /// Like [`Self::authenticate`], with the virtual host that the client will open. The HTTP backend receives it.
+    pub fn authenticate_for(&mut self, credentials: Credentials<'_>, vhost: Option<&str>) -> Result {
         self.cx.check_lease()?;
-        if self.login.authenticate(&mut self.cx, &mut self.permissions, credentials) {
+        if self.login.authenticate(&mut self.cx, &mut self.permissions, credentials, vhost) {
             self.backpressure.begin_background_request();
         }
         Ok(())

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, mpsc};
 
 use warrenmq_tests::mqtt::{Client, Connect, Publish, address, kind, packet, start, string};
+use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::{Node, WebServer, eventually};
 
 use crate::auth_http;
@@ -42,6 +43,14 @@ fn a_takeover_needs_the_permission_for_a_subscription_that_is_added_meanwhile() 
         assert_eq!(other.expect(kind::CONNACK)[1], 0x87);
         owner.ping();
     }
+}
+
+#[test]
+fn a_login_request_names_the_virtual_host() {
+    let server = WebServer::start(|question| auth_http::answer(question).filter(|_| question.contains("vhost=%2F")));
+    as_anna(Connect::clean("device")).to(&start_with(&server));
+    let node = stomp::start(&auth_http::config(&server, ""));
+    Stomp::connect(stomp::address(&node)).logged_in("login:anna\npasscode:right one");
 }
 
 #[test]

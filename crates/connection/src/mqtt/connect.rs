@@ -253,10 +253,11 @@ impl Adapter<'_> {
         connecting.step = match connecting.step {
             Step::AwaitResponse => return Err(Stop::Later),
             Step::Authenticate => {
-                session.authenticate(match &connecting.password {
+                let credentials = match &connecting.password {
                     Some((user, Secret(password))) => Credentials::Password { user, password },
                     None => Credentials::Certificate,
-                })?;
+                };
+                session.authenticate_for(credentials, Some(&connecting.spec.vhost))?;
                 Step::AwaitResponse
             }
             Step::Open => match session.open(&connecting.spec) {

@@ -58,7 +58,8 @@ fn run(cx: &mut Context<'_>, step: &mut Step) -> Result<Progress, Fault> {
     match step {
         Step::Authenticate(None) => session.authenticate(Credentials::Certificate)?,
         Step::Authenticate(Some(login)) => {
-            session.authenticate(Credentials::Password { user: &login.user, password: &login.password })?;
+            let vhost = if let Some(Step::Open(spec)) = cx.state.steps.front() { Some(&*spec.vhost) } else { None };
+            session.authenticate_for(Credentials::Password { user: &login.user, password: &login.password }, vhost)?;
         }
         Step::Open(spec) => session.open(spec)?,
         Step::OpenChannel => session.open_channel(CHANNEL)?,
