@@ -12,6 +12,7 @@
 
 mod capture;
 mod catch_up;
+mod clients;
 mod connections;
 mod context;
 pub mod discarded;
@@ -49,7 +50,7 @@ pub use keeper::LogKeeper;
 pub use lease_check::LeaseCheck;
 pub use publish_name::PUBLISH_NUMBER_BITS;
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};
-pub use shards::{Shards, start_memory_shards, start_replica};
+pub use shards::{Shards, close_replica, open_replica, start_memory_shards, start_replica};
 pub use staging::routes::{Route, RouteCache, Versions};
 pub use staging::turns::{Turn, Turns};
 pub use staging::{OWN_BUFFER_BYTES, Record, Sent, Staging};

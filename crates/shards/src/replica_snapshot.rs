@@ -62,7 +62,20 @@ fn read_checkpoint(store: &Store, shard_id: ShardId) -> StreamStates {
 
 /// Deletes the checkpoint, if there is one.
 pub(crate) fn remove_checkpoint(store: &Store, shard_id: ShardId) -> io::Result<()> {
-    match store.fs().remove(&checkpoint_path(store.dir(), shard_id)) {
+    remove_file(store, &checkpoint_path(store.dir(), shard_id))
+}
+
+/// Deletes the snapshots of a closed replica, and releases the segments that no queue has counted.
+pub(crate) fn delete(store: &Store, shard_id: ShardId) -> Result<(), StorageError> {
+    store.segments().release_uncounted(shard_group(shard_id));
+    let files = [path, incoming_path, checkpoint_path].map(|path| path(store.dir(), shard_id));
+    // An interrupted write leaves a temporary file.
+    let mut files = files.into_iter().flat_map(|file| [file.with_extension("new"), file]);
+    files.try_for_each(|file| remove_file(store, &file).map_err(StorageError::io("remove", &file)))
+}
+
+fn remove_file(store: &Store, path: &Path) -> io::Result<()> {
+    match store.fs().remove(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| store.fs().sync_dir(store.dir())),
     }
@@ -130,11 +143,11 @@ pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id:
     snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
 }
 
-/// Recovers all replicas of a node, in parallel.
+/// Recovers all replicas of a node, in parallel. Returns `None` for a closed replica, and completes its deletion.
 ///
 /// # Errors
 /// As `restore`, and data on more shards.
-pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<Vec<Restored>, StartError> {
+pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<Vec<Option<Restored>>, StartError> {
     if store.log().status(shard_group(ShardId(durable_shards))).is_some() {
         let text = format!(
             "the data directory has more than the {durable_shards} durable shards that the node is configured \
@@ -146,9 +159,13 @@ pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<V
     std::thread::scope(|scope| {
         let restore = |shard_id: ShardId| {
             scope.spawn(move || {
+                if cluster::has_tombstone(store.log(), shard_group(shard_id)) {
+                    delete(store, shard_id)?;
+                    return Ok(None);
+                }
                 let members = cluster::stored_members(store.log(), shard_group(shard_id))?;
                 let is_sole_replica = members.is_some_and(|members| members.members() == [me]);
-                Ok(restore(store, shard_id, is_sole_replica)?)
+                Ok(Some(restore(store, shard_id, is_sole_replica)?))
             })
         };
         let shards: Vec<_> = ShardId::all(durable_shards).map(restore).collect();

@@ -58,6 +58,8 @@ pub(crate) struct ReplicaState {
     is_moving: bool,
     /// The move in progress covers all live messages in its files.
     is_move_valid: bool,
+    /// The replica is closing, and starts no snapshot or compaction.
+    is_stopped: bool,
 }
 
 impl ReplicaState {
@@ -79,6 +81,7 @@ impl ReplicaState {
             snapshots: Snapshots { has_file, newest: restored.applied, ..Snapshots::default() },
             is_moving: false,
             is_move_valid: false,
+            is_stopped: false,
             context,
         }
     }
@@ -134,6 +137,22 @@ impl ReplicaState {
         (self.snapshots.newest, self.snapshots.applied_bytes, self.snapshots.has_file) = (applied, 0, true);
     }
 
+    /// Starts no further snapshot or compaction. Returns whether none is in progress, and no backup reads the files.
+    pub(crate) fn stop(&mut self) -> bool {
+        self.is_stopped = true;
+        !self.is_moving && !self.snapshots.is_storing && !self.context.has_pinned_files()
+    }
+
+    /// Deletes the streams, and releases the disk space and the memory of all messages.
+    pub(crate) fn release(mut self) {
+        self.install(Shard::new(), Runs::default(), 0);
+        self.report_usage();
+        self.context.table().load(self.id).set_queues(0);
+        for (releases, _) in self.snapshots.obsolete.iter().chain(&self.snapshots.releasing) {
+            self.reader.release_all(releases);
+        }
+    }
+
     pub(crate) fn delete_stream(&self, stream: QueueId) {
         self.context.store().streams().delete(stream.0);
         self.context.stream_users().gone(stream);
@@ -145,7 +164,7 @@ impl ReplicaState {
 
     /// Starts to copy the live messages out of these files, unless that is not possible now. The log keeper repeats its request.
     pub(crate) fn start_compaction(&mut self, files: Files, guard: Guard) {
-        if !self.is_moving && !self.context.has_pinned_files() {
+        if !self.is_moving && !self.is_stopped && !self.context.has_pinned_files() {
             let mailbox = Arc::clone(self.mailbox());
             let done = move |moved| mailbox.send(ShardInput::Replica(ReplicaInput::Moved { moved, guard }));
             (self.is_moving, self.is_move_valid) = (moving::leave(&self.queues, &self.reader, files, done), true);
@@ -240,7 +259,7 @@ impl ReplicaState {
         let Self { snapshots, id, applied, .. } = self;
         let (id, applied, is_due) =
             (*id, *applied, snapshots.is_due || snapshots.applied_bytes > SNAPSHOT_INTERVAL_BYTES);
-        if !is_due || snapshots.is_storing || applied == 0 {
+        if !is_due || snapshots.is_storing || applied == 0 || self.is_stopped {
             return;
         }
         let streams = streams_of(&self.queues);

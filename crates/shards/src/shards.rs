@@ -2,7 +2,8 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use durable::Store;
 use inboxes::{ClientInput, ShardInput, ShardSlot, work_or_time};
@@ -13,21 +14,26 @@ use replication::Membership;
 use runtime::{YieldPolicy, abort_on_panic, clock};
 use topology::{ConnectionId, ShardId};
 
-use crate::context::{ShardContext, ShardSettings};
+use crate::context::{ShardContext, ShardSettings, blocking};
 use crate::memory::MemoryShard;
 use crate::replica::Replica;
-use crate::replica_snapshot::Restored;
-use crate::task::{durable_shard, remote_memory};
+use crate::replica_snapshot::{self, Restored};
+use crate::task::durable_shard::{self, SharedTask};
+use crate::task::remote_memory;
 
 /// A connection applies a batch of at most this many ops to an idle in-memory shard itself, which costs less than a wake-up. Larger
 /// batches occur under load, where the shard's task works in parallel with the connection.
 const DIRECT_OPS: usize = 16;
+/// The delay after a disk error during the deletion of a replica.
+const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The shards of a node. It dereferences to the state that they share.
 pub struct Shards {
     context: Arc<ShardContext>,
     /// This node's in-memory shards, by slot. Their locks precede those of the topologies.
     memory_shards: Vec<Mutex<MemoryShard>>,
+    /// The tasks of the durable shards, by ID. Each is set when it starts, and the runtime owns it.
+    durable_tasks: Vec<OnceLock<Weak<SharedTask>>>,
 }
 
 impl fmt::Debug for Shards {
@@ -56,7 +62,8 @@ impl Shards {
         let context = Arc::new(ShardContext::new(settings, store, directory, membership));
         let memory_shards =
             context.table().memory_slots().map(|it| Mutex::new(MemoryShard::new(it, &context))).collect();
-        Self { context, memory_shards }
+        let durable_tasks = context.table().shard_ids().map(|_| OnceLock::new()).collect();
+        Self { context, memory_shards, durable_tasks }
     }
 
     /// The state that the shards share.
@@ -85,15 +92,49 @@ impl Shards {
         }
     }
 
+    fn durable_task(&self, id: ShardId) -> Option<Arc<SharedTask>> {
+        self.durable_tasks[id.index()].get()?.upgrade()
+    }
+
     /// Calls a replica between two of its turns. Returns `None` if it is not open on this node.
     pub(crate) fn with_replica<T>(&self, id: ShardId, call: impl FnOnce(&mut Replica) -> T) -> Option<T> {
         durable_shard::with_replica(self, id, call)
     }
 }
 
-/// Starts the task of a durable shard, with its replica.
-pub fn start_replica(shards: &Shards, id: ShardId, restored: Restored) {
-    durable_shard::start(&shards.context, id, restored);
+/// Starts the task of a durable shard. Without `restored`, it has no replica and only forwards.
+pub fn start_replica(shards: &Shards, id: ShardId, restored: Option<Restored>) {
+    shards.durable_tasks[id.index()].get_or_init(|| SharedTask::start(&shards.context, id, restored));
+}
+
+/// Gives a shard an empty replica on this node. The caller then opens its Raft group.
+///
+/// # Panics
+/// The shard has a replica.
+pub fn open_replica(shards: &Shards, id: ShardId) {
+    let Some(task) = shards.durable_task(id) else { return };
+    task.attach_replica(&shards.context, id, Restored::default());
+    // The settings of streams were deleted with the previous replica.
+    for vhost in shards.directory().vhosts() {
+        vhost.read().queues().filter(|it| it.location.shard() == Some(id)).for_each(|it| shards.configure_stream(it));
+    }
+}
+
+/// Deletes this node's replica of a shard, whose Raft group must have stopped. Clients keep their consumers and pending batches.
+///
+/// `tombstone` runs when no backup or background work uses the replica, and before anything is deleted. After a crash, the next start
+/// therefore finds either the whole replica, or the tombstone and then completes the deletion.
+pub async fn close_replica(shards: &Shards, id: ShardId, tombstone: impl Future<Output = ()>) {
+    let Some(task) = shards.durable_task(id) else { return };
+    let replica = task.detach_replica(shards, id).await;
+    tombstone.await;
+    blocking(move || replica.map(Replica::release)).await;
+    loop {
+        let store = Arc::clone(shards.store());
+        let Err(error) = blocking(move || replica_snapshot::delete(&store, id)).await else { return };
+        tracing::warn!(shard = id.0, %error, "cannot delete the files of a closed replica; retrying");
+        tokio::time::sleep(DELETE_RETRY_DELAY).await;
+    }
 }
 
 /// Starts the tasks for the in-memory shards of this node and of its peers.

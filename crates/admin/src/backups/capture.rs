@@ -18,6 +18,12 @@ impl Admin {
     pub(super) async fn back_up(&mut self, connection: &Connection) -> anyhow::Result<()> {
         self.audit("backup.create", "", "").started();
         let shards = Arc::clone(self.node.shards());
+        for shard in shards.table().shard_ids() {
+            ensure!(
+                shards.table().local_replica(shard).is_some(),
+                "cannot create a backup on this node: it has no replica of shard {shard}"
+            );
+        }
         // The first barrier keeps the recording short, and makes the stored offsets current.
         self.read_barrier().await?;
         let was_restoring = self.has_unfinished_restore();

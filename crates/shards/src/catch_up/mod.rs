@@ -475,6 +475,22 @@ impl Transfers {
         }
     }
 
+    /// Cancels all transfers. Returns whether the catch-up task has ended.
+    pub(crate) fn stop(&mut self, state: &ReplicaState) -> bool {
+        (self.is_wanted, self.manifest, self.outgoing) = (false, None, None);
+        let incoming =
+            [self.receiving.as_ref().and_then(Receiving::snapshot), self.arrived.as_ref().map(|it| it.snapshot)];
+        for snapshot in incoming.into_iter().flatten() {
+            self.handle_event(GroupEvent::SnapshotDropped { snapshot }, state);
+        }
+        Arc::strong_count(&self.task) == 1
+    }
+
+    /// The streams that may have chunks from a catch-up, even if the replica's state does not have them.
+    pub(crate) fn staged_streams(&self) -> impl Iterator<Item = QueueId> {
+        self.leftovers.iter().flat_map(|it| it.streams.iter().copied())
+    }
+
     /// Whether [`Self::delete_leftovers`] has work to do.
     pub(crate) fn has_leftovers(&self) -> bool {
         self.leftovers.is_some()

@@ -46,7 +46,12 @@ impl ShardContext {
         let mut places = vec![Place::default(); table.slots().len()];
         places[..table.memory_slots().len()].fill(Place::on(&peers.own_record().name));
         for shard in self.table().shard_ids() {
-            let Some(view) = self.groups().status(shard) else { continue };
+            let Some(view) = self.groups().status(shard) else {
+                // A node without a replica knows only the leader.
+                let leader = self.groups().leader(shard).and_then(name_of);
+                places[table.durable_slot(shard).index()] = leader.as_deref().map(Place::on).unwrap_or_default();
+                continue;
+            };
             let members = nodes.iter().filter(|node| view.configuration.voters.contains(&node.member));
             places[table.durable_slot(shard).index()] = Place {
                 leader: view.leader.and_then(name_of),

@@ -95,7 +95,7 @@ async fn is_resolved(shards: &Arc<Shards>, subject: &Subject) -> bool {
                 _ => shards.table().shard_ids().all(|shard_id| {
                     let is_needed =
                         |it: &mut Replica| missing_files(&it.state().queues, &it.state().reader).contains(&file);
-                    shards.with_replica(shard_id, is_needed) == Some(false)
+                    shards.with_replica(shard_id, is_needed) != Some(true)
                 }),
             },
             Subject::Stream { id, offset } => {

@@ -218,12 +218,14 @@ fn restore_identity(shards: &Shards, subject: &Subject) -> Result<(), StorageErr
 pub(crate) fn verify_shard_snapshot(shards: &Shards, shard_id: ShardId) -> Result<u64, StorageError> {
     let store = shards.store();
     let path = replica_snapshot::path(store.dir(), shard_id);
-    let must_exist = shards.with_replica(shard_id, |replica| replica.state().has_snapshot()) == Some(true);
+    let has_snapshot = || shards.with_replica(shard_id, |replica| replica.state().has_snapshot()) == Some(true);
+    let must_exist = has_snapshot();
     match store.fs().read(&path) {
         Ok(bytes) if replica_snapshot::decode_parts(&bytes).is_some() => Ok(bytes.len() as u64),
         Ok(_) => Err(StorageError::damaged(path, 0, "the snapshot is unreadable")),
         Err(error) if error.kind() != ErrorKind::NotFound => Err(StorageError::read(path, 0)(error)),
-        Err(_) if must_exist => Err(StorageError::damaged(path, 0, "the file is missing")),
+        // The replica may have closed during the read.
+        Err(_) if must_exist && has_snapshot() => Err(StorageError::damaged(path, 0, "the file is missing")),
         Err(_) => Ok(0),
     }
 }

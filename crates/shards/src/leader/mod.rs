@@ -94,7 +94,7 @@ pub(crate) struct Election {
     pub(crate) forwarders: BTreeSet<MemberId>,
     pub(crate) hello_timeout_ms: u64,
     pub(crate) timeouts: FailoverTimeouts,
-    /// This replica has known no earlier leader.
+    /// This node has known no earlier leader since it started.
     pub(crate) is_first: bool,
     /// How long this replica has been open.
     pub(crate) uptime_ms: u64,

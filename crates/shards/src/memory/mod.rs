@@ -144,7 +144,10 @@ impl MemoryShard {
                     sessions::suspend(member, &mut self.queues, &mut self.connections, &mut self.effects);
                 }
                 ShardInput::Link { member, is_up: true } => self.connections.sessions.await_hello(member),
-                ShardInput::FromLeader { .. } | ShardInput::Link { .. } | ShardInput::Wake => {}
+                ShardInput::FromLeader { .. }
+                | ShardInput::LeaderAnnounced { .. }
+                | ShardInput::Link { .. }
+                | ShardInput::Wake => {}
             }
             if self.effects.len() >= DISPATCH_AT {
                 self.queues.deliver(&mut self.connections, &mut self.effects);

@@ -16,20 +16,14 @@ use tokio::sync::oneshot;
 use topology::ShardId;
 
 use crate::catch_up::{Follower, Transfers};
+use crate::clients::Clients;
 use crate::connections::ShardConnections;
 use crate::context::ShardContext;
 use crate::environment::NodeEnvironment;
-use crate::forwarder::Forwarder;
 use crate::leader::{Context, Election, Leader};
 use crate::replica_snapshot::Restored;
 use crate::replica_state::ReplicaState;
 use crate::streams::appends::StreamAppends;
-
-/// The client side of a shard. The task owns it, so it exists with or without a replica.
-pub(crate) struct Clients {
-    pub(crate) forwarder: Forwarder,
-    pub(crate) connections: ShardConnections,
-}
 
 pub(crate) struct Replica {
     state: ReplicaState,
@@ -40,8 +34,6 @@ pub(crate) struct Replica {
     elected_in: Option<u64>,
     /// The delivery lease of that term. A follower's is never valid.
     lease: LeaseTerm,
-    /// Some node has led since this replica opened.
-    has_had_leader: bool,
     /// The monotonic time at which this replica opened.
     opened_ms: u64,
     /// The requests of forwarders that wait until this node may serve them. They are dropped when another node leads.
@@ -76,7 +68,6 @@ impl Replica {
             leader: None,
             elected_in: None,
             lease: LeaseTerm::default(),
-            has_had_leader: false,
             opened_ms: clock::monotonic_ms(),
             deferred: Vec::new(),
             effects: Vec::new(),
@@ -104,7 +95,7 @@ impl Replica {
     /// Separates the leader from the state that it borrows.
     #[inline]
     fn split<'a>(&'a mut self, clients: &'a mut Clients) -> (&'a mut Option<Leader>, Context<'a, NodeEnvironment<'a>>) {
-        let (Self { state, leader, lease, effects, deferred, .. }, Clients { forwarder, connections }) =
+        let (Self { state, leader, lease, effects, deferred, .. }, Clients { forwarder, connections, .. }) =
             (self, clients);
         let (env, queues) = (NodeEnvironment::new(&state.context, state.slot).with_lease(lease), &mut state.queues);
         (leader, Context { env, queues, applied: &state.runs, forwarder, connections, effects, deferred })
@@ -285,10 +276,16 @@ impl Replica {
             GroupEvent::Leading { term, lease } => {
                 tracing::debug!(shard, %term, "this node is now the leader of a shard");
                 (self.elected_in, self.lease) = (Some(term.0), lease);
+                clients.note_leader_term(term);
                 self.state.reader.set_replicated(self.state.has_other_replicas());
                 self.lead_if_ready(clients);
             }
-            GroupEvent::Following { leader, .. } => self.follow(leader.filter(|&leader| leader != me), clients),
+            GroupEvent::Following { leader, term } => {
+                if leader.is_some() {
+                    clients.note_leader_term(term);
+                }
+                self.follow(leader.filter(|&leader| leader != me), clients);
+            }
             GroupEvent::Members(members) => self.state.reader.set_replicated(members.members() != [me]),
             // The end of this turn serves the requests that waited for the lease.
             GroupEvent::Lease => {}
@@ -312,11 +309,11 @@ impl Replica {
         (self.elected_in, self.lease) = (None, LeaseTerm::default());
         self.step_down(clients);
         if leader.is_some() {
-            self.has_had_leader = true;
+            clients.has_had_leader = true;
             self.deferred.clear();
         }
         let env = NodeEnvironment::new(&self.state.context, self.state.slot);
-        clients.forwarder.connect(leader, &mut clients.connections, &env);
+        clients.follow(leader, &env);
     }
 
     /// Starts the leader, if this node was elected and its metadata is current.
@@ -333,7 +330,7 @@ impl Replica {
             forwarders: peers.connected().into_iter().collect(),
             hello_timeout_ms: u64::try_from(peers.timeouts().forwarder_hello().as_millis()).unwrap_or(0),
             timeouts: peers.timeouts().of_queues(),
-            is_first: !std::mem::replace(&mut self.has_had_leader, true),
+            is_first: !std::mem::replace(&mut clients.has_had_leader, true),
             uptime_ms: clock::monotonic_ms().saturating_sub(self.opened_ms),
         };
         let (leader, mut cx) = self.split(clients);
@@ -371,6 +368,20 @@ impl Replica {
         let repair = (!self.transfers.has_arrived()).then(|| self.state.start_repair(file))??;
         self.transfers.withdraw_full_transfer();
         Some((repair, self.state.reader.clone(), self.state.applied))
+    }
+
+    /// Cancels the transfers and starts no further background work. Returns whether the replica's files are no longer in use.
+    pub(crate) fn stop(&mut self, clients: &mut Clients) -> bool {
+        if self.is_leader() || self.elected_in.is_some() {
+            self.follow(None, clients);
+        }
+        self.transfers.stop(&self.state) & self.state.stop()
+    }
+
+    /// Releases the messages and deletes the streams of a stopped replica. Blocks.
+    pub(crate) fn release(self) {
+        self.transfers.staged_streams().for_each(|stream| self.state.delete_stream(stream));
+        self.state.release();
     }
 
     pub(crate) fn request_snapshot(&mut self) {

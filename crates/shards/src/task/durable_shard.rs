@@ -5,8 +5,9 @@
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use inboxes::{ShardInput, work_or_time};
+use inboxes::{ReplicaInput, ShardInput, work_or_time};
 use parking_lot::Mutex;
 use replication::{InlineLimits, InlineTurn};
 use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, clock};
@@ -21,20 +22,11 @@ use crate::replica::Replica;
 use crate::replica_snapshot::Restored;
 use crate::replica_state::ReplicaState;
 
-/// The holder of the lock runs a turn.
-struct SharedTask(Mutex<ShardTask>);
+/// How often a closing replica checks whether its background work and all backups have ended.
+const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) fn start(context: &Arc<ShardContext>, id: ShardId, restored: Restored) {
-    let mut task = ShardTask::new(Arc::clone(context), context.table().durable_slot(id));
-    let shared = Arc::new_cyclic(|this: &Weak<SharedTask>| {
-        let replica = task.replica.insert(Replica::new(Arc::clone(context), id, restored, this.clone()));
-        let disk = Disk::Log(replica.state().reader.clone(), Arc::clone(context.memory()));
-        task.clients.connections.use_replica(disk, Arc::clone(context.groups()));
-        SharedTask(Mutex::new(task))
-    });
-    context.table().set_replica(id, Some(Arc::downgrade(&shared) as Weak<dyn InlineTurn>));
-    abort_on_panic::spawn(run(shared, Arc::clone(context.table().durable_mailbox(id))));
-}
+/// The holder of the lock runs a turn.
+pub(crate) struct SharedTask(Mutex<ShardTask>);
 
 pub(crate) fn with_replica<T>(context: &ShardContext, id: ShardId, call: impl FnOnce(&mut Replica) -> T) -> Option<T> {
     let shared: Arc<dyn Any> = context.table().local_replica(id)?;
@@ -52,6 +44,42 @@ async fn run(shared: Arc<SharedTask>, mailbox: Arc<Mailbox<ShardInput>>) {
 }
 
 impl SharedTask {
+    pub(crate) fn start(context: &Arc<ShardContext>, id: ShardId, restored: Option<Restored>) -> Weak<Self> {
+        let shared = Arc::new(Self(Mutex::new(ShardTask::new(Arc::clone(context), context.table().durable_slot(id)))));
+        if let Some(restored) = restored {
+            shared.attach_replica(context, id, restored);
+        }
+        abort_on_panic::spawn(run(Arc::clone(&shared), Arc::clone(context.table().durable_mailbox(id))));
+        Arc::downgrade(&shared)
+    }
+
+    pub(crate) fn attach_replica(self: &Arc<Self>, context: &Arc<ShardContext>, id: ShardId, restored: Restored) {
+        let (this, mut task) = (Arc::downgrade(self), self.0.lock());
+        assert!(task.replica.is_none(), "shard {id} has at most one replica on a node");
+        let replica = task.replica.insert(Replica::new(Arc::clone(context), id, restored, this.clone()));
+        let disk = Disk::Log(replica.state().reader.clone(), Arc::clone(context.memory()));
+        task.clients.connections.use_replica(disk, Arc::clone(context.groups()));
+        context.table().set_replica(id, Some(this));
+    }
+
+    /// Removes the replica when its files are no longer in use. Its Raft group must have stopped.
+    pub(crate) async fn detach_replica(&self, context: &ShardContext, id: ShardId) -> Option<Replica> {
+        context.table().set_replica(id, None);
+        // The replica first handles the last events of its group.
+        let (done, handled) = tokio::sync::oneshot::channel();
+        context.table().durable_mailbox(id).send(ShardInput::Replica(ReplicaInput::Flush(done)));
+        handled.await.ok()?;
+        loop {
+            if let ShardTask { replica, clients, .. } = &mut *self.0.lock()
+                && replica.as_mut()?.stop(clients)
+            {
+                clients.connections.disk = Disk::Remote;
+                return replica.take();
+            }
+            tokio::time::sleep(DETACH_POLL_INTERVAL).await;
+        }
+    }
+
     /// Records and returns the deadline for which the task will sleep.
     fn next_wake_up(&self) -> Option<u64> {
         let mut task = self.0.lock();

@@ -6,14 +6,13 @@ pub(crate) mod remote_memory;
 use std::sync::Arc;
 
 use cluster::MemberId;
-use inboxes::{ClientInput, ShardInput, ShardSlot};
+use inboxes::{ClientInput, ReplicaInput, ShardInput, ShardSlot};
 use queue::Batch;
 
-use crate::connections::{Disk, ShardConnections};
+use crate::clients::Clients;
 use crate::context::ShardContext;
 use crate::environment::NodeEnvironment;
-use crate::forwarder::Forwarder;
-use crate::replica::{Clients, Replica};
+use crate::replica::Replica;
 
 struct ShardTask {
     context: Arc<ShardContext>,
@@ -26,14 +25,14 @@ struct ShardTask {
 
 impl ShardTask {
     fn new(context: Arc<ShardContext>, slot: ShardSlot) -> Self {
-        let forwarder = Forwarder::new(slot, context.peers().incarnation());
-        let clients = Clients { forwarder, connections: ShardConnections::new(Disk::Remote) };
+        let clients = Clients::new(slot, context.peers().incarnation());
         Self { context, slot, clients, replica: None, wakes_at_ms: None }
     }
 
     fn turn(&mut self, inputs: Vec<ShardInput>) {
-        if let Some(replica) = &mut self.replica {
-            replica.begin_turn(&mut self.clients);
+        match &mut self.replica {
+            Some(replica) => replica.begin_turn(&mut self.clients),
+            None => drop(self.context.take_changed_settings(self.slot)),
         }
         inputs.into_iter().for_each(|input| self.receive(input));
         self.end_turn();
@@ -54,17 +53,24 @@ impl ShardTask {
                     self.connect(member);
                 }
             }
+            (ShardInput::LeaderAnnounced { term, leader }, replica) => {
+                if clients.note_announcement(term, leader) && !replica.as_ref().is_some_and(Replica::is_leader) {
+                    self.connect(leader);
+                }
+            }
             (ShardInput::Leader(input), Some(replica)) => replica.receive_forwarded(input, clients),
             (ShardInput::FailedLetters(letters), Some(replica)) => replica.park_letters(letters),
             (ShardInput::Query(query), Some(replica)) => replica.answer(query, &mut clients.connections),
             (ShardInput::Replica(input), Some(replica)) => replica.receive(input, clients),
             (ShardInput::Wake, Some(replica)) => replica.wake(clients),
+            // The barrier fails, but its connection still waits for the batch.
+            (ShardInput::Replica(ReplicaInput::ReadBarrier(batch, _)), None) => clients.forwarder.submit(*batch),
             (_, None) => {}
         }
     }
 
     fn receive_from_client(&mut self, input: ClientInput) {
-        let Clients { forwarder, connections } = &mut self.clients;
+        let Clients { forwarder, connections, .. } = &mut self.clients;
         match input {
             ClientInput::Batch(mut batch) => {
                 forwarder.requeue_unseen(&mut batch, connections);

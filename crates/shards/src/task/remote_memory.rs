@@ -7,9 +7,9 @@ use inboxes::{ShardInput, ShardSlot};
 use tokio::time::Instant;
 
 use super::ShardTask;
+use crate::clients::Clients;
 use crate::context::ShardContext;
 use crate::publish_name::fails_with_lost_queue;
-use crate::replica::Clients;
 
 /// How long requests wait for an owner node that the cluster can reach but this node cannot. A dead node loses its queues sooner.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -37,7 +37,7 @@ pub(crate) async fn run(context: Arc<ShardContext>, slot: ShardSlot) {
                 input => task.receive(input),
             }
         }
-        let Clients { forwarder, connections } = &mut task.clients;
+        let Clients { forwarder, connections, .. } = &mut task.clients;
         if let Some(deadline) = deadline.as_mut().filter(|_| forwarder.is_in_use()) {
             let vhosts = context.directory().vhosts();
             if !vhosts.iter().any(|vhost| vhost.read().all_queues().any(|record| context.slot(record) == slot)) {

@@ -20,7 +20,7 @@ const TIMEOUT_MS: u64 = 30_000;
 const MESSAGE_BYTES: u64 = 600;
 
 impl Scenario {
-    fn fill(&mut self, host: usize, queue: QueueRef, messages: u64) {
+    pub(super) fn fill(&mut self, host: usize, queue: QueueRef, messages: u64) {
         let client = self.client(host);
         for _ in 0..messages / 50 {
             let confirmed = self.checker.confirmed + 50;
@@ -66,7 +66,7 @@ impl Scenario {
     }
 
     /// Lets the host lose power at one of its next file system calls, and waits for its restart.
-    fn lose_power_after(&mut self, host: usize, calls: u64) {
+    pub(super) fn lose_power_after(&mut self, host: usize, calls: u64) {
         self.world.hosts[host].fs.lose_power_after(calls);
         let end = self.world.now + 2000;
         while self.world.process(host).is_some() && self.world.now < end {

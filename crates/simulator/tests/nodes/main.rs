@@ -12,6 +12,7 @@
 //! | `shard_client` | a client that bypasses the session |
 //! | `checker`, `replicas` | the invariants |
 //! | `scenario`, `seeds` | the run of one seed, and the tests that run many |
+//! | `partial_replication` | replicas that open and close |
 //! | `trials`, `changes_of_leader`, `held_back`, `catch_up_and_repair` | tests that inject a fault at a specific moment |
 
 mod catch_up_and_repair;
@@ -21,6 +22,7 @@ mod client;
 mod connection;
 mod faults;
 mod held_back;
+mod partial_replication;
 mod replicas;
 mod scenario;
 mod scripts;

@@ -7,7 +7,7 @@ use queue::{QueueId, Returned, Sequence};
 use shards::replica_snapshot;
 use topology::ShardId;
 
-use crate::world::{Host, SHARDS};
+use crate::world::{SHARDS, World};
 
 /// A queue, without where its messages lie.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,11 +26,14 @@ pub(super) struct Replicas {
     runs: Vec<BTreeMap<u64, u64>>,
 }
 
-/// The last state that a node has stored.
-pub(super) fn of(host: &Host) -> Replicas {
+/// The snapshots of one replica of each shard. `rank` selects among its replicas, and wraps around.
+pub(super) fn of(world: &World, rank: usize) -> Replicas {
     let mut replicas = Replicas::default();
     for shard in 0..SHARDS {
-        let bytes = host.fs.contents(&replica_snapshot::path(Path::new("data"), ShardId(shard)));
+        let hosts = world.replica_hosts(ShardId(shard));
+        let bytes = world.hosts[hosts[rank % hosts.len()]]
+            .fs
+            .contents(&replica_snapshot::path(Path::new("data"), ShardId(shard)));
         let restored = bytes
             .map(|bytes| replica_snapshot::decode(&bytes, |_| durable::follower_settings()).expect("a whole state"));
         let restored = restored.unwrap_or_default();

@@ -23,10 +23,14 @@ const FAULTS_MS: u64 = 6000;
 const RECOVERY_MS: u64 = 20_000;
 /// The queues count as empty after this long without a delivery.
 const QUIET_MS: u64 = 1500;
+/// The mean time between two moves of a replica.
+const MOVE_INTERVAL_MS: u64 = 500;
 const AUTO_DELETE_QUEUES: usize = 4;
 /// The permanent queue with this number has a length limit, and rejects publishes when it is full.
 pub(super) const SMALL_QUEUE: usize = 1;
 pub(super) const SMALL_QUEUE_LENGTH: i32 = 20;
+/// The queue with this number is a stream. Random scenarios have fewer queues.
+pub(super) const STREAM: usize = 9;
 /// The number of concurrent random clients.
 const CLIENTS: usize = 5;
 /// The number of concurrent scripted rounds.
@@ -34,7 +38,7 @@ const ROUNDS: usize = 3;
 
 /// How the cluster changes during a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Plan {
+pub(super) enum Plan {
     /// The cluster has three nodes throughout.
     ThreeNodes,
     /// The cluster is a single node throughout.
@@ -43,6 +47,8 @@ enum Plan {
     Growth,
     /// An operator restarts three nodes, one at a time.
     RollingRestart,
+    /// Five nodes keep three replicas of each shard, and an operator moves them.
+    MovingReplicas,
 }
 
 impl Plan {
@@ -55,9 +61,16 @@ impl Plan {
         }
     }
 
-    /// The initial number of nodes.
-    fn founders(self) -> usize {
-        if matches!(self, Self::SingleNode | Self::Growth) { 1 } else { 3 }
+    /// A world with the initial nodes.
+    pub(super) fn world(self, seed: u64) -> World {
+        let nodes = match self {
+            Self::SingleNode | Self::Growth => 1,
+            Self::ThreeNodes | Self::RollingRestart => 3,
+            Self::MovingReplicas => 5,
+        };
+        let mut world = World::new(seed, nodes);
+        world.hosts.iter_mut().for_each(|host| host.partial_replication = self == Self::MovingReplicas);
+        world
     }
 }
 
@@ -90,15 +103,18 @@ pub(super) struct Scenario {
 /// # Panics
 /// A guarantee is violated, or the cluster does not recover.
 pub(super) fn run(seed: u64) -> Summary {
-    let plan = Plan::of_seed(seed);
-    let mut world = World::new(seed, plan.founders());
+    run_plan(seed, Plan::of_seed(seed))
+}
+
+pub(super) fn run_plan(seed: u64, plan: Plan) -> Summary {
+    let mut world = plan.world(seed);
     let queues = 1 + world.rng.below(4) as usize;
     let mut scenario = Scenario::begin(world, queues);
     let auto_delete: Vec<QueueRef> =
         (queues..queues + AUTO_DELETE_QUEUES).map(|number| scenario.declare(number, true)).collect();
     scenario.queues.extend(auto_delete);
     match plan {
-        Plan::ThreeNodes | Plan::SingleNode => scenario.inject_faults(FAULTS_MS),
+        Plan::ThreeNodes | Plan::SingleNode | Plan::MovingReplicas => scenario.inject_faults(FAULTS_MS),
         Plan::Growth => scenario.grow(),
         Plan::RollingRestart => scenario.restart_each(),
     }
@@ -107,6 +123,7 @@ pub(super) fn run(seed: u64) -> Summary {
     scenario.verify_auto_delete();
     let replicas = scenario.compare_replicas();
     scenario.drain(&replicas);
+    scenario.verify_closed_replicas();
     for process in scenario.world.processes() {
         // A crash during a rewrite leaves a snapshot that names deleted segments. Nothing else is corrupt.
         let integrity = process.node.shards().integrity();
@@ -199,6 +216,9 @@ impl Scenario {
             arguments.insert("x-max-length".into(), AMQPValue::LongInt(SMALL_QUEUE_LENGTH));
             arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
         }
+        if number == STREAM {
+            arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
+        }
         let shard = self.world.rng.below(u64::from(SHARDS)) as u32;
         let declare =
             DeclareQueue { id: QueueId(0), shard: ShardId(shard), name: name(number).into(), auto_delete, arguments };
@@ -264,6 +284,9 @@ impl Scenario {
         let mut fault_at = self.world.now + 500;
         while self.world.now < end {
             self.step_under_load();
+            if self.world.is_partial() && self.world.rng.one_in(MOVE_INTERVAL_MS) {
+                self.world.move_random_replica();
+            }
             if fault_at <= self.world.now {
                 fault_at = self.world.now + self.world.inject_fault();
             }
@@ -374,6 +397,7 @@ impl Scenario {
     pub(super) fn is_healthy(&self) -> bool {
         self.has_all_nodes()
             && self.has_all_leaders()
+            && self.world.are_replicas_in_place()
             && ShardId::all(SHARDS).map(shard_group).all(|group| {
                 let views: Vec<_> = self.world.processes().filter_map(|it| it.node.groups().view(group)).collect();
                 views.iter().all(|view| (view.applied, view.last) == (views[0].last, views[0].last))
@@ -385,14 +409,13 @@ impl Scenario {
         let mut all = Vec::new();
         self.until(RECOVERY_MS, "the snapshots are not written", |scenario| {
             let world = &scenario.world;
-            let process = world.process(0).expect("all nodes are running");
-            let applied: Vec<u64> = ShardId::all(SHARDS)
-                .map(|shard| process.node.groups().view(shard_group(shard)).map_or(0, |view| view.applied.0))
-                .collect();
+            let applied =
+                |shard| world.processes().find_map(|it| it.node.groups().status(shard)).map(|it| it.applied.0);
+            let applied: Vec<u64> = ShardId::all(SHARDS).filter_map(applied).collect();
             match world.now % 500 {
                 // The last ops of the clients may follow the first snapshot.
                 0 => (0..world.hosts.len()).for_each(|host| world.shorten_log(host)),
-                250 => all = world.hosts.iter().map(replicas::of).collect(),
+                250 => all = (0..world.hosts.len()).map(|rank| replicas::of(world, rank)).collect(),
                 _ => {}
             }
             !all.is_empty() && all.iter().all(|replicas| replicas.applied == applied)

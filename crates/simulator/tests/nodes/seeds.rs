@@ -9,10 +9,12 @@ use runtime::clock;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-use crate::scenario::run;
+use crate::scenario::{Plan, Summary, run, run_plan};
 use crate::world::BEGINNING_MS;
 
 const DEFAULT_SEEDS: u64 = 20;
+/// A run with five nodes takes longer.
+const DEFAULT_MOVING_SEEDS: u64 = 4;
 const THREADS: usize = 2;
 
 /// Formats the time since the start of the scenario.
@@ -40,9 +42,18 @@ fn number(name: &str) -> Option<u64> {
 
 #[test]
 fn clients_get_what_they_were_promised() {
+    run_seeds(DEFAULT_SEEDS, run);
+}
+
+#[test]
+fn the_guarantees_hold_while_replicas_move() {
+    run_seeds(DEFAULT_MOVING_SEEDS, |seed| run_plan(seed, Plan::MovingReplicas));
+}
+
+fn run_seeds(default_seeds: u64, run: fn(u64) -> Summary) {
     let seeds = match number("WARRENMQ_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("WARRENMQ_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS),
+        None => 0..number("WARRENMQ_SIM_SEEDS").unwrap_or(default_seeds),
     };
     log_if_wanted();
     let next = AtomicU64::new(seeds.start);
@@ -59,7 +70,7 @@ fn clients_get_what_they_were_promised() {
                         Ok(summary) => {
                             confirmed.fetch_add(summary.confirmed, Ordering::Relaxed);
                             deliveries.fetch_add(summary.deliveries, Ordering::Relaxed);
-retries.fetch_add(summary.retries, Ordering::Relaxed);
+                            retries.fetch_add(summary.retries, Ordering::Relaxed);
                         }
                         Err(_) => {
                             failed.fetch_add(1, Ordering::Relaxed);

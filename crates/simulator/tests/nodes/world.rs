@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use cluster::link::{Role, Secret};
 use durable::{Store, shard_group};
+use node::placement::PlacementSettings;
 use node::{Node, Settings, log_options};
 use replication::{ClusterSettings, StartError, store_joined};
 use runtime::simulated;
@@ -49,6 +50,8 @@ pub(super) struct Host {
     pub(super) process: Option<Process>,
     /// In a third of the seeds, its node has no memory for message bodies.
     body_budget_bytes: Option<u64>,
+    /// Only the voters of a shard have a replica.
+    pub(super) partial_replication: bool,
     /// Its clock is so far ahead, in milliseconds.
     ahead_ms: u64,
     /// Then its node is started.
@@ -69,6 +72,7 @@ impl Host {
             peers,
             process: None,
             body_budget_bytes: None,
+            partial_replication: false,
             ahead_ms: rng.below(100),
             start_at: rng.below(50),
             paused_until: 0,
@@ -227,6 +231,8 @@ fn settings(host: &Host, index: usize) -> Settings {
         // As in a cluster: where clients find a queue stays the same when it grows.
         shards: 1,
         durable_shards: SHARDS,
+        partial_replication: host.partial_replication,
+        placement: PlacementSettings { voters: host.partial_replication.then_some(3), ..PlacementSettings::default() },
         cluster,
         ..Settings::default()
     }
@@ -304,6 +310,12 @@ impl World {
 
     pub(super) fn processes(&self) -> impl Iterator<Item = &Process> {
         self.hosts.iter().filter_map(|host| host.process.as_ref())
+    }
+
+    /// The running hosts on which the Raft group of a shard is open.
+    pub(super) fn replica_hosts(&self, shard: ShardId) -> Vec<usize> {
+        let is_open = |host: &usize| self.process(*host).is_some_and(|it| it.node.groups().status(shard).is_some());
+        (0..self.hosts.len()).filter(is_open).collect()
     }
 
     /// A millisecond passes.
