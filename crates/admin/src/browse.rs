@@ -245,7 +245,7 @@ impl Admin {
             QueueLocation::LocalMemory(_) => None,
             QueueLocation::RemoteMemory(owner) => MemberId::from_raw(owner),
             QueueLocation::Durable(shard) => {
-                self.node.groups().status(shard)?.leader.filter(|&leader| leader != self.node.peers().me())
+                self.node.groups().leader(shard).filter(|&leader| leader != self.node.peers().me())
             }
         }
     }

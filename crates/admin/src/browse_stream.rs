@@ -18,12 +18,25 @@ impl Admin {
     /// Virtual host or queue are not there.
     pub fn stream_offsets(&self, vhost: &str, name: &str) -> Result<Option<(u64, u64)>, AdminError> {
         let record = self.find_queue(vhost, name)?;
-        let status = (record.kind == QueueKind::Stream).then(|| self.node.shards().stream(&record).status());
-        Ok(status.map(|status| (status.first_offset, status.next_offset)))
+        if record.kind != QueueKind::Stream {
+            return Ok(None);
+        }
+        self.require_replica(&record)?;
+        let status = self.node.shards().stream(&record).status();
+        Ok(Some((status.first_offset, status.next_offset)))
+    }
+
+    /// Checks that this node can read a stream from its own disk.
+    pub(crate) fn require_replica(&self, record: &QueueRecord) -> Result<(), AdminError> {
+        if self.node.shards().table().is_stored_locally(record.location) {
+            return Ok(());
+        }
+        Err(AdminError::Unavailable(format!("stream '{}' has no replica on this node; use another node", record.name)))
     }
 
     /// A page of a stream's messages: sequences are offsets. One that may only be so old begins where that is, without a look at what is before.
     pub(crate) async fn browse_stream(&self, record: &QueueRecord, browse: &Browse) -> Result<Page, AdminError> {
+        self.require_replica(record)?;
         let _place = PAGES.acquire().await.expect("the semaphore is never closed");
         let (stream, name, browse) = (self.node.shards().stream(record), Arc::clone(&record.name), browse.clone());
         let reading = tokio::task::spawn_blocking(move || Walk::through(&stream, &name, &browse));

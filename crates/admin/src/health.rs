@@ -94,7 +94,9 @@ impl Admin {
             leader.is_some_and(is_reachable)
                 || if configuration.is_empty() { reaches_all() } else { configuration.quorum(is_reachable) }
         };
-        self.groups().all(|group| groups.view(group).is_some_and(has_quorum))
+        let reaches_leader =
+            |group| durable::group_shard(group).and_then(|it| groups.leader(it)).is_some_and(is_reachable);
+        self.groups().all(|group| groups.view(group).map_or_else(|| reaches_leader(group), has_quorum))
     }
 
     /// The metadata group and the groups of the durable shards.

@@ -66,6 +66,7 @@ impl Admin {
         if record.kind != QueueKind::Stream {
             return Err(no_queue(vhost, name));
         }
+        self.require_replica(&record)?;
         let (stream, name) = (self.node.shards().stream(&record), Arc::clone(&record.name));
         let (done, page) = oneshot::channel();
         background::run(move || _ = done.send(page_of(&stream, &name, stretch)));

@@ -62,6 +62,7 @@ impl Admin {
     /// There is no such stream.
     pub fn stream_tracking(&self, vhost: &str, name: &str) -> Result<Value, AdminError> {
         let record = self.find_stream(vhost, name)?;
+        self.require_replica(&record)?;
         let tracking = self.node.shards().stream(&record).state().tracking;
         let text = |(reference, number): (&[u8], u64)| (String::from_utf8_lossy(reference).into_owned(), number.into());
         let (offsets, writers): (Row, Row) =
@@ -80,6 +81,7 @@ impl Admin {
     /// There is no such stream or offset, or no majority of the nodes.
     pub async fn reset_offset(&self, vhost: &str, name: &str, reference: &str) -> Result<(), AdminError> {
         let record = self.find_stream(vhost, name)?;
+        self.require_replica(&record)?;
         if self.node.shards().stream(&record).stored_offset(reference).is_none() {
             return Err(AdminError::Unavailable(
                 "There is no stored offset for this reference, no need to reset".to_owned(),
@@ -113,6 +115,7 @@ impl Admin {
     /// There is no such stream, or the disk cannot be read.
     pub async fn first_timestamp_ms(&self, vhost: &str, name: &str) -> Result<i64, AdminError> {
         let record = self.find_stream(vhost, name)?;
+        self.require_replica(&record)?;
         let stream = self.node.shards().stream(&record);
         let (answer, answered) = oneshot::channel();
         background::run(move || _ = answer.send(stream.first_timestamp_ms()));
@@ -137,7 +140,12 @@ impl Admin {
 
     /// What another node is answered that wants to know of the copy here.
     pub(crate) fn answer_stream_copy(&self, vhost: &str, name: &str) -> Vec<Row> {
-        self.find_queue(vhost, name).map(|record| self.own_stream_copy(&record)).into_iter().collect()
+        self.find_queue(vhost, name)
+            .ok()
+            .filter(|record| self.require_replica(record).is_ok())
+            .map(|record| self.own_stream_copy(&record))
+            .into_iter()
+            .collect()
     }
 
     fn own_stream_copy(&self, record: &QueueRecord) -> Row {

@@ -138,8 +138,8 @@ pub use event::{Committed, Event, Fault, Proposed, SnapshotId};
 #[doc(hidden)]
 pub use group::fuzz_records;
 pub use group::{
-    AwaitedVoters, FIRST_INDEX, Fetch, GroupCounts, GroupStart, LeaseTerm, PROPOSED_TAG, StartRisk, TermStart,
-    stored_members,
+    AckMark, AwaitedVoters, FIRST_INDEX, Fetch, GroupCounts, GroupStart, LeaseTerm, PROPOSED_TAG, Removal, StartRisk,
+    TermStart, Tombstone, has_tombstone, stored_members,
 };
 pub use input::Malformed;
 pub use member::{Configuration, ConfigurationChange, MAX_MEMBERS, MemberChange, MemberId};

@@ -31,12 +31,14 @@ pub struct Rules {
     pub leaders: BTreeMap<GroupId, MemberId>,
     /// Other leaders follow from the group's number alone, as on nodes of earlier releases.
     pub leads_by_number: bool,
+    /// Only the voters of a shard have a replica of it.
+    pub is_partial: bool,
 }
 
 /// The placement of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// The voters, sorted. All other nodes are learners.
+    /// The voters, sorted. All other replicas are learners.
     pub voters: Vec<MemberId>,
     /// The node that leads while it is healthy.
     pub leader: MemberId,

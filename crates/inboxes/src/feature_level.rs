@@ -35,6 +35,8 @@ impl FeatureLevel {
     pub const WORK_QUEUES: Self = Self(10);
     /// [`queue::Op::Identify`], and the users and QoS 2 exchanges of MQTT sessions.
     pub const EXACTLY_ONCE: Self = Self(10);
+    /// Leader announcements and removal requests, for nodes without a replica of a shard.
+    pub const OPTIONAL_REPLICAS: Self = Self(10);
     /// The level of this build.
     pub const CURRENT: Self = Self::WORK_QUEUES;
 }

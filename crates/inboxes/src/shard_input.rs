@@ -22,6 +22,8 @@ pub enum ShardInput {
     Client(ClientInput),
     /// For the forwarder: the leader's events for connections of this node.
     FromLeader { from: MemberId, session: u64, events: Vec<(u64, Event)> },
+    /// For the forwarder: another node has announced that it leads the shard.
+    LeaderAnnounced { term: storage::Term, leader: MemberId },
     /// For the leader.
     Leader(LeaderInput),
     /// For the leader: dead letters that it must send again later.

@@ -132,7 +132,7 @@ impl PublishedSettings {
             voters: if self.0.is_empty() { own.voters } else { self.0.values().filter_map(|node| node.voters).max() },
             zones: self.0.iter().filter_map(zone).collect(),
             leaders: ShardId::all(shards).filter_map(leader).collect(),
-            leads_by_number: false,
+            ..Rules::default()
         }
     }
 }

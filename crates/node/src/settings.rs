@@ -183,6 +183,9 @@ pub struct Settings {
     pub cluster: Option<ClusterSettings>,
     /// Node tags, and how voters are placed.
     pub placement: PlacementSettings,
+    /// Only the voters of a shard store it. It must be the same on all nodes. Only tests set it, because backups, recovery and
+    /// stream consumers need a local replica.
+    pub partial_replication: bool,
     /// The leader locator of queues for which neither a policy nor an argument sets one.
     pub leader_locator: LeaderLocator,
     /// Shards of durable queues. Fixed when a data directory is made.
@@ -247,6 +250,7 @@ impl Default for Settings {
             shards: 0,
             cluster: None,
             placement: PlacementSettings::default(),
+            partial_replication: false,
             leader_locator: LeaderLocator::default(),
             durable_shards: 12,
         }

@@ -23,6 +23,7 @@ use crate::metadata_task::state::restore_replicated;
 use crate::node::{Counters, Node, Recovered};
 use crate::quota::Quotas;
 use crate::settings::Settings;
+use crate::shard_manager::ShardManager;
 
 /// A reserve file is one part in so many of an ordinary one: it takes acknowledgements and removals only.
 const RESERVE_SHARE: u32 = 8;
@@ -205,8 +206,10 @@ impl Node {
             false => streams.forget_others(),
         }
         for (durable_shard, restored) in shards.table().shard_ids().zip(replicas) {
-            lost.extend(restored.lost.iter().map(|(&queue, &messages)| (queue, messages)));
-            groups.push(start(durable::shard_group(durable_shard), storage::Index(restored.applied)));
+            if let Some(restored) = &restored {
+                lost.extend(restored.lost.iter().map(|(&queue, &messages)| (queue, messages)));
+                groups.push(start(durable::shard_group(durable_shard), storage::Index(restored.applied)));
+            }
             start_replica(shards, durable_shard, restored);
         }
         *self.recovered.lock() = Recovered { groups, lost };
@@ -235,6 +238,12 @@ impl Node {
         let groups = self.groups();
         let Recovered { groups: starts, lost } = std::mem::take(&mut *self.recovered.lock());
         self.membership().join(starts).await.map_err(|error| StartError::from(error).of_replica())?;
+        for shard in self.shards.table().shard_ids() {
+            // With full replication, an open replica never closes.
+            if self.settings.partial_replication || groups.status(shard).is_none() {
+                abort_on_panic::spawn(ShardManager::new(Arc::clone(&self.shards), shard).run());
+            }
+        }
         while let Err(error) = self.wait_for_metadata().await {
             match groups.slow_disks() {
                 slow if slow.is_empty() => {

@@ -12,6 +12,7 @@ use inboxes::{ShardInput, ShardSlot};
 use parking_lot::{Mutex, RwLock};
 use queue::QueueId;
 use runtime::Mailbox;
+use storage::Term;
 use tokio::runtime::Handle;
 use topology::{QueueLocation, ShardId};
 
@@ -73,6 +74,8 @@ pub trait InlineTurn: Any + Send + Sync {
 struct DurableShard {
     /// `None` while this node has no replica. The shard's task owns the replica.
     replica: RwLock<Option<Weak<dyn InlineTurn>>>,
+    /// The leader announcement with the highest term so far.
+    announced: Mutex<Option<(Term, MemberId)>>,
     load: ShardLoad,
 }
 
@@ -245,6 +248,25 @@ impl ShardTable {
     /// This node's replica of a shard.
     pub fn local_replica(&self, shard: ShardId) -> Option<Arc<dyn InlineTurn>> {
         self.durable.get(shard.index())?.replica.read().as_ref()?.upgrade()
+    }
+
+    /// Whether this node stores the messages at a location.
+    pub fn is_stored_locally(&self, location: QueueLocation) -> bool {
+        location.shard().map_or(!location.is_remote(), |shard| self.local_replica(shard).is_some())
+    }
+
+    /// Records a leader announcement and passes it to the shard. Returns `None` if the shard does not exist.
+    pub(crate) fn leader_announced(&self, shard: ShardId, term: Term, leader: MemberId) -> Option<()> {
+        let mut announced = self.durable.get(shard.index())?.announced.lock();
+        if announced.is_none_or(|(known, _)| known <= term) {
+            *announced = Some((term, leader));
+            self.durable_mailbox(shard).send(ShardInput::LeaderAnnounced { term, leader });
+        }
+        Some(())
+    }
+
+    pub(crate) fn announced_leader(&self, shard: ShardId) -> Option<(Term, MemberId)> {
+        *self.durable.get(shard.index())?.announced.lock()
     }
 
     /// The load of a durable shard.

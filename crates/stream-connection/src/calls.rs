@@ -232,7 +232,8 @@ impl Connection {
     }
 
     async fn readable(&self, name: &str) -> Result<Arc<QueueRecord>, Code> {
-        self.allowed(name, Permission::Read).await
+        let stream = self.allowed(name, Permission::Read).await?;
+        self.node.shards().table().is_stored_locally(stream.location).then_some(stream).ok_or(Code::StreamNotAvailable)
     }
 
     /// The user has a new token: what that does not allow any more ends.

@@ -161,9 +161,11 @@ impl Group {
 
     // ---- votes --------------------------------------------------------------------------------------------------------
 
-    /// Whether a request for a vote may be answered.
+    /// Whether a request for a vote may be answered. On a tombstone, the log is empty and any candidate would look current.
     pub(super) fn may_vote(&self, request: &Message, now: Duration) -> bool {
-        (now >= self.deaf_until || request.context == CAMPAIGN_TRANSFER) && !self.is_of_other_history(request)
+        (now >= self.deaf_until || request.context == CAMPAIGN_TRANSFER)
+            && !self.is_of_other_history(request)
+            && self.removal_index().is_none()
     }
 
     /// Whether a request to take over is the present leader's.

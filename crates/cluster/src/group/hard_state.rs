@@ -1,4 +1,4 @@
-//! What a member must not forget: term, vote, and the members of its group. It is the group's hard state record in the log.
+//! A group's hard state record in the log: its term, vote and configuration.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -23,7 +23,7 @@ const VERSION: u8 = 1;
 pub(crate) struct HardState {
     pub(crate) term: u64,
     pub(crate) vote: u64,
-    /// Not to be relied on as the newest: it is written with other things.
+    /// It can be stale, because it is written lazily.
     pub(crate) commit: u64,
     /// The entry that made the configuration; changes up to it are contained.
     pub(crate) configured_at: u64,
@@ -31,6 +31,11 @@ pub(crate) struct HardState {
 }
 
 impl HardState {
+    /// A tombstone has no members, and has its removal index in `configured_at`.
+    pub(crate) fn removal_index(&self) -> Option<u64> {
+        (self.configuration.is_empty() && self.configured_at > 0).then_some(self.configured_at)
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         for number in [self.term, self.vote, self.commit, self.configured_at] {

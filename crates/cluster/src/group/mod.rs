@@ -5,6 +5,7 @@
 //! caller. What is written while the log syncs is the next turn.
 
 mod cache;
+mod closing;
 mod disk;
 mod divergence;
 mod election;
@@ -38,6 +39,7 @@ use crate::{
 
 pub use cache::PROPOSED_TAG;
 pub(crate) use cache::{Payload, kind, payload, raft_entry, tag};
+pub use closing::{AckMark, Removal, Tombstone, has_tombstone};
 pub(crate) use disk::Disk;
 pub use first_election::{AwaitedVoters, StartRisk};
 pub(crate) use guard::MAX_NUMBER;

@@ -1,8 +1,7 @@
 //! All groups of a node: one clock, one frame per peer and turn, one disk whose stalls concern all.
 //!
-//! The driver (a thread of the broker, or the simulator) calls a method per thing that happens, then [`Node::turn`], and
-//! carries out what comes back. Nothing here blocks, reads a clock, or draws a random number. What concerns one group only can be done
-//! beside the work of other groups: [`Node::lock_group`].
+//! The driver calls one method per input, then [`Node::turn`], and dispatches the outputs. Nothing here blocks, reads a clock
+//! or draws a random number. [`Node::lock_group`] runs one group concurrently with the others.
 
 mod balance;
 mod locked_group;
@@ -25,7 +24,10 @@ use crate::{
     config::Config,
     error::{ClusterError, ProposeError},
     event::{Event, Fault, Proposed},
-    group::{AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload, StartRisk},
+    group::{
+        AckMark, AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload, Removal, StartRisk,
+        Tombstone,
+    },
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
     wire::{self, Outgoing, PeerMessage},
@@ -36,11 +38,10 @@ pub use locked_group::LockedGroup;
 use peers::Peers;
 use transfer::Transfers;
 
-/// After the driver was away (a stopped process, a suspended machine), raft's clock goes on by so many ticks at most, so
-/// that a follower hears its leader before it gives it up.
+/// The most ticks that are made up after a pause, so that a follower receives a heartbeat before it starts an election.
 const MAX_TICKS: u32 = 3;
 
-/// What a turn brings, to be carried out by the driver.
+/// The outputs of a turn, which the driver dispatches.
 #[derive(Debug, Default)]
 pub struct Outputs {
     /// To be put in the peers' outboxes, in this order. What does not fit may be dropped.
@@ -53,12 +54,12 @@ pub struct Outputs {
     pub user: Vec<(MemberId, Bytes)>,
 }
 
-/// How a group stands.
+/// The Raft state of a group on this node.
 #[derive(Clone, Debug)]
 pub struct GroupView {
     /// Its term.
     pub term: Term,
-    /// Who leads, as far as is known here.
+    /// The leader, if this node knows one.
     pub leader: Option<MemberId>,
     /// This node leads, and takes proposals.
     pub leading: bool,
@@ -66,21 +67,21 @@ pub struct GroupView {
     pub transferring: bool,
     /// The last committed index that is known here.
     pub committed: Index,
-    /// Handed out up to here.
+    /// The last index that was passed to the state machine.
     pub handed: Index,
     /// Applied by the user up to here.
     pub applied: Index,
     /// The last entry.
     pub last: Index,
-    /// The last entry that the log forgot.
+    /// The last compacted index.
     pub compacted: Index,
     /// Its members.
     pub configuration: Configuration,
-    /// On a leader: how far each other member is known to be.
+    /// On a leader, the match index of each other member.
     pub matched: Vec<(MemberId, Index)>,
     /// Writes that the log has not reported yet.
     pub unwritten: usize,
-    /// The log refused a write for want of space; it is tried again and again.
+    /// The disk is full, and the group is retrying a write.
     pub blocked: bool,
     /// It has stopped on this node.
     pub failed: bool,
@@ -107,9 +108,9 @@ pub struct Node {
     /// See [`Node::set_clock_outliers`].
     clock_outliers: BTreeSet<MemberId>,
     balanced_at: Duration,
-    /// When the peers were told last how this node is.
+    /// When this node last broadcast its status.
     told_at: Duration,
-    /// Since when another hears more members than this node does.
+    /// Since when another node has reached more members than this one.
     outreached_since: Option<Duration>,
 }
 
@@ -165,12 +166,34 @@ impl Node {
         Ok(())
     }
 
+    /// The first step of closing a group. The caller then asks the leader for [`Node::removal_of`] this node. Returns `None` while
+    /// the group leads or is busy.
+    pub fn ack_mark(&self, group: GroupId) -> Option<AckMark> {
+        self.groups.get(&group)?.lock().ack_mark()
+    }
+
+    /// Confirms, as a group's leader, that the group no longer needs a node.
+    pub fn removal_of(&self, group: GroupId, member: MemberId) -> Option<Removal> {
+        self.groups.get(&group)?.lock().removal_of(member)
+    }
+
+    /// Closes a group, unless it has acknowledged entries since `mark` or knows a later term. It has no further events or writes.
+    pub fn close_group(&mut self, group: GroupId, mark: AckMark, removal: Removal) -> Option<Tombstone> {
+        let tombstone = self.group_mut(group)?.tombstone(mark, removal)?;
+        self.groups.remove(&group);
+        self.stop_sending(group);
+        self.transfers.receiving.remove(&group);
+        self.transfers.offers.remove(&group);
+        self.transfers.wanted.remove(&group);
+        Some(tombstone)
+    }
+
     /// This node.
     pub fn me(&self) -> MemberId {
         self.me
     }
 
-    /// How a group stands.
+    /// The Raft state of a group on this node.
     pub fn view(&self, group: GroupId) -> Option<GroupView> {
         let group = self.groups.get(&group)?.lock();
         let others = group.configuration().members().into_iter().filter(|member| *member != self.me);
@@ -263,7 +286,7 @@ impl Node {
         groups.fold(self.next_tick, Duration::min)
     }
 
-    /// Time went on. To be called at [`Node::deadline`], or more often.
+    /// Advances the timers. It must be called at [`Node::deadline`] or earlier.
     pub fn tick(&mut self, now: Duration) {
         let mut ticks = 0;
         while self.next_tick <= now && ticks < MAX_TICKS {
@@ -311,7 +334,7 @@ impl Node {
 
     // ---- the turn -----------------------------------------------------------------------------------------------------
 
-    /// Works off what has come up. Writes have been given to the log when this returns.
+    /// Processes all pending work, and submits the resulting writes to the log.
     pub fn turn(&mut self, now: Duration) -> Outputs {
         let mut announced = Vec::new();
         for (id, mut out) in self.deferred.take() {
@@ -337,7 +360,7 @@ impl Node {
 
     // ---- peers --------------------------------------------------------------------------------------------------------
 
-    /// There is an authenticated link to a peer; one that there was is given up for it.
+    /// Reports a new authenticated link, which replaces any earlier one.
     pub fn link_up(&mut self, peer: MemberId, now: Duration) {
         if self.peers.is_up(peer) {
             self.link_down(peer, false, now);
@@ -348,10 +371,9 @@ impl Node {
         self.resume_transfers(peer, now);
     }
 
-    /// The link to a peer is gone. Not to be told once there is a newer link to it.
+    /// Reports the end of a peer's current link.
     ///
-    /// `closed_by_peer`: the other side closed it (end of file, or a reset). A live peer does not do that to a working link, so
-    /// it is taken for dead and what it led is elected anew at once. False if this side gave the link up.
+    /// `closed_by_peer` means end of file or a reset. The peer has then probably died, so its groups hold elections immediately.
     pub fn link_down(&mut self, peer: MemberId, closed_by_peer: bool, now: Duration) {
         self.peers.down(peer);
         self.each_group(|group, _| group.link_down(peer, closed_by_peer, now));
@@ -361,7 +383,7 @@ impl Node {
     /// A message of an authenticated peer.
     ///
     /// # Errors
-    /// The message is none: the link should be closed.
+    /// The message is malformed, and the link must be closed.
     pub fn receive(&mut self, peer: MemberId, bytes: &Bytes, now: Duration) -> Result<(), Malformed> {
         self.receive_decoded(peer, wire::decode(bytes, peer, self.me)?, now);
         Ok(())
@@ -394,15 +416,15 @@ impl Node {
         self.with_group(group, |group, out| group.write_failed(ticket, error, out));
     }
 
-    /// Has the only member of a group go on without what a full disk has refused, so that what makes the log shorter finds a place. Its user leads anew.
+    /// Makes a sole member discard the entries that a full disk has refused, so that removals can be logged. It is then re-elected.
     ///
     /// # Errors
     /// The group cannot be opened again.
     pub fn withdraw_refused(&mut self, id: GroupId, now: Duration) -> Result<(), ClusterError> {
         if let Some(group) = self.group_mut(id)
-            && let Some(anew) = group.without_refused(now)?
+            && let Some(reopened) = group.without_refused(now)?
         {
-            *group = anew;
+            *group = reopened;
         }
         Ok(())
     }
@@ -445,7 +467,7 @@ impl Node {
         self.with_group(group, |group, _| group.compact(index, now)).unwrap_or_default()
     }
 
-    /// Who should vote in a group, and who should have its entries without a vote. Its leader makes it so, step by step: tell all nodes.
+    /// Sets the desired voters and learners. The leader applies them step by step, so all nodes must set the same.
     pub fn set_members(&mut self, group: GroupId, voters: Vec<MemberId>, learners: Vec<MemberId>) {
         self.with_group(group, |group, _| group.set_desired(voters, learners));
     }
@@ -484,7 +506,7 @@ impl Node {
     }
 }
 
-/// Sorts what a group brought: messages to the peers' batches, snapshots to those who send them, the rest to the outputs.
+/// Distributes a group's output to the peers' batches, the snapshot transfers and the node's outputs.
 fn collect(
     group: GroupId,
     out: &mut Output,
@@ -503,5 +525,7 @@ fn collect(
     }
 }
 
+#[cfg(test)]
+mod closing_tests;
 #[cfg(test)]
 mod tests;

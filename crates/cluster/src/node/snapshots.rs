@@ -213,6 +213,11 @@ impl Node {
             SnapshotMessage::Refuse { snapshot } => {
                 if self.transfers.sending.get(&(group, peer)).is_some_and(|sending| sending.snapshot == snapshot) {
                     self.give_up_sending(group, peer);
+                    // A member that was removed and added again never accepts a snapshot from before its removal.
+                    let is_old = self.group_mut(group).is_some_and(|it| snapshot.index.0 < it.configured_at());
+                    if is_old && self.transfers.sending.keys().all(|(of, _)| *of != group) {
+                        self.abandon_snapshot(group, snapshot);
+                    }
                 }
             }
             SnapshotMessage::Piece { snapshot, offset, last, bytes } => {
@@ -253,7 +258,7 @@ impl Node {
         now: Duration,
     ) {
         let Some(member) = self.groups.get(&group) else { return };
-        if !configuration.contains(self.me) {
+        if !configuration.contains(self.me) || member.lock().removal_index().is_some_and(|it| snapshot.index.0 < it) {
             return self.say_refuse(group, snapshot);
         }
         let checked = member.lock().check_snapshot_history(snapshot, term);

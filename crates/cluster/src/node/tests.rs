@@ -30,7 +30,7 @@ const KINDS: [MessageType; 9] = [
 ];
 
 #[derive(Default)]
-struct Reports(Mutex<Vec<(GroupId, Ticket, Vec<Placed>)>>);
+pub(super) struct Reports(pub(super) Mutex<Vec<(GroupId, Ticket, Vec<Placed>)>>);
 
 impl Completion for Reports {
     fn written(&self, written: Written<'_>) {

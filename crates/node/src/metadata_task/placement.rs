@@ -29,7 +29,9 @@ impl ReplicatedMetadata {
             self.placement.zone_tag = (self.state.applied, published.zone_tag(directory));
         }
         let (zone_tag, own) = (self.placement.zone_tag.1.as_deref(), &self.settings.placement);
-        let rules = published.rules(zone_tag, own, self.settings.durable_shards, directory, &self.peers);
+        let mut rules = published.rules(zone_tag, own, self.settings.durable_shards, directory, &self.peers);
+        rules.is_partial =
+            self.settings.partial_replication && !self.peers.has_member_known_below(FeatureLevel::OPTIONAL_REPLICAS);
         self.shards.membership().set_placement_rules(rules);
 
         let is_pending = self.kept.front().is_some_and(|kept| kept.number <= self.placement.last_change);

@@ -16,7 +16,7 @@ use inboxes::{DirectReplies, FeatureLevel, LeaderInput, MetadataInput, ReplyKey,
 use parking_lot::Mutex;
 use topology::QueueLocation;
 
-use crate::groups::Groups;
+use crate::groups::{Groups, removal_response};
 use crate::membership::Membership;
 use crate::membership::quorum_check::quorum_response;
 use crate::peers::{IncomingRequest, Peers};
@@ -208,6 +208,11 @@ impl Driver {
                 let piece = quorum_response(groups, &body);
                 peers.send(from, &NodeMessage::Response { number, is_last: true, piece });
             }
+            NodeMessage::Request { number, request: PeerRequest::Removal(body) } => {
+                let piece = removal_response(groups, from, &body);
+                peers.send(from, &NodeMessage::Response { number, is_last: true, piece });
+            }
+            NodeMessage::Leader { shard, term } => table.leader_announced(shard, term, from)?,
             NodeMessage::Request { number, request } => {
                 peers.request_received(IncomingRequest { from, number, request })
             }

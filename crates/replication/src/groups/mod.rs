@@ -2,6 +2,7 @@
 //!
 //! Each method runs the resulting Raft turn on the caller's thread, so a proposal reaches the log without waking another task.
 
+mod closing;
 mod handle;
 mod log_catch_up;
 mod term_starts;
@@ -19,6 +20,9 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use topology::ShardId;
 
+pub use self::closing::ClosedGroup;
+use self::closing::TombstoneWrites;
+pub(crate) use self::closing::removal_response;
 pub use self::handle::GroupHandle;
 use self::log_catch_up::CatchUpLimit;
 use self::term_starts::StoredTermStarts;
@@ -56,6 +60,7 @@ pub struct Groups {
     /// Notified when the next tick may be due earlier than the timer expects.
     deadline_changed: Notify,
     catch_up_limit: CatchUpLimit,
+    tombstone_writes: TombstoneWrites,
     term_starts: Arc<StoredTermStarts>,
     /// The groups without a known leader, and when they lost it.
     leaderless: Mutex<FxHashMap<GroupId, Duration>>,
@@ -80,6 +85,7 @@ impl Groups {
             node: RwLock::default(),
             deadline_changed: Notify::new(),
             term_starts: Arc::new(StoredTermStarts::new(store.snapshots().clone())),
+            tombstone_writes: TombstoneWrites::default(),
             leaderless: Mutex::default(),
             elections: Latencies::default(),
         });
@@ -144,6 +150,12 @@ impl Groups {
     /// The Raft state of this node's replica of a shard.
     pub fn status(&self, shard: ShardId) -> Option<GroupView> {
         self.view(shard_group(shard))
+    }
+
+    /// The last known leader of a shard, whether or not this node has a replica.
+    pub fn leader(&self, shard: ShardId) -> Option<MemberId> {
+        let followed = self.status(shard).and_then(|view| Some((view.term, view.leader?)));
+        followed.max(self.table.announced_leader(shard)).map(|(_, leader)| leader)
     }
 
     /// Whether this node leads a group under a valid lease, so that no other leader can be active.

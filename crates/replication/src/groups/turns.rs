@@ -119,7 +119,11 @@ impl Completion for Groups {
         let limits = limits.filter(|limits| written.placed.len() <= limits.steps);
         let replica = limits.and_then(|_| replica());
         let deliver = if replica.is_some() { Mailbox::put } else { Mailbox::send };
-        self.with_group(written.group, deliver, |group, now| group.written(written.up_to, written.placed, now));
+        let turn =
+            self.with_group(written.group, deliver, |group, now| group.written(written.up_to, written.placed, now));
+        if turn.is_none() {
+            self.tombstone_writes.complete(written.group, Ok(()));
+        }
         if let Some(((shard, replica), limits)) = replica.zip(limits) {
             replica.take_turn(self.table.durable_mailbox(shard), &self.runtime, limits);
         }
@@ -129,6 +133,7 @@ impl Completion for Groups {
         if let Some(inbox) = self.snapshot_receiver(group) {
             return inbox.send(ShardInput::Replica(ReplicaInput::WriteFailed(error.clone())));
         }
+        self.tombstone_writes.complete(group, Err(error.clone()));
         self.with_node(|node, now| {
             node.write_failed(group, ticket, error);
             // Changes of the metadata are small, and some were applied already.

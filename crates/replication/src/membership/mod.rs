@@ -6,6 +6,7 @@ mod placement;
 pub(crate) mod quorum_check;
 mod restart_guard;
 mod run_histories;
+mod shard_map;
 pub mod stored_formation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use cluster::formation::Id;
-use cluster::placement::{Assignment, Rules};
+use cluster::placement::Rules;
 use cluster::{ClusterError, GroupStart, MemberId};
 use metadata::NodeRecord;
 use parking_lot::{Mutex, RwLock};
@@ -25,6 +26,7 @@ use self::invitation::FormerCluster;
 pub use self::placement::ClusterNode;
 use self::restart_guard::RestartGuard;
 pub use self::restart_guard::record_truncation;
+pub use self::shard_map::ShardMap;
 use self::stored_formation::StoredFormation;
 use crate::groups::Groups;
 use crate::peers::Peers;
@@ -44,8 +46,8 @@ pub struct Membership {
     rules: RwLock<Option<Rules>>,
     /// The members that have been down for so long that other nodes get their votes.
     lost: RwLock<BTreeSet<MemberId>>,
-    /// The placement by group number, computed from the members, `rules` and `lost`. Locked before the Raft groups.
-    assignments: Mutex<Vec<Assignment>>,
+    /// Computed from the members, `rules` and `lost`. Locked before the Raft groups.
+    shard_map: Mutex<Arc<ShardMap>>,
     /// Notified when [`Self::neighbours`] may have changed.
     members_changed: Notify,
     /// The node that has reported this node's removal from the cluster. It is never reset.
@@ -72,7 +74,7 @@ impl Membership {
             groups,
             rules: RwLock::default(),
             lost: RwLock::default(),
-            assignments: Mutex::default(),
+            shard_map: Mutex::default(),
             members_changed: Notify::new(),
             dismissed_by: watch::Sender::default(),
             is_excluded_by_recovery: AtomicBool::new(false),

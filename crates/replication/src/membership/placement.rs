@@ -1,16 +1,17 @@
 //! Applies the placement rules: which members vote in each group, which one leads it, and where new queues go.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::placement::{Assignment, Rules};
-use cluster::{GroupView, MemberId};
-use durable::METADATA;
+use cluster::{ClusterError, GroupStart, GroupView, MemberId};
+use durable::{METADATA, shard_group};
 use metadata::NodeRecord;
-use storage::GroupId;
+use storage::{GroupId, Index};
 use topology::{LeaderLocator, ShardId};
 
-use super::Membership;
+use super::{Membership, ShardMap};
 
 /// A member, as this node sees it.
 #[derive(Clone, Debug)]
@@ -42,9 +43,31 @@ impl Membership {
         self.rules.read().clone().unwrap_or_default()
     }
 
+    /// The current placement.
+    pub fn shard_map(&self) -> Arc<ShardMap> {
+        Arc::clone(&self.shard_map.lock())
+    }
+
+    /// Opens a shard's group on its tombstone. The leader then adds this node as a learner, and sends it a snapshot.
+    ///
+    /// # Errors
+    /// The tombstone is missing or corrupt.
+    pub fn reopen_group(&self, shard: ShardId) -> Result<(), ClusterError> {
+        let start = GroupStart {
+            group: shard_group(shard),
+            applied: Index(0),
+            bootstrap: None,
+            accept_damage: false,
+            force_sole_voter: false,
+        };
+        self.groups.with_node(|node, now| node.open_group(&start, now)).transpose()?;
+        self.update_placement();
+        Ok(())
+    }
+
     /// The preferred leader of each durable shard; empty until the placement is known.
     pub fn preferred_leaders(&self) -> Vec<MemberId> {
-        self.assignments.lock().iter().skip(1).map(|assignment| assignment.leader).collect()
+        self.shard_map().assignments.iter().skip(1).map(|assignment| assignment.leader).collect()
     }
 
     /// Chooses the durable shard for a new queue.
@@ -59,17 +82,19 @@ impl Membership {
 
     /// Recomputes the placement and passes it to the groups. Each group's leader acts on it.
     pub(super) fn update_placement(&self) {
-        let mut assignments = self.assignments.lock();
+        let mut map = self.shard_map.lock();
         let members = self.peers.members();
         let Some(rules) = self.rules.read().clone().filter(|_| !self.formation.is_recovering()) else { return };
-        *assignments = rules.assign(self.groups.table().shard_ids().len() as u32, &members, &self.lost.read());
+        let assignments = rules.assign(self.groups.table().shard_ids().len() as u32, &members, &self.lost.read());
         // A node cannot start without the metadata, and a removed member may have the only copy of a shard.
         let needed = self.removed_members().into_iter().filter(|&member| self.may_vote_in_shard(member));
         let metadata_replicas: Vec<MemberId> = members.iter().copied().chain(needed).collect();
+        *map = Arc::new(ShardMap { assignments, members, is_partial: rules.is_partial });
         self.groups.with_node(|node, _| {
-            for (group, Assignment { voters, leader }) in (0..).map(GroupId).zip(assignments.iter()) {
-                let replicas = if group == METADATA { &metadata_replicas } else { &members };
-                node.set_members(group, voters.clone(), replicas.clone());
+            for (group, Assignment { voters, leader }) in (0..).map(GroupId).zip(&map.assignments) {
+                let replicas =
+                    if group == METADATA { &metadata_replicas } else { map.replicas(group).unwrap_or_default() };
+                node.set_members(group, voters.clone(), replicas.to_vec());
                 node.set_preferred_leader(group, *leader);
             }
         });
@@ -101,7 +126,7 @@ impl Membership {
     /// Whether a group in which this node votes waits for a connected node to become a voter. That blocks every removal from the
     /// group. The result is also `true` while the placement is unknown.
     pub fn has_joining_voter(&self) -> bool {
-        let (assignments, connected) = (self.assignments.lock().clone(), self.peers.connected());
+        let (assignments, connected) = (self.shard_map().assignments.clone(), self.peers.connected());
         let is_waiting = |(group, assignment): (u32, &Assignment)| {
             let voters = self.groups.view(GroupId(group)).map(|view| view.configuration.voters).unwrap_or_default();
             voters.contains(&self.peers.me())
@@ -123,17 +148,18 @@ impl Membership {
 
     /// The members, sorted by name.
     pub fn nodes(&self) -> Vec<ClusterNode> {
-        let assignments = self.assignments.lock().clone();
+        let map = self.shard_map();
         let with_voters = |group: GroupId| {
             let view = self.groups.view(group)?;
             // Until this node knows the placement, any non-voting replica may still be waiting for its vote.
-            let voters = assignments.get(group.0 as usize).map_or_else(|| self.peers.members(), |it| it.voters.clone());
-            Some((view, voters))
+            let voters =
+                map.assignments.get(group.0 as usize).map_or_else(|| self.peers.members(), |it| it.voters.clone());
+            Some((group, view, voters))
         };
-        let groups: Vec<(GroupView, Vec<MemberId>)> = self.groups.ids().filter_map(with_voters).collect();
+        let groups: Vec<(GroupId, GroupView, Vec<MemberId>)> = self.groups.ids().filter_map(with_voters).collect();
         let up = self.peers.connected();
         let nodes = self.peers.member_records().clone();
-        let has_role = |view: &GroupView, voters: &[MemberId], member: MemberId| {
+        let has_role = |group: GroupId, view: &GroupView, voters: &[MemberId], member: MemberId| {
             let GroupView { configuration, .. } = view;
             // A joint configuration still depends on the outgoing voters.
             if configuration.is_joint() {
@@ -142,7 +168,7 @@ impl Membership {
             if voters.contains(&member) {
                 configuration.voters.contains(&member)
             } else {
-                configuration.learners.contains(&member)
+                configuration.learners.contains(&member) || map.is_partial && group != METADATA
             }
         };
         let node = |(&raw, node): (&u64, &NodeRecord)| {
@@ -153,8 +179,8 @@ impl Membership {
                 name: node.name.to_string(),
                 is_running,
                 is_draining: self.groups.is_draining(member),
-                leads: groups.iter().skip(1).filter(|(view, _)| is_running && view.leader == Some(member)).count(),
-                has_assigned_roles: groups.iter().all(|(view, voters)| has_role(view, voters, member)),
+                leads: groups.iter().skip(1).filter(|(_, view, _)| is_running && view.leader == Some(member)).count(),
+                has_assigned_roles: groups.iter().all(|(group, view, voters)| has_role(*group, view, voters, member)),
             })
         };
         let mut nodes: Vec<ClusterNode> = nodes.iter().filter_map(node).collect();

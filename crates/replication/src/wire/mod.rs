@@ -18,7 +18,8 @@ mod version_1;
 use bytes::Bytes;
 use inboxes::{Event, ExchangeStateSync, FeatureLevel, Progress, Request, ShardAddress};
 use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
-use topology::ExchangeState;
+use storage::{GroupId, Term};
+use topology::{ExchangeState, ShardId};
 
 use self::events::{put_event, read_event};
 use self::fields::{Reader, Writer};
@@ -38,6 +39,7 @@ const LEVEL_BITS: [(FeatureLevel, u8); 2] = [(FeatureLevel::STREAMS, 0x80), (Fea
 const STREAM_CHUNKS_TAG: u8 = 1;
 const FETCH_TAG: u8 = 2;
 pub(crate) const QUORUM_TAG: u8 = 3;
+const REMOVAL_TAG: u8 = 4;
 
 /// A request that expects a response. The component that serves it defines its body.
 #[derive(Clone, Debug)]
@@ -50,12 +52,18 @@ pub enum PeerRequest {
     Fetch(Bytes),
     /// Asks which Raft groups have a quorum without one member.
     Quorum(Bytes),
+    /// Asks a group's leader to confirm that the sender has been removed from the group.
+    Removal(Bytes),
 }
 
 impl PeerRequest {
     /// The request without its kind.
     pub fn body(&self) -> &Bytes {
-        let (Self::Admin(body) | Self::StreamChunks(body) | Self::Fetch(body) | Self::Quorum(body)) = self;
+        let (Self::Admin(body)
+        | Self::StreamChunks(body)
+        | Self::Fetch(body)
+        | Self::Quorum(body)
+        | Self::Removal(body)) = self;
         body
     }
 
@@ -64,6 +72,7 @@ impl PeerRequest {
             Some(&STREAM_CHUNKS_TAG) => Self::StreamChunks(bytes.slice(1..)),
             Some(&FETCH_TAG) => Self::Fetch(bytes.slice(1..)),
             Some(&QUORUM_TAG) => Self::Quorum(bytes.slice(1..)),
+            Some(&REMOVAL_TAG) => Self::Removal(bytes.slice(1..)),
             _ => Self::Admin(bytes),
         }
     }
@@ -114,6 +123,8 @@ pub enum NodeMessage {
     ClockRequest { sent_ms: u64 },
     /// The response to a clock request.
     ClockReport(ClockReport),
+    /// The sender leads a durable shard in this term.
+    Leader { shard: ShardId, term: Term },
 }
 
 /// The clocks of a node.
@@ -205,6 +216,11 @@ impl NodeMessage {
                 out.byte(11);
                 nodes.iter().flat_map(|(name, address)| [name, address]).for_each(|text| out.text(text));
             }
+            Self::Leader { shard, term } => {
+                out.byte(22);
+                out.shard(ShardAddress::Durable(*shard));
+                out.number(term.0);
+            }
             Self::Forgotten => out.byte(12),
             Self::Request { number, request } => {
                 out.byte(13);
@@ -214,6 +230,7 @@ impl NodeMessage {
                     PeerRequest::StreamChunks(_) => out.byte(STREAM_CHUNKS_TAG),
                     PeerRequest::Fetch(_) => out.byte(FETCH_TAG),
                     PeerRequest::Quorum(_) => out.byte(QUORUM_TAG),
+                    PeerRequest::Removal(_) => out.byte(REMOVAL_TAG),
                 }
                 out.shared(request.body());
             }
@@ -328,6 +345,7 @@ fn read_message(input: &mut Reader<'_>) -> Read<NodeMessage> {
             confirmed_ms: Some(input.number()?).filter(|&time_ms| time_ms != 0),
             is_outlier: input.flag()?,
         }),
+        22 => NodeMessage::Leader { shard: durable::group_shard(GroupId(input.as_()?))?, term: Term(input.number()?) },
         _ => return None,
     })
 }

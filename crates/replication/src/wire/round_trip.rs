@@ -251,6 +251,7 @@ proptest! {
             NodeMessage::Request { number: first, request: PeerRequest::decode(bytes.clone()) },
             NodeMessage::Response { number: first, is_last: flag, piece: bytes },
             NodeMessage::ExchangeStateSync(ExchangeStateSync::State { vhost: name, state }),
+            NodeMessage::Leader { shard: ShardId(consumer.local / 2), term: Term(first) },
             NodeMessage::IsRequester { number: first, key },
             NodeMessage::RequesterIs { number: first, exists: flag },
             NodeMessage::ClockRequest { sent_ms: first },

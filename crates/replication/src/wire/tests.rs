@@ -193,6 +193,7 @@ fn each_kind_of_request_has_a_stable_encoding() {
         (PeerRequest::StreamChunks(body()), b"\x0d\x07\x01{}"),
         (PeerRequest::Fetch(body()), b"\x0d\x07\x02{}"),
         (PeerRequest::Quorum(body()), b"\x0d\x07\x03{}"),
+        (PeerRequest::Removal(body()), b"\x0d\x07\x04{}"),
     ] {
         let message = NodeMessage::Request { number: 7, request };
         assert_eq!(message.encode().concat(), expected);

@@ -142,6 +142,10 @@ impl StreamReader {
             refused(ReplyCode::PreconditionFailed, format!("invalid arg '{OFFSET}' for {label}: {reason}"))
         })?;
         let shards = cx.node.shards();
+        if !shards.table().is_stored_locally(record.location) {
+            let text = format!("{label} has no replica on this node; connect to another node");
+            return Err(refused(ReplyCode::PreconditionFailed, text));
+        }
         // A barrier is a log entry, and none is written during a disk alarm.
         let needs_barrier = shards.needs_stream_barrier(record, from) && !cx.node.alarms().is_disk_short();
         let reader = shards.stream(record).reader(from, filter_of(&spec.arguments));

@@ -115,7 +115,7 @@ fn copies_that_lack_an_uncommitted_settlement_do_not_count_after_the_lead_is_los
     scenario.world.shorten_log(leader);
     scenario.pass(STORED_MS);
     assert_ne!(scenario.roles(queue)[0], leader);
-    assert_eq!(replicas::of(&scenario.world.hosts[leader]).queues[&queue.id].messages.len(), 3);
+    assert_eq!(replicas::of(&scenario.world, leader).queues[&queue.id].messages.len(), 3);
 }
 
 /// The leader takes the others for dead before it notices that it has lost the majority.

@@ -1,0 +1,141 @@
+//! Closing and reopening a group among three nodes.
+
+use storage::{Completion, Identity, LogOptions, SimFs, Writer};
+
+use super::{tests::Reports, *};
+use crate::has_tombstone;
+
+const GROUP: GroupId = GroupId(0);
+
+fn member(host: usize) -> MemberId {
+    MemberId::of([host as u8 + 1; 16])
+}
+
+fn start(bootstrap: Option<Configuration>) -> GroupStart {
+    GroupStart { group: GROUP, applied: Index(0), bootstrap, accept_damage: false, force_sole_voter: false }
+}
+
+/// Node 0 leads, and node 2 leaves and returns.
+struct Cluster {
+    nodes: Vec<Node>,
+    disks: Vec<(Writer, Arc<Reports>)>,
+    now: Duration,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let open = |host| {
+            let reports = Arc::new(Reports::default());
+            let options = LogOptions { file_bytes: 1 << 20, reserve_bytes: 16 << 10, ..LogOptions::default() };
+            let (fs, identity) = (Arc::new(SimFs::new(1)), Identity { node: [1; 16], cluster: [0; 16] });
+            let completion = Arc::clone(&reports) as Arc<dyn Completion>;
+            let (log, writer, _) = Log::open(fs, "log".as_ref(), identity, options, completion).unwrap();
+            let starts = [start(Some(Configuration::of_voters((0..3).map(member))))];
+            let mut node = Node::open(member(host), Config::default(), log, &starts, Duration::ZERO).unwrap();
+            (0..3).filter(|peer| *peer != host).for_each(|peer| node.link_up(member(peer), Duration::ZERO));
+            (node, (writer, reports))
+        };
+        let (nodes, disks) = (0..3).map(open).unzip();
+        let mut cluster = Self { nodes, disks, now: Duration::ZERO };
+        cluster.resize(3);
+        cluster
+    }
+
+    fn sync(&mut self, host: usize) {
+        let (writer, reports) = &mut self.disks[host];
+        writer.turn();
+        for (group, up_to, placed) in reports.0.lock().unwrap().drain(..) {
+            self.nodes[host].written(group, up_to, &placed, self.now);
+        }
+    }
+
+    fn step(&mut self, host: usize) {
+        self.sync(host);
+        let (node, now) = (&mut self.nodes[host], self.now);
+        node.tick(now);
+        let Outputs { sends, events, fetches, .. } = node.turn(now);
+        for (_, fetch) in fetches {
+            node.fetched(GROUP, fetch.from, node.log.entries(GROUP, fetch.from, fetch.max_bytes));
+        }
+        for (_, event) in events {
+            match event {
+                Event::Committed { up_to, .. } => node.applied(GROUP, up_to),
+                Event::SnapshotWanted => _ = node.offer_snapshot(GROUP, node.view(GROUP).unwrap().applied, now),
+                Event::SnapshotOffered { snapshot } => node.accept_snapshot(GROUP, snapshot, 0, Bytes::new(), now),
+                Event::PieceWanted { to, snapshot, .. } => {
+                    node.snapshot_piece(GROUP, to, snapshot, 0, "x".into(), true)
+                }
+                Event::SnapshotPiece { snapshot, .. } => node.snapshot_stored(GROUP, snapshot, 1, now),
+                Event::Failed(fault) => panic!("{fault}"),
+                _ => {}
+            }
+        }
+        for (to, message) in sends {
+            let receiver = self.nodes.iter_mut().find(|node| node.me == to).unwrap();
+            receiver.receive(member(host), &message.to_bytes(), now).unwrap();
+        }
+    }
+
+    /// Makes the first nodes the only members, within three simulated seconds.
+    fn resize(&mut self, voters: usize) {
+        let voters: Vec<_> = (0..voters).map(member).collect();
+        self.nodes[0].set_members(GROUP, voters.clone(), Vec::new());
+        for _ in 0..300 {
+            self.now += Duration::from_millis(10);
+            (0..3).for_each(|host| self.step(host));
+        }
+        let view = self.nodes[0].view(GROUP).unwrap();
+        assert!(view.leading && view.configuration.voters == voters, "{view:?}");
+    }
+
+    fn remove(&mut self) -> (AckMark, Removal) {
+        assert_eq!(self.nodes[0].removal_of(GROUP, member(2)), None);
+        self.resize(2);
+        assert_eq!(self.nodes[1].removal_of(GROUP, member(2)), None, "only the leader confirms");
+        (self.nodes[2].ack_mark(GROUP).unwrap(), self.nodes[0].removal_of(GROUP, member(2)).unwrap())
+    }
+
+    fn close_and_reopen(&mut self) -> Removal {
+        let (mark, removal) = self.remove();
+        let tombstone = self.nodes[2].close_group(GROUP, mark, removal).unwrap();
+        self.nodes[2].log.submit(tombstone.submission());
+        self.sync(2);
+        assert!(has_tombstone(&self.nodes[2].log, GROUP));
+        self.nodes[2].open_group(&start(None), self.now).unwrap();
+        removal
+    }
+}
+
+#[test]
+fn a_confirmation_is_void_after_the_node_is_added_again() {
+    let mut cluster = Cluster::new();
+    let (mark, removal) = cluster.remove();
+    cluster.resize(3);
+    let removal = Removal { index: cluster.nodes[0].view(GROUP).unwrap().committed, ..removal };
+    assert!(cluster.nodes[2].close_group(GROUP, mark, removal).is_none());
+}
+
+#[test]
+fn a_tombstone_keeps_its_term_and_does_not_vote() {
+    let mut cluster = Cluster::new();
+    let removal = cluster.close_and_reopen();
+    let mut request = Message::default();
+    request.set_msg_type(MessageType::MsgRequestVote);
+    (request.from, request.to) = (member(1).raw(), member(2).raw());
+    (request.term, request.index, request.log_term) = (removal.term.0 + 1, 1, 1);
+    let later = cluster.now + Duration::from_secs(60);
+    cluster.nodes[2].receive_decoded(member(1), PeerMessage::Raft(vec![(GROUP, request)]), later);
+    let view = cluster.nodes[2].view(GROUP).unwrap();
+    assert_eq!((view.term, view.last), (removal.term, Index(0)));
+}
+
+#[test]
+fn a_node_returns_only_through_a_snapshot_from_after_its_removal() {
+    let mut cluster = Cluster::new();
+    let before_removal = cluster.nodes[0].view(GROUP).unwrap().applied;
+    let removal = cluster.close_and_reopen();
+    cluster.nodes[0].offer_snapshot(GROUP, before_removal, cluster.now).unwrap();
+    cluster.resize(3);
+    assert!(cluster.nodes[2].view(GROUP).unwrap().compacted >= removal.index);
+    assert!(!has_tombstone(&cluster.nodes[2].log, GROUP));
+}
