@@ -119,7 +119,7 @@ pub enum NodeMessage {
     IsRequester { number: u64, key: [u8; 22] },
     /// The response to the query with this number.
     RequesterIs { number: u64, exists: bool },
-    /// Requests a [`ClockReport`]. `sent_ms` is the sender's monotonic clock.
+    /// Requests a [`Self::ClockReport`]. `sent_ms` is the sender's monotonic clock.
     ClockRequest { sent_ms: u64 },
     /// The response to a clock request.
     ClockReport(ClockReport),
