@@ -36,7 +36,7 @@ pub(crate) struct Replica {
     lease: LeaseTerm,
     /// The monotonic time at which this replica opened.
     opened_ms: u64,
-    /// The requests of forwarders that wait until this node may serve them. They are dropped when another node leads.
+    /// The requests of forwarders that wait until this node may serve them. None has arrived before the current term.
     deferred: Vec<LeaderInput>,
     /// The effects that are not dispatched yet. Only an inline turn leaves any.
     effects: Vec<Effect>,
@@ -308,10 +308,9 @@ impl Replica {
     fn follow(&mut self, leader: Option<MemberId>, clients: &mut Clients) {
         (self.elected_in, self.lease) = (None, LeaseTerm::default());
         self.step_down(clients);
-        if leader.is_some() {
-            clients.has_had_leader = true;
-            self.deferred.clear();
-        }
+        clients.has_had_leader |= leader.is_some();
+        // This node passes here as a candidate, before any forwarder can learn of its election. Earlier requests are for a former term.
+        self.deferred.clear();
         let env = NodeEnvironment::new(&self.state.context, self.state.slot);
         clients.follow(leader, &env);
     }

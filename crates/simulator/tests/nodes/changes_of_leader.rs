@@ -5,9 +5,9 @@ use std::time::Duration;
 use amqp::FieldTable;
 use durable::METADATA;
 use durable::moving::{Files, Guard};
-use inboxes::{MetadataInput, ReplicaInput, ShardInput};
+use inboxes::{LeaderInput, MetadataInput, ReplicaInput, Request, ShardInput};
 use metadata::{Change, ClusterOp, DeclareQueue};
-use queue::{Outcome, QueueId};
+use queue::{Batch, Op, Outcome, QueueId};
 use runtime::simulated;
 use storage::FileNumber;
 use topology::ShardId;
@@ -169,4 +169,25 @@ fn a_declaration_is_answered_when_its_node_returns_from_a_partition() {
         scenario
             .until(10_000, "the declaration is not answered", |scenario| scenario.claims.contains_key(&FIRST_QUEUE));
     }
+}
+
+/// A forwarder can begin a session with a former leader before it learns of the current one, which then serves the same requests.
+#[test]
+fn a_new_leader_ignores_requests_from_before_its_election() {
+    let (mut scenario, queue) = Scenario::with_one_queue(0);
+    let [leader, next, forwarder] = scenario.roles(queue);
+    let process = |host| scenario.world.process(host).expect("all nodes are running");
+    let (from, run) = (process(forwarder).node.peers().me(), process(forwarder).node.peers().incarnation());
+    let purge = Batch { number: 1, ops: vec![Op::Purge { queue: queue.id, token: None }], ..Batch::default() };
+    for request in [Request::Hello { run, holdings: Vec::new(), credits: Vec::new() }, Request::Batch(purge)] {
+        let input = ShardInput::Leader(LeaderInput::Forwarded { from, session: 0, request });
+        process(next).within(|it| it.node.shards().mailbox(queue.shard).send(input));
+    }
+    scenario.fill(leader, queue, 50);
+    scenario.pass(50);
+    // The forwarder's next session would replace the stale one.
+    scenario.world.blocked_until[forwarder][next] = scenario.world.now + 250;
+    scenario.move_leader(group_of(queue), next);
+    scenario.pass(500);
+    assert_eq!(scenario.compare_replicas().queues[&queue.id].messages.len(), 50);
 }
