@@ -96,8 +96,9 @@ impl Group {
             MessageType::MsgRequestPreVoteResponse => message.reject || self.may_support(self.log_end()),
             MessageType::MsgHeartbeat if message.term >= self.term() => {
                 // An entry of the leader's term follows all entries that were committed in earlier terms. The leader
-                // itself notices the loss of an entry of its own term.
-                if risk == StartRisk::Restart || self.log_end().0 == message.term {
+                // itself notices the loss of an entry of its own term. The entry must be durable, because a full disk can refuse it.
+                let log = &self.raft.raft.raft_log;
+                if risk == StartRisk::Restart || log.match_term(log.persisted, message.term) {
                     self.first_election = None;
                 }
                 true

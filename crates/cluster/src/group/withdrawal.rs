@@ -1,7 +1,8 @@
-//! A leader of nobody but itself on a full disk.
+//! Discards the writes that a full disk has refused, because the entries that would free space are queued behind them.
 //!
-//! Removals make a log shorter, and are behind the messages that the disk has no room for: entries have one order. In a cluster of one nobody else has heard of what was
-//! refused, so the member forgets it, and leads anew from what is on disk. Its user proposes again what still counts, removals first.
+//! The member reopens its group from the disk. For Raft, this equals a restart: no message has acknowledged the discarded writes.
+//! A sole member is elected again, and its user proposes removals first. A follower receives the entries again, or a snapshot once
+//! the leader has compacted them.
 
 use std::time::Duration;
 
@@ -9,33 +10,62 @@ use super::{Group, GroupStart, writes::Writes};
 use crate::error::ClusterError;
 use storage::{Admission, Index};
 
-/// With less than this in line the log's reserve takes it.
-const LEAST_BYTES: usize = 64 * 1024;
+/// A sole member keeps fewer refused bytes than this, because they fit into the log's reserve.
+const MIN_DISCARDED_BYTES: usize = 64 * 1024;
+/// How long a follower retries a refused write. This limits how often its leader sends the same entries.
+const FOLLOWER_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Group {
-    /// The member without what the log has refused for want of space. `None`: that is little, or others may have it.
+    /// Returns the member without the writes that the log has refused, or `None` if it must keep retrying them.
     ///
     /// # Errors
     /// As [`Group::open`].
     pub(crate) fn without_refused(&mut self, now: Duration) -> Result<Option<Group>, ClusterError> {
-        let is_alone = self.configuration().members() == [self.me];
-        // Else only a large entry has no place, and its user would propose it again at once.
-        let is_full = self.log().admission() == Admission::CriticalOnly;
-        if !(is_full && is_alone && self.leading && self.writes.is_blocked() && self.writes.entry_bytes() > LEAST_BYTES)
-        {
+        let is_stalled_follower = self.is_stalled_follower(now);
+        if !is_stalled_follower && !self.is_stalled_sole_member() {
             return Ok(None);
         }
-        // What was handed out is with the user, who may be applying it.
+        // The user may be applying the entries that were handed out.
         let applied = Index(self.handed);
         let start =
             GroupStart { group: self.id, applied, bootstrap: None, accept_damage: false, force_sole_voter: false };
         let log = self.log();
-        let mut anew = Group::open(self.me, &self.config, &self.disk, &log, &start, now)?;
+        let mut reopened = Group::open(self.me, &self.config, &self.disk, &log, &start, now)?;
         log.resume(self.id);
-        anew.writes = Writes::after(&self.writes);
-        (anew.desired, anew.counts) = (self.desired.take(), self.counts);
+        reopened.writes = Writes::after(&self.writes);
+        (reopened.desired, reopened.counts) = (self.desired.take(), self.counts);
+        if is_stalled_follower {
+            // The process has not restarted, so its lease promise and its startup checks still apply.
+            reopened.bound_until = self.bound_until;
+            reopened.told = self.told;
+            reopened.assigned_leader = self.assigned_leader;
+            reopened.inherited = self.inherited;
+            reopened.first_election = self.first_election.take();
+            reopened.superseded = std::mem::take(&mut self.superseded);
+            reopened.term_starts = std::mem::take(&mut self.term_starts);
+        }
         self.lease_term.set(Duration::ZERO);
         tracing::debug!(group = %self.id, "disk is full; the Raft group discarded its unwritten entries");
-        Ok(Some(anew))
+        Ok(Some(reopened))
+    }
+
+    fn is_stalled_sole_member(&self) -> bool {
+        // If the log is not full, only a large entry does not fit, and the user would propose it again at once.
+        self.log().admission() == Admission::CriticalOnly
+            && self.configuration().members() == [self.me]
+            && self.leading
+            && self.writes.is_blocked()
+            && self.writes.entry_bytes() > MIN_DISCARDED_BYTES
+    }
+
+    fn is_stalled_follower(&self, now: Duration) -> bool {
+        let is_following = !self.failed && !self.leading && self.leader().is_some_and(|leader| leader != self.me);
+        // The user already relies on a pending membership change or snapshot.
+        let may_discard = self.hold.is_none() && !self.writes.has_snapshot() && self.raft.snap().is_none();
+        is_following
+            && may_discard
+            && self.writes.are_all_refused()
+            && self.writes.has_entries()
+            && self.writes.late_by(now) > FOLLOWER_RETRY_TIMEOUT
     }
 }

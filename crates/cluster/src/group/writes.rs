@@ -175,6 +175,11 @@ impl Writes {
         self.blocked
     }
 
+    /// Whether the log has refused a write, and no earlier write is still in progress.
+    pub(crate) fn are_all_refused(&self) -> bool {
+        self.blocked && self.line.iter().all(|write| write.ticket.is_none())
+    }
+
     /// The log has been short of space since it was last asked for some.
     pub(crate) fn is_scarce(&self) -> bool {
         self.is_scarce

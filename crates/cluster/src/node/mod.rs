@@ -394,7 +394,7 @@ impl Node {
         self.with_group(group, |group, out| group.write_failed(ticket, error, out));
     }
 
-    /// Has the only member of a group go on without what a full disk has refused, so that what makes the log shorter finds a place. Its user leads anew.
+    /// Lets a sole member or a follower discard the writes that a full disk has refused, so that it can free space.
     ///
     /// # Errors
     /// The group cannot be opened again.
