@@ -3,8 +3,8 @@
 //! The log, the snapshots and the identity move to `quarantine-N`. Segments and streams stay, because they hold only
 //! committed messages, and the catch-up reuses them.
 //!
-//! The new files are written to `rejoin.new`. Renaming that directory to `rejoin` is the commit point. Before it, the data
-//! directory is unchanged. After it, the next start completes the switch before it reads any other file.
+//! The new files are written to `rejoin.new`. Renaming that directory to `rejoin` is the commit point. Before it, the stored
+//! data is unchanged. After it, the next start completes the switch before it reads any other file.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -23,6 +23,8 @@ pub(crate) const PENDING_REPAIR: &str = "repairing";
 const RAFT_DIRECTORIES: [&str; 2] = ["log", "snapshots"];
 /// The name prefixes of the files that belong to it.
 const RAFT_FILES: [&str; 4] = ["shard-", "replica-", "incoming-", "identity"];
+/// The name prefixes of the log's preallocated files, which hold no data.
+const SPARE_LOG_FILES: [&str; 2] = ["free-", "reserve-"];
 
 /// The files of the new member, before they replace the old ones. The caller holds the lock of the data directory.
 #[derive(Debug)]
@@ -40,6 +42,9 @@ impl Rejoin {
     pub fn begin(dir: &Path) -> Result<Self, StorageError> {
         let staging = dir.join(STAGING);
         ignore_missing(fs::remove_dir_all(&staging)).map_err(StorageError::io("remove", &staging))?;
+        // The new member cannot use the old log's spare files, and a full disk has no other room for the staged ones.
+        let log = dir.join("log");
+        ignore_missing(remove_spare_files(&log)).map_err(StorageError::io("remove spare files in", &log))?;
         let is_unused = |number: &u64| !quarantine_path(dir, *number).exists();
         let quarantine = (1..).find(is_unused).expect("a directory has fewer than 2^64 entries");
         fs::create_dir_all(quarantine_path(&staging, quarantine)).map_err(StorageError::io("create", &staging))?;
@@ -94,6 +99,11 @@ pub(crate) fn complete(dir: &Path) -> Result<(), StorageError> {
     fs::remove_dir(&staged).and_then(|()| DiskFs.sync_dir(dir)).map_err(failed())
 }
 
+fn remove_spare_files(log: &Path) -> io::Result<()> {
+    let is_spare = |name: &String| SPARE_LOG_FILES.iter().any(|prefix| name.starts_with(prefix));
+    names(log)?.into_iter().filter(is_spare).try_for_each(|name| fs::remove_file(log.join(name)))
+}
+
 fn move_entries(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> io::Result<()> {
     for name in names(from)?.into_iter().filter(|name| is_moved(name)) {
         fs::rename(from.join(&name), to.join(&name))?;
@@ -144,17 +154,25 @@ impl PendingRepair {
         Some(Self { quarantine, file: lines.next()?.into(), detail: lines.next()?.to_owned() })
     }
 
-    /// Deletes the record and most of the quarantined log, which can be very large. The corrupt file and the newest one stay.
+    /// Prunes the quarantined log, and deletes the record.
     ///
     /// # Errors
     /// A file cannot be deleted.
     pub fn finish(&self, dir: &Path) -> io::Result<()> {
+        self.prune_log(dir)?;
+        ignore_missing(fs::remove_file(dir.join(PENDING_REPAIR)))
+    }
+
+    /// Deletes most of the quarantined log, which can be very large. The corrupt file and the newest one stay.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    pub fn prune_log(&self, dir: &Path) -> io::Result<()> {
         let log = quarantine_path(dir, self.quarantine).join("log");
         let files = if log.exists() { names(&log)? } else { Vec::new() };
         let newest = files.iter().filter(|name| name.ends_with(".log")).max();
         let is_kept = |name: &String| Some(name) == newest || self.file.ends_with(name) || name.ends_with(".lost");
-        files.iter().filter(|name| !is_kept(name)).try_for_each(|name| fs::remove_file(log.join(name)))?;
-        ignore_missing(fs::remove_file(dir.join(PENDING_REPAIR)))
+        files.iter().filter(|name| !is_kept(name)).try_for_each(|name| fs::remove_file(log.join(name)))
     }
 }
 
@@ -210,11 +228,11 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_that_was_not_committed_changes_nothing() {
+    fn a_switch_that_was_not_committed_deletes_only_spare_files() {
         let (dir, old, _rejoin) = staged();
         drop(crate::open_snapshots(dir.path()).unwrap());
         assert_eq!(Identity::load(&DiskFs, dir.path()).unwrap(), Some(old));
-        assert!(LOG_FILES.iter().all(|file| dir.path().join(file).exists()));
+        assert_eq!(LOG_FILES.map(|file| dir.path().join(file).exists()), [true, true, true, false]);
     }
 
     #[test]

@@ -19,16 +19,25 @@ use crate::Settings;
 /// A request that is in progress can keep the stopped broker, and so its lock, for a short time.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The space that a new log needs, in files: the current one, the next one, room to compact one, and the reserve.
+const NEW_LOG_FILES: u64 = 4;
 
 /// Prepares the data directory for another start. Waits up to `timeout` for the other nodes, and blocks on the disk.
 /// Returns `false`, and changes nothing, if the node has no peers or its operator has chosen another remedy.
+/// Calls `on_locked` when it has locked the directory.
 ///
 /// # Errors
 /// The other nodes cannot replace the lost data, and the directory is unchanged; or a file system error.
-pub async fn repair(settings: &Settings, loss: &DataLoss, timeout: Option<Duration>) -> Result<bool, QuorumError> {
+pub async fn repair(
+    settings: &Settings,
+    loss: &DataLoss,
+    timeout: Option<Duration>,
+    on_locked: impl FnOnce(),
+) -> Result<bool, QuorumError> {
     let Some(own) = settings.cluster.as_ref().filter(|_| !settings.accept_damage) else { return Ok(false) };
     let dir = &settings.data_dir;
     let _lock = lock(dir).await.map_err(StartError::from)?;
+    on_locked();
     let stored = Identity::load(&DiskFs, dir).ok().flatten();
     let Some(identity) = stored.or_else(|| Identity::of_log(&DiskFs, &dir.join("log"))) else { return Ok(false) };
     let snapshots = Snapshots::open(Arc::new(DiskFs), &dir.join("snapshots"), identity.node);
@@ -59,7 +68,29 @@ pub async fn repair(settings: &Settings, loss: &DataLoss, timeout: Option<Durati
         directory = %quarantine.display(),
         "quarantined the write-ahead log and the snapshots; rejoining the cluster as a new member"
     );
+    if let Err(error) = make_room_for_catch_up(settings, &quarantine) {
+        tracing::warn!(%error, "cannot free disk space for the catch-up; delete the quarantine directory if the disk fills up");
+    }
     Ok(true)
+}
+
+/// Deletes the quarantined log early if the disk cannot hold a second copy of it. The catch-up could otherwise never finish, and
+/// its disk alarm would block the publishers of all nodes. The caller has just verified that a majority has the data.
+fn make_room_for_catch_up(settings: &Settings, quarantine: &Path) -> std::io::Result<()> {
+    let (dir, log) = (&settings.data_dir, quarantine.join("log"));
+    let Some(pending) = PendingRepair::load(&DiskFs, dir).filter(|_| log.exists()) else { return Ok(()) };
+    let log_bytes: u64 = DiskFs.list(&log)?.iter().map(|file| file.bytes).sum();
+    let needed = log_bytes + NEW_LOG_FILES * u64::from(settings.log_file_bytes);
+    let free_bytes = DiskFs.free_bytes(dir)?;
+    if free_bytes.saturating_sub(settings.disk_free_limit_bytes.bytes()) < needed {
+        tracing::warn!(
+            free_bytes,
+            log_bytes,
+            "catch-up needs disk space; deleting quarantined write-ahead log files first"
+        );
+        pending.prune_log(dir)?;
+    }
+    Ok(())
 }
 
 /// Whether other nodes may rely on entries that this node has acknowledged. The caller reports an unusable directory.

@@ -140,6 +140,20 @@ fn a_corrupt_majority_refuses_to_start_and_keeps_its_data() {
     has_everything(cluster.node(2));
 }
 
+#[test]
+fn a_node_that_waits_for_its_repair_answers_commands() {
+    let mut cluster = Cluster::start_with(CONFIG);
+    cluster.is_whole();
+    (1..3).for_each(|number| cluster.stop(number));
+    log_files(&cluster, 2).into_iter().for_each(|file| fs::remove_file(file).expect("the file exists"));
+    let config = Some(format!("{CONFIG}cluster_formation.discovery_retry_limit = 1000\n"));
+    let waiting = Starting::begin(Setup { config, ..cluster.setup(2).clone() });
+    eventually("the node answers", || waiting.ctl(&["ping"]).0 == 0);
+    assert_ne!(waiting.ctl(&["force_reset"]).0, 0);
+    cluster.start_one(1);
+    await_repair(&waiting.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+}
+
 /// Old files are not read when a node starts. Who finds out that messages are damaged is the leader that wants to deliver them.
 #[test]
 fn what_a_leader_cannot_read_any_more_comes_from_the_others() {

@@ -124,3 +124,59 @@ fn a_returning_node_needs_no_room_for_expired_stream_segments() {
         _ = cluster.node(0).ctl_ok(&["set_policy", "segments", "^stream$", policy])
     });
 }
+
+/// Starts a cluster whose last node has a small disk.
+fn start_with_small_disk(disk: &SmallDisk) -> Cluster {
+    let config = "message_log.file_size = 1MiB\ndisk_free_limit.absolute = 1MB\n";
+    let cluster = Cluster::start_as(config, |number, setup| {
+        if number == 2 {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    declare(cluster.node(0));
+    cluster
+}
+
+fn large_body(_number: usize) -> String {
+    "x".repeat(500_000)
+}
+
+#[test]
+fn a_follower_with_a_full_log_applies_a_purge_that_follows_the_refused_entries() {
+    let Some(disk) = SmallDisk::mount(14) else { return };
+    let mut cluster = start_with_small_disk(&disk);
+    fill_one(cluster.node(0), "queue", 0..16, large_body);
+    cluster.is_whole();
+    cluster.stop(2);
+    // A single entry, so that the leader still has it in its log when the follower returns.
+    fill_one(cluster.node(0), "queue", 0..1, |number| large_body(number).repeat(16));
+    cluster.start_missing();
+    eventually("the follower's log is full", || cluster.node(2).log().contains("write-ahead log cannot grow"));
+    cluster.node(0).ctl_ok(&["purge_queue", "queue"]);
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    cluster.is_whole();
+    cluster.kill(0);
+    fill_one(cluster.node(2), "queue", 0..1, body);
+    assert_eq!(Wire::open(cluster.node(2)).take_text("queue"), Some(body(0)));
+}
+
+#[test]
+fn a_repair_at_startup_needs_no_room_for_two_logs() {
+    const COUNT: usize = 40;
+    let Some(disk) = SmallDisk::mount(38) else { return };
+    let mut cluster = start_with_small_disk(&disk);
+    fill_one(cluster.node(0), "queue", 0..COUNT, large_body);
+    cluster.is_whole();
+    cluster.stop(2);
+    let files = std::fs::read_dir(disk.data_dir().join("log")).expect("the log exists");
+    let files = files.map(|entry| entry.expect("the directory is readable").path());
+    let newest = files.filter(|path| path.extension().is_some_and(|it| it == "log")).max();
+    std::fs::write(newest.expect("the log has a file"), "corrupt".repeat(1000)).expect("the file is writable");
+    cluster.start_missing();
+    eventually("the repair ends", || cluster.node(2).log().contains("repaired corruption in stored data"));
+    cluster.is_whole();
+    cluster.kill(0);
+    fill_one(cluster.node(2), "queue", 0..1, body);
+    let mut c = Wire::open(cluster.node(2));
+    assert_eq!(std::iter::from_fn(|| c.take_text("queue")).count(), COUNT + 1);
+}

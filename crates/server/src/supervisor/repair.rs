@@ -49,8 +49,11 @@ impl Supervisor {
         // Commands report that the node is starting.
         self.phase.send_replace(Phase::Beginning);
         let _end = End(self.phase.clone());
+        // The control socket opens in this phase. The failed start may not have reached it, or only for an instant.
+        let phase = self.phase.clone();
+        let on_locked = move || _ = phase.send_replace(Phase::Reading);
         let repaired = spawn_with_runtime(move |runtime| {
-            match runtime.block_on(broker::startup_repair::repair(&settings, &loss, timeout)) {
+            match runtime.block_on(broker::startup_repair::repair(&settings, &loss, timeout, on_locked)) {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(error),
                 Err(reason) => Err(error.context(format!("cannot repair this node from its peers ({reason})"))),
