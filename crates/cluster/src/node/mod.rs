@@ -416,7 +416,7 @@ impl Node {
         self.with_group(group, |group, out| group.write_failed(ticket, error, out));
     }
 
-    /// Makes a sole member discard the entries that a full disk has refused, so that removals can be logged. It is then re-elected.
+    /// Lets a sole member or a follower discard the writes that a full disk has refused, so that it can free space.
     ///
     /// # Errors
     /// The group cannot be opened again.
