@@ -166,8 +166,11 @@ impl ShardTable {
 
     /// The remote slots that are assigned, with their nodes.
     pub fn remote_owners(&self) -> Vec<(ShardSlot, MemberId)> {
-        let owners = self.remote_slots().zip(&self.remote_owners);
-        owners.filter_map(|(slot, owner)| Some((slot, MemberId::from_raw(owner.load(Acquire))?))).collect()
+        let surplus = self.surplus_owners.lock().clone();
+        let last = ShardSlot::from_index(self.mailboxes.len() - 1);
+        let owners = self.remote_slots().zip(self.remote_owners.iter().map(|owner| owner.load(Acquire)));
+        let owners = owners.chain(surplus.into_iter().map(|owner| (last, owner)));
+        owners.filter_map(|(slot, owner)| Some((slot, MemberId::from_raw(owner)?))).collect()
     }
 
     /// The location of an in-memory queue that this node owns.
